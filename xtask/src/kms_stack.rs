@@ -158,7 +158,7 @@ fn supervised_command(program: &Path) -> Result<Command, Error> {
     Ok(command)
 }
 
-/// Starts the proxy. Also returns its greeting and its `ready` line.
+/// Starts the proxy. Also returns its banner and its `ready` line.
 fn start_proxy(command: Command) -> Result<(Server, String, String), Error> {
     let (mut proxy, output) = Server::start_piped(command)?;
     let mut output = BufReader::new(output);

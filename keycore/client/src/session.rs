@@ -120,7 +120,7 @@ impl<T> Session<T> {
         Ok(())
     }
 
-    /// Logs in with a password, or without one.
+    /// Logs in with a password, or by the uid of this process (peer credentials).
     pub(crate) fn login(&mut self, login: &FreshLogin) -> Result<(), SendError> {
         match login {
             FreshLogin::Password(login) => self.send_login(login),

@@ -26,8 +26,9 @@ pub(crate) enum StartError {
     System { context: &'static str, source: io::Error },
     #[error("the engines would have no shared store: {}", .0.join("\n  and: "))]
     CheckFailed(Vec<String>),
+    /// The `remove` command did not delete the cluster from the shared store.
     #[error("{0}")]
-    NotRemoved(String),
+    RemoveFailed(String),
 }
 
 impl StartError {

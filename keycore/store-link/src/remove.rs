@@ -19,7 +19,7 @@ pub(crate) async fn remove<S: Inspect>(
     is_confirmed: bool,
 ) -> Result<String, StartError> {
     let name = format!("{}, cluster \"{cluster}\"", S::NAME);
-    let failed = |reason: String| StartError::NotRemoved(format!("{name}: {reason}"));
+    let failed = |reason: String| StartError::RemoveFailed(format!("{name}: {reason}"));
     let unreachable = |Unreachable(reason)| failed(reason);
     let inspection = store.inspect().await;
     let before = inspection.poll.ok_or_else(|| failed(inspection.problems.join("; ")))?;

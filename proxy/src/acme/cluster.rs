@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-pub(super) use claim::Claim;
+pub(super) use claim::OrderClaim;
 pub(super) use host::ClusterHost;
 
 use super::error::AcmeError;
@@ -91,7 +91,7 @@ async fn process_site(
 ) -> Result<(), AcmeError> {
     let _permit = client.order_permits.acquire().await;
     let owned_name = name.to_owned();
-    let take = move || Claim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION);
+    let take = move || OrderClaim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION);
     let Some((claim, is_forced)) = on_blocking_thread(take).await? else { return Ok(()) };
     let site = AcmeSite::from_claim(name, overrides, Arc::clone(&claim));
     let site = site.ok_or_else(|| AcmeError::NotOrdered(name.to_owned()))?;

@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use super::account::{Account, AccountKey};
-use super::cluster::{self, Claim};
+use super::cluster::{self, OrderClaim};
 use super::directory::DirectoryCache;
 use super::error::AcmeError;
 use super::https::HttpsClient;
@@ -80,7 +80,7 @@ impl AcmeSite {
     pub(super) fn from_claim(
         name: &str,
         overrides: &SiteAcmeSettings,
-        claim: Arc<Claim>,
+        claim: Arc<OrderClaim>,
     ) -> Option<Self> {
         Self::with_storage(&[name.parse().ok()?], overrides, Storage::Cluster(claim))
     }

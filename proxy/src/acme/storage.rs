@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::cluster::Claim;
+use super::cluster::OrderClaim;
 use super::error::AcmeError;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
@@ -12,7 +12,8 @@ use crate::certs::chain::Chain;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Storage {
     Files(SiteFiles),
-    Cluster(Arc<Claim>),
+    /// The site's object in the cluster, while this proxy has the exclusive right to order for it.
+    Cluster(Arc<OrderClaim>),
 }
 
 impl Storage {

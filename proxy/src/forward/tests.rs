@@ -111,7 +111,7 @@ pub(super) struct Proxy {
     /// The recorder of all its connections.
     recorder: Rc<Recorder>,
     shutdown: Shutdown,
-    handle: ShutdownHandle,
+    shutdown_handle: ShutdownHandle,
 }
 
 impl Proxy {
@@ -177,9 +177,15 @@ impl Proxy {
             }
             sites.add(site);
         }
-        let (handle, shutdown) = Shutdown::new();
+        let (shutdown_handle, shutdown) = Shutdown::new();
         let forwarder = Rc::new(Forwarder::new(limits, timeouts, &Arc::default()));
-        Self { forwarder, sites: Arc::new(sites), recorder: Rc::default(), shutdown, handle }
+        Self {
+            forwarder,
+            sites: Arc::new(sites),
+            recorder: Rc::default(),
+            shutdown,
+            shutdown_handle,
+        }
     }
 
     /// Returns the client's end of a connection, and the task that serves the proxy's end.

@@ -1,6 +1,6 @@
 //! Periodically checks that the engines have the keys of the served certificates, and reloads when
-//! a held-back certificate becomes usable. Runs on its own thread, because it blocks on the
-//! engines.
+//! a renewed certificate that could not be served yet becomes usable. Runs on its own thread,
+//! because it blocks on the engines.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -63,6 +63,7 @@ impl CertificateWatch {
 struct Checker {
     /// The generation's number.
     number: u64,
+    /// The number of signatures that the engines had refused at the last check.
     refusals: u64,
     last_check: Instant,
     interval: Duration,

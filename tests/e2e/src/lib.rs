@@ -3,7 +3,7 @@
 //!
 //! * [`Stack`]: `hsm-proxy dev` with its own directory and port
 //! * [`ProxyProcess`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
-//! * [`Site`]: engines set up by an administrator, with their users' password files
+//! * [`Installation`]: engines set up by an administrator, with their users' password files
 //! * [`Token`]: such engines behind the PKCS#11 library
 //! * [`Authority`]: an ACME certificate authority
 //! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
@@ -46,7 +46,7 @@ pub use hsm_hosts::{
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
-pub use site::{Site, SiteOptions};
+pub use site::{Installation, InstallationOptions};
 pub use stack::{Stack, StackOptions};
 pub use token::{Frozen, Library, Token, TokenOptions};
 pub use upstream::Upstream;

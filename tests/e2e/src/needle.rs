@@ -13,9 +13,9 @@ const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 
 /// Returns all encodings of a secret: its bytes, in order and reversed (as big integers are
 /// stored), in hexadecimal, in base64 at each of the three possible alignments, and in UTF-16.
-pub fn forms(what: &str, secret: &[u8]) -> Vec<Needle> {
+pub fn encodings(what: &str, secret: &[u8]) -> Vec<Needle> {
     let lower: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut forms = vec![
+    let mut encodings = vec![
         ("as it is", secret.to_vec()),
         ("reversed", secret.iter().rev().copied().collect()),
         ("in hexadecimal", lower.clone().into_bytes()),
@@ -25,9 +25,9 @@ pub fn forms(what: &str, secret: &[u8]) -> Vec<Needle> {
     for (skip, name) in
         [(0, "in base64"), (1, "in base64, one byte later"), (2, "in base64, two bytes later")]
     {
-        forms.push((name, base64(&secret[skip..])));
+        encodings.push((name, base64(&secret[skip..])));
     }
-    forms
+    encodings
         .into_iter()
         .map(|(form, bytes)| Needle { what: format!("{what}, {form}"), bytes })
         .collect()
@@ -51,7 +51,7 @@ mod tests {
     fn base64_is_found_at_every_alignment() {
         // echo -n correct horse | base64, and with one and two bytes before it.
         let encoded = ["Y29ycmVjdCBob3JzZQ==", "eGNvcnJlY3QgaG9yc2U=", "eHhjb3JyZWN0IGhvcnNl"];
-        let needles = forms("a password", b"correct horse");
+        let needles = encodings("a password", b"correct horse");
         for text in encoded {
             let found = needles
                 .iter()

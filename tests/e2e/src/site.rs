@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings of the engines.
 #[derive(Debug, Clone, Copy)]
-pub struct SiteOptions<'a> {
+pub struct InstallationOptions<'a> {
     /// Parent of their directory; `None` for the system's temporary directory.
     pub parent: Option<&'a Path>,
     /// Content of their unseal file; `None` if custodians unseal them.
@@ -35,7 +35,7 @@ pub struct SiteOptions<'a> {
     pub configuration: &'a str,
 }
 
-impl Default for SiteOptions<'_> {
+impl Default for InstallationOptions<'_> {
     fn default() -> Self {
         let unseal = Some("d41d8cd98f00b204e9800998ecf8427ed41d8cd98f00b204e9800998ecf8427e\n");
         Self { parent: None, unseal, ports: false, configuration: "" }
@@ -46,7 +46,7 @@ impl Default for SiteOptions<'_> {
 ///
 /// The passwords of the users are in files with the users' names: `alice`, `web`, `ca`.
 #[derive(Debug)]
-pub struct Site {
+pub struct Installation {
     // Declared before the directory, because fields are dropped in order: the processes must exit
     // first.
     engines: Program,
@@ -54,13 +54,13 @@ pub struct Site {
     ports: Option<[SocketAddr; 2]>,
 }
 
-impl Site {
+impl Installation {
     /// Starts the engines and waits until they listen.
     ///
     /// # Panics
     ///
     /// On timeout.
-    pub fn start(options: SiteOptions<'_>) -> Self {
+    pub fn start(options: InstallationOptions<'_>) -> Self {
         let directory = options
             .parent
             .map_or_else(tempfile::tempdir, tempfile::tempdir_in)

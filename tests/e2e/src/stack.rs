@@ -29,7 +29,7 @@ pub struct Stack {
     state_dir: PathBuf,
     address: SocketAddr,
     /// The proxy's output up to the line `ready`.
-    pub greeting: String,
+    pub banner: String,
     _temporary: Option<tempfile::TempDir>,
 }
 
@@ -63,15 +63,15 @@ impl Stack {
             command.args(["--to", to]);
         }
         let mut proxy = Program::start(command.stdin(Stdio::null()).stdout(Stdio::piped()));
-        let greeting = read_greeting(&mut proxy);
-        let address = greeting
+        let banner = read_banner(&mut proxy);
+        let address = banner
             .split_whitespace()
             .find_map(|word| {
                 word.strip_prefix("https://localhost:")?.trim_end_matches('/').parse::<u16>().ok()
             })
             .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
-            .unwrap_or_else(|| panic!("no URL in the greeting:\n{greeting}"));
-        Self { proxy, state_dir, address, greeting, _temporary: temporary }
+            .unwrap_or_else(|| panic!("no URL in the greeting:\n{banner}"));
+        Self { proxy, state_dir, address, banner, _temporary: temporary }
     }
 
     /// The process `hsm-proxy dev`.
@@ -155,9 +155,9 @@ impl Stack {
     }
 }
 
-fn read_greeting(proxy: &mut Program) -> String {
+fn read_banner(proxy: &mut Program) -> String {
     let stdout = proxy.child().stdout.take().expect("a pipe");
-    let (lines, greeting) = mpsc::channel();
+    let (lines, banner) = mpsc::channel();
     // Keeps reading after `ready`, so that the pipe is never full or closed.
     std::thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -166,7 +166,7 @@ fn read_greeting(proxy: &mut Program) -> String {
     });
     let mut text = String::new();
     loop {
-        match greeting.recv_timeout(Duration::from_secs(60)) {
+        match banner.recv_timeout(Duration::from_secs(60)) {
             Ok(line) => {
                 text.push_str(&line);
                 text.push('\n');

@@ -16,13 +16,13 @@ use cryptoki::types::AuthPin;
 use keycore_wire::{Attributes, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyInfo, KeyTemplate};
 use rustix::process::Signal;
 
-use crate::{Site, SiteOptions, binary, tool, wait};
+use crate::{Installation, InstallationOptions, binary, tool, wait};
 
 /// Settings of a token.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TokenOptions<'a> {
     /// The engines.
-    pub site: SiteOptions<'a>,
+    pub installation: InstallationOptions<'a>,
     /// Additional top-level settings of the library, such as `templates = "strict"`.
     pub settings: &'a str,
     /// Additional settings of the slot, such as `login = "peer"`.
@@ -35,7 +35,7 @@ pub struct TokenOptions<'a> {
 /// which encrypts.
 #[derive(Debug)]
 pub struct Token {
-    site: Site,
+    installation: Installation,
 }
 
 impl Token {
@@ -52,15 +52,18 @@ impl Token {
     #[track_caller]
     pub fn start_remote() -> Self {
         let openssl = tool::require("openssl");
-        let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
-        site.hsm("cluster init").success();
-        site.certify(&openssl);
-        site.activate();
-        let token = Self { site };
-        let file = |name| token.site.path(name);
+        let installation = Installation::start(InstallationOptions {
+            ports: true,
+            ..InstallationOptions::default()
+        });
+        installation.hsm("cluster init").success();
+        installation.certify(&openssl);
+        installation.activate();
+        let token = Self { installation };
+        let file = |name| token.installation.path(name);
         let [ca, certificate, key] = [file("ca.crt"), file("client.crt"), file("client.key")];
         let tls = format!("tls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}");
-        token.write(&token.site.addresses(), &tls, "");
+        token.write(&token.installation.addresses(), &tls, "");
         token.generate_keys();
         token
     }
@@ -82,9 +85,9 @@ impl Token {
     /// If that fails.
     #[track_caller]
     pub fn with(options: TokenOptions<'_>) -> Self {
-        let site = Site::start(options.site);
-        site.initialize();
-        let token = Self { site };
+        let installation = Installation::start(options.installation);
+        installation.initialize();
+        let token = Self { installation };
         token.write_settings(options.settings, options.slot);
         token.generate_keys();
         token
@@ -96,7 +99,7 @@ impl Token {
     ///
     /// If that fails.
     pub fn write_settings(&self, settings: &str, slot: &str) {
-        self.write(&[self.site.path("run")], settings, slot);
+        self.write(&[self.installation.path("run")], settings, slot);
     }
 
     fn write(&self, engines: &[impl Debug], settings: &str, slot: &str) {
@@ -126,7 +129,7 @@ impl Token {
         }
         let template = KeyTemplate::new(label.parse().expect("a label"), usage);
         let generate = GenerateKey { idempotency_key: IdempotencyKey(key), algorithm, template };
-        self.site.client(&self.site.endpoints()).call(&generate).expect("a key")
+        self.installation.client(&self.installation.endpoints()).call(&generate).expect("a key")
     }
 
     /// Path of the library.
@@ -140,7 +143,7 @@ impl Token {
 
     /// Path of the library's settings.
     pub fn settings(&self) -> PathBuf {
-        self.site.path("pkcs11.toml")
+        self.installation.path("pkcs11.toml")
     }
 
     /// The environment variables with which the library finds the token.
@@ -148,21 +151,21 @@ impl Token {
         [("HSM_PKCS11_CONFIG", self.settings())]
     }
 
-    /// Returns a command with that environment, in the site's directory.
+    /// Returns a command with that environment, in the engines' directory.
     pub fn command(&self, program: &Path, arguments: &[&str]) -> Command {
-        let mut command = self.site.command(program, arguments);
+        let mut command = self.installation.command(program, arguments);
         command.envs(self.environment());
         command
     }
 
     /// The engines, which can be killed and restarted.
-    pub fn site(&self) -> &Site {
-        &self.site
+    pub fn installation(&self) -> &Installation {
+        &self.installation
     }
 
-    /// Like [`Self::site`], for stopping and starting all engines.
-    pub fn site_mut(&mut self) -> &mut Site {
-        &mut self.site
+    /// Like [`Self::installation`], for stopping and starting all engines.
+    pub fn installation_mut(&mut self) -> &mut Installation {
+        &mut self.installation
     }
 
     /// Kills a replica, and waits until it has been replaced.
@@ -172,8 +175,8 @@ impl Token {
     /// On timeout.
     #[track_caller]
     pub fn restart(&self, replica: u16) {
-        let killed = self.site.kill(replica);
-        self.site.await_replacement(replica, killed);
+        let killed = self.installation.kill(replica);
+        self.installation.await_replacement(replica, killed);
     }
 
     /// Freezes a replica until the returned guard is dropped.
@@ -183,7 +186,7 @@ impl Token {
     /// If it is not running.
     #[track_caller]
     pub fn freeze(&self, replica: u16) -> Frozen {
-        Frozen(self.site.replica(replica).signal(Signal::STOP).as_raw_pid())
+        Frozen(self.installation.replica(replica).signal(Signal::STOP).as_raw_pid())
     }
 
     /// Loads the library into the test's own process, and initializes it.

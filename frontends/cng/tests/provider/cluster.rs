@@ -30,39 +30,40 @@ impl Cluster {
 
     /// Restarts the provider with these additional settings.
     pub(crate) fn configure(&self, lines: &str) {
-        let log = self.site().path("ksp.log");
+        let log = self.installation().path("ksp.log");
         hsm_ksp::use_settings(&self.write_settings(&format!("log = {log:?}\n{lines}")));
     }
 
     pub(crate) fn write_settings(&self, lines: &str) -> PathBuf {
-        let path = self.site().path("ksp.toml");
-        let engines = self.site().addresses();
+        let path = self.installation().path("ksp.toml");
+        let engines = self.installation().addresses();
         let tls = "tls-ca = 'ca.crt'\ntls-certificate = 'client.crt'\ntls-key = 'client.key'";
         fs::write(&path, format!("engines = {engines:?}\n{tls}\n{lines}")).unwrap();
         path
     }
 
     pub(crate) fn stop_engines(&mut self) {
-        self.token.site_mut().stop_engines(rustix::process::Signal::TERM);
+        self.token.installation_mut().stop_engines(rustix::process::Signal::TERM);
     }
 
     pub(crate) fn start_engines(&mut self) {
-        self.token.site_mut().start_engines();
+        self.token.installation_mut().start_engines();
     }
 
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.site().path("ksp.log")).unwrap_or_default()
+        fs::read_to_string(self.installation().path("ksp.log")).unwrap_or_default()
     }
 
     /// Runs `hsm` as the user web, and returns its output.
     pub(crate) fn hsm(&self, command: &str) -> String {
-        self.site().as_user("web", command).success()
+        self.installation().as_user("web", command).success()
     }
 
     /// Waits until the audit log shows that web deleted a key. Ephemeral keys are never listed.
     pub(crate) fn await_deletion(&self) {
         wait::until("DeleteKey", Duration::from_secs(60), || {
-            let records = self.site().hsm("audit tail --dir state/audit --operation DeleteKey");
+            let records =
+                self.installation().hsm("audit tail --dir state/audit --operation DeleteKey");
             let is_web_deletion = |line: &str| line.contains(" web") && line.contains(" done");
             records.success().lines().any(is_web_deletion).then_some(())
         });
@@ -70,7 +71,7 @@ impl Cluster {
 
     /// The number of the user's keys, as the engines see it.
     pub(crate) fn count_keys(&self) -> usize {
-        let listed = self.site().json("web", "key list");
+        let listed = self.installation().json("web", "key list");
         listed["keys"].as_array().unwrap().len()
     }
 }

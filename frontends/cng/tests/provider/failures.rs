@@ -45,7 +45,7 @@ fn threads_sharing_a_handle_keep_signing_while_engines_are_killed() {
         }
         is_done.store(true, Ordering::Relaxed);
     });
-    cluster.site().kill(1);
+    cluster.installation().kill(1);
     assert_signs(&cluster, draft.finalize().unwrap());
 }
 
@@ -69,7 +69,7 @@ fn a_handle_survives_an_outage() {
 #[test]
 fn a_wrong_password_is_sent_once_and_a_corrected_one_needs_no_restart() {
     let cluster = Cluster::start();
-    let file = cluster.site().path("password");
+    let file = cluster.installation().path("password");
     write_private(&file, "not the password of web");
     cluster.configure("user = 'web'\npassword-file = 'password'");
     let provider = Provider::open();
@@ -102,8 +102,11 @@ fn credential_overrides_the_file_and_open_keys_survive_a_password_change() {
 
     let password = "ein neues Paßwort für web";
     store(password);
-    write_private(&cluster.site().path("new"), password);
-    cluster.site().as_user("alice", "user change-password web --new-password-file new").success();
+    write_private(&cluster.installation().path("new"), password);
+    cluster
+        .installation()
+        .as_user("alice", "user change-password web --new-password-file new")
+        .success();
     // The restarts guarantee that both engines have ended the old session.
     for replica in [0, 1] {
         cluster.restart(replica);
@@ -117,16 +120,20 @@ fn an_impersonating_thread_cannot_use_the_login_of_the_process() {
     let provider = Provider::open();
     let key = provider.key("ec").unwrap();
     // The other account can reach the directory, and write the log.
-    write_private(&cluster.site().path("ksp.log"), "");
+    write_private(&cluster.installation().path("ksp.log"), "");
     for (name, mode) in [("", 0o711), ("ksp.log", 0o666)] {
-        fs::set_permissions(cluster.site().path(name), fs::Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(cluster.installation().path(name), fs::Permissions::from_mode(mode))
+            .unwrap();
     }
     let attempts = || {
         if rustix::process::geteuid().is_root() {
             rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534)).unwrap();
         } else {
-            fs::set_permissions(cluster.site().path("web"), fs::Permissions::from_mode(0o000))
-                .unwrap();
+            fs::set_permissions(
+                cluster.installation().path("web"),
+                fs::Permissions::from_mode(0o000),
+            )
+            .unwrap();
         }
         [
             provider.key("ec").map(drop),
@@ -151,10 +158,11 @@ fn invalid_settings_are_logged_and_reloaded() {
     assert_eq!(provider.keys(0), Err(NTE_PROVIDER_DLL_FAIL));
     assert!(cluster.log().contains("cmdkey /generic:hsm-ksp"), "{}", cluster.log());
 
-    let log = cluster.site().path("ksp.log");
+    let log = cluster.installation().path("ksp.log");
     cluster.write_settings(&format!("log = {log:?}\n{BY_FILE}"));
     let set_mode = |name, mode| {
-        fs::set_permissions(cluster.site().path(name), fs::Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(cluster.installation().path(name), fs::Permissions::from_mode(mode))
+            .unwrap();
     };
     for (name, reason) in
         [("ksp.toml", "may change"), ("web", "password file"), ("client.key", "key file")]

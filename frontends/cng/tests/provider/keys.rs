@@ -137,7 +137,7 @@ fn shared_keys_are_visible_only_if_enabled() {
         "key generate-asymmetric-pair ec --curve p256 --label theirs",
         "key share theirs --with web",
     ] {
-        cluster.site().as_user("ca", command).success();
+        cluster.installation().as_user("ca", command).success();
     }
     assert_eq!(Provider::open().key("theirs"), Err(NTE_BAD_KEYSET));
     cluster.configure(&format!("{BY_FILE}shared-keys = true"));
@@ -150,14 +150,14 @@ fn a_decryption_key_decrypts_openssl_ciphertexts() {
     cluster.generate_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
     let provider = Provider::open();
     let key = provider.key("mail").unwrap();
-    fs::write(cluster.site().path("public"), spki(&key.public())).unwrap();
-    fs::write(cluster.site().path("plain"), "a secret").unwrap();
+    fs::write(cluster.installation().path("public"), spki(&key.public())).unwrap();
+    fs::write(cluster.installation().path("plain"), "a secret").unwrap();
     for hash in ["SHA1", "SHA256"] {
         let oaep =
             format!("rsa_padding_mode:oaep -pkeyopt rsa_oaep_md:{hash} -pkeyopt rsa_oaep_label:41");
         let encrypt = "pkeyutl -encrypt -pubin -keyform DER -inkey public -in plain -out sealed";
         openssl(&cluster, &format!("{encrypt} -pkeyopt {oaep}")).success();
-        let sealed = fs::read(cluster.site().path("sealed")).unwrap();
+        let sealed = fs::read(cluster.installation().path("sealed")).unwrap();
         let padding = Padding::Oaep(hash, b"A");
         assert_eq!(key.decrypt(padding, &sealed).unwrap(), b"a secret");
         assert_eq!(key.decrypt(Padding::Oaep(hash, b""), &sealed), Err(NTE_BAD_DATA));

@@ -18,7 +18,7 @@ pub(crate) const SHA512: (&str, &[u8]) = ("SHA512", &[0x51; 64]);
 /// Runs openssl in the cluster's directory.
 pub(crate) fn openssl(cluster: &Cluster, arguments: &str) -> CommandOutput {
     let arguments: Vec<_> = arguments.split_whitespace().collect();
-    run(&mut cluster.site().command(&tool::require("openssl"), &arguments))
+    run(&mut cluster.installation().command(&tool::require("openssl"), &arguments))
 }
 
 /// Whether OpenSSL verifies the signature with the public key in this CNG blob.
@@ -33,7 +33,7 @@ pub(crate) fn verifies(
     let in_der = element(SEQUENCE, &[&integer(r), &integer(s)]);
     let signature = if blob.starts_with(b"RSA1") { signature } else { &in_der };
     for (name, content) in [("public", &spki(blob)[..]), ("digest", digest), ("sig", signature)] {
-        fs::write(cluster.site().path(name), content).unwrap();
+        fs::write(cluster.installation().path(name), content).unwrap();
     }
     let pss =
         if is_pss { "-pkeyopt rsa_padding_mode:pss -pkeyopt rsa_pss_saltlen:digest" } else { "" };

@@ -85,7 +85,7 @@ fn signtool_finds_the_key_of_a_certificate_from_the_store() {
         let issuer = format!("-CA ca.crt -CAkey ca.key -set_serial {serial}");
         openssl(&cluster, &format!("x509 -req -in {name}.csr {issuer} -outform DER -out der"))
             .success();
-        fs::read(cluster.site().path("der")).unwrap()
+        fs::read(cluster.installation().path("der")).unwrap()
     };
     let certificate = certify("signer", 1);
     let renewed = certify("signer", 2);
@@ -112,7 +112,8 @@ fn signtool_finds_the_key_of_a_certificate_from_the_store() {
         key.set(property, stored, 0).unwrap();
         assert_eq!(provider.key("rsa").unwrap().get(property, 0).as_ref(), Ok(stored));
     }
-    let objects = || cluster.site().json("web", "object list")["objects"].as_array().unwrap().len();
+    let objects =
+        || cluster.installation().json("web", "object list")["objects"].as_array().unwrap().len();
     assert_eq!(objects(), 2);
     key.delete().unwrap();
     assert_eq!(objects(), 0);

@@ -32,7 +32,8 @@ fn the_32_bit_dll_works() {
 fn check_dll(architecture: &str, bits: &str) {
     let mut cluster = Cluster::start();
     let built = PathBuf::from(std::env::var_os("HSM_TEST_WINDOWS").expect("$HSM_TEST_WINDOWS"));
-    let wine = Wine { prefix: cluster.site().path("wine"), built: built.join(architecture) };
+    let wine =
+        Wine { prefix: cluster.installation().path("wine"), built: built.join(architecture) };
 
     let mut host = wine.host(bits);
     refuses_insecure_files(&cluster, &wine, &mut host);
@@ -65,8 +66,9 @@ fn refuses_insecure_files(cluster: &Cluster, wine: &Wine, host: &mut Host) {
         ("web", 0o644, "the group Everyone may read the password file"),
         ("client.key", 0o644, "the group Everyone may read the key file"),
     ] {
-        let set =
-            |mode| fs::set_permissions(cluster.site().path(name), fs::Permissions::from_mode(mode));
+        let set = |mode| {
+            fs::set_permissions(cluster.installation().path(name), fs::Permissions::from_mode(mode))
+        };
         set(mode).unwrap();
         assert_eq!(host.call("open ec"), Err(NTE_PROVIDER_DLL_FAIL), "{name}");
         let output =
@@ -130,15 +132,18 @@ fn logs_in_by_credential_manager(cluster: &Cluster, mut host: Host) {
     // A new password ends the user's sessions. The open key continues with the new credential.
     let password = "ein neues Paßwort für web";
     host.call(&format!("credential web {password}")).unwrap();
-    write_private(&cluster.site().path("new"), password);
-    cluster.site().as_user("alice", "user change-password web --new-password-file new").success();
+    write_private(&cluster.installation().path("new"), password);
+    cluster
+        .installation()
+        .as_user("alice", "user change-password web --new-password-file new")
+        .success();
     host.call("threads").unwrap();
     host.assert_signs(cluster, "pkcs1");
     host.end();
 }
 
 fn write_settings(cluster: &Cluster, lines: &str) -> PathBuf {
-    let log = wine_path(&cluster.site().path("ksp.log"));
+    let log = wine_path(&cluster.installation().path("ksp.log"));
     cluster.write_settings(&format!("log = '{log}'\ntimeout = '20s'\n{lines}"))
 }
 

@@ -124,6 +124,7 @@ impl Connection {
                 Ok(grant) => {
                     self.token_serial = Some(identity.on_login(grant, Instant::now()).serial);
                     if permit.is_some() {
+                        // A password login created a new session, which this process must log out.
                         identity.mark_own_session();
                     }
                     return Ok(());

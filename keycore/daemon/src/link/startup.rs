@@ -58,7 +58,8 @@ impl StoreLink {
 }
 
 impl State {
-    /// Whether waiting longer would not bring the copy up to date.
+    /// Whether waiting longer would not bring the copy up to date. A problem is not final while the
+    /// link is still discovering the other machines (`is_settling`).
     fn is_stuck(&self) -> bool {
         self.unreachable.is_some()
             || self.is_excluded

@@ -11,7 +11,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 use crate::error::StoreError;
 use crate::sqlite::error::store_error;
 use crate::sqlite::permissions::{check_directory, check_file, create_and_check};
-use crate::sqlite::schema::{create, index_changes, inspect, is_store};
+use crate::sqlite::schema::{create, create_changes_index, inspect, is_store};
 
 /// How long an operation waits for another process's commit. A commit takes milliseconds.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     if is_empty {
         create(&mut db, path)?;
     }
-    index_changes(&mut db).map_err(map_error)?;
+    create_changes_index(&mut db).map_err(map_error)?;
     Ok(db)
 }
 

@@ -114,7 +114,7 @@ pub(super) fn create(db: &mut Connection, path: &Path) -> Result<(), StoreError>
 }
 
 /// Creates the index of changes, which stores of older versions lack.
-pub(super) fn index_changes(db: &mut Connection) -> Result<(), rusqlite::Error> {
+pub(super) fn create_changes_index(db: &mut Connection) -> Result<(), rusqlite::Error> {
     let exists = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'records_by_change')";
     if db.query_row(exists, [], |row| row.get(0))? {
         return Ok(());

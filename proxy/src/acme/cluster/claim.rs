@@ -12,12 +12,12 @@ use crate::signing::SharedObjects;
 
 /// A site's object as this proxy last wrote it. Each write is a compare-and-swap on that version,
 /// so a proxy that has lost its claim can't write, whatever its clock says. All methods block.
-pub(in crate::acme) struct Claim {
+pub(in crate::acme) struct OrderClaim {
     objects: Arc<dyn SharedObjects>,
     written: Mutex<ObjectInfo>,
 }
 
-impl Claim {
+impl OrderClaim {
     /// Claims a site if it is due, by postponing it by `lease`. Also returns whether its renewal is
     /// forced.
     pub(super) fn take(
@@ -75,15 +75,15 @@ impl Claim {
     }
 }
 
-impl PartialEq for Claim {
+impl PartialEq for OrderClaim {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
     }
 }
 
-impl Eq for Claim {}
+impl Eq for OrderClaim {}
 
-impl fmt::Debug for Claim {
+impl fmt::Debug for OrderClaim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Claim(…)")
     }

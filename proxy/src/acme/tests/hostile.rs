@@ -22,7 +22,7 @@ use crate::acme::site::ATTEMPT_TIMEOUT;
 async fn successful_order_installs_a_certificate_and_sets_a_cooldown() {
     // The CA gives another account URL each time.
     let mut fixture = Fixture::new(on_path("/account", |_, request| {
-        let url = format!("{}/account/{}", request.base, request.times);
+        let url = format!("{}/account/{}", request.base, request.count);
         CaResponse::new(200, "{}").with("location", url)
     }))
     .await;
@@ -39,7 +39,7 @@ async fn successful_order_installs_a_certificate_and_sets_a_cooldown() {
     // There is nothing to do now.
     let requests = fixture.authority.requests();
     assert!(fixture.attempt().await.is_empty());
-    assert_eq!(fixture.authority.times("POST /order"), 1);
+    assert_eq!(fixture.authority.request_count("POST /order"), 1);
     assert!(fixture.authority.requests() <= requests + 1);
 }
 
@@ -52,8 +52,11 @@ async fn stalled_order_times_out_and_is_abandoned() {
         });
         let mut fixture = Fixture::new(respond).await.with_attempt_timeout(short);
         fixture.assert_fails_twice("the order did not complete within 1.5s").await;
-        assert_eq!(fixture.authority.times("POST /order"), 1, "the order is resumed");
-        assert!(fixture.authority.times("POST /order/1") <= 8, "there are pauses between polls");
+        assert_eq!(fixture.authority.request_count("POST /order"), 1, "the order is resumed");
+        assert!(
+            fixture.authority.request_count("POST /order/1") <= 8,
+            "there are pauses between polls"
+        );
         fixture.assert_fails("the order did not complete within").await;
         assert_eq!(fixture.progress.order, None, "the order is abandoned");
     }
@@ -81,7 +84,7 @@ async fn missing_order_is_replaced() {
         "/order/1" if is_gone.load(Ordering::Relaxed) => {
             Some(CaResponse::problem(404, "malformed", "no such order"))
         }
-        "/order/1" if request.times <= 4 => {
+        "/order/1" if request.count <= 4 => {
             Some(CaResponse::json(&good_ca.order(request, "processing")))
         }
         _ => None,
@@ -98,13 +101,13 @@ async fn missing_order_is_replaced() {
         "{lines:#?}"
     );
     assert_ne!(fixture.certificate(), fixture.before);
-    assert_eq!(fixture.authority.times("POST /order"), 2);
+    assert_eq!(fixture.authority.request_count("POST /order"), 2);
     // All orders vanish.
     let respond =
         on_path("/order/1", |_, _| CaResponse::problem(404, "malformed", "no such order"));
     let mut fixture = Fixture::new(respond).await;
     fixture.assert_fails_twice("the CA responded: no such order (malformed)").await;
-    assert_eq!(fixture.authority.times("POST /order"), 2, "one for each attempt");
+    assert_eq!(fixture.authority.request_count("POST /order"), 2, "one for each attempt");
 }
 
 #[tokio::test]
@@ -228,8 +231,8 @@ async fn redirections_are_not_followed() {
             let mut fixture = Fixture::new(respond).await;
             fixture.assert_fails_twice("the CA responded: status 302").await;
             assert_eq!(
-                fixture.authority.times("POST /elsewhere")
-                    + fixture.authority.times("GET /elsewhere"),
+                fixture.authority.request_count("POST /elsewhere")
+                    + fixture.authority.request_count("GET /elsewhere"),
                 0
             );
         }
@@ -334,7 +337,7 @@ async fn bad_nonce_retries_are_limited() {
     let respond = on_path("/account", |_, _| CaResponse::problem(400, "badNonce", "again"));
     let mut fixture = Fixture::new(respond).await;
     fixture.assert_fails_twice("the CA responded: again (badNonce)").await;
-    assert_eq!(fixture.authority.times("POST /account"), 20, "ten for each attempt");
+    assert_eq!(fixture.authority.request_count("POST /account"), 20, "ten for each attempt");
 }
 
 #[tokio::test]
@@ -401,7 +404,7 @@ async fn problem_documents_cannot_forge_or_flood_log_lines() {
         fixture.assert_fails_twice("the CA responded: it began well").await;
     }
     let respond = on_path("/authorization/0", move |_, request| {
-        let status = if request.times % 2 == 1 { "pending" } else { "invalid" };
+        let status = if request.count % 2 == 1 { "pending" } else { "invalid" };
         let mut authorization = GoodCa::authorization(request, GoodCa::NAMES[0], status);
         authorization["challenges"][2]["error"] = problem.clone();
         CaResponse::json(&authorization)
@@ -453,7 +456,7 @@ async fn only_ordered_identifiers_are_validated() {
     for (change, reason) in changes {
         let mut fixture = Fixture::new(authorization(change)).await;
         fixture.assert_fails_twice(reason).await;
-        assert_eq!(fixture.authority.times("POST /challenge"), 0);
+        assert_eq!(fixture.authority.request_count("POST /challenge"), 0);
         assert_eq!(fixture.keys.generated(), 3, "no challenge key was generated");
     }
     let respond = on_path("/order/1", |good_ca, request| {
@@ -462,7 +465,7 @@ async fn only_ordered_identifiers_are_validated() {
     });
     let mut fixture = Fixture::new(respond).await;
     fixture.assert_fails_twice("not ordered: 5000 authorizations").await;
-    assert_eq!(fixture.authority.times("POST /authorization/0"), 0);
+    assert_eq!(fixture.authority.request_count("POST /authorization/0"), 0);
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ async fn no_certificate_is_ordered_for_an_imported_or_extractable_key() {
         let label = fixture.site.key_label(&fixture.client.settings).unwrap();
         fixture.keys.remove_attribute(&label, attribute);
         fixture.assert_fails("was imported or is extractable, so no certificate is ordered").await;
-        assert_eq!(fixture.authority.times("POST /order"), 0);
+        assert_eq!(fixture.authority.request_count("POST /order"), 0);
 
         fixture.keys.remove(&label);
         fixture.attempt().await;

@@ -35,7 +35,7 @@ pub(super) struct CaRequest {
     pub(super) base: String,
     pub(super) path: String,
     /// How many times this path was requested, including this request.
-    pub(super) times: usize,
+    pub(super) count: usize,
     /// The signed payload, as JSON; null for POST-as-GET.
     pub(super) payload: Value,
 }
@@ -181,7 +181,7 @@ impl MockCa {
     }
 
     /// Returns how many times it received this request, such as `"POST /order"`.
-    pub(super) fn times(&self, what: &str) -> usize {
+    pub(super) fn request_count(&self, what: &str) -> usize {
         self.log.lock().unwrap().iter().filter(|line| *line == what).count()
     }
 
@@ -206,12 +206,12 @@ async fn serve(
         payload.and_then(|payload| serde_json::from_slice(&payload).ok()).unwrap_or_default();
     let path = head.uri.path().to_owned();
     let line = format!("{} {path}", head.method);
-    let times = {
+    let count = {
         let mut log = log.lock().unwrap();
         log.push(line.clone());
         log.iter().filter(|seen| **seen == line).count()
     };
-    let CaResponse { status, headers, content } = answer(&CaRequest { base, path, times, payload });
+    let CaResponse { status, headers, content } = answer(&CaRequest { base, path, count, payload });
     if matches!(content, Content::Never) {
         return std::future::pending().await;
     }

@@ -40,7 +40,7 @@ async fn invalid_order_is_replaced_whatever_its_error() {
         fixture.assert_fails("the CA marked the order as invalid: oh").await;
         assert_eq!(fixture.progress.order, None, "an invalid order is not resumed");
         assert!(obtained_certificate(&fixture.attempt().await));
-        assert_eq!(fixture.authority.times("POST /order"), 2);
+        assert_eq!(fixture.authority.request_count("POST /order"), 2);
     }
 }
 
@@ -55,7 +55,7 @@ fn busy(
             Some(CaResponse::new(503, "<html>busy</html>").with("retry-after", "7200"))
         }
         // The order is done at the third request.
-        "/order/1" if request.times < 3 => {
+        "/order/1" if request.count < 3 => {
             Some(CaResponse::json(&good_ca.order(request, "processing")))
         }
         _ => None,
@@ -78,7 +78,7 @@ async fn busy_ca_keeps_the_order_and_retry_after_is_respected() {
         assert_eq!(fixture.progress.order, order, "{path}");
         let pause = fixture.progress.pause(SystemTime::now());
         assert!((7190..=7200).contains(&pause.as_secs()), "{path}: {pause:?}");
-        assert_eq!(fixture.authority.times("POST /order"), 1, "{path}");
+        assert_eq!(fixture.authority.request_count("POST /order"), 1, "{path}");
     }
 }
 
@@ -145,7 +145,7 @@ async fn slow_clock_does_not_cause_a_second_order() {
     fixture.assert_fails_twice("is not valid now").await;
     clock_ok.store(true, Ordering::Relaxed);
     assert!(obtained_certificate(&fixture.attempt().await));
-    assert_eq!(fixture.authority.times("POST /order"), 1);
+    assert_eq!(fixture.authority.request_count("POST /order"), 1);
 }
 
 /// Suggests immediate renewal for each of the first `orders` certificates.
@@ -252,7 +252,7 @@ async fn first_host_is_the_common_name_unless_the_ca_rejects_it() {
         .await;
         assert!(obtained_certificate(&fixture.attempt().await));
         assert_eq!(*seen.lock().unwrap(), if refuses { vec![true, false] } else { vec![true] });
-        assert_eq!(fixture.authority.times("POST /order"), 1);
+        assert_eq!(fixture.authority.request_count("POST /order"), 1);
     }
 }
 
@@ -295,7 +295,7 @@ async fn directories(client: &Arc<AcmeClient>) -> Vec<Result<Arc<Directory>, Acm
 async fn sites_share_one_directory_fetch_even_if_it_fails() {
     let Fixture { client, authority, .. } = Fixture::new(|_: &GoodCa, _: &CaRequest| None).await;
     assert!(directories(&Arc::new(client)).await.iter().all(Result::is_ok));
-    assert_eq!(authority.times("GET /directory"), 1);
+    assert_eq!(authority.request_count("GET /directory"), 1);
 
     for (retry_after, is_refetched) in [("3600", false), ("0", true)] {
         let respond = on_path("/directory", move |_, _| {
@@ -310,8 +310,8 @@ async fn sites_share_one_directory_fetch_even_if_it_fails() {
             })
         };
         assert!(directories(&client).await.iter().all(failed));
-        assert_eq!(authority.times("GET /directory"), 1);
+        assert_eq!(authority.request_count("GET /directory"), 1);
         assert!(directories(&client).await.iter().all(failed));
-        assert_eq!(authority.times("GET /directory"), 1 + usize::from(is_refetched));
+        assert_eq!(authority.request_count("GET /directory"), 1 + usize::from(is_refetched));
     }
 }

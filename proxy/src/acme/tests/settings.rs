@@ -59,7 +59,7 @@ async fn an_unknown_profile_is_reported_by_check_and_not_ordered() {
     fixture.client.settings.profile = Some("short".to_owned());
     fixture.progress = fixture.client.progress(&fixture.site).await;
     fixture.assert_fails(expected).await;
-    assert_eq!(fixture.authority.times("POST /order"), 0);
+    assert_eq!(fixture.authority.request_count("POST /order"), 0);
 }
 
 #[tokio::test]

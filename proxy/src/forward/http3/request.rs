@@ -41,6 +41,7 @@ pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvSt
                 responder.body = body;
                 if let Some(upload) = &upload {
                     upload.violation.get().cloned().map_or(Ok(()), Err)?;
+                    // The stream has a response, so a later reset doesn't count as abuse.
                     upload.is_accounted_for.set(true);
                 }
                 shared.guard.borrow_mut().answered();

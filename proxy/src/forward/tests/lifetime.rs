@@ -123,7 +123,7 @@ fn a_drain_finishes_requests_and_accepts_no_more() {
             };
             let response = spawn_local(response);
             request_received.await.unwrap();
-            proxy.handle.request();
+            proxy.shutdown_handle.request();
             for (client, task) in idle {
                 drop(client);
                 task.await.unwrap();
@@ -152,7 +152,7 @@ fn a_response_without_end_is_cut_off_after_the_drain() {
         client.write_all(GET.as_bytes()).await.unwrap();
         assert!(client.read(&mut [0; 4096]).await.unwrap() > 0);
         let start = Instant::now();
-        proxy.handle.request();
+        proxy.shutdown_handle.request();
         while client.read(&mut [0; 4096]).await.is_ok_and(|count| count > 0) {}
         task.await.unwrap();
         assert!(start.elapsed() >= timeouts.drain);
@@ -170,7 +170,7 @@ fn a_drain_closes_idle_connections_at_once() {
         let count = client.read(&mut answer).await.unwrap();
         assert!(answer[..count].starts_with(b"HTTP/1.1 200 OK"));
         let (fresh, fresh_task) = proxy.connect(Protocol::Http1);
-        proxy.handle.request();
+        proxy.shutdown_handle.request();
         task.await.unwrap();
         fresh_task.await.unwrap();
         drop(fresh);

@@ -116,7 +116,7 @@ fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
         head(&mut client).await;
         client.read_exact(&mut [0; 5]).await.unwrap();
         let start = tokio::time::Instant::now();
-        proxy.handle.request();
+        proxy.shutdown_handle.request();
         // The client keeps sending, so the connection isn't idle.
         while client.write_all(b"still here").await.is_ok()
             && client.read(&mut [0; 10]).await.is_ok_and(|n| n > 0)

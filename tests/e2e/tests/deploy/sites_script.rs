@@ -3,27 +3,27 @@
 use std::fs;
 use std::path::Path;
 
-use hsm_e2e::{CommandOutput, Site, SiteOptions, binary, run, tool};
+use hsm_e2e::{CommandOutput, Installation, InstallationOptions, binary, run, tool};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart/scripts/sites.sh");
 
-fn cluster() -> Site {
-    let site = Site::start(SiteOptions::default());
-    site.initialize();
-    site
+fn cluster() -> Installation {
+    let installation = Installation::start(InstallationOptions::default());
+    installation.initialize();
+    installation
 }
 
-fn script_as(site: &Site, user: &str, arguments: &str) -> CommandOutput {
+fn script_as(installation: &Installation, user: &str, arguments: &str) -> CommandOutput {
     let programs = binary("hsm").parent().unwrap().display().to_string();
-    let mut command = site.command(Path::new("timeout"), &["100", "sh", SCRIPT]);
-    command.args(arguments.split(' ')).env("SITE_USER", user).env("SECRETS", site.path(""));
+    let mut command = installation.command(Path::new("timeout"), &["100", "sh", SCRIPT]);
+    command.args(arguments.split(' ')).env("SITE_USER", user).env("SECRETS", installation.path(""));
     command.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()));
     // With one replica, each command sees the result of the previous one at once.
-    run(command.env("HSM_ENGINES", site.socket(0)))
+    run(command.env("HSM_ENGINES", installation.socket(0)))
 }
 
-fn script(site: &Site, arguments: &str) -> CommandOutput {
-    script_as(site, "web", arguments)
+fn script(installation: &Installation, arguments: &str) -> CommandOutput {
+    script_as(installation, "web", arguments)
 }
 
 #[track_caller]
@@ -31,133 +31,149 @@ fn assert_fails(output: &CommandOutput, expected: &str) {
     assert!(output.code == Some(65) && output.stdout.contains(expected), "{output:?}");
 }
 
-fn openssl(site: &Site, arguments: &str) {
+fn openssl(installation: &Installation, arguments: &str) {
     let arguments: Vec<_> = arguments.split(' ').collect();
-    run(&mut site.command(&tool::require("openssl"), &arguments)).success();
+    run(&mut installation.command(&tool::require("openssl"), &arguments)).success();
 }
 
 /// Creates `other.key` and `other.pem`, a CA outside the engines.
-fn create_other_ca(site: &Site) {
-    openssl(site, "genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-256 -out other.key");
-    openssl(site, "req -x509 -key other.key -subj /CN=other -out other.pem");
+fn create_other_ca(installation: &Installation) {
+    openssl(installation, "genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-256 -out other.key");
+    openssl(installation, "req -x509 -key other.key -subj /CN=other -out other.pem");
 }
 
 /// Creates the CA as earlier versions did, and returns its certificate.
-fn create_old_ca(site: &Site) -> String {
-    site.as_user("ca", "key generate-asymmetric-pair ec --curve p384 --label site-ca").success();
+fn create_old_ca(installation: &Installation) -> String {
+    installation
+        .as_user("ca", "key generate-asymmetric-pair ec --curve p384 --label site-ca")
+        .success();
     let init =
         ["cert", "ca-init", "--key", "site-ca", "--cn", "hsm-proxy sites", "--out", "old.pem"];
-    site.as_user("ca", &init[..]).success();
-    fs::read_to_string(site.path("old.pem")).unwrap()
+    installation.as_user("ca", &init[..]).success();
+    fs::read_to_string(installation.path("old.pem")).unwrap()
 }
 
 /// Stores a file as an object of the user web, as a compromised proxy could.
-fn plant(site: &Site, label: &str, file: &str) {
-    site.as_user("web", &format!("object create --label {label} --file {file}")).success();
+fn plant(installation: &Installation, label: &str, file: &str) {
+    installation.as_user("web", &format!("object create --label {label} --file {file}")).success();
 }
 
-fn delete(site: &Site, label: &str) {
-    site.as_user("web", &format!("object delete {label} --yes")).success();
+fn delete(installation: &Installation, label: &str) {
+    installation.as_user("web", &format!("object delete {label} --yes")).success();
 }
 
 #[test]
 fn the_ca_certificate_moves_to_the_user_ca_and_web_cannot_replace_it() {
-    let site = cluster();
-    let old = create_old_ca(&site);
-    plant(&site, "site-ca", "old.pem");
-    script(&site, "issue www www-1 a.test").success();
-    assert_eq!(site.as_user("ca", "object show site-ca").success(), old);
-    assert!(!site.as_user("web", "object list").success().contains("site-ca"));
+    let installation = cluster();
+    let old = create_old_ca(&installation);
+    plant(&installation, "site-ca", "old.pem");
+    script(&installation, "issue www www-1 a.test").success();
+    assert_eq!(installation.as_user("ca", "object show site-ca").success(), old);
+    assert!(!installation.as_user("web", "object list").success().contains("site-ca"));
 
-    create_other_ca(&site);
-    plant(&site, "site-ca", "other.pem");
-    assert!(script(&site, "issue www www-1 a.test").success().contains("warning: ignoring"));
-    script(&site, "fetch site-ca ca.pem").success();
-    assert_eq!(fs::read_to_string(site.path("ca.pem")).unwrap(), old);
-    script(&site, "fetch www-1 www.pem").success();
-    openssl(&site, "verify -CAfile ca.pem www.pem");
+    create_other_ca(&installation);
+    plant(&installation, "site-ca", "other.pem");
+    assert!(
+        script(&installation, "issue www www-1 a.test").success().contains("warning: ignoring")
+    );
+    script(&installation, "fetch site-ca ca.pem").success();
+    assert_eq!(fs::read_to_string(installation.path("ca.pem")).unwrap(), old);
+    script(&installation, "fetch www-1 www.pem").success();
+    openssl(&installation, "verify -CAfile ca.pem www.pem");
 }
 
 #[test]
 fn a_forged_ca_certificate_is_not_migrated() {
-    let site = cluster();
-    create_old_ca(&site);
-    create_other_ca(&site);
+    let installation = cluster();
+    create_old_ca(&installation);
+    create_other_ca(&installation);
     // The second forgery has the CA's public key, but not its signature.
-    site.as_user("ca", "key public site-ca --out ca.pub").success();
-    fs::write(site.path("extensions"), "basicConstraints=CA:TRUE").unwrap();
+    installation.as_user("ca", "key public site-ca --out ca.pub").success();
+    fs::write(installation.path("extensions"), "basicConstraints=CA:TRUE").unwrap();
     let forge = "x509 -new -subj /CN=other -key other.key -force_pubkey ca.pub -extfile extensions";
-    openssl(&site, &format!("{forge} -out forged.pem"));
+    openssl(&installation, &format!("{forge} -out forged.pem"));
     for file in ["other.pem", "forged.pem"] {
-        plant(&site, "site-ca", file);
-        assert_fails(&script(&site, "issue www www-1 a.test"), "failed its check");
-        assert!(!site.as_user("ca", "object list").success().contains("site-ca"));
-        delete(&site, "site-ca");
+        plant(&installation, "site-ca", file);
+        assert_fails(&script(&installation, "issue www www-1 a.test"), "failed its check");
+        assert!(!installation.as_user("ca", "object list").success().contains("site-ca"));
+        delete(&installation, "site-ca");
     }
     // Clients that have the original certificate accept what is issued afterwards.
-    script(&site, "issue www www-1 a.test").success();
-    script(&site, "fetch www-1 www.pem").success();
-    openssl(&site, "verify -CAfile old.pem www.pem");
+    script(&installation, "issue www www-1 a.test").success();
+    script(&installation, "fetch www-1 www.pem").success();
+    openssl(&installation, "verify -CAfile old.pem www.pem");
 }
 
 #[test]
 fn keys_that_may_have_a_copy_are_not_certified() {
-    let site = cluster();
-    create_other_ca(&site);
+    let installation = cluster();
+    create_other_ca(&installation);
     let generate = "key generate-asymmetric-pair ec --curve p256";
-    site.as_user("web", "key import --usage tls-server --label imported --file other.key")
+    installation
+        .as_user("web", "key import --usage tls-server --label imported --file other.key")
         .success();
-    site.as_user("web", &format!("{generate} --label exported --with extractable")).success();
-    site.as_user("web", "key set-attribute exported --off extractable").success();
+    installation
+        .as_user("web", &format!("{generate} --label exported --with extractable"))
+        .success();
+    installation.as_user("web", "key set-attribute exported --off extractable").success();
     for key in ["imported", "exported"] {
-        assert_fails(&script(&site, &format!("issue {key} shop-1 a.test")), "a copy may exist");
+        assert_fails(
+            &script(&installation, &format!("issue {key} shop-1 a.test")),
+            "a copy may exist",
+        );
     }
-    assert!(!site.as_user("web", "object list").success().contains("shop-1"));
+    assert!(!installation.as_user("web", "object list").success().contains("shop-1"));
 }
 
 #[test]
 #[ignore = "slow"]
 fn certificates_found_by_their_label_are_checked() {
-    let site = cluster();
-    create_other_ca(&site);
-    script(&site, "issue www www-1 a.test").success();
-    script(&site, "fetch site-ca ca.pem").success();
-    script(&site, "fetch www-1 other-host.pem").success();
-    site.as_user("web", "cert csr --key www --dns b.test --out www.csr").success();
+    let installation = cluster();
+    create_other_ca(&installation);
+    script(&installation, "issue www www-1 a.test").success();
+    script(&installation, "fetch site-ca ca.pem").success();
+    script(&installation, "fetch www-1 other-host.pem").success();
+    installation.as_user("web", "cert csr --key www --dns b.test --out www.csr").success();
     let sign = "x509 -req -in www.csr -CA other.pem -CAkey other.key -copy_extensions copy";
-    openssl(&site, &format!("{sign} -out other-issuer.pem"));
-    site.as_user("web", "key import --usage tls-server --label imported --file other.key")
+    openssl(&installation, &format!("{sign} -out other-issuer.pem"));
+    installation
+        .as_user("web", "key import --usage tls-server --label imported --file other.key")
         .success();
-    site.as_user("web", "cert csr --key imported --dns b.test --out imported.csr").success();
+    installation
+        .as_user("web", "cert csr --key imported --dns b.test --out imported.csr")
+        .success();
     let issue = "cert issue --csr imported.csr --issuer ca.pem --issuer-key site-ca";
-    site.as_user("ca", &format!("{issue} --out imported.pem")).success();
+    installation.as_user("ca", &format!("{issue} --out imported.pem")).success();
     for (file, expected) in [
         ("other-host.pem", "is not for b.test"),
         ("other-issuer.pem", "not issued by this CA"),
         ("imported.pem", "a copy may exist"),
     ] {
-        plant(&site, "www-2", file);
-        assert_fails(&script(&site, "issue www www-2 b.test"), expected);
-        delete(&site, "www-2");
+        plant(&installation, "www-2", file);
+        assert_fails(&script(&installation, "issue www www-2 b.test"), expected);
+        delete(&installation, "www-2");
     }
 
-    plant(&site, "www-2", "imported.pem");
-    assert_fails(&script(&site, "fetch www-2 served.pem"), "a copy may exist");
-    let both = ["other-host.pem", "imported.pem"].map(|file| fs::read(site.path(file)).unwrap());
-    fs::write(site.path("both.pem"), both.concat()).unwrap();
-    site.as_user("web", "object create --class data --label www-3 --file both.pem").success();
-    assert_fails(&script(&site, "fetch www-3 served.pem"), "more than one certificate");
-    assert!(!site.path("served.pem").exists());
+    plant(&installation, "www-2", "imported.pem");
+    assert_fails(&script(&installation, "fetch www-2 served.pem"), "a copy may exist");
+    let both =
+        ["other-host.pem", "imported.pem"].map(|file| fs::read(installation.path(file)).unwrap());
+    fs::write(installation.path("both.pem"), both.concat()).unwrap();
+    installation
+        .as_user("web", "object create --class data --label www-3 --file both.pem")
+        .success();
+    assert_fails(&script(&installation, "fetch www-3 served.pem"), "more than one certificate");
+    assert!(!installation.path("served.pem").exists());
 }
 
 #[test]
 fn the_key_of_the_kms_proxy_is_out_of_the_reach_of_web() {
-    let site = cluster();
-    fs::copy(site.path("ca"), site.path("kmsproxy")).unwrap();
+    let installation = cluster();
+    fs::copy(installation.path("ca"), installation.path("kmsproxy")).unwrap();
     let create = "user create kmsproxy --role crypto-user --new-password-file kmsproxy";
-    site.as_user("alice", create).success();
-    script_as(&site, "kmsproxy", "issue hsm-kms hsm-kms-1 kms.test").success();
-    script_as(&site, "kmsproxy", "fetch hsm-kms-1 kms.pem").success();
-    site.as_user("kmsproxy", "cert check --file kms.pem --key hsm-kms").success();
-    assert_eq!(site.as_user("web", "cert check --file kms.pem").code, Some(65));
+    installation.as_user("alice", create).success();
+    script_as(&installation, "kmsproxy", "issue hsm-kms hsm-kms-1 kms.test").success();
+    script_as(&installation, "kmsproxy", "fetch hsm-kms-1 kms.pem").success();
+    installation.as_user("kmsproxy", "cert check --file kms.pem --key hsm-kms").success();
+    assert_eq!(installation.as_user("web", "cert check --file kms.pem").code, Some(65));
 }

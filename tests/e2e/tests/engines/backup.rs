@@ -5,24 +5,24 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use hsm_e2e::needle::forms;
-use hsm_e2e::{ExternalKey, Site, SiteOptions, binary, files, run, tool, wait};
+use hsm_e2e::needle::encodings;
+use hsm_e2e::{ExternalKey, Installation, InstallationOptions, binary, files, run, tool, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Engines with their own unseal secret.
-fn start(unseal: &str, backup: &str) -> Site {
-    Site::start(SiteOptions {
+fn start(unseal: &str, backup: &str) -> Installation {
+    Installation::start(InstallationOptions {
         unseal: Some(unseal),
         configuration: backup,
-        ..SiteOptions::default()
+        ..InstallationOptions::default()
     })
 }
 
-fn initialize(site: &Site) {
-    site.initialize();
+fn initialize(installation: &Installation) {
+    installation.initialize();
 }
 
 /// Generates a backup identity. Returns its shares and a `[backup]` table with its recipient.
@@ -68,7 +68,8 @@ fn a_restore_lists_uids_with_passwordless_login() {
         assert_eq!(restored.json()["data"]["peer_logins"], expected);
     }
     // A sealed engine can't list its users.
-    let new = Site::start(SiteOptions { unseal: None, ..SiteOptions::default() });
+    let new =
+        Installation::start(InstallationOptions { unseal: None, ..InstallationOptions::default() });
     let restored = new.hsm(&format!("{restore} --custodians 2/3"));
     assert_eq!(restored.code, Some(0), "{}", restored.stdout);
     assert!(restored.stderr.contains("PEER UID of hsm user list"), "{}", restored.stderr);
@@ -202,7 +203,7 @@ fn backups_leak_no_plaintext_secrets() {
         ("the new unseal secret", b"the unseal secret of the new engines"),
     ]
     .into_iter()
-    .flat_map(|(name, secret)| forms(name, secret))
+    .flat_map(|(name, secret)| encodings(name, secret))
     .collect();
     let no_hits: [String; 0] = [];
     let old_state = old.path("state");
@@ -223,13 +224,13 @@ fn killing_an_engine_leaves_no_partial_backup() {
     let offsite = tempfile::tempdir().unwrap();
     let backups = offsite.path().join("backups");
     let (shares, backup) = keygen(offsite.path(), &backups);
-    let site = start("the unseal secret of these engines\n", &backup);
-    initialize(&site);
-    site.generate_keys(400);
+    let installation = start("the unseal secret of these engines\n", &backup);
+    initialize(&installation);
+    installation.generate_keys(400);
     let mut interrupted_backups = 0;
     for round in 0..8 {
         let arguments = ["--user", "alice", "--password-file", "alice", "backup", "create"];
-        let mut create = site.hsm_at(&[0, 1], &arguments);
+        let mut create = installation.hsm_at(&[0, 1], &arguments);
         let mut create = create.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let started = Instant::now();
         // The file grows during a backup, so in each round the engine is killed at another size.
@@ -249,20 +250,20 @@ fn killing_an_engine_leaves_no_partial_backup() {
             }
             std::hint::spin_loop();
         }
-        let killed = [0, 1].map(|replica| (replica, site.kill(replica)));
+        let killed = [0, 1].map(|replica| (replica, installation.kill(replica)));
         interrupted_backups += u32::from(size().is_some());
         create.wait().unwrap();
         for (replica, pid) in killed {
-            site.await_replacement(replica, pid);
+            installation.await_replacement(replica, pid);
         }
     }
-    let complete = site.json("alice", "backup create");
-    let listed = site.json("alice", "backup list");
+    let complete = installation.json("alice", "backup create");
+    let listed = installation.json("alice", "backup list");
     assert_eq!(listed["damaged"].as_array().map(Vec::len), Some(0), "{listed}");
     for backup in listed["backups"].as_array().unwrap() {
         let file = backups.join(backup["name"].as_str().unwrap()).display().to_string();
         let verify = ["backup", "verify", &file, "--share", &shares[0], "--share", &shares[1]];
-        site.as_user("alice", &verify).success();
+        installation.as_user("alice", &verify).success();
     }
     assert_eq!(complete["keys"], 400);
     assert!(interrupted_backups > 0, "no backup was under way when an engine was killed");
@@ -273,13 +274,14 @@ fn killing_an_engine_leaves_no_partial_backup() {
 fn scheduled_backups_are_made_automatically() {
     let offsite = tempfile::tempdir().unwrap();
     let (_, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
-    let site = start("the unseal secret of these engines\n", &backup.replace("never", "24h"));
-    initialize(&site);
+    let installation =
+        start("the unseal secret of these engines\n", &backup.replace("never", "24h"));
+    initialize(&installation);
     let created = wait::until("a backup exists", TIMEOUT, || {
-        site.json("alice", "backup list")["backups"].as_array()?.first().cloned()
+        installation.json("alice", "backup list")["backups"].as_array()?.first().cloned()
     });
     let health = wait::until("the engines report the backup", TIMEOUT, || {
-        let info = site.json("alice", "cluster info");
+        let info = installation.json("alice", "cluster info");
         Some(info["engines"][0]["backups"].clone())
             .filter(|health| health["name"] == created["name"])
     });
@@ -298,18 +300,19 @@ fn measure_a_backup_of_many_keys() {
     let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let share_args = ["--share", &shares[0], "--share", &shares[1]];
     let unseal = Some("the unseal secret of the old engines\n");
-    let mut old = Site::start(SiteOptions {
+    let mut old = Installation::start(InstallationOptions {
         parent: Some(&parent),
         unseal,
         configuration: &backup,
-        ..SiteOptions::default()
+        ..InstallationOptions::default()
     });
     initialize(&old);
     old.generate_keys(keys);
     old.stop_engines(Signal::TERM);
     old.start_engines();
-    let peak =
-        |site: &Site| [0, 1].into_iter().map(|replica| peak_kib(site.pid(replica))).max().unwrap();
+    let peak = |installation: &Installation| {
+        [0, 1].into_iter().map(|replica| peak_kib(installation.pid(replica))).max().unwrap()
+    };
     let before = peak(&old);
     let started = Instant::now();
     let created = old.json("alice", "--timeout 3600 backup create");

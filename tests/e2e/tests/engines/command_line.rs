@@ -4,7 +4,7 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::{Arguments, Site, SiteOptions, run, tool, wait, write_private};
+use hsm_e2e::{Arguments, Installation, InstallationOptions, run, tool, wait, write_private};
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{Random, Secret, UserName};
@@ -12,9 +12,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 /// A cluster with its users.
-fn active_cluster() -> Site {
+fn active_cluster() -> Installation {
     let unseal = Some("an unseal secret for this test\n");
-    let cluster = Site::start(SiteOptions { unseal, ..SiteOptions::default() });
+    let cluster =
+        Installation::start(InstallationOptions { unseal, ..InstallationOptions::default() });
     cluster.initialize();
     cluster
 }

@@ -2,16 +2,16 @@
 
 use std::os::unix::fs::symlink;
 
-use hsm_e2e::{CommandOutput, Site, SiteOptions, run, tool, write_private};
+use hsm_e2e::{CommandOutput, Installation, InstallationOptions, run, tool, write_private};
 
 /// A cluster with its users.
-fn active_cluster() -> Site {
-    let cluster = Site::start(SiteOptions::default());
+fn active_cluster() -> Installation {
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     cluster
 }
 
-fn as_user(cluster: &Site, user: &str, line: &str) -> CommandOutput {
+fn as_user(cluster: &Installation, user: &str, line: &str) -> CommandOutput {
     cluster.as_user(user, &line.split(' ').collect::<Vec<_>>())
 }
 

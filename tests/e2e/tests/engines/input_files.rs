@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use hsm_e2e::{Program, Site, SiteOptions, address, binary, self_signed, tool};
+use hsm_e2e::{Installation, InstallationOptions, Program, address, binary, self_signed, tool};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
 /// A valid proxy site, to which each case adds settings.
@@ -34,7 +34,7 @@ const COMMANDS: [&str; 17] = [
 ];
 
 /// Returns configurations of the proxy, with `FILE` for the file under test.
-fn configurations(cluster: &Site) -> Vec<String> {
+fn configurations(cluster: &Installation) -> Vec<String> {
     let hsm = |password: &str| {
         format!(
             "[hsm]\nengines = [{:?}]\nuser = \"web\"\npassword-file = \"{password}\"\n",
@@ -57,7 +57,7 @@ fn configurations(cluster: &Site) -> Vec<String> {
 
 #[test]
 fn a_fifo_or_a_device_is_rejected_by_every_program() {
-    let cluster = Site::start(SiteOptions::default());
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     self_signed(&tool::require("openssl"), &cluster.path(""), "a");
     cluster.json("web", "key import --usage tls-server --label a --file a.key");
@@ -105,7 +105,7 @@ fn a_fifo_or_a_device_is_rejected_by_every_program() {
 
 #[test]
 fn hsm_reads_standard_input_and_pipes() {
-    let cluster = Site::start(SiteOptions::default());
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     for name in ["-", "/dev/stdin"] {
         let line = format!("--user web --password-file web crypto digest --data-file {name}");
@@ -116,7 +116,7 @@ fn hsm_reads_standard_input_and_pipes() {
     }
 }
 
-fn start(cluster: &Site, line: &str, log: &Path) -> Program {
+fn start(cluster: &Installation, line: &str, log: &Path) -> Program {
     let (program, arguments) = line.split_once(' ').unwrap();
     let arguments: Vec<_> = arguments.split(' ').collect();
     let mut command = cluster.command(&binary(program), &arguments);

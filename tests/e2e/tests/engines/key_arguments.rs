@@ -1,10 +1,10 @@
 //! Labels that look like an id or a hash.
 
-use hsm_e2e::{Site, SiteOptions};
+use hsm_e2e::{Installation, InstallationOptions};
 
 #[test]
 fn a_hexadecimal_label_is_used_unless_a_key_has_that_id() {
-    let cluster = Site::start(SiteOptions::default());
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     let generate = |label: &str| {
         let line = format!("key generate-asymmetric-pair ec --curve p256 --label {label}");

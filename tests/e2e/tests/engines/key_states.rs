@@ -3,7 +3,7 @@
 use cryptoki::error::{Error, RvError};
 use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectClass};
-use hsm_e2e::{Site, SiteOptions, Token};
+use hsm_e2e::{Installation, InstallationOptions, Token};
 use keycore_wire::{
     AuditContext, CipherMechanism, Decrypt, DecryptInContext, FindKey, GenerateDataKey,
     KeySelector, RecordEvent,
@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// A cluster whose user web has the AES key `a`.
-fn cluster() -> Site {
-    let cluster = Site::start(SiteOptions::default());
+fn cluster() -> Installation {
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     cluster.as_user("web", "key generate-symmetric aes --label a --usage encrypt").success();
     cluster
@@ -61,14 +61,14 @@ fn a_pkcs11_handle_works_again_when_its_key_is_enabled() {
     let key = session.find_objects(&template).unwrap()[0];
     let sign = || session.sign(&Mechanism::EcdsaSha256, key, b"message");
     sign().unwrap();
-    token.site().as_user("web", "key disable ec --wait").success();
+    token.installation().as_user("web", "key disable ec --wait").success();
     // The first attempt is refused by the engine. The search then refreshes the library's cache,
     // where the key now has no usages.
     for _ in 0..2 {
         assert!(matches!(sign(), Err(Error::Pkcs11(RvError::KeyFunctionNotPermitted, _))));
         assert_eq!(session.find_objects(&template).unwrap(), [key]);
     }
-    token.site().as_user("web", "key enable ec").success();
+    token.installation().as_user("web", "key enable ec").success();
     sign().unwrap();
 }
 

@@ -1,14 +1,14 @@
 //! A key command applies to all versions of the key, or lists the versions that it skipped.
 
-use hsm_e2e::{Site, SiteOptions};
+use hsm_e2e::{Installation, InstallationOptions};
 use keycore_client::Error;
 use keycore_wire::{RefusalCode, SignatureScheme, TlsSign};
 use serde_json::{Value, json};
 
 const GENERATE: &str = "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label s";
 
-fn cluster() -> Site {
-    let cluster = Site::start(SiteOptions::default());
+fn cluster() -> Installation {
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     cluster
 }
@@ -18,7 +18,7 @@ fn id(key: &Value) -> &str {
 }
 
 /// Signs a TLS 1.3 handshake as the user web. Returns the code of the refusal, if there is one.
-fn handshake(cluster: &Site, key: &Value) -> Option<RefusalCode> {
+fn handshake(cluster: &Installation, key: &Value) -> Option<RefusalCode> {
     let message = [&[b' '; 64][..], b"TLS 1.3, server CertificateVerify\0", &[7; 32]].concat();
     let request = TlsSign {
         key: key["spki_sha256"].as_str().unwrap().parse().unwrap(),

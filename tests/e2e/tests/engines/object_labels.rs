@@ -1,15 +1,15 @@
 //! Commands on objects that share a label, and the audit records of objects.
 
 use aws_lc_rs::digest::{SHA256, digest};
-use hsm_e2e::{Site, SiteOptions, self_signed, tool};
+use hsm_e2e::{Installation, InstallationOptions, self_signed, tool};
 use rustix::process::Signal;
 use serde_json::json;
 
 const LABEL: &str = "site:localhost";
 
 /// A cluster whose user web has the site localhost. The file `object` holds the site's object.
-fn cluster() -> Site {
-    let cluster = Site::start(SiteOptions::default());
+fn cluster() -> Installation {
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     self_signed(&tool::require("openssl"), &cluster.path(""), "a");
     cluster.json("web", "key import --usage tls-server --label a --file a.key");

@@ -4,7 +4,7 @@
 use std::ops::Deref;
 use std::path::PathBuf;
 
-use hsm_e2e::{Site, SiteOptions, run, tool};
+use hsm_e2e::{Installation, InstallationOptions, run, tool};
 use keycore_client::TlsFiles;
 use keycore_client::blocking::Client;
 use keycore_wire::{
@@ -12,7 +12,7 @@ use keycore_wire::{
 };
 
 struct Remote {
-    site: Site,
+    installation: Installation,
     openssl: PathBuf,
 }
 
@@ -34,41 +34,42 @@ impl Remote {
             key: Some(self.path("client.key")),
         };
         let addresses = self.addresses().map(|address| address.parse().unwrap());
-        self.site.client(&files.endpoints(addresses.to_vec()).unwrap())
+        self.installation.client(&files.endpoints(addresses.to_vec()).unwrap())
     }
 }
 
 impl Deref for Remote {
-    type Target = Site;
+    type Target = Installation;
 
-    fn deref(&self) -> &Site {
-        &self.site
+    fn deref(&self) -> &Installation {
+        &self.installation
     }
 }
 
 #[test]
 fn openssl_certificates_authenticate_clients_and_signing_survives_a_kill() {
     let openssl = tool::require("openssl");
-    let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
-    let site = Remote { site, openssl };
-    site.hsm("cluster init").success();
-    site.certify(&site.openssl);
-    site.activate();
+    let installation =
+        Installation::start(InstallationOptions { ports: true, ..InstallationOptions::default() });
+    let installation = Remote { installation, openssl };
+    installation.hsm("cluster init").success();
+    installation.certify(&installation.openssl);
+    installation.activate();
 
     let client_certificate = ["-cert", "client.crt", "-key", "client.key"];
-    let output = site.s_client(&client_certificate);
+    let output = installation.s_client(&client_certificate);
     assert!(
         output.contains("Verification: OK") && output.contains("TLSv1.3, Cipher is"),
         "{output}"
     );
     // The client finishes its handshake before the server has checked the certificate, so it has to
     // wait for the end of the connection.
-    let output = site.s_client(&["-ign_eof"]);
+    let output = installation.s_client(&["-ign_eof"]);
     assert!(output.contains("alert certificate required"), "{output}");
-    let output = site.s_client(&[&client_certificate[..], &["-tls1_2"]].concat());
+    let output = installation.s_client(&[&client_certificate[..], &["-tls1_2"]].concat());
     assert!(output.contains("alert protocol version"), "{output}");
 
-    let mut client = site.client();
+    let mut client = installation.client();
     let template = KeyTemplate::new("key".parse().unwrap(), Attributes::SIGN);
     let idempotency_key = IdempotencyKey([7; 16]);
     let generate = GenerateKey { idempotency_key, algorithm: KeyAlgorithm::Ed25519, template };
@@ -82,9 +83,9 @@ fn openssl_certificates_authenticate_clients_and_signing_survives_a_kill() {
     };
     sign(100);
     for replica in [0, 1] {
-        let killed = site.kill(replica);
+        let killed = installation.kill(replica);
         sign(100);
-        site.await_replacement(replica, killed);
+        installation.await_replacement(replica, killed);
         sign(100);
     }
 }

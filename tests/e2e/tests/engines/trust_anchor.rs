@@ -6,20 +6,24 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use hsm_e2e::{CommandOutput, Program, Site, SiteOptions, Upstream, address, binary, run, tool};
+use hsm_e2e::{
+    CommandOutput, Installation, InstallationOptions, Program, Upstream, address, binary, run, tool,
+};
 
 /// Creates the trust anchor, the cluster's certificate and a client's, with the commands of
 /// docs/cluster.md.
-fn issue_cluster_certificates(site: &Site) {
-    site.initialize();
-    site.as_user("ca", &["cert", "trust-anchor", "--cn", "HSM CA", "--out", "ca.crt"]).success();
-    site.as_user("alice", "cluster csr --dns localhost --out cluster.csr").success();
+fn issue_cluster_certificates(installation: &Installation) {
+    installation.initialize();
+    installation
+        .as_user("ca", &["cert", "trust-anchor", "--cn", "HSM CA", "--out", "ca.crt"])
+        .success();
+    installation.as_user("alice", "cluster csr --dns localhost --out cluster.csr").success();
     let issuer = ["--issuer", "ca.crt", "--issuer-key", "trust-anchor"];
     let cluster =
         ["cert", "issue", "--csr", "cluster.csr", "--days", "365", "--out", "cluster.crt"];
-    site.as_user("ca", &[&cluster[..], &issuer].concat()).success();
+    installation.as_user("ca", &[&cluster[..], &issuer].concat()).success();
     let set = "cluster set-certificate --signed-certificate cluster.crt --trust-anchor ca.crt";
-    site.as_user("alice", set).success();
+    installation.as_user("alice", set).success();
     // This step runs on the client's machine, so it must not need an engine.
     let request = [
         "cert",
@@ -31,38 +35,40 @@ fn issue_cluster_certificates(site: &Site) {
         "--out",
         "client.csr",
     ];
-    run(&mut site.command(&binary("hsm"), &request)).success();
+    run(&mut installation.command(&binary("hsm"), &request)).success();
     let client =
         ["cert", "issue-client", "--csr", "client.csr", "--days", "30", "--out", "client.crt"];
-    site.as_user("ca", &[&client[..], &issuer].concat()).success();
+    installation.as_user("ca", &[&client[..], &issuer].concat()).success();
 }
 
 /// Runs `hsm` as the user web over the network.
-fn run_remote(site: &Site, arguments: &[&str]) -> CommandOutput {
-    let [first, second] = site.addresses();
+fn run_remote(installation: &Installation, arguments: &[&str]) -> CommandOutput {
+    let [first, second] = installation.addresses();
     let engines = ["--engine", &first, "--engine", &second];
     let files =
         ["--tls-ca", "ca.crt", "--tls-certificate", "client.crt", "--tls-key", "client.key"];
     let user = ["--user", "web", "--password-file", "web"];
-    run(&mut site.command(&binary("hsm"), &[&engines[..], &files, &user, arguments].concat()))
+    run(&mut installation
+        .command(&binary("hsm"), &[&engines[..], &files, &user, arguments].concat()))
 }
 
 #[test]
 fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
-    let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
-    issue_cluster_certificates(&site);
-    let mode = fs::metadata(site.path("client.key")).unwrap().permissions().mode();
+    let installation =
+        Installation::start(InstallationOptions { ports: true, ..InstallationOptions::default() });
+    issue_cluster_certificates(&installation);
+    let mode = fs::metadata(installation.path("client.key")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
     let key = ["key", "generate-asymmetric-pair", "ec", "--curve", "p256", "--label", "remote"];
-    run_remote(&site, &key).success();
-    fs::write(site.path("text"), "text").unwrap();
+    run_remote(&installation, &key).success();
+    fs::write(installation.path("text"), "text").unwrap();
     let sign = ["crypto", "sign", "--key", "remote", "--data-file", "text", "--out", "signature"];
-    run_remote(&site, &sign).success();
-    run_remote(&site, &["key", "public", "remote", "--out", "remote.pub"]).success();
+    run_remote(&installation, &sign).success();
+    run_remote(&installation, &["key", "public", "remote", "--out", "remote.pub"]).success();
 
     // An existing key or request is not replaced. Not even `--force` replaces the key.
-    let before = fs::read(site.path("client.key")).unwrap();
+    let before = fs::read(installation.path("client.key")).unwrap();
     let overwrite = [
         "cert",
         "client-request",
@@ -78,14 +84,14 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
         (&overwrite[..8], "client.csr exists already"),
         (&overwrite[..], "a file that may contain a secret is never replaced"),
     ] {
-        let refused = run(&mut site.command(&binary("hsm"), arguments));
+        let refused = run(&mut installation.command(&binary("hsm"), arguments));
         assert_eq!(refused.code, Some(73));
         assert!(refused.stderr.contains(expected), "{}", refused.stderr);
     }
-    assert_eq!(fs::read(site.path("client.key")).unwrap(), before);
+    assert_eq!(fs::read(installation.path("client.key")).unwrap(), before);
 
     let openssl = tool::require("openssl");
-    let openssl = |arguments: &[&str]| run(&mut site.command(&openssl, arguments));
+    let openssl = |arguments: &[&str]| run(&mut installation.command(&openssl, arguments));
     for (purpose, certificate) in [("sslserver", "cluster.crt"), ("sslclient", "client.crt")] {
         let verify =
             ["verify", "-x509_strict", "-purpose", purpose, "-CAfile", "ca.crt", certificate];
@@ -104,17 +110,18 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
 
 /// Creates a site's key, issues its certificate from another CA, and configures a proxy with the
 /// TCP addresses of the engines.
-fn configure_proxy(site: &Site, upstream: &Upstream, address: SocketAddr) {
+fn configure_proxy(installation: &Installation, upstream: &Upstream, address: SocketAddr) {
     let ec = ["key", "generate-asymmetric-pair", "ec", "--curve", "p256"];
-    site.as_user("ca", &[&ec[..], &["--label", "root"]].concat()).success();
-    site.as_user("ca", "cert ca-init --key root --cn Root --out ca.pem").success();
-    site.as_user("web", &[&ec[..], &["--label", "www", "--usage", "tls-server"]].concat())
+    installation.as_user("ca", &[&ec[..], &["--label", "root"]].concat()).success();
+    installation.as_user("ca", "cert ca-init --key root --cn Root --out ca.pem").success();
+    installation
+        .as_user("web", &[&ec[..], &["--label", "www", "--usage", "tls-server"]].concat())
         .success();
-    site.as_user("web", "cert csr --key www --dns localhost --out www.csr").success();
+    installation.as_user("web", "cert csr --key www --dns localhost --out www.csr").success();
     let issue = ["cert", "issue", "--csr", "www.csr", "--issuer", "ca.pem", "--issuer-key", "root"];
-    site.as_user("ca", &[&issue[..], &["--out", "www.pem"]].concat()).success();
-    let [first, second] = site.addresses();
-    let root = site.path("");
+    installation.as_user("ca", &[&issue[..], &["--out", "www.pem"]].concat()).success();
+    let [first, second] = installation.addresses();
+    let root = installation.path("");
     let root = root.display();
     let configuration = format!(
         "[proxy]\nlisten = [\"{address}\"]\n[hsm]\nengines = [\"{first}\", \"{second}\"]\n\
@@ -123,20 +130,23 @@ fn configure_proxy(site: &Site, upstream: &Upstream, address: SocketAddr) {
          [[site]]\nhost = \"localhost\"\ncert = \"{root}/www.pem\"\nto = \"{}\"\n",
         upstream.url()
     );
-    fs::write(site.path("proxy.toml"), configuration).unwrap();
+    fs::write(installation.path("proxy.toml"), configuration).unwrap();
 }
 
 #[test]
 fn a_proxy_over_two_tcp_engines_loses_no_handshake_when_one_is_killed() {
-    let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
-    issue_cluster_certificates(&site);
+    let installation =
+        Installation::start(InstallationOptions { ports: true, ..InstallationOptions::default() });
+    issue_cluster_certificates(&installation);
     let upstream = Upstream::start();
     let [address] = address::free();
-    configure_proxy(&site, &upstream, address);
-    let check =
-        site.command(&binary("hsm-proxy"), &["check", "--config", "proxy.toml"]).output().unwrap();
+    configure_proxy(&installation, &upstream, address);
+    let check = installation
+        .command(&binary("hsm-proxy"), &["check", "--config", "proxy.toml"])
+        .output()
+        .unwrap();
     assert!(check.status.success(), "{check:?}");
-    let mut proxy = site.command(&binary("hsm-proxy"), &["run", "--config", "proxy.toml"]);
+    let mut proxy = installation.command(&binary("hsm-proxy"), &["run", "--config", "proxy.toml"]);
     let _proxy = Program::start(proxy.stdin(Stdio::null()));
     address::await_port("the proxy", address);
 
@@ -146,7 +156,8 @@ fn a_proxy_over_two_tcp_engines_loses_no_handshake_when_one_is_killed() {
         let drill = ["drill", "--connect", &connect, "--state-dir", ".", "--concurrency", "32"];
         let kill_args = ["--kill", victim, "--at", "50%", "--count", "1000", "--max-latency", "5s"];
         let report =
-            run(&mut site.command(&binary("hsm-loadtest"), &[&drill[..], &kill_args].concat()));
+            run(&mut installation
+                .command(&binary("hsm-loadtest"), &[&drill[..], &kill_args].concat()));
         println!("{}{}", report.stdout, report.stderr);
         report.success();
     }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use hsm_e2e::{Site, SiteOptions, run, wait, write_private};
+use hsm_e2e::{Installation, InstallationOptions, run, wait, write_private};
 use keycore_client::Endpoint;
 use keycore_client::blocking::Client;
 use keycore_wire::{
@@ -20,31 +20,32 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The unseal secret of the tests without custodians.
 const PASSPHRASE: &str = "correct horse battery staple\n";
 
-fn start(unseal: Option<&str>) -> Site {
-    Site::start(SiteOptions { unseal, ..SiteOptions::default() })
+fn start(unseal: Option<&str>) -> Installation {
+    Installation::start(InstallationOptions { unseal, ..InstallationOptions::default() })
 }
 
-fn state(site: &Site, replica: u16) -> Option<String> {
-    let output = run(&mut site.hsm_at(&[replica], &["--output", "json", "cluster", "info"]));
+fn state(installation: &Installation, replica: u16) -> Option<String> {
+    let output =
+        run(&mut installation.hsm_at(&[replica], &["--output", "json", "cluster", "info"]));
     let output: Value = serde_json::from_str(&output.stdout).ok()?;
     output["data"]["engines"][0]["state"].as_str().map(str::to_owned)
 }
 
-fn await_state(site: &Site, replica: u16, expected: &str) {
+fn await_state(installation: &Installation, replica: u16, expected: &str) {
     wait::until(&format!("replica {replica} is {expected}"), TIMEOUT, || {
-        (state(site, replica).as_deref() == Some(expected)).then_some(())
+        (state(installation, replica).as_deref() == Some(expected)).then_some(())
     });
 }
 
 /// Kills a replica and waits until its replacement is in the `expected` state.
-fn kill(site: &Site, replica: u16, expected: &str) {
-    site.await_replacement(replica, site.kill(replica));
-    await_state(site, replica, expected);
+fn kill(installation: &Installation, replica: u16, expected: &str) {
+    installation.await_replacement(replica, installation.kill(replica));
+    await_state(installation, replica, expected);
 }
 
 /// Returns each engine's unseal state.
-fn unseal_states(site: &Site) -> Vec<Value> {
-    let info = site.hsm("--output json cluster info").json();
+fn unseal_states(installation: &Installation) -> Vec<Value> {
+    let info = installation.hsm("--output json cluster info").json();
     let engines = info["data"]["engines"].as_array().unwrap();
     engines.iter().map(|engine| engine["unseal"].clone()).collect()
 }
@@ -73,46 +74,47 @@ fn sign_until(client: &mut Client, stop: &AtomicBool, signature_count: &AtomicU6
 
 #[test]
 fn custodians_unseal_each_replica_while_signing_continues() {
-    let site = start(None);
+    let installation = start(None);
     let init = ["cluster", "init", "--custodians", "2/3", "--share-out", "share"];
-    let stdout = run(&mut site.hsm_at(&[0], &init)).success();
+    let stdout = run(&mut installation.hsm_at(&[0], &init)).success();
     assert!(
         stdout.contains("share-3.share") && !stdout.contains("hsm-unseal-share-1-"),
         "{stdout}"
     );
-    site.activate();
-    await_state(&site, 1, "sealed");
+    installation.activate();
+    await_state(&installation, 1, "sealed");
 
     // A typo or a wrong file is detected before the share is sent to an engine.
-    let mut text = fs::read_to_string(site.path("share-1.share")).unwrap();
+    let mut text = fs::read_to_string(installation.path("share-1.share")).unwrap();
     let last = text.trim_end().len() - 1;
     let other = if text.as_bytes()[last] == b'a' { "b" } else { "a" };
     text.replace_range(last..=last, other);
-    write_private(&site.path("typo"), &text);
-    let refused = run(&mut site.hsm_at(&[1], &["cluster", "unseal", "--share-file", "typo"]));
+    write_private(&installation.path("typo"), &text);
+    let refused =
+        run(&mut installation.hsm_at(&[1], &["cluster", "unseal", "--share-file", "typo"]));
     assert_eq!(refused.code, Some(65), "{}", refused.stderr);
     assert!(refused.stderr.contains("typing error"), "{}", refused.stderr);
 
     // Submit one share from a file to both replicas, one of which is already unsealed, and then a
     // second share from standard input.
-    let stdout = site.hsm("cluster unseal --share-file share-1.share").success();
+    let stdout = installation.hsm("cluster unseal --share-file share-1.share").success();
     assert!(
         stdout.contains("1 of 2 shares are in") && stdout.contains("was not sealed"),
         "{stdout}"
     );
-    let info = site.hsm("cluster info").success();
+    let info = installation.hsm("cluster info").success();
     assert!(info.contains("sealed") && info.contains("1 of 2 shares are in"), "{info}");
-    let mut child = site.hsm_at(&[1], &["cluster", "unseal", "--share-file", "-"]);
+    let mut child = installation.hsm_at(&[1], &["cluster", "unseal", "--share-file", "-"]);
     let mut child = child.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    let share = fs::read(site.path("share-3.share")).unwrap();
+    let share = fs::read(installation.path("share-3.share")).unwrap();
     child.stdin.take().unwrap().write_all(&share).unwrap();
     assert!(child.wait().unwrap().success());
-    assert_eq!(state(&site, 1).as_deref(), Some("active"));
+    assert_eq!(state(&installation, 1).as_deref(), Some("active"));
 
     // Each replica in turn is killed, starts sealed, and is unsealed. No signature fails.
     let stop = AtomicBool::new(false);
     let signature_count = AtomicU64::new(0);
-    let mut client = site.client(&site.endpoints());
+    let mut client = installation.client(&installation.endpoints());
     std::thread::scope(|scope| {
         let signing = scope.spawn(|| sign_until(&mut client, &stop, &signature_count));
         let _guard = StopOnDrop(&stop);
@@ -125,13 +127,13 @@ fn custodians_unseal_each_replica_while_signing_continues() {
                 });
             };
             await_signatures("signatures before the kill");
-            kill(&site, replica, "sealed");
+            kill(&installation, replica, "sealed");
             await_signatures("signatures while a replica is sealed");
             for share in ["share-2.share", "share-3.share"] {
                 let submit_share = ["cluster", "unseal", "--share-file", share];
-                run(&mut site.hsm_at(&[replica], &submit_share)).success();
+                run(&mut installation.hsm_at(&[replica], &submit_share)).success();
             }
-            await_state(&site, replica, "active");
+            await_state(&installation, replica, "active");
         }
         stop.store(true, Ordering::SeqCst);
         signing.join().unwrap();
@@ -144,12 +146,12 @@ fn custodians_unseal_each_replica_while_signing_continues() {
 #[ignore = "slow"]
 fn a_cluster_key_rotation_under_load_survives_kills() {
     const KEYS: u32 = 1500;
-    let site = start(Some(PASSPHRASE));
-    site.initialize();
-    site.generate_keys(KEYS);
+    let installation = start(Some(PASSPHRASE));
+    installation.initialize();
+    installation.generate_keys(KEYS);
     let stop = AtomicBool::new(false);
     let signature_count = AtomicU64::new(0);
-    let mut client = site.client(&site.endpoints());
+    let mut client = installation.client(&installation.endpoints());
     std::thread::scope(|scope| {
         let signing = scope.spawn(|| sign_until(&mut client, &stop, &signature_count));
         let _guard = StopOnDrop(&stop);
@@ -157,9 +159,10 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
         wait::until("signatures", TIMEOUT, || {
             (signature_count.load(Ordering::SeqCst) > 100).then_some(())
         });
-        site.as_user("alice", "cluster rotate-key").success();
+        installation.as_user("alice", "cluster rotate-key").success();
         // Poll over a connection, because the rotation is too short to observe with `hsm`.
-        let mut observer = Client::connect(&[Endpoint::Unix(site.socket(0))], TIMEOUT).unwrap();
+        let mut observer =
+            Client::connect(&[Endpoint::Unix(installation.socket(0))], TIMEOUT).unwrap();
         let progress = wait::until("the first records are resealed", TIMEOUT, || {
             let resealing = observer.call(&ClusterInfo).unwrap().unseal.unwrap().resealing;
             resealing.filter(|resealing| resealing.done > 0)
@@ -167,12 +170,12 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
         assert!(progress.done < progress.total, "{progress:?}");
         // Either replica may be resealing, so kill both in turn.
         for replica in [0, 1] {
-            kill(&site, replica, "active");
+            kill(&installation, replica, "active");
             assert_signing();
         }
         wait::until("the rotation is complete", 2 * TIMEOUT, || {
             assert_signing();
-            let engines = unseal_states(&site);
+            let engines = unseal_states(&installation);
             let is_complete =
                 |engine: &Value| engine["generation"] == 2 && engine["resealing"].is_null();
             (engines.len() == 2 && engines.iter().all(is_complete)).then_some(())
@@ -184,18 +187,18 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
         stop.store(true, Ordering::SeqCst);
         signing.join().unwrap();
     });
-    let logged = site.hsm("audit tail --dir state/audit --count 100000").stdout;
+    let logged = installation.hsm("audit tail --dir state/audit --count 100000").stdout;
     assert!(
         logged.contains("RotateClusterKey") && logged.contains("ClusterKeyRotated"),
         "the rotation is missing from the audit log"
     );
 
     // Change the unseal secret too. A restarted replica must accept the new one.
-    write_private(&site.path("new"), "another passphrase of some length\n");
+    write_private(&installation.path("new"), "another passphrase of some length\n");
     let change = ["cluster", "change-unseal", "--unseal", "passphrase", "--new-secret-file", "new"];
     // The change is refused for some seconds after a rotation.
     wait::until("the unseal method is changed", TIMEOUT, || {
-        let changed = site.as_user("alice", &change);
+        let changed = installation.as_user("alice", &change);
         assert!(
             changed.code == Some(0) || changed.stderr.contains("try again in half a minute"),
             "{}",
@@ -203,10 +206,10 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
         );
         (changed.code == Some(0)).then_some(())
     });
-    fs::remove_file(site.path("unseal")).unwrap();
-    fs::rename(site.path("new"), site.path("unseal")).unwrap();
-    kill(&site, 0, "active");
-    assert_eq!(state(&site, 1).as_deref(), Some("active"));
+    fs::remove_file(installation.path("unseal")).unwrap();
+    fs::rename(installation.path("new"), installation.path("unseal")).unwrap();
+    kill(&installation, 0, "active");
+    assert_eq!(state(&installation, 1).as_deref(), Some("active"));
 }
 
 /// Shares can't be written to a pipe without a reader or to an existing file. If they were not
@@ -214,26 +217,26 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
 #[test]
 #[ignore = "slow"]
 fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
-    let site = start(Some(PASSPHRASE));
-    site.initialize();
+    let installation = start(Some(PASSPHRASE));
+    installation.initialize();
     let alice = ["--user", "alice", "--password-file", "alice"];
     let change = [&alice[..], &["cluster", "change-unseal", "--custodians", "2/3"]].concat();
     let change_with_files = [&change[..], &["--share-out", "share"]].concat();
 
     // If a file can't be created, no request is sent to the engine, and files that were created are
     // removed.
-    write_private(&site.path("share-2.share"), "another's");
-    let refused = site.hsm(&change_with_files);
+    write_private(&installation.path("share-2.share"), "another's");
+    let refused = installation.hsm(&change_with_files);
     assert_eq!(refused.code, Some(73), "{}", refused.stderr);
-    assert!(!site.path("share-1.share").exists());
+    assert!(!installation.path("share-1.share").exists());
     for share in [1, 3] {
-        write_private(&site.path(&format!("share-{share}.share")), "\n\n");
+        write_private(&installation.path(&format!("share-{share}.share")), "\n\n");
     }
-    let refused = site.hsm(&change_with_files);
+    let refused = installation.hsm(&change_with_files);
     assert_eq!(refused.code, Some(65), "{}", refused.stderr);
-    let method = || unseal_states(&site)[0]["method"].clone();
+    let method = || unseal_states(&installation)[0]["method"].clone();
 
-    let mut hsm = site.hsm_at(&[0], &change);
+    let mut hsm = installation.hsm_at(&[0], &change);
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let output = hsm.stdin(Stdio::null()).stdout(writer).stderr(Stdio::piped()).output().unwrap();
@@ -243,40 +246,41 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     assert_eq!(method(), "passphrase");
 
     // Simulate a crash of hsm between the two steps, followed by a crash of all engines.
-    let printed = site.hsm(&[&["--output", "json"], &change[..]].concat()).json();
+    let printed = installation.hsm(&[&["--output", "json"], &change[..]].concat()).json();
     assert_eq!(printed["data"]["confirmed"], false);
     let shares = printed["data"]["shares"].as_array().unwrap();
     for (index, share) in shares.iter().enumerate() {
-        let path = site.path(&format!("share-{}.share", index + 1));
+        let path = installation.path(&format!("share-{}.share", index + 1));
         let _ = fs::remove_file(&path);
         write_private(&path, &format!("{}\n", share.as_str().unwrap()));
     }
     for replica in [0, 1] {
-        kill(&site, replica, "active");
+        kill(&installation, replica, "active");
     }
     assert_eq!(method(), "passphrase");
     // The same command resumes the change, and is idempotent.
     for _ in 0..2 {
-        site.hsm(&change_with_files).success();
+        installation.hsm(&change_with_files).success();
         assert_eq!(method(), "custodians");
     }
     let confirm =
         ["cluster", "change-unseal", "--confirm", "--share-file", "share-3.share", "--share-file"];
-    site.hsm(&[&alice[..], &confirm, &["share-1.share"]].concat()).success();
-    let too_few = site.hsm(&[&alice[..], &confirm, &["share-3.share"]].concat());
+    installation.hsm(&[&alice[..], &confirm, &["share-1.share"]].concat()).success();
+    let too_few = installation.hsm(&[&alice[..], &confirm, &["share-3.share"]].concat());
     assert_eq!(too_few.code, Some(1), "one share is too few: {}", too_few.stderr);
 
     // A restarted replica is sealed, and the new shares unseal it.
-    kill(&site, 1, "sealed");
+    kill(&installation, 1, "sealed");
     for share in [1, 2] {
         let file = format!("share-{share}.share");
-        run(&mut site.hsm_at(&[1], &["cluster", "unseal", "--share-file", &file])).success();
+        run(&mut installation.hsm_at(&[1], &["cluster", "unseal", "--share-file", &file]))
+            .success();
     }
-    await_state(&site, 1, "active");
+    await_state(&installation, 1, "active");
 
     // Change to other custodians, this time in one step.
     wait::until("the replicas have seen the previous change", TIMEOUT, || {
-        let changed = site.hsm(&[&change[..], &["--share-out", "others"]].concat());
+        let changed = installation.hsm(&[&change[..], &["--share-out", "others"]].concat());
         assert!(
             changed.code == Some(0) || changed.stderr.contains("try again in half a minute"),
             "{}",
@@ -285,18 +289,18 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
         (changed.code == Some(0)).then_some(())
     });
     for share in 1..=3 {
-        let text = fs::read_to_string(site.path(&format!("others-{share}.share"))).unwrap();
+        let text = fs::read_to_string(installation.path(&format!("others-{share}.share"))).unwrap();
         assert!(text.starts_with("hsm-unseal-share-1-") && text.ends_with('\n'), "{text}");
     }
 }
 
 #[test]
 fn a_passphrase_is_stretched_and_a_wrong_one_is_rejected() {
-    let site = start(Some(PASSPHRASE));
-    let refused = site.hsm("cluster init --unseal secret");
+    let installation = start(Some(PASSPHRASE));
+    let refused = installation.hsm("cluster init --unseal secret");
     assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-    site.hsm("cluster init").success();
-    assert_eq!(unseal_states(&site)[0]["method"], "passphrase");
-    site.activate();
-    kill(&site, 0, "active");
+    installation.hsm("cluster init").success();
+    assert_eq!(unseal_states(&installation)[0]["method"], "passphrase");
+    installation.activate();
+    kill(&installation, 0, "active");
 }

@@ -5,42 +5,45 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use hsm_e2e::{Program, Site, SiteOptions, address, binaries, binary, wait, write_private};
+use hsm_e2e::{
+    Installation, InstallationOptions, Program, address, binaries, binary, wait, write_private,
+};
 
 /// Two engines. The password of `kmsuser` is in the file of that name.
 pub(crate) struct Cluster {
-    pub(crate) site: Site,
+    pub(crate) installation: Installation,
 }
 
 impl Cluster {
     pub(crate) fn start() -> Self {
-        Self::start_with(SiteOptions::default())
+        Self::start_with(InstallationOptions::default())
     }
 
-    pub(crate) fn start_with(options: SiteOptions<'_>) -> Self {
-        let Self { site } = Self::empty(options);
-        site.hsm("cluster init").success();
-        site.hsm("cluster activate --admin alice --new-password-file alice").success();
-        site.json("alice", "user create kmsuser --role crypto-user --new-password-file kmsuser");
-        site.json("kmsuser", "login");
-        Self { site }
+    pub(crate) fn start_with(options: InstallationOptions<'_>) -> Self {
+        let Self { installation } = Self::empty(options);
+        installation.hsm("cluster init").success();
+        installation.hsm("cluster activate --admin alice --new-password-file alice").success();
+        installation
+            .json("alice", "user create kmsuser --role crypto-user --new-password-file kmsuser");
+        installation.json("kmsuser", "login");
+        Self { installation }
     }
 
     /// Engines into which a backup can be restored.
-    pub(crate) fn empty(options: SiteOptions<'_>) -> Self {
-        let site = Site::start(options);
-        write_private(&site.path("kmsuser"), "the password of kmsuser\n");
-        Self { site }
+    pub(crate) fn empty(options: InstallationOptions<'_>) -> Self {
+        let installation = Installation::start(options);
+        write_private(&installation.path("kmsuser"), "the password of kmsuser\n");
+        Self { installation }
     }
 
     /// Starts a gateway with the files `NAME.toml` and `NAME.log`.
     pub(crate) fn gateway(&self, name: &str) -> Gateway {
         let [file, log] =
-            ["toml", "log"].map(|extension| self.site.path(&format!("{name}.{extension}")));
+            ["toml", "log"].map(|extension| self.installation.path(&format!("{name}.{extension}")));
         let settings = "listen = ['127.0.0.1:0']\nxks-deadline = '1m'\nlog = 'debug'\n\
                         [hsm]\nengines = ['run']\npassword-file = 'kmsuser'\n";
         fs::write(&file, settings).unwrap();
-        let mut command = self.site.command(&binary("hsm-kms"), &["run", "--config"]);
+        let mut command = self.installation.command(&binary("hsm-kms"), &["run", "--config"]);
         let mut program = Program::start(command.arg(file).stderr(File::create(&log).unwrap()));
         let url = wait::until("the gateway listens", wait::DEFAULT_TIMEOUT, || {
             let status = program.child().try_wait().unwrap();
@@ -54,7 +57,8 @@ impl Cluster {
     /// An access key for `kms`, `xks` or `transit`, whose principal may do everything.
     pub(crate) fn access_key(&self, principal: &str, api: &str) -> AccessKey {
         let create = "--output json kms access-key create --actions * --keys *";
-        let created = self.site.hsm(&format!("{create} --name {principal} --for {api}")).json();
+        let created =
+            self.installation.hsm(&format!("{create} --name {principal} --for {api}")).json();
         let [id, secret] =
             ["id", "secret"].map(|field| created["data"][field].as_str().unwrap().to_owned());
         AccessKey { id, secret }
@@ -62,8 +66,8 @@ impl Cluster {
 
     /// Starts the cluster's one proxy, for `localhost`. `settings` are further lines of its site.
     pub(crate) fn proxy(&self, gateway: &Gateway, settings: &str) -> Proxy {
-        let site = &self.site;
-        site.json("alice", "user create web --role crypto-user --new-password-file web");
+        let installation = &self.installation;
+        installation.json("alice", "user create web --role crypto-user --new-password-file web");
         for command in [
             "key generate-asymmetric-pair ec --curve p256 --label root",
             "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label www",
@@ -71,27 +75,29 @@ impl Cluster {
             "cert csr --key www --dns localhost --out www.csr",
             "cert issue --csr www.csr --issuer root.pem --issuer-key root --out www.pem",
         ] {
-            site.json("web", command);
+            installation.json("web", command);
         }
         let [address] = address::free();
-        let [run, password, certificate] = ["run", "web", "www.pem"].map(|name| site.path(name));
+        let [run, password, certificate] =
+            ["run", "web", "www.pem"].map(|name| installation.path(name));
         let settings = format!(
             "[proxy]\nlisten = ['{address}']\n\
              [hsm]\nengines = [{run:?}]\nuser = 'web'\npassword-file = {password:?}\n\
              [[site]]\nhost = 'localhost'\ncert = {certificate:?}\nto = '{}'\n{settings}",
             gateway.url
         );
-        fs::write(site.path("proxy.toml"), settings).unwrap();
-        let mut command = site.command(&binary("hsm-proxy"), &["run", "--config", "proxy.toml"]);
+        fs::write(installation.path("proxy.toml"), settings).unwrap();
+        let mut command =
+            installation.command(&binary("hsm-proxy"), &["run", "--config", "proxy.toml"]);
         let program = Program::start(&mut command);
         address::await_port("the proxy", address);
-        Proxy { _program: program, address, ca: site.path("root.pem") }
+        Proxy { _program: program, address, ca: installation.path("root.pem") }
     }
 
     /// A client in the cluster's directory. It inherits no credentials, endpoints or HTTP proxies.
     pub(crate) fn command(&self, program: &Path) -> Command {
-        let mut command = self.site.command(program, &[]);
-        let directory = self.site.path("");
+        let mut command = self.installation.command(program, &[]);
+        let directory = self.installation.path("");
         let is_inherited = |name: &str| name == "PATH" || name.starts_with("HSM_TEST_");
         command.env_clear().envs(std::env::vars().filter(|(name, _)| is_inherited(name)));
         command.env("HOME", &directory).env("XDG_RUNTIME_DIR", &directory);

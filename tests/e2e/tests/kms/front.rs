@@ -12,9 +12,9 @@ fn xks_behind_the_proxy_accepts_only_the_kms_client_name() {
     let cluster = Cluster::start();
     let gateway = cluster.gateway("kms");
     let key = cluster.access_key("aws", "xks");
-    let directory = cluster.site.path("");
+    let directory = cluster.installation.path("");
     let authority = OpensslAuthority::create(&openssl, &directory);
-    let ca = cluster.site.path("ca.crt");
+    let ca = cluster.installation.path("ca.crt");
     let settings = format!("client-auth = 'require'\nclient-ca = {ca:?}\nclient-names = ['{KMS}']");
     let proxy = cluster.proxy(&gateway, &settings);
     let health = |client: &str, options: &str| {

@@ -81,7 +81,10 @@ fn kms_decryption_requires_the_same_encryption_context() {
 #[test]
 fn xks_decryption_requires_the_same_associated_data() {
     let client = Client::start("xks");
-    client.cluster.site.json("kmsuser", "key generate-symmetric aes --label xks --usage encrypt");
+    client
+        .cluster
+        .installation
+        .json("kmsuser", "key generate-symmetric aes --label xks --usage encrypt");
     let call = |operation: &str, mut body: Value, associated_data: &str| {
         body["encryptionAlgorithm"] = json!("AES_GCM");
         body["additionalAuthenticatedData"] = json!(associated_data);

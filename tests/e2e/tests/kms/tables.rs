@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use hsm_e2e::{SiteOptions, binary, run, tool};
+use hsm_e2e::{InstallationOptions, binary, run, tool};
 use rustix::process::Signal;
 
 use crate::fixture::{Cluster, script};
@@ -94,7 +94,8 @@ fn configuration_metrics_and_shutdown_work() {
 #[ignore = "needs kms-clients"]
 fn a_full_store_refuses_cleanly() {
     let python = python();
-    let options = SiteOptions { configuration: "max-user-objects = 10\n", ..Default::default() };
+    let options =
+        InstallationOptions { configuration: "max-user-objects = 10\n", ..Default::default() };
     run_test_module_in(&Cluster::start_with(options), &python, "full_store");
 }
 
@@ -103,13 +104,13 @@ fn a_full_store_refuses_cleanly() {
 fn requests_survive_killed_and_frozen_engines() {
     let python = python();
     let mut cluster = Cluster::start();
-    let file = cluster.site.path("engine.toml");
+    let file = cluster.installation.path("engine.toml");
     let three_replicas =
         std::fs::read_to_string(&file).unwrap().replace("replicas = 2", "replicas = 3");
     std::fs::write(file, three_replicas).unwrap();
-    cluster.site.stop_engines(Signal::TERM);
-    cluster.site.start_engines();
-    cluster.site.pid(2);
+    cluster.installation.stop_engines(Signal::TERM);
+    cluster.installation.start_engines();
+    cluster.installation.pid(2);
     run_test_module_in(&cluster, &python, "outages");
 }
 
@@ -125,14 +126,15 @@ fn old_ciphertexts_decrypt_after_rotations_and_a_restore() {
         "[backup]\ndirectory = {backups:?}\nrecipients = [{}]\nevery = 'never'\n",
         created["data"]["recipient"]
     );
-    let old = Cluster::start_with(SiteOptions { configuration, ..Default::default() });
+    let old = Cluster::start_with(InstallationOptions { configuration, ..Default::default() });
     run_test_module_in(&old, &python, "old_ciphertexts.Rotated");
-    let backup = backups.join(old.site.json("alice", "backup create")["name"].as_str().unwrap());
+    let backup =
+        backups.join(old.installation.json("alice", "backup create")["name"].as_str().unwrap());
 
-    let new = Cluster::empty(SiteOptions::default());
-    std::fs::copy(old.site.path("kept.json"), new.site.path("kept.json")).unwrap();
+    let new = Cluster::empty(InstallationOptions::default());
+    std::fs::copy(old.installation.path("kept.json"), new.installation.path("kept.json")).unwrap();
     drop(old);
-    let mut restore = new.site.hsm_at(&[0, 1], "backup restore --identity");
+    let mut restore = new.installation.hsm_at(&[0, 1], "backup restore --identity");
     run(restore.arg(identity).arg(backup)).success();
     run_test_module_in(&new, &python, "old_ciphertexts.Restored");
 }

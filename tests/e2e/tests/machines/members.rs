@@ -177,15 +177,15 @@ fn hsm_warns_of_clock_skew() {
 #[test]
 fn on_one_machine_hsm_waits_for_all_replicas() {
     let token = Token::start();
-    let site = token.site();
-    assert!(site.json("alice", "cluster info").get("machines").is_none());
-    let waited = &site.json("web", "key delete rsa --yes --wait")["waited"];
+    let installation = token.installation();
+    assert!(installation.json("alice", "cluster info").get("machines").is_none());
+    let waited = &installation.json("web", "key delete rsa --yes --wait")["waited"];
     assert!(waited["revision"].is_u64(), "{waited}");
 
-    let pid = site.pid(1);
+    let pid = installation.pid(1);
     let _frozen = token.freeze(1);
     let line = "--user web --password-file web --timeout 10 key delete ec --yes --wait";
-    let output = hsm_e2e::run(&mut site.hsm_at(&[0], line));
+    let output = hsm_e2e::run(&mut installation.hsm_at(&[0], line));
     // The supervisor replaces a frozen replica sooner or later.
     if wait::is_running(pid) {
         assert!(output.stderr.contains("engine-1.sock: it does not answer"), "{}", output.stderr);

@@ -179,7 +179,7 @@ fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
 #[test]
 fn workers_do_not_reread_the_parents_files() {
     let host = Host::build();
-    let password = host.token.site().path("web");
+    let password = host.token.installation().path("web");
     let slot = format!("login = \"file\"\npassword-file = {password:?}");
     host.token.write_settings("", &slot);
     interrupt(&host, "work", |token| {

@@ -16,7 +16,7 @@ use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectHandle};
 use cryptoki::session::{Session, SessionState, UserType};
 use cryptoki::types::AuthPin;
-use hsm_e2e::{SiteOptions, Token, TokenOptions, tool, wait};
+use hsm_e2e::{InstallationOptions, Token, TokenOptions, tool, wait};
 use rustix::process::Signal;
 
 /// The uid of the user nobody.
@@ -69,11 +69,11 @@ fn a_session_outlives_its_engines() {
         token.restart(replica);
         call_engine(&session).unwrap();
     }
-    token.site_mut().stop_engines(Signal::TERM);
+    token.installation_mut().stop_engines(Signal::TERM);
     let error = call_engine(&session).unwrap_err();
     assert_eq!(return_value(&error), RvError::DeviceError);
     assert_eq!(session.get_session_info().unwrap().session_state(), SessionState::RwUser);
-    token.site_mut().start_engines();
+    token.installation_mut().start_engines();
     call_engine(&session).unwrap();
 }
 
@@ -129,7 +129,7 @@ fn later_logins_need_the_new_pin() {
 #[test]
 fn a_slot_with_automatic_login_needs_no_pin() {
     let token = Token::start();
-    let slot = format!("login = \"file\"\npassword-file = {:?}", token.site().path("web"));
+    let slot = format!("login = \"file\"\npassword-file = {:?}", token.installation().path("web"));
     token.write_settings("", &slot);
     let library = token.open();
     let info = library.get_token_info(library.slot()).unwrap();
@@ -139,7 +139,7 @@ fn a_slot_with_automatic_login_needs_no_pin() {
     session.login(UserType::User, None).unwrap();
     session.login(UserType::User, Some(&AuthPin::new("any".into()))).unwrap();
     // Workers of a web server have no access to the password file.
-    fs::remove_file(token.site().path("web")).unwrap();
+    fs::remove_file(token.installation().path("web")).unwrap();
     let session = Mutex::new(session);
     run_in_child(move || call_engine(&session.lock().unwrap()));
 }
@@ -251,9 +251,9 @@ fn use_key(session: &Session, key: ObjectHandle) -> Result<(), Error> {
 
 /// Returns the audit records of successful calls of `operation`.
 fn audit_records(token: &Token, operation: &str) -> Vec<String> {
-    let audit = token.site().path("state/audit").display().to_string();
+    let audit = token.installation().path("state/audit").display().to_string();
     let tail = ["audit", "tail", "--dir", &audit, "--count", "1000", "--operation", operation];
-    let all = token.site().hsm(&tail).success();
+    let all = token.installation().hsm(&tail).success();
     all.lines().filter(|line| line.contains(" done")).map(str::to_owned).collect()
 }
 
@@ -281,9 +281,9 @@ fn a_session_with_keys_ends_when_its_last_process_exits() {
     use_key(&session, key).unwrap();
     await_records(&token, "EndWithConnection", 1);
 
-    let killed = [0, 1].map(|replica| (replica, token.site().kill(replica)));
+    let killed = [0, 1].map(|replica| (replica, token.installation().kill(replica)));
     for (replica, killed) in killed {
-        token.site().await_replacement(replica, killed);
+        token.installation().await_replacement(replica, killed);
     }
     for _ in 0..10 {
         use_key(&session, key).unwrap();
@@ -362,9 +362,9 @@ fn run_in_worker(
         });
         // The read returns 0 if the worker fails first.
         if (&from_worker).read(&mut [0]).unwrap() == 1 {
-            token.site().as_user("alice", "user logout web").success();
+            token.installation().as_user("alice", "user logout web").success();
             wait::until("both replicas have ended the sessions", TIMEOUT, || {
-                let sessions = token.site().json("alice", "session list --of web");
+                let sessions = token.installation().json("alice", "session list --of web");
                 sessions["sessions"].as_array().unwrap().is_empty().then_some(())
             });
             (&to_worker).write_all(&[1]).unwrap();
@@ -376,14 +376,15 @@ fn run_in_worker(
 fn token_for_workers(slot: &str) -> (Token, PathBuf) {
     tool::require_root();
     let configuration = format!("allow-uids = [{NOBODY}]\nsocket-access = \"group\"\n");
-    let site = SiteOptions { configuration: &configuration, ..SiteOptions::default() };
-    let token = Token::with(TokenOptions { site, ..TokenOptions::default() });
-    let directory = token.site().path("");
+    let installation =
+        InstallationOptions { configuration: &configuration, ..InstallationOptions::default() };
+    let token = Token::with(TokenOptions { installation, ..TokenOptions::default() });
+    let directory = token.installation().path("");
     fs::set_permissions(&directory, fs::Permissions::from_mode(0o711)).unwrap();
-    let log = token.site().path("log");
+    let log = token.installation().path("log");
     fs::write(&log, "").unwrap();
     fs::set_permissions(&log, fs::Permissions::from_mode(0o666)).unwrap();
-    let slot = slot.replace("PASSWORD", &token.site().path("web").display().to_string());
+    let slot = slot.replace("PASSWORD", &token.installation().path("web").display().to_string());
     token.write_settings(&format!("log = {log:?}"), &slot);
     (token, log)
 }
@@ -397,7 +398,7 @@ fn a_worker_logs_in_again_without_access_to_the_password_file() {
     let session = library.open_ro_session(library.slot()).unwrap();
     call_engine(&session).unwrap();
     let session = Mutex::new(session);
-    let file = token.site().path("web");
+    let file = token.installation().path("web");
     run_in_worker(&token, move |end_sessions| {
         let session = session.lock().unwrap();
         assert!(fs::read(&file).is_err());
@@ -412,7 +413,7 @@ fn a_worker_logs_in_again_without_access_to_the_password_file() {
 #[ignore = "needs root"]
 fn a_worker_with_another_uid_inherits_the_session_and_logs_a_warning() {
     let (token, log) = token_for_workers("login = \"peer\"");
-    token.site().as_user("alice", "user set-peer-uid web --peer-uid 0").success();
+    token.installation().as_user("alice", "user set-peer-uid web --peer-uid 0").success();
     let library = token.open();
     let session = library.open_ro_session(library.slot()).unwrap();
     call_engine(&session).unwrap();
@@ -446,7 +447,7 @@ fn remote_sessions_survive_engine_kills_and_forks() {
         }
     }
     let connections = || {
-        let sessions = token.site().json("alice", "session list --of web");
+        let sessions = token.installation().json("alice", "session list --of web");
         let engines = sessions["sessions"].as_array().unwrap().iter().flat_map(|session| {
             session["engines"].as_array().unwrap().iter().map(|engine| engine["peers"].to_string())
         });

@@ -102,7 +102,7 @@ fn a_shared_key_does_not_shadow_the_users_own() {
     let share_key = |label: &str| {
         let command =
             format!("key generate-symmetric aes --label {label} --usage encrypt --share-with web");
-        token.site().as_user("ca", &command).success();
+        token.installation().as_user("ca", &command).success();
     };
     share_key("aes");
     share_key("theirs");
@@ -157,7 +157,7 @@ fn changes_by_others_are_seen_and_handles_outlive_engines() {
     wait::until("the list is read again", Duration::from_secs(5), || {
         (session.find_objects(&[PRIVATE]).unwrap().len() == 3).then_some(())
     });
-    let mut client = token.site().client(&token.site().endpoints());
+    let mut client = token.installation().client(&token.installation().endpoints());
     let selector = KeySelector::Label("other".parse().unwrap());
     let key = client.call(&FindKey { key: selector }).unwrap().id;
     client.call(&DeleteKey { key }).unwrap();
@@ -273,7 +273,7 @@ fn a_token_copy_outlives_its_session_key() {
 fn an_imported_key_and_its_certificate_are_found_together() {
     let openssl = tool::require("openssl");
     let token = Token::start();
-    let external = ExternalKey::generate(&openssl, &token.site().path(""));
+    let external = ExternalKey::generate(&openssl, &token.installation().path(""));
     let certificate = CertificateDer::from_pem_file(&external.certificate).unwrap();
     let library = token.open();
     let session = library.session();
@@ -398,16 +398,16 @@ fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
     session.update_attributes(object, &[label(new_name)]).unwrap();
     drop((session, library));
 
-    token.site_mut().stop_engines(Signal::TERM);
-    let state = token.site().path("state");
-    let audit = token.site().path("state/audit");
+    token.installation_mut().stop_engines(Signal::TERM);
+    let state = token.installation().path("state");
+    let audit = token.installation().path("state/audit");
     // The audit log may contain an object's label.
     for (text, except) in [(value, None), (name, Some(&*audit)), (new_name, Some(&*audit))] {
-        let hits = files::hits(&state, except, &needle::forms(text, text.as_bytes()));
+        let hits = files::hits(&state, except, &needle::encodings(text, text.as_bytes()));
         assert!(hits.is_empty(), "{hits:?}");
     }
     // The object is in these files nonetheless: it survives a restart.
-    token.site_mut().start_engines();
+    token.installation_mut().start_engines();
     let library = token.open();
     let session = library.session();
     let object = find_one(&session, &[label(new_name)]);
@@ -417,7 +417,7 @@ fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
     for operation in ["CreateObject", "ReplaceObject", "DeleteObject"] {
         let tail = ["audit", "tail", "--dir", "state/audit", "--operation", operation];
         wait::until(operation, Duration::from_secs(60), || {
-            let records = token.site().hsm(&tail).success();
+            let records = token.installation().hsm(&tail).success();
             records
                 .lines()
                 .any(|line| line.contains(" web") && line.contains(" done"))
@@ -435,7 +435,11 @@ fn remaining_keys_are_found_after_another_program_deletes_one() {
     let session = library.session();
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 3);
     let private = find_one(&session, &[PRIVATE, label("ec")]);
-    token.site().client(&token.site().endpoints()).call(&DeleteKey { key }).unwrap();
+    token
+        .installation()
+        .client(&token.installation().endpoints())
+        .call(&DeleteKey { key })
+        .unwrap();
     wait::until("the deleted key disappears", Duration::from_secs(60), || {
         session.find_objects(&[PRIVATE, label("other")]).unwrap().is_empty().then_some(())
     });

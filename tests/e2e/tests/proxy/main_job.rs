@@ -106,9 +106,9 @@ fn the_contract_for_scripts_holds() {
         assert!(wait::is_running(pid(&format!("engine-{replica}.pid"))));
         assert!(stack.engine_socket(replica).exists());
     }
-    assert!(stack.greeting.lines().last().unwrap().starts_with("ready"));
-    assert!(stack.greeting.contains("--cacert"), "{}", stack.greeting);
-    assert!(stack.greeting.contains("kill -9"), "{}", stack.greeting);
+    assert!(stack.banner.lines().last().unwrap().starts_with("ready"));
+    assert!(stack.banner.contains("--cacert"), "{}", stack.banner);
+    assert!(stack.banner.contains("kill -9"), "{}", stack.banner);
 }
 
 #[test]

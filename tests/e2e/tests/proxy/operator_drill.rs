@@ -11,7 +11,7 @@ use serde_json::Value;
 
 /// A configuration with the engines, the address and the admin listener of the running proxy.
 fn configuration(stack: &Stack, directory: &Path) -> PathBuf {
-    let status = stack.greeting.lines().find_map(|line| line.trim().strip_prefix("status "));
+    let status = stack.banner.lines().find_map(|line| line.trim().strip_prefix("status "));
     let admin =
         status.and_then(|line| line.trim().strip_prefix("http://")?.split('/').next()).unwrap();
     let certificate = stack.state_dir().join("localhost.pem");

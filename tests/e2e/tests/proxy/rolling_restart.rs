@@ -11,7 +11,7 @@ use rustix::process::Signal;
 const SECONDS: &str = "25";
 
 fn metrics(stack: &Stack, curl: &std::path::Path) -> String {
-    let status = stack.greeting.lines().find_map(|line| line.trim().strip_prefix("status "));
+    let status = stack.banner.lines().find_map(|line| line.trim().strip_prefix("status "));
     let url = status.and_then(|line| line.split_whitespace().next()).unwrap();
     run(Command::new(curl).args(["--silent", "--noproxy", "*", &format!("{url}metrics")])).success()
 }

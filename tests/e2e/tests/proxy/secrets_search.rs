@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::needle::{Needle, forms};
+use hsm_e2e::needle::{Needle, encodings};
 use hsm_e2e::{ExternalKey, Stack, binary, files, memory, run, tool, wait};
 use rustix::process::Signal;
 
@@ -61,11 +61,11 @@ fn keys_are_only_in_engines_passwords_in_none_and_neither_on_disk() {
         Searched { name: "the supervisor", pid: supervisor.trim().parse().unwrap() },
         Searched { name: "the load generator", pid: load.pid().as_raw_nonzero().get() },
     ];
-    let scalar = forms("the key", &key.scalar);
+    let scalar = encodings("the key", &key.scalar);
     let password = std::fs::read_to_string(stack.password_file("web")).unwrap();
-    let password = forms("the password", password.trim_end().as_bytes());
+    let password = encodings("the password", password.trim_end().as_bytes());
     let unseal = std::fs::read(secrets.join("unseal")).unwrap();
-    let unseal = forms("the unseal secret", unseal.trim_ascii_end());
+    let unseal = encodings("the unseal secret", unseal.trim_ascii_end());
 
     let none: [String; 0] = [];
     let hits = in_memory(&others, &scalar);

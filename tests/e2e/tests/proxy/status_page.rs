@@ -17,7 +17,7 @@ const PHONE: &str = "360,1300";
 
 /// The URL of the admin listener, `http://ADDRESS/`.
 fn status_url(stack: &Stack) -> String {
-    let rest = stack.greeting.lines().find_map(|line| line.trim().strip_prefix("status "));
+    let rest = stack.banner.lines().find_map(|line| line.trim().strip_prefix("status "));
     rest.and_then(|rest| rest.split_whitespace().next()).expect("the page's address").to_owned()
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::front::configuration;
-use hsm_e2e::needle::{Needle, forms};
+use hsm_e2e::needle::{Needle, encodings};
 use hsm_e2e::{ExternalKey, Stack, address, binary, files, memory, run, tool};
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
@@ -130,7 +130,7 @@ fn the_key_is_in_no_file_and_not_in_the_proxys_memory() {
 
     let hexadecimal: String = key.scalar.iter().map(|byte| format!("{byte:02x}")).collect();
     let pid = proxy.pid().as_raw_nonzero().get();
-    let mut needles = forms("the key", &key.scalar);
+    let mut needles = encodings("the key", &key.scalar);
     let pem = std::fs::read_to_string(&key.pem).unwrap();
     needles
         .push(Needle { what: "the key as PEM".into(), bytes: pem.lines().nth(1).unwrap().into() });

@@ -30,7 +30,9 @@ pub(super) fn run_local(test: impl Future<Output = ()>) {
 pub(super) struct Machine {
     pub(super) network: Rc<Network>,
     pub(super) directory: TempDir,
+    /// The machine's number and the random mark of its entry; `None` if it has no number yet.
     pub(super) identity: Option<(u16, CommitId)>,
+    /// The boot id, which stays the same when the link restarts.
     boot: CommitId,
     link: JoinHandle<()>,
 }

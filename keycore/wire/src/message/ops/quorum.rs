@@ -15,7 +15,8 @@ use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
-/// Maximum length of a user's own public key and of its signatures, in bytes.
+/// Maximum length in bytes of a public key that a user registers for approvals or as a second
+/// factor, and of its signatures. The private key stays with the user, outside the HSM.
 pub const MAX_OWN_KEY: usize = 1024;
 
 /// Maximum number of approvals that can be required. A value of 1 requires none.

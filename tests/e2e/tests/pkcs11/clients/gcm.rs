@@ -99,7 +99,7 @@ class Gcm {
 "#;
     let java = tool::require("java");
     let token = Token::start();
-    fs::write(token.site().path("Gcm.java"), source).unwrap();
+    fs::write(token.installation().path("Gcm.java"), source).unwrap();
     let arguments = ["-XX:TieredStopAtLevel=1", "Gcm.java"];
     check_binding(&token, "SunPKCS11", &java, &arguments);
     round_trip(&token, &java, &arguments, "none").success();
@@ -139,11 +139,11 @@ func main() {
 "#;
     let go = tool::require("go");
     let token = Token::start();
-    fs::write(token.site().path("gcm.go"), source).unwrap();
+    fs::write(token.installation().path("gcm.go"), source).unwrap();
     let mut build = token.command(&go, &["build", "gcm.go"]);
     build.envs([("GO111MODULE", "off"), ("GOPATH", "/usr/share/gocode")]);
-    run(build.env("GOCACHE", token.site().path("cache"))).success();
-    let program = token.site().path("gcm");
+    run(build.env("GOCACHE", token.installation().path("cache"))).success();
+    let program = token.installation().path("gcm");
     let refused = round_trip(&token, &program, &[], "random");
     assert!(refused.code != Some(0) && refused.stderr.contains(CALLER_IV), "{refused:?}");
     token.write_settings("", CALLER_IV);

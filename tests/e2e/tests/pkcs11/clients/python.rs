@@ -15,7 +15,7 @@ fn the_documented_script_signs_and_encrypts() {
         .replace("/usr/local/lib/libhsm_pkcs11.so", library.to_str().unwrap())
         .replace("\"apps\"", &format!("{:?}", Token::LABEL));
     let token = Token::start();
-    let password = token.site().path("web");
+    let password = token.installation().path("web");
     token.write_settings("", &format!("login = \"file\"\npassword-file = {password:?}"));
     run(&mut token.command(&python, &["-c", &script])).success();
     // The second run finds the existing keys.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use hsm_e2e::{SiteOptions, Token, TokenOptions, run, tool};
+use hsm_e2e::{InstallationOptions, Token, TokenOptions, run, tool};
 
 /// Expected failures, each with its justification.
 const BASELINE: &str = include_str!("baseline.txt");
@@ -45,9 +45,11 @@ const EXCLUDED: [&str; 15] = [
 fn check(python: &Path, files: &[&str], options: &[&str]) -> (usize, BTreeSet<String>) {
     let directory = directory(python);
     let files = files.iter().map(|file| directory.join(file));
-    let site =
-        SiteOptions { configuration: "rsa-sign-and-decrypt = true\n", ..SiteOptions::default() };
-    let token = Token::with(TokenOptions { site, ..TokenOptions::default() });
+    let installation = InstallationOptions {
+        configuration: "rsa-sign-and-decrypt = true\n",
+        ..InstallationOptions::default()
+    };
+    let token = Token::with(TokenOptions { installation, ..TokenOptions::default() });
     let mut command = token.command(&python.with_file_name("pkcs11-check"), &["test", "--module"]);
     command.arg(Token::library()).args(["--isolation", "none"]).args(options).args(files);
     let output = run(command.env("P11TEST_PIN", Token::PIN)).stdout;

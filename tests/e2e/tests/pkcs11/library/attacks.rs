@@ -130,7 +130,7 @@ impl Attacker<'_> {
         let [Attribute::Id(id)] = &actual[..] else { panic!("{actual:?}") };
         let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
         let command = format!("key set-attribute {id} --on trusted");
-        self.token.site().as_user("alice", &command).success();
+        self.token.installation().as_user("alice", &command).success();
     }
 }
 

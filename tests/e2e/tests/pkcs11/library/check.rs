@@ -22,13 +22,13 @@ fn assert_reports(token: &Token, options: &str, expected: &[&str]) {
 #[test]
 fn a_fifo_or_device_in_place_of_a_file_is_an_error() {
     let token = Token::start_remote();
-    write_private(&token.site().path("pin"), Token::PIN);
-    let fifo = token.site().path("fifo");
+    write_private(&token.installation().path("pin"), Token::PIN);
+    let fifo = token.installation().path("fifo");
     rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
     let settings = fs::read_to_string(token.settings()).unwrap();
     for path in [fifo.to_str().unwrap(), "/dev/zero"] {
         let with_tls_file = |name| {
-            let file = token.site().path(name);
+            let file = token.installation().path(name);
             settings.replace(file.to_str().unwrap(), path)
         };
         let with_password = format!("{settings}login = \"file\"\npassword-file = {path:?}");
@@ -40,7 +40,7 @@ fn a_fifo_or_device_in_place_of_a_file_is_an_error() {
     }
     // The log falls back to standard error.
     fs::write(token.settings(), format!("log = {fifo:?}\n{settings}")).unwrap();
-    fs::write(token.site().path("pin"), "a wrong password").unwrap();
+    fs::write(token.installation().path("pin"), "a wrong password").unwrap();
     assert_reports(&token, "--token web --key ec", &["can't log in"]);
 
     fs::rename(fifo, token.settings()).unwrap();
@@ -50,10 +50,10 @@ fn a_fifo_or_device_in_place_of_a_file_is_an_error() {
 #[test]
 fn the_first_problem_is_reported() {
     let mut token = Token::start();
-    let pin = token.site().path("pin");
+    let pin = token.installation().path("pin");
     write_private(&pin, "a wrong password");
     token.write_settings("colour = \"red\"", "");
-    token.site_mut().stop_engines(Signal::TERM);
+    token.installation_mut().stop_engines(Signal::TERM);
 
     assert_reports(&token, "--library ./none.so --token wbe --key aes", &["can't load ./none.so"]);
     assert_reports(&token, "--token wbe --key aes", &["can't initialize", "pkcs11.toml", "colour"]);
@@ -63,9 +63,9 @@ fn the_first_problem_is_reported() {
         "--token wbe --key aes",
         &["no token has the label \"wbe\"; there are: web"],
     );
-    let sockets = token.site().path("run").display().to_string();
+    let sockets = token.installation().path("run").display().to_string();
     assert_reports(&token, "--token web --key aes", &["DeviceError", &sockets]);
-    token.site_mut().start_engines();
+    token.installation_mut().start_engines();
     assert_reports(
         &token,
         "--token web --key aes",

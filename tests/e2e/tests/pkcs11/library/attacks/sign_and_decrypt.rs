@@ -6,7 +6,7 @@ use std::fs;
 use cryptoki::error::{Error, RvError};
 use cryptoki::mechanism::{Mechanism, MechanismType};
 use cryptoki::object::{Attribute, AttributeType, ObjectHandle};
-use hsm_e2e::{SiteOptions, Token, TokenOptions};
+use hsm_e2e::{InstallationOptions, Token, TokenOptions};
 use rustix::process::Signal;
 
 use super::{ATTACKS, Attacker, ENCRYPT_USAGE, EXTRACTABLE, KNOWN_KEY, oaep, refused};
@@ -18,8 +18,9 @@ const SHA256: &[u8] =
     b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
 
 fn permissive_token() -> Token {
-    let site = SiteOptions { configuration: ALLOWED, ..SiteOptions::default() };
-    Token::with(TokenOptions { site, ..TokenOptions::default() })
+    let installation =
+        InstallationOptions { configuration: ALLOWED, ..InstallationOptions::default() };
+    Token::with(TokenOptions { installation, ..TokenOptions::default() })
 }
 
 /// Requests a pair that signs and decrypts, and optionally wraps. Returns `(public, private)`.
@@ -101,10 +102,10 @@ fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
     let (public, private) = generate_pair(&attacker, false).unwrap();
     let Attacker { session, keys, .. } = attacker;
-    token.site_mut().stop_engines(Signal::TERM);
-    let file = token.site().path("engine.toml");
+    token.installation_mut().stop_engines(Signal::TERM);
+    let file = token.installation().path("engine.toml");
     fs::write(&file, fs::read_to_string(&file).unwrap().replace(ALLOWED, "")).unwrap();
-    token.site_mut().start_engines();
+    token.installation_mut().start_engines();
     let attacker = Attacker { token: &token, session, keys };
 
     let secret = attacker.session.encrypt(&Mechanism::RsaPkcs, public, &KNOWN_KEY).unwrap();
