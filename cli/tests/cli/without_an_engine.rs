@@ -187,7 +187,7 @@ fn lost_reply_with_shares_is_reported() {
     let restore = ["backup", "restore", "backup", "--identity", "identity", "--custodians", "2/3"];
     for command in [&["cluster", "init", "--custodians", "2/3"][..], &restore] {
         let socket = hsm.path().join("engine-0.sock");
-        let _absent = std::fs::remove_file(&socket);
+        let _may_be_missing = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
         let output = std::thread::scope(|scope| {
             let engine = scope.spawn(move || {

@@ -230,7 +230,7 @@ impl EventLoop {
     fn accept(&mut self) {
         let now = self.clock.mono();
         let Some(mut acceptor) = self.acceptor.take() else { return };
-        for _ in 0..Acceptor::<Listener>::MAX_PER_TURN {
+        for _ in 0..Acceptor::<Listener>::MAX_ACCEPTS_PER_ITERATION {
             match acceptor.accept(now) {
                 Ok(Some(stream)) => {
                     let verdict = accept::check_peer(&stream, &self.limits, self.admitted_count());

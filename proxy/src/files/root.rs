@@ -58,7 +58,7 @@ impl<'a> Root<'a> {
         self.open_below(relative, FILE)
     }
 
-    /// Opens a directory, which needs no permission to read it.
+    /// Opens a directory with `O_PATH`, so read permission is not required.
     pub(super) fn open_directory(&self, relative: &[u8]) -> io::Result<File> {
         self.open_below(relative, DIRECTORY)
     }

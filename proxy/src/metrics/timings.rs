@@ -19,7 +19,7 @@ pub(crate) struct EngineTime {
 pub(crate) struct Timings {
     pub(crate) full: Histogram,
     pub(crate) resumed: Histogram,
-    /// The time that handshakes wait for `limits.handshakes`.
+    /// The time that handshakes wait for a permit. `limits.handshakes` sets the number of permits.
     pub(crate) queue: Histogram,
     /// Signature latency as seen by the proxy: the worker's queue, the socket and the engine,
     /// including any hedge or failover.

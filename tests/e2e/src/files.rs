@@ -18,7 +18,9 @@ pub fn hits(directory: &Path, except: Option<&Path>, needles: &[Needle]) -> Vec<
     for path in paths {
         // Some files exist only for a moment, such as SQLite's journals.
         let Ok(content) = std::fs::read(&path) else { continue };
-        let matches = needles.iter().filter(|needle| memory::in_bytes(&content, &needle.bytes) > 0);
+        let matches = needles
+            .iter()
+            .filter(|needle| memory::occurrences_in_bytes(&content, &needle.bytes) > 0);
         hits.extend(matches.map(|needle| format!("{}: {}", path.display(), needle.what)));
     }
     hits

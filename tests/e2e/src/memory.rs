@@ -72,6 +72,6 @@ fn count_in_range(memory: &File, start: u64, end: u64, needles: &[&[u8]], counts
 }
 
 /// Counts the occurrences of `needle` in `bytes`.
-pub fn in_bytes(bytes: &[u8], needle: &[u8]) -> usize {
+pub fn occurrences_in_bytes(bytes: &[u8], needle: &[u8]) -> usize {
     memchr::memmem::find_iter(bytes, needle).count()
 }

@@ -53,9 +53,9 @@ mod tests {
         let encoded = ["Y29ycmVjdCBob3JzZQ==", "eGNvcnJlY3QgaG9yc2U=", "eHhjb3JyZWN0IGhvcnNl"];
         let needles = encodings("a password", b"correct horse");
         for text in encoded {
-            let found = needles
-                .iter()
-                .filter(|needle| crate::memory::in_bytes(text.as_bytes(), &needle.bytes) > 0);
+            let found = needles.iter().filter(|needle| {
+                crate::memory::occurrences_in_bytes(text.as_bytes(), &needle.bytes) > 0
+            });
             assert_eq!(found.count(), 1, "{text}");
         }
     }

@@ -113,8 +113,8 @@ impl Rejection {
 }
 
 impl<L: Accept> Acceptor<L> {
-    /// Maximum number of connections accepted between two rounds.
-    pub(super) const MAX_PER_TURN: usize = 64;
+    /// Maximum number of connections accepted in one iteration of the event loop.
+    pub(super) const MAX_ACCEPTS_PER_ITERATION: usize = 64;
     /// Delay after a failure, which most likely means that file descriptors ran out.
     const RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -102,7 +102,7 @@ impl Handshakes {
         now: Duration,
         log_throttle: &mut LogThrottle,
     ) {
-        for accepted in 0..Acceptor::<TcpListener>::MAX_PER_TURN {
+        for accepted in 0..Acceptor::<TcpListener>::MAX_ACCEPTS_PER_ITERATION {
             match self.acceptor.accept(now) {
                 Ok(Some((socket, address))) => {
                     let started = self.begin(socket, address, identity(), accepted < capacity, now);

@@ -266,7 +266,7 @@ fn a_temporarily_unreadable_log_is_checked_again() {
 fn copy_log(from: &Path, to: &Path) {
     let from = from.join("engine-0");
     let to = to.join("engine-0");
-    let _absent = std::fs::remove_dir_all(&to);
+    let _may_be_missing = std::fs::remove_dir_all(&to);
     std::fs::create_dir_all(&to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();

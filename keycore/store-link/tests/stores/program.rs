@@ -77,7 +77,7 @@ impl Machine {
     pub(crate) fn engine(&self, machine: Option<u16>, copy: Option<Head>) -> Engine {
         // Recreate the directory, as systemd does whenever the engines start.
         let sockets = self.directory.path().join("engines");
-        let _first_start = std::fs::remove_dir_all(&sockets);
+        let _may_be_missing = std::fs::remove_dir_all(&sockets);
         std::fs::create_dir(&sockets).unwrap();
         let listener = UnixListener::bind(sockets.join("link-0.sock")).unwrap();
         listener.set_nonblocking(true).unwrap();

@@ -95,7 +95,7 @@ impl Instance {
         let remove = "mount -t cgroup2 cgroup2 cgroup && find cgroup/$0 -type d -delete";
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--cgroup", "sh", "-c", remove, &self.id]);
-        let _was_off = run(unshare.current_dir(&self.folder));
+        let _best_effort = run(unshare.current_dir(&self.folder));
     }
 }
 
