@@ -36,7 +36,8 @@ pub(crate) struct Gateway {
     pub(crate) pool: Pool,
     records: records::Cache,
     versions: versions::Cache,
-    /// Holds at most two days per access key, because the clock skew check rejects all others.
+    /// Date keys by secret and date. Each secret has at most two, because the clock skew check
+    /// rejects requests with any other date.
     date_keys: RefCell<HashMap<(KeyId, String), DateKeySlot>>,
 }
 

@@ -42,7 +42,7 @@ impl Error {
 
     /// Makes `KeyNotSuitable` non-retryable. Use it for decryption and verification: rotation never
     /// removes those usages, so stale metadata can't be the cause.
-    pub(crate) fn no_retry_if_unsuitable(self) -> Self {
+    pub(crate) fn no_retry_if_key_lacks_usage(self) -> Self {
         match self.refusal() {
             Some(RefusalCode::KeyNotSuitable) => Self { cause: None, ..self },
             _ => self,

@@ -198,7 +198,7 @@ fn open_with_updates(
     link.await_first_update(LINK_TIMEOUT);
     link.resume_last_contact();
     // The periodic tasks repeat both calls, and log other errors.
-    let _followed = engine.follow(clock.now());
+    let _best_effort = engine.follow(clock.now());
     match engine.verify_audit_anchor(clock.now()) {
         Err(CheckpointError::RolledBack(lost)) => Err(OpenError::AuditRolledBack(lost).into()),
         _ => Ok(engine),

@@ -163,7 +163,7 @@ impl Engine {
         if self.sealing_keys.get().is_none() {
             // Another replica may have initialized the cluster a moment ago. If following fails,
             // the request finds the cluster uninitialized.
-            let _followed = self.follow(now);
+            let _best_effort = self.follow(now);
         }
         match Request::decode(&job.body) {
             Ok(request) => {

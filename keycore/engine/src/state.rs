@@ -265,9 +265,9 @@ impl Engine {
             // The changes are committed. If they can't be read back now, [`Engine::follow`] does
             // it.
             if committed.records.contains(&(CLUSTER, SINGLETON_ID)) {
-                let _followed = self.catch_up(handles.reader());
+                let _best_effort = self.catch_up(handles.reader());
             }
-            let _followed = self.refresh(handles.reader(), keys, &committed.records);
+            let _best_effort = self.refresh(handles.reader(), keys, &committed.records);
             self.record_own_commit(committed.revision);
         }
         Ok(output)

@@ -1,17 +1,17 @@
 //! Normalizes paths, and determines how upstreams could read them.
 //!
 //! Servers disagree about `%2F`, backslashes, `;` parameters, null bytes, dot segments and repeated
-//! slashes. A *reading* is the decoded path that one combination of those choices leads to.
+//! slashes. An *interpretation* is the decoded path that one combination of those choices leads to.
 
 use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-/// The maximum number of readings of one path. Real paths have a handful.
-const MAX_READINGS: usize = 256;
+/// The maximum number of interpretations of one path. Real paths have a handful.
+const MAX_INTERPRETATIONS: usize = 256;
 
-/// The limit for all readings of one path together, in bytes.
-const MAX_READINGS_SIZE: usize = 512 * 1024;
+/// The limit for all interpretations of one path together, in bytes.
+const MAX_INTERPRETATIONS_SIZE: usize = 512 * 1024;
 
 /// The characters that can't appear in a path without percent-encoding (RFC 3986, section 3.3).
 const NOT_IN_PATH: &AsciiSet = &CONTROLS
@@ -27,49 +27,51 @@ const NOT_IN_PATH: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// The distinct readings of a path. The first one makes none of the optional changes.
-pub(crate) struct Readings(Vec<Vec<u8>>);
+/// The distinct interpretations of a path. The first one makes none of the optional changes.
+pub(crate) struct Interpretations(Vec<Vec<u8>>);
 
-/// A path has too many readings to compare them all.
+/// A path has too many interpretations to compare them all.
 #[derive(Debug)]
-pub(crate) struct TooManyReadings;
+pub(crate) struct TooManyInterpretations;
 
-impl Readings {
-    /// Returns the readings of servers that resolve dot segments and merge slashes after decoding.
-    pub(crate) fn normalized(path: &str) -> Result<Self, TooManyReadings> {
-        let mut readings = Self(vec![decode(path.as_bytes(), |byte| !is_special(byte))]);
-        readings.add_separators()?;
-        readings.map(|path| remove_dots(&merge_slashes(path)));
-        Ok(readings)
+impl Interpretations {
+    /// Returns the interpretations of servers that resolve dot segments and merge slashes after
+    /// decoding.
+    pub(crate) fn normalized(path: &str) -> Result<Self, TooManyInterpretations> {
+        let mut interpretations = Self(vec![decode(path.as_bytes(), |byte| !is_special(byte))]);
+        interpretations.add_separators()?;
+        interpretations.map(|path| remove_dots(&merge_slashes(path)));
+        Ok(interpretations)
     }
 
-    /// Returns the readings of servers that normalize a path partly, or not at all.
-    pub(crate) fn unnormalized(path: &str) -> Result<Self, TooManyReadings> {
-        let mut readings = Self(vec![path.into()]);
+    /// Returns the interpretations of servers that normalize a path partly, or not at all.
+    pub(crate) fn unnormalized(path: &str) -> Result<Self, TooManyInterpretations> {
+        let mut interpretations = Self(vec![path.into()]);
         if is_plain(path) {
-            return Ok(readings);
+            return Ok(interpretations);
         }
-        readings.branch(remove_dots)?;
-        readings.map(|path| decode(path, |byte| !is_special(byte)));
-        readings.branch(remove_dots)?;
-        readings.add_separators()?;
-        readings.branch(remove_authority)?;
-        readings.branch(merge_slashes)?;
-        readings.branch(remove_dots)?;
-        Ok(readings)
+        interpretations.branch(remove_dots)?;
+        interpretations.map(|path| decode(path, |byte| !is_special(byte)));
+        interpretations.branch(remove_dots)?;
+        interpretations.add_separators()?;
+        interpretations.branch(remove_authority)?;
+        interpretations.branch(merge_slashes)?;
+        interpretations.branch(remove_dots)?;
+        Ok(interpretations)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(Vec::as_slice)
     }
 
-    /// Adds readings that were derived elsewhere.
-    pub(crate) fn extend(&mut self, readings: impl Iterator<Item = Vec<u8>>) {
-        readings.for_each(|reading| self.insert(reading));
+    /// Adds interpretations that were derived elsewhere.
+    pub(crate) fn extend(&mut self, interpretations: impl Iterator<Item = Vec<u8>>) {
+        interpretations.for_each(|interpretation| self.insert(interpretation));
     }
 
-    /// Adds the readings that differ in which characters end a segment, and completes the decoding.
-    fn add_separators(&mut self) -> Result<(), TooManyReadings> {
+    /// Adds the interpretations that differ in which characters end a segment, and completes the
+    /// decoding.
+    fn add_separators(&mut self) -> Result<(), TooManyInterpretations> {
         self.branch(remove_parameters)?;
         self.branch(|path| decode(path, |byte| byte == b'/'))?;
         self.branch(replace_backslashes)?;
@@ -87,13 +89,13 @@ impl Readings {
     }
 
     /// Applies a step that only some servers take.
-    fn branch(&mut self, step: impl Fn(&[u8]) -> Vec<u8>) -> Result<(), TooManyReadings> {
+    fn branch(&mut self, step: impl Fn(&[u8]) -> Vec<u8>) -> Result<(), TooManyInterpretations> {
         for index in 0..self.0.len() {
             self.insert(step(&self.0[index]));
         }
         let size: usize = self.0.iter().map(Vec::len).sum();
-        if self.0.len() > MAX_READINGS || size > MAX_READINGS_SIZE {
-            return Err(TooManyReadings);
+        if self.0.len() > MAX_INTERPRETATIONS || size > MAX_INTERPRETATIONS_SIZE {
+            return Err(TooManyInterpretations);
         }
         Ok(())
     }
@@ -131,7 +133,8 @@ pub(crate) fn may_have_dot_segments(path: &str) -> bool {
         path.split(|&byte| byte == b'/').any(|segment| matches!(segment, b"." | b".."))
     };
     !is_plain(path)
-        && !Readings::unnormalized(path).is_ok_and(|readings| !readings.iter().any(has_dots))
+        && !Interpretations::unnormalized(path)
+            .is_ok_and(|interpretations| !interpretations.iter().any(has_dots))
 }
 
 /// Resolves dot segments, encoded or not, and merges slashes. The other segments keep their
@@ -153,8 +156,8 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&normalized).into_owned())
 }
 
-/// Folds a reading as Windows does: converts it to lower case, and removes the dots and white space
-/// at the end of each segment.
+/// Folds an interpretation as Windows does: converts it to lower case, and removes the dots and
+/// white space at the end of each segment.
 pub(crate) fn fold(path: &[u8]) -> Cow<'_, [u8]> {
     let is_folded = path.iter().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
         && !path.split(|&byte| byte == b'/').any(|segment| segment.ends_with(b"."));
@@ -269,8 +272,8 @@ mod tests {
 
     use super::*;
 
-    fn texts(readings: &Readings) -> Vec<String> {
-        readings.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect()
+    fn texts(interpretations: &Interpretations) -> Vec<String> {
+        interpretations.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect()
     }
 
     #[test]
@@ -291,20 +294,23 @@ mod tests {
 
     #[test]
     fn each_choice_of_a_server_gives_a_reading() {
-        let normalized = |path| texts(&Readings::normalized(path).unwrap());
+        let normalized = |path| texts(&Interpretations::normalized(path).unwrap());
         assert_eq!(normalized("/a%20b/%252F"), ["/a b/%2F"]);
         assert_eq!(normalized("/a%2Fb;c"), ["/a%2Fb;c", "/a%2Fb", "/a/b;c", "/a/b"]);
         assert!(normalized("/a%2f..\\b;c/d").contains(&"/b/d".to_owned()));
-        let unnormalized = texts(&Readings::unnormalized("//h/a//../b").unwrap());
-        for reading in ["//h/a//../b", "//h/a/b", "/h/b", "/a/b", "/b"] {
-            assert!(unnormalized.contains(&reading.to_owned()), "{reading} in {unnormalized:?}");
+        let unnormalized = texts(&Interpretations::unnormalized("//h/a//../b").unwrap());
+        for interpretation in ["//h/a//../b", "//h/a/b", "/h/b", "/a/b", "/b"] {
+            assert!(
+                unnormalized.contains(&interpretation.to_owned()),
+                "{interpretation} in {unnormalized:?}"
+            );
         }
     }
 
     #[test]
     fn the_work_for_one_path_is_limited() {
-        assert!(Readings::unnormalized(&"/a%20b%2Fc".repeat(6000)).is_ok());
-        assert!(Readings::normalized(&"/a%2Fb\\c%5Cd%3Be;f".repeat(3000)).is_err());
+        assert!(Interpretations::unnormalized(&"/a%20b%2Fc".repeat(6000)).is_ok());
+        assert!(Interpretations::normalized(&"/a%2Fb\\c%5Cd%3Be;f".repeat(3000)).is_err());
     }
 
     proptest! {
@@ -323,7 +329,7 @@ mod tests {
         #[test]
         fn a_plain_path_is_its_only_normalized_reading(path in "/[ab./%;\\\\]{0,6}") {
             if is_plain(&path) {
-                prop_assert_eq!(texts(&Readings::normalized(&path).unwrap()), [path]);
+                prop_assert_eq!(texts(&Interpretations::normalized(&path).unwrap()), [path]);
             }
         }
     }

@@ -26,7 +26,7 @@ use prefixes::PrefixMap;
 use restricted::RestrictedRoutes;
 
 use crate::config::{PathMatch, Restrictions};
-use crate::http::path::{self, Readings, TooManyReadings};
+use crate::http::path::{self, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
@@ -73,7 +73,8 @@ pub(crate) enum PathAction {
 struct Lookup<'a, 'r> {
     routes: &'a Routes,
     request: &'r Parts,
-    /// Whether the request meets the conditions of a route. Each reading of the path needs this.
+    /// Whether the request meets the conditions of a route. Each interpretation of the path needs
+    /// this.
     accepted: RefCell<BTreeMap<usize, bool>>,
 }
 
@@ -107,8 +108,8 @@ impl Routes {
     ///
     /// # Errors
     ///
-    /// [`ForwardError::BadRequest`] if servers could read the path differently, and the readings
-    /// belong to different routes.
+    /// [`ForwardError::BadRequest`] if servers could read the path differently, and the
+    /// interpretations belong to different routes.
     #[inline]
     pub(crate) fn find(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
         if self.entries.is_empty() {
@@ -159,11 +160,12 @@ impl<'a> Lookup<'a, '_> {
         // `OPTIONS *` has no path.
         let raw = Some(request.uri.path()).filter(|path| path.starts_with('/'));
         let Some(raw) = raw else { return Ok(Selection { entry: None, path: PathAction::Keep }) };
-        let readings = (!path::is_plain(raw)).then(|| Readings::normalized(raw)).transpose()?;
-        let mut readings = readings.iter().flat_map(Readings::iter);
-        let path = readings.next().unwrap_or(raw.as_bytes());
+        let interpretations =
+            (!path::is_plain(raw)).then(|| Interpretations::normalized(raw)).transpose()?;
+        let mut interpretations = interpretations.iter().flat_map(Interpretations::iter);
+        let path = interpretations.next().unwrap_or(raw.as_bytes());
         let index = self.route_of(path);
-        if readings.any(|other| self.route_of(other) != index) {
+        if interpretations.any(|other| self.route_of(other) != index) {
             return Err(AMBIGUOUS);
         }
         let selection = |index: Option<usize>, path| Selection {
@@ -178,14 +180,16 @@ impl<'a> Lookup<'a, '_> {
         let action = action.unwrap_or(PathAction::Keep);
         let Some(restricted) = &routes.restricted else { return Ok(selection(index, action)) };
 
-        let mut readings = Readings::unnormalized(raw)?;
+        let mut interpretations = Interpretations::unnormalized(raw)?;
         if let (Some(entry), PathAction::Rewrite(target)) = (entry, &action) {
             // The upstream reads the rewritten path, which may be ambiguous in new ways.
-            let rewritten = Readings::unnormalized(target.path())?;
-            readings.extend(rewritten.iter().filter_map(|reading| entry.undo_rewrite(reading)));
+            let rewritten = Interpretations::unnormalized(target.path())?;
+            interpretations.extend(
+                rewritten.iter().filter_map(|interpretation| entry.undo_rewrite(interpretation)),
+            );
         }
-        for reading in readings.iter() {
-            if let Some(bypassed) = self.bypassed(restricted, index, path, reading).next() {
+        for interpretation in interpretations.iter() {
+            if let Some(bypassed) = self.bypassed(restricted, index, path, interpretation).next() {
                 let is_refusal = routes.restrictions(bypassed).refuses;
                 return is_refusal.then(|| selection(bypassed, PathAction::Keep)).ok_or(AMBIGUOUS);
             }
@@ -193,8 +197,8 @@ impl<'a> Lookup<'a, '_> {
         Ok(selection(index, action))
     }
 
-    /// Returns the route for one reading of a path, in nginx's order: an exact path, the first
-    /// pattern, the longest prefix.
+    /// Returns the route for one interpretation of a path, in nginx's order: an exact path, the
+    /// first pattern, the longest prefix.
     fn route_of(&self, path: &[u8]) -> Option<usize> {
         let Routes { entries, paths, patterns, .. } = self.routes;
         let accepts = |index: &usize| self.accepts(*index);
@@ -214,24 +218,25 @@ impl<'a> Lookup<'a, '_> {
     }
 
     /// Returns the routes whose restrictions the request would bypass on an upstream that reads its
-    /// path as `reading`. The request has the normalized `path`, and the route `selected`.
+    /// path as `interpretation`. The request has the normalized `path`, and the route `selected`.
     fn bypassed(
         &self,
         restricted: &RestrictedRoutes,
         selected: Option<usize>,
         path: &[u8],
-        reading: &[u8],
+        interpretation: &[u8],
     ) -> impl Iterator<Item = Option<usize>> {
         let routes = self.routes;
-        let is_selected_exactly = reading == path
+        let is_selected_exactly = interpretation == path
             && selected.is_some_and(|index| routes.entries[index].route.path.as_bytes() == path);
-        let mut loose_matches = restricted.matching(&routes.entries, reading);
+        let mut loose_matches = restricted.matching(&routes.entries, interpretation);
         loose_matches.retain(|&index| {
             // A route that matches both paths literally has already lost on precedence.
-            let lost_on_precedence = routes.matches(index, path) && routes.matches(index, reading);
+            let lost_on_precedence =
+                routes.matches(index, path) && routes.matches(index, interpretation);
             !is_selected_exactly && !lost_on_precedence && self.accepts(index)
         });
-        let winner = (reading != path).then(|| self.route_of(reading));
+        let winner = (interpretation != path).then(|| self.route_of(interpretation));
         winner.into_iter().chain(loose_matches.into_iter().map(Some)).filter(move |&other| {
             let restrictions = routes.restrictions(other);
             ![&Restrictions::default(), routes.restrictions(selected)].contains(&restrictions)
@@ -246,8 +251,8 @@ impl<'a> Lookup<'a, '_> {
     }
 }
 
-impl From<TooManyReadings> for ForwardError {
-    fn from(_: TooManyReadings) -> Self {
+impl From<TooManyInterpretations> for ForwardError {
+    fn from(_: TooManyInterpretations) -> Self {
         AMBIGUOUS
     }
 }

@@ -24,7 +24,7 @@ impl Call<'_> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
         let decrypted = self.use_key(&DecryptInContext { context, request }).await;
-        Ok(decrypted.map_err(Error::no_retry_if_unsuitable)?.bytes)
+        Ok(decrypted.map_err(Error::no_retry_if_key_lacks_usage)?.bytes)
     }
 
     /// Re-encrypts inside the engine, so the gateway never sees the plaintext.
@@ -44,7 +44,7 @@ impl Call<'_> {
                 Err(if usages.has(Attribute::Decrypt) {
                     error
                 } else {
-                    error.no_retry_if_unsuitable()
+                    error.no_retry_if_key_lacks_usage()
                 })
             }
             other => other,
@@ -77,7 +77,10 @@ impl Call<'_> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
         let verified = self.use_key(&VerifyInContext { context, request }).await;
-        Ok(verified.map_err(Error::no_retry_if_unsuitable).none_if(Kind::WrongSignature)?.is_some())
+        Ok(verified
+            .map_err(Error::no_retry_if_key_lacks_usage)
+            .none_if(Kind::WrongSignature)?
+            .is_some())
     }
 
     async fn use_key<T: Operation>(&self, operation: &T) -> Result<T::Reply> {

@@ -98,7 +98,7 @@ fn finish(
     let backups = &engine.backups;
     let finished = backups.uploads.finish(&backups.archive, connection, source, now);
     // Load the restored state. If that fails now, the next request does it.
-    let _followed = engine.follow(now);
+    let _best_effort = engine.follow(now);
     finished
 }
 

@@ -93,7 +93,8 @@ pub(crate) fn summarize(manifest: &Manifest) -> BackupContent {
     }
 }
 
-/// Creates the keyring. The key of the index tags comes first, as generation 0.
+/// Creates the keyring. Generation 0, if present, comes first. It is the key for the tags by which
+/// the store looks up records (see [`SealingKeys::index_tag`]).
 fn build_ring(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, BackupTaskError> {
     let (index_tag_key, generations) = match keys {
         [ClusterKey { generation: 0, key }, rest @ ..] => (Some(key.expose()), rest),

@@ -73,7 +73,7 @@ impl Engine {
         let sharing = self.sharing.as_ref().filter(|_| self.is_shared());
         let is_complete = sharing.is_none_or(|sharing| sharing.link().refresh());
         // If the store can't be read, the engine continues with its current state.
-        let _followed = self.follow(now);
+        let _best_effort = self.follow(now);
         is_complete || !self.is_shared()
     }
 

@@ -10,7 +10,7 @@ use http::request::Parts;
 use crate::access::AccessControl;
 use crate::config::{HeaderCondition, MethodCondition, PathMatch, Restrictions, RouteRule};
 use crate::http::headers::is_same_name;
-use crate::http::path::{self, Readings};
+use crate::http::path::{self, Interpretations};
 use crate::http::policy::HttpPolicy;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
@@ -87,15 +87,15 @@ impl RouteEntry {
         }
     }
 
-    /// Whether a reading of a request's path matches the route's path.
-    pub(super) fn matches_path(&self, reading: &[u8]) -> bool {
-        self.selector.path_match.matches(self.route.path.as_bytes(), reading)
+    /// Whether an interpretation of a request's path matches the route's path.
+    pub(super) fn matches_path(&self, interpretation: &[u8]) -> bool {
+        self.selector.path_match.matches(self.route.path.as_bytes(), interpretation)
     }
 
-    /// Converts a reading of a rewritten path back to the site's path.
-    pub(super) fn undo_rewrite(&self, reading: &[u8]) -> Option<Vec<u8>> {
+    /// Converts an interpretation of a rewritten path back to the site's path.
+    pub(super) fn undo_rewrite(&self, interpretation: &[u8]) -> Option<Vec<u8>> {
         let rewrite = self.route.rewrite.as_deref()?.trim_end_matches('/');
-        let rest = reading.strip_prefix(rewrite.as_bytes())?;
+        let rest = interpretation.strip_prefix(rewrite.as_bytes())?;
         let is_below = self.selector.path_match != PathMatch::Exact && rest.len() > 1;
         is_below.then(|| [self.route.path.trim_end_matches('/').as_bytes(), rest].concat())
     }
@@ -111,9 +111,10 @@ impl RouteEntry {
                 (format!("{}{rest}", path::encode(rewrite)), PathMatch::Prefix)
             }
         };
-        let is_inside = |reading: &[u8]| boundary.matches(rewrite.as_bytes(), reading);
+        let is_inside =
+            |interpretation: &[u8]| boundary.matches(rewrite.as_bytes(), interpretation);
         let stays_inside = path::is_plain(&rewritten)
-            || Readings::normalized(&rewritten).ok()?.iter().all(is_inside);
+            || Interpretations::normalized(&rewritten).ok()?.iter().all(is_inside);
         stays_inside.then_some(rewritten)
     }
 }
@@ -170,7 +171,7 @@ impl Route {
     /// Converts a public path to the upstream's path. Returns `None` if the path is ambiguous.
     pub(crate) fn to_upstream_path(&self, public_path: &str) -> Option<String> {
         let normalized = path::normalize(public_path);
-        if Readings::normalized(&normalized).ok()?.iter().count() > 1 {
+        if Interpretations::normalized(&normalized).ok()?.iter().count() > 1 {
             return None;
         }
         Some(match (&self.rewrite, self.rest_of(&normalized)) {

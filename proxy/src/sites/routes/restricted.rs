@@ -32,9 +32,10 @@ impl RestrictedRoutes {
         Ok(Self { paths: PrefixMap::new(paths), patterns: Patterns::new(regexes)? })
     }
 
-    /// Returns the indexes of the routes whose path and pattern match `reading` loosely.
-    pub(super) fn matching(&self, entries: &[RouteEntry], reading: &[u8]) -> Vec<usize> {
-        let folded = path::fold(reading);
+    /// Returns the indexes of the routes whose path and pattern match `interpretation` if case and
+    /// a trailing slash are ignored.
+    pub(super) fn matching(&self, entries: &[RouteEntry], interpretation: &[u8]) -> Vec<usize> {
+        let folded = path::fold(interpretation);
         let trimmed = folded.strip_suffix(b"/").unwrap_or(&folded);
         let matches = |index: usize, key: &[u8]| {
             let RouteEntry { route, selector, .. } = &entries[index];
