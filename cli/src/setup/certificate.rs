@@ -37,12 +37,12 @@ pub(super) fn check_files(answers: &Answers) -> Result<(), CliError> {
     let advice = answers.advice();
     for CertificateFiles { certificate, key, hosts, copy } in answers.certificate_files() {
         // A pipe can be read only once.
-        if files::exists(&copy) || files::is_inherited(certificate) {
+        if files::exists(&copy) || files::is_inherited_descriptor(certificate) {
             continue;
         }
         let chain = read_site_chain(certificate, hosts, Some(&advice))?;
         // The key file may be missing if the engines already have the key.
-        if key.exists() && !files::is_inherited(key) {
+        if key.exists() && !files::is_inherited_descriptor(key) {
             read_site_key(key, &chain, certificate, Some(&advice))?;
         }
     }
@@ -64,7 +64,7 @@ pub(super) fn ensure(
         files::ensure(&path, files::PUBLIC, report, || {
             issue(cluster, answers, &ca, ca_password.map_or_else(|| ca.password(), Ok)?)
         })?;
-        warn_unless_confined(cluster, &path)?;
+        warn_if_key_may_have_a_copy(cluster, &path)?;
     }
     Ok(())
 }
@@ -105,7 +105,7 @@ fn ensure_imported(
 }
 
 /// Warns if an existing certificate is for a key that may have a copy outside the engines.
-fn warn_unless_confined(cluster: &Cluster<'_>, path: &Path) -> Result<(), CliError> {
+fn warn_if_key_may_have_a_copy(cluster: &Cluster<'_>, path: &Path) -> Result<(), CliError> {
     // `hsm-proxy check` reports a file that can't be used.
     let Some(public) = read_chain(path).ok().and_then(|chain| chain.public_key().ok()) else {
         return Ok(());

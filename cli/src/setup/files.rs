@@ -41,7 +41,7 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
     let kind = if mode == PRIVATE { Kind::Secret } else { Kind::File };
     // Test for existence before checking, because another user may create the file at any moment.
     let already_exists = exists(path);
-    if !is_inherited(path) {
+    if !is_inherited_descriptor(path) {
         owners.check(path, kind)?;
     }
     if already_exists {
@@ -64,14 +64,14 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
 
 /// Checks an existing file before it is read, and returns `path`.
 pub(super) fn trusted(path: &Path, kind: Kind) -> Result<&Path, CliError> {
-    if is_inherited(path) || Owners::operators().check(path, kind)?.is_some() {
+    if is_inherited_descriptor(path) || Owners::operators().check(path, kind)?.is_some() {
         return Ok(path);
     }
     Err(CliError::Read { path: path.to_owned(), source: rustix::io::Errno::NOENT.into() })
 }
 
 /// Whether the path names a descriptor that the operator's shell has opened, as `<(…)` does.
-pub(super) fn is_inherited(path: &Path) -> bool {
+pub(super) fn is_inherited_descriptor(path: &Path) -> bool {
     let directories = ["/dev/fd", "/proc/self/fd"].map(Path::new);
     file::is_standard_input(path)
         || path == Path::new("/dev/stdin")

@@ -77,7 +77,7 @@ pub(crate) fn propose(
             return Err(not_needed());
         }
         let tag = operation_tag(txn.keys(), session, &digest);
-        let clock = engine.clock.assess(now, txn);
+        let clock = engine.clock.trust_at(now, txn);
         let valid = prune(txn, clock, now)?;
         if let Some(stored) = txn.find(&tag, |found: &QuorumProposal| found.operation == digest)? {
             if valid.contains(&stored.id) {

@@ -236,7 +236,7 @@ pub(crate) fn log_out(
     })
 }
 
-/// Stages a change: sets a password. Returns the new `credential` counter.
+/// In the transaction, sets a password. Returns the new `credential` counter.
 fn set_password(
     txn: &mut Transaction<'_>,
     mut user: PlainRecord<User>,

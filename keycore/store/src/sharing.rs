@@ -77,8 +77,8 @@ pub struct Sharing {
 #[derive(Default)]
 struct ClusterKey {
     key: Option<CommitKey>,
-    /// Revision of the last erasure before this key's cluster was created. Set on first use of the
-    /// key.
+    /// The revision at which the store was last erased before this key's cluster was created. It is
+    /// set when the key is first used.
     since: Option<Revision>,
 }
 

@@ -153,7 +153,7 @@ impl PasswordFile {
             (client, hmac::sign(&self.cache_key, credentials.as_bytes()).as_ref().into());
         let is_cached = || lock(&self.verified).get(&login).is_some();
         if !is_cached() {
-            let turn = self.queue.turn(client).await?;
+            let permit = self.queue.acquire(client).await?;
             // An earlier request of the client may have had the same credentials.
             if !is_cached() {
                 let file = Arc::clone(self);
@@ -165,7 +165,7 @@ impl PasswordFile {
                     }
                     is_correct
                 };
-                if !turn.run(check).await {
+                if !permit.run(check).await {
                     return Ok(None);
                 }
             }

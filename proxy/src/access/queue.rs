@@ -30,7 +30,7 @@ pub(super) struct HashQueue {
 }
 
 /// A client's permission to compute one hash.
-pub(super) struct Turn {
+pub(super) struct HashPermit {
     threads: Arc<Semaphore>,
     _permit: OwnedSemaphorePermit,
 }
@@ -52,11 +52,11 @@ impl HashQueue {
     /// # Errors
     ///
     /// [`ForwardError::PasswordQueueFull`] if too many requests or clients are waiting.
-    pub(super) async fn turn(&self, client: Client) -> Result<Turn, ForwardError> {
+    pub(super) async fn acquire(&self, client: Client) -> Result<HashPermit, ForwardError> {
         let semaphore = self.join(client).ok_or(ForwardError::PasswordQueueFull)?;
         let permit =
             semaphore.acquire_owned().await.map_err(|_| ForwardError::PasswordQueueFull)?;
-        Ok(Turn { threads: Arc::clone(&self.threads), _permit: permit })
+        Ok(HashPermit { threads: Arc::clone(&self.threads), _permit: permit })
     }
 
     /// Returns the client's semaphore, or `None` if the queue is full.
@@ -73,7 +73,7 @@ impl HashQueue {
     }
 }
 
-impl Turn {
+impl HashPermit {
     /// Runs `check` on a blocking thread, and returns `false` if that fails. The thread holds the
     /// permits, so a client gains nothing by cancelling its request.
     pub(super) async fn run(self, check: impl FnOnce() -> bool + Send + 'static) -> bool {
@@ -108,21 +108,21 @@ mod tests {
     async fn another_client_waits_for_only_one_hash_of_a_flood() {
         let queue = HashQueue::new(1);
         let (release, released) = mpsc::channel::<()>();
-        let turn = queue.turn(client(1)).await.unwrap();
-        let mut running = Box::pin(turn.run(move || released.recv().is_ok()));
+        let permit = queue.acquire(client(1)).await.unwrap();
+        let mut running = Box::pin(permit.run(move || released.recv().is_ok()));
         assert!(is_pending(running.as_mut()).await);
-        // The request is cancelled, but its hash keeps the thread and the client's turn.
+        // The request is cancelled, but its hash keeps the thread and the client's permit.
         drop(running);
         let mut flood = Vec::new();
         for _ in 1..MAX_REQUESTS_PER_CLIENT {
             let mut request =
-                Box::pin(async { queue.turn(client(1)).await.unwrap().run(|| false).await });
+                Box::pin(async { queue.acquire(client(1)).await.unwrap().run(|| false).await });
             assert!(is_pending(request.as_mut()).await);
             flood.push(request);
         }
         assert!(queue.join(client(1)).is_none());
 
-        let mut other = Box::pin(queue.turn(client(2)).await.unwrap().run(|| true));
+        let mut other = Box::pin(queue.acquire(client(2)).await.unwrap().run(|| true));
         assert!(is_pending(other.as_mut()).await);
         assert_eq!(queue.threads.available_permits(), 0);
         release.send(()).unwrap();

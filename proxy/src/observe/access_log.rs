@@ -18,7 +18,7 @@ use tokio::task::spawn_local;
 
 use crate::config::{LogFormat, LogSettings};
 use crate::metrics::{LogLine, LogLines};
-use crate::observe::delayed_flush::flush_after_first;
+use crate::observe::delayed_flush::flush_after_delay;
 
 pub(crate) use format::{Entry, PassthroughEntry};
 
@@ -140,7 +140,7 @@ impl WorkerLog {
     /// Must be called inside a `LocalSet`.
     pub(crate) fn new(log: Arc<AccessLog>) -> Rc<Self> {
         let lines = Rc::new(Self { log, batch: RefCell::default(), batch_started: Rc::default() });
-        spawn_local(flush_after_first(
+        spawn_local(flush_after_delay(
             Rc::downgrade(&lines),
             Rc::clone(&lines.batch_started),
             FLUSH_DELAY,

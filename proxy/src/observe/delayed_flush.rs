@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 ///
 /// The buffer must notify `batch_started` when a batch gets its first item, and when it is dropped,
 /// which ends this task. Must be spawned inside a `LocalSet`.
-pub(crate) async fn flush_after_first<T>(
+pub(crate) async fn flush_after_delay<T>(
     buffer: Weak<T>,
     batch_started: Rc<Notify>,
     delay: Duration,

@@ -27,7 +27,7 @@ use crate::config::{UpstreamAddress, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::metrics::EngineTime;
 use crate::observe::access_log::Entry;
-use crate::observe::delayed_flush::flush_after_first;
+use crate::observe::delayed_flush::flush_after_delay;
 use crate::peers::connection::{Handshake, Protocol};
 use crate::signing::SignatureTime;
 use crate::trace_ids::{SpanId, SpanRef, TraceId};
@@ -61,7 +61,7 @@ impl Tracer {
         let batch = RefCell::default();
         let batch_started = Rc::default();
         let tracer = Rc::new(Self { exporter, ids, batch, batch_started });
-        spawn_local(flush_after_first(
+        spawn_local(flush_after_delay(
             Rc::downgrade(&tracer),
             Rc::clone(&tracer.batch_started),
             FLUSH_DELAY,

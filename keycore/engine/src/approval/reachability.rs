@@ -102,8 +102,8 @@ pub(crate) fn check_keys_of(
     }
 }
 
-/// Stages a change: records that a user may use a key that requires approvals, so that the key is
-/// checked before the user is deleted.
+/// In the transaction, records that a user may use a key that requires approvals, so that the key
+/// is checked before the user is deleted.
 pub(crate) fn add_member(
     txn: &mut Transaction<'_>,
     key: &KeyInfo,
@@ -122,7 +122,7 @@ pub(crate) fn add_member(
     )
 }
 
-/// Stages a change: deletes the record written by [`add_member`].
+/// In the transaction, deletes the record written by [`add_member`].
 pub(crate) fn remove_member(
     txn: &mut Transaction<'_>,
     key: &KeyInfo,

@@ -49,7 +49,8 @@ impl<const KIND: u8> Content for Countdown<KIND> {
 }
 
 impl<const KIND: u8> Countdown<KIND> {
-    /// Stages a change: starts the countdown. Refuses if this machine's clock is known to be wrong.
+    /// In the transaction, starts the countdown. Refuses if this machine's clock is known to be
+    /// wrong.
     pub(crate) fn start(
         engine: &Engine,
         txn: &mut Transaction<'_>,
@@ -62,7 +63,7 @@ impl<const KIND: u8> Countdown<KIND> {
         Self::write(engine, txn, id, period, now)
     }
 
-    /// Stages a change: deletes the countdown, if there is one.
+    /// In the transaction, deletes the countdown, if there is one.
     pub(crate) fn cancel(txn: &mut Transaction<'_>, id: RecordId) -> Result<(), Denial> {
         if let Some(found) = txn.load::<Self>(id)? {
             txn.delete::<Self>(id, found.version);

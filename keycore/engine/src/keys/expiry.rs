@@ -38,7 +38,7 @@ impl Engine {
             retired.last().filter(|_| retired.len() == SCAN_BATCH_SIZE).map(|last| last.id);
         for key in retired.into_iter().filter(|key| now.wall >= key.content.until) {
             let deleted = self.transact(|txn| {
-                let clock = self.clock.assess(now, txn);
+                let clock = self.clock.trust_at(now, txn);
                 let Some(found) = key_index::load(txn, KeyId(key.id.0))? else {
                     return Ok(None);
                 };
@@ -68,7 +68,7 @@ impl Engine {
         for key in scheduled.iter().filter(|key| key.content.begun || now.wall >= key.content.at) {
             loop {
                 let deleted = self.transact(|txn| {
-                    let clock = self.clock.assess(now, txn);
+                    let clock = self.clock.trust_at(now, txn);
                     // Reload the record, because the deletion may have been cancelled since the
                     // scan.
                     match txn.load::<ScheduledDeletion>(key.id)? {
@@ -112,7 +112,7 @@ impl Engine {
 
     fn end_session_keys(&self, session: RecordId, now: Now) -> Result<(), Denial> {
         let ended = self.transact(|txn| {
-            let clock = self.clock.assess(now, txn);
+            let clock = self.clock.trust_at(now, txn);
             session_keys::end_if_over(txn, session, clock)
         })?;
         if ended == 0 {

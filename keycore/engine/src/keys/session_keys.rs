@@ -20,7 +20,7 @@ use crate::store::snapshot::{Snapshot, user_record};
 use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
-/// Stages a change: creates the record for the keys of a session that has none yet.
+/// In the transaction, creates the record for the keys of a session that has none yet.
 pub(crate) fn begin(txn: &mut Transaction<'_>, session: &Session) -> Result<(), Denial> {
     let id = RecordId(session.id);
     if txn.load::<SessionKeys>(id)?.is_some() {
@@ -33,7 +33,7 @@ pub(crate) fn begin(txn: &mut Transaction<'_>, session: &Session) -> Result<(), 
     txn.put(id, None, &content, Vec::new(), None)
 }
 
-/// Stages a change: records a new key under its session. The key lasts as long as a token of the
+/// In the transaction, records a new key under its session. The key lasts as long as a token of the
 /// session may be valid on any replica, because a replica with a shorter session lifetime ends the
 /// session only for itself.
 pub(crate) fn register(
@@ -60,7 +60,7 @@ pub(crate) fn register(
     txn.put(id, expect, &content, Vec::new(), None)
 }
 
-/// Stages a change: removes a key from those of its session.
+/// In the transaction, removes a key from those of its session.
 pub(crate) fn unregister(
     txn: &mut Transaction<'_>,
     session: [u8; 16],

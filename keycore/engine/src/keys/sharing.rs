@@ -230,7 +230,7 @@ pub(crate) fn find_shared_pair(
     Ok(share.map(|share| share.content.key))
 }
 
-/// Stages a change: writes the record by which the sharee finds the key.
+/// In the transaction, writes the record by which the sharee finds the key.
 pub(crate) fn put_share(
     txn: &mut Transaction<'_>,
     info: &KeyInfo,
@@ -273,7 +273,7 @@ fn spki_tag(keys: &SealingKeys, user: UserId, spki: &SpkiSha256) -> IndexTag {
     keys.index_tag(TagKind::SharedSpki, &user.0, &spki.0)
 }
 
-/// Stages a change: deletes the record by which the sharee finds the key.
+/// In the transaction, deletes the record by which the sharee finds the key.
 pub(crate) fn delete_share(
     txn: &mut Transaction<'_>,
     info: &KeyInfo,

@@ -135,7 +135,7 @@ fn next_state(state: KeyState, change: StateChange, now: UnixMillis) -> Result<K
     })
 }
 
-/// Stages a change: schedules or cancels the deletion, as the new state says.
+/// In the transaction, schedules or cancels the deletion, as the new state says.
 fn schedule(
     txn: &mut Transaction<'_>,
     newest: KeyId,

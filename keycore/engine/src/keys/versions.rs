@@ -191,8 +191,8 @@ pub(crate) fn load_lifecycle(
     Ok(load_unchanged::<KeyLifecycle>(txn, key)?.map(|found| found.content).unwrap_or_default())
 }
 
-/// Stages a change: writes a lifecycle record, and removes the withheld attributes from `info`. The
-/// caller has to write `info`.
+/// In the transaction, writes a lifecycle record, and removes the withheld attributes from `info`.
+/// The caller has to write `info`.
 pub(crate) fn put_lifecycle(
     txn: &mut Transaction<'_>,
     expect: Option<Revision>,

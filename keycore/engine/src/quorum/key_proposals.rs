@@ -57,7 +57,7 @@ pub(super) fn propose(
         }
         let settings = settings(txn)?;
         let tag = operation_tag(txn.keys(), session, &digest);
-        let clock = engine.clock.assess(now, txn);
+        let clock = engine.clock.trust_at(now, txn);
         let valid = prune(txn, clock, now)?;
         if let Some(stored) =
             txn.find(&tag, |found: &KeyProposal| found.proposal.operation == digest)?

@@ -139,6 +139,7 @@ impl Restore {
             restored_at: now.wall,
             sessions: [0; 32],
         };
+        // A new random value invalidates all session tokens from before the restore.
         aws_lc_rs::rand::fill(&mut restored.sessions).map_err(|error| failed(&error))?;
         let address = Address { kind: Restored::KIND, id: SINGLETON_ID, version: revision };
         let content = postcard::to_allocvec(&restored).map_err(|error| failed(&error))?;

@@ -2,7 +2,7 @@
 //! failed, when a machine resumes, or because of a bad time server. Code that compares it with a
 //! stored time follows one of these rules:
 //!
-//! * **Irreversible actions wait until the clock is trusted** ([`WallClock::assess`]): deleting a
+//! * **Irreversible actions wait until the clock is trusted** ([`WallClock::trust_at`]): deleting a
 //!   key, pruning a revocation, removing old audit records.
 //! * **Reversible actions use the wall clock as it is**: refusing an expired session or proposal.
 //! * **A machine whose clock differs from most others neither sets nor acts on a deletion date**
@@ -185,7 +185,7 @@ impl WallClock {
     }
 
     /// Returns how far the wall clock can be trusted now. A jump starts a new steady period.
-    pub(crate) fn assess(&self, now: Now, txn: &Transaction<'_>) -> ClockTrust {
+    pub(crate) fn trust_at(&self, now: Now, txn: &Transaction<'_>) -> ClockTrust {
         let revision = txn.revision();
         let ring = txn.keys().ring();
         let generation = ring.newest().number;

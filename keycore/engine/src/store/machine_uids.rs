@@ -52,9 +52,9 @@ pub(crate) fn info(
     Ok(UserInfo { peer_uid, ..CachedUser::from(user).info(id) })
 }
 
-/// Stages a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid
-/// that belongs to another user on that machine. The user's record is changed in `user` only, and
-/// the caller writes it.
+/// In the transaction, sets or removes the uid that logs in as this user on a machine. Refuses a
+/// uid that belongs to another user on that machine. The user's record is changed in `user` only,
+/// and the caller writes it.
 pub(crate) fn set(
     txn: &mut Transaction<'_>,
     machine: u16,

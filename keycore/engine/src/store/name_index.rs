@@ -10,8 +10,8 @@ use crate::store::records::NameEntry;
 use crate::store::seal::TagKind;
 use crate::store::transaction::Transaction;
 
-/// Stages a change: sets the name of this `kind` under which the key or object `named` is found in
-/// `scope`, replacing any earlier one. `None` removes it.
+/// In the transaction, sets the name of this `kind` under which the key or object `named` is found
+/// in `scope`, replacing any earlier one. `None` removes it.
 pub(crate) fn set(
     txn: &mut Transaction<'_>,
     kind: TagKind,

@@ -228,8 +228,8 @@ impl Transaction<'_> {
         Ok(self.store.count(T::KIND, group)?)
     }
 
-    /// Stages a change: writes a record. `expect` is the version that was read, or `None` for a new
-    /// record. `index` and `group` replace all its tags.
+    /// In this transaction, writes a record. `expect` is the version that was read, or `None` for a
+    /// new record. `index` and `group` replace all its tags.
     pub(crate) fn put<T: Content>(
         &mut self,
         id: RecordId,
@@ -256,7 +256,7 @@ impl Transaction<'_> {
         WrappedRing::read(record).map_err(|error| Denial::internal(error.to_string()))
     }
 
-    /// Stages a change: writes the record of the cluster key. `wrap` gets the version that the
+    /// In this transaction, writes the record of the cluster key. `wrap` gets the version that the
     /// record will have.
     pub(crate) fn put_cluster(
         &mut self,
@@ -300,7 +300,7 @@ impl Transaction<'_> {
         Ok(self.store.load(kind, id)?)
     }
 
-    /// Stages a change: reseals a record with the newest generation of the cluster key. Returns
+    /// In this transaction, reseals a record with the newest generation of the cluster key. Returns
     /// false if that is not necessary.
     pub(crate) fn reseal(&mut self, kind: Kind, record: &Record) -> Result<bool, Denial> {
         let &Record { id, version, ref sealed } = record;
@@ -326,7 +326,7 @@ impl Transaction<'_> {
             || self.changes.iter().map(sealed).sum::<usize>() >= MAX_SEALED_BYTES
     }
 
-    /// Stages a change: deletes a record that was read at version `expect`.
+    /// In this transaction, deletes a record that was read at version `expect`.
     pub(crate) fn delete<T: Content>(&mut self, id: RecordId, expect: Revision) {
         self.changes.push(Change::Delete { kind: T::KIND, id, expect });
     }

@@ -22,7 +22,7 @@ pub(crate) fn new_id() -> Result<UserId, Denial> {
     Ok(UserId(id))
 }
 
-/// Stages a change: writes a user, with all tags.
+/// In the transaction, writes a user, with all tags.
 pub(crate) fn put(
     txn: &mut Transaction<'_>,
     id: UserId,

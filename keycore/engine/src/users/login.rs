@@ -132,7 +132,7 @@ pub(crate) fn revoke(
     let id = RecordId(session.id);
     engine.transact(|txn| {
         check_exists(txn, actor)?;
-        let clock = engine.clock.assess(now, txn);
+        let clock = engine.clock.trust_at(now, txn);
         // If the clock is wrong now, a token may be valid again when it is corrected, so its
         // revocation has to stay.
         for &(old, version) in expired.iter().filter(|(_, version)| clock.is_trusted_for(*version))

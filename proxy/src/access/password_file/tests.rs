@@ -25,9 +25,9 @@ async fn accepts(file: &Arc<PasswordFile>, joined: &str) -> bool {
     file.verify(credentials(joined), CLIENT.into()).await.unwrap().is_some()
 }
 
-/// Whether verifying the credentials has to wait while the client's turn is taken.
+/// Whether verifying the credentials has to wait while the client's permit is held.
 async fn needs_hash(file: &Arc<PasswordFile>, joined: &str, address: [u8; 4]) -> bool {
-    let _turn = file.queue.turn(Client::from_ip(address.into())).await.unwrap();
+    let _permit = file.queue.acquire(Client::from_ip(address.into())).await.unwrap();
     let mut verify = pin!(file.verify(credentials(joined), address.into()));
     poll_fn(|cx| Poll::Ready(verify.as_mut().poll(cx).is_pending())).await
 }

@@ -116,7 +116,7 @@ fn parse(shares: &[keycore_wire::Secret]) -> Result<Vec<Share>, Denial> {
     parsed.collect::<Result<_, _>>().map_err(|error| wrong_share_or_secret(error.to_string()))
 }
 
-/// Stages a change: discards the prepared shares, if there are any.
+/// In the transaction, discards the prepared shares, if there are any.
 pub(super) fn discard_prepared(txn: &mut Transaction<'_>) -> Result<(), Denial> {
     if let Some(prepared) = txn.load::<PreparedShares>(SINGLETON_ID)? {
         txn.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
@@ -128,7 +128,7 @@ impl Engine {
     /// Deletes prepared shares that can't be confirmed any more.
     pub(crate) fn expire_prepared_shares(&self, now: Now) -> Result<(), Denial> {
         self.transact(|txn| {
-            let clock = self.clock.assess(now, txn);
+            let clock = self.clock.trust_at(now, txn);
             match txn.load::<PreparedShares>(SINGLETON_ID)? {
                 Some(found) if clock.is_over(found.content.expires_at(), found.version) => {
                     discard_prepared(txn)
