@@ -141,13 +141,13 @@ struct Pending {
     name: String,
     reason: String,
     /// The seconds until it stops signing by itself, if it will.
-    stops_in: Option<u64>,
+    stops_signing_in_secs: Option<u64>,
 }
 
 impl Pending {
     fn describe(&self) -> String {
-        let Self { name, reason, stops_in } = self;
-        match stops_in {
+        let Self { name, reason, stops_signing_in_secs } = self;
+        match stops_signing_in_secs {
             Some(secs) => format!("{name}: {reason}; it stops signing by itself in {secs} s"),
             None => format!("{name}: {reason}"),
         }
@@ -170,13 +170,15 @@ fn poll(
             return Ok(());
         }
         let lines: Vec<_> = pending.iter().map(Pending::describe).collect();
-        if pending.iter().all(|item| item.stops_in.is_some()) {
+        if pending.iter().all(|item| item.stops_signing_in_secs.is_some()) {
             timeout_start = Instant::now();
         } else if timeout_start.elapsed() >= timeout {
             return Err(CliError::Unconfirmed(lines.join("; ")));
         }
-        let status: Vec<_> =
-            pending.into_iter().map(|item| (item.name, item.stops_in.is_some())).collect();
+        let status: Vec<_> = pending
+            .into_iter()
+            .map(|item| (item.name, item.stops_signing_in_secs.is_some()))
+            .collect();
         if started.elapsed() >= PROGRESS_DELAY
             && (status != reported || reported_at.elapsed() >= PROGRESS_INTERVAL)
         {

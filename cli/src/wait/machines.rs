@@ -37,7 +37,11 @@ impl Progress {
         if list.contact != Contact::InTouch || list.machines.is_empty() {
             let reason =
                 "it is the machine being queried, but has no contact with the others".to_owned();
-            return vec![Pending { name: format!("machine {}", list.own), reason, stops_in: None }];
+            return vec![Pending {
+                name: format!("machine {}", list.own),
+                reason,
+                stops_signing_in_secs: None,
+            }];
         }
         let max_stale_secs =
             list.machines.iter().map(|machine| machine.stale_for_secs).max().unwrap_or(0);
@@ -74,7 +78,9 @@ impl Progress {
             let remaining = |(limit, secs)| (u64::from(limit) + MARGIN_SECS).saturating_sub(secs);
             match stale_limit_secs.zip(disconnected_secs).map(remaining) {
                 Some(0) => self.stopped.push(machine.clone()),
-                stops_in => pending.push(Pending { name: describe(machine), reason, stops_in }),
+                stops_signing_in_secs => {
+                    pending.push(Pending { name: describe(machine), reason, stops_signing_in_secs })
+                }
             }
         }
         pending
@@ -88,8 +94,12 @@ mod tests {
     use super::*;
     use crate::machines::sample;
 
-    fn stops_in(progress: &mut Progress, list: &MachineList, now: Instant) -> Vec<Option<u64>> {
-        progress.pending(list, now).iter().map(|pending| pending.stops_in).collect()
+    fn stops_signing_in_secs(
+        progress: &mut Progress,
+        list: &MachineList,
+        now: Instant,
+    ) -> Vec<Option<u64>> {
+        progress.pending(list, now).iter().map(|pending| pending.stops_signing_in_secs).collect()
     }
 
     #[test]
@@ -102,12 +112,12 @@ mod tests {
         for (silent, expected) in [(0, &[None][..]), (20, &[Some(42)]), (60, &[Some(2)]), (62, &[])]
         {
             list.machines[1].silent_secs = silent;
-            assert_eq!(stops_in(&mut progress, &list, now), expected);
+            assert_eq!(stops_signing_in_secs(&mut progress, &list, now), expected);
         }
         assert_eq!(progress.stopped().len(), 1);
         list.contact = Contact::CutOff { since_secs: 62, signs_for_secs: 100 };
         assert_eq!(
-            stops_in(&mut progress, &list, now),
+            stops_signing_in_secs(&mut progress, &list, now),
             [None],
             "a cut-off machine can't judge the others"
         );
@@ -119,7 +129,7 @@ mod tests {
         let now = Instant::now();
         list.machines[1].applied = 1000;
         list.machines[1].silent_secs = 20;
-        assert_eq!(stops_in(&mut Progress::new(7), &list, now), [Some(42)]);
+        assert_eq!(stops_signing_in_secs(&mut Progress::new(7), &list, now), [Some(42)]);
     }
 
     #[test]
@@ -131,7 +141,7 @@ mod tests {
         machine.applied = 6;
         machine.engines = 0;
         machine.stale_for_secs = 0;
-        assert_eq!(stops_in(&mut progress, &list, now), [Some(62)]);
+        assert_eq!(stops_signing_in_secs(&mut progress, &list, now), [Some(62)]);
         assert!(progress.pending(&list, now + Duration::from_secs(62)).is_empty());
     }
 }

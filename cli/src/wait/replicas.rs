@@ -45,7 +45,7 @@ pub(super) fn pending(remaining: &mut Vec<Endpoint>, target: &ClusterStatus) -> 
             Ok(status) => format!("it is at revision {} of {}", status.revision, target.revision),
             Err(_) => "it does not answer".to_owned(),
         };
-        pending.push(Pending { name: endpoint.to_string(), reason, stops_in: None });
+        pending.push(Pending { name: endpoint.to_string(), reason, stops_signing_in_secs: None });
         remaining.push(endpoint);
     }
     pending

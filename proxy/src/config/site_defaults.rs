@@ -77,8 +77,8 @@ impl SiteDefaults {
 
 /// Appends the default headers whose names the site does not set itself.
 fn add(own: &mut Vec<AddedField>, defaults: &[AddedField]) {
-    let names: Vec<_> = own.iter().map(|field| field.name.clone()).collect();
-    own.extend(defaults.iter().filter(|field| !names.contains(&field.name)).cloned());
+    let names: Vec<_> = own.iter().map(|header| header.name.clone()).collect();
+    own.extend(defaults.iter().filter(|header| !names.contains(&header.name)).cloned());
 }
 
 /// The keys that each site sets explicitly.
@@ -125,17 +125,17 @@ mod tests {
                    rewrite-location = true\nerror-pages = \"/own\"\ncompress-min-size = \"1KiB\"";
         let text = defaults.to_owned() + &site("a.example", "") + &site("b.example", own);
         let config = Config::parse(&text).unwrap();
-        let fields = |index: usize| {
-            let fields = config.sites[index].add_headers.iter();
-            let mut fields: Vec<_> = fields
-                .map(|field| format!("{}={}", field.name, field.value.to_str().unwrap()))
+        let headers = |index: usize| {
+            let headers = config.sites[index].add_headers.iter();
+            let mut headers: Vec<_> = headers
+                .map(|header| format!("{}={}", header.name, header.value.to_str().unwrap()))
                 .collect();
-            fields.sort();
-            fields.join(" ")
+            headers.sort();
+            headers.join(" ")
         };
         let [plain, other] = &config.sites[..] else { panic!("two sites") };
-        assert_eq!(fields(0), "x-a=1 x-b=1");
-        assert_eq!(fields(1), "x-a=1 x-b=2");
+        assert_eq!(headers(0), "x-a=1 x-b=1");
+        assert_eq!(headers(1), "x-a=1 x-b=2");
         assert!(plain.hsts.is_some() && other.hsts.is_none());
         assert_eq!((plain.remove_headers.len(), other.remove_headers.len()), (1, 2));
         assert_eq!((plain.compress.len(), other.compress.len()), (1, 0));

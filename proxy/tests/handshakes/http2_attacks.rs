@@ -292,7 +292,7 @@ fn streams_with_a_zero_window_time_out() {
         }
     }
     assert_eq!(bytes, 0);
-    // The limit is what the sockets and the proxy can hold: one piece for each stream.
+    // The limit is what the sockets and the proxy can hold: one body chunk for each stream.
     assert!(
         upstream.sent() < 100 * (8 << 20),
         "{} bytes were sent although the window is zero",

@@ -23,7 +23,7 @@ const UNKNOWN: usize = usize::MAX;
 static FOUND: AtomicUsize = AtomicUsize::new(UNKNOWN);
 
 /// Returns the name of a loaded binding that would lose a generated IV, if there is one.
-pub(crate) fn copying_binding() -> Option<&'static str> {
+pub(crate) fn binding_that_loses_iv() -> Option<&'static str> {
     let mut found = FOUND.load(Ordering::Relaxed);
     if found == UNKNOWN {
         // SAFETY: `visit` ignores the data pointer, and does not unwind.

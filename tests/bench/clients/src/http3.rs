@@ -28,7 +28,7 @@ pub type Stream = h3::client::RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
 /// # Errors
 ///
 /// Fails if the file can't be read or has an invalid certificate.
-pub fn trusting(ca: &Path) -> Result<ClientConfig, Error> {
+pub fn tls_config_with_ca(ca: &Path) -> Result<ClientConfig, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(ca)? {
         roots.add(certificate?)?;

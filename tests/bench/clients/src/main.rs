@@ -130,7 +130,7 @@ fn run_http3_load(server: &Server, plan: http3::Plan, time: Duration) -> Result<
     let kx_groups = vec![aws_lc_rs::kx_group::X25519];
     let provider = CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() };
     provider.install_default().map_err(|_| "a crypto provider is already installed")?;
-    let load = http3::Load::start(server.connect, &http3::trusting(&server.ca)?, plan)?;
+    let load = http3::Load::start(server.connect, &http3::tls_config_with_ca(&server.ca)?, plan)?;
     std::thread::sleep(time);
     let tally = load.end();
     let report = serde_json::json!({

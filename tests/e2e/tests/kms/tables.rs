@@ -110,6 +110,7 @@ fn requests_survive_killed_and_frozen_engines() {
     std::fs::write(file, three_replicas).unwrap();
     cluster.installation.stop_engines(Signal::TERM);
     cluster.installation.start_engines();
+    // Wait for the third replica.
     cluster.installation.pid(2);
     run_test_module_in(&cluster, &python, "outages");
 }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hsm_bench_clients::http3::trusting;
+use hsm_bench_clients::http3::tls_config_with_ca;
 use hsm_e2e::Stack;
 use rustls::{ClientConnection, StreamOwned};
 
@@ -14,7 +14,7 @@ fn the_connection_ends_with_close_notify() {
     let stack = Stack::start();
     let socket = TcpStream::connect(stack.address()).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    let config = Arc::new(trusting(&stack.ca()).unwrap());
+    let config = Arc::new(tls_config_with_ca(&stack.ca()).unwrap());
     let tls = ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(tls, socket);
     let requests = ["Connection: upgrade\r\nUpgrade: websocket", "Connection: close"]

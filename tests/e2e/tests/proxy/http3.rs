@@ -63,7 +63,7 @@ impl Site {
     }
 
     fn tls(&self) -> rustls::ClientConfig {
-        http3::trusting(&self.stack.ca()).unwrap()
+        http3::tls_config_with_ca(&self.stack.ca()).unwrap()
     }
 
     /// Loads `/` in Chromium over HTTP/3 from this port, and returns the document.

@@ -29,7 +29,7 @@ impl Module {
                 Ok(reply?)
             }
             Err(Error::Login(refusal)) => {
-                Err(self.handle_refused_login(slot, connection.login, refusal))
+                Err(self.handle_refused_login(slot, connection.login_generation, refusal))
             }
             // The connection is lost.
             Err(error) => Err(error.into()),
@@ -41,7 +41,7 @@ impl Module {
     fn record_relogin(&self, slot: CK_SLOT_ID, connection: &mut Connection) {
         let Ok((identity, generation)) = self.identity(slot) else { return };
         let session_serial = identity.session_serial();
-        if generation == connection.login && session_serial != connection.session {
+        if generation == connection.login_generation && session_serial != connection.session {
             connection.session = session_serial;
             self.record_session(slot, generation, &identity);
         }
@@ -70,15 +70,20 @@ impl Module {
         })?;
         drop(stale);
         if let Some(lost) = lost_tie {
-            // Session keys only last while a dedicated connection is open, so open a new one.
-            // On failure this call may still succeed, and the next call retries.
+            // The engine keeps session keys only while the session is tied to an open connection
+            // (see `SessionTie`). That connection is lost, so open a new one. On failure this call
+            // may still succeed, and the next call retries.
             let _ = self.replace_tie(slot, lost, false, deadline);
         }
         let mut connection = pooled.map_or_else(|| self.connect(slot, deadline), Ok)?;
         if is_poll_due {
             match self.poll_machines(&mut connection.client, deadline) {
                 Err(Error::Login(refusal)) => {
-                    return Err(self.handle_refused_login(slot, connection.login, refusal));
+                    return Err(self.handle_refused_login(
+                        slot,
+                        connection.login_generation,
+                        refusal,
+                    ));
                 }
                 // The application's request may succeed without the machine list.
                 _ => self.record_relogin(slot, &mut connection),
@@ -107,8 +112,9 @@ impl Module {
         // instead.
         let _ = self.with(|library| {
             let slot = library.slot(slot)?;
-            let same_login =
-                |connection: &mut Connection| connection.login == slot.login.generation();
+            let same_login = |connection: &mut Connection| {
+                connection.login_generation == slot.login.generation()
+            };
             slot.idle.extend(connection.take_if(same_login));
             Ok(())
         });

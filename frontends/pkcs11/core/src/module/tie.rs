@@ -34,7 +34,8 @@ impl Module {
                 let tie = &mut library.slot(slot)?.tie;
                 Ok(match tie {
                     SessionTie::Tied(tied)
-                        if (tied.login, tied.session) == (login_generation, session_serial)
+                        if (tied.login_generation, tied.session)
+                            == (login_generation, session_serial)
                             && tied.client.is_connected() =>
                     {
                         TieStatus::Tied

@@ -18,15 +18,15 @@ pub(crate) struct Connection {
     created: Instant,
     pub(crate) last_used: Instant,
     /// The `Login::generation` that the connection belongs to.
-    pub(crate) login: u64,
+    pub(crate) login_generation: u64,
     /// The engine session that it uses; see `Identity::session_serial`.
     pub(crate) session: Option<u64>,
 }
 
 impl Connection {
-    pub(crate) fn new(client: Client, login: u64, session: Option<u64>) -> Self {
+    pub(crate) fn new(client: Client, login_generation: u64, session: Option<u64>) -> Self {
         let now = Instant::now();
-        Self { client, created: now, last_used: now, login, session }
+        Self { client, created: now, last_used: now, login_generation, session }
     }
 
     fn is_reusable(&self, now: Instant) -> bool {

@@ -22,8 +22,8 @@ impl Module {
     /// `C_EncryptInit`, with the slot's `gcm-iv` setting applied.
     ///
     /// Returns the IV if the library has generated one. The caller must store it in the program's
-    /// `CK_GCM_PARAMS`, or cancel the operation. `copying_binding` names a language binding in this
-    /// process that can't return a generated IV to its program.
+    /// `CK_GCM_PARAMS`, or cancel the operation. `binding_that_loses_iv` names a language binding
+    /// in this process that can't return a generated IV to its program.
     ///
     /// # Errors
     ///
@@ -34,14 +34,14 @@ impl Module {
         session: CK_SESSION_HANDLE,
         mechanism: &Mechanism,
         key: CK_OBJECT_HANDLE,
-        copying_binding: impl FnOnce() -> Option<&'static str>,
+        binding_that_loses_iv: impl FnOnce() -> Option<&'static str>,
     ) -> Result<Option<[u8; NONCE_LEN]>> {
         let Parameter::Gcm { iv, additional: aad, tag_bits } = &mechanism.parameter else {
             return self.begin(session, Purpose::Encrypt, mechanism, Some(key)).map(|()| None);
         };
         let key = self.key(session, key)?;
         let setting = self.gcm_iv(session)?;
-        let generated = choose(setting, iv, copying_binding)?;
+        let generated = choose(setting, iv, binding_that_loses_iv)?;
         let iv = generated.map_or_else(|| iv.clone(), Vec::from);
         let parameter = Parameter::Gcm { iv, additional: aad.clone(), tag_bits: *tag_bits };
         let mechanism = Mechanism { kind: mechanism.kind, parameter };
@@ -90,13 +90,13 @@ pub(super) fn check_caller_iv(setting: GcmIv, iv: &[u8]) -> Result<()> {
 fn choose(
     setting: GcmIv,
     iv: &[u8],
-    copying_binding: impl FnOnce() -> Option<&'static str>,
+    binding_that_loses_iv: impl FnOnce() -> Option<&'static str>,
 ) -> Result<Option<[u8; NONCE_LEN]>> {
     if setting == GcmIv::Caller || iv != [0; NONCE_LEN] {
         return check_caller_iv(setting, iv).map(|()| None);
     }
     if setting == GcmIv::Auto
-        && let Some(binding) = copying_binding()
+        && let Some(binding) = binding_that_loses_iv()
     {
         return Err(invalid_parameter(format!(
             "a zero AES-GCM IV asks the token to generate one, but {binding} can't return that \
