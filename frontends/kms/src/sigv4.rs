@@ -89,12 +89,12 @@ fn parameters(request: &Request) -> Result<[&str; 3]> {
     if !request.head.headers.contains_key("authorization") {
         return Err(Kind::NoCredentials.error("The request is not signed."));
     }
-    let field = request.header("authorization").unwrap_or_default();
-    let parts = field.strip_prefix("AWS4-HMAC-SHA256 ").unwrap_or_default().split(',');
+    let authorization = request.header("authorization").unwrap_or_default();
+    let parts = authorization.strip_prefix("AWS4-HMAC-SHA256 ").unwrap_or_default().split(',');
     let find = |name| parts.clone().find_map(|part| part.trim().strip_prefix(name));
     match ["Credential=", "SignedHeaders=", "Signature="].map(find) {
-        [Some(credential), Some(fields), Some(value)] if parts.count() == 3 => {
-            Ok([credential, fields, value])
+        [Some(credential), Some(signed_headers), Some(value)] if parts.count() == 3 => {
+            Ok([credential, signed_headers, value])
         }
         _ => Err(incomplete(
             "Authorization must be AWS4-HMAC-SHA256 with Credential, SignedHeaders and Signature.",

@@ -19,6 +19,7 @@
 //! * `replica`: startup and shutdown of one replica
 //! * `sandbox`: restricts a replica's files and system calls
 //! * `event_loop`, `connection`: the sockets; nothing in them waits for a disk or a slow key
+//!   operation
 //! * `tls`: TLS for clients on other machines; `event_loop/handshakes.rs` holds their connections
 //!   until the handshake is complete
 //! * `link`: replication through `hsm-store-link`, managed by `store_command`

@@ -81,7 +81,7 @@ fn silent_upstream_causes_504() {
     assert!(answer.starts_with("HTTP/1.1 504 "), "{answer}");
 }
 
-/// Sets short timeouts. The proxy's fallback limit is five seconds longer than these.
+/// Sets short timeouts. The connection itself times out five seconds after these.
 fn short_timeouts(timeouts: &mut hsm_proxy::Timeouts) {
     timeouts.stall = Duration::from_millis(300);
     timeouts.upstream_response = Duration::from_millis(300);
