@@ -37,29 +37,29 @@ pub(crate) struct Dist {
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
     /// Package the programs in this directory instead of building them.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["profile", "arm64", "afterwards"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["profile", "arm64", "existing_packages"])]
     programs: Option<PathBuf>,
     /// Optimize hsm-proxy with the profile of an earlier build, to get the same bytes again.
-    #[arg(long, value_name = "FILE", conflicts_with = "afterwards")]
+    #[arg(long, value_name = "FILE", conflicts_with = "existing_packages")]
     profile: Option<PathBuf>,
     /// Build for arm64 as well as for this machine's architecture.
-    #[arg(long, conflicts_with = "afterwards")]
+    #[arg(long, conflicts_with = "existing_packages")]
     arm64: bool,
     /// The package formats to build.
     #[arg(long, value_delimiter = ',', default_value = "deb,rpm,tar")]
-    #[arg(conflicts_with = "afterwards")]
+    #[arg(conflicts_with = "existing_packages")]
     formats: Vec<Format>,
     /// Lint the packages; install, upgrade and remove them in a fresh Debian. Needs root.
-    #[arg(long, group = "afterwards")]
+    #[arg(long, group = "existing_packages")]
     check: bool,
     /// The release of Debian for --check.
     #[arg(long, value_name = "NAME", default_value = "bullseye", requires = "check")]
     suite: String,
     /// Build the packages again from a clone in another directory, and compare them.
-    #[arg(long, group = "afterwards")]
+    #[arg(long, group = "existing_packages")]
     reproduce: bool,
     /// Sign SHA256SUMS with this EC key of an engine.
-    #[arg(long, value_name = "KEY", group = "afterwards")]
+    #[arg(long, value_name = "KEY", group = "existing_packages")]
     sign: Option<String>,
     /// For --sign: the options of `hsm` that name the engine and the user.
     #[arg(last = true, requires = "sign")]
@@ -135,7 +135,7 @@ fn build_and_pack(
     let other = Some(Architecture::Arm64).filter(|other| arm64 && *other != host);
     other.map(build::ensure_standard_library).transpose()?;
     let builder = Builder::new(revision)?;
-    let published = out.join(revision.profile());
+    let published = out.join(revision.pgo_profile_name());
     match profile {
         Some(profile_path) => files::copy(profile_path, &published, 0o644)?,
         None => builder.record_profile(&published)?,
@@ -177,7 +177,7 @@ fn reproduce(revision: &Revision, out: &Path) -> Result<(), Error> {
     let scratch = tempfile::tempdir()?;
     let clone = revision.clone_to(scratch.path())?;
     let staging = clone.scratch()?;
-    let profile = out.join(revision.profile());
+    let profile = out.join(revision.pgo_profile_name());
     let arm64 = first.contains("_arm64.");
     build_and_pack(&clone, Some(&profile), arm64, Format::value_variants(), staging.path())?;
     let directory = revision.work.join("second");

@@ -64,7 +64,7 @@ impl AccountKey {
     }
 
     /// Returns the warning about an account key that may exist outside the engines.
-    pub(super) fn unconfined_warning(label: &KeyLabel) -> String {
+    pub(super) fn imported_or_extractable_warning(label: &KeyLabel) -> String {
         format!(
             "acme.account-key: the key {label} was imported or is extractable. Anyone with a copy \
              can use the account and pass http-01 challenges without an audit record. If you did \

@@ -217,7 +217,8 @@ impl AcmeClient {
         self.challenges.set_account(&key.thumbprint);
         // Not an error: importing its key is how an existing account is migrated.
         if !key.is_confined {
-            self.warn_once(AccountKey::unconfined_warning(&self.settings.account_key)).await;
+            self.warn_once(AccountKey::imported_or_extractable_warning(&self.settings.account_key))
+                .await;
         }
         Ok(key)
     }

@@ -94,7 +94,7 @@ fn check_keys(
 ) -> Result<(), AcmeError> {
     let settings = &config.acme;
     if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined()) {
-        warnings.push(AccountKey::unconfined_warning(&settings.account_key));
+        warnings.push(AccountKey::imported_or_extractable_warning(&settings.account_key));
     }
     for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
         let file = settings.certificate_file(site);

@@ -77,7 +77,7 @@ impl Revision {
     }
 
     /// The name under which the proxy's profile is published.
-    pub(super) fn profile(&self) -> String {
+    pub(super) fn pgo_profile_name(&self) -> String {
         self.file_name("hsm-proxy", Architecture::HOST, "profdata")
     }
 
