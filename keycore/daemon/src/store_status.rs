@@ -101,6 +101,8 @@ impl StoreStatus {
         link::machine(&self.replication).map(|(machine, _)| machine)
     }
 
+    /// Formats the status as JSON. `standing` is the replication state, `trouble` is the reason why
+    /// the store is read-only, and `parted` is whether it has diverged from the shared store.
     fn to_json(&self) -> serde_json::Value {
         let (replication, revision) = match &self.replication {
             ReplicationState::Own { revision } => ("own", Some(revision.0)),

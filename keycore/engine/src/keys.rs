@@ -154,7 +154,7 @@ pub(crate) fn delete(
     })
 }
 
-/// Stages changes: deletes a key, with everything that belongs to it.
+/// In the transaction, deletes a key, with everything that belongs to it.
 pub(crate) fn remove(
     txn: &mut Transaction<'_>,
     key: PlainRecord<PublicKeyPart>,
@@ -172,7 +172,7 @@ pub(crate) fn remove(
     Ok(key.content.info)
 }
 
-/// Stages changes: deletes the two records of a key, and its names.
+/// In the transaction, deletes the two records of a key, and its names.
 pub(crate) fn delete_records(
     txn: &mut Transaction<'_>,
     key: &PlainRecord<PublicKeyPart>,
@@ -338,8 +338,8 @@ pub(crate) fn build_records(
     ))
 }
 
-/// Stages changes: writes both records of a key with all their tags. `expect` is the version that
-/// was read, or `None` for a new key.
+/// In the transaction, writes both records of a key with all their tags. `expect` is the version
+/// that was read, or `None` for a new key.
 pub(crate) fn put(
     txn: &mut Transaction<'_>,
     expect: Option<Revision>,

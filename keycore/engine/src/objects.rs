@@ -201,7 +201,7 @@ fn find(
     Ok(found.filter(|object| object.content.info.owner == owner))
 }
 
-/// Stages changes: writes an object with its tags and its names.
+/// In the transaction, writes an object with its tags and its names.
 fn put(
     txn: &mut Transaction<'_>,
     expect: Option<Revision>,
@@ -218,7 +218,7 @@ fn put(
     Ok(object.info)
 }
 
-/// Stages changes: deletes an object with its names.
+/// In the transaction, deletes an object with its names.
 fn remove(txn: &mut Transaction<'_>, object: &PlainRecord<StoredObject>) -> Result<(), Denial> {
     let ObjectInfo { id, owner, .. } = object.content.info;
     txn.delete::<StoredObject>(object.id, object.version);

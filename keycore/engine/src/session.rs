@@ -248,7 +248,7 @@ impl Session {
     }
 
     /// The user's `credential` counter when the session was opened.
-    pub(crate) fn credential(&self) -> u64 {
+    pub(crate) fn credential_counter(&self) -> u64 {
         self.credential
     }
 

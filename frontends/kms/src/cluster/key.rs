@@ -47,7 +47,7 @@ impl Key {
     }
 
     /// Returns the versions that may decrypt and verify, newest first.
-    pub(crate) fn readable_versions(&self) -> impl Iterator<Item = KeyId> {
+    pub(crate) fn versions_to_decrypt_or_verify(&self) -> impl Iterator<Item = KeyId> {
         let numbers = self.oldest_readable()..=self.material.latest();
         numbers.rev().filter_map(|number| self.material.version_id(number))
     }

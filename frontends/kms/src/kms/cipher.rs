@@ -167,7 +167,7 @@ impl<'a> Cipher<'a> {
                 _ => error,
             });
         }
-        for key in self.key.readable_versions() {
+        for key in self.key.versions_to_decrypt_or_verify() {
             let decrypted = attempt(Decrypt { key, mechanism, iv: &[], data: blob }).await;
             if let Some(decrypted) = decrypted.none_if(Kind::WrongCiphertext)? {
                 return Ok(decrypted);

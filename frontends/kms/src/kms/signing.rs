@@ -63,7 +63,7 @@ impl Scheme {
         let (key, request, mut reply) = self.prepare(call, action, fields, &message).await?;
         // The Transit API and `hsm` can rotate these keys, and a KMS signature or MAC names no
         // version.
-        for version in key.readable_versions() {
+        for version in key.versions_to_decrypt_or_verify() {
             if call.verify(SignData { key: version, ..request }, &signature).await? {
                 reply[format!("{}Valid", self.field)] = true.into();
                 return Ok(reply);

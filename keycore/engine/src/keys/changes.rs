@@ -83,7 +83,7 @@ pub(crate) fn set_trusted(
     })
 }
 
-/// Stages changes: writes both records of a key that was changed.
+/// In the transaction, writes both records of a key that was changed.
 pub(crate) fn rewrite(
     txn: &mut crate::store::transaction::Transaction<'_>,
     key: &crate::store::read::PlainRecord<PublicKeyPart>,

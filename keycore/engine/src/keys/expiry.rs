@@ -131,8 +131,8 @@ impl Engine {
     }
 }
 
-/// Stages changes: deletes as many versions of a key as fit into the transaction, and returns them.
-/// The newest is deleted last, because the others are found through it.
+/// In the transaction, deletes as many versions of a key as fit into the transaction, and returns
+/// them. The newest is deleted last, because the others are found through it.
 fn delete_oldest(
     txn: &mut Transaction<'_>,
     due: &PlainRecord<ScheduledDeletion>,

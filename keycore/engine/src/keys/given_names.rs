@@ -48,7 +48,7 @@ pub(crate) fn load(txn: &mut Transaction<'_>, key: KeyId) -> Result<GivenNames, 
     Ok(found.map(|found| found.content).unwrap_or_default())
 }
 
-/// Stages changes: replaces the names of a key.
+/// In the transaction, replaces the names of a key.
 pub(crate) fn put(
     txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
@@ -69,7 +69,7 @@ pub(crate) fn put(
     Ok(())
 }
 
-/// Stages changes: replaces the names by which a user or a session finds the key.
+/// In the transaction, replaces the names by which a user or a session finds the key.
 pub(crate) fn index(
     txn: &mut Transaction<'_>,
     scope: [u8; 16],

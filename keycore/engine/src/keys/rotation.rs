@@ -156,9 +156,9 @@ pub(crate) fn rotate(
     }
 }
 
-/// Stages changes: appends `new` to the version list, and returns the list's id. With `keep`, the
-/// versions before `old` are kept permanently too. Otherwise all versions would be renumbered when
-/// one's grace period ends.
+/// In the transaction, appends `new` to the version list, and returns the list's id. With `keep`,
+/// the versions before `old` are kept permanently too. Otherwise all versions would be renumbered
+/// when one's grace period ends.
 fn append_to_version_list(
     txn: &mut Transaction<'_>,
     old: &Version,
@@ -192,7 +192,7 @@ fn append_to_version_list(
     Ok(Some(id))
 }
 
-/// Stages changes: deletes the date at which a rotated key would be deleted.
+/// In the transaction, deletes the date at which a rotated key would be deleted.
 pub(super) fn cancel_retirement(txn: &mut Transaction<'_>, key: RecordId) -> Result<(), Denial> {
     let Some(retirement) = txn.load::<Retirement>(key)? else { return Ok(()) };
     txn.delete::<Retirement>(key, retirement.version);

@@ -27,7 +27,7 @@ pub(crate) fn begin(txn: &mut Transaction<'_>, session: &Session) -> Result<(), 
         return Ok(());
     }
     let user = session.user;
-    let credential = session.credential();
+    let credential = session.credential_counter();
     let content =
         SessionKeys { user, credential, expires_at: session.token_expires_at, keys: Vec::new() };
     txn.put(id, None, &content, Vec::new(), None)
@@ -54,7 +54,7 @@ pub(crate) fn register(
     }
     keys.push(key);
     let user = session.user;
-    let credential = session.credential();
+    let credential = session.credential_counter();
     let expires_at = old_expiry.max(session.token_expires_at);
     let content = SessionKeys { user, credential, expires_at, keys };
     txn.put(id, expect, &content, Vec::new(), None)
@@ -123,7 +123,7 @@ pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKe
     })
 }
 
-/// Stages changes: deletes all keys of a session. Returns their number.
+/// In the transaction, deletes all keys of a session. Returns their number.
 pub(crate) fn end(txn: &mut Transaction<'_>, session: RecordId) -> Result<u64, Denial> {
     let Some(PlainRecord { id, version, content }) = txn.load::<SessionKeys>(session)? else {
         return Ok(0);

@@ -89,7 +89,7 @@ pub(crate) fn unshare(
     })
 }
 
-/// Stages changes: shares one key version. The caller must write the key's record.
+/// In the transaction, shares one key version. The caller must write the key's record.
 fn begin_share(
     txn: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
@@ -101,7 +101,7 @@ fn begin_share(
     given_names::index(txn, user.0, key.info.id, &names)
 }
 
-/// Stages changes: unshares one key version. The caller must write the key's record.
+/// In the transaction, unshares one key version. The caller must write the key's record.
 fn end_share(
     txn: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
@@ -246,8 +246,8 @@ pub(crate) fn put_share(
     reachability::add_member(txn, info, user)
 }
 
-/// Stages changes: rewrites the shares of a changed key, so that it also appears in its sharees'
-/// lists of changes.
+/// In the transaction, rewrites the shares of a changed key, so that it also appears in its
+/// sharees' lists of changes.
 pub(crate) fn record_change(txn: &mut Transaction<'_>, key: &PublicKeyPart) -> Result<(), Denial> {
     for &user in &key.shares {
         if let Some(share) = txn.load::<KeyShare>(pair_record(key.info.id, user))? {

@@ -63,7 +63,7 @@ impl Version {
         self.lifecycle_revision.map_or(0, |revision| revision.0)
     }
 
-    /// Stages changes: writes the key and its lifecycle record. Returns the key with all its
+    /// In the transaction, writes the key and its lifecycle record. Returns the key with all its
     /// attributes.
     pub(crate) fn write(mut self, txn: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
         let full_info = self.info().clone();
@@ -214,7 +214,7 @@ pub(crate) fn put_lifecycle(
     txn.put(key_record(info.id), expect, &lifecycle, Vec::new(), None)
 }
 
-/// Stages changes: deletes the lifecycle and version records of a deleted key.
+/// In the transaction, deletes the lifecycle and version records of a deleted key.
 pub(crate) fn unregister(txn: &mut Transaction<'_>, key: KeyId) -> Result<(), Denial> {
     let Some(lifecycle) = txn.load::<KeyLifecycle>(key_record(key))? else { return Ok(()) };
     txn.delete::<KeyLifecycle>(lifecycle.id, lifecycle.version);

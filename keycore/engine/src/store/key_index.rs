@@ -9,8 +9,8 @@ use crate::store::read::PlainRecord;
 use crate::store::records::PublicKeyPart;
 use crate::store::transaction::Transaction;
 
-/// Returns a key, whoever owns it, or refuses. For admins, and for keys that were found as the
-/// user's before.
+/// Returns a key without checking its owner, or refuses if it does not exist. Use this only for
+/// admins, or if the key is already known to belong to the user.
 pub(crate) fn load_existing(
     txn: &mut Transaction<'_>,
     key: KeyId,

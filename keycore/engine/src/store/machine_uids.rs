@@ -92,7 +92,7 @@ pub(crate) fn set(
     Ok(())
 }
 
-/// Stages changes: deletes the uids of a user who is deleted.
+/// In the transaction, deletes the uids of a user who is deleted.
 pub(crate) fn delete_for_user(txn: &mut Transaction<'_>, id: UserId) -> Result<(), Denial> {
     for found in load_for_user(txn, id)? {
         txn.delete::<MachineUid>(found.id, found.version);
@@ -100,7 +100,7 @@ pub(crate) fn delete_for_user(txn: &mut Transaction<'_>, id: UserId) -> Result<(
     Ok(())
 }
 
-/// Stages changes: deletes uids of a machine that was permanently removed. Returns whether some
+/// In the transaction, deletes uids of a machine that was permanently removed. Returns whether some
 /// remain for another transaction.
 pub(crate) fn delete_for_machine(txn: &mut Transaction<'_>, machine: u16) -> Result<bool, Denial> {
     if machine == 0 {

@@ -160,6 +160,7 @@ impl Content for KeyShare {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SessionKeys {
     pub(crate) user: UserId,
+    /// The user's count of credential changes. A change ends all earlier sessions.
     pub(crate) credential: u64,
     pub(crate) expires_at: UnixMillis,
     pub(crate) keys: Vec<KeyId>,

@@ -24,6 +24,7 @@ pub(crate) struct Snapshot {
 pub(crate) struct CachedUser {
     pub(crate) name: Arc<UserName>,
     pub(crate) role: Role,
+    /// The user's count of credential changes. A change ends all earlier sessions.
     pub(crate) credential: u64,
     pub(crate) locked: bool,
     password: bool,

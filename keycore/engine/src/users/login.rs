@@ -46,6 +46,7 @@ const REVOCATION_GRACE: Duration = Duration::from_hours(1);
 /// A user whose password was verified.
 pub(crate) struct VerifiedUser {
     pub(crate) id: UserId,
+    /// The user's count of credential changes. A change ends all earlier sessions.
     pub(crate) credential: u64,
     /// Whether the user needs a second factor to log in.
     pub(crate) second_factor: bool,

@@ -68,8 +68,8 @@ pub(crate) fn change(
     Ok(NewUnseal { status: Box::new(status), shares: Vec::new() })
 }
 
-/// Stages changes: wraps the keyring by another method, and hands the wrapping key to the running
-/// replicas.
+/// In the transaction, wraps the keyring by another method, and hands the wrapping key to the
+/// running replicas.
 pub(super) fn rewrap_with(
     txn: &mut Transaction<'_>,
     method: &NewUnsealMethod,
