@@ -93,16 +93,16 @@ impl Machine {
     /// If a command in the guides fails.
     pub fn with_library() -> Self {
         let machine = Self::boot();
-        machine.follow(
+        machine.follow_doc_section(
             &[OPERATIONS],
             "## 1. Programs and users",
             &[("cargo xtask release", ""), (" target/shipped/hsm-proxy", "")],
         );
         let uid = machine.run("id -u hsm-proxy").success();
-        machine.follow(&[OPERATIONS], "## 2. The engines", &[("990", uid.trim())]);
+        machine.follow_doc_section(&[OPERATIONS], "## 2. The engines", &[("990", uid.trim())]);
         machine.await_engines();
-        machine.follow(&[OPERATIONS], "## 3. The cluster and its users", &[]);
-        machine.follow(&[PKCS11], "## Install", &[]);
+        machine.follow_doc_section(&[OPERATIONS], "## 3. The cluster and its users", &[]);
+        machine.follow_doc_section(&[PKCS11], "## Install", &[]);
         machine
     }
 
@@ -141,7 +141,12 @@ impl Machine {
     ///
     /// If no page has the heading, or if a command fails.
     #[track_caller]
-    pub fn follow(&self, pages: &[&str], heading: &str, replacements: &[(&str, &str)]) -> String {
+    pub fn follow_doc_section(
+        &self,
+        pages: &[&str],
+        heading: &str,
+        replacements: &[(&str, &str)],
+    ) -> String {
         let substitute = |text: &str| {
             replacements.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
         };

@@ -42,13 +42,13 @@ impl Key {
     }
 
     /// Returns the number of the oldest version that may decrypt and verify, in any API.
-    pub(crate) fn oldest_readable(&self) -> u32 {
+    pub(crate) fn oldest_version_to_decrypt_or_verify(&self) -> u32 {
         self.record().transit.min_decryption_version.max(1)
     }
 
     /// Returns the versions that may decrypt and verify, newest first.
     pub(crate) fn versions_to_decrypt_or_verify(&self) -> impl Iterator<Item = KeyId> {
-        let numbers = self.oldest_readable()..=self.material.latest();
+        let numbers = self.oldest_version_to_decrypt_or_verify()..=self.material.latest();
         numbers.rev().filter_map(|number| self.material.version_id(number))
     }
 
@@ -56,7 +56,7 @@ impl Key {
     /// `min_decryption_version` is an error of the kind `too_old`.
     pub(crate) fn readable_version(&self, number: u32, too_old: Kind) -> Result<KeyId> {
         let version = self.version(number)?;
-        let oldest = self.oldest_readable();
+        let oldest = self.oldest_version_to_decrypt_or_verify();
         if number < oldest {
             let reason =
                 format!("Version {number} is too old: min_decryption_version is {oldest}.");

@@ -97,7 +97,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
         call.authorize_key(Action::GetPublicKey, key.record(), NO_CONTEXT).await?;
         key.material.check_enabled()?;
     }
-    let oldest = key.oldest_readable();
+    let oldest = key.oldest_version_to_decrypt_or_verify();
     let mut versions = Map::new();
     for (number, version) in (1..).zip(&material.versions).filter(|(number, _)| *number >= oldest) {
         versions.insert(u32::to_string(&number), describe_version(call, &key, version).await?);

@@ -16,8 +16,8 @@ pub(crate) struct Signable<'a> {
 }
 
 impl<'a> Signable<'a> {
-    /// Checks the message of a handshake, by the server or the client that a TLS-bound key belongs
-    /// to.
+    /// Checks a TLS handshake message. A `tls-server` key may sign only a server's message, and a
+    /// `tls-client` key only a client's.
     pub(crate) fn handshake(
         key: &LoadedKey,
         scheme: SignatureScheme,

@@ -26,8 +26,10 @@ struct BufferedBody {
     activity: Arc<Activity>,
 }
 
-/// Whether a request may be buffered. A gRPC call may wait for a response before it ends its body.
-/// That needs HTTP/2, so a client can't use the media type to occupy an HTTP/1 upstream.
+/// Whether a request may be buffered. gRPC calls are not buffered, because they may wait for a
+/// response before they end their body. This exception applies only to upstreams that may use
+/// HTTP/2, so a client can't bypass buffering for an HTTP/1 upstream by sending gRPC's
+/// `Content-Type`.
 pub(in crate::forward) fn is_allowed(headers: &HeaderMap, upstream: &ServerGroup) -> bool {
     !(super::is_grpc(headers) && upstream.may_use_http2())
 }

@@ -35,7 +35,7 @@ fn trust_private_ca(operator: &Workstation) {
 fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
     with_cluster(|operator| {
         shorten_pause(operator);
-        assert!(operator.follow("### Install the chart").ends_with("a page"));
+        assert!(operator.follow_doc_section("### Install the chart").ends_with("a page"));
         for (component, port, is_open) in [
             ("proxy", 8443, true),
             ("proxy", 9443, false),
@@ -63,15 +63,15 @@ fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
         });
         assert_ne!(operator.sh(serial), before);
         operator.assert_no_downtime("the first engine's volume lost", || {
-            operator.follow("### An engine's volume is lost");
+            operator.follow_doc_section("### An engine's volume is lost");
             await_log(operator, 0, "this is machine 3; it has all");
             await_log(operator, 0, "part of the cluster");
         });
         operator.assert_no_downtime("etcd's volumes lost", || {
-            operator.follow("### A volume of etcd is lost");
+            operator.follow_doc_section("### A volume of etcd is lost");
             operator.until(&format!("kubectl exec hsm-engine-2 -- {WEB} key info www"));
         });
-        operator.follow("### A certificate of your CA");
+        operator.follow_doc_section("### A certificate of your CA");
         operator.sh(&format!("certify; {UPGRADE} --set-file sites.www.chain=www.pem"));
         await_site(operator);
     });
@@ -81,7 +81,7 @@ fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
 #[ignore = "manual: cargo xtask images --check"]
 fn with_custodians_each_pod_waits_for_their_shares() {
     with_cluster(|operator| {
-        operator.follow("### Secrets of your own");
+        operator.follow_doc_section("### Secrets of your own");
         operator.sh("kubectl delete secret hsm-unseal");
         let values = "engine.unseal=custodians,engine.replicas=2,secrets.create=false";
         operator.sh(&format!("{INSTALL} --set {values}"));
@@ -125,7 +125,7 @@ fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
              {INSTALL} --set engine.store=volume,engine.restore=true"
         ));
         await_log(operator, 0, "hsm backup restore");
-        operator.follow("### Restore a backup");
+        operator.follow_doc_section("### Restore a backup");
         await_site(operator);
         operator.sh(&format!("{UPGRADE} --set engine.store=etcd,engine.replicas=1"));
         await_log(operator, 0, "records; this is machine 0");
@@ -169,7 +169,7 @@ fn the_kms_answers_behind_its_proxy() {
         shorten_pause(operator);
         operator.sh(&format!("{INSTALL} --set engine.store=volume"));
         trust_private_ca(operator);
-        let access_key = operator.follow("### hsm-kms");
+        let access_key = operator.follow_doc_section("### hsm-kms");
         std::fs::write(operator.path("access-key"), access_key).unwrap();
         operator.until("curl --fail -m5 --cacert ca.pem https://hsm-kms.default.svc/healthz");
         assert!(operator.sh("kms CreateKey '{}'").contains("KeyMetadata"));

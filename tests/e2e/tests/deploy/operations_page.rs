@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use hsm_e2e::{CommandOutput, Machine, wait};
 
-const PAGES: [&str; 3] = [
+const DOC_PAGES: [&str; 3] = [
     include_str!("../../../../docs/operations.md"),
     include_str!("../../../../docs/upgrade.md"),
     include_str!("../../../../docs/cluster.md"),
 ];
 
-fn follow(machine: &Machine, heading: &str, replacements: &[(&str, &str)]) -> String {
-    machine.follow(&PAGES, heading, replacements)
+fn follow_doc_section(machine: &Machine, heading: &str, replacements: &[(&str, &str)]) -> String {
+    machine.follow_doc_section(&DOC_PAGES, heading, replacements)
 }
 
 /// Fetches the site's page from the machine itself.
@@ -35,12 +35,12 @@ fn assert_served(machine: &Machine) {
 #[ignore = "needs privileged, systemd, iproute2, python3"]
 fn the_documented_commands_work_in_order() {
     let machine = Machine::boot();
-    follow(&machine, "## 1. Programs and users", &[("cargo xtask release", "")]);
+    follow_doc_section(&machine, "## 1. Programs and users", &[("cargo xtask release", "")]);
     let uid = machine.run("id -u hsm-proxy").success();
-    follow(&machine, "## 2. The engines", &[("990", uid.trim())]);
+    follow_doc_section(&machine, "## 2. The engines", &[("990", uid.trim())]);
     machine.await_engines();
-    follow(&machine, "## 3. The cluster and its users", &[]);
-    follow(&machine, "## 4. A key and its certificate", &[]);
+    follow_doc_section(&machine, "## 3. The cluster and its users", &[]);
+    follow_doc_section(&machine, "## 4. A key and its certificate", &[]);
 
     // "Send www.csr to your CA".
     machine
@@ -60,33 +60,34 @@ fn the_documented_commands_work_in_order() {
         (machine.run("curl --silent --max-time 5 http://127.0.0.1:3000/").stdout == "a page\n")
             .then_some(())
     });
-    let transcript = follow(&machine, "## 5. The proxy", &[("ok      www.example.org", "")]);
+    let transcript =
+        follow_doc_section(&machine, "## 5. The proxy", &[("ok      www.example.org", "")]);
     assert!(transcript.contains("89 days left, key proven"), "{transcript}");
     assert_served(&machine);
 
     let main_process = || machine.run("systemctl show --property MainPID hsm-proxy").success();
     let old = main_process();
-    follow(&machine, "## The proxy", &[]);
+    follow_doc_section(&machine, "## The proxy", &[]);
     wait::until("another process takes over", Duration::from_secs(60), || {
         (main_process() != old).then_some(())
     });
     assert_served(&machine);
-    follow(&machine, "### Sockets held by systemd", &[]);
+    follow_doc_section(&machine, "### Sockets held by systemd", &[]);
     assert_served(&machine);
-    follow(&machine, "## The engines", &[]);
+    follow_doc_section(&machine, "## The engines", &[]);
     wait::until("the engines are replaced", Duration::from_secs(60), || {
         machine.log().contains("all engines run the new program").then_some(())
     });
-    follow(&machine, "### By a restart", &[]);
+    follow_doc_section(&machine, "### By a restart", &[]);
     machine.await_engines();
     assert_served(&machine);
 
-    follow(&machine, "## Another unseal secret", &[]);
-    let log = follow(&machine, "## 6. The audit log", &[]);
+    follow_doc_section(&machine, "## Another unseal secret", &[]);
+    let log = follow_doc_section(&machine, "## 6. The audit log", &[]);
     assert!(log.contains("www"), "{log}");
 
     machine.run("mkdir /media/safe").success();
-    let backups = follow(
+    let backups = follow_doc_section(
         &machine,
         "## 7. Backups",
         &[
@@ -109,7 +110,7 @@ fn the_documented_commands_work_in_order() {
     let configuration = machine.read(file).unwrap();
     machine.write(file, &format!("unseal-file = \"/etc/hsm-engine/unseal\"\n{configuration}"));
     // The user that runs this test may not be allowed to raise limits.
-    follow(
+    follow_doc_section(
         &machine,
         "## Without systemd",
         &[("--memlock=unlimited ", ""), ("--nofile=65536 ", "")],

@@ -103,7 +103,7 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert_fails(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
     assert_fails(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
 
-    let transcript = machine.follow(&[PAGE], BY_FILE, &[]);
+    let transcript = machine.follow_doc_section(&[PAGE], BY_FILE, &[]);
     assert!(
         transcript.ends_with("a page\n") && !transcript.contains("intermediate"),
         "{transcript}"

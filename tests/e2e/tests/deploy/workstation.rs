@@ -71,7 +71,7 @@ impl Workstation {
 
     /// Runs the commands below a heading of docs/deploy.md.
     #[track_caller]
-    pub(crate) fn follow(&self, heading: &str) -> String {
+    pub(crate) fn follow_doc_section(&self, heading: &str) -> String {
         println!("docs/deploy.md: {heading}");
         self.sh(&commands(heading))
     }

@@ -14,7 +14,7 @@ use terminal::{SECRET, Terminal};
 fn the_aws_cli_encrypts_and_reports_errors() {
     tool::require("/usr/bin/aws");
     let terminal = Terminal::open();
-    assert_eq!(terminal.follow("AWS CLI"), SECRET);
+    assert_eq!(terminal.follow_doc_section("AWS CLI"), SECRET);
     let without_context = terminal.run(
         "aws --endpoint-url $AWS_ENDPOINT_URL_KMS kms decrypt --ciphertext-blob fileb://secret.bin",
     );
@@ -36,7 +36,7 @@ fn sops_edits_files_via_both_apis_until_the_key_is_disabled() {
     let terminal = Terminal::open();
     let plaintext = format!("password: {SECRET}\n");
     terminal.write("secrets.yaml", &plaintext);
-    assert_eq!(terminal.follow("sops"), plaintext);
+    assert_eq!(terminal.follow_doc_section("sops"), plaintext);
     terminal.change_key("rotate_key_on_demand");
     let files = ["by-kms.yaml", "by-transit.yaml"];
     for file in files {

@@ -30,12 +30,13 @@ fn the_documented_setup_of_the_first_machine_works() {
         ("useradd --system", "useradd --system --uid 791"),
         ("991", "791"),
     ];
-    machine.follow(&[PAGE], "### On every machine", &replacements);
+    machine.follow_doc_section(&[PAGE], "### On every machine", &replacements);
     let status = "hsm-engine store status --config /etc/hsm-engine/engine.toml";
     wait::eventually("the link is connected", || {
         machine.run(status).stdout.contains("hsm-store-link is connected: etcd")
     });
-    let transcript = machine.follow(&[PAGE], "### The first machine publishes its store", &[]);
+    let transcript =
+        machine.follow_doc_section(&[PAGE], "### The first machine publishes its store", &[]);
     assert!(transcript.contains("this is machine 0"), "{transcript}");
 
     // Although root ran the commands, the engine's user can still open all files.

@@ -16,7 +16,7 @@ mod tomcat;
 mod web_servers;
 mod without_settings;
 
-const PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
+const DOC_PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
 
 /// Creates a CA on the machine: `ca.pem` and `ca.key`.
 fn create_ca(machine: &hsm_e2e::Machine) {

@@ -9,7 +9,7 @@ use super::terminal::{SECRET, Terminal};
 #[ignore = "needs kms-clients"]
 fn the_command_line_rotates_and_rewraps() {
     let terminal = Terminal::open();
-    assert_eq!(terminal.follow("The command bao"), SECRET);
+    assert_eq!(terminal.follow_doc_section("The command bao"), SECRET);
     assert!(terminal.read("new.txt").starts_with("vault:v2:"));
     let keys = terminal.run("bao list -format=json transit/keys").json();
     assert_eq!(keys, serde_json::json!(["dev", "orders"]));

@@ -31,7 +31,7 @@ impl Terminal {
     }
 
     /// Runs the commands below a heading, and returns the output of the last one.
-    pub(super) fn follow(&self, heading: &str) -> String {
+    pub(super) fn follow_doc_section(&self, heading: &str) -> String {
         let mut printed = String::new();
         for step in page::steps(&[PAGE], &format!("### {heading}")) {
             let Step::Command(line) = step else { panic!("{step:?}") };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hsm_e2e::{Machine, tool, wait};
 
-use super::PAGES;
+use super::DOC_PAGES;
 
 const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label apps";
 
@@ -45,21 +45,21 @@ fn command_line_tools_sign_and_issue_certificates() {
     assert!(tests.contains("No errors"), "{tests}");
     machine.run(&format!("{TOOL} --test-fork")).success();
 
-    let output = machine.follow(&PAGES, "## pkcs11-tool", &[]);
+    let output = machine.follow_doc_section(&DOC_PAGES, "## pkcs11-tool", &[]);
     assert!(output.contains("Verified OK"), "{output}");
-    let output = machine.follow(&PAGES, "## OpenSSL", &[]);
+    let output = machine.follow_doc_section(&DOC_PAGES, "## OpenSSL", &[]);
     assert!(output.contains("CMS Verification successful"), "{output}");
     let verify = "openssl x509 -in signer.pem -noout -pubkey > signer.pub && openssl dgst -sha256 \
                   -verify signer.pub -signature text.sig text";
     machine.run(verify).success();
-    machine.follow(&PAGES, "### OpenSSL's engine", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### OpenSSL's engine", &[]);
     machine.run(verify).success();
     for access in [PROVIDER, ENGINE] {
         sign_with_openssl(&machine, &access);
         serve_with_openssl(&machine, &access);
     }
 
-    machine.follow(&PAGES, "## GnuTLS", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## GnuTLS", &[]);
     machine.run("openssl verify -CAfile ca.pem ca.pem").success();
     let keys = machine.run("hsm --user apps --peer key list").success();
     for label in ["release", "signer", "ca"] {

@@ -2,7 +2,7 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, create_ca, sign_csr};
+use super::{DOC_PAGES, create_ca, sign_csr};
 
 /// Creates an instance in the way that Debian's package does.
 const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service \
@@ -24,10 +24,10 @@ fn attributes_are_encrypted_and_read_again_after_a_restart() {
     tool::require_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]);
     let machine = Machine::with_library();
     machine.run(INSTANCE).success();
-    machine.follow(&PAGES, "## 389 Directory Server", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## 389 Directory Server", &[]);
     create_ca(&machine);
     sign_csr(&machine, "ldap.csr", "ldap.pem");
-    machine.follow(&PAGES, "### Encrypted attributes", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### Encrypted attributes", &[]);
     machine.run(ENTRY).success();
     machine.run("systemctl restart dirsrv@main").success();
 

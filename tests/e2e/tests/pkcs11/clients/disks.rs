@@ -2,7 +2,7 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::PAGES;
+use super::DOC_PAGES;
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, cryptsetup"]
@@ -13,7 +13,11 @@ fn a_volume_opens_only_while_the_engines_run() {
     // the passphrase for two seconds.
     let format = "printf 'correct horse battery staple' | cryptsetup luksFormat --pbkdf pbkdf2 \
                  --pbkdf-force-iterations 1000";
-    let output = machine.follow(&PAGES, "## Encrypted disks", &[("cryptsetup luksFormat", format)]);
+    let output = machine.follow_doc_section(
+        &DOC_PAGES,
+        "## Encrypted disks",
+        &[("cryptsetup luksFormat", format)],
+    );
     assert!(output.contains("New PKCS#11 token enrolled"), "{output}");
 
     machine.run("systemctl stop hsm-engine").success();

@@ -2,7 +2,7 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, create_ca, sign_csr};
+use super::{DOC_PAGES, create_ca, sign_csr};
 
 /// keytool with the settings from docs/pkcs11.md.
 const KEYTOOL: &str = "keytool -conf /etc/hsm/keytool.conf";
@@ -12,7 +12,7 @@ const KEYTOOL: &str = "keytool -conf /etc/hsm/keytool.conf";
 fn keytool_generates_keys_in_the_engine_and_jarsigner_signs_with_them() {
     tool::require_all(["keytool", "jarsigner", "openssl"]);
     let machine = Machine::with_library();
-    let output = machine.follow(&PAGES, "## Java", &[]);
+    let output = machine.follow_doc_section(&DOC_PAGES, "## Java", &[]);
     assert!(output.contains("release, PrivateKeyEntry"), "{output}");
     assert!(output.contains("jar verified."), "{output}");
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hsm_e2e::{Machine, tool, wait};
 
-use super::{PAGES, install};
+use super::{DOC_PAGES, install};
 
 const ZONE: &str = "$ORIGIN example.org.\n$TTL 3600\n@ SOA ns admin 1 3600 900 86400 300\n@ NS \
                     ns\nns A 127.0.0.1\n";
@@ -17,7 +17,7 @@ fn knot_signs_a_zone_and_rolls_its_key_over() {
     install(&machine, "knot", "install -d -o knot /var/lib/knot");
     let file = "/var/lib/knot/example.org.zone";
     machine.run(&format!("printf '{ZONE}' > {file} && chown knot {file}")).success();
-    machine.follow(&PAGES, "## Knot", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## Knot", &[]);
 
     let await_signed = |keys: usize| {
         let what = format!("the zone is signed, and has {keys} keys");

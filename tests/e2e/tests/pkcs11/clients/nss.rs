@@ -2,14 +2,14 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, create_ca, sign_csr};
+use super::{DOC_PAGES, create_ca, sign_csr};
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, nss"]
 fn certutil_generates_keys_and_stores_their_certificates() {
     tool::require_all(["certutil", "modutil", "openssl"]);
     let machine = Machine::with_library();
-    machine.follow(&PAGES, "## NSS", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## NSS", &[]);
     create_ca(&machine);
     sign_csr(&machine, "mail.csr", "mail.pem");
     let certutil = |arguments: &str| {

@@ -2,7 +2,7 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, install};
+use super::{DOC_PAGES, install};
 
 const SSH: &str = "ssh -o StrictHostKeyChecking=accept-new";
 
@@ -12,7 +12,7 @@ fn openssh_certifies_users_and_logs_them_in() {
     tool::require_all(["sshd", "ssh-keygen"]);
     let machine = Machine::with_library();
     install(&machine, "ssh", "chmod 700 /root && mkdir -m 700 /root/.ssh && ssh-keygen -A");
-    machine.follow(&PAGES, "## OpenSSH", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## OpenSSH", &[]);
     let login = |options: &str| {
         // No password is typed.
         let output =
@@ -26,7 +26,7 @@ fn openssh_certifies_users_and_logs_them_in() {
     };
     login("-i alice");
 
-    machine.follow(&PAGES, "### Logins", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### Logins", &[]);
     machine
         .run(
             "ssh-keygen -D /usr/local/lib/libhsm_pkcs11.so | grep ' first$' > \

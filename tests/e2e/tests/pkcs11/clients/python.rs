@@ -2,13 +2,13 @@
 
 use hsm_e2e::{Token, run, tool};
 
-use super::PAGES;
+use super::DOC_PAGES;
 
 #[test]
 #[ignore = "needs pypi"]
 fn the_documented_script_signs_and_encrypts() {
     let python = tool::from_environment("pypi", "python3");
-    let (_, section) = PAGES[0].split_once("## Python").unwrap();
+    let (_, section) = DOC_PAGES[0].split_once("## Python").unwrap();
     let script = section.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
     let library = Token::library();
     let script = script

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hsm_e2e::{Machine, tool, wait};
 
-use super::{PAGES, create_ca, sign_csr};
+use super::{DOC_PAGES, create_ca, sign_csr};
 
 /// Debian's service, with its directories as the package creates them.
 const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/system/ \
@@ -32,7 +32,7 @@ fn tomcat_serves_with_a_tls_only_key_and_with_an_unrestricted_key() {
     tool::require_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"]);
     let machine = Machine::with_library();
     machine.run(SERVICE).success();
-    machine.follow(&PAGES, "## Tomcat", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## Tomcat", &[]);
     create_ca(&machine);
     sign_csr(&machine, "tomcat.csr", "tomcat.pem");
 
@@ -45,7 +45,11 @@ fn tomcat_serves_with_a_tls_only_key_and_with_an_unrestricted_key() {
     sign_csr(&machine, "ordinary.csr", "ordinary.pem");
     machine.run(&format!("{HSM} object create --label ordinary --file - < ordinary.pem")).success();
 
-    machine.follow(&PAGES, "### With the certificate", &[("</Connector>", UNRESTRICTED_CONNECTOR)]);
+    machine.follow_doc_section(
+        &DOC_PAGES,
+        "### With the certificate",
+        &[("</Connector>", UNRESTRICTED_CONNECTOR)],
+    );
     let page = |port: u16, version: &str| {
         machine.run(&format!(
             "curl --silent --show-error --max-time 30 --cacert ca.pem --tlsv{version} --tls-max \

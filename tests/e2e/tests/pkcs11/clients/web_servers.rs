@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hsm_e2e::{Machine, tool, wait};
 
-use super::{PAGES, create_ca, install, sign_csr};
+use super::{DOC_PAGES, create_ca, install, sign_csr};
 
 const LOAD: &str = "--connect 127.0.0.1:443 --server-name www.example.org --ca ca.pem \
                     --concurrency 16 --timeout 60s";
@@ -104,9 +104,9 @@ fn web_servers_lose_no_handshake() {
     tool::require_all(programs);
     tool::require("ossl-modules/pkcs11.so");
     let machine = Machine::with_library();
-    machine.follow(&PAGES, "## OpenSSL", &[]);
-    machine.follow(&PAGES, "### OpenSSL's engine", &[]);
-    machine.follow(&PAGES, "## Web servers", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## OpenSSL", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### OpenSSL's engine", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## Web servers", &[]);
     create_ca(&machine);
     sign_csr(&machine, "www.csr", "/etc/ssl/www.pem");
     generate_signing_key(&machine);
@@ -118,7 +118,7 @@ fn web_servers_lose_no_handshake() {
 
 fn nginx(machine: &Machine) {
     install(machine, "nginx", "mkdir -p /var/log/nginx /var/lib/nginx");
-    machine.follow(&PAGES, "### nginx", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### nginx", &[]);
     kill_engines_and_worker(machine, "nginx");
     reload(machine, "nginx");
     assert_bound_to_tls(machine);
@@ -137,7 +137,7 @@ fn nginx(machine: &Machine) {
 
 fn apache(machine: &Machine) {
     install(machine, "apache2", "mkdir /var/log/apache2");
-    machine.follow(&PAGES, "### Apache", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### Apache", &[]);
     kill_engines_and_worker(machine, "apache2");
     reload(machine, "apache2");
 
@@ -154,7 +154,7 @@ fn apache(machine: &Machine) {
 
 fn haproxy(machine: &Machine) {
     install(machine, "haproxy", "mkdir /var/lib/haproxy && install -d -o haproxy /run/haproxy");
-    machine.follow(&PAGES, "### HAProxy", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "### HAProxy", &[]);
     kill_engines(machine);
     load(machine, "handshakes --count 50 --tls 1.2");
 }
