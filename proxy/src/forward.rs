@@ -297,7 +297,7 @@ impl NewConnection {
                     exchange::exchange(Rc::clone(&client), request.map(ClientBody::from_http1))
                 }
             });
-            let refused = |refusal: &Refusal| client.latest().refused(refusal);
+            let refused = |refusal: &Refusal| client.with_latest_settings().refused(refusal);
             let http = Box::pin(
                 Http1::new(&client.forwarder.http1, io, service, &client.activity)
                     .on_refusal(&refused),
@@ -309,10 +309,10 @@ impl NewConnection {
             let controls = Controls { close: Http2::close, hibernate: Http2::hibernate };
             drive(http, controls, &client, &limits, &shutdown).await
         };
-        client.latest().finish(result);
+        client.with_latest_settings().finish(result);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
-            let Timeouts { idle, drain, .. } = client.latest().forwarder.timeouts;
+            let Timeouts { idle, drain, .. } = client.with_latest_settings().forwarder.timeouts;
             // A tunnel may outlive many configurations, and needs none of them.
             drop(client);
             // The future is boxed because few connections need it.

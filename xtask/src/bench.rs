@@ -319,7 +319,7 @@ impl Bench {
         let http3 = self.benchmark == Benchmark::Http3;
         let settings = Settings { http3, files: files.as_deref(), ..testbed.settings() };
         let mut peers = if serves_files {
-            cores::check_accounting()?;
+            cores::check_cpu_time_accounting()?;
             vec![Peer::ours(&settings)?, Peer::nginx(&settings)?]
         } else {
             Peer::start_all(&settings, self.haproxy.as_deref())?

@@ -27,7 +27,7 @@ use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
 use error::Code;
 pub(super) use error::Error;
-use flood::{SectionBudget, StreamGuard};
+use flood::{FieldSectionBudget, StreamGuard};
 use frames::{Writer, encode_varints};
 
 /// The bounds of the interval at which a connection with requests is pinged. Within them, it is
@@ -48,7 +48,7 @@ struct Shared {
     client: Rc<Client>,
     quic: quic::Connection,
     guard: RefCell<StreamGuard>,
-    sections: SectionBudget,
+    field_sections: FieldSectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
     opened_stream_types: Cell<u8>,
     /// Why the proxy closed the connection.
@@ -64,7 +64,7 @@ impl NewConnection {
             client: self.into_client(),
             quic,
             guard: RefCell::new(StreamGuard::new(resets)),
-            sections: SectionBudget::default(),
+            field_sections: FieldSectionBudget::default(),
             opened_stream_types: Cell::new(0),
             failure: OnceCell::new(),
         });
@@ -82,7 +82,7 @@ impl NewConnection {
         let result = drive(http, controls, &shared.client, &limits, &shutdown).await;
         shared.quic.close(Code::NoError as u32, "");
         drop(requests);
-        shared.client.latest().finish(result);
+        shared.client.with_latest_settings().finish(result);
     }
 }
 

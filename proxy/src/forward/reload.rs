@@ -123,12 +123,12 @@ impl Client {
         if is_current(&self) {
             return self;
         }
-        let latest = self.latest();
+        let latest = self.with_latest_settings();
         if is_current(&latest) { latest } else { self.apply(reload_tracker, &latest, &settings) }
     }
 
     /// Returns this connection's client for the latest settings that were applied to it.
-    pub(super) fn latest(self: &Rc<Self>) -> Rc<Self> {
+    pub(super) fn with_latest_settings(self: &Rc<Self>) -> Rc<Self> {
         let latest = self
             .reload_tracker
             .as_ref()

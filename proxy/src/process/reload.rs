@@ -96,7 +96,8 @@ impl Reloader {
         self.inner.reload(Some(config), false)
     }
 
-    /// Reloads the running configuration, to pick up renewed or held-back files.
+    /// Reloads the running configuration, to pick up renewed certificate files, and those that
+    /// could not be used at an earlier reload.
     ///
     /// # Errors
     ///

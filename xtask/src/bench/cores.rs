@@ -143,7 +143,7 @@ fn parent(pid: i32) -> Option<i32> {
 }
 
 /// Checks that the kernel provides the statistics that [`cpu_time`] reads.
-pub(crate) fn check_accounting() -> Result<(), Error> {
+pub(crate) fn check_cpu_time_accounting() -> Result<(), Error> {
     let own_time =
         run_time(Path::new("/proc/self/task").join(std::process::id().to_string()).as_path());
     match own_time {
@@ -233,6 +233,6 @@ mod tests {
         while cpu_time(own_pid).unwrap() < before + Duration::from_millis(5) {
             sum = std::hint::black_box(sum.wrapping_add(1));
         }
-        check_accounting().unwrap();
+        check_cpu_time_accounting().unwrap();
     }
 }

@@ -16,7 +16,7 @@ use hsm_hosts::address;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::cores::{Cores, check_accounting, version_of};
+use super::cores::{Cores, check_cpu_time_accounting, version_of};
 use super::results::{now, write_json};
 use super::{Bench, machine};
 use crate::cargo::Workspace;
@@ -31,7 +31,7 @@ pub(super) fn run(
     workspace: &Workspace,
     cores: &Cores,
 ) -> Result<(), Error> {
-    check_accounting()?;
+    check_cpu_time_accounting()?;
     let bao = pypi::kms::programs(workspace.target())?.join("bao");
     let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
     let settings = Settings { bench, programs, cores, scratch: scratch.path() };

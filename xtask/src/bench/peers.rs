@@ -128,7 +128,7 @@ impl Peer {
         settings: &Settings<'_>,
         given_haproxy: Option<&Path>,
     ) -> Result<Vec<Self>, Error> {
-        super::cores::check_accounting()?;
+        super::cores::check_cpu_time_accounting()?;
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
         let mut peers = vec![
             ours::start(settings)?,

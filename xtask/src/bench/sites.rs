@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Bench;
-use super::cores::{Cores, check_accounting, cpu_time};
+use super::cores::{Cores, check_cpu_time_accounting, cpu_time};
 use super::engine_process::{EngineSetup, PASSWORD, memory_directory};
 use super::machine::{self, Machine};
 use super::results::{median, now, round, write_json};
@@ -146,7 +146,7 @@ pub(super) fn run(
     root: &Path,
     cores: &Cores,
 ) -> Result<(), Error> {
-    check_accounting()?;
+    check_cpu_time_accounting()?;
     let scratch = memory_directory()?;
     let setup = SitesSetup::prepare(scratch.path(), programs, cores, bench.cluster)?;
     let mut engine = setup.engine.start(cores)?;

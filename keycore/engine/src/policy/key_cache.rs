@@ -18,6 +18,7 @@ pub(crate) struct LoadedKey {
     pub(crate) info: KeyInfo,
     /// Empty for a secret key.
     pub(crate) spki: Vec<u8>,
+    /// The users with whom the key is shared.
     shares: Vec<UserId>,
     session: Option<[u8; 16]>,
     material: Material,

@@ -104,7 +104,7 @@ impl RecvBody {
             Some(frames::HEADERS) if self.left.is_some_and(|left| left > 0) => Err(LENGTH_MISMATCH),
             Some(frames::HEADERS) => {
                 let length = self.frames.payload_len(self.shared.header_bytes())?;
-                self.trailers_permit = Some(self.shared.sections.reserve(length)?);
+                self.trailers_permit = Some(self.shared.field_sections.reserve(length)?);
                 Ok(State::InTrailers)
             }
             Some(_) => Err(frames::UNEXPECTED),

@@ -52,9 +52,9 @@ impl StreamGuard {
 /// Limits the memory of a connection's unfinished field sections (heads and trailers). Flow control
 /// does not, because reading them returns their credit.
 #[derive(Clone, Default)]
-pub(super) struct SectionBudget(Rc<Cell<usize>>);
+pub(super) struct FieldSectionBudget(Rc<Cell<usize>>);
 
-impl SectionBudget {
+impl FieldSectionBudget {
     pub(super) fn reserve(&self, bytes: usize) -> Result<SectionPermit, Error> {
         let total = self.0.get() + bytes;
         if total > MAX_SECTION_BYTES {
@@ -65,9 +65,9 @@ impl SectionBudget {
     }
 }
 
-/// A part of a [`SectionBudget`], which is returned on drop.
+/// A part of a [`FieldSectionBudget`], which is returned on drop.
 pub(super) struct SectionPermit {
-    budget: SectionBudget,
+    budget: FieldSectionBudget,
     bytes: usize,
 }
 

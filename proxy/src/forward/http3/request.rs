@@ -178,7 +178,7 @@ async fn read(
     let section = poll_fn(|cx| {
         let section = reader.poll_payload(cx);
         if section.is_pending() && permit.is_none() {
-            permit = Some(shared.sections.reserve(section_len)?);
+            permit = Some(shared.field_sections.reserve(section_len)?);
         }
         section
     });

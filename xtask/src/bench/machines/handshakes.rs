@@ -23,7 +23,7 @@ pub(super) fn measure(
     shared_store: &Cluster,
     bench: &Bench,
 ) -> Result<Value, Error> {
-    cores::check_accounting()?;
+    cores::check_cpu_time_accounting()?;
     let load = |cluster, seconds| load(cluster, seconds, bench.concurrency_or_default());
     for cluster in [local_store, shared_store] {
         cluster.machine(1).start_proxy();
