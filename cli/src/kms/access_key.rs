@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::principal::Permissions;
-use super::records::{self, declined, ignore_refusal};
+use super::records::{self, error_with_advice, ignore_refusal};
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::file::ReservedFile;
@@ -67,7 +67,7 @@ impl AccessKeyCommand {
             Self::List => connection.as_user(list),
             Self::Delete { id, yes } => connection.as_user(|engine| {
                 let stored = records::find::<AccessKey>(engine, id.as_str())?.ok_or_else(|| {
-                    declined("there is no such access key", "see hsm kms access-key list")
+                    error_with_advice("there is no such access key", "see hsm kms access-key list")
                 })?;
                 let description = format!("the access key {id} of {}", stored.record.principal);
                 connection.confirm(*yes, &format!("Delete {description}? Type yes: "))?;

@@ -13,7 +13,7 @@ use keycore_wire::{
 };
 use serde_json::json;
 
-use super::records::{self, declined, ignore_refusal};
+use super::records::{self, error_with_advice, ignore_refusal};
 use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::output::{Output, printable, table, timestamp};
@@ -47,8 +47,10 @@ impl KmsKeyCommand {
             Self::List => list(engine),
             Self::Adopt { label, alias, force } => adopt(engine, label, alias.as_ref(), *force),
             Self::ResetPolicy { id } => {
-                let mut stored = records::find::<KeyRecord>(engine, &id.to_string())?
-                    .ok_or_else(|| declined("there is no such KMS key", "see hsm kms key list"))?;
+                let mut stored =
+                    records::find::<KeyRecord>(engine, &id.to_string())?.ok_or_else(|| {
+                        error_with_advice("there is no such KMS key", "see hsm kms key list")
+                    })?;
                 let old = stored.record.policy.take();
                 engine.call(&stored.replacement())?;
                 let message = format!("the KMS key {id} has the default policy");
@@ -105,7 +107,7 @@ pub(crate) fn check_grace_period_allowed(engine: &UserClient, key: KeyId) -> Res
     } else {
         return Ok(());
     };
-    Err(declined(problem, "rotate it with --keep"))
+    Err(error_with_advice(problem, "rotate it with --keep"))
 }
 
 /// Returns whether any XKS access key is allowed to use this key.
@@ -139,13 +141,13 @@ fn adopt(
     let id = match label.as_str().split_once('/').map(|(prefix, rest)| (prefix, rest.parse())) {
         Some(("kms", Ok(id))) => id,
         Some(("kms" | "sigv4", _)) => {
-            return Err(declined("hsm-kms needs this key for itself", "name another key"));
+            return Err(error_with_advice("hsm-kms needs this key for itself", "name another key"));
         }
         // The id must be deterministic, because approvers may already have signed the new label.
         _ => Uuid::from_random(first.0),
     };
     if KeySpec::from_key(&key.current).is_none() || key.current.quorum_usage > 1 {
-        return Err(declined(
+        return Err(error_with_advice(
             "KMS does not support this kind of key",
             "use AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
              28, 32, 48 or 64 bytes that signs, without a quorum for its use",
@@ -157,7 +159,7 @@ fn adopt(
         && engine.call(&FindKey { key: KeySelector::Id(older.id) })?.retired_until
             != Some(NEVER_EXPIRES)
     {
-        return Err(declined(
+        return Err(error_with_advice(
             "an older version of this key will be deleted when its grace period ends",
             "keep all versions with hsm key rotate --keep, then adopt the key",
         ));
@@ -165,10 +167,10 @@ fn adopt(
     let existing_alias =
         alias.map(|name| records::find::<Alias>(engine, name.as_str())).transpose()?.flatten();
     if existing_alias.as_ref().is_some_and(|alias| alias.record.key != id) {
-        return Err(declined("another key has this alias", "choose another one"));
+        return Err(error_with_advice("another key has this alias", "choose another one"));
     }
     if !force && is_exposed_through_xks(engine, &key.current)? {
-        return Err(declined(
+        return Err(error_with_advice(
             "AWS KMS may use this key through XKS, and would not find it under its new label",
             "if it does not use it, add --force",
         ));

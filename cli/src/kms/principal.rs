@@ -8,7 +8,7 @@ use hsm_kms_records::{
 use keycore_wire::DeleteObject;
 use serde_json::json;
 
-use super::records::{self, declined};
+use super::records::{self, error_with_advice};
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::output::{Output, printable, table};
@@ -92,7 +92,7 @@ impl Permissions {
         if json!(stored.record) != before {
             if !may_replace {
                 let advice = "choose another name, or change them with hsm kms principal set";
-                return Err(declined("this principal has different permissions", advice));
+                return Err(error_with_advice("this principal has different permissions", advice));
             }
             engine.call(&stored.replacement())?;
         }
@@ -124,13 +124,14 @@ fn replace_if_given<T: Clone>(old: &mut Vec<T>, new: &[T]) {
 }
 
 fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError> {
-    let stored = records::find::<Principal>(engine, name.as_str())?
-        .ok_or_else(|| declined("there is no such principal", "see hsm kms principal list"))?;
+    let stored = records::find::<Principal>(engine, name.as_str())?.ok_or_else(|| {
+        error_with_advice("there is no such principal", "see hsm kms principal list")
+    })?;
     // Remaining access keys would be valid for the next principal with this name.
     let access_keys = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
     if access_keys.iter().any(|stored| stored.record.principal == *name) {
         let advice = "see hsm kms access-key list, and delete them first";
-        return Err(declined("the principal has access keys", advice));
+        return Err(error_with_advice("the principal has access keys", advice));
     }
     for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
     {

@@ -32,7 +32,7 @@ pub(super) fn create(engine: &UserClient, record: &impl Record) -> Result<(), Cl
     let creation = record.creation();
     match ignore_refusal(RefusalCode::AlreadyExists, engine.call(&creation))? {
         Some(created) if created.content == creation.content => Ok(()),
-        _ => Err(declined("another program has taken this name meanwhile", "try again")),
+        _ => Err(error_with_advice("another program has taken this name meanwhile", "try again")),
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) fn ignore_refusal<T>(
     }
 }
 
-pub(super) fn declined(problem: &'static str, advice: &'static str) -> CliError {
+pub(super) fn error_with_advice(problem: &'static str, advice: &'static str) -> CliError {
     CliError::Declined { problem, advice: Some(advice) }
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct Call<'a> {
 
 /// The class of an operation, which determines caching and retries.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effect {
+pub(crate) enum OperationClass {
     /// Uses keys. Relies on cached metadata, and is retried if that was stale.
     Use,
     /// Describes or changes keys. Always reads current metadata, and is not retried.
@@ -74,16 +74,16 @@ impl<'a> Call<'a> {
     /// Runs the operation, and ensures that it is audited.
     pub(crate) async fn run<T>(
         &self,
-        effect: Effect,
+        class: OperationClass,
         operation: impl AsyncFn() -> Result<T>,
     ) -> Result<T> {
-        self.allow_cached.set(effect == Effect::Use);
-        if effect == Effect::Manage {
+        self.allow_cached.set(class == OperationClass::Use);
+        if class == OperationClass::Manage {
             self.cluster.refresh().await?;
         }
         // Retry only if enough time is left: the original error is more useful than a timeout.
         let mut delays = RETRY_DELAYS_MS.into_iter().map(Duration::from_millis).filter(|&delay| {
-            effect == Effect::Use && Instant::now() + 2 * delay < self.cluster.deadline
+            class == OperationClass::Use && Instant::now() + 2 * delay < self.cluster.deadline
         });
         let outcome = loop {
             self.is_audited.set(false);
@@ -95,7 +95,7 @@ impl<'a> Call<'a> {
             tokio::time::sleep(delay).await;
         };
         match (&outcome, self.failed_input.get()) {
-            (Err(error), _) if error.is_outage() && effect == Effect::Use => {}
+            (Err(error), _) if error.is_outage() && class == OperationClass::Use => {}
             (&Err(Error { kind, .. }), _) | (_, Some(kind)) => {
                 self.record((self.error_name)(kind)).await;
             }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::Caller;
 use crate::body;
-use crate::call::{Call, Effect};
+use crate::call::{Call, OperationClass};
 use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
 use crate::fields::{Fields, unsupported};
@@ -60,12 +60,12 @@ const AUDITED_PARAMETERS: [&str; 25] = [
     "TargetKeyId",
 ];
 
-/// Generates `dispatch` from a table of effect, operation name, handler and accepted parameters.
+/// Generates `dispatch` from a table of operation class, name, handler and accepted parameters.
 macro_rules! operations {
-    ($($effect:ident $name:ident $function:path [$($parameter:ident)*];)*) => {
+    ($($class:ident $name:ident $function:path [$($parameter:ident)*];)*) => {
         async fn dispatch(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Value> {
-            let (effect, parameters): (_, &[&str]) = match name {
-                $(stringify!($name) => (Effect::$effect, &[$(stringify!($parameter)),*]),)*
+            let (class, parameters): (_, &[&str]) = match name {
+                $(stringify!($name) => (OperationClass::$class, &[$(stringify!($parameter)),*]),)*
                 _ => return call.audit_error(Err(unknown_operation(name))).await,
             };
             let operation = async || {
@@ -82,7 +82,7 @@ macro_rules! operations {
                     _ => Err(unknown_operation(name)),
                 }
             };
-            call.run(effect, operation).await
+            call.run(class, operation).await
         }
     };
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::Caller;
 use crate::body;
-use crate::call::{Call, Effect};
+use crate::call::{Call, OperationClass};
 use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
 use crate::fields::{self, Fields};
@@ -48,7 +48,7 @@ pub(crate) async fn handle(
     body.fields.remove("name");
     body.fields.extend(path_parameter.map(|(field, value)| (field.to_owned(), value.into())));
     let dispatch = async || operation.dispatch(call, name, Fields(&body.fields)).await;
-    let Reply { status, data } = call.run(operation.effect(), dispatch).await?;
+    let Reply { status, data } = call.run(operation.class(), dispatch).await?;
     let envelope = json!({
         "request_id": id,
         "lease_id": "",
@@ -104,15 +104,15 @@ enum Operation {
 }
 
 impl Operation {
-    fn effect(self) -> Effect {
+    fn class(self) -> OperationClass {
         match self {
             Self::CreateKey
             | Self::ReadKey
             | Self::ListKeys
             | Self::ConfigureKey
             | Self::RotateKey
-            | Self::DeleteKey => Effect::Manage,
-            _ => Effect::Use,
+            | Self::DeleteKey => OperationClass::Manage,
+            _ => OperationClass::Use,
         }
     }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::Caller;
 use crate::body;
-use crate::call::{Call, Effect};
+use crate::call::{Call, OperationClass};
 use crate::cluster::{Gateway, Material};
 use crate::error::{Error, Kind, Result};
 use crate::fields::{Fields, missing, must_be};
@@ -46,9 +46,9 @@ pub(crate) async fn handle(
     let fields = Fields(&body.fields);
     let metadata = call.audit_error(metadata(fields)).await?;
     call.audit_parameter(METADATA, metadata.0.clone());
-    let effect = match target {
-        Some((Action::DescribeKey, _)) => Effect::Manage,
-        _ => Effect::Use,
+    let class = match target {
+        Some((Action::DescribeKey, _)) => OperationClass::Manage,
+        _ => OperationClass::Use,
     };
     let operation = async || {
         let Some((action, id)) = target else { return health(call).await };
@@ -59,7 +59,7 @@ pub(crate) async fn handle(
             _ => Ok(describe(&key)),
         }
     };
-    let reply = call.run(effect, operation).await?;
+    let reply = call.run(class, operation).await?;
     Ok(respond(StatusCode::OK, "application/json", json_bytes(&reply)))
 }
 

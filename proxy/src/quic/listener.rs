@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 
 use super::ids::{self, IdGenerator};
 use super::port::Port;
-use super::socket::{Datagram, Route, Socket};
+use super::socket::{Datagram, Registration, Socket};
 use super::transport::Transport;
 use super::window::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::config::{Limits, Timeouts};
@@ -193,10 +193,10 @@ impl Listener {
         let mut reply = Vec::new();
         match endpoint.handle(Instant::now(), remote, local, ecn, bytes, &mut reply)? {
             DatagramEvent::NewConnection(incoming) => {
-                // Register the route now rather than in the task, because the next datagram may be
-                // in the same message.
-                let route = Route::new(&self.socket, id, generator);
-                Some(Attempt(Box::new(AttemptState { endpoint, incoming, route })))
+                // Register the connection now rather than in the task, because the next datagram
+                // may be in the same message.
+                let registration = Registration::new(&self.socket, id, generator);
+                Some(Attempt(Box::new(AttemptState { endpoint, incoming, registration })))
             }
             DatagramEvent::Response(transmit) => {
                 if !is_long {
@@ -227,7 +227,7 @@ pub(crate) struct Attempt(Box<AttemptState>);
 struct AttemptState {
     endpoint: Endpoint,
     incoming: Incoming,
-    route: Route,
+    registration: Registration,
 }
 
 impl Attempt {
@@ -238,7 +238,7 @@ impl Attempt {
 
     /// The address that the client has sent to.
     pub(crate) fn local(&self) -> SocketAddr {
-        let address = self.0.route.socket.port.address();
+        let address = self.0.registration.socket.port.address();
         SocketAddr::new(self.0.incoming.local_ip().unwrap_or(address.ip()), address.port())
     }
 
@@ -250,20 +250,20 @@ impl Attempt {
     /// Sends a Retry packet to validate the client's address (RFC 9000, section 8.1.2). No state is
     /// kept.
     pub(crate) fn retry(self) {
-        let AttemptState { mut endpoint, incoming, route } = *self.0;
+        let AttemptState { mut endpoint, incoming, registration } = *self.0;
         let mut reply = Vec::new();
         if let Ok(transmit) = endpoint.retry(incoming, &mut reply) {
-            route.socket.metrics.quic.events.count(QuicEvent::Retry);
-            route.socket.send(&transmit, &reply);
+            registration.socket.metrics.quic.events.count(QuicEvent::Retry);
+            registration.socket.send(&transmit, &reply);
         }
     }
 
     /// Refuses the connection. Browsers then fall back to TCP.
     pub(crate) fn refuse(self) {
-        let AttemptState { mut endpoint, incoming, route } = *self.0;
+        let AttemptState { mut endpoint, incoming, registration } = *self.0;
         let mut reply = Vec::new();
-        route.socket.metrics.quic.events.count(QuicEvent::Refused);
-        route.socket.send(&endpoint.refuse(incoming, &mut reply), &reply);
+        registration.socket.metrics.quic.events.count(QuicEvent::Refused);
+        registration.socket.send(&endpoint.refuse(incoming, &mut reply), &reply);
     }
 
     /// Accepts the connection. This signs if the first packet holds the whole ClientHello.
@@ -272,13 +272,15 @@ impl Attempt {
     ///
     /// Why the connection failed. The client has already been notified.
     pub(crate) fn accept(self) -> Result<Box<Transport>, ConnectionError> {
-        let AttemptState { mut endpoint, incoming, route } = *self.0;
+        let AttemptState { mut endpoint, incoming, registration } = *self.0;
         let mut reply = Vec::new();
         match endpoint.accept(incoming, Instant::now(), &mut reply, None) {
-            Ok((handle, connection)) => Ok(Transport::new(endpoint, handle, connection, route)),
+            Ok((handle, connection)) => {
+                Ok(Transport::new(endpoint, handle, connection, registration))
+            }
             Err(refused) => {
                 if let Some(transmit) = refused.response {
-                    route.socket.send(&transmit, &reply);
+                    registration.socket.send(&transmit, &reply);
                 }
                 Err(refused.cause)
             }

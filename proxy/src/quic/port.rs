@@ -105,7 +105,7 @@ impl Port {
         self.sockets.len() / usize::from(SOCKET_SETS)
     }
 
-    /// All sockets and this process's socket set, for the next process.
+    /// Returns all sockets, and the number of the set of them that this process uses.
     pub(crate) fn sockets_for_upgrade(&self) -> (&[UdpSocket], u8) {
         (&self.sockets, self.socket_set)
     }

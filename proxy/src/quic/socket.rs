@@ -110,7 +110,7 @@ impl Inbox {
 
 /// A connection's registration with its socket. Datagrams for its ids reach it until this is
 /// dropped.
-pub(super) struct Route {
+pub(super) struct Registration {
     pub(super) socket: Rc<Socket>,
     inbox: Rc<Inbox>,
     /// The client's initial id. It stays registered, so that late copies of the first packets don't
@@ -120,7 +120,7 @@ pub(super) struct Route {
     ids: VecDeque<ConnectionId>,
 }
 
-impl Route {
+impl Registration {
     pub(super) fn new(
         socket: &Rc<Socket>,
         initial_id: ConnectionId,
@@ -180,7 +180,7 @@ impl Route {
     }
 }
 
-impl Drop for Route {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut inboxes = self.socket.inboxes.borrow_mut();
         for id in self.ids.iter().chain([&self.initial_id]) {

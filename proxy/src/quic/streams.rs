@@ -40,7 +40,7 @@ impl Connection {
             transport.drive();
             if transport.poll_work(cx).is_ready() {
                 // Yield to other tasks.
-                transport.route.wake();
+                transport.registration.wake();
                 cx.waker().wake_by_ref();
             }
         }
@@ -82,7 +82,7 @@ impl Connection {
     pub(crate) fn ping(&self) {
         let mut transport = self.0.borrow_mut();
         transport.connection.ping();
-        transport.route.wake();
+        transport.registration.wake();
     }
 
     pub(crate) fn rtt(&self) -> Duration {
@@ -150,7 +150,7 @@ impl RecvStream {
             let Ok(mut chunks) = stream.read(true) else { return Some(Ok(None)) };
             let read = chunks.next(usize::MAX);
             if chunks.finalize().should_transmit() {
-                transport.route.wake();
+                transport.registration.wake();
             }
             match read {
                 Ok(chunk) => Some(Ok(chunk.map(|chunk| chunk.bytes))),
@@ -168,7 +168,7 @@ impl RecvStream {
         self.reserved += bytes;
         if let Some(size) = transport.window.reserve(bytes) {
             transport.connection.set_receive_window(size.into());
-            transport.route.wake();
+            transport.registration.wake();
         }
     }
 
@@ -186,7 +186,7 @@ impl Drop for RecvStream {
         if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok()
             || transport.is_near_stream_limit()
         {
-            transport.route.wake();
+            transport.registration.wake();
         }
     }
 }
@@ -212,7 +212,7 @@ impl SendStream {
         self.connection.poll(WakeEvent::Write(self.id), cx, |transport| {
             match transport.connection.send_stream(self.id).write_chunks(parts) {
                 Ok(_) => {
-                    transport.route.wake();
+                    transport.registration.wake();
                     Some(Ok(()))
                 }
                 Err(WriteError::Blocked) => None,
@@ -226,7 +226,7 @@ impl SendStream {
         let mut transport = self.connection.0.borrow_mut();
         // If the client has cancelled the stream, `poll_end` reports it.
         let _ = transport.connection.send_stream(self.id).finish();
-        transport.route.wake();
+        transport.registration.wake();
     }
 
     /// Ready when the client has acknowledged all of a finished stream, or has stopped it.
@@ -234,7 +234,7 @@ impl SendStream {
         self.connection.poll(WakeEvent::Write(self.id), cx, |transport| {
             match transport.connection.send_stream(self.id).stopped() {
                 Ok(stopped) => stopped.map(|_| Err(StreamError::Cancelled)),
-                Err(_forgotten) => Some(Ok(())),
+                Err(_closed_stream) => Some(Ok(())),
             }
         })
     }
@@ -257,7 +257,7 @@ impl Drop for SendStream {
         if transport.close_reason.is_none()
             && transport.connection.send_stream(self.id).reset(VarInt::from_u32(self.code)).is_ok()
         {
-            transport.route.wake();
+            transport.registration.wake();
         }
     }
 }

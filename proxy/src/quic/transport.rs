@@ -17,7 +17,7 @@ use quinn_proto::{
 use tokio::time::{Sleep, sleep};
 
 use super::ids;
-use super::socket::{Datagram, Route};
+use super::socket::{Datagram, Registration};
 use super::window::ReceiveWindow;
 use crate::metrics::QuicEvent;
 
@@ -45,7 +45,7 @@ pub(crate) struct Transport {
     endpoint: Endpoint,
     handle: ConnectionHandle,
     pub(super) connection: Connection,
-    pub(super) route: Route,
+    pub(super) registration: Registration,
     pub(super) window: ReceiveWindow,
     timer: Pin<Box<Sleep>>,
     /// When the timer fires, if it is set.
@@ -73,15 +73,15 @@ impl Transport {
         endpoint: Endpoint,
         handle: ConnectionHandle,
         connection: Connection,
-        route: Route,
+        registration: Registration,
     ) -> Box<Self> {
         Box::new(Self {
             endpoint,
             handle,
             remote: connection.remote_address(),
             connection,
-            window: ReceiveWindow::new(route.socket.windows.clone()),
-            route,
+            window: ReceiveWindow::new(registration.socket.windows.clone()),
+            registration,
             timer: Box::pin(sleep(Duration::ZERO)),
             armed: None,
             unsent: None,
@@ -107,7 +107,7 @@ impl Transport {
 
     /// Ready when [`Self::drive`] has something to do.
     pub(crate) fn poll_work(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.route.poll_work(cx).is_ready() {
+        if self.registration.poll_work(cx).is_ready() {
             return Poll::Ready(());
         }
         let due = match self.unsent {
@@ -130,7 +130,7 @@ impl Transport {
     /// Processes received datagrams and timeouts, and sends pending packets. During the handshake
     /// this may sign.
     pub(crate) fn drive(&mut self) {
-        while let Some(datagram) = self.route.next_datagram() {
+        while let Some(datagram) = self.registration.next_datagram() {
             self.receive(datagram);
         }
         let now = Instant::now();
@@ -142,7 +142,7 @@ impl Transport {
                 self.connection.handle_event(answer);
             }
         }
-        self.route.add_new_ids(|id| ids::is_retired(&mut self.endpoint, self.remote, id));
+        self.registration.add_new_ids(|id| ids::is_retired(&mut self.endpoint, self.remote, id));
         self.announce_free_streams();
         self.transmit(now);
         while let Some(event) = self.connection.poll() {
@@ -150,7 +150,7 @@ impl Transport {
         }
         let remote = self.connection.remote_address();
         if std::mem::replace(&mut self.remote, remote) != remote {
-            self.route.socket.metrics.quic.events.count(QuicEvent::Migration);
+            self.registration.socket.metrics.quic.events.count(QuicEvent::Migration);
         }
     }
 
@@ -206,7 +206,7 @@ impl Transport {
     }
 
     fn transmit(&mut self, now: Instant) {
-        let socket = &self.route.socket;
+        let socket = &self.registration.socket;
         self.unsent.take_if(|unsent| socket.send(&unsent.0, &unsent.1));
         if self.unsent.is_some() {
             return;
@@ -223,15 +223,15 @@ impl Transport {
                 return;
             }
         }
-        self.route.wake();
+        self.registration.wake();
     }
 
     fn handle_event(&mut self, event: Event) {
         let wake_event = match event {
             Event::Connected => {
                 self.is_connected = true;
-                self.route.socket.metrics.quic.events.count(QuicEvent::Connection);
-                return self.route.on_connected();
+                self.registration.socket.metrics.quic.events.count(QuicEvent::Connection);
+                return self.registration.on_connected();
             }
             Event::ConnectionLost { reason } => return self.terminate(reason),
             Event::Stream(StreamEvent::Opened { dir }) => WakeEvent::Stream(dir),
@@ -258,7 +258,7 @@ impl Transport {
                 Bytes::from_static(reason.as_bytes()),
             );
             self.terminate(ConnectionError::LocallyClosed);
-            self.route.wake();
+            self.registration.wake();
         }
     }
 
@@ -279,6 +279,10 @@ impl Drop for Transport {
         self.unsent = None;
         self.transmit(Instant::now());
         let path = self.connection.stats().path;
-        self.route.socket.metrics.quic.add_packet_counts(path.sent_packets, path.lost_packets);
+        self.registration
+            .socket
+            .metrics
+            .quic
+            .add_packet_counts(path.sent_packets, path.lost_packets);
     }
 }

@@ -91,7 +91,7 @@ impl Machine {
     /// # Panics
     ///
     /// If a command in the guides fails.
-    pub fn with_library() -> Self {
+    pub fn with_pkcs11_library() -> Self {
         let machine = Self::boot();
         machine.follow_doc_section(
             &[OPERATIONS],

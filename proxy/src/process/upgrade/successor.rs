@@ -108,8 +108,8 @@ fn send_all(
     }
     rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
     send(socket, CERTIFICATES, retained::write(certificates)?.as_fd())?;
-    for (sockets, socket_set) in ports.iter().map(|port| port.sockets_for_upgrade()) {
-        sockets.iter().try_for_each(|udp| send(socket, socket_set, udp.as_fd()))?;
+    for (sockets, socket_set_number) in ports.iter().map(|port| port.sockets_for_upgrade()) {
+        sockets.iter().try_for_each(|udp| send(socket, socket_set_number, udp.as_fd()))?;
     }
     rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
     Ok(())

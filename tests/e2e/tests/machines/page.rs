@@ -19,7 +19,7 @@ const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link &&
 #[ignore = "needs privileged, systemd, iproute2, etcd"]
 fn the_documented_setup_of_the_first_machine_works() {
     tool::require("etcd");
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     machine.run(START_ETCD).success();
     wait::eventually("etcd serves", || {
         machine.run("grep 'serving client' /run/etcd.log").code == Some(0)

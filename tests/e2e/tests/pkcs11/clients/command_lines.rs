@@ -38,7 +38,7 @@ fn command_line_tools_sign_and_issue_certificates() {
     let programs =
         ["pkcs11-tool", "openssl", "p11tool", "engines-3/pkcs11.so", "ossl-modules/pkcs11.so"];
     tool::require_all(programs);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     // Two threads concurrently initialize the library and list its tokens.
     let threads = "--use-locking --test-threads IN:GI:SL:T0 --test-threads IL:GI:SL:T0:T0";
     let tests = machine.run(&format!("{TOOL} --test {threads}")).success();

@@ -22,7 +22,7 @@ const ENTRY: &str = "printf 'dn: cn=Ann,dc=example,dc=org\\nobjectClass: person\
 #[ignore = "needs privileged, systemd, iproute2, 389-ds, nss"]
 fn attributes_are_encrypted_and_read_again_after_a_restart() {
     tool::require_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     machine.run(INSTANCE).success();
     machine.follow_doc_section(&DOC_PAGES, "## 389 Directory Server", &[]);
     create_ca(&machine);

@@ -8,7 +8,7 @@ use super::DOC_PAGES;
 #[ignore = "needs privileged, systemd, iproute2, cryptsetup"]
 fn a_volume_opens_only_while_the_engines_run() {
     tool::require_all(["systemd-cryptenroll", "cryptsetup"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     // cryptsetup drops what is typed before it has turned off the terminal's echo, and stretches
     // the passphrase for two seconds.
     let format = "printf 'correct horse battery staple' | cryptsetup luksFormat --pbkdf pbkdf2 \

@@ -11,7 +11,7 @@ const KEYTOOL: &str = "keytool -conf /etc/hsm/keytool.conf";
 #[ignore = "needs privileged, systemd, iproute2, java"]
 fn keytool_generates_keys_in_the_engine_and_jarsigner_signs_with_them() {
     tool::require_all(["keytool", "jarsigner", "openssl"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     let output = machine.follow_doc_section(&DOC_PAGES, "## Java", &[]);
     assert!(output.contains("release, PrivateKeyEntry"), "{output}");
     assert!(output.contains("jar verified."), "{output}");

@@ -13,7 +13,7 @@ const ZONE: &str = "$ORIGIN example.org.\n$TTL 3600\n@ SOA ns admin 1 3600 900 8
 #[ignore = "needs privileged, systemd, iproute2, knot"]
 fn knot_signs_a_zone_and_rolls_its_key_over() {
     tool::require_all(["knotd", "kzonecheck"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     install(&machine, "knot", "install -d -o knot /var/lib/knot");
     let file = "/var/lib/knot/example.org.zone";
     machine.run(&format!("printf '{ZONE}' > {file} && chown knot {file}")).success();

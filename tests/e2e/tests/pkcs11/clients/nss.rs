@@ -8,7 +8,7 @@ use super::{DOC_PAGES, create_ca, sign_csr};
 #[ignore = "needs privileged, systemd, iproute2, nss"]
 fn certutil_generates_keys_and_stores_their_certificates() {
     tool::require_all(["certutil", "modutil", "openssl"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     machine.follow_doc_section(&DOC_PAGES, "## NSS", &[]);
     create_ca(&machine);
     sign_csr(&machine, "mail.csr", "mail.pem");

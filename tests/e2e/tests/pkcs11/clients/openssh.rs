@@ -10,7 +10,7 @@ const SSH: &str = "ssh -o StrictHostKeyChecking=accept-new";
 #[ignore = "needs privileged, systemd, iproute2, sshd, ssh-keygen"]
 fn openssh_certifies_users_and_logs_them_in() {
     tool::require_all(["sshd", "ssh-keygen"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     install(&machine, "ssh", "chmod 700 /root && mkdir -m 700 /root/.ssh && ssh-keygen -A");
     machine.follow_doc_section(&DOC_PAGES, "## OpenSSH", &[]);
     let login = |options: &str| {

@@ -30,7 +30,7 @@ const HSM: &str = "runuser -u tomcat -- hsm --user tomcat --peer";
 #[ignore = "needs privileged, systemd, iproute2, tomcat, opensc"]
 fn tomcat_serves_with_a_tls_only_key_and_with_an_unrestricted_key() {
     tool::require_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"]);
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     machine.run(SERVICE).success();
     machine.follow_doc_section(&DOC_PAGES, "## Tomcat", &[]);
     create_ca(&machine);

@@ -103,7 +103,7 @@ fn web_servers_lose_no_handshake() {
     let programs = ["nginx", "apache2", "haproxy", "openssl", "engines-3/pkcs11.so"];
     tool::require_all(programs);
     tool::require("ossl-modules/pkcs11.so");
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     machine.follow_doc_section(&DOC_PAGES, "## OpenSSL", &[]);
     machine.follow_doc_section(&DOC_PAGES, "### OpenSSL's engine", &[]);
     machine.follow_doc_section(&DOC_PAGES, "## Web servers", &[]);

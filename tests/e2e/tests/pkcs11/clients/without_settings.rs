@@ -9,7 +9,7 @@ const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token
 #[ignore = "needs privileged, systemd, iproute2, opensc"]
 fn the_pin_names_the_user() {
     tool::require("pkcs11-tool");
-    let machine = Machine::with_library();
+    let machine = Machine::with_pkcs11_library();
     let prepare = "rm /etc/hsm/pkcs11.toml && (umask 077; echo with:a-colon-in-it > secret) && \
                    hsm --user alice user create bob --role crypto-user --new-password-file secret";
     machine.run(prepare).success();
