@@ -57,7 +57,7 @@ pub(crate) enum CliError {
     KeyExists { path: PathBuf },
     /// The command did nothing, because it was not confirmed or a precondition is not met.
     #[error("{problem}: nothing was done")]
-    Declined { problem: &'static str, advice: Option<&'static str> },
+    NotPerformed { problem: &'static str, advice: Option<&'static str> },
     /// An engine error with more specific advice than [`engine_advice`] has.
     #[error("{error}")]
     Advised { error: ClientError, advice: Cow<'static, str> },
@@ -121,7 +121,7 @@ impl CliError {
             Self::NotLoggedIn { .. } | Self::Exposed { .. } => Self::PERMISSION,
             Self::Read { .. } => Self::READ,
             Self::Write { .. } | Self::Exists { .. } | Self::KeyExists { .. } => Self::WRITE,
-            Self::Declined { .. } | Self::Proposed(_) | Self::Pkcs11 { .. } => Self::REFUSED,
+            Self::NotPerformed { .. } | Self::Proposed(_) | Self::Pkcs11 { .. } => Self::REFUSED,
             Self::Unconfirmed(_) => Self::TEMPORARY,
             Self::Setup { exit, .. } => *exit,
             Self::NoRandom | Self::SelfTest(_) => Self::INTERNAL,
@@ -224,7 +224,7 @@ impl CliError {
             Self::KeyExists { .. } => Some("a file that may contain a secret is never replaced: \
                                             name another file".to_owned()),
             Self::Pkcs11 { advice, .. } => Some((*advice).to_owned()),
-            Self::Declined { advice, .. } => advice.map(str::to_owned),
+            Self::NotPerformed { advice, .. } => advice.map(str::to_owned),
             Self::Certificate(hsm_certs::Error::TlsBound { .. }) => Some(
                 "see hsm cert csr and hsm cert issue, or hsm key generate-asymmetric-pair --usage \
                  sign"

@@ -200,11 +200,11 @@ fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliE
     let mut matches = search(ObjectFilter::WithLabel(object.label.clone()))?.objects;
     match (matches.pop(), matches.is_empty()) {
         (Some(object), true) => Ok(object),
-        (Some(_), false) => Err(CliError::Declined {
+        (Some(_), false) => Err(CliError::NotPerformed {
             problem: "several objects have this label",
             advice: Some("name the object by its id, as hsm object list shows it"),
         }),
-        (None, _) => Err(CliError::Declined {
+        (None, _) => Err(CliError::NotPerformed {
             problem: "there is no such object",
             advice: Some("see hsm object list"),
         }),

@@ -58,7 +58,7 @@ impl Output {
     }
 
     /// Creates an empty output, for a command that has already printed its result.
-    pub(crate) fn streamed() -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
             printed: Zeroizing::default(),
             data: None,

@@ -8,7 +8,7 @@ use crate::output::eprint;
 /// Prompts on the terminal, and fails unless the user types "yes".
 pub(crate) fn confirm(question: &str) -> Result<(), CliError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-        return Err(CliError::Declined {
+        return Err(CliError::NotPerformed {
             problem: "this requires confirmation, and there is no terminal to prompt on",
             advice: Some("pass --yes to confirm"),
         });
@@ -17,6 +17,6 @@ pub(crate) fn confirm(question: &str) -> Result<(), CliError> {
     eprint(question);
     match io::stdin().lock().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err(CliError::Declined { problem: "the answer was not yes", advice: None }),
+        _ => Err(CliError::NotPerformed { problem: "the answer was not yes", advice: None }),
     }
 }

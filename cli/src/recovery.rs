@@ -75,11 +75,11 @@ impl Recovery {
         let users = list_users(|page| admin.call(page))?;
         match users.into_iter().find(|user| user.name == self.name) {
             Some(user) if user.role == Role::CryptoUser => Ok(user),
-            Some(_) => Err(CliError::Declined {
+            Some(_) => Err(CliError::NotPerformed {
                 problem: "this user is not a crypto user, and owns no keys or objects",
                 advice: Some("set a new password instead: hsm user change-password NAME"),
             }),
-            None => Err(CliError::Declined {
+            None => Err(CliError::NotPerformed {
                 problem: "there is no such user",
                 advice: Some("see hsm user list"),
             }),
@@ -107,7 +107,7 @@ impl Recovery {
         let mut tickets = TicketKeys::default();
         tickets.delete_all(&mut log_in()?)?;
         log_out()?;
-        let confirmed = waiter.finish(Output::streamed());
+        let confirmed = waiter.finish(Output::empty());
 
         // Until now, the intruder's session may still have been valid on another engine.
         let mut client = log_in()?;

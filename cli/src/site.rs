@@ -65,14 +65,14 @@ pub(crate) struct NewSites {
 const MAX_ATTEMPTS: usize = 8;
 
 const NOT_FOUND: CliError =
-    CliError::Declined { problem: "there is no such site", advice: Some("see hsm site list") };
+    CliError::NotPerformed { problem: "there is no such site", advice: Some("see hsm site list") };
 
-const EXISTS: CliError = CliError::Declined {
+const EXISTS: CliError = CliError::NotPerformed {
     problem: "a site with that name already exists",
     advice: Some("see hsm site list, and pass --replace to change it"),
 };
 
-const AMBIGUOUS: CliError = CliError::Declined {
+const AMBIGUOUS: CliError = CliError::NotPerformed {
     problem: "several objects have the label of this site",
     advice: Some(DUPLICATE_ADVICE),
 };
@@ -225,7 +225,7 @@ fn update(
             return Ok(site);
         }
     }
-    Err(CliError::Declined {
+    Err(CliError::NotPerformed {
         problem: "the site's object is damaged, or keeps being changed concurrently",
         advice: Some("try again, or delete it: hsm object delete site:NAME"),
     })
@@ -260,7 +260,7 @@ fn renew(engine: &UserClient, names: &[DnsName]) -> Result<Output, CliError> {
     let sites = names.into_iter().map(|name| unique(engine, name));
     let mut sites = sites.collect::<Result<Vec<_>, _>>()?;
     if sites.iter().any(|site| site.renewal.is_none()) {
-        return Err(CliError::Declined {
+        return Err(CliError::NotPerformed {
             problem: "the site's certificate came from a file",
             advice: Some("add a new one: hsm site add --replace --cert FILE"),
         });

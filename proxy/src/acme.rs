@@ -191,7 +191,7 @@ fn start(
         order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),
         ari_permits: Semaphore::new(MAX_CONCURRENT_ARI_REQUESTS),
         registration_lock: Mutex::new(()),
-        sequential_lock: Mutex::new(()),
+        dns_sequential_lock: Mutex::new(()),
         key_warnings: Mutex::default(),
         attempt_timeout: site::ATTEMPT_TIMEOUT,
     }))

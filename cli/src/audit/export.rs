@@ -60,14 +60,14 @@ pub(super) fn export(
         (Err(ExportError::Out(error)), _) | (Ok(_), Err(error))
             if error.kind() == io::ErrorKind::BrokenPipe =>
         {
-            return Ok(Output::streamed());
+            return Ok(Output::empty());
         }
         (Err(ExportError::Out(source)), _) | (Ok(_), Err(source)) => {
             return Err(CliError::Write { path: "standard output".into(), source });
         }
         (Ok(counts), Ok(())) => counts,
     };
-    Ok(Output::streamed()
+    Ok(Output::empty()
         .note(format!("exported {written} of {read} records, all in order and unchanged")))
 }
 

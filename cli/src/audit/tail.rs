@@ -49,10 +49,10 @@ pub(super) fn tail(
         match written {
             // The reader of standard output has closed it.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Ok(Output::streamed());
+                return Ok(Output::empty());
             }
             Err(error) => return Err(stdout_error(error)),
-            Ok(()) if interrupted.wait(POLL_INTERVAL) => return Ok(Output::streamed()),
+            Ok(()) if interrupted.wait(POLL_INTERVAL) => return Ok(Output::empty()),
             Ok(()) => {}
         }
         written = Ok(());

@@ -49,7 +49,7 @@ pub(super) fn set_attribute(
     change: &Change,
 ) -> Result<Output, CliError> {
     let Some(change) = change.change() else {
-        return Err(CliError::Declined { problem: "no change was specified", advice: None });
+        return Err(CliError::NotPerformed { problem: "no change was specified", advice: None });
     };
     let key = match (&change, &key.selector) {
         // Only admins set `trusted`. They may not look up keys, so skip the lookup, which would be

@@ -48,7 +48,7 @@ pub(super) fn ignore_refusal<T>(
 }
 
 pub(super) fn error_with_advice(problem: &'static str, advice: &'static str) -> CliError {
-    CliError::Declined { problem, advice: Some(advice) }
+    CliError::NotPerformed { problem, advice: Some(advice) }
 }
 
 pub(super) fn now() -> UnixMillis {

@@ -261,7 +261,7 @@ fn question<T>(
                 Some(Err(Retry::because("the answer is not UTF-8")))
             }
             _ => {
-                return Err(CliError::Declined {
+                return Err(CliError::NotPerformed {
                     problem: "a question was not answered",
                     advice: None,
                 });

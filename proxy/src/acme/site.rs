@@ -162,7 +162,7 @@ pub(super) struct AcmeClient {
     /// valid only once.
     pub(super) registration_lock: Mutex<()>,
     /// Held during an order with `dns-sequential`, since sites may share the one TXT value.
-    pub(super) sequential_lock: Mutex<()>,
+    pub(super) dns_sequential_lock: Mutex<()>,
     /// The warnings about keys that have been logged.
     pub(super) key_warnings: Mutex<HashSet<String>>,
     /// Timeout for one attempt, not counting DNS propagation.
@@ -325,8 +325,11 @@ impl AcmeClient {
         progress: &mut Progress,
     ) -> Result<(), AcmeError> {
         let settings = self.settings_of(site);
-        let _sequential_guard =
-            if settings.dns_sequential { Some(self.sequential_lock.lock().await) } else { None };
+        let _sequential_guard = if settings.dns_sequential {
+            Some(self.dns_sequential_lock.lock().await)
+        } else {
+            None
+        };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
         let ordered = timeout(limit, self.order(site, &settings, progress)).await;

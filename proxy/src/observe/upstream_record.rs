@@ -26,7 +26,7 @@ pub(crate) struct UpstreamAttempt {
     /// The response status, or `None` if there was no response.
     pub(crate) status: Option<u16>,
     /// The time until the head of its response.
-    pub(crate) head: Option<Duration>,
+    pub(crate) time_to_head: Option<Duration>,
     /// The time until the last chunk of the response, or until the failure.
     pub(crate) total: Duration,
 }
@@ -57,7 +57,7 @@ impl UpstreamRecord {
                 url,
                 started_at,
                 status: None,
-                head: None,
+                time_to_head: None,
                 total: Duration::ZERO,
             };
             self.server.replace(Some(attempt));
@@ -69,7 +69,7 @@ impl UpstreamRecord {
         let mut server = self.server.borrow_mut();
         let server = server.as_mut()?;
         let latency = server.started_at.elapsed();
-        (server.status, server.head, server.total) =
+        (server.status, server.time_to_head, server.total) =
             (Some(status.as_u16()), Some(latency), latency);
         Some(latency)
     }

@@ -96,7 +96,7 @@ impl Fixture {
             order_permits: Semaphore::new(1),
             ari_permits: Semaphore::new(1),
             registration_lock: tokio::sync::Mutex::new(()),
-            sequential_lock: tokio::sync::Mutex::new(()),
+            dns_sequential_lock: tokio::sync::Mutex::new(()),
             key_warnings: tokio::sync::Mutex::default(),
             ca_digest: None,
             attempt_timeout: ATTEMPT_TIMEOUT,

@@ -100,7 +100,7 @@ impl<'a> Entry<'a> {
             }
             if let Some(attempt) = self.upstream {
                 write!(f, ",\"upstream\":{}", Json(attempt.url.to_string().as_bytes()))?;
-                if let (Some(status), Some(head)) = (attempt.status, attempt.head) {
+                if let (Some(status), Some(head)) = (attempt.status, attempt.time_to_head) {
                     write!(
                         f,
                         ",\"upstream-status\":{status},\"upstream-head-seconds\":{:.6}",
