@@ -20,7 +20,8 @@ pub(crate) enum StoreAction {
     Publish,
     /// Publish, and overwrite what the shared store has.
     Replace,
-    /// Use the shared store without the machines that have not appeared in it.
+    /// Start to use the shared store, without waiting for the machines that have not connected to
+    /// it yet.
     Accept,
     /// Join the cluster by copying the shared store's records.
     Join,
