@@ -148,7 +148,7 @@ impl Copier {
         .to_owned())
     }
 
-    /// Stops waiting for the machines that have not appeared in the shared store.
+    /// Stops waiting for the machines that have not connected to the shared store yet.
     fn accept(&mut self) -> Result<String, CopyError> {
         self.shared_head()?;
         let (absent, membership) = {

@@ -67,7 +67,7 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
         tool::require_all(["knotd", "kdig", "keymgr", "knsupdate"]);
     let directory = tempfile::tempdir().unwrap();
     let home = directory.path();
-    // The reservation covers only TCP.
+    // `address::free` reserves only TCP ports, so check that the UDP port is free too.
     let mut candidates = address::free::<4>().into_iter();
     let dns = candidates.find(|address| UdpSocket::bind(address).is_ok()).unwrap();
     let program = home.join("single-value");
