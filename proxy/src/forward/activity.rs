@@ -51,7 +51,7 @@ pub(super) struct Activity {
     /// Whether a response from the proxy or an upstream looked like one of hyper's built-in error
     /// responses.
     ambiguous_response: AtomicBool,
-    /// Why the inspector rejected an HTTP/1 request.
+    /// Why the syntax check in `http1/inspect.rs` rejected an HTTP/1 request.
     violation: OnceLock<&'static str>,
     /// Allocated lazily, because few HTTP/2 connections need it.
     raw_paths: OnceLock<Box<RawPaths>>,

@@ -404,17 +404,17 @@ async fn to_upstream(
         Outgoing {
             request: Request::from_parts(parts, RequestBody::empty()),
             progress: None,
-            gate: None,
+            continue_gate: None,
             timeout,
         }
     } else {
-        let gate = expects_continue.then(ContinueGate::default);
+        let continue_gate = expects_continue.then(ContinueGate::default);
         let (body, progress) =
-            RequestBody::streaming(body, stall, context.body_limit(), gate.clone());
+            RequestBody::streaming(body, stall, context.body_limit(), continue_gate.clone());
         Outgoing {
             request: Request::from_parts(parts, body),
             progress: Some(progress),
-            gate,
+            continue_gate,
             timeout,
         }
     };

@@ -18,7 +18,7 @@ pub(crate) struct Lease {
     // Dropped before `in_flight`, which may then give the connection's permit to another client.
     connection: Connection,
     in_flight: InFlight,
-    gate: Option<ContinueGate>,
+    continue_gate: Option<ContinueGate>,
     /// The upload progress. If the request body failed, the upstream is not at fault.
     progress: Option<Rc<Progress>>,
     /// The requested path, for the log.
@@ -33,13 +33,13 @@ impl Lease {
     pub(super) fn new(
         connection: Connection,
         in_flight: InFlight,
-        gate: Option<ContinueGate>,
+        continue_gate: Option<ContinueGate>,
         progress: Option<Rc<Progress>>,
     ) -> Self {
         Self {
             connection,
             in_flight,
-            gate,
+            continue_gate,
             progress,
             path: None,
             end: BodyEnd::Framed,
@@ -70,8 +70,8 @@ impl Lease {
     /// Returns the connection to the pool after the response was read completely. If the upload is
     /// still in progress, that happens when it ends.
     pub(crate) fn finish(self) {
-        if let Some(gate) = &self.gate {
-            gate.on_response_end();
+        if let Some(continue_gate) = &self.continue_gate {
+            continue_gate.on_response_end();
         }
         self.connection.request_done();
         let Some(upload) = self.progress.filter(|progress| !progress.has_ended()) else {

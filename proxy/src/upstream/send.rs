@@ -32,7 +32,7 @@ pub(crate) struct Outgoing {
     /// The progress of the request's body; `None` if it has none.
     pub(crate) progress: Option<Rc<Progress>>,
     /// Holds the body back while the client waits for `100 Continue`.
-    pub(crate) gate: Option<ContinueGate>,
+    pub(crate) continue_gate: Option<ContinueGate>,
     /// Overrides `timeouts.upstream-response`.
     pub(crate) timeout: Option<Duration>,
 }
@@ -63,7 +63,7 @@ pub(super) async fn send(
     can_fail_over: bool,
     trace: Option<&Rc<RequestTrace>>,
 ) -> Result<UpstreamResponse, SendError> {
-    let Outgoing { mut request, progress, gate, timeout } = outgoing;
+    let Outgoing { mut request, progress, continue_gate, timeout } = outgoing;
     let mut in_flight = InFlight::begin(pool);
     let mut only_http1 = pool.wants_http1.get() || request.headers().contains_key(UPGRADE);
     let credentials = Credentials::from_headers(request.headers());
@@ -98,15 +98,18 @@ pub(super) async fn send(
                 match opened {
                     Ok(connection) => connection,
                     Err(failure) => {
-                        let retry = Some(Outgoing { request, progress, gate, timeout });
+                        let retry = Some(Outgoing { request, progress, continue_gate, timeout });
                         return Err(SendError { failure: failed(failure), retry });
                     }
                 }
             }
         };
-        if let Err(failure) =
-            adapt_request(&mut request, &connection, pool.server().url.scheme(), gate.as_ref())
-        {
+        if let Err(failure) = adapt_request(
+            &mut request,
+            &connection,
+            pool.server().url.scheme(),
+            continue_gate.as_ref(),
+        ) {
             return Err(SendError { failure: failed(failure), retry: None });
         }
         if credentials.is_some() {
@@ -118,11 +121,11 @@ pub(super) async fn send(
         } else {
             None
         };
-        let mut lease = Lease::new(connection, in_flight, gate.clone(), progress.clone());
-        if let Some(gate) = gate.clone() {
+        let mut lease = Lease::new(connection, in_flight, continue_gate.clone(), progress.clone());
+        if let Some(continue_gate) = continue_gate.clone() {
             hyper::ext::on_informational(&mut request, move |response| {
                 if response.status() == StatusCode::CONTINUE {
-                    gate.open();
+                    continue_gate.open();
                 }
             });
         }
@@ -130,8 +133,8 @@ pub(super) async fn send(
         let response_timeout = timeout.unwrap_or(settings.response);
         let mut error = match await_response(response_timeout, progress.as_deref(), sent).await {
             Ok(Ok(response)) => {
-                if let Some(gate) = &gate {
-                    gate.on_response_head();
+                if let Some(continue_gate) = &continue_gate {
+                    continue_gate.on_response_head();
                 }
                 if let Some(attempt) = &attempt {
                     attempt.answered(response.status().as_u16());
@@ -169,7 +172,8 @@ pub(super) async fn send(
             // The upstream may have closed an idle connection without any error.
             Some(unsent) if is_reused => request = unsent,
             unsent => {
-                let retry = unsent.map(|request| Outgoing { request, progress, gate, timeout });
+                let retry =
+                    unsent.map(|request| Outgoing { request, progress, continue_gate, timeout });
                 return Err(SendError { failure, retry });
             }
         }
@@ -181,15 +185,15 @@ pub(super) fn adapt_request(
     request: &mut Request<RequestBody>,
     connection: &Connection,
     scheme: UpstreamScheme,
-    gate: Option<&ContinueGate>,
+    continue_gate: Option<&ContinueGate>,
 ) -> Result<(), ForwardError> {
     if !connection.is_http2() {
         framing::for_http1(request);
         return Ok(());
     }
     // `100 Continue` can't be received over HTTP/2, so the body is sent immediately.
-    if let Some(gate) = gate {
-        gate.open();
+    if let Some(continue_gate) = continue_gate {
+        continue_gate.open();
     }
     framing::for_http2(request, scheme)
 }

@@ -68,7 +68,8 @@ fn has_only_hyper_headers(response: &[u8]) -> bool {
 
 impl Refusal {
     /// Describes a rejected request. `input` is hyper's unprocessed input, `violation` is the
-    /// inspector's finding, and `response` is hyper's built-in error response.
+    /// error that the proxy's own syntax check (`inspect.rs`) found, and `response` is hyper's
+    /// built-in error response.
     pub(crate) fn new(
         input: &[u8],
         violation: Option<&'static str>,

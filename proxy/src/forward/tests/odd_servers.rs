@@ -58,8 +58,12 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
             let group = group(&format!("http://{server}"), "");
             let request =
                 http::Request::get("/").header("host", "example.org").body(RequestBody::empty());
-            let outgoing =
-                Outgoing { request: request.unwrap(), progress: None, gate: None, timeout: None };
+            let outgoing = Outgoing {
+                request: request.unwrap(),
+                progress: None,
+                continue_gate: None,
+                timeout: None,
+            };
             let sent = proxy.forwarder.upstreams.send(&group, &client, outgoing, None).await;
             let failure = sent
                 .err()

@@ -32,7 +32,7 @@ struct Stream {
     /// How many more bytes are allowed.
     remaining: u64,
     progress: Rc<Progress>,
-    gate: Option<(ContinueGate, Pin<Box<Sleep>>)>,
+    continue_gate: Option<(ContinueGate, Pin<Box<Sleep>>)>,
 }
 
 /// The upload progress of a request body, shared with the code that waits for the response.
@@ -68,7 +68,7 @@ impl RequestBody {
         incoming: ClientBody,
         stall: Duration,
         max: u64,
-        gate: Option<ContinueGate>,
+        continue_gate: Option<ContinueGate>,
     ) -> (Self, Rc<Progress>) {
         let progress = Rc::new(Progress {
             incoming: RefCell::new(Some(incoming)),
@@ -78,9 +78,11 @@ impl RequestBody {
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
-        let gate = gate.map(|gate| (gate, Box::pin(sleep(CONTINUE_TIMEOUT))));
+        let continue_gate =
+            continue_gate.map(|continue_gate| (continue_gate, Box::pin(sleep(CONTINUE_TIMEOUT))));
         let stall = StallTimer::new(stall);
-        let stream = Stream { stall, remaining: max, progress: Rc::clone(&progress), gate };
+        let stream =
+            Stream { stall, remaining: max, progress: Rc::clone(&progress), continue_gate };
         (Self(Some(Box::new(stream))), progress)
     }
 
@@ -128,12 +130,14 @@ impl Progress {
 
 impl Stream {
     fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        let Some((gate, timer)) = &mut self.gate else { return Poll::Ready(Ok(())) };
-        if gate.is_waiting() && timer.as_mut().poll(cx).is_ready() {
-            gate.open();
+        let Some((continue_gate, timer)) = &mut self.continue_gate else {
+            return Poll::Ready(Ok(()));
+        };
+        if continue_gate.is_waiting() && timer.as_mut().poll(cx).is_ready() {
+            continue_gate.open();
         }
-        let open = ready!(gate.poll_open(cx));
-        self.gate = None;
+        let open = ready!(continue_gate.poll_open(cx));
+        self.continue_gate = None;
         Poll::Ready(if open { Ok(()) } else { Err(BodyError::Unwanted) })
     }
 }
