@@ -9,7 +9,7 @@ use keycore_wire::{KeyId, KeyInfo, RefusalCode, Role, UserId};
 
 use crate::approval::settings;
 use crate::denial::Denial;
-use crate::store::key_index::{self, pair_record};
+use crate::store::key_index::{self, key_user_record};
 use crate::store::read::PlainRecord;
 use crate::store::records::{KeyMember, PublicKeyPart, QuorumSettings, User};
 use crate::store::seal::TagKind;
@@ -158,7 +158,7 @@ fn count(approvers: &[bool]) -> usize {
 }
 
 fn member_record(key: KeyId, user: UserId) -> RecordId {
-    pair_record(key, user)
+    key_user_record(key, user)
 }
 
 /// Checks that the cluster still has enough approvers without the admin `removed`.

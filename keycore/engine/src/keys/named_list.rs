@@ -13,7 +13,7 @@ use crate::keys::{given_names, label_tag};
 use crate::page::Page;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::store::key_index::{self, key_record, pair_record};
+use crate::store::key_index::{self, key_record, key_user_record};
 use crate::store::name_index;
 use crate::store::records::{KeyShare, PublicKeyPart, SessionKeys};
 use crate::store::seal::TagKind;
@@ -97,7 +97,7 @@ impl KeyLister<'_, '_> {
             .into_iter()
             .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
-        let cursor = after.map(|after| pair_record(after, *user));
+        let cursor = after.map(|after| key_user_record(after, *user));
         let shares = txn.scan::<KeyShare>(Some(&shared), cursor, SCAN_LIMIT)?;
         results.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
@@ -115,7 +115,7 @@ impl KeyLister<'_, '_> {
             .into_iter()
             .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
-        let cursor = after.map(|after| pair_record(after, *user));
+        let cursor = after.map(|after| key_user_record(after, *user));
         let shares = txn.scan_changed::<KeyShare>(&shared, since, cursor, SCAN_LIMIT)?;
         results.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),

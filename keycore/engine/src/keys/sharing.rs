@@ -17,7 +17,7 @@ use crate::keys::given_names;
 use crate::keys::versions::{older_than, other_versions};
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::store::key_index::{self, pair_record};
+use crate::store::key_index::{self, key_user_record};
 use crate::store::read::PlainRecord;
 use crate::store::records::{Content, KeyShare, PublicKeyPart};
 use crate::store::seal::{SealingKeys, TagKind};
@@ -187,7 +187,7 @@ pub(crate) fn list_shared(
 ) -> Result<KeyPage, Denial> {
     let user = permission.actor()?;
     let limit = usize::from(request.limit.clamp(1, MAX_PAGE));
-    let after = request.after.map(|key| pair_record(key, user));
+    let after = request.after.map(|key| key_user_record(key, user));
     engine.transact(|txn| {
         let group = txn.keys().group_tag(TagKind::KeyShares, &user.0);
         let mut found = txn.scan::<KeyShare>(Some(&group), after, limit + 1)?;
@@ -250,7 +250,7 @@ pub(crate) fn put_share(
 /// sharees' lists of changes.
 pub(crate) fn record_change(txn: &mut Transaction<'_>, key: &PublicKeyPart) -> Result<(), Denial> {
     for &user in &key.shares {
-        if let Some(share) = txn.load::<KeyShare>(pair_record(key.info.id, user))? {
+        if let Some(share) = txn.load::<KeyShare>(key_user_record(key.info.id, user))? {
             write_share(txn, Some(share.version), &key.info, user)?;
         }
     }
@@ -266,7 +266,7 @@ fn write_share(
     let index = info.spki_sha256.iter().map(|spki| spki_tag(txn.keys(), user, spki)).collect();
     let group = txn.keys().group_tag(TagKind::KeyShares, &user.0);
     let share = KeyShare { key: info.id, user, spki: info.spki_sha256 };
-    txn.put(pair_record(info.id, user), expect, &share, index, Some(group))
+    txn.put(key_user_record(info.id, user), expect, &share, index, Some(group))
 }
 
 fn spki_tag(keys: &SealingKeys, user: UserId, spki: &SpkiSha256) -> IndexTag {
@@ -280,7 +280,7 @@ pub(crate) fn delete_share(
     user: UserId,
 ) -> Result<(), Denial> {
     if let Some(PlainRecord { id, version, .. }) =
-        txn.load::<KeyShare>(pair_record(info.id, user))?
+        txn.load::<KeyShare>(key_user_record(info.id, user))?
     {
         txn.delete::<KeyShare>(id, version);
     }

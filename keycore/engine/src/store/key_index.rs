@@ -33,7 +33,7 @@ pub(crate) fn key_record(key: KeyId) -> RecordId {
 
 /// Returns the id of the record for a pair of key and user. These ids sort in key order, so the
 /// last key of a page serves as the cursor for the next page.
-pub(crate) fn pair_record(key: KeyId, user: UserId) -> RecordId {
+pub(crate) fn key_user_record(key: KeyId, user: UserId) -> RecordId {
     let hash = sha256(&[&key.0[..], &user.0[..]].concat());
     let mut id = [0; 16];
     id[..8].copy_from_slice(&key.0[..8]);
