@@ -33,23 +33,23 @@ const MAX_LEN: usize = 1 << 40;
 /// An argument of an exported function: either one C argument, or a pointer and a length.
 pub(crate) trait Argument {
     /// The type of the first C argument.
-    type First;
+    type Raw;
     /// The type of the second: an element count, a pointer to one, or `()` if there is none.
-    type Second;
+    type RawLength;
 
     /// Wraps the C arguments.
     ///
     /// # Safety
     ///
     /// A pointer is NULL, or points to the stated number of elements for the duration of the call.
-    unsafe fn from_raw(first: Self::First, second: Self::Second) -> Self;
+    unsafe fn from_raw(first: Self::Raw, second: Self::RawLength) -> Self;
 }
 
 macro_rules! values {
     ($($type:ty),*) => { $(
         impl Argument for $type {
-            type First = Self;
-            type Second = ();
+            type Raw = Self;
+            type RawLength = ();
             unsafe fn from_raw(first: Self, (): ()) -> Self { first }
         }
     )* };
@@ -60,8 +60,8 @@ values!(CK_ULONG, CK_BBOOL, CK_NOTIFY);
 pub(crate) struct In<T>(*const T);
 
 impl<T> Argument for In<T> {
-    type First = *mut T;
-    type Second = ();
+    type Raw = *mut T;
+    type RawLength = ();
 
     unsafe fn from_raw(first: *mut T, (): ()) -> Self {
         Self(first)
@@ -91,8 +91,8 @@ impl<T> In<T> {
 pub(crate) struct Label(In<[u8; 32]>);
 
 impl Argument for Label {
-    type First = *mut CK_UTF8CHAR;
-    type Second = ();
+    type Raw = *mut CK_UTF8CHAR;
+    type RawLength = ();
 
     unsafe fn from_raw(first: *mut CK_UTF8CHAR, (): ()) -> Self {
         Self(In(first.cast()))
@@ -111,8 +111,8 @@ impl Label {
 pub(crate) struct Text(*const CK_UTF8CHAR);
 
 impl Argument for Text {
-    type First = *mut CK_UTF8CHAR;
-    type Second = ();
+    type Raw = *mut CK_UTF8CHAR;
+    type RawLength = ();
 
     unsafe fn from_raw(first: *mut CK_UTF8CHAR, (): ()) -> Self {
         Self(first)
@@ -130,8 +130,8 @@ impl Text {
 pub(crate) struct Out<T>(*mut T);
 
 impl<T> Argument for Out<T> {
-    type First = *mut T;
-    type Second = ();
+    type Raw = *mut T;
+    type RawLength = ();
 
     unsafe fn from_raw(first: *mut T, (): ()) -> Self {
         Self(first)
@@ -158,8 +158,8 @@ impl<T: Copy> Out<T> {
 pub(crate) struct Bytes(*const u8, CK_ULONG);
 
 impl Argument for Bytes {
-    type First = *mut u8;
-    type Second = CK_ULONG;
+    type Raw = *mut u8;
+    type RawLength = CK_ULONG;
 
     unsafe fn from_raw(first: *mut u8, second: CK_ULONG) -> Self {
         Self(first, second)
@@ -188,8 +188,8 @@ impl Bytes {
 pub(crate) struct OutSlice<T>(*mut T, CK_ULONG);
 
 impl<T> Argument for OutSlice<T> {
-    type First = *mut T;
-    type Second = CK_ULONG;
+    type Raw = *mut T;
+    type RawLength = CK_ULONG;
 
     unsafe fn from_raw(first: *mut T, second: CK_ULONG) -> Self {
         Self(first, second)
@@ -219,8 +219,8 @@ impl<T: Copy> OutSlice<T> {
 pub(crate) struct Buffer<T>(*mut T, *mut CK_ULONG);
 
 impl<T> Argument for Buffer<T> {
-    type First = *mut T;
-    type Second = *mut CK_ULONG;
+    type Raw = *mut T;
+    type RawLength = *mut CK_ULONG;
 
     unsafe fn from_raw(first: *mut T, second: *mut CK_ULONG) -> Self {
         Self(first, second)

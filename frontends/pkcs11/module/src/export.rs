@@ -21,8 +21,8 @@ macro_rules! exported {
         #[unsafe(no_mangle)]
         #[allow(unsafe_code, non_snake_case, unused_parens, clippy::too_many_arguments)]
         pub(crate) unsafe extern "C" fn $name($(
-            $argument: <$type as $crate::arguments::Argument>::First,
-            $( $length: <$type as $crate::arguments::Argument>::Second, )?
+            $argument: <$type as $crate::arguments::Argument>::Raw,
+            $( $length: <$type as $crate::arguments::Argument>::RawLength, )?
         )*) -> cryptoki_sys::CK_RV {
             // SAFETY: the caller follows PKCS#11, which guarantees for each argument what its type
             // here requires.

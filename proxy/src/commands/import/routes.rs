@@ -4,6 +4,9 @@
 //! patterns, each limited to a prefix. So the list has a group of patterns for each prefix, the
 //! longest prefix first. Where the groups of shorter prefixes must not apply, the prefix skips all
 //! patterns, or its group ends with a pattern that matches everything.
+//!
+//! A script is the list of `return`, `rewrite`, `if`, `set` and `break` directives of a server or
+//! a location.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -23,13 +26,13 @@ use crate::http::path;
 /// Returns the routes of a server. There is always one for the prefix `/`.
 pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> Vec<Entry<'a>> {
     handlers.report_error_pages(&handlers.root.scope);
-    let mut flattener = Flattener { handlers, tests: Vec::new(), guards: Vec::new() };
+    let mut flattener = Flattener { handlers, tests: Vec::new(), priority_patterns: Vec::new() };
     for rule in &script.rules {
         match rule {
             Rule::Request(test, action) => flattener.tests.push((test.clone(), action.clone())),
             Rule::Path(test, _, Effect::Answer(action)) => {
                 let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
-                flattener.guards.extend(pattern_entry("/", test, cases));
+                flattener.priority_patterns.extend(pattern_entry("/", test, cases));
             }
             // Only locations have this effect.
             Rule::Path(_, _, Effect::Rewrite(_)) => {}
@@ -38,10 +41,10 @@ pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> V
     let mut entries = match &script.last {
         Some(Effect::Answer(action)) => {
             let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
-            let skips_patterns = (!flattener.guards.is_empty()).then_some(false);
+            let skips_patterns = (!flattener.priority_patterns.is_empty()).then_some(false);
             let root =
                 Entry { path: "/".into(), matcher: Matcher::Prefix { skips_patterns }, cases };
-            std::iter::once(root).chain(flattener.guards).collect()
+            std::iter::once(root).chain(flattener.priority_patterns).collect()
         }
         _ => flattener.locations(),
     };
@@ -56,7 +59,7 @@ struct Flattener<'a, 'b> {
     /// The server's `if` blocks that test a method or a header.
     tests: Vec<(RequestTest, Action<'a>)>,
     /// Patterns that take precedence over all locations.
-    guards: Vec<Entry<'a>>,
+    priority_patterns: Vec<Entry<'a>>,
 }
 
 /// The patterns that are limited to one prefix, each with the location that it comes from.
@@ -76,13 +79,14 @@ impl<'a> Flattener<'a, '_> {
         for &location in &locations {
             if let Kind::Exact(path) = location.kind
                 && std::ptr::eq(root.find(path), location)
-                && !self.guards.iter().any(|guard| guard.matches(path))
+                && !self.priority_patterns.iter().any(|entry| entry.matches(path))
             {
                 let (_, cases) = self.translate(location, path, &Matcher::Exact);
                 if is_route_path(path) {
                     entries.push(Entry { path: path.to_owned(), matcher: Matcher::Exact, cases });
                 } else {
-                    self.guards.push(self.unsupported_path(location, Regex::equal_to(path)));
+                    self.priority_patterns
+                        .push(self.unsupported_path(location, Regex::equal_to(path)));
                 }
             }
         }
@@ -97,12 +101,15 @@ impl<'a> Flattener<'a, '_> {
         let mut groups = Vec::new();
         for &path in &paths {
             let may_skip = !unsupported.iter().any(|other| other.starts_with(path))
-                && !self.guards.iter().any(|guard| intersect(&guard.path, path).is_some());
+                && !self
+                    .priority_patterns
+                    .iter()
+                    .any(|entry| intersect(&entry.path, path).is_some());
             let (entry, group) = self.prefix(path, &groups, may_skip);
             entries.extend(entry);
             groups.extend(group);
         }
-        entries.append(&mut self.guards);
+        entries.append(&mut self.priority_patterns);
         let patterns = groups.into_iter().rev().flat_map(|group| group.patterns);
         entries.extend(patterns.flat_map(|(_, entries)| entries));
         entries
@@ -126,7 +133,7 @@ impl<'a> Flattener<'a, '_> {
             let refusal = self.unsupported_path(location, Regex::starting_with(path));
             return (None, Some(Group { path, patterns: vec![(None, vec![refusal])] }));
         }
-        let (own_guards, cases) =
+        let (script_patterns, cases) =
             self.translate(location, path, &Matcher::Prefix { skips_patterns: None });
         let mut wanted = Location::patterns(&chain);
         let outer = groups.iter().rev().filter(|group| path.starts_with(group.path));
@@ -138,22 +145,24 @@ impl<'a> Flattener<'a, '_> {
             let is_same = |(wanted, outer): (&&Location<'a>, &Option<&Directive>)| {
                 outer.is_some_and(|outer| std::ptr::eq(outer, wanted.directive))
             };
-            (own_guards.is_empty() || outer.is_empty())
+            (script_patterns.is_empty() || outer.is_empty())
                 && wanted[own..].iter().zip(&outer).all(is_same)
         });
-        let skips = own_count.is_none() && wanted.is_empty() && own_guards.is_empty() && may_skip;
+        let skips =
+            own_count.is_none() && wanted.is_empty() && script_patterns.is_empty() && may_skip;
         wanted.truncate(own_count.unwrap_or(wanted.len()));
         let patterns =
             wanted.iter().map(|pattern| (Some(pattern.directive), self.pattern(pattern, path)));
         let mut patterns: Vec<_> = patterns.collect();
-        if !own_guards.is_empty() {
-            patterns.push((None, own_guards));
+        if !script_patterns.is_empty() {
+            patterns.push((None, script_patterns));
         }
         if own_count.is_none() && !skips {
             let rest = pattern_entry(path, &PathTest::Prefix(path.to_owned()), cases.clone());
             patterns.push((None, rest.into_iter().collect()));
         }
-        let has_patterns = !(outer.is_empty() && patterns.is_empty() && self.guards.is_empty());
+        let has_patterns =
+            !(outer.is_empty() && patterns.is_empty() && self.priority_patterns.is_empty());
         let matcher = Matcher::Prefix { skips_patterns: has_patterns.then_some(skips) };
         (Some(Entry { path: path.to_owned(), matcher, cases }), Some(Group { path, patterns }))
     }
@@ -180,8 +189,8 @@ impl<'a> Flattener<'a, '_> {
         }
         let mut entries: Vec<_> =
             location.nested_patterns().flat_map(|nested| self.pattern(nested, path)).collect();
-        let (guards, cases) = self.translate(location, path, &matcher);
-        entries.extend(guards);
+        let (script_patterns, cases) = self.translate(location, path, &matcher);
+        entries.extend(script_patterns);
         entries.push(Entry { path: path.to_owned(), matcher, cases });
         entries
     }
@@ -226,24 +235,31 @@ impl<'a> Flattener<'a, '_> {
             self.after_server_tests(cases)
         };
         let mut tests = Vec::new();
-        let mut guards = Vec::new();
+        let mut script_patterns = Vec::new();
         for rule in &script.rules {
             match rule {
                 Rule::Request(test, action) => tests.push((test.clone(), action.clone())),
                 Rule::Path(test, source, effect) => match overlap(test, path, matcher) {
                     Overlap::None => {}
-                    Overlap::All => return (guards, cases(&tests, Some(effect))),
+                    Overlap::All => return (script_patterns, cases(&tests, Some(effect))),
                     Overlap::Some => {
-                        guards.extend(pattern_entry(path, test, cases(&tests, Some(effect))));
+                        script_patterns.extend(pattern_entry(
+                            path,
+                            test,
+                            cases(&tests, Some(effect)),
+                        ));
                     }
                     Overlap::Unknown => {
                         let reason = "its pattern can't be combined with the location's";
-                        return (guards, self.refusal(directive, Note::refused(source, reason)));
+                        return (
+                            script_patterns,
+                            self.refusal(directive, Note::refused(source, reason)),
+                        );
                     }
                 },
             }
         }
-        (guards, cases(&tests, script.last.as_ref()))
+        (script_patterns, cases(&tests, script.last.as_ref()))
     }
 
     /// Translates `limit_except`. For the other methods, nginx runs neither the location's script
@@ -273,7 +289,7 @@ impl<'a> Flattener<'a, '_> {
         let has_upstream = ["proxy_pass", "grpc_pass", "fastcgi_pass", "scgi_pass", "uwsgi_pass"]
             .iter()
             .any(|name| !location.scope.own(name).is_empty());
-        if !has_upstream || self.guards.iter().any(|guard| guard.matches(path)) {
+        if !has_upstream || self.priority_patterns.iter().any(|entry| entry.matches(path)) {
             return None;
         }
         let is_parent = |level: &&Location<'a>| {

@@ -20,8 +20,8 @@ const MAX_VALUE_LEN: usize = 1 << 20;
 pub(crate) struct Attributes(*mut CK_ATTRIBUTE, CK_ULONG);
 
 impl Argument for Attributes {
-    type First = *mut CK_ATTRIBUTE;
-    type Second = CK_ULONG;
+    type Raw = *mut CK_ATTRIBUTE;
+    type RawLength = CK_ULONG;
 
     unsafe fn from_raw(first: *mut CK_ATTRIBUTE, second: CK_ULONG) -> Self {
         Self(first, second)

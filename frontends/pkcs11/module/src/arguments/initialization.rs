@@ -11,8 +11,8 @@ use super::{Argument, In, invalid_utf8};
 pub(crate) struct Initialization(In<CK_C_INITIALIZE_ARGS>);
 
 impl Argument for Initialization {
-    type First = *mut c_void;
-    type Second = ();
+    type Raw = *mut c_void;
+    type RawLength = ();
 
     unsafe fn from_raw(first: *mut c_void, (): ()) -> Self {
         Self(In(first.cast()))

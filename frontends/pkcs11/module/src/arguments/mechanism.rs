@@ -30,8 +30,8 @@ const MAX_LEN: usize = 1 << 20;
 pub(crate) struct MechanismArgument(In<CK_MECHANISM>);
 
 impl Argument for MechanismArgument {
-    type First = *mut CK_MECHANISM;
-    type Second = ();
+    type Raw = *mut CK_MECHANISM;
+    type RawLength = ();
 
     unsafe fn from_raw(first: *mut CK_MECHANISM, (): ()) -> Self {
         Self(In(first))

@@ -14,8 +14,8 @@ const MAX_LEN: CK_ULONG = 256;
 pub(crate) struct MessageArgument(*mut c_void, CK_ULONG);
 
 impl Argument for MessageArgument {
-    type First = *mut c_void;
-    type Second = CK_ULONG;
+    type Raw = *mut c_void;
+    type RawLength = CK_ULONG;
 
     unsafe fn from_raw(first: *mut c_void, second: CK_ULONG) -> Self {
         Self(first, second)
