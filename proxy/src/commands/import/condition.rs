@@ -57,7 +57,7 @@ impl Condition {
             }
             [variable, operator @ ("~" | "~*" | "!~" | "!~*"), pattern] => {
                 let regex = Some(Regex::new(pattern, operator.ends_with('*')));
-                let regex = regex.filter(|regex| regex.is_exact)?;
+                let regex = regex.filter(|regex| regex.is_lossless)?;
                 (variable, Comparison::Matches(regex), operator.starts_with('!'))
             }
             _ => return None,

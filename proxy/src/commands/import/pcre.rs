@@ -15,8 +15,8 @@ const MAX_NEGATED_LEN: usize = 64;
 pub(super) struct Regex {
     tokens: Vec<Token>,
     compiled: Pattern,
-    /// Whether it matches only what the original matches.
-    pub(super) is_exact: bool,
+    /// Whether the translation matches only what the original pattern matches.
+    pub(super) is_lossless: bool,
 }
 
 #[derive(Clone, PartialEq)]
@@ -39,12 +39,12 @@ pub(super) struct Split {
 
 impl Regex {
     pub(super) fn new(pcre: &str, ignore_case: bool) -> Self {
-        let mut lexer = Lexer { rest: pcre.as_bytes(), tokens: Vec::new(), is_exact: true };
+        let mut lexer = Lexer { rest: pcre.as_bytes(), tokens: Vec::new(), is_lossless: true };
         if ignore_case {
             lexer.syntax("(?i)");
         }
-        let translated = lexer.run().and_then(|()| Self::compile(lexer.tokens, lexer.is_exact));
-        translated.unwrap_or_else(|| Self { is_exact: false, ..Self::starting_with("/") })
+        let translated = lexer.run().and_then(|()| Self::compile(lexer.tokens, lexer.is_lossless));
+        translated.unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("/") })
     }
 
     /// Creates a pattern for the texts that start with `prefix`.
@@ -61,15 +61,15 @@ impl Regex {
         let start = std::iter::once(Token::Syntax("^".to_owned()));
         let tokens = start.chain(text.bytes().map(Token::Literal)).chain(end).collect();
         Self::compile(tokens, true)
-            .unwrap_or_else(|| Self { is_exact: false, ..Self::starting_with("") })
+            .unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("") })
     }
 
-    fn compile(tokens: Vec<Token>, is_exact: bool) -> Option<Self> {
+    fn compile(tokens: Vec<Token>, is_lossless: bool) -> Option<Self> {
         // In the proxy's patterns, a dot matches a line break unless this flag is cleared.
         let has_dot = tokens.contains(&Token::Class(".".to_owned()));
         let flags = if has_dot { "(?-s)" } else { "" };
         let compiled = format!("{flags}{}", render(&tokens, r"\n?$")).parse().ok()?;
-        Some(Self { tokens, compiled, is_exact })
+        Some(Self { tokens, compiled, is_lossless })
     }
 
     /// Returns the pattern for paths, which may contain line breaks.
@@ -102,7 +102,7 @@ impl Regex {
     /// Returns the prefix of the paths that match, if the pattern tests nothing else.
     pub(super) fn as_prefix(&self) -> Option<String> {
         let Split { is_anchored, literal, rest } = self.split();
-        let is_prefix = self.is_exact && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
+        let is_prefix = self.is_lossless && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
         is_prefix.then_some(literal)
     }
 
@@ -124,7 +124,7 @@ impl Regex {
             _ => rest,
         };
         let mut texts = alternatives(list).filter(|_| is(start, "^"))?;
-        let mut lexer = Lexer { rest: &[], tokens: Vec::new(), is_exact: true };
+        let mut lexer = Lexer { rest: &[], tokens: Vec::new(), is_lossless: true };
         if ignore_case {
             lexer.syntax("(?i)");
             texts.iter_mut().for_each(|text| text.make_ascii_lowercase());
@@ -163,7 +163,7 @@ impl Regex {
         });
         let max_rest = tail.len().saturating_sub(skip + 1);
         let pattern = format!("(?:{}).{{0,{max_rest}}}$", relaxed.collect::<String>());
-        !self.is_exact && self.as_str() == "^/"
+        !self.is_lossless && self.as_str() == "^/"
             || pattern
                 .parse::<Pattern>()
                 .ok()
@@ -174,7 +174,7 @@ impl Regex {
 struct Lexer<'a> {
     rest: &'a [u8],
     tokens: Vec<Token>,
-    is_exact: bool,
+    is_lossless: bool,
 }
 
 impl Lexer<'_> {
@@ -221,7 +221,7 @@ impl Lexer<'_> {
             }
             b'1'..=b'9' if !self.rest.first().is_some_and(u8::is_ascii_digit) => {
                 // A backreference matches some text.
-                self.is_exact = false;
+                self.is_lossless = false;
                 self.syntax("(?:");
                 self.tokens.push(Token::Class("(?s:.)".to_owned()));
                 Token::Syntax("*)".to_owned())
@@ -288,7 +288,7 @@ impl Lexer<'_> {
             return Some(Some(kind));
         }
         if self.skip("?>") {
-            self.is_exact = false;
+            self.is_lossless = false;
             self.syntax("(?:");
         } else if self.skip("?<") || self.skip("?P<") || self.skip("?'") {
             while !matches!(self.take()?, b'>' | b'\'') {}
@@ -320,12 +320,12 @@ impl Lexer<'_> {
         };
         match texts.filter(|texts| !is_ambiguous(texts)) {
             Some(texts) if is_outer_negative && is_last => {
-                self.is_exact &= self.rest != b".*$";
+                self.is_lossless &= self.rest != b".*$";
                 self.rest = b"";
                 self.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>(), false);
             }
             _ => {
-                self.is_exact = false;
+                self.is_lossless = false;
                 self.syntax("(?:)");
             }
         }
@@ -377,7 +377,7 @@ impl Lexer<'_> {
             self.syntax("?");
         } else if self.skip("+") {
             // A possessive quantifier matches a subset of what a greedy one does.
-            self.is_exact = false;
+            self.is_lossless = false;
         }
     }
 
@@ -447,7 +447,7 @@ mod tests {
             (r"^/(?<name>é)(?i)b\Q.*\E", &["/éB.*"], &["/éBx"]),
         ] {
             let regex = Regex::new(pcre, false);
-            assert!(regex.is_exact, "{pcre}");
+            assert!(regex.is_lossless, "{pcre}");
             assert!(matching.iter().all(|path| regex.is_match(path)), "{}", regex.as_str());
             assert!(!other.iter().any(|path| regex.is_match(path)), "{}", regex.as_str());
         }
@@ -480,7 +480,7 @@ mod tests {
             (r"^/(?!a).*\.css", "/b.css"),
         ] {
             let regex = Regex::new(pcre, false);
-            assert!(!regex.is_exact && regex.is_match(matching), "{pcre}");
+            assert!(!regex.is_lossless && regex.is_match(matching), "{pcre}");
         }
     }
 

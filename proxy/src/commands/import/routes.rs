@@ -18,7 +18,7 @@ use super::location::{Kind, Location};
 use super::notes::Note;
 use super::pcre::Regex;
 use super::route_table::{Entry, Matcher, intersect};
-use super::script::{Effect, INEXACT_PATTERN, Rule, Script};
+use super::script::{Effect, LOSSY_PATTERN, Rule, Script};
 use super::syntax::Directive;
 use crate::config::RoutePath;
 use crate::http::path;
@@ -175,8 +175,8 @@ impl<'a> Flattener<'a, '_> {
             let cases = self.refusal(location.directive, Note::refused(location.directive, reason));
             vec![Entry { path: path.to_owned(), matcher: matcher.clone(), cases }]
         };
-        if !regex.is_exact {
-            return refuse(INEXACT_PATTERN);
+        if !regex.is_lossless {
+            return refuse(LOSSY_PATTERN);
         }
         // A pattern like `^/api/` becomes the route's path, which can be rewritten or combined with
         // the patterns of nested locations.

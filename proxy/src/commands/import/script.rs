@@ -171,7 +171,7 @@ impl<'a> Interpreter<'a, '_> {
         for (test, capture) in path_tests(&regex, self.scope.path()) {
             let variables = &script.variables;
             let effect = match status {
-                _ if !regex.is_exact => Err(Note::refused(directive, INEXACT_PATTERN)),
+                _ if !regex.is_lossless => Err(Note::refused(directive, LOSSY_PATTERN)),
                 Some(status) => self
                     .redirect(directive, status, replacement, capture, variables)
                     .map(Effect::Answer),
@@ -235,7 +235,7 @@ impl<'a> Interpreter<'a, '_> {
     }
 }
 
-pub(super) const INEXACT_PATTERN: &str =
+pub(super) const LOSSY_PATTERN: &str =
     "the pattern has no equivalent, so all paths that it may match are refused";
 
 /// Returns the tests that replace the pattern of a `rewrite` in a location for `location_path`. If
@@ -248,7 +248,7 @@ fn path_tests(regex: &Regex, location_path: Option<&str>) -> Vec<(PathTest, Opti
     let capturing =
         |from: &str, to: &str| (PathTest::Prefix(from.to_owned()), Some(Rewrite::new(from, to)));
     match &*rest {
-        _ if !starts_path || !regex.is_exact => {}
+        _ if !starts_path || !regex.is_lossless => {}
         "" | ".*" | ".*$" if literal.is_empty() => {
             return vec![(PathTest::Prefix("/".into()), None)];
         }

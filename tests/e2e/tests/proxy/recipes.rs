@@ -84,7 +84,7 @@ fn check(testbed: &Testbed, recipe: &str, application: &Application) -> Vec<Stri
         Echo::start(port, if is_auth { Role::AuthService } else { Role::Application })
     };
     let servers: Vec<_> = ports.into_iter().map(start).collect();
-    let mut config = localize(recipe, directory, |port| {
+    let mut config = adapt_to_test(recipe, directory, |port| {
         servers.iter().find(|server| server.name == port).unwrap().address
     });
     for (key, value) in &application.timeouts {
@@ -113,7 +113,7 @@ fn check(testbed: &Testbed, recipe: &str, application: &Application) -> Vec<Stri
     failures
 }
 
-/// Returns the TOML below each heading of the page.
+/// Returns the TOML below each heading of `docs/recipes.md`.
 fn recipes() -> BTreeMap<String, String> {
     let page = read_page("recipes.md");
     let sections = page.split("\n## ").skip(1).map(|section| {
@@ -125,7 +125,7 @@ fn recipes() -> BTreeMap<String, String> {
 
 /// Moves a recipe's files below `directory`, and its upstreams to the addresses that `address_of`
 /// returns for their ports.
-fn localize(recipe: &str, directory: &Path, address_of: impl Fn(&str) -> SocketAddr) -> Table {
+fn adapt_to_test(recipe: &str, directory: &Path, address_of: impl Fn(&str) -> SocketAddr) -> Table {
     std::fs::write(directory.join("registry.htpasswd"), USERS).unwrap();
     let mut parts = recipe.split(LOOPBACK);
     let mut text = parts.next().unwrap().to_owned();

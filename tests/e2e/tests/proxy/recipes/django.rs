@@ -1,4 +1,4 @@
-//! Runs Django in gunicorn behind the proxy, with the page's recipe.
+//! Runs Django in gunicorn behind the proxy, with the recipe in `docs/recipes.md`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use hsm_e2e::{Program, address, tool};
 
-use super::{localize, recipes};
+use super::{adapt_to_test, recipes};
 use crate::testbed::{self, Message, Request, Testbed, Version, filler};
 
 const HOST: &str = "www.example.org";
@@ -35,7 +35,7 @@ fn django_gets_whole_uploads_and_slow_clients_occupy_no_worker() {
     command.arg(format!("--bind={upstream}")).arg("django_site:application");
     let gunicorn = Gunicorn(Program::start(command.current_dir(testbed::source_path("recipes"))));
     address::await_port("gunicorn", upstream);
-    let config = localize(&recipes()["Django and gunicorn"], directory.path(), |_| upstream);
+    let config = adapt_to_test(&recipes()["Django and gunicorn"], directory.path(), |_| upstream);
     let proxy = testbed.proxy(directory.path(), config);
     let mut client = testbed.client(proxy.address);
 

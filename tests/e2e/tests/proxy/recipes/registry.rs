@@ -1,4 +1,4 @@
-//! Pushes and pulls an image through the proxy, with a Docker registry and the page's recipe.
+//! Pushes and pulls a Docker image through the proxy, with the recipe in `docs/recipes.md`.
 
 use std::process::{Command, Stdio};
 
@@ -7,7 +7,7 @@ use data_encoding::{BASE64, HEXLOWER};
 use hsm_e2e::{Program, address, tool};
 use serde_json::json;
 
-use super::{localize, recipes};
+use super::{adapt_to_test, recipes};
 use crate::testbed::{Client, Message, Request, Testbed, Version, filler};
 
 const HOST: &str = "registry.example.org";
@@ -70,7 +70,7 @@ fn an_image_is_pushed_and_pulled_only_with_a_password() {
     let _registry =
         Program::start(Command::new(program).arg("serve").arg(file).stdout(Stdio::null()));
     address::await_port("the registry", upstream);
-    let config = localize(&recipes()["Docker registry"], directory.path(), |_| upstream);
+    let config = adapt_to_test(&recipes()["Docker registry"], directory.path(), |_| upstream);
     let proxy = testbed.proxy(directory.path(), config);
     let origin = format!("https://{HOST}:{}", proxy.address.port());
     let client = testbed.client(proxy.address);
