@@ -30,6 +30,7 @@ pub(crate) fn put(
     user: &User,
 ) -> Result<(), Denial> {
     let mut index = vec![name_tag(txn.keys(), &user.name)];
+    // `peer_uid` is the uid for passwordless logins on machine 0. For others, see `machine_uids`.
     index.extend(user.peer_uid.map(|uid| first_machine_uid_tag(txn.keys(), uid)));
     if let Some((creator, request)) = user.created_by {
         index.push(txn.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0));

@@ -262,8 +262,9 @@ pub(crate) fn is_key_attribute(kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEY_ATTRIBUTES.iter().any(|row| row.0 == kind)
 }
 
-/// Whether objects of this class have the attribute implicitly, so that it is not stored.
-pub(crate) fn is_implicit(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
+/// Whether every object of this class has the attribute, as a fixed field or derived from its
+/// value, so that it is not stored in the list of additional attributes.
+pub(crate) fn is_builtin_attribute(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_TOKEN | CKA_ID | CKA_LABEL | CKA_VALUE | CKA_CERTIFICATE_TYPE)
         || kind == CKA_TRUSTED
         || class == ObjectClass::Certificate && DERIVED_ATTRIBUTES.contains(&kind)

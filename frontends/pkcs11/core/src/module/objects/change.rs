@@ -18,7 +18,9 @@ use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::ResolvedObject;
 use crate::module::objects::new_key::given_names;
-use crate::objects::attributes::{TEMPLATE_ATTRIBUTES, code_of, is_implicit, is_key_attribute};
+use crate::objects::attributes::{
+    TEMPLATE_ATTRIBUTES, code_of, is_builtin_attribute, is_key_attribute,
+};
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{AttributeAnswer, Key, Object, SessionObject};
 use crate::template::{Attribute, Template};
@@ -161,7 +163,7 @@ impl Module {
         for change in changes {
             if matches!(change.kind, CKA_CLASS | CKA_TOKEN | CKA_TRUSTED)
                 || !object.spki.is_empty()
-                    && is_implicit(ObjectClass::PublicKey, change.kind)
+                    && is_builtin_attribute(ObjectClass::PublicKey, change.kind)
                     && !matches!(change.kind, CKA_ID | CKA_LABEL)
             {
                 return Err(read_only(change));
@@ -191,7 +193,7 @@ fn with_changes(content: &ObjectContent, changes: &[&Attribute]) -> Result<Objec
             CKA_VALUE if content.class == ObjectClass::Data => {
                 content.value = change.value.to_vec();
             }
-            kind if is_implicit(content.class, kind) => return Err(read_only(change)),
+            kind if is_builtin_attribute(content.class, kind) => return Err(read_only(change)),
             kind => {
                 let code = code_of(kind);
                 content.attributes.retain(|attribute| attribute.code != code);

@@ -17,7 +17,7 @@ use keycore_wire::{
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::new_key::{NewKey, given_names, random};
-use crate::objects::attributes::{code_of, is_implicit, session_object_attributes};
+use crate::objects::attributes::{code_of, is_builtin_attribute, session_object_attributes};
 use crate::objects::certificate::Certificate;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{SessionObject, private_key, public_key};
@@ -160,8 +160,10 @@ pub(super) fn content(class: ObjectClass, template: &Template) -> Result<ObjectC
         template.bytes(CKA_ID).unwrap_or_default(),
         template.bytes(CKA_LABEL).unwrap_or_default(),
     )?;
-    let others =
-        template.attributes().iter().filter(|attribute| !is_implicit(class, attribute.kind));
+    let others = template
+        .attributes()
+        .iter()
+        .filter(|attribute| !is_builtin_attribute(class, attribute.kind));
     let attributes = others.map(|attribute| ObjectAttribute {
         code: code_of(attribute.kind),
         value: attribute.value.to_vec(),

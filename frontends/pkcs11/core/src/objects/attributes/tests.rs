@@ -144,5 +144,5 @@ fn users_cannot_mark_objects_as_trusted() {
         attributes: vec![ObjectAttribute { code: CKA_TRUSTED, value: vec![1] }],
     };
     assert_eq!(content_attribute(&content, CKA_TRUSTED), Some(vec![0]));
-    assert!(is_implicit(ObjectClass::Certificate, CKA_TRUSTED), "it can't be changed");
+    assert!(is_builtin_attribute(ObjectClass::Certificate, CKA_TRUSTED), "it can't be changed");
 }
