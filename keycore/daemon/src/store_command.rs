@@ -183,7 +183,7 @@ fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
                 }
                 Progress::Working(_) => {}
             },
-            // A replica that is copying picks up the request afterwards.
+            // A replica that is copying the shared store's records picks up the request afterwards.
             None if last_activity.elapsed() < PICKUP_TIMEOUT || is_copying(config)? => {}
             None => {
                 requests.clear();
@@ -216,6 +216,7 @@ fn any_engine_running(config: &Config) -> bool {
         .any(|pid| Path::new(&format!("/proc/{pid}")).exists())
 }
 
+/// Whether a replica holds the lock for copying records from or to the shared store.
 fn is_copying(config: &Config) -> Result<bool, StartError> {
     Lock::try_acquire(&link::lock_path(config)).map(|lock| lock.is_none())
 }
