@@ -80,7 +80,7 @@ pub struct Site {
 pub enum Upstream {
     /// To HTTP servers.
     Http(Arc<ServerGroup>),
-    /// To code in this process, for redirects, fixed responses, the page of `hsm-proxy dev`, and tests.
+    /// To code in this process: redirects, fixed responses, files, and the page of `hsm-proxy dev`.
     Handler(Handler),
 }
 

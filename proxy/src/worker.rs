@@ -446,7 +446,8 @@ impl Worker {
                 }
                 Err(error) if is_exhaustion(&error) => {
                     if let Some(suppressed) = self.shared.log_throttles.accept.admit() {
-                        tracing::error!(%error, held_back = suppressed, "can't accept connections; raise \
+                        tracing::error!(%error, held_back = suppressed,
+                            "can't accept connections; raise \
                             LimitNOFILE?");
                     }
                     sleep(ACCEPT_BACKOFF).await;

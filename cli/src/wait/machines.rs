@@ -79,7 +79,11 @@ impl Progress {
             match stale_limit_secs.zip(disconnected_secs).map(remaining) {
                 Some(0) => self.stopped.push(machine.clone()),
                 stops_signing_in_secs => {
-                    pending.push(Pending { name: describe(machine), reason, stops_signing_in_secs });
+                    pending.push(Pending {
+                        name: describe(machine),
+                        reason,
+                        stops_signing_in_secs,
+                    });
                 }
             }
         }

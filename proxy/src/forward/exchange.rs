@@ -470,6 +470,10 @@ fn from_upstream(
     if client.connection.protocol == Protocol::Http2 {
         headers::detach(response.headers_mut());
     }
+    if response.version() == Version::HTTP_2 {
+        // The HTTP/1 parser has already done this.
+        headers::trim_values(response.headers_mut());
+    }
     *response.version_mut() = Version::HTTP_11;
     if let Some(Upgrade { client: on_upgrade, protocol, idle }) = upgrade {
         response.headers_mut().insert(UPGRADE, protocol);
@@ -504,8 +508,8 @@ fn asks_for_websocket(request: &Parts, body: &ClientBody) -> bool {
         && headers::wants_websocket(&request.headers)
 }
 
-/// Returns the protocol that the client wants to switch to, if the policy lists it. Such requests may
-/// have a body, as those of `docker exec` do.
+/// Returns the protocol that the client wants to switch to, if the policy lists it. Such requests
+/// may have a body, as those of `docker exec` do.
 fn listed_upgrade(policy: &HttpPolicy, request: &Parts) -> Option<HeaderValue> {
     let requested =
         headers::requested_protocol(&request.headers).filter(|_| !policy.upgrades.is_empty())?;

@@ -93,8 +93,8 @@ impl Recorder {
         if let Some(suppressed) = self.abuse_throttle.admit() {
             let client = connection.remote.ip().to_canonical();
             let version = if connection.protocol == Protocol::Http3 { 3 } else { 2 };
-            tracing::warn!(%client, kind = %abuse, held_back = suppressed, "HTTP/{version} connection ended \
-                for abuse");
+            tracing::warn!(%client, kind = %abuse, held_back = suppressed,
+                "HTTP/{version} connection ended for abuse");
         }
     }
 

@@ -118,7 +118,6 @@ pub(super) fn split(
 ) -> (Response<()>, Option<ResponseBody>) {
     let (mut head, body) = response.into_parts();
     headers::remove_connection_headers(&mut head.headers);
-    headers::trim_values(&mut head.headers);
     if head.status == StatusCode::NO_CONTENT {
         // HTTP/1 clients ignore this mistake (RFC 9110, section 8.6), but nghttp2 rejects it.
         head.headers.remove(CONTENT_LENGTH);

@@ -52,8 +52,8 @@ impl Tunnel {
 /// Closes a connection on which an upgrade was requested but did not take place.
 ///
 /// When such a connection ends, even after later requests, hyper passes it to `upgrade` instead of
-/// shutting it down. Dropping it would skip `close_notify` and the lingering close, so a client that
-/// is still uploading would get a reset instead of its response.
+/// shutting it down. Dropping it would skip `close_notify` and the lingering close, so a client
+/// that is still uploading would get a reset instead of its response.
 pub(super) async fn close_declined(upgrade: OnUpgrade) {
     let Ok(connection) = upgrade.await else { return };
     let _client_gone =

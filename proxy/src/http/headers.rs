@@ -16,8 +16,8 @@ use std::net::IpAddr;
 use http::HeaderMap;
 use http::header::{
     AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE,
-    CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION, RANGE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, HeaderName, HeaderValue, RANGE, TE, TRAILER,
+    TRANSFER_ENCODING, UPGRADE,
 };
 
 use crate::http::respond::ForwardError;
@@ -243,8 +243,10 @@ pub(crate) fn remove_connection_headers(headers: &mut HeaderMap) {
 /// Whether this is a connection-specific header, which only HTTP/1 allows. Callers must handle the
 /// exception for `TE: trailers`.
 pub(crate) fn is_connection_specific(name: &HeaderName) -> bool {
-    [CONNECTION, TE, TRANSFER_ENCODING, UPGRADE].contains(name)
-        || matches!(name.as_str(), "keep-alive" | "proxy-connection")
+    matches!(
+        name.as_str(),
+        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade"
+    )
 }
 
 /// Whether the only transfer coding is `identity`, which means none (RFC 2616, section 3.6).
@@ -365,11 +367,13 @@ fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> boo
 }
 
 fn is_hop_by_hop(name: &HeaderName) -> bool {
-    [CONNECTION, TE, TRANSFER_ENCODING, UPGRADE, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION]
-        .contains(name)
+    is_connection_specific(name)
         || matches!(
             name.as_str(),
-            "keep-alive" | "proxy-connection" | "proxy-authentication-info" | "http2-settings"
+            "http2-settings"
+                | "proxy-authenticate"
+                | "proxy-authentication-info"
+                | "proxy-authorization"
         )
 }
 

@@ -75,7 +75,8 @@ impl Worker {
                 if let Some(suppressed) = self.shared.log_throttles.passthroughs.admit() {
                     let passthrough = &*to.name;
                     let to = &to.to;
-                    tracing::warn!(passthrough, %to, %error, held_back = suppressed, "passthrough failed");
+                    tracing::warn!(passthrough, %to, %error, held_back = suppressed,
+                        "passthrough failed");
                 }
                 return;
             }

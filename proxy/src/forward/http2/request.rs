@@ -22,12 +22,15 @@ use crate::http::headers;
 
 /// Answers a request in its own task.
 pub(super) fn spawn(client: Rc<Client>, request: Request<RecvStream>, reply: SendResponse<Bytes>) {
-    // Boxed up front, because the future is large and spawning copies it several times.
-    tokio::task::spawn_local(Box::pin(async move {
+    // The future is large. It is boxed because spawning would copy it several times, and allocated
+    // first so that it can be constructed in place.
+    let memory = Box::new_uninit();
+    let task = Box::write(memory, async move {
         if let Err(reason) = serve(client, request, reply).await {
             debug!(%reason, "stream ended early");
         }
-    }));
+    });
+    tokio::task::spawn_local(Box::into_pin(task));
 }
 
 async fn serve(
