@@ -9,6 +9,7 @@ mod destination;
 mod error;
 mod files;
 mod foreign_directives;
+mod from_str;
 mod headers;
 mod host;
 mod host_header;

@@ -16,7 +16,7 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{ALLOW, HeaderValue};
@@ -36,6 +36,7 @@ use crate::config::{Coding, Config, Destination, Fallback, SiteSettings};
 use crate::http::policy::HttpPolicy;
 use crate::http::{compression, headers, path, respond};
 use crate::throttle::Throttle;
+use crate::unix_time;
 use crate::upstream::{ServerGroup, ServerGroups};
 
 /// The codings of precompressed files, in order of preference.
@@ -128,7 +129,7 @@ impl FileServer {
         path: &[u8],
         codings: &[Coding],
     ) -> Result<Rc<Representation>, LookupError> {
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let now = unix_time::now();
         let key = cache::Key::new(&self.directory, path, codings);
         if let Some(file) = cache.get(&key, now) {
             return Ok(file);
@@ -136,7 +137,8 @@ impl FileServer {
         let found = match self.directory.find(path, codings, IoMode::Cached, now) {
             Err(LookupError::WouldBlock) => {
                 let directory = Arc::clone(&self.directory);
-                let (path, codings) = (path.to_vec(), codings.to_vec());
+                let path = path.to_vec();
+                let codings = codings.to_vec();
                 spawn_blocking(move || directory.find(&path, &codings, IoMode::Blocking, now))
                     .await
                     .unwrap_or_else(|error| Err(LookupError::Io(error.into())))

@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use http::header::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer};
 
+use super::from_str::deserialize_from_str;
 use super::template::Template;
 
 /// A header to add, written as `Name: value`.
@@ -153,17 +153,7 @@ impl FromStr for Hsts {
     }
 }
 
-macro_rules! from_text {
-    ($($kind:ident),*) => {$(
-        impl<'de> Deserialize<'de> for $kind {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-            }
-        }
-    )*};
-}
-
-from_text!(AddedField, RemovedField, Hsts);
+deserialize_from_str!(AddedField, RemovedField, Hsts);
 
 #[cfg(test)]
 mod tests {

@@ -112,7 +112,8 @@ mod tests {
             fs::write(path(release).join("a"), release).unwrap();
         }
         symlink("1", path("current")).unwrap();
-        let (cache, current) = (FileCache::default(), directory(&path("current")));
+        let cache = FileCache::default();
+        let current = directory(&path("current"));
         let Ok(file) = current.find(b"a", &[], IoMode::Blocking, LATER) else { panic!() };
         assert!(!load(&cache, &current, "a", file.version.changed.0.cast_unsigned() + 1));
         assert!(load(&cache, &current, "a", LATER));

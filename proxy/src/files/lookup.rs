@@ -238,7 +238,8 @@ fn extension(coding: Coding) -> &'static str {
 /// Returns a tag of the file's time and size. It omits the inode, so that copies on several
 /// machines have the same tag.
 fn entity_tag(metadata: &Metadata, coding: Option<Coding>) -> String {
-    let (seconds, nanoseconds) = (metadata.mtime(), metadata.mtime_nsec());
+    let seconds = metadata.mtime();
+    let nanoseconds = metadata.mtime_nsec();
     format!("\"{seconds:x}.{nanoseconds:x}-{:x}{}\"", metadata.len(), coding.map_or("", extension))
 }
 

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{
-    ALLOW, ALT_SVC, CONTENT_LENGTH, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE,
-};
+use http::header::{ALLOW, ALT_SVC, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use hyper::body::Body;
@@ -22,6 +20,7 @@ use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect::redirect;
 use super::response_body::{ResponseBody, Source};
+use super::stream::content_length;
 use super::target::{Target, add_missing_host, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
@@ -251,8 +250,8 @@ async fn route_request(
         return Err(ForwardError::BodyTooLarge);
     }
     let path = path?;
+    let destination = route.map_or(&site.upstream, |entry| &entry.route.upstream);
     if let Some(access) = route.map_or(&site.access, |route| &route.access) {
-        let destination = route.map_or(&site.upstream, |entry| &entry.route.upstream);
         let merges_slashes = matches!(path, PathAction::Rewrite(_))
             || matches!(destination, Upstream::Handler(handler) if handler.file_server().is_some());
         let record = context.record;
@@ -274,7 +273,7 @@ async fn route_request(
         }
     };
     let response = 'response: {
-        let upstream = match route.map_or(&site.upstream, |entry| &entry.route.upstream) {
+        let upstream = match destination {
             Upstream::Http(upstream) => upstream,
             Upstream::Handler(handler) => {
                 let Some(files) = handler.file_server() else {
@@ -308,10 +307,7 @@ fn compressed(
     let compression = &policy.compression;
     let status = response.status();
     // For HEAD, `Content-Length` is the length of the body that GET would return.
-    let declared_length = response
-        .headers()
-        .get(CONTENT_LENGTH)
-        .and_then(|length| length.to_str().ok()?.parse().ok());
+    let declared_length = content_length(response.headers());
     let length = declared_length.or_else(|| response.body().length().filter(|&length| length > 0));
     match compression.apply(
         accepted,

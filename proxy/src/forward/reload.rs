@@ -81,7 +81,7 @@ impl ReloadTracker {
     }
 
     /// Checks a connection's handshake against the requirements of `sites`. Also returns the
-    /// identity that upstreams may be told.
+    /// identity that may be forwarded to upstreams.
     fn check_handshake(
         &self,
         connection: &ClientConnection,

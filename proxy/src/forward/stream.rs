@@ -105,7 +105,7 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for CheckedBody<B> {
     }
 }
 
-/// Returns the request's `Content-Length`.
+/// Returns the value of `Content-Length`.
 pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
@@ -118,10 +118,6 @@ pub(super) fn split(
 ) -> (Response<()>, Option<ResponseBody>) {
     let (mut head, body) = response.into_parts();
     headers::remove_connection_headers(&mut head.headers);
-    if head.status == StatusCode::NO_CONTENT {
-        // HTTP/1 clients ignore this mistake (RFC 9110, section 8.6), but nghttp2 rejects it.
-        head.headers.remove(CONTENT_LENGTH);
-    }
     if let Entry::Vacant(date) = head.headers.entry(DATE)
         && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
     {

@@ -12,6 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::config::{Part, Template, Variable};
 use crate::http::authority::host_and_port;
+use crate::http::headers::X_FORWARDED_FOR;
 use crate::http::path;
 use crate::peers::connection::ClientConnection;
 
@@ -94,8 +95,7 @@ impl<'a> RequestInfo<'a> {
             Variable::RequestMethod => request.method.as_str(),
             Variable::RequestId => self.id.get_or_init(new_request_id),
             Variable::ProxyAddXForwardedFor => {
-                let name = HeaderName::from_static("x-forwarded-for");
-                let mut addresses = joined(&request.headers, &name);
+                let mut addresses = joined(&request.headers, &X_FORWARDED_FOR);
                 if !addresses.is_empty() {
                     addresses.extend_from_slice(b", ");
                 }

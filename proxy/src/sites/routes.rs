@@ -229,12 +229,16 @@ impl<'a> Lookup<'a, '_> {
         let routes = self.routes;
         let is_selected_exactly = interpretation == path
             && selected.is_some_and(|index| routes.entries[index].route.path.as_bytes() == path);
-        let mut loose_matches = restricted.matching(&routes.entries, interpretation);
+        let mut loose_matches = if is_selected_exactly {
+            Vec::new()
+        } else {
+            restricted.matching(&routes.entries, interpretation)
+        };
         loose_matches.retain(|&index| {
             // A route that matches both paths literally has already lost on precedence.
             let lost_on_precedence =
                 routes.matches(index, path) && routes.matches(index, interpretation);
-            !is_selected_exactly && !lost_on_precedence && self.accepts(index)
+            !lost_on_precedence && self.accepts(index)
         });
         let winner = (interpretation != path).then(|| self.route_of(interpretation));
         winner.into_iter().chain(loose_matches.into_iter().map(Some)).filter(move |&other| {

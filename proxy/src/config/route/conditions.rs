@@ -5,7 +5,8 @@ use std::str::FromStr;
 use http::{HeaderName, Method};
 use regex::bytes::{Regex, RegexBuilder};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer};
+
+use crate::config::from_str::deserialize_from_str;
 
 /// The size limit of one compiled pattern in bytes.
 const MAX_COMPILED_SIZE: usize = 1024 * 1024;
@@ -96,16 +97,6 @@ impl FromStr for HeaderCondition {
         let (name, value) = text.split_once(':').ok_or_else(invalid)?;
         Ok(Self { name: name.parse().map_err(|_| invalid())?, value: value.trim().parse()? })
     }
-}
-
-macro_rules! deserialize_from_str {
-    ($($kind:ident),*) => {$(
-        impl<'de> Deserialize<'de> for $kind {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-            }
-        }
-    )*};
 }
 
 deserialize_from_str!(Pattern, MethodCondition, HeaderCondition);

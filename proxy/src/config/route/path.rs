@@ -3,7 +3,9 @@
 use std::str::FromStr;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
+
+use crate::config::from_str::deserialize_from_str;
 
 /// A path in normalized form: no percent-encoding and no empty or dot segments.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
@@ -74,11 +76,7 @@ impl FromStr for RoutePath {
     }
 }
 
-impl<'de> Deserialize<'de> for RoutePath {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-    }
-}
+deserialize_from_str!(RoutePath);
 
 #[cfg(test)]
 mod tests {

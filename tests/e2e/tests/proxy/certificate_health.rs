@@ -230,8 +230,7 @@ fn the_hook_for_certbot_in_the_manual_works() {
     let good = stack.state_dir().join("localhost.pem");
     let proxy = MonitoredProxy::start(&stack, directory.path(), &upstream.url(), &good);
 
-    let manual =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tls.md")).unwrap();
+    let manual = crate::testbed::read_page("tls.md");
     let (_, hook) = manual.split_once("```sh\n").unwrap();
     let (hook, _) = hook.split_once("```").unwrap();
     let hook = hook

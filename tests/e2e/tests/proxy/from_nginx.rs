@@ -104,8 +104,7 @@ fn a_site_moves_over_and_no_client_notices() {
 
 /// Writes the commands of docs/from-nginx.md to script files.
 fn write_documented_commands(dir: &Path) {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-nginx.md");
-    let page = std::fs::read_to_string(page).unwrap();
+    let page = crate::testbed::read_page("from-nginx.md");
     let shown: Vec<&str> =
         page.lines().filter_map(|line| line.trim().strip_prefix("# nft ")).collect();
     assert_eq!(shown.len(), 4, "{shown:?}");

@@ -11,7 +11,7 @@ use crate::testbed::{ABSENT, Observation, Pattern};
 /// The client's error message, and the advertisement of HTTP/3, which only the proxy has turned on.
 const IGNORED: [&str; 2] = ["error", "header.alt-svc"];
 
-/// What nginx and the proxy did with one request.
+/// The outcomes of one request in nginx and in the proxy.
 pub(super) struct Comparison {
     /// The name of the configuration, and the request.
     pub(super) request: String,
