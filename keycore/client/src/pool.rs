@@ -36,7 +36,7 @@ pub use status::{EngineCounters, EngineState, EngineStatus, PoolCounters};
 ///   ([`PoolEngine::distance`]). Requests made in one iteration of the event loop are sent in one
 ///   write, and all available replies are received in one read.
 /// * When a connection is lost, its repeatable requests fail over immediately.
-/// * A slow request is also sent to a second engine ([`Hedging`]), and the first reply wins.
+/// * A stalled engine's request is also sent to a second one ([`Hedging`]); the first reply wins.
 /// * An engine that stops responding while others still do gets no requests until it recovers. Its
 ///   outstanding requests are reassigned.
 /// * An engine that is sealed, cut off from the other machines or unable to use its store is

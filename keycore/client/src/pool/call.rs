@@ -79,6 +79,15 @@ impl Call {
         self.attempts().any(|attempt| attempt.engine == engine)
     }
 
+    /// Returns the time halfway between the request to `engine` and the deadline. `None` unless the
+    /// call is unfinished and that is its only request in flight.
+    pub(super) fn halfway_time(&self, engine: usize) -> Option<Instant> {
+        let mut attempts = self.attempts();
+        let Attempt { sent, .. } = attempts.next().filter(|attempt| attempt.engine == engine)?;
+        (self.outcome.is_none() && attempts.next().is_none())
+            .then(|| sent + self.deadline.saturating_duration_since(sent) / 2)
+    }
+
     pub(super) fn can_be_sent(&self) -> bool {
         self.outcome.is_none() && self.attempts.iter().any(Option::is_none)
     }

@@ -276,7 +276,7 @@ impl Dispatch {
                             })
                         }
                     };
-                    self.engines[index].on_reply(tag);
+                    self.engines[index].on_reply(tag, now);
                     if let Some(latency) = elapsed {
                         self.latency.add(latency);
                         self.engines[index].record_latency(latency);
@@ -297,6 +297,9 @@ impl Dispatch {
         self.engines[index].close_if_drained();
         if let Some(next) = self.engines[index].next_event(&self.options, None) {
             self.arm_timer(next);
+        }
+        if let Some(due) = self.probe_due(index) {
+            self.arm_timer(due);
         }
         if self.engines[index].is_healthy() && !was_healthy {
             self.on_recovered(now);

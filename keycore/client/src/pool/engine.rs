@@ -34,6 +34,10 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// How long an engine is avoided after it could not use its store.
 const AVOID_DURATION: Duration = Duration::from_secs(5);
 
+/// How long an engine that answers pings, but no calls, counts as busy rather than frozen. This
+/// covers a signature by a slow device.
+const MAX_BUSY_TIME: Duration = Duration::from_secs(2);
+
 /// The purpose of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tag {
@@ -93,6 +97,10 @@ pub(super) struct Engine {
     quick_in_flight: usize,
     /// When data last arrived, or when `quick_in_flight` last became nonzero if that was later.
     silent_since: Instant,
+    /// When a call was last answered, or when `quick_in_flight` last became nonzero if that was
+    /// later.
+    progressed_at: Instant,
+    is_ping_in_flight: bool,
     last_received: Instant,
     /// Serial number of the token that this connection logged in with.
     token_serial: Option<u64>,
@@ -146,6 +154,8 @@ impl Engine {
             io_waker: None,
             quick_in_flight: 0,
             silent_since: now,
+            progressed_at: now,
+            is_ping_in_flight: false,
             last_received: now,
             token_serial: None,
             logged_in_at: None,
@@ -335,6 +345,7 @@ impl Engine {
         self.login = Login::Idle { refresh_at: None };
         self.close_cause = None;
         self.quick_in_flight = 0;
+        self.is_ping_in_flight = false;
         self.last_received = now;
         self.avoid_writes_until = None;
         self.avoid_requests_until = None;
@@ -381,12 +392,17 @@ impl Engine {
     }
 
     /// Records a reply.
-    pub(super) fn on_reply(&mut self, tag: Tag) {
+    pub(super) fn on_reply(&mut self, tag: Tag, now: Instant) {
         if tag.is_quick() {
             self.quick_in_flight = self.quick_in_flight.saturating_sub(1);
         }
-        if let Tag::Call { .. } = tag {
-            self.counters.answers += 1;
+        match tag {
+            Tag::Call { .. } => {
+                self.counters.answers += 1;
+                self.progressed_at = now;
+            }
+            Tag::Ping => self.is_ping_in_flight = false,
+            Tag::Machines | Tag::Store => {}
         }
     }
 
@@ -408,6 +424,44 @@ impl Engine {
     /// Returns how long the engine has been silent with quick requests in flight.
     pub(super) fn silence(&self, now: Instant) -> Option<Duration> {
         (self.ready && self.quick_in_flight > 0).then(|| now.duration_since(self.silent_since))
+    }
+
+    /// Returns when the engine will have answered no call for `delay`. `None` if it has nothing to
+    /// answer.
+    pub(super) fn stalls_at(&self, delay: Duration) -> Option<Instant> {
+        (self.quick_in_flight > 0).then(|| self.progressed_at + delay)
+    }
+
+    /// Returns when to [probe](Self::probe) the engine, which is after `delay` of silence.
+    pub(super) fn probe_due(&self, delay: Duration) -> Option<Instant> {
+        let due = self.silent_since + delay;
+        let may_be_busy = self.is_healthy() && due < self.progressed_at + MAX_BUSY_TIME;
+        (may_be_busy && self.quick_in_flight > 0 && !self.is_ping_in_flight).then_some(due)
+    }
+
+    /// Pings an engine that has been silent for `delay`. If it is only busy, its event loop answers
+    /// at once, and it is not suspected of being frozen.
+    pub(super) fn probe(&mut self, delay: Duration, now: Instant) {
+        if self.probe_due(delay).is_none_or(|due| now < due) {
+            return;
+        }
+        if self.ping(now) {
+            // A late timer must not shorten the time for the reply.
+            self.silent_since = now - delay;
+        }
+    }
+
+    /// Returns whether a ping was sent.
+    fn ping(&mut self, now: Instant) -> bool {
+        let is_sent = self
+            .session
+            .as_mut()
+            .is_some_and(|session| session.internal_request(Tag::Ping, &Ping).is_ok());
+        if is_sent {
+            self.is_ping_in_flight = true;
+            self.on_request_sent(true, now);
+        }
+        is_sent
     }
 
     /// Closes the connection, so that no more requests are sent on it.
@@ -490,18 +544,11 @@ impl Engine {
         if self.ready
             && self.quick_in_flight == 0
             && now.duration_since(self.last_received) >= options.ping_interval
+            && !self.ping(now)
         {
-            let pinged = self
-                .session
-                .as_mut()
-                .is_some_and(|session| session.internal_request(Tag::Ping, &Ping).is_ok());
-            if pinged {
-                self.on_request_sent(true, now);
-            } else {
-                // Even a ping can't be sent: slow requests use up the limit, or the engine is not
-                // reading.
-                self.last_received = now;
-            }
+            // Even a ping can't be sent: slow requests use up the limit, or the engine is not
+            // reading.
+            self.last_received = now;
         }
     }
 
@@ -556,6 +603,7 @@ impl Engine {
         if quick {
             if self.quick_in_flight == 0 {
                 self.silent_since = now;
+                self.progressed_at = now;
             }
             self.quick_in_flight += 1;
         }

@@ -66,8 +66,9 @@ pub struct PoolEngine {
     pub distance: Distance,
 }
 
-/// Settings for hedged requests. A request is also sent to a second engine after twice the 99th
-/// percentile of the first engine's recent latencies, clamped to these bounds.
+/// Settings for hedged requests. A request is also sent to a second engine if the first has
+/// answered nothing for twice the 99th percentile of its recent latencies, clamped to these bounds,
+/// or once half of the time to the request's deadline has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hedging {
     /// The minimum delay. Default: 2 ms.

@@ -52,6 +52,7 @@ impl Dispatch {
         self.fail_after_deadline(now);
         self.fail_fast(now);
         self.retry(now);
+        self.probe_silent_engines(now);
         self.suspect_silent_engines(now);
         self.hedge(now);
         self.timer_deadline = self.next_event().map(|next| next.max(now + TICK));
@@ -103,31 +104,40 @@ impl Dispatch {
         }
     }
 
-    /// Hedges the overdue calls of one engine.
+    /// Hedges the overdue calls of an engine that has stopped making progress. An engine that is
+    /// answering other calls is only busy, and a duplicate would add to the load. Its calls are
+    /// hedged only once half of their time has passed.
     fn hedge_engine_calls(&mut self, index: usize, now: Instant) {
+        let delay = self.hedge_delay(index);
         while let Some(&(due, key)) = self.engines[index].hedges.front() {
-            let is_pending = self
-                .call(key)
-                .is_some_and(|call| call.outcome.is_none() && call.was_sent_to(index));
-            if is_pending && due > now {
+            let Some(halfway) = self.call(key).and_then(|call| call.halfway_time(index)) else {
+                self.engines[index].hedges.pop_front();
+                continue;
+            };
+            if now < due {
+                return;
+            }
+            let is_urgent = halfway <= now;
+            let stalls_at = self.engines[index].stalls_at(delay).filter(|at| now < *at);
+            let is_faster = |engine: &Engine| {
+                stalls_at.is_none() && engine.stalls_at(delay).is_none_or(|at| now < at)
+            };
+            let target = self.cheapest_engine(key, |_, engine| {
+                engine.is_healthy() && (is_urgent || is_faster(engine))
+            });
+            if target.is_none() && !is_urgent {
+                self.engines[index].hedges[0].0 = stalls_at.unwrap_or(now + delay / 2).min(halfway);
                 return;
             }
             self.engines[index].hedges.pop_front();
-            // A call that is already in flight at several engines needs no hedge.
-            let Some(call) = self.call(key).filter(|_| is_pending) else { continue };
-            if call.attempts().count() != 1 {
-                continue;
-            }
-            let Some(index) = self.cheapest_engine(key, |_, engine| engine.is_healthy()) else {
-                continue;
-            };
-            if !self.budget.as_mut().is_some_and(super::HedgeBudget::try_withdraw) {
-                continue;
-            }
-            self.counters.hedges += 1;
-            self.send(key, index, now);
-            if let Some(call) = self.call(key) {
-                call.hedge = Some(index);
+            if let Some(target) = target
+                && self.budget.as_mut().is_some_and(super::HedgeBudget::try_withdraw)
+            {
+                self.counters.hedges += 1;
+                self.send(key, target, now);
+                if let Some(call) = self.call(key) {
+                    call.hedge = Some(target);
+                }
             }
         }
     }
@@ -184,10 +194,30 @@ impl Dispatch {
         self.engines.iter().any(|engine| engine.is_ready() || engine.is_logging_in())
     }
 
+    fn hedge_delay(&self, index: usize) -> Duration {
+        self.latency_stats(index).hedge_delay(&self.options.hedging.unwrap_or_default())
+    }
+
     fn suspect_after(&self, index: usize) -> Duration {
-        let delay =
-            self.latency_stats(index).hedge_delay(&self.options.hedging.unwrap_or_default());
-        (delay * SUSPECT_HEDGE_DELAYS).max(MIN_SUSPECT_TIME)
+        (self.hedge_delay(index) * SUSPECT_HEDGE_DELAYS).max(MIN_SUSPECT_TIME)
+    }
+
+    /// Returns the silence after which an engine is probed. A single engine is never suspected, so
+    /// it needs no probes.
+    fn probe_after(&self, index: usize) -> Option<Duration> {
+        (self.engines.len() > 1).then(|| self.suspect_after(index) / 3)
+    }
+
+    pub(super) fn probe_due(&self, index: usize) -> Option<Instant> {
+        self.engines[index].probe_due(self.probe_after(index)?)
+    }
+
+    fn probe_silent_engines(&mut self, now: Instant) {
+        for index in 0..self.engines.len() {
+            if let Some(delay) = self.probe_after(index) {
+                self.engines[index].probe(delay, now);
+            }
+        }
     }
 
     fn next_event(&mut self) -> Option<Instant> {
@@ -206,6 +236,7 @@ impl Dispatch {
         };
         let hedge = self.engines.iter().filter_map(|engine| Some(engine.hedges.front()?.0)).min();
         let retry = self.retries.peek().map(|&Reverse((due, _))| due);
-        [engines, queue, hedge, retry, self.earliest_deadline].into_iter().flatten().min()
+        let probe = (0..self.engines.len()).filter_map(|index| self.probe_due(index)).min();
+        [engines, queue, hedge, probe, retry, self.earliest_deadline].into_iter().flatten().min()
     }
 }

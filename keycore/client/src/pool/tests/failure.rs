@@ -116,6 +116,86 @@ fn hedging_stays_within_the_budget() {
     });
 }
 
+/// Makes an engine sign one request at a time, each taking `time`.
+fn sign_serially(engine: &FakeEngine, time: Duration) {
+    let mut busy_until = Instant::now();
+    engine.script(move |request| match request {
+        Request::TlsSign(_) => {
+            busy_until = busy_until.max(Instant::now()) + time;
+            Action::Delay(busy_until - Instant::now())
+        }
+        _ => Action::Reply,
+    });
+}
+
+#[test]
+fn a_long_queue_at_an_engine_that_answers_is_not_hedged() {
+    run(async {
+        let setup = Setup::new(2).await;
+        for engine in &setup.engines {
+            sign_serially(engine, Duration::from_millis(5));
+        }
+        for _ in 0..5 {
+            let (slowest, errors) = sign_many(&setup.pool, 100).await;
+            assert!(errors.is_empty() && slowest > 2 * Hedging::default().ceiling, "{errors:?}");
+        }
+        assert_eq!(setup.pool.counters().hedges, 0);
+    });
+}
+
+#[test]
+fn a_slow_signature_does_not_make_an_engine_suspect() {
+    run(async {
+        let setup = Setup::with(2, |options| options.hedging = None).await;
+        for engine in &setup.engines {
+            sign_serially(engine, Duration::from_millis(1500));
+        }
+        for _ in 0..5 {
+            assert!(sign_many(&setup.pool, 1).await.1.is_empty());
+        }
+        let sent: usize =
+            setup.engines.iter().map(|engine| engine.behaviour.count("TlsSign")).sum();
+        assert_eq!((sent, setup.pool.counters().failovers), (5, 0));
+    });
+}
+
+#[test]
+fn an_engine_that_answers_only_pings_loses_no_call() {
+    run(async {
+        let setup = Setup::with(2, |options| options.hedging = None).await;
+        setup.engines[0].script(|request| match request {
+            Request::TlsSign(_) => Action::Ignore,
+            _ => Action::Reply,
+        });
+        let (_, errors) = sign_many(&setup.pool, 40).await;
+        assert!(errors.is_empty(), "{errors:?}");
+        assert_eq!(setup.pool.status()[0].counters.suspicions, 1);
+    });
+}
+
+#[test]
+fn a_call_that_a_busy_engine_never_answers_is_hedged_before_its_deadline() {
+    run(async {
+        let setup = Setup::new(2).await;
+        let is_first = Rc::new(std::cell::Cell::new(true));
+        for engine in &setup.engines {
+            let is_first = Rc::clone(&is_first);
+            engine.script(move |request| match request {
+                Request::TlsSign(_) if is_first.replace(false) => Action::Ignore,
+                _ => Action::Reply,
+            });
+        }
+        let pool = setup.pool.clone();
+        let stuck = spawn_local(async move { sign(&pool, b"stuck", Duration::from_secs(1)).await });
+        while !stuck.is_finished() {
+            sleep(Duration::from_millis(1)).await;
+            assert!(sign_many(&setup.pool, 32).await.1.is_empty());
+        }
+        stuck.await.unwrap().unwrap();
+        assert_eq!(setup.pool.counters().hedge_wins, 1);
+    });
+}
+
 #[test]
 fn slow_operations_are_never_hedged() {
     run(async {
