@@ -53,7 +53,8 @@ pub struct Limits {
     /// The same limit per site.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
     pub signatures_per_site: usize,
-    /// Maximum full handshakes per site that wait for a signing slot.
+    /// Maximum full handshakes per site that wait for a signing slot. At most half of
+    /// `connections` applies.
     #[serde(deserialize_with = "whole_number::<0, 1_000_000, _, _>")]
     pub signature_queue: usize,
     /// Maximum size of a request head, in bytes.
@@ -147,7 +148,7 @@ impl Default for Limits {
             quic_retry_above: 256,
             signatures: 256,
             signatures_per_site: 128,
-            signature_queue: 1_000,
+            signature_queue: 10_000,
             header_bytes: 64 * 1024,
             body_bytes: None,
             headers: 100,

@@ -95,7 +95,7 @@ impl Collector for Requests {
         );
         by_site(
             "hsm_proxy_refused_handshakes_total",
-            "Handshakes beyond limits.signature-queue.",
+            "Handshakes refused because too many waited for signatures.",
             |counts| &counts.refused_handshakes,
         );
         let mut times = page.histogram(

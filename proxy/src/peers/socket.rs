@@ -1,8 +1,8 @@
 //! A client's TCP connection.
 
 use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker, ready};
 
 use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -21,6 +21,13 @@ impl Socket {
 
     pub(crate) fn into_inner(self) -> TcpStream {
         self.tcp
+    }
+
+    /// Whether the runtime has seen the client close the connection. Makes no system call.
+    pub(crate) fn is_closed_by_client(&self) -> bool {
+        let ready = pin!(self.tcp.ready(Interest::READABLE));
+        let ready = ready.poll(&mut Context::from_waker(Waker::noop()));
+        matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed())
     }
 
     /// Makes the kernel hold back partial packets until the connection is shut down (`MSG_MORE`,

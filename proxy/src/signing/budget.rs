@@ -1,14 +1,23 @@
 //! Limits the number of concurrent full handshakes on a worker, and schedules the waiting ones.
 
+mod service_rate;
+
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 
-use crate::config::Limits;
+use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QueuedHandshake};
+use service_rate::ServiceRate;
+
+/// The minimum time between searches of a full queue for cancelled handshakes. Searching for each
+/// refused client would cost more than its handshake.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One worker's slots for full handshakes. Each worker has an equal share of the process's slots
 /// and its own budget, so no lock is needed.
@@ -17,27 +26,42 @@ use crate::metrics::{Metrics, QueuedHandshake};
 /// If no slot is free, it waits in its site's FIFO queue. Sites are served round-robin: while one
 /// site is flooded, the first waiter of another waits for at most one handshake per site. A
 /// per-site limit keeps one site from taking all slots.
+///
+/// A handshake that would not get a slot in time to finish is refused, before it costs a key
+/// exchange.
 pub(crate) struct SigningBudget {
     slots: Rc<RefCell<Slots>>,
     workers: usize,
     metrics: Arc<Metrics>,
 }
 
-/// The process-wide limits: slots in total, slots per site, and queued handshakes per site.
+/// The limits for one handshake: the process's slots in total, slots per site and queued handshakes
+/// per site, and the end of its wait.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BudgetLimits {
     slots: usize,
     per_site: usize,
     waiting: usize,
+    start_by: Instant,
 }
 
-impl From<&Limits> for BudgetLimits {
-    fn from(limits: &Limits) -> Self {
+impl BudgetLimits {
+    /// Returns the limits for a connection that was accepted at this time.
+    pub(crate) fn new(limits: &Limits, timeouts: &Timeouts, accepted: Instant) -> Self {
         Self {
             slots: limits.signatures,
             per_site: limits.signatures_per_site,
-            waiting: limits.signature_queue,
+            // One flooded site must leave connections for the others.
+            waiting: limits.signature_queue.min(limits.connections.div_ceil(2)),
+            // The rest is for the signature and the client's reply.
+            start_by: accepted + timeouts.handshake / 10 * 9,
         }
+    }
+
+    /// Like [`Self::new`], for QUIC. Its handshakes hold a fiber while they wait.
+    pub(crate) fn for_quic(limits: &Limits, timeouts: &Timeouts, accepted: Instant) -> Self {
+        let tcp = Self::new(limits, timeouts, accepted);
+        Self { waiting: tcp.waiting.min(limits.handshakes.div_ceil(4)), ..tcp }
     }
 }
 
@@ -45,9 +69,11 @@ impl From<&Limits> for BudgetLimits {
 pub(super) struct Slot {
     slots: Rc<RefCell<Slots>>,
     site: Arc<str>,
+    /// Whether the handshake was queued before it got this slot.
+    pub(super) was_queued: bool,
 }
 
-/// The site's queue of waiting handshakes is full.
+/// The site's queue of waiting handshakes is full, or too long for the handshake timeout.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct QueueFull;
 
@@ -68,6 +94,10 @@ struct SiteQueue {
     waiting: VecDeque<oneshot::Sender<Slot>>,
     /// Whether the site is in [`Slots::rotation`].
     is_scheduled: bool,
+    /// The rate at which handshakes have left the queue since it was last empty.
+    rate: ServiceRate,
+    /// When cancelled handshakes were last removed from a full queue.
+    swept_at: Option<Instant>,
 }
 
 impl SigningBudget {
@@ -89,11 +119,11 @@ impl SigningBudget {
             if slots.has_free_slot(&site) {
                 return Ok(slots.take(&self.slots, site));
             }
-            slots.enqueue(site, self.share(limits.waiting))?
+            slots.enqueue(site, self.share(limits.waiting), limits.start_by)?
         };
         let _waiting = QueuedHandshake::begin(&self.metrics.signing_queue);
         // A waiter's sender is dropped only with the whole budget.
-        receiver.await.map_err(|_| QueueFull)
+        timeout_at(limits.start_by, receiver).await.ok().and_then(Result::ok).ok_or(QueueFull)
     }
 
     /// Acquires a slot if one is available without waiting.
@@ -113,7 +143,8 @@ impl Drop for Slot {
         self.slots.borrow_mut().release(&self.site);
         loop {
             let Some((waiter, site)) = self.slots.borrow_mut().next() else { return };
-            let slot = self.slots.borrow_mut().take(&self.slots, site);
+            let mut slot = self.slots.borrow_mut().take(&self.slots, site);
+            slot.was_queued = true;
             // Can't fail: `next` just saw the receiver open, and it belongs to this thread.
             let _ = waiter.send(slot);
         }
@@ -140,7 +171,7 @@ impl Slots {
     fn take(&mut self, this: &Rc<RefCell<Self>>, site: Arc<str>) -> Slot {
         self.in_use += 1;
         self.sites.entry(Arc::clone(&site)).or_default().in_use += 1;
-        Slot { slots: Rc::clone(this), site }
+        Slot { slots: Rc::clone(this), site, was_queued: false }
     }
 
     fn release(&mut self, site: &str) {
@@ -157,14 +188,18 @@ impl Slots {
         &mut self,
         site: Arc<str>,
         limit: usize,
+        start_by: Instant,
     ) -> Result<oneshot::Receiver<Slot>, QueueFull> {
-        let queue = self.sites.entry(Arc::clone(&site)).or_default();
-        if queue.waiting.len() >= limit {
-            // Cancelled handshakes don't count towards the limit.
-            queue.waiting.retain(|waiter| !waiter.is_closed());
-        }
-        if queue.waiting.len() >= limit {
+        if limit == 0 {
             return Err(QueueFull);
+        }
+        let now = Instant::now();
+        let queue = self.sites.entry(Arc::clone(&site)).or_default();
+        if !queue.has_room(limit, start_by, now) {
+            return Err(QueueFull);
+        }
+        if queue.waiting.is_empty() {
+            queue.rate.restart(now);
         }
         let (waiter, receiver) = oneshot::channel();
         queue.waiting.push_back(waiter);
@@ -195,6 +230,7 @@ impl Slots {
             }
             self.rotation.push_back(Arc::clone(&site));
             if queue.in_use < self.site_limit {
+                queue.rate.record(Instant::now());
                 return queue.waiting.pop_front().map(|waiter| (waiter, site));
             }
         }
@@ -202,107 +238,23 @@ impl Slots {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::future::Future;
-    use std::pin::Pin;
-    use std::task::{Context, Poll, Waker};
-
-    use super::*;
-
-    fn limits(slots: usize, per_site: usize, waiting: usize) -> BudgetLimits {
-        BudgetLimits { slots, per_site, waiting }
-    }
-
-    type Acquire<'a> = Pin<Box<dyn Future<Output = Result<Slot, QueueFull>> + 'a>>;
-
-    /// Polls the future once.
-    fn poll(acquire: &mut Acquire<'_>) -> Option<Result<Slot, QueueFull>> {
-        match acquire.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => Some(result),
-            Poll::Pending => None,
+impl SiteQueue {
+    /// Whether another handshake fits into the queue, and would get a slot by `start_by`.
+    fn has_room(&mut self, limit: usize, start_by: Instant, now: Instant) -> bool {
+        // Cancelled handshakes don't count. Those that timed out are at the front.
+        while self.waiting.front().is_some_and(oneshot::Sender::is_closed) {
+            self.waiting.pop_front();
         }
-    }
-
-    /// Requests a slot. Returns the result if it is ready, and otherwise the pending future.
-    fn request<'a>(
-        budget: &'a SigningBudget,
-        site: &'a str,
-        limits: BudgetLimits,
-    ) -> Result<Result<Slot, QueueFull>, Acquire<'a>> {
-        let mut acquire: Acquire<'a> = Box::pin(budget.acquire(site, limits));
-        match poll(&mut acquire) {
-            Some(result) => Ok(result),
-            None => Err(acquire),
+        let is_sweep_due = self.swept_at.is_none_or(|last| last + SWEEP_INTERVAL <= now);
+        if self.waiting.len() >= limit && is_sweep_due {
+            self.swept_at = Some(now);
+            self.waiting.retain(|waiter| !waiter.is_closed());
         }
-    }
-
-    fn budget(workers: usize) -> SigningBudget {
-        SigningBudget::new(workers, Arc::default())
-    }
-
-    #[test]
-    fn a_site_gets_its_share_and_no_more() {
-        let budget = budget(2);
-        let limits = limits(8, 6, 4);
-        let slots: Vec<_> =
-            (0..3).map(|_| request(&budget, "a", limits).ok().unwrap().unwrap()).collect();
-        assert!(budget.try_acquire("a").is_none(), "this worker has three of the site's six slots");
-        let other = request(&budget, "b", limits).ok().unwrap().unwrap();
-        assert!(budget.try_acquire("c").is_none(), "all four slots of this worker are in use");
-        drop(other);
-        assert!(budget.try_acquire("c").is_some());
-        drop(slots);
-        assert!(budget.slots.borrow().sites.is_empty(), "no site state remains");
-    }
-
-    #[test]
-    fn sites_are_served_round_robin_during_a_flood() {
-        let budget = budget(1);
-        let limits = limits(1, 1, 100);
-        let mut running = request(&budget, "flooded", limits).ok().unwrap().unwrap();
-        let mut flood: VecDeque<_> =
-            (0..50).map(|_| request(&budget, "flooded", limits).err().unwrap()).collect();
-        let mut others: VecDeque<_> = ["b", "c", "b"]
-            .into_iter()
-            .map(|site| (site, request(&budget, site, limits).err().unwrap()))
-            .collect();
-        assert_eq!(budget.metrics.signing_queue.waiting(), 53);
-        for expected in ["flooded", "b", "c", "flooded", "b", "flooded", "flooded"] {
-            drop(running);
-            running = if expected == "flooded" {
-                poll(&mut flood.pop_front().unwrap()).expect("its turn").unwrap()
-            } else {
-                let index = others.iter().position(|(site, _)| *site == expected).unwrap();
-                poll(&mut others.remove(index).unwrap().1).expect("its turn").unwrap()
-            };
-        }
-        assert!(flood.iter_mut().all(|waiting| poll(waiting).is_none()));
-        drop(flood);
-        drop(running);
-        assert!(
-            budget.slots.borrow().sites.is_empty() && budget.slots.borrow().rotation.is_empty()
-        );
-        assert_eq!(budget.metrics.signing_queue.waiting(), 0);
-    }
-
-    #[test]
-    fn full_queue_rejects_and_cancelled_waiters_free_space() {
-        let budget = budget(1);
-        let limits = limits(2, 1, 2);
-        let running = request(&budget, "a", limits).ok().unwrap().unwrap();
-        let first = request(&budget, "a", limits).err().unwrap();
-        let mut second = request(&budget, "a", limits).err().unwrap();
-        assert_eq!(request(&budget, "a", limits).ok().unwrap().err(), Some(QueueFull));
-        assert!(request(&budget, "b", limits).ok().unwrap().is_ok(), "another site is unaffected");
-        drop(first);
-        let third = request(&budget, "a", limits).err().unwrap();
-        drop(running);
-        let running = poll(&mut second).expect("the remaining waiter gets the slot").unwrap();
-        // Dropping a waiter and then the slot leaves no state behind.
-        drop(third);
-        drop(running);
-        assert!(budget.slots.borrow().sites.is_empty());
-        assert!(request(&budget, "a", limits).ok().unwrap().is_ok());
+        let length = self.waiting.len();
+        length < limit
+            && self.rate.time_for(length, now) <= start_by.saturating_duration_since(now)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -120,6 +120,11 @@ impl InProgress {
         }
     }
 
+    /// Whether the handshake had to wait for the slot that it holds.
+    pub(crate) fn was_queued(&self) -> bool {
+        self.admission.slot.borrow().as_ref().is_some_and(|slot| slot.was_queued)
+    }
+
     /// Releases the slot while the handshake waits for the client.
     pub(crate) fn release_slot(&self) {
         drop(self.admission.slot.take());

@@ -38,9 +38,9 @@ use reject::reject_client;
 
 use super::{Tls, TransportKind};
 use crate::capacity::Capacity;
-use crate::config::Limits;
 use crate::metrics::Metrics;
 use crate::next_poll::next_poll;
+use crate::peers::socket::Socket;
 use crate::signing::in_progress::{Admission, InProgress};
 use crate::signing::{BudgetLimits, SignatureTime, SigningBudget};
 use crate::sites::Site;
@@ -136,15 +136,12 @@ impl Handshaker {
     }
 
     /// Completes the handshake for one of the sites of `tls`. Drop the future to cancel it.
-    pub(crate) async fn accept<IO>(
+    pub(crate) async fn accept(
         &self,
-        hello: Hello<IO>,
+        hello: Hello<Socket>,
         tls: &Tls,
-        limits: &Limits,
-    ) -> Result<Accepted<IO>, HandshakeError>
-    where
-        IO: AsyncRead + AsyncWrite + Unpin + 'static,
-    {
+        limits: BudgetLimits,
+    ) -> Result<Accepted<Socket>, HandshakeError> {
         let Hello { mut start, signing_failed, name, sni, signature } = hello;
         let selection =
             Selection::new(&start.client_hello(), sni.as_deref(), tls, TransportKind::Tcp).await;
@@ -158,6 +155,9 @@ impl Handshaker {
         else {
             return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
         };
+        if progress.was_queued() && start.io.get_mut().is_closed_by_client() {
+            return Err(HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into()));
+        }
         let Selection { site, config, .. } = selection;
         // `into_stream` already requests the signature, so it must be called inside the future,
         // which runs in a fiber. The stream is boxed at once, because it is large and is moved many
@@ -174,18 +174,18 @@ impl Handshaker {
     }
 
     /// Waits for a slot in the signing budget, before any expensive work. Returns `None` if the
-    /// site's queue is full.
+    /// site's queue is too long.
     async fn admit(
         &self,
         Selection { site, certificate, .. }: &Selection<'_>,
         HandshakeInfo { sni, signature }: &HandshakeInfo,
         signing_failed: Arc<AtomicBool>,
         resumes: bool,
-        limits: &Limits,
+        limits: BudgetLimits,
     ) -> Option<Rc<InProgress>> {
         // A name with a certificate of its own has a queue of its own, like a site.
         let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
-        let admission = Admission::new(&self.budget, queue, BudgetLimits::from(limits), resumes);
+        let admission = Admission::new(&self.budget, queue, limits, resumes);
         if admission.acquire().await.is_err() {
             site.requests.handshake_refused();
             return None;

@@ -22,6 +22,7 @@ use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
+use crate::signing::BudgetLimits;
 use crate::tls::handshake::{Accepted, HandshakeError, HandshakeInfo, HandshakeIo};
 use crate::worker::listener;
 
@@ -193,7 +194,8 @@ impl Worker {
         let generation = &*serving.generation;
         let deadline = accepted + generation.timeouts.handshake;
         let mut info = HandshakeInfo::default();
-        let handshake = timeout_at(deadline, self.handshake(stream, generation, &mut info)).await;
+        let handshake = self.handshake(stream, generation, accepted, &mut info);
+        let handshake = timeout_at(deadline, handshake).await;
         let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
             Ok(AfterHello::Accepted(Accepted::Client(established))) => *established,
             Ok(AfterHello::Accepted(Accepted::AcmeValidation)) => return None,
@@ -267,6 +269,7 @@ impl Worker {
         &self,
         stream: TcpStream,
         generation: &Generation,
+        accepted: Instant,
         info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
@@ -282,8 +285,9 @@ impl Worker {
                 to: Arc::clone(to),
             }));
         }
+        let limits = BudgetLimits::new(&generation.limits, &generation.timeouts, accepted);
         self.handshaker
-            .accept(hello, &generation.tls, &generation.limits)
+            .accept(hello, &generation.tls, limits)
             .await
             .map(AfterHello::Accepted)
     }

@@ -20,6 +20,7 @@ use crate::peers::connection::{ClientConnection, Protocol};
 use crate::peers::proxy_protocol::Endpoints;
 use crate::quic::{self, Attempt, Listener, Settings};
 use crate::shutdown::Shutdown;
+use crate::signing::BudgetLimits;
 use crate::throttle::Throttle;
 use crate::tls::handshake::{EstablishedQuic, HandshakeError, HandshakeInfo, QuicTls};
 
@@ -207,7 +208,8 @@ impl Worker {
         let accepted = Instant::now();
         let endpoints = Endpoints::new(attempt.remote(), attempt.local());
         let mut info = HandshakeInfo::default();
-        let settings = (&*generation.tls, &generation.limits);
+        let limits = BudgetLimits::for_quic(&generation.limits, &generation.timeouts, accepted);
+        let settings = (&*generation.tls, limits);
         let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut info);
         let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;
         let EstablishedQuic { transport, handshake, identity } = handshake

@@ -117,6 +117,22 @@ fn with_one_slot(queue: usize) -> TestProxy {
 }
 
 #[test]
+fn clients_that_disconnect_while_queued_cost_no_signature() {
+    let proxy = with_one_slot(5);
+    let slow = proxy.connect_in_background("slow.example");
+    proxy.wait_for_signatures(1);
+    let impatient: Vec<_> = (0..3).map(|_| Client::new(&proxy).hello("a.example")).collect();
+    proxy.wait_for_metric("hsm_proxy_signing_queue 3\n");
+    drop(impatient);
+    let patient = proxy.connect_in_background("a.example");
+    proxy.wait_for_metric("hsm_proxy_signing_queue 4\n");
+    proxy.release();
+    slow.join().unwrap().unwrap();
+    patient.join().unwrap().unwrap();
+    assert_eq!(proxy.signatures(), 2);
+}
+
+#[test]
 fn ticket_of_another_site_does_not_bypass_the_queue() {
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let proxy = with_one_slot(5);

@@ -35,7 +35,8 @@ pub(crate) enum HandshakeError {
     Lookup(LookupError),
     /// The site has too many handshakes waiting for signatures.
     #[error(
-        "limits.signature-queue is reached: too many of the site's handshakes wait for signatures"
+        "limits.signature-queue is reached, or the wait would exceed timeouts.handshake: too many \
+         of the site's handshakes wait for signatures"
     )]
     SigningBudget,
     /// No engine signed.

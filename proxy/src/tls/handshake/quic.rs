@@ -18,10 +18,10 @@ use super::established::reverify_client;
 use super::{
     HandshakeError, HandshakeInfo, Handshaker, Selection, server_names, signing_error, will_resume,
 };
-use crate::config::Limits;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
 use crate::quic::{Attempt, Transport};
+use crate::signing::BudgetLimits;
 use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
 use crate::tls::{Tls, TransportKind};
@@ -86,7 +86,7 @@ impl Handshaker {
         &self,
         attempt: Attempt,
         QuicTls { factory, mut request }: QuicTls,
-        (tls, limits): (&Tls, &Limits),
+        (tls, limits): (&Tls, BudgetLimits),
         info: &mut HandshakeInfo,
     ) -> Result<EstablishedQuic, HandshakeError> {
         let mut step = Step::First(attempt);
@@ -140,7 +140,7 @@ impl Handshaker {
         &self,
         ConfigRequest { accepted, records, reply }: ConfigRequest,
         tls: &'a Tls,
-        limits: &Limits,
+        limits: BudgetLimits,
         info: &mut HandshakeInfo,
     ) -> Result<Admitted<'a>, HandshakeError> {
         let hello = accepted.client_hello();
