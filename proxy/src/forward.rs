@@ -73,6 +73,9 @@ use recorder::Recorder;
 use reload::{ReloadStatus, ReloadTracker, Settings, SettingsSource};
 use tunnel::Tunnel;
 
+/// hyper's default limit on the number of headers in a request.
+const HYPER_MAX_HEADERS: usize = 100;
+
 /// Maximum size of the HTTP/1 read and write buffers. Together with the header size limit, it
 /// bounds a connection's memory.
 const HTTP1_BUFFER_SIZE: usize = 128 * 1024;
@@ -234,9 +237,12 @@ impl Forwarder {
         let mut http1 = Http1Builder::new();
         http1
             .half_close(false) // a client that has closed its connection no longer wants a response
-            .max_headers(limits.headers)
             .max_header_size(limits.header_bytes)
             .max_buf_size(max_line_len);
+        // With any explicit limit, hyper allocates its header array for each request.
+        if limits.headers != HYPER_MAX_HEADERS {
+            http1.max_headers(limits.headers);
+        }
 
         let upstreams = Upstreams::new(limits, timeouts);
         let spools = SpoolStorage::new(limits, &SpoolUsage::default());

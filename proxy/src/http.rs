@@ -8,4 +8,5 @@ pub(crate) mod headers;
 pub(crate) mod path;
 pub(crate) mod policy;
 pub(crate) mod respond;
+pub(crate) mod upstream_error;
 pub(crate) mod variables;

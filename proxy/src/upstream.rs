@@ -5,6 +5,7 @@
 //! servers, which consists of a few atomics.
 
 mod balance;
+mod body;
 mod budget;
 mod checks;
 mod connect;
@@ -14,9 +15,11 @@ mod group;
 mod groups;
 mod head;
 mod health;
+mod http1;
 mod lease;
 mod login;
 mod metrics;
+mod no_response;
 mod pool;
 mod probe;
 mod resolve;
@@ -32,8 +35,8 @@ use std::time::Duration;
 
 use http::Response;
 use http::uri::PathAndQuery;
-use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http1::Builder as Http1Builder;
+use hyper::client::conn::http2;
 use hyper_util::rt::TokioTimer;
 
 use crate::config::{Limits, Timeouts};
@@ -41,6 +44,7 @@ use crate::http::respond::ForwardError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
 
+pub(crate) use body::UpstreamBody;
 pub(crate) use checks::check_health;
 pub(crate) use connect::connect_to;
 pub(crate) use executor::Executor;
@@ -94,10 +98,10 @@ pub(crate) struct Upstreams {
 }
 
 struct Settings {
-    http1: http1::Builder,
+    http1: Rc<Http1Builder>,
     /// For servers that need header names in their original case. Names from HTTP/2, which are all
     /// lower-case, are written in title case, like `Content-Type`.
-    http1_preserving_case: http1::Builder,
+    http1_preserving_case: Rc<Http1Builder>,
     http2: http2::Builder<Executor>,
     connect: Duration,
     response: Duration,
@@ -108,7 +112,7 @@ struct Settings {
 
 impl Settings {
     fn new(limits: &Limits, timeouts: &Timeouts) -> Self {
-        let mut http1 = http1::Builder::new();
+        let mut http1 = Http1Builder::new();
         http1.max_headers(MAX_HEADERS).max_buf_size(BUFFER_SIZE);
         let mut http1_preserving_case = http1.clone();
         http1_preserving_case.preserve_header_case(true).title_case_headers(true);
@@ -122,8 +126,8 @@ impl Settings {
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT);
         Self {
-            http1,
-            http1_preserving_case,
+            http1: Rc::new(http1),
+            http1_preserving_case: Rc::new(http1_preserving_case),
             http2,
             connect: timeouts.upstream_connect,
             response: timeouts.upstream_response,
@@ -144,7 +148,7 @@ struct Group {
 }
 
 /// The head of an upstream's response, and the connection over which its body will arrive.
-pub(crate) type UpstreamResponse = (Response<Incoming>, Lease);
+pub(crate) type UpstreamResponse = (Response<UpstreamBody>, Lease);
 
 impl Upstreams {
     /// Creates the worker's upstreams, without any connections.

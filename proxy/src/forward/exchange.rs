@@ -50,7 +50,7 @@ pub(super) async fn exchange(
     let version = request.version();
     let mut stall = client.forwarder.timeouts.stall;
     let result = match client.role {
-        Role::Forward => forward(&client, request, &mut record, &mut stall).await,
+        Role::Forward => forward(&client, split(request), &mut record, &mut stall).await,
         Role::Redirect { port } => redirect(&client, port, request, &mut record),
     };
     let mut response = result.unwrap_or_else(|failure| {
@@ -72,6 +72,12 @@ pub(super) async fn exchange(
         body = body.prefetch().await;
     }
     Ok(Response::from_parts(head, body))
+}
+
+/// Boxes the head, because each future that it passes through would otherwise hold copies of it.
+fn split(request: Request<ClientBody>) -> (Box<Parts>, ClientBody) {
+    let (head, body) = request.into_parts();
+    (Box::new(head), body)
 }
 
 /// Records a request that the client cancelled before it was processed.
@@ -101,11 +107,11 @@ fn begin<B>(
 /// upstream's response. `stall` is set to the timeout of the site or route, if it has one.
 async fn forward(
     client: &Client,
-    request: Request<ClientBody>,
+    request: (Box<Parts>, ClientBody),
     record: &mut RequestRecord,
     stall: &mut Duration,
 ) -> Result<Response<Source>, ForwardError> {
-    let (mut parts, mut body) = request.into_parts();
+    let (mut parts, mut body) = request;
     headers::check_framing(&parts.headers)?;
     if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
         return Err(ForwardError::TooManyHeaders);
@@ -238,7 +244,7 @@ impl RequestContext<'_> {
 async fn route_request(
     context: &RequestContext<'_>,
     path: Result<PathAction, ForwardError>,
-    mut parts: Parts,
+    mut parts: Box<Parts>,
     body: ClientBody,
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
@@ -352,7 +358,7 @@ fn log_failure(client: &Client, failure: ForwardError) -> ForwardError {
 async fn to_upstream(
     context: &RequestContext<'_>,
     upstream: &Arc<ServerGroup>,
-    mut parts: Parts,
+    mut parts: Box<Parts>,
     mut body: ClientBody,
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
@@ -392,13 +398,13 @@ async fn to_upstream(
     if let Some(host) = upstream.host() {
         parts.headers.insert(HOST, host.0.clone());
     }
-    parts.uri = origin_form(parts.uri);
+    parts.uri = origin_form(std::mem::take(&mut parts.uri));
     parts.version = Version::HTTP_11;
 
     let timeout = policy.response_timeout(timeouts);
     let outgoing = if body.is_end_stream() {
         Outgoing {
-            request: Request::from_parts(parts, RequestBody::empty()),
+            request: Box::new(Request::from_parts(*parts, RequestBody::empty())),
             progress: None,
             continue_gate: None,
             timeout,
@@ -408,7 +414,7 @@ async fn to_upstream(
         let (body, progress) =
             RequestBody::streaming(body, stall, context.body_limit(), continue_gate.clone());
         Outgoing {
-            request: Request::from_parts(parts, body),
+            request: Box::new(Request::from_parts(*parts, body)),
             progress: Some(progress),
             continue_gate,
             timeout,
@@ -463,7 +469,7 @@ fn from_upstream(
         headers::prepare_response(response.headers_mut(), length, switched)
     };
     let length = prepared.inspect_err(|failure| lease.log_failure(failure))?;
-    if client.connection.protocol == Protocol::Http2 {
+    if client.connection.protocol == Protocol::Http2 && response.body().headers_share_buffer() {
         headers::detach(response.headers_mut());
     }
     if response.version() == Version::HTTP_2 {

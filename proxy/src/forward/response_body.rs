@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 
 use super::Forwarder;
@@ -19,7 +19,8 @@ use super::recorder::RequestRecord;
 use crate::files::{FileBody, FileStream};
 use crate::http::body::{AbortReason, BodyError, StallTimer};
 use crate::http::compression::{CompressorSlot, Encoder};
-use crate::upstream::{Interruption, Lease};
+use crate::http::upstream_error::UpstreamError;
+use crate::upstream::{Interruption, Lease, UpstreamBody};
 use compressed::Compressed;
 
 /// How long the head of an error response may wait for the first chunk of its body.
@@ -28,7 +29,7 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The body of a response to a client. The request counts as in flight until this is dropped.
 pub(crate) struct ResponseBody {
     source: Source,
-    /// The first frame or error, if it was prefetched.
+    /// The next frame or error, if it was prefetched or deferred.
     first: Option<Box<Result<Frame<Bytes>, BodyError>>>,
     stall: StallTimer,
     _in_flight: InFlight,
@@ -41,7 +42,7 @@ pub(crate) enum Source {
     Local(Option<Bytes>),
     /// A body that is streamed from an upstream.
     Upstream {
-        incoming: Incoming,
+        incoming: UpstreamBody,
         /// Returned to the pool at the end of the body. If it is dropped earlier, the upstream
         /// connection is closed. This happens when the client has disconnected or the upstream has
         /// failed.
@@ -76,7 +77,7 @@ impl Source {
     }
 
     /// A body that is streamed over the leased connection.
-    pub(crate) fn upstream(incoming: Incoming, lease: Lease) -> Self {
+    pub(crate) fn upstream(incoming: UpstreamBody, lease: Lease) -> Self {
         if incoming.is_end_stream() {
             lease.finish();
             return Self::Local(None);
@@ -163,7 +164,7 @@ impl Source {
                         }
                     }
                 }
-                Poll::Ready(frame.map(|frame| frame.map_err(BodyError::from)))
+                Poll::Ready(frame.and_then(Result::ok).map(Ok))
             }
             Poll::Pending => {
                 ready!(stall.poll_stalled(cx));
@@ -175,7 +176,7 @@ impl Source {
     /// Handles an upstream connection that failed or stalled. Returns the item that ends the body.
     fn abort(
         &mut self,
-        error: Option<hyper::Error>,
+        error: Option<UpstreamError>,
         stall: &StallTimer,
     ) -> Option<Result<Frame<Bytes>, BodyError>> {
         let Self::Upstream { incoming, lease, remaining } = self else { return None };
@@ -287,6 +288,10 @@ impl Body for ResponseBody {
                 *source = Source::Local(None);
                 return Poll::Ready(Some(Ok(Frame::trailers(unavailable(*abort_reason)))));
             }
+            // The error aborts the response, so let the client's connection flush first.
+            *first = frame.map(Box::new);
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
         if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
             record.add_sent(data.len());

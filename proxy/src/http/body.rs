@@ -11,6 +11,7 @@ pub(crate) use gate::ContinueGate;
 pub(crate) use request::{Progress, RequestBody};
 pub(crate) use stall::StallTimer;
 
+use super::upstream_error::UpstreamError;
 use crate::labels::labels;
 
 /// Why a body failed. The receiver sees an aborted connection or stream, never a truncated body
@@ -24,7 +25,7 @@ pub(crate) enum BodyError {
     #[error("the body is no longer needed")]
     Unwanted,
     #[error("the response was aborted")]
-    Broken { abort_reason: AbortReason, is_grpc: bool, source: Option<hyper::Error> },
+    Broken { abort_reason: AbortReason, is_grpc: bool, source: Option<UpstreamError> },
     #[error("the response can't be compressed: {0}")]
     Compression(std::io::Error),
     #[error("the body's file can't be read: {0}")]

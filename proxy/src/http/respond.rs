@@ -103,7 +103,7 @@ pub(crate) enum ForwardError {
     #[error("a WebSocket was requested, but the upstream supports only HTTP/2")]
     NoUpgrade,
     #[error("the upstream's connection failed: {0}")]
-    UpstreamConnection(hyper::Error),
+    UpstreamConnection(super::upstream_error::UpstreamError),
 }
 
 impl ForwardError {

@@ -2,6 +2,7 @@
 
 use std::cell::{Ref, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
@@ -21,7 +22,7 @@ pub(crate) struct UpstreamRecord {
 /// The server and timings of one upstream attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct UpstreamAttempt {
-    pub(crate) url: UpstreamUrl,
+    pub(crate) url: Arc<UpstreamUrl>,
     started_at: Instant,
     /// The response status, or `None` if there was no response.
     pub(crate) status: Option<u16>,
@@ -49,9 +50,9 @@ impl UpstreamRecord {
     }
 
     /// Records that the request goes to this server.
-    pub(crate) fn begin(&self, url: &UpstreamUrl) {
+    pub(crate) fn begin(&self, url: &Arc<UpstreamUrl>) {
         if self.is_recording {
-            let url = url.clone();
+            let url = Arc::clone(url);
             let started_at = Instant::now();
             let attempt = UpstreamAttempt {
                 url,

@@ -1,5 +1,6 @@
 //! Active health checks, which one worker runs at fixed intervals on behalf of all.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use super::send::adapt_request;
 use crate::config::{HealthCheck, Limits, Timeouts, UpstreamAddress};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
+use crate::http::upstream_error::UpstreamError;
 
 /// How a server is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +45,7 @@ enum CheckError {
     #[error(transparent)]
     ForwardError(#[from] ForwardError),
     #[error("its connection failed: {0}")]
-    ConnectionFailed(hyper::Error),
+    ConnectionFailed(UpstreamError),
 }
 
 /// Runs health checks until the returned set is dropped. Only one worker may call this.
@@ -53,18 +55,18 @@ pub(crate) fn check_health(
     timeouts: &Timeouts,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    let settings = Arc::new(Settings::new(limits, timeouts));
+    let settings = Rc::new(Settings::new(limits, timeouts));
     for (name, server) in upstreams.servers() {
         if let Some(check) = server.options.check.clone() {
             let name = name.into();
             let server = Arc::clone(server);
-            tasks.spawn_local(monitor(name, server, check, Arc::clone(&settings)));
+            tasks.spawn_local(monitor(name, server, check, Rc::clone(&settings)));
         }
     }
     tasks
 }
 
-async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings: Arc<Settings>) {
+async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings: Rc<Settings>) {
     let addresses = AddressCache::new(server.options.resolve_interval);
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -120,9 +122,9 @@ async fn probe(
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     adapt_request(&mut request, &connection, server.url.scheme(), None)?;
     let response = connection
-        .send(request)
+        .send(Box::new(request))
         .await
-        .map_err(|error| CheckError::ConnectionFailed(error.into_error()))?;
+        .map_err(|error| CheckError::ConnectionFailed(error.error))?;
     let status = response.status();
     let is_healthy = match check.status {
         Some(expected) => status == expected,

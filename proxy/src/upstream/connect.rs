@@ -4,10 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Request, StatusCode};
-use hyper::client::conn::{http1, http2};
+use http::{Request, Response};
+use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
 use keycore_client::eyeballs;
 use tokio::io::AsyncWriteExt;
@@ -18,10 +19,12 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use super::Settings;
+use super::body::UpstreamBody;
 use super::group::Server;
+use super::http1::Http1;
 use super::login::Login;
+use super::no_response::NoResponse;
 use super::resolve::AddressCache;
-use super::send::SendResult;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::config::{UpstreamAddress, UpstreamScheme};
 use crate::http::body::RequestBody;
@@ -41,11 +44,11 @@ pub(super) struct Connection {
     inner: Rc<Inner>,
 }
 
-/// hyper's handle for sending requests.
+/// The handle for sending requests.
 enum Sender {
-    Http1(http1::SendRequest<RequestBody>, ExchangeTracker),
+    Http1(Http1),
     /// Each request has a clone of it, since HTTP/2 can handle many at once.
-    Http2(http2::SendRequest<RequestBody>),
+    Http2(Box<http2::SendRequest<RequestBody>>),
 }
 
 /// State shared by all handles of a connection. Dropping it closes the connection.
@@ -95,35 +98,29 @@ impl Connection {
         if is_http2 {
             stream.enable_keepalive();
         }
-        let tracker = ExchangeTracker::default();
-        let io = TokioIo::new(Resettable::new(stream, tracker.clone()));
-        let url = server.url.clone();
+        let url = Arc::clone(&server.url);
+        let log = move |result: hyper::Result<()>| {
+            if let Err(error) = result {
+                debug!(upstream = %url, %error, "upstream connection ended");
+            }
+        };
         let (sender, task) = if is_http2 {
             if only_http1 {
                 return Err(ForwardError::NoUpgrade);
             }
+            let handshake = settings
+                .http2
+                .handshake(TokioIo::new(Resettable::new(stream, ExchangeTracker::default())))
+                .await;
             let (sender, http) =
-                settings.http2.handshake(io).await.map_err(ForwardError::UpstreamConnection)?;
-            let task = spawn_local(async move {
-                if let Err(error) = http.await {
-                    debug!(upstream = %url, %error, "upstream connection ended");
-                }
-            });
-            (Sender::Http2(sender), task)
+                handshake.map_err(|error| ForwardError::UpstreamConnection(error.into()))?;
+            (Sender::Http2(Box::new(sender)), spawn_local(async move { log(http.await) }))
         } else {
-            let http1 = if server.options.keeps_header_case {
-                &settings.http1_preserving_case
-            } else {
-                &settings.http1
-            };
-            let (sender, http) =
-                http1.handshake(io).await.map_err(ForwardError::UpstreamConnection)?;
-            let task = spawn_local(async move {
-                if let Err(error) = http.with_upgrades().await {
-                    debug!(upstream = %url, %error, "upstream connection ended");
-                }
-            });
-            (Sender::Http1(sender, tracker), task)
+            let keeps_case = server.options.keeps_header_case;
+            let builder =
+                if keeps_case { &settings.http1_preserving_case } else { &settings.http1 };
+            let (sender, http) = Http1::new(stream, Rc::clone(builder), keeps_case);
+            (Sender::Http1(sender), spawn_local(async move { log(http.await) }))
         };
         let last_used = Cell::new(Instant::now());
         let client = client.filter(|_| server.options.sends_proxy_header).map(Rc::downgrade);
@@ -142,7 +139,7 @@ impl Connection {
 
     pub(super) fn is_closed(&self) -> bool {
         match &self.sender {
-            Sender::Http1(sender, _) => sender.is_closed(),
+            Sender::Http1(sender) => sender.is_closed(),
             Sender::Http2(sender) => sender.is_closed(),
         }
     }
@@ -150,7 +147,7 @@ impl Connection {
     /// Whether the connection can take a request now.
     pub(super) fn is_ready(&self) -> bool {
         match &self.sender {
-            Sender::Http1(sender, _) => sender.is_ready(),
+            Sender::Http1(sender) => sender.is_ready(),
             Sender::Http2(sender) => {
                 sender.is_ready()
                     && self.streams() < MAX_STREAMS as usize
@@ -198,13 +195,9 @@ impl Connection {
         self.inner.is_retired.set(true);
     }
 
-    /// Returns the beginning of the last response after the connection was closed. Empty for
-    /// HTTP/2.
-    pub(super) fn last_head(&self) -> Vec<u8> {
-        match &self.sender {
-            Sender::Http1(_, tracker) => tracker.last_head(),
-            Sender::Http2(_) => Vec::new(),
-        }
+    /// Whether [`Self::send`] would return this request after a failure, if it is repeatable.
+    pub(super) fn keeps(&self, request: &Request<RequestBody>) -> bool {
+        matches!(&self.sender, Sender::Http1(sender) if sender.sends_directly(request))
     }
 
     /// Whether the connection uses HTTP/2.
@@ -239,27 +232,23 @@ impl Connection {
     /// Sends a request, which must be [framed](super::framing) for the connection's version of
     /// HTTP. An HTTP/1 connection is reset if it is dropped before
     /// [`Self::request_done`] was called.
-    pub(super) async fn send(&mut self, request: Request<RequestBody>) -> SendResult {
+    pub(super) async fn send(
+        &mut self,
+        request: Box<Request<RequestBody>>,
+    ) -> Result<Response<UpstreamBody>, NoResponse> {
         match &mut self.sender {
-            Sender::Http1(sender, tracker) => {
-                tracker.begin();
-                let sent = sender.try_send_request(request).await;
-                if matches!(
-                    &sent,
-                    Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS
-                ) {
-                    tracker.end();
-                }
-                sent
+            Sender::Http1(sender) => sender.send(request).await,
+            Sender::Http2(sender) => {
+                let response = Box::pin(sender.try_send_request(*request));
+                Ok(response.await?.map(UpstreamBody::Hyper))
             }
-            Sender::Http2(sender) => sender.try_send_request(request).await,
         }
     }
 
     /// Records that the response was read completely.
     pub(super) fn request_done(&self) {
-        if let Sender::Http1(_, tracker) = &self.sender {
-            tracker.end();
+        if let Sender::Http1(sender) = &self.sender {
+            sender.request_done();
         }
     }
 }

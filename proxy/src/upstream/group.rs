@@ -45,7 +45,7 @@ pub(super) struct Member {
 pub(super) struct Server {
     /// Unique among the servers of this process.
     pub(super) id: u64,
-    pub(super) url: UpstreamUrl,
+    pub(super) url: Arc<UpstreamUrl>,
     pub(super) health: Health,
     pub(super) options: Options,
     /// Counts incomplete responses. Survives a reload as long as the URL stays the same.
@@ -165,7 +165,7 @@ impl ServerGroup {
                 .into_iter()
                 .flat_map(|previous| &previous.members)
                 .map(|member| &member.server);
-            let existing = existing.find(|server| server.url == *url);
+            let existing = existing.find(|server| *server.url == *url);
             let is_same = |server: &&Arc<Server>| {
                 server.tls.as_ref() == tls && server.policy == policy && server.options == options
             };
@@ -260,7 +260,7 @@ impl Server {
         let health = Health::new(policy.clone());
         Self {
             id,
-            url,
+            url: Arc::new(url),
             health,
             options,
             aborted: Arc::default(),

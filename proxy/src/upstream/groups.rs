@@ -54,7 +54,7 @@ impl ServerGroups {
 
     /// Returns the upstream, URL and state of each server, in no particular order.
     pub(crate) fn states(&self) -> impl Iterator<Item = (&str, &UpstreamUrl, ServerState)> {
-        self.servers().map(|(name, server)| (name, &server.url, server.health.state()))
+        self.servers().map(|(name, server)| (name, &*server.url, server.health.state()))
     }
 
     /// Whether any server needs header names in their original case.

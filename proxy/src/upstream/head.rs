@@ -1,4 +1,4 @@
-//! Explains what is wrong with a response that hyper refused.
+//! Explains what is wrong with an invalid response.
 
 const NOT_HTTP: &str = "its response head is not HTTP";
 

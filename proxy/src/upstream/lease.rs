@@ -11,6 +11,7 @@ use super::connect::Connection;
 use super::pool::InFlight;
 use crate::http::body::{AbortReason, ContinueGate, Progress};
 use crate::http::respond::ForwardError;
+use crate::http::upstream_error::UpstreamError;
 
 /// An upstream connection while a request uses it. [`Lease::finish`] returns it to the pool;
 /// dropping the lease closes it.
@@ -156,11 +157,11 @@ pub(crate) enum Interruption<'a> {
     /// No data arrived for this long.
     Stalled(Duration),
     /// The connection or the stream was closed.
-    Closed(&'a hyper::Error),
+    Closed(&'a UpstreamError),
 }
 
 /// Returns the innermost cause of an error.
-fn cause(error: &hyper::Error) -> String {
+fn cause(error: &UpstreamError) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {
         cause = source;
@@ -169,7 +170,7 @@ fn cause(error: &hyper::Error) -> String {
 }
 
 /// Whether TCP was closed without a TLS `close_notify`.
-fn is_unclean_end(error: &hyper::Error) -> bool {
+fn is_unclean_end(error: &UpstreamError) -> bool {
     let mut cause: Option<&dyn std::error::Error> = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>() {

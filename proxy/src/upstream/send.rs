@@ -1,34 +1,33 @@
 //! Sends a request to one server, and retries it on a new connection if that is safe.
 
-use std::error::Error;
 use std::future::Future;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
 use http::header::{CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE};
-use http::{
-    Extensions, HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
-};
-use hyper::body::{Body, Incoming};
-use hyper::client::conn::TrySendError;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Body;
 use tokio::time::{Instant, sleep};
 
 use super::connect::Connection;
 use super::lease::{BodyEnd, Lease};
 use super::login::Credentials;
+use super::no_response::{NoResponse, is_repeatable};
 use super::pool::{InFlight, Pool};
-use super::{Settings, UpstreamResponse, framing, head};
+use super::{Settings, UpstreamBody, UpstreamResponse, framing};
 use crate::config::UpstreamScheme;
 use crate::http::body::{ContinueGate, Progress, RequestBody};
 use crate::http::headers;
 use crate::http::respond::ForwardError;
+use crate::http::upstream_error::UpstreamError;
 use crate::observe::traces::RequestTrace;
 use crate::peers::connection::ClientConnection;
 
 /// A request that is ready to be sent to an upstream.
 pub(crate) struct Outgoing {
-    pub(crate) request: Request<RequestBody>,
+    /// Boxed, because each future that it passes through would otherwise hold copies of it.
+    pub(crate) request: Box<Request<RequestBody>>,
     /// The progress of the request's body; `None` if it has none.
     pub(crate) progress: Option<Rc<Progress>>,
     /// Holds the body back while the client waits for `100 Continue`.
@@ -44,10 +43,6 @@ pub(super) struct SendError {
     /// idempotent.
     pub(super) retry: Option<Outgoing>,
 }
-
-/// The result of sending a request over a connection. An error contains the request if nothing of
-/// it was sent.
-pub(super) type SendResult = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 /// Sends a request to one server, on the most recently used idle connection or on a new one.
 ///
@@ -116,11 +111,8 @@ pub(super) async fn send(
             pool.record_credentials_sent(&connection, client);
         }
         let is_http2 = connection.is_http2();
-        let retry = if is_reused || can_fail_over || is_http2 {
-            RequestCopy::from_request(&request)
-        } else {
-            None
-        };
+        let needs_copy = (is_reused || can_fail_over || is_http2) && !connection.keeps(&request);
+        let copy = needs_copy.then(|| copy_for_retry(&request)).flatten();
         let mut lease = Lease::new(connection, in_flight, continue_gate.clone(), progress.clone());
         if let Some(continue_gate) = continue_gate.clone() {
             hyper::ext::on_informational(&mut request, move |response| {
@@ -129,9 +121,12 @@ pub(super) async fn send(
                 }
             });
         }
-        let sent = lease.connection().send(request);
         let response_timeout = timeout.unwrap_or(settings.response);
-        let mut error = match await_response(response_timeout, progress.as_deref(), sent).await {
+        let sent = {
+            let response = pin!(lease.connection().send(request));
+            await_response(response_timeout, progress.as_deref(), response).await
+        };
+        let error = match sent {
             Ok(Ok(response)) => {
                 if let Some(continue_gate) = &continue_gate {
                     continue_gate.on_response_head();
@@ -152,18 +147,12 @@ pub(super) async fn send(
                 return Err(SendError { failure: failed(failure), retry: None });
             }
         };
-        let head =
-            if error.error().is_parse() { lease.connection().last_head() } else { Vec::new() };
         in_flight = lease.release();
-        let wants_http1 = is_http2 && !only_http1 && wants_http1(error.error());
-        let may_retry =
-            wants_http1 || ((is_reused || can_fail_over) && closed_before_response(error.error()));
-        let unsent = match (error.take_message(), retry) {
-            (Some(unsent), _) => Some(unsent),
-            (None, Some(retry)) if may_retry => Some(retry.request()),
-            (None, _) => None,
-        };
-        let failure = failed(classify_error(error.into_error(), progress.as_deref(), &head));
+        let wants_http1 = is_http2 && !only_http1 && error.wants_http1();
+        let may_retry = wants_http1 || ((is_reused || can_fail_over) && error.is_closed());
+        let NoResponse { error, unsent, repeatable } = error;
+        let unsent = unsent.or(repeatable.or(copy).filter(|_| may_retry));
+        let failure = failed(classify_error(error, progress.as_deref()));
         if wants_http1 {
             pool.wants_http1.set(true);
         }
@@ -198,38 +187,18 @@ pub(super) fn adapt_request(
     framing::for_http2(request, scheme)
 }
 
-/// A copy of a request, for retrying it.
-struct RequestCopy {
-    method: Method,
-    uri: Uri,
-    headers: HeaderMap,
-    version: Version,
-    /// Holds the original case of the header names, if it is preserved.
-    extensions: Extensions,
-}
-
-impl RequestCopy {
-    /// Returns `None` if the request is not idempotent or has a body.
-    fn from_request(request: &Request<RequestBody>) -> Option<Self> {
-        let repeatable = request.method().is_idempotent() && request.body().is_empty();
-        repeatable.then(|| Self {
-            method: request.method().clone(),
-            uri: request.uri().clone(),
-            headers: request.headers().clone(),
-            version: request.version(),
-            extensions: request.extensions().clone(),
-        })
-    }
-
-    fn request(self) -> Request<RequestBody> {
-        let mut request = Request::new(RequestBody::empty());
-        *request.method_mut() = self.method;
-        *request.uri_mut() = self.uri;
-        *request.headers_mut() = self.headers;
-        *request.version_mut() = self.version;
-        *request.extensions_mut() = self.extensions;
-        request
-    }
+/// Copies a request for a retry. Returns `None` if it is not idempotent or has a body.
+fn copy_for_retry(request: &Request<RequestBody>) -> Option<Box<Request<RequestBody>>> {
+    is_repeatable(request).then(|| {
+        let mut copy = Box::new(Request::new(RequestBody::empty()));
+        *copy.method_mut() = request.method().clone();
+        *copy.uri_mut() = request.uri().clone();
+        *copy.headers_mut() = request.headers().clone();
+        *copy.version_mut() = request.version();
+        // They hold the original case of the header names, if it is preserved.
+        *copy.extensions_mut() = request.extensions().clone();
+        copy
+    })
 }
 
 /// Waits for the response head. The timeout restarts whenever the request body makes progress, and
@@ -237,9 +206,8 @@ impl RequestCopy {
 async fn await_response<F: Future>(
     limit: Duration,
     progress: Option<&Progress>,
-    response: F,
+    mut response: Pin<&mut F>,
 ) -> Result<F::Output, ForwardError> {
-    let mut response = pin!(response);
     let mut timer = pin!(sleep(limit));
     loop {
         tokio::select! {
@@ -257,24 +225,13 @@ async fn await_response<F: Future>(
     }
 }
 
-/// Whether the connection ended before any part of a response arrived.
-fn closed_before_response(error: &hyper::Error) -> bool {
-    !error.is_parse() && !error.is_user()
-}
-
-/// Whether an HTTP/2 server demands HTTP/1.1 for this request, as IIS does for Windows logins.
-fn wants_http1(error: &hyper::Error) -> bool {
-    let error = error.source().and_then(|source| source.downcast_ref::<h2::Error>());
-    error.and_then(h2::Error::reason) == Some(h2::Reason::HTTP_1_1_REQUIRED)
-}
-
 /// Whether a response shows that the rest of the request body is unwanted (RFC 9112, section 9.5).
-fn refuses_body(response: &Response<Incoming>) -> bool {
+fn refuses_body(response: &Response<UpstreamBody>) -> bool {
     !response.status().is_success() || headers::closes_connection(response.headers())
 }
 
 /// Updates the lease from the response head: content type, body framing and keep-alive timeout.
-fn apply_head(response: &Response<Incoming>, lease: &mut Lease, is_reused: bool) {
+fn apply_head(response: &Response<UpstreamBody>, lease: &mut Lease, is_reused: bool) {
     let headers = response.headers();
     if lease.connection().is_http2() {
         let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
@@ -307,19 +264,12 @@ fn parse_idle_limit(value: &HeaderValue) -> Option<Duration> {
     Some(timeout.saturating_sub(Duration::from_secs(1)).max(timeout / 2))
 }
 
-fn classify_error(error: hyper::Error, progress: Option<&Progress>, head: &[u8]) -> ForwardError {
-    if let Some(failure) = progress.and_then(Progress::failure) {
-        return failure;
+fn classify_error(error: UpstreamError, progress: Option<&Progress>) -> ForwardError {
+    match (progress.and_then(Progress::failure), error) {
+        (Some(failure), _) => failure,
+        (None, UpstreamError::Protocol(reason)) => ForwardError::UpstreamProtocol(reason),
+        (None, error) => ForwardError::UpstreamConnection(error),
     }
-    if error.is_parse_too_large() {
-        return ForwardError::UpstreamProtocol(
-            "its response head has more than 256 headers or 128 KiB",
-        );
-    }
-    if error.is_parse() {
-        return ForwardError::UpstreamProtocol(head::diagnose(head));
-    }
-    ForwardError::UpstreamConnection(error)
 }
 
 #[cfg(test)]

@@ -172,6 +172,11 @@ impl Resettable {
         }
     }
 
+    /// Returns the stream, for I/O that needs no record of the response's first bytes.
+    pub(super) fn inner(&mut self) -> &mut Stream {
+        &mut self.stream
+    }
+
     /// Handles the result of writing `length` bytes. A server may respond before it has read the
     /// whole request, for example with 413, and close the connection. Then the rest of the request
     /// is discarded and counts as written. Otherwise hyper would give up at the failed write and

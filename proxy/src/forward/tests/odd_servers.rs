@@ -59,7 +59,7 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
             let request =
                 http::Request::get("/").header("host", "example.org").body(RequestBody::empty());
             let outgoing = Outgoing {
-                request: request.unwrap(),
+                request: Box::new(request.unwrap()),
                 progress: None,
                 continue_gate: None,
                 timeout: None,

@@ -61,7 +61,7 @@ fn on_worker(test: impl Future<Output = ()>) {
 }
 
 fn start(group: &ServerGroup) -> Arc<Server> {
-    let settings = Arc::new(Settings::new(&Limits::default(), &Timeouts::default()));
+    let settings = Rc::new(Settings::new(&Limits::default(), &Timeouts::default()));
     let server = Arc::clone(&group.members[0].server);
     spawn_local(monitor(
         "a".into(),

@@ -1,0 +1,56 @@
+//! The body of an upstream's response.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use super::http1::DirectBody;
+use crate::http::upstream_error::UpstreamError;
+
+/// The body of an upstream's response.
+pub(crate) enum UpstreamBody {
+    /// Read from the socket by the task that polls it.
+    Direct(DirectBody),
+    /// Read by the task of hyper's connection.
+    Hyper(Incoming),
+}
+
+impl UpstreamBody {
+    /// Whether the response's header values refer to the connection's read buffer.
+    pub(crate) fn headers_share_buffer(&self) -> bool {
+        matches!(self, Self::Hyper(_))
+    }
+}
+
+impl Body for UpstreamBody {
+    type Data = Bytes;
+    type Error = UpstreamError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, UpstreamError>>> {
+        match self.get_mut() {
+            Self::Direct(body) => body.poll_frame(cx).map(Result::transpose),
+            Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(UpstreamError::from),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Direct(body) => body.is_complete(),
+            Self::Hyper(body) => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Direct(body) => {
+                body.remaining().map_or_else(SizeHint::default, SizeHint::with_exact)
+            }
+            Self::Hyper(body) => body.size_hint(),
+        }
+    }
+}

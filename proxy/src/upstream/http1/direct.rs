@@ -1,0 +1,164 @@
+//! An exchange without a request body, whose I/O is done by the calling task.
+
+use std::cell::RefCell;
+use std::future::{Future, poll_fn};
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Bytes, BytesMut};
+use http::{Request, Response};
+use hyper::body::Frame;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use super::Shared;
+use super::decode::Decoder;
+use super::head::{self, Head, HeadReader};
+use crate::http::body::RequestBody;
+use crate::http::headers;
+use crate::http::upstream_error::UpstreamError;
+use crate::upstream::BUFFER_SIZE;
+use crate::upstream::body::UpstreamBody;
+
+/// The size of a read for the head, and the smallest read for a body.
+const MIN_READ_SIZE: usize = 8 * 1024;
+
+/// Sends a request, and reads the head of its final response.
+pub(super) async fn exchange(
+    shared: &Rc<RefCell<Shared>>,
+    request: &Request<RequestBody>,
+) -> Result<Response<UpstreamBody>, UpstreamError> {
+    let mut unsent = head::encode(request);
+    let mut is_sent = false;
+    let mut reader = HeadReader::new(request.method());
+    let closes = headers::closes_connection(request.headers());
+    poll_fn(|cx| {
+        let mut state = shared.borrow_mut();
+        let mut stream = Pin::new(state.stream()?);
+        let mut write_error = None;
+        if !is_sent {
+            // A server may respond to a part of the head, for example with 431, and then close.
+            write_error = ready!(poll_send(stream.as_mut(), cx, &mut unsent)).err();
+            is_sent = true;
+        }
+        loop {
+            // A buffer on the stack is in the processor's cache, unlike one for each connection.
+            let mut space = [MaybeUninit::uninit(); MIN_READ_SIZE];
+            let mut read = ReadBuf::uninit(&mut space);
+            let polled = stream.as_mut().poll_read(cx, &mut read);
+            if read.filled().is_empty() {
+                if let Some(error) = write_error {
+                    return Poll::Ready(Err(error.into()));
+                }
+                ready!(polled)?;
+                return Poll::Ready(Err(UpstreamError::Closed));
+            }
+            if let Some((Head { response, decoder, is_keep_alive }, buffer)) =
+                reader.push(read.filled())?
+            {
+                drop(state);
+                let is_reusable = is_keep_alive && !closes && write_error.is_none();
+                let body = DirectBody::new(Rc::clone(shared), decoder, buffer, is_reusable);
+                return Poll::Ready(Ok(response.map(|()| UpstreamBody::Direct(body))));
+            }
+        }
+    })
+    .await
+}
+
+/// Writes and flushes `unsent`, and releases its memory.
+fn poll_send(
+    mut stream: Pin<&mut impl AsyncWrite>,
+    cx: &mut Context<'_>,
+    unsent: &mut Vec<u8>,
+) -> Poll<io::Result<()>> {
+    while !unsent.is_empty() {
+        match ready!(stream.as_mut().poll_write(cx, unsent))? {
+            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            written => *unsent = unsent[written..].to_vec(),
+        }
+    }
+    stream.poll_flush(cx)
+}
+
+/// A response body that is read from the socket when it is polled.
+pub(crate) struct DirectBody {
+    /// `None` once the body is complete, because the connection may then serve another request.
+    connection: Option<Rc<RefCell<Shared>>>,
+    decoder: Decoder,
+    /// Bytes that were read and are not decoded yet.
+    buffer: BytesMut,
+    /// Grows while reads fill the buffer, so that a slow stream holds little memory.
+    read_size: u32,
+    is_reusable: bool,
+}
+
+impl DirectBody {
+    fn new(
+        connection: Rc<RefCell<Shared>>,
+        decoder: Decoder,
+        buffer: BytesMut,
+        is_reusable: bool,
+    ) -> Self {
+        let read_size = decoder.remaining().unwrap_or(0).saturating_add(1);
+        let read_size = read_size.clamp(MIN_READ_SIZE as u64, BUFFER_SIZE as u64) as u32;
+        let connection = Some(connection);
+        let mut body = Self { connection, decoder, buffer, read_size, is_reusable };
+        body.release_if_complete();
+        body
+    }
+
+    pub(in crate::upstream) fn is_complete(&self) -> bool {
+        self.decoder.is_complete()
+    }
+
+    /// The number of bytes that are still to come, if the server has announced it.
+    pub(in crate::upstream) fn remaining(&self) -> Option<u64> {
+        self.decoder.remaining()
+    }
+
+    pub(in crate::upstream) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, UpstreamError>> {
+        loop {
+            let frame = self.decoder.decode(&mut self.buffer)?;
+            self.release_if_complete();
+            if frame.is_some() || self.is_complete() {
+                return Poll::Ready(Ok(frame));
+            }
+            if ready!(self.poll_fill(cx))? == 0 {
+                self.is_reusable = false;
+                self.decoder.on_end_of_stream()?;
+            }
+        }
+    }
+
+    /// Reads into the buffer, and returns the number of bytes.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<usize, UpstreamError>> {
+        let size = self.read_size as usize;
+        // Small frames share one allocation, since each keeps it alive.
+        if self.buffer.capacity() - self.buffer.len() < size / 4 {
+            self.buffer.reserve(size);
+        }
+        let space = self.buffer.capacity() - self.buffer.len();
+        let mut shared = self.connection.as_ref().ok_or(UpstreamError::Closed)?.borrow_mut();
+        let read = ready!(pin!(shared.stream()?.read_buf(&mut self.buffer)).poll(cx))?;
+        let next = match read {
+            _ if read == space => size * 2,
+            _ if read < size / 8 => size / 2,
+            _ => size,
+        };
+        self.read_size = next.clamp(MIN_READ_SIZE, BUFFER_SIZE) as u32;
+        Poll::Ready(Ok(read))
+    }
+
+    fn release_if_complete(&mut self) {
+        if let Some(connection) = self.connection.take_if(|_| self.decoder.is_complete()) {
+            // Bytes after the end of the body belong to no request.
+            connection.borrow_mut().finish(self.is_reusable && self.buffer.is_empty());
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Encodes request heads, and parses response heads (RFC 9112).
+
+use std::mem::MaybeUninit;
+
+use bytes::BytesMut;
+use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use hyper::ext::ReasonPhrase;
+
+use super::decode::Decoder;
+use crate::http::headers::{closes_connection, tokens};
+use crate::http::upstream_error::UpstreamError;
+use crate::upstream::head::diagnose;
+use crate::upstream::{BUFFER_SIZE, MAX_HEADERS};
+
+pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
+
+/// Encodes the head of a request without a body, whose target is in origin or asterisk form. The
+/// types of the `http` crate can't contain line breaks.
+pub(super) fn encode<B>(request: &Request<B>) -> Vec<u8> {
+    let uri = request.uri();
+    let mut head = Vec::with_capacity(512);
+    head.extend_from_slice(request.method().as_str().as_bytes());
+    head.push(b' ');
+    head.extend_from_slice(uri.path().as_bytes());
+    if let Some(query) = uri.query() {
+        head.push(b'?');
+        head.extend_from_slice(query.as_bytes());
+    }
+    head.extend_from_slice(b" HTTP/1.1\r\n");
+    for (name, value) in request.headers().iter().filter(|(name, _)| *name != TRANSFER_ENCODING) {
+        head.extend_from_slice(name.as_str().as_bytes());
+        head.extend_from_slice(b": ");
+        head.extend_from_slice(value.as_bytes());
+        head.extend_from_slice(b"\r\n");
+    }
+    head.extend_from_slice(b"\r\n");
+    head
+}
+
+/// The head of a final response.
+pub(super) struct Head {
+    pub(super) response: Response<()>,
+    pub(super) decoder: Decoder,
+    pub(super) is_keep_alive: bool,
+}
+
+/// Collects the bytes of a response until its head is complete. Skips interim responses.
+pub(super) struct HeadReader {
+    /// The start of a head that did not arrive in one read.
+    partial: Vec<u8>,
+    is_head_request: bool,
+}
+
+impl HeadReader {
+    pub(super) fn new(method: &Method) -> Self {
+        Self { partial: Vec::new(), is_head_request: method == Method::HEAD }
+    }
+
+    /// Adds bytes. Once the head is complete, returns it with the bytes that follow it.
+    pub(super) fn push(&mut self, new: &[u8]) -> Result<Option<(Head, BytesMut)>, UpstreamError> {
+        let before = self.partial.len();
+        let mut rest = new;
+        if before > 0 {
+            self.partial.extend_from_slice(new);
+            rest = &self.partial;
+        }
+        // Parsing after each read would take quadratic time.
+        if before == 0 || has_empty_line(&rest[before.saturating_sub(2)..]) {
+            while let Some((response, length)) = parse(rest)? {
+                rest = &rest[length..];
+                let status = response.status();
+                if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
+                    return Ok(Some((Head::new(response, self.is_head_request)?, rest.into())));
+                }
+            }
+        }
+        let unparsed = rest.len();
+        if unparsed >= BUFFER_SIZE {
+            return Err(UpstreamError::Protocol(TOO_LARGE));
+        }
+        if before == 0 {
+            self.partial = new[new.len() - unparsed..].to_vec();
+        } else {
+            self.partial.drain(..self.partial.len() - unparsed);
+        }
+        Ok(None)
+    }
+}
+
+impl Head {
+    /// Determines the length of the body (RFC 9112, section 6.3).
+    fn new(response: Response<()>, is_head_request: bool) -> Result<Self, UpstreamError> {
+        let headers = response.headers();
+        let status = response.status().as_u16();
+        let is_http10 = response.version() == Version::HTTP_10;
+        let decoder = if is_head_request || matches!(status, 101 | 204 | 304) {
+            Decoder::Length(0)
+        } else if let Some(coding) = headers.get_all(TRANSFER_ENCODING).iter().next_back() {
+            if is_http10 {
+                return Err(UpstreamError::Protocol("its HTTP/1.0 response has a transfer coding"));
+            }
+            let last = coding.to_str().unwrap_or_default().rsplit(',').next().unwrap_or_default();
+            if last.trim().eq_ignore_ascii_case("chunked") {
+                Decoder::ChunkSize
+            } else {
+                Decoder::UntilClosed
+            }
+        } else {
+            content_length(headers)?.map_or(Decoder::UntilClosed, Decoder::Length)
+        };
+        let asks_to_keep =
+            || tokens(headers, CONNECTION).any(|token| token.eq_ignore_ascii_case("keep-alive"));
+        let is_keep_alive =
+            status != 101 && !closes_connection(headers) && (!is_http10 || asks_to_keep());
+        Ok(Self { response, decoder, is_keep_alive })
+    }
+}
+
+/// Parses one head, and returns it with its length. `None` if it is incomplete.
+fn parse(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
+    let invalid = || UpstreamError::Protocol(diagnose(bytes));
+    let mut headers = [MaybeUninit::uninit(); MAX_HEADERS];
+    let mut parsed = httparse::Response::new(&mut []);
+    let parser = httparse::ParserConfig::default();
+    let length = match parser.parse_response_with_uninit_headers(&mut parsed, bytes, &mut headers) {
+        Ok(httparse::Status::Partial) => return Ok(None),
+        Ok(httparse::Status::Complete(length)) if length <= BUFFER_SIZE => length,
+        Ok(_) | Err(httparse::Error::TooManyHeaders) => {
+            return Err(UpstreamError::Protocol(TOO_LARGE));
+        }
+        Err(_) => return Err(invalid()),
+    };
+    let status = StatusCode::from_u16(parsed.code.unwrap_or(0)).map_err(|_| invalid())?;
+    let mut response = Response::new(());
+    *response.status_mut() = status;
+    if parsed.version != Some(1) {
+        *response.version_mut() = Version::HTTP_10;
+    }
+    *response.headers_mut() = header_map(parsed.headers).ok_or_else(invalid)?;
+    if parsed.reason != status.canonical_reason()
+        && let Ok(reason) = ReasonPhrase::try_from(parsed.reason.unwrap_or_default().as_bytes())
+    {
+        response.extensions_mut().insert(reason);
+    }
+    Ok(Some((response, length)))
+}
+
+/// Copies parsed headers. Returns `None` if one is invalid.
+pub(super) fn header_map(parsed: &[httparse::Header<'_>]) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::with_capacity(parsed.len());
+    for httparse::Header { name, value } in parsed {
+        let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
+        headers.append(name, HeaderValue::from_bytes(value).ok()?);
+    }
+    Some(headers)
+}
+
+/// Returns the value of `Content-Length`, which may be repeated (RFC 9110, section 8.6).
+fn content_length(headers: &HeaderMap) -> Result<Option<u64>, UpstreamError> {
+    let mut length = None;
+    for value in headers.get_all(CONTENT_LENGTH) {
+        for digits in value.to_str().unwrap_or_default().split(',').map(str::trim) {
+            let number = digits.parse().ok().filter(|_| !digits.starts_with('+'));
+            if number.is_none() || length.is_some_and(|length| Some(length) != number) {
+                return Err(UpstreamError::Protocol("its response has an invalid Content-Length"));
+            }
+            length = number;
+        }
+    }
+    Ok(length)
+}
+
+/// Whether these bytes contain an empty line that follows another line.
+pub(super) fn has_empty_line(bytes: &[u8]) -> bool {
+    memchr::memchr_iter(b'\n', bytes)
+        .any(|end| matches!(bytes[end + 1..], [b'\n', ..] | [b'\r', b'\n', ..]))
+}
