@@ -25,6 +25,7 @@ mod observe;
 mod outgoing;
 mod peers;
 mod process;
+mod public_random;
 mod quic;
 mod shutdown;
 mod signing;

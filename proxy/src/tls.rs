@@ -19,6 +19,7 @@ use rustls::{ServerConfig, SupportedCipherSuite};
 
 pub(crate) use tickets::TicketKeys;
 
+use crate::public_random::PublicRandom;
 use crate::signing;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites};
@@ -45,17 +46,16 @@ enum TransportKind {
 
 /// The configurations for sites with the same policy.
 struct Configs {
-    /// Picks the cipher suite by the order of [`SUITES`].
+    /// Picks the cipher suite by the server's order.
     server_order: Arc<ServerConfig>,
     /// The same configuration, but picks the cipher suite by the client's order.
     client_order: Arc<ServerConfig>,
 }
 
-/// Cipher suites, cheapest first on processors with AES and SHA-256 instructions. The TLS 1.3 key
-/// schedule takes about thirty HMACs. With SHA-384, which has no such instructions, they are a
-/// third of the proxy's cost for a handshake.
-static SUITES: [SupportedCipherSuite; 9] = [
-    sha256::TLS13_AES_128_GCM_SHA256,
+/// The cipher suites after `TLS13_AES_128_GCM_SHA256`, cheapest first on processors with AES and
+/// SHA-256 instructions. The TLS 1.3 key schedule takes about thirty HMACs. With SHA-384, which has
+/// no such instructions, they are a third of the proxy's cost for a handshake.
+static OTHER_SUITES: [SupportedCipherSuite; 8] = [
     cipher_suite::TLS13_AES_256_GCM_SHA384,
     cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
@@ -110,8 +110,11 @@ impl Configs {
         ticketer: Arc<dyn ProducesTickets>,
     ) -> Result<Self, rustls::Error> {
         // The key exchange groups begin with X25519MLKEM768 (feature `prefer-post-quantum`).
-        let provider =
-            CryptoProvider { cipher_suites: SUITES.to_vec(), ..aws_lc_rs::default_provider() };
+        let provider = CryptoProvider {
+            cipher_suites: [&[sha256::fastest_suite()], &OTHER_SUITES[..]].concat(),
+            secure_random: &PublicRandom,
+            ..aws_lc_rs::default_provider()
+        };
         let verifier = policy
             .client_certificates
             .as_ref()
@@ -151,7 +154,7 @@ impl Configs {
     }
 
     /// Returns the configuration for a client. A client that puts ChaCha20-Poly1305 first has no
-    /// AES instructions, so its own order is used. For all others, the order of [`SUITES`] is used.
+    /// AES instructions, so its own order is used. For all others, the server's order is used.
     fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         use rustls::CipherSuite::{
             TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,

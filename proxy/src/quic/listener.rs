@@ -11,7 +11,7 @@ use aws_lc_rs::hkdf;
 use quinn_proto::crypto::{self, HandshakeTokenKey, HmacKey};
 use quinn_proto::{
     ConnectionError, ConnectionId, DatagramEvent, EcnCodepoint, Endpoint, EndpointConfig, Incoming,
-    ServerConfig, TransportConfig, VarInt,
+    MtuDiscoveryConfig, ServerConfig, TransportConfig, VarInt,
 };
 use quinn_udp::RecvMeta;
 use tokio::io::Interest;
@@ -48,10 +48,17 @@ const IDLE_MARGIN: Duration = Duration::from_secs(10);
 /// Rate limit for stateless resets: the burst size, and the interval after that.
 const RESET_RATE: (u64, Duration) = (200, Duration::from_millis(5));
 
+/// Just over half the distance from 1,200 to 1,452 bytes. quinn then probes the largest size first,
+/// and 1,325 if that fails, instead of sending four probes on every path.
+const MIN_MTU_STEP: u16 = 127;
+
 /// Returns the QUIC transport settings for a configuration.
 pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<TransportConfig> {
+    let mut mtu_discovery = MtuDiscoveryConfig::default();
+    mtu_discovery.minimum_change(MIN_MTU_STEP);
     let mut settings = TransportConfig::default();
     settings
+        .mtu_discovery_config(Some(mtu_discovery))
         .max_concurrent_bidi_streams(limits.http2_streams.into())
         .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
         .max_idle_timeout(Some(

@@ -112,13 +112,12 @@ impl SigningBudget {
         site: &str,
         limits: BudgetLimits,
     ) -> Result<Slot, QueueFull> {
+        if let Some(slot) = self.try_acquire(site, limits) {
+            return Ok(slot);
+        }
         let receiver = {
             let mut slots = self.slots.borrow_mut();
-            slots.resize(self.share(limits.slots), self.share(limits.per_site));
             let site = slots.intern(site);
-            if slots.has_free_slot(&site) {
-                return Ok(slots.take(&self.slots, site));
-            }
             slots.enqueue(site, self.share(limits.waiting), limits.start_by)?
         };
         let _waiting = QueuedHandshake::begin(&self.metrics.signing_queue);
@@ -127,8 +126,9 @@ impl SigningBudget {
     }
 
     /// Acquires a slot if one is available without waiting.
-    pub(super) fn try_acquire(&self, site: &str) -> Option<Slot> {
+    pub(super) fn try_acquire(&self, site: &str, limits: BudgetLimits) -> Option<Slot> {
         let mut slots = self.slots.borrow_mut();
+        slots.resize(self.share(limits.slots), self.share(limits.per_site));
         let site = slots.intern(site);
         slots.has_free_slot(&site).then(|| slots.take(&self.slots, site))
     }
@@ -251,8 +251,7 @@ impl SiteQueue {
             self.waiting.retain(|waiter| !waiter.is_closed());
         }
         let length = self.waiting.len();
-        length < limit
-            && self.rate.time_for(length, now) <= start_by.saturating_duration_since(now)
+        length < limit && self.rate.time_for(length, now) <= start_by.saturating_duration_since(now)
     }
 }
 

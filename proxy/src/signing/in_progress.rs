@@ -43,7 +43,7 @@ pub(crate) struct Admission {
     /// The queue's key: the site's name, or the SNI name if that has its own certificate.
     site: Box<str>,
     limits: BudgetLimits,
-    /// The client offers a ticket, so most likely no signature is needed.
+    /// No slot was free, but the client offers a ticket, so most likely no signature is needed.
     resumes: bool,
     /// The signature has been requested. A handshake needs only one.
     signature_requested: Cell<bool>,
@@ -54,21 +54,23 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Creates the state for a handshake with `site`. If `resumes` is set, the handshake takes no
-    /// slot unless it turns out to need a signature.
+    /// Creates the state for a handshake with `site`, and takes a slot if one is free. Otherwise
+    /// `resumes` decides whether the handshake starts without one. It decrypts a ticket, which
+    /// rustls does again.
     pub(crate) fn new(
         budget: &Rc<SigningBudget>,
         site: &str,
         limits: BudgetLimits,
-        resumes: bool,
+        resumes: impl FnOnce() -> bool,
     ) -> Self {
+        let slot = budget.try_acquire(site, limits);
         Self {
             budget: Rc::clone(budget),
             site: site.into(),
             limits,
-            resumes,
+            resumes: slot.is_none() && resumes(),
             signature_requested: Cell::new(false),
-            slot: RefCell::new(None),
+            slot: RefCell::new(slot),
             refused: Cell::new(false),
         }
     }
@@ -139,7 +141,7 @@ impl InProgress {
         if admission.slot.borrow().is_some() {
             return true;
         }
-        let Some(slot) = admission.budget.try_acquire(&admission.site) else {
+        let Some(slot) = admission.budget.try_acquire(&admission.site, admission.limits) else {
             self.refuse();
             return false;
         };

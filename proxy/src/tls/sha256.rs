@@ -2,7 +2,10 @@
 //!
 //! A handshake computes about thirty single-block HMACs. For each, AWS-LC initializes, copies and
 //! zeroizes a context of more than a kilobyte, which takes longer than the hashing. The states of
-//! `hmac` and `sha2` are a tenth of that size, and are also zeroized.
+//! `hmac` and `sha2` are a tenth of that size, and are also zeroized. Without SHA
+//! instructions, hashing dominates, and AWS-LC's vectorized assembly is faster.
+
+use std::sync::LazyLock;
 
 use hmac::digest::CtOutput;
 use hmac::{Hmac, KeyInit, Mac};
@@ -16,8 +19,26 @@ use sha2::{Digest, Sha256};
 
 const HASH_LEN: usize = 32;
 
+/// The early secret of a handshake without a pre-shared key, which is a public constant.
+static EARLY_SECRET: LazyLock<HmacKey> = LazyLock::new(|| extract(None, &[0; HASH_LEN]));
+
+/// Returns the implementation of `TLS13_AES_128_GCM_SHA256` that is faster on this processor.
+pub(super) fn fastest_suite() -> SupportedCipherSuite {
+    #[cfg(target_arch = "x86_64")]
+    let has_sha_instructions = is_x86_feature_detected!("sha");
+    #[cfg(target_arch = "aarch64")]
+    let has_sha_instructions = std::arch::is_aarch64_feature_detected!("sha2");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let has_sha_instructions = false;
+    if has_sha_instructions {
+        TLS13_AES_128_GCM_SHA256
+    } else {
+        cipher_suite::TLS13_AES_128_GCM_SHA256
+    }
+}
+
 /// rustls's suite of this name, with the hash and HKDF providers of this module.
-pub(super) static TLS13_AES_128_GCM_SHA256: SupportedCipherSuite = {
+static TLS13_AES_128_GCM_SHA256: SupportedCipherSuite = {
     let SupportedCipherSuite::Tls13(base) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
         panic!("it is a suite of TLS 1.3");
     };
@@ -53,17 +74,20 @@ impl HmacKey {
     }
 }
 
+fn extract(salt: Option<&[u8]>, secret: &[u8]) -> HmacKey {
+    HmacKey::new(HmacKey::new(salt.unwrap_or(&[0; HASH_LEN])).sign([secret]).as_bytes())
+}
+
 struct Provider;
 
 /// RFC 5869.
 impl Hkdf for Provider {
     fn extract_from_zero_ikm(&self, salt: Option<&[u8]>) -> Box<dyn HkdfExpander> {
-        self.extract_from_secret(salt, &[0; HASH_LEN])
+        Box::new(salt.map_or_else(|| EARLY_SECRET.clone(), |_| extract(salt, &[0; HASH_LEN])))
     }
 
     fn extract_from_secret(&self, salt: Option<&[u8]>, secret: &[u8]) -> Box<dyn HkdfExpander> {
-        let extracted = HmacKey::new(salt.unwrap_or(&[0; HASH_LEN])).sign([secret]);
-        Box::new(HmacKey::new(extracted.as_bytes()))
+        Box::new(extract(salt, secret))
     }
 
     fn expander_for_okm(&self, okm: &OkmBlock) -> Box<dyn HkdfExpander> {

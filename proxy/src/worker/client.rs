@@ -286,10 +286,7 @@ impl Worker {
             }));
         }
         let limits = BudgetLimits::new(&generation.limits, &generation.timeouts, accepted);
-        self.handshaker
-            .accept(hello, &generation.tls, limits)
-            .await
-            .map(AfterHello::Accepted)
+        self.handshaker.accept(hello, &generation.tls, limits).await.map(AfterHello::Accepted)
     }
 
     fn handshake_failed(&self, client: SocketAddr, sni: Option<&str>, error: &HandshakeError) {

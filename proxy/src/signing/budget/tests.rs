@@ -47,11 +47,14 @@ async fn a_site_gets_its_share_and_no_more() {
     let limits = limits(8, 6, 4);
     let slots: Vec<_> =
         (0..3).map(|_| request(&budget, "a", limits).ok().unwrap().unwrap()).collect();
-    assert!(budget.try_acquire("a").is_none(), "this worker has three of the site's six slots");
+    assert!(
+        budget.try_acquire("a", limits).is_none(),
+        "this worker has three of the site's six slots"
+    );
     let other = request(&budget, "b", limits).ok().unwrap().unwrap();
-    assert!(budget.try_acquire("c").is_none(), "all four slots of this worker are in use");
+    assert!(budget.try_acquire("c", limits).is_none(), "all four slots of this worker are in use");
     drop(other);
-    assert!(budget.try_acquire("c").is_some());
+    assert!(budget.try_acquire("c", limits).is_some());
     drop(slots);
     assert!(budget.slots.borrow().sites.is_empty(), "no site state remains");
 }
@@ -80,9 +83,7 @@ async fn sites_are_served_round_robin_during_a_flood() {
     assert!(flood.iter_mut().all(|waiting| poll(waiting).is_none()));
     drop(flood);
     drop(running);
-    assert!(
-        budget.slots.borrow().sites.is_empty() && budget.slots.borrow().rotation.is_empty()
-    );
+    assert!(budget.slots.borrow().sites.is_empty() && budget.slots.borrow().rotation.is_empty());
     assert_eq!(budget.metrics.signing_queue.waiting(), 0);
 }
 

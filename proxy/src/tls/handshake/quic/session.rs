@@ -15,6 +15,7 @@ use rustls::server::{Accepted, Acceptor};
 use rustls::{AlertDescription, InvalidMessage, ServerConfig};
 use tokio::sync::oneshot;
 
+use super::padding::Unpadded;
 use crate::peers::connection::Handshake;
 use crate::tls::handshake::established::handshake_details;
 
@@ -76,9 +77,17 @@ fn alert_error(alert: AlertDescription) -> TransportError {
     TransportErrorCode::crypto(alert.into()).into()
 }
 
+fn packet_keys(
+    local: Box<dyn PacketKey>,
+    remote: Box<dyn PacketKey>,
+) -> KeyPair<Box<dyn PacketKey>> {
+    KeyPair { local, remote: Box::new(Unpadded(remote)) }
+}
+
 impl crypto::ServerConfig for SessionFactory {
     fn initial_keys(&self, version: u32, id: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
-        self.initial.initial_keys(version, id)
+        let Keys { header, packet } = self.initial.initial_keys(version, id)?;
+        Ok(Keys { header, packet: packet_keys(packet.local, packet.remote) })
     }
 
     fn retry_tag(&self, version: u32, id: &ConnectionId, packet: &[u8]) -> [u8; 16] {
@@ -188,13 +197,13 @@ impl crypto::Session for Session {
         let remote = keys.remote;
         Some(Keys {
             header: KeyPair { local: Box::new(local.header), remote: Box::new(remote.header) },
-            packet: KeyPair { local: Box::new(local.packet), remote: Box::new(remote.packet) },
+            packet: packet_keys(Box::new(local.packet), Box::new(remote.packet)),
         })
     }
 
     fn next_1rtt_keys(&mut self) -> Option<KeyPair<Box<dyn PacketKey>>> {
         let keys = self.next_secrets.as_mut()?.next_packet_keys();
-        Some(KeyPair { local: Box::new(keys.local), remote: Box::new(keys.remote) })
+        Some(packet_keys(Box::new(keys.local), Box::new(keys.remote)))
     }
 
     fn initial_keys(&self, id: &ConnectionId, _: Side) -> Keys {
