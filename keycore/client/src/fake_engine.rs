@@ -173,11 +173,10 @@ async fn serve(
     frozen: &watch::Receiver<bool>,
 ) {
     let (mut read, mut write) = stream.into_split();
-    let (replies, mut to_write) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+    let (replies, mut to_write) = mpsc::unbounded_channel::<Vec<u8>>();
     let writer_frozen = frozen.clone();
     let writer = spawn_local(async move {
-        while let Some((due, bytes)) = to_write.recv().await {
-            tokio::time::sleep_until(due).await;
+        while let Some(bytes) = to_write.recv().await {
             wait_until_resumed(&writer_frozen).await;
             if write.write_all(&bytes).await.is_err() {
                 return;
@@ -190,7 +189,17 @@ async fn serve(
         wait_until_resumed(frozen).await;
         while let Some(frame) = next_request(&mut bytes) {
             for (delay, bytes) in handle_request(behaviour, cluster, &mut user, &frame) {
-                let _ = replies.send((Instant::now() + delay, bytes));
+                if delay.is_zero() {
+                    let _ = replies.send(bytes);
+                    continue;
+                }
+                // As in a real engine, other replies overtake a slow one.
+                let replies = replies.clone();
+                let due = tokio::time::sleep_until(Instant::now() + delay);
+                spawn_local(async move {
+                    due.await;
+                    let _ = replies.send(bytes);
+                });
             }
         }
         match read.read_buf(&mut bytes).await {

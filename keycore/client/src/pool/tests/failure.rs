@@ -150,6 +150,8 @@ fn a_slow_signature_does_not_make_an_engine_suspect() {
         for engine in &setup.engines {
             sign_serially(engine, Duration::from_millis(1500));
         }
+        // Without a nearer timer, the paused clock would skip the time for answering a ping.
+        spawn_local(wait_until("the test ends", || false));
         for _ in 0..5 {
             assert!(sign_many(&setup.pool, 1).await.1.is_empty());
         }
