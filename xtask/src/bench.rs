@@ -15,9 +15,11 @@ mod files;
 mod html;
 mod idle;
 mod instructions;
+mod interval;
 mod kms;
 mod machine;
 mod machines;
+mod overload;
 mod peers;
 mod pkcs11;
 mod results;
@@ -47,25 +49,30 @@ use tail::Tail;
 /// The same default as hsm-loadtest's. It is high enough that no server waits for a client.
 const DEFAULT_CONCURRENCY: u16 = 64;
 
+/// The benchmarks that use many short rounds, because a machine's speed changes within seconds.
+const COMPARISONS: [&str; 6] = ["handshakes", "resumed", "requests", "http3", "transfer", "files"];
+
 /// Measures this proxy and its peers.
 #[derive(Args)]
 pub(crate) struct Bench {
     /// The benchmark to run.
     #[arg(value_enum, default_value_t = Benchmark::Handshakes)]
     benchmark: Benchmark,
-    /// Number of measurements of each server.
+    /// Number of measurements of each server; 15 for the comparisons of throughput.
     #[arg(
         long,
         value_name = "N",
         default_value_t = 5,
+        default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "15")),
         value_parser = clap::value_parser!(u16).range(1..=100)
     )]
     rounds: u16,
-    /// Duration of each measurement, in seconds.
+    /// Duration of each measurement, in seconds; 1 for the comparisons of throughput.
     #[arg(
         long,
         value_name = "N",
         default_value_t = 5,
+        default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "1")),
         value_parser = clap::value_parser!(u16).range(1..=600)
     )]
     seconds: u16,
@@ -119,6 +126,9 @@ enum Benchmark {
     /// Tail latency of handshakes: compared with nginx at the same rate, and while engines are
     /// frozen, killed or flooded.
     Tail,
+    /// RSA handshakes that are offered at 1.2 and at 3 times the proxy's capacity, compared with
+    /// HAProxy.
+    Overload,
     /// Signatures through an engine's socket, compared with aws-lc-rs in process.
     Engine,
     /// Signatures through the PKCS#11 library, from programs and from nginx, compared with SoftHSM;
@@ -148,7 +158,7 @@ enum Benchmark {
     /// Encryptions and decryptions by hsm-kms, compared with OpenBao's Transit; and XKS at 1,800
     /// requests per second while one engine is frozen and another killed.
     Kms,
-    /// Everything except files, http3, instructions, routes, machines and kms.
+    /// Everything except files, http3, overload, instructions, routes, machines and kms.
     All,
 }
 
@@ -167,6 +177,7 @@ impl Benchmark {
             Self::Files => FILES.iter().collect(),
             Self::All => all_scenarios().collect(),
             Self::Tail
+            | Self::Overload
             | Self::Engine
             | Self::Pkcs11
             | Self::Scale
@@ -284,6 +295,7 @@ impl Bench {
         let abuse = || abuse::run(self, &programs, root, &cores);
         let idle = || idle::run(self, self.connections, &programs, root, &cores);
         match self.benchmark {
+            Benchmark::Overload => overload::run(self, &programs, root, &cores),
             Benchmark::Engine => engine(),
             Benchmark::Pkcs11 => pkcs11::run(self, &programs, root, &cores),
             Benchmark::Scale => scale(),
@@ -380,6 +392,8 @@ impl Bench {
                 );
                 comparison.add(scenario, peer.kind(), measurement);
             }
+            // No server always runs after the same other one.
+            participants.reverse();
         }
         Ok(comparison)
     }

@@ -21,8 +21,11 @@ const WARM_UP_SECONDS: u16 = 1;
 const VERIFY_ONE_IN: u32 = 16;
 
 /// Maximum number of concurrent handshakes in an open loop. Further ones are delayed, and the delay
-/// counts towards their latency. More would exceed `limits.signature-queue`.
+/// counts towards their latency.
 const MAX_OPEN_LOOP_CONCURRENCY: &str = "1000";
+
+/// The same limit for an overload. It exceeds the default of `limits.signature-queue`.
+const MAX_OVERLOAD_CONCURRENCY: &str = "15000";
 
 /// Makes wrk print its results as one line of JSON.
 const WRK_SUMMARY: &str = r#"done = function(s, l, r)
@@ -107,6 +110,22 @@ impl<'a> Client<'a> {
                 .map_err(|source| Error::Start { program: "hsm-loadtest".to_owned(), source })
         })?;
         Ok(Load { child: Some(child) })
+    }
+
+    /// Offers handshakes at a fixed rate, and waits for the last one. Returns the result of those
+    /// that succeeded, and the number of the others.
+    pub(crate) fn overload(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        rate: f64,
+        seconds: u16,
+    ) -> Result<(LoadResult, f64), Error> {
+        let mut command = self.loadtest(scenario, peer, seconds)?;
+        command.args(["--rate", &format!("{rate:.0}"), "--concurrency", MAX_OVERLOAD_CONCURRENCY]);
+        let report = parse_report(&self.output(command)?)?;
+        peer.check()?;
+        Ok((completed_handshakes(&report)?, number(&report, "failed")?))
     }
 
     fn run_load(
@@ -268,13 +287,20 @@ impl Drop for Load {
 
 /// Reads the report of hsm-loadtest.
 fn handshakes(peer: &Peer, text: &str) -> Result<LoadResult, Error> {
-    let report: Value =
-        serde_json::from_str(text).map_err(|error| Error::LoadReport(error.to_string()))?;
+    let report = parse_report(text)?;
     reject_failures(peer, number(&report, "failed")?, &report["failures"].to_string())?;
+    completed_handshakes(&report)
+}
+
+fn parse_report(text: &str) -> Result<Value, Error> {
+    serde_json::from_str(text).map_err(|error| Error::LoadReport(error.to_string()))
+}
+
+fn completed_handshakes(report: &Value) -> Result<LoadResult, Error> {
     let latency = &report["latency_ms"];
     Ok(LoadResult {
-        completed: number(&report, "handshakes")?,
-        seconds: number(&report, "seconds")?,
+        completed: number(report, "handshakes")?,
+        seconds: number(report, "seconds")?,
         latency: Some(Latency {
             p50_ms: number(latency, "p50")?,
             p90_ms: number(latency, "p90")?,

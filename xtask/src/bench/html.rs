@@ -262,8 +262,8 @@ fn table(servers: &[ServerResults]) -> String {
 
 fn ratios(ratios: &[Ratio]) -> String {
     let mut text = "<ul>".to_owned();
-    for Ratio { to, goal, median, min, max } in ratios {
-        let _ = write!(text, "<li><b>{median:.2}</b> times {} ({min:.2} to {max:.2})", escape(to));
+    for Ratio { to, goal, median, interval, .. } in ratios {
+        let _ = write!(text, "<li><b>{median:.2}</b> times {} ({interval})", escape(to));
         if let Some(goal) = goal {
             let verdict = if median >= goal { "met" } else { "missed" };
             let _ = write!(text, "; the goal of {goal:.2} is {verdict}");

@@ -10,6 +10,7 @@ use time::macros::format_description;
 
 use super::client::LoadResult;
 use super::html;
+use super::interval::Interval;
 use super::machine::Machine;
 use super::peers::{Kind, Peer};
 use super::scenario::Scenario;
@@ -89,6 +90,7 @@ pub(crate) struct Ratio {
     pub(crate) to: &'static str,
     pub(crate) goal: Option<f64>,
     pub(crate) median: f64,
+    pub(crate) interval: Interval,
     #[serde(rename = "least")]
     pub(crate) min: f64,
     #[serde(rename = "most")]
@@ -173,8 +175,8 @@ impl Comparison {
     /// Formats a table for the terminal.
     pub(crate) fn table(&self) -> String {
         let mut text = format!(
-            "{}\n{:<28} {:>14} {:>10} {:>12} {:>12}\n",
-            self.title, self.unit, "per CPU-second", "per second", "p50", "p99"
+            "{}\n{:<28} {:>14} {:>18} {:>10} {:>12} {:>12}\n",
+            self.title, self.unit, "per CPU-second", "95% interval", "per second", "p50", "p99"
         );
         for server in &self.servers {
             let latency = |select: fn(&Latency) -> f64| {
@@ -182,18 +184,20 @@ impl Comparison {
                     server.median_of(|measurement| measurement.latency.as_ref().map(select));
                 median.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.2} ms"))
             };
+            let rates = server.rounds.iter().map(|measurement| measurement.per_cpu_second);
             let _ = writeln!(
                 text,
-                "{:<28} {:>14.0} {:>10.0} {:>12} {:>12}",
+                "{:<28} {:>14.0} {:>18} {:>10.0} {:>12} {:>12}",
                 server.name,
                 server.per_cpu_second(),
+                format!("{:.0}", Interval::of_median(rates.collect())),
                 server.median_of(|measurement| Some(measurement.per_second)).unwrap_or_default(),
                 latency(|latency| latency.p50_ms),
                 latency(|latency| latency.p99_ms)
             );
         }
-        for Ratio { to, goal, median, min, max } in &self.ratios {
-            let _ = write!(text, "{median:.2} times {to} ({min:.2} to {max:.2})");
+        for Ratio { to, goal, median, interval, .. } in &self.ratios {
+            let _ = write!(text, "{median:.2} times {to} ({interval})");
             let verdict = match goal {
                 Some(goal) if median >= goal => format!(": the goal of {goal:.2} is met"),
                 Some(goal) => format!(": BELOW the goal of {goal:.2}"),
@@ -255,6 +259,7 @@ fn ratios(scenario: &Scenario, servers: &[ServerResults]) -> Vec<Ratio> {
             Some(Ratio {
                 to: other.name,
                 goal: scenario.goal(other.kind),
+                interval: Interval::of_median(per_round.clone()),
                 median: round(median(per_round), 3),
                 min: round(min, 3),
                 max: round(max, 3),

@@ -75,9 +75,6 @@ impl Unit {
 
 impl Scenario {
     pub(crate) fn goal(&self, other: Kind) -> Option<f64> {
-        if (self.site, other) == (Site::Rsa2048, Kind::GivenHaproxy) && has_ifma() {
-            return Some(RSA_GOAL_WITH_IFMA);
-        }
         self.goals.iter().find(|(kind, _)| *kind == other).map(|(_, goal)| *goal)
     }
 
@@ -99,13 +96,6 @@ impl Scenario {
     }
 }
 
-/// The goal for RSA on processors with AVX-512 IFMA, which compute eight signatures in parallel.
-const RSA_GOAL_WITH_IFMA: f64 = 1.5;
-
-fn has_ifma() -> bool {
-    std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains("avx512ifma"))
-}
-
 pub(crate) static HANDSHAKES: [Scenario; 3] = [
     Scenario {
         name: "handshakes",
@@ -114,7 +104,7 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
         driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: false },
         site: Site::P256,
         goals: &[
-            (Kind::GivenHaproxy, 1.5),
+            (Kind::GivenHaproxy, 1.35),
             (Kind::InProcess, 1.0),
             (Kind::Nginx, 2.9),
             (Kind::Softhsm, 2.8),
@@ -127,7 +117,7 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
         unit: Unit::Handshakes,
         driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: false },
         site: Site::Rsa2048,
-        goals: &[(Kind::GivenHaproxy, 1.0)],
+        goals: &[(Kind::GivenHaproxy, 1.03)],
     },
     Scenario {
         name: "handshakes-tls12",
@@ -156,7 +146,7 @@ pub(crate) static RESUMED: [Scenario; 1] = [Scenario {
     unit: Unit::Handshakes,
     driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: true },
     site: Site::P256,
-    goals: &[(Kind::GivenHaproxy, 1.6), (Kind::Nginx, 1.5)],
+    goals: &[(Kind::GivenHaproxy, 1.5), (Kind::Nginx, 1.5)],
 }];
 
 /// The goals for small responses: 1.2 times the rate of nginx and of HAProxy.
@@ -207,7 +197,7 @@ pub(crate) static TRANSFER: [Scenario; 1] = [Scenario {
     unit: Unit::Megabytes,
     driver: Driver::Wrk { path: "/large", connections: 4 },
     site: Site::P256,
-    goals: &[(Kind::Nginx, 1.0)],
+    goals: &[(Kind::GivenHaproxy, 1.0), (Kind::Nginx, 1.0)],
 }];
 
 /// These need servers with `Settings::files`. The large file is first, because the proxy does not

@@ -195,7 +195,7 @@ impl Tail {
     }
 }
 
-fn find_peer(peers: &mut [Peer], kind: Kind) -> Result<&mut Peer, Error> {
+pub(super) fn find_peer(peers: &mut [Peer], kind: Kind) -> Result<&mut Peer, Error> {
     peers.iter_mut().find(|peer| peer.kind() == kind).ok_or(Error::MissingTool("nginx"))
 }
 

@@ -14,7 +14,10 @@ use crate::bench::engine_process::PASSWORD;
 use crate::bench::scenario::Site;
 use crate::engines::{self, UNSEAL_KEY};
 use crate::error::Error;
-use crate::process::Server;
+use crate::process::{Server, output_of};
+
+/// The file in the cluster's directory that has the address of the proxy's admin listener.
+const ADMIN_ADDRESS_FILE: &str = "admin-address";
 
 /// The engines of a benchmark, and the programs that use them.
 pub(crate) struct Cluster {
@@ -29,11 +32,12 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
 
     let address = address::reserve()?;
     let config = directory.join("hsm-proxy.toml");
+    let admin = address::reserve()?;
+    write(&directory.join(ADMIN_ADDRESS_FILE), &admin.to_string())?;
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
          [log]\naccess = {log:?}\nformat = \"combined\"\n",
-        admin = address::reserve()?,
         http3 = if settings.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
         engines =
@@ -127,6 +131,15 @@ impl Cluster {
 
     pub(crate) fn password(&self) -> PathBuf {
         self.directory.path("password")
+    }
+
+    /// Returns the metrics page of the proxy that [`start`] has started with this cluster.
+    pub(crate) fn proxy_metrics(&self) -> Result<String, Error> {
+        let file = self.directory.path(ADMIN_ADDRESS_FILE);
+        let address = std::fs::read_to_string(&file).map_err(Error::file(&file))?;
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--fail", "--noproxy", "*", &format!("http://{address}/metrics")]);
+        output_of(curl)
     }
 
     /// Creates a crypto user.
