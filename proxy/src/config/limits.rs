@@ -53,8 +53,7 @@ pub struct Limits {
     /// The same limit per site.
     #[serde(deserialize_with = "whole_number::<1, 30_000, _, _>")]
     pub signatures_per_site: usize,
-    /// Maximum full handshakes per site that wait for a signing slot. At most half of
-    /// `connections` applies.
+    /// Maximum full handshakes per site that wait for a signing slot.
     #[serde(deserialize_with = "whole_number::<0, 1_000_000, _, _>")]
     pub signature_queue: usize,
     /// Maximum size of a request head, in bytes.

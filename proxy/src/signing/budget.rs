@@ -19,6 +19,9 @@ use service_rate::ServiceRate;
 /// refused client would cost more than its handshake.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The queue length that a site may use however many handshakes of other sites are waiting.
+const SHORT_QUEUE: usize = 100;
+
 /// One worker's slots for full handshakes. Each worker has an equal share of the process's slots
 /// and its own budget, so no lock is needed.
 ///
@@ -35,13 +38,14 @@ pub(crate) struct SigningBudget {
     metrics: Arc<Metrics>,
 }
 
-/// The limits for one handshake: the process's slots in total, slots per site and queued handshakes
-/// per site, and the end of its wait.
+/// The limits for one handshake: the process's slots in total, slots per site, queued handshakes
+/// per site and in total, and the end of its wait.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BudgetLimits {
     slots: usize,
     per_site: usize,
     waiting: usize,
+    total_waiting: usize,
     start_by: Instant,
 }
 
@@ -51,9 +55,10 @@ impl BudgetLimits {
         Self {
             slots: limits.signatures,
             per_site: limits.signatures_per_site,
-            // One flooded site must leave connections for the others.
-            waiting: limits.signature_queue.min(limits.connections.div_ceil(2)),
-            // The rest is for the signature and the client's reply.
+            waiting: limits.signature_queue,
+            // Flooded sites must leave connections for the others.
+            total_waiting: limits.connections.div_ceil(2),
+            // The rest is for the client's reply.
             start_by: accepted + timeouts.handshake / 10 * 9,
         }
     }
@@ -118,7 +123,9 @@ impl SigningBudget {
         let receiver = {
             let mut slots = self.slots.borrow_mut();
             let site = slots.intern(site);
-            slots.enqueue(site, self.share(limits.waiting), limits.start_by)?
+            let is_crowded = self.metrics.signing_queue.waiting() as usize >= limits.total_waiting;
+            let limit = if is_crowded { limits.waiting.min(SHORT_QUEUE) } else { limits.waiting };
+            slots.enqueue(site, self.share(limit), limits.start_by)?
         };
         let _waiting = QueuedHandshake::begin(&self.metrics.signing_queue);
         // A waiter's sender is dropped only with the whole budget.
@@ -198,9 +205,6 @@ impl Slots {
         if !queue.has_room(limit, start_by, now) {
             return Err(QueueFull);
         }
-        if queue.waiting.is_empty() {
-            queue.rate.restart(now);
-        }
         let (waiter, receiver) = oneshot::channel();
         queue.waiting.push_back(waiter);
         if !queue.is_scheduled {
@@ -239,7 +243,7 @@ impl Slots {
 }
 
 impl SiteQueue {
-    /// Whether another handshake fits into the queue, and would get a slot by `start_by`.
+    /// Whether another handshake fits into the queue, and would get its signature by `start_by`.
     fn has_room(&mut self, limit: usize, start_by: Instant, now: Instant) -> bool {
         // Cancelled handshakes don't count. Those that timed out are at the front.
         while self.waiting.front().is_some_and(oneshot::Sender::is_closed) {
@@ -251,7 +255,12 @@ impl SiteQueue {
             self.waiting.retain(|waiter| !waiter.is_closed());
         }
         let length = self.waiting.len();
-        length < limit && self.rate.time_for(length, now) <= start_by.saturating_duration_since(now)
+        if length == 0 {
+            self.rate.restart(now);
+        }
+        // A handshake holds its slot until about `in_use` others have finished.
+        let time = self.rate.time_for(length + self.in_use, now);
+        length < limit && time <= start_by.saturating_duration_since(now)
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct Admission {
     /// The queue's key: the site's name, or the SNI name if that has its own certificate.
     site: Box<str>,
     limits: BudgetLimits,
-    /// No slot was free, but the client offers a ticket, so most likely no signature is needed.
+    /// The client offers a ticket, so most likely no signature is needed.
     resumes: bool,
     /// The signature has been requested. A handshake needs only one.
     signature_requested: Cell<bool>,
@@ -54,23 +54,21 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Creates the state for a handshake with `site`, and takes a slot if one is free. Otherwise
-    /// `resumes` decides whether the handshake starts without one. It decrypts a ticket, which
-    /// rustls does again.
+    /// Creates the state for a handshake with `site`. If `resumes` is set, the handshake takes no
+    /// slot unless it turns out to need a signature.
     pub(crate) fn new(
         budget: &Rc<SigningBudget>,
         site: &str,
         limits: BudgetLimits,
-        resumes: impl FnOnce() -> bool,
+        resumes: bool,
     ) -> Self {
-        let slot = budget.try_acquire(site, limits);
         Self {
             budget: Rc::clone(budget),
             site: site.into(),
             limits,
-            resumes: slot.is_none() && resumes(),
+            resumes,
             signature_requested: Cell::new(false),
-            slot: RefCell::new(slot),
+            slot: RefCell::new(None),
             refused: Cell::new(false),
         }
     }

@@ -150,9 +150,7 @@ impl Handshaker {
             Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
         };
         let info = HandshakeInfo { sni, signature };
-        let first_bytes = start.io.take_first_bytes();
-        let config = &selection.config;
-        let resumes = move || will_resume(&first_bytes, config, name.as_deref());
+        let resumes = will_resume(&start.io.take_first_bytes(), &selection.config, name.as_deref());
         let Some(progress) = self.admit(&selection, &info, signing_failed, resumes, limits).await
         else {
             return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
@@ -182,7 +180,7 @@ impl Handshaker {
         Selection { site, certificate, .. }: &Selection<'_>,
         HandshakeInfo { sni, signature }: &HandshakeInfo,
         signing_failed: Arc<AtomicBool>,
-        resumes: impl FnOnce() -> bool,
+        resumes: bool,
         limits: BudgetLimits,
     ) -> Option<Rc<InProgress>> {
         // A name with a certificate of its own has a queue of its own, like a site.

@@ -17,7 +17,7 @@ use slab::Slab;
 use tokio::time::Instant;
 
 use super::call::{Attempt, Call, CallKey};
-use super::engine::{Engine, Tag};
+use super::engine::{Engine, MAX_BUSY_TIME, Tag};
 use super::hedging::{HedgeBudget, LatencyHistogram};
 use super::options::{PoolEngine, PoolOptions};
 use super::status::PoolCounters;
@@ -424,6 +424,8 @@ impl Dispatch {
             Ok(()) => {
                 call.add_attempt(Attempt { engine: index, sent: now });
                 if quick && call.attempts().count() == 1 {
+                    self.engines[index].max_busy_time =
+                        MAX_BUSY_TIME.min(call.deadline.saturating_duration_since(now) / 2);
                     self.schedule_hedge(key, index, now);
                 }
             }

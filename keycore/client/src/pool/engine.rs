@@ -36,7 +36,7 @@ const AVOID_DURATION: Duration = Duration::from_secs(5);
 
 /// How long an engine that answers pings, but no calls, counts as busy rather than frozen. This
 /// covers a signature by a slow device.
-const MAX_BUSY_TIME: Duration = Duration::from_secs(2);
+pub(super) const MAX_BUSY_TIME: Duration = Duration::from_secs(2);
 
 /// The purpose of a request.
 #[derive(Debug, Clone, Copy)]
@@ -100,6 +100,8 @@ pub(super) struct Engine {
     /// When a call was last answered, or when `quick_in_flight` last became nonzero if that was
     /// later.
     progressed_at: Instant,
+    /// [`MAX_BUSY_TIME`], or half the time that the last quick call had if that is less.
+    pub(super) max_busy_time: Duration,
     is_ping_in_flight: bool,
     last_received: Instant,
     /// Serial number of the token that this connection logged in with.
@@ -155,6 +157,7 @@ impl Engine {
             quick_in_flight: 0,
             silent_since: now,
             progressed_at: now,
+            max_busy_time: MAX_BUSY_TIME,
             is_ping_in_flight: false,
             last_received: now,
             token_serial: None,
@@ -435,7 +438,7 @@ impl Engine {
     /// Returns when to [probe](Self::probe) the engine, which is after `delay` of silence.
     pub(super) fn probe_due(&self, delay: Duration) -> Option<Instant> {
         let due = self.silent_since + delay;
-        let may_be_busy = self.is_healthy() && due < self.progressed_at + MAX_BUSY_TIME;
+        let may_be_busy = self.is_healthy() && due < self.progressed_at + self.max_busy_time;
         (may_be_busy && self.quick_in_flight > 0 && !self.is_ping_in_flight).then_some(due)
     }
 

@@ -4,14 +4,15 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use tokio::time::sleep;
+use tokio::sync::Mutex;
+use tokio::time::{interval, sleep};
 
 use super::*;
 
 const MAX_WAIT: Duration = Duration::from_secs(9);
 
 fn limits(slots: usize, per_site: usize, waiting: usize) -> BudgetLimits {
-    BudgetLimits { slots, per_site, waiting, start_by: Instant::now() + MAX_WAIT }
+    BudgetLimits { slots, per_site, waiting, total_waiting: 10_000, start_by: Instant::now() + MAX_WAIT }
 }
 
 type Acquire<'a> = Pin<Box<dyn Future<Output = Result<Slot, QueueFull>> + 'a>>;
@@ -108,18 +109,20 @@ async fn full_queue_rejects_and_cancelled_waiters_free_space() {
 }
 
 /// Offers handshakes at a rate per second to a site that signs 100 per second. Returns the time
-/// after which each got its slot, or was refused.
+/// after which each got its signature, or was refused.
 async fn offer(rate: u32, seconds: u32) -> Vec<Result<Duration, Duration>> {
     let budget = Rc::new(budget(1));
+    let signer = Rc::new(Mutex::new(interval(Duration::from_millis(10))));
     let handshakes = (0..rate * seconds).map(|index| {
+        let signer = Rc::clone(&signer);
         let budget = Rc::clone(&budget);
         tokio::task::spawn_local(async move {
             sleep(Duration::from_secs(1) * index / rate).await;
             let start = Instant::now();
-            let slot = budget.acquire("a", limits(4, 4, 10_000)).await;
-            let waited = start.elapsed();
-            sleep(Duration::from_millis(40)).await;
-            slot.map(|_| waited).map_err(|QueueFull| waited)
+            let slot = budget.acquire("a", limits(128, 128, 10_000)).await;
+            let _slot = slot.map_err(|QueueFull| start.elapsed())?;
+            signer.lock().await.tick().await;
+            Ok(start.elapsed())
         })
     });
     let all = async {
@@ -147,6 +150,8 @@ async fn sustained_overload_is_refused_on_arrival() {
     };
     let served = count(Result::is_ok);
     assert!(served >= 3850, "100 per second during the load and the last wait: {served}");
+    let timeout = Timeouts::default().handshake;
+    assert!(outcomes.iter().flatten().all(|time| *time < timeout), "no signature is wasted");
     let late = count(|outcome| outcome.is_err_and(|waited| !waited.is_zero()));
     assert!(late <= served / 50, "{late} were refused only after waiting");
 }
@@ -160,10 +165,22 @@ async fn the_wait_ends_before_the_handshake_timeout() {
     assert_eq!(start.elapsed(), MAX_WAIT);
 }
 
+#[tokio::test(start_paused = true)]
+async fn flooded_sites_together_leave_connections_for_others() {
+    let budget = budget(1);
+    let limits = Limits { connections: 1000, signatures: 1, ..Limits::default() };
+    let limits = BudgetLimits::new(&limits, &Timeouts::default(), Instant::now());
+    let _running = budget.acquire("a", limits).await.unwrap();
+    let queued = ["a", "b", "c"].map(|site| {
+        (0..1000).filter_map(|_| request(&budget, site, limits).err()).collect::<Vec<_>>()
+    });
+    assert_eq!(queued.each_ref().map(Vec::len), [500, SHORT_QUEUE, SHORT_QUEUE]);
+}
+
 #[test]
-fn a_queue_leaves_connections_and_fibers_for_other_sites() {
-    let limits = Limits { connections: 3000, ..Limits::default() };
+fn a_queue_leaves_fibers_for_other_sites() {
+    let limits = Limits::default();
     let [tcp, quic] = [BudgetLimits::new, BudgetLimits::for_quic]
         .map(|new| new(&limits, &Timeouts::default(), Instant::now()).waiting);
-    assert_eq!((tcp, quic), (1500, 1000));
+    assert_eq!((tcp, quic), (10_000, 1000));
 }

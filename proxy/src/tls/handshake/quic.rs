@@ -154,7 +154,7 @@ impl Handshaker {
             }
             let selection =
                 Selection::new(&hello, sni.as_deref(), tls, TransportKind::Quic).await?;
-            let resumes = || will_resume(&records, &selection.config, name.as_deref());
+            let resumes = will_resume(&records, &selection.config, name.as_deref());
             match self.admit(&selection, info, Arc::default(), resumes, limits).await {
                 Some(progress) => {
                     Ok((selection.config, Admitted { site: selection.site, progress }))

@@ -162,3 +162,14 @@ impl DirectBody {
         }
     }
 }
+
+impl Drop for DirectBody {
+    /// Closes the connection without a reset if its last response has arrived but is not read, as
+    /// in a health check.
+    fn drop(&mut self) {
+        if !self.is_reusable {
+            while let Ok(Some(_)) = self.decoder.decode(&mut self.buffer) {}
+            self.release_if_complete();
+        }
+    }
+}

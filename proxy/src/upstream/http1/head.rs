@@ -13,6 +13,9 @@ use crate::http::upstream_error::UpstreamError;
 use crate::upstream::head::diagnose;
 use crate::upstream::{BUFFER_SIZE, MAX_HEADERS};
 
+/// An endless stream of them would keep the task from ever checking its timeout.
+const MAX_INTERIM_RESPONSES: u16 = 1000;
+
 pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
 
 /// Encodes the head of a request without a body, whose target is in origin or asterisk form. The
@@ -49,12 +52,13 @@ pub(super) struct Head {
 pub(super) struct HeadReader {
     /// The start of a head that did not arrive in one read.
     partial: Vec<u8>,
+    interim_responses: u16,
     is_head_request: bool,
 }
 
 impl HeadReader {
     pub(super) fn new(method: &Method) -> Self {
-        Self { partial: Vec::new(), is_head_request: method == Method::HEAD }
+        Self { partial: Vec::new(), interim_responses: 0, is_head_request: method == Method::HEAD }
     }
 
     /// Adds bytes. Once the head is complete, returns it with the bytes that follow it.
@@ -72,6 +76,10 @@ impl HeadReader {
                 let status = response.status();
                 if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
                     return Ok(Some((Head::new(response, self.is_head_request)?, rest.into())));
+                }
+                self.interim_responses += 1;
+                if self.interim_responses > MAX_INTERIM_RESPONSES {
+                    return Err(UpstreamError::Protocol("it sent over 1,000 interim responses"));
                 }
             }
         }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::sleep;
 
@@ -203,6 +203,8 @@ fn oversized_metadata_is_refused() {
     let headers = |count| format!("HTTP/1.1 204 OK\r\n{}\r\n", "a: b\r\n".repeat(count));
     for (response, is_valid) in [
         (headers(MAX_HEADERS), true),
+        ("HTTP/1.1 102 Wait\r\n\r\n".repeat(1000) + &headers(0), true),
+        ("HTTP/1.1 102 Wait\r\n\r\n".repeat(1001) + &headers(0), false),
         (headers(MAX_HEADERS + 1), false),
         (format!("HTTP/1.1 204 OK\r\na: {}\r\n\r\n", fill(BUFFER_SIZE - 100)), true),
         (format!("HTTP/1.1 204 OK\r\na: {}\r\n\r\n", fill(BUFFER_SIZE)), false),
@@ -229,6 +231,22 @@ fn a_connection_switches_between_hyper_and_direct_exchanges() {
             server = served.await.unwrap().1;
             assert!(connection.is_ready());
         }
+    });
+}
+
+#[test]
+fn an_unread_last_response_does_not_reset_the_connection() {
+    run(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut server, _) = listener.accept().await.unwrap();
+        server.write_all(OK).await.unwrap();
+        let (mut connection, _) = Http1::new(Stream::Tcp(client), Rc::new(Builder::new()), false);
+        let mut request = request("GET", "/");
+        request.headers_mut().insert("connection", "close".try_into().unwrap());
+        drop(connection.send(request).await.ok().unwrap());
+        drop(connection);
+        server.read_to_end(&mut Vec::new()).await.unwrap();
     });
 }
 

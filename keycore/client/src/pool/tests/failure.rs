@@ -164,13 +164,16 @@ fn a_slow_signature_does_not_make_an_engine_suspect() {
 #[test]
 fn an_engine_that_answers_only_pings_loses_no_call() {
     run(async {
-        let setup = Setup::with(2, |options| options.hedging = None).await;
+        let no_budget = Hedging { percent: 0, burst: 0, ..Hedging::default() };
+        let setup = Setup::with(2, |options| options.hedging = Some(no_budget)).await;
         setup.engines[0].script(|request| match request {
             Request::TlsSign(_) => Action::Ignore,
             _ => Action::Reply,
         });
-        let (_, errors) = sign_many(&setup.pool, 40).await;
-        assert!(errors.is_empty(), "{errors:?}");
+        spawn_local(wait_until("the test ends", || false));
+        for _ in 0..2 {
+            sign(&setup.pool, b"message", Duration::from_secs(1)).await.unwrap();
+        }
         assert_eq!(setup.pool.status()[0].counters.suspicions, 1);
     });
 }

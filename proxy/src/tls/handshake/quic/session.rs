@@ -86,8 +86,9 @@ fn packet_keys(
 
 impl crypto::ServerConfig for SessionFactory {
     fn initial_keys(&self, version: u32, id: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
-        let Keys { header, packet } = self.initial.initial_keys(version, id)?;
-        Ok(Keys { header, packet: packet_keys(packet.local, packet.remote) })
+        // These keys decrypt the first packet, whose padding must stay: quinn derives the
+        // amplification limit (RFC 9000, section 8.1) from its decrypted length.
+        self.initial.initial_keys(version, id)
     }
 
     fn retry_tag(&self, version: u32, id: &ConnectionId, packet: &[u8]) -> [u8; 16] {
@@ -207,8 +208,9 @@ impl crypto::Session for Session {
     }
 
     fn initial_keys(&self, id: &ConnectionId, _: Side) -> Keys {
-        crypto::ServerConfig::initial_keys(&*self.factory, 1, id)
-            .expect("quinn-proto has version 1")
+        let Keys { header, packet } = crypto::ServerConfig::initial_keys(&*self.factory, 1, id)
+            .expect("quinn-proto has version 1");
+        Keys { header, packet: packet_keys(packet.local, packet.remote) }
     }
 
     fn is_handshaking(&self) -> bool {
