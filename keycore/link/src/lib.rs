@@ -9,9 +9,11 @@
 //! * [`Commit`], [`Head`]: the chain of commits
 //! * [`Machine`]: the entry that each machine publishes about itself
 //! * [`FromEngine`], [`FromLink`]: the messages between an engine and `hsm-store-link`
+//! * [`device`]: the messages between an engine and `hsm-device-link`
 
 mod commit;
 mod condition;
+pub mod device;
 mod machine;
 mod message;
 mod record;

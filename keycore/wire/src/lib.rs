@@ -39,7 +39,7 @@ pub use message::operations::{Action, Cost, Effect, Health, Recorded, Request, R
 pub use message::ops::*;
 pub use message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
 pub use message::request::{Done, Operation, Repeat, encode_request};
-pub use names::{InvalidName, KeyLabel, UserName, ZoneName};
+pub use names::{DeviceKeyUri, DeviceName, InvalidName, KeyLabel, UserName, ZoneName};
 pub use refusal::{Blame, Refusal, RefusalCode};
 pub use secret::Secret;
 pub use session::{Role, UnixMillis};

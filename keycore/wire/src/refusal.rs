@@ -4,6 +4,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::names::DeviceName;
+
 /// The category of a refusal, by the party that has to act for the request to succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blame {
@@ -176,7 +178,7 @@ codes! {
     /// The key has reached its encryption limit. Generate a new one.
     KeyExhausted = 84, Content, false;
 
-    /// The engine's queues are full.
+    /// The engine's queues are full, or the key's device is busy or unavailable.
     Overloaded = 96, Engine, true;
     /// The store can't be read or written.
     StoreUnavailable = 97, Engine, true;
@@ -244,6 +246,18 @@ impl Refusal {
             detail.truncate(end);
         }
         Self { code, detail }
+    }
+
+    /// Creates the refusal for a device that is busy, down or absent. Its code is `Overloaded`,
+    /// which clients of all releases retry without avoiding the engine for other keys.
+    pub fn device_unavailable(device: &DeviceName, reason: impl fmt::Display) -> Self {
+        Self::new(RefusalCode::Overloaded, format!("device {device}: {reason}"))
+    }
+
+    /// Whether this refusal is from [`Self::device_unavailable`], so that it concerns only the keys
+    /// in one device.
+    pub fn is_device_unavailable(&self) -> bool {
+        self.code == RefusalCode::Overloaded && self.detail.starts_with("device ")
     }
 }
 

@@ -140,6 +140,14 @@ operations! {
     0xb0 ListMachines          safe   -      quick read    -      -      lookup - - A C U -;
     0xb1 ForgetMachine         unsafe -      -     change  twice  -      change - - A - - cluster;
     0xb2 StoreHealth           safe   -      quick read    -      -      lookup - - A C U -;
+
+    0xc0 BindDevice            unsafe -      -     change  twice  -      change - - A - - user;
+    0xc1 AdoptDeviceKey        unsafe -      -     change  twice  -      heavy  - - A - - user;
+    0xc2 ListDevices           safe   -      quick read    -      either now    N P A C U -;
+    0xc3 PruneDevice           unsafe -      -     change  twice  -      heavy  - - A - - cluster;
+    0xc4 ListDeviceKeys        safe   -      -     read    soon   -      lookup - - A C - -;
+    0xc5 ListDeviceBindings    safe   -      -     read    soon   -      lookup - - A - - -;
+    0xc6 CheckDeviceKey        safe   -      -     use     soon   -      heavy  - - A - - -;
 }
 
 /// The static properties of an operation: its row in the table of operations.

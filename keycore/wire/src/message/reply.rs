@@ -2,6 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
+use crate::message::ops::device::{DeviceBindingPage, DeviceKeyPage, DeviceList, Pruned};
 use crate::message::request::{Done, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::{
@@ -99,6 +100,10 @@ replies! {
     BackupInfo(BackupInfo);
     BackupPage(BackupPage);
     BackupContent(BackupContent);
+    DeviceList(DeviceList);
+    DeviceKeyPage(DeviceKeyPage);
+    DeviceBindingPage(DeviceBindingPage);
+    Pruned(Pruned);
 }
 
 /// First byte of a reply's body.

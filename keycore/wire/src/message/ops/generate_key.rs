@@ -134,9 +134,18 @@ pub struct KeyInfo {
 }
 
 impl KeyInfo {
-    /// Whether the engines generated the key and it has never been extractable, so that nobody can
-    /// have a copy. Check this before trusting a key that was found by its label.
+    /// Whether the engines or a device generated the key and it has never been extractable, so that
+    /// nobody can have a copy. Check this before trusting a key that was found by its label.
     pub fn is_confined(&self) -> bool {
         self.attributes.has(Attribute::Local) && self.attributes.has(Attribute::NeverExtractable)
+            || self.is_confined_to_device()
+    }
+
+    /// Whether the key is in a device, and has never been outside it. No other key pair is
+    /// `never-extractable` without being `local`.
+    pub fn is_confined_to_device(&self) -> bool {
+        self.spki_sha256.is_some()
+            && self.attributes.has(Attribute::NeverExtractable)
+            && !self.attributes.has(Attribute::Local)
     }
 }

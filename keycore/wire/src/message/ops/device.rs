@@ -1,0 +1,294 @@
+//! Operations on devices that hold keys: hardware security modules, TPMs and cloud services.
+
+use serde::{Deserialize, Serialize};
+
+use crate::attribute::{Attribute, Attributes};
+use crate::hex::Hex;
+use crate::ids::{KeyId, UserId};
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
+};
+use crate::message::ops::generate_key::KeyInfo;
+use crate::message::request::Done;
+use crate::names::{DeviceKeyUri, DeviceName, KeyLabel, UserName};
+use crate::session::UnixMillis;
+
+/// Maximum number of devices of one engine.
+pub const MAX_DEVICES: usize = 16;
+
+/// Maximum number of entries in a page of device keys or bindings, and of keys that one
+/// [`PruneDevice`] destroys.
+pub const MAX_DEVICE_PAGE: usize = 128;
+
+/// The usages that a key in a device can have, besides `verify`.
+pub const DEVICE_USAGES: Attributes = Attributes::TLS_BOUND.set(Attribute::Sign, true);
+
+/// Binds a crypto user to a device, or removes the binding. Requires the admin role.
+///
+/// From then on, the user's persistent key pairs with one of the usages are generated in the
+/// device, and can't be imported or unwrapped. Existing keys stay where they are until they are
+/// rotated.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BindDevice {
+    /// The user.
+    pub user: UserName,
+    /// The device; `None` removes the binding.
+    pub device: Option<DeviceName>,
+    /// One or more of [`DEVICE_USAGES`]. Ignored without a device.
+    pub usages: Attributes,
+}
+
+impl Described for BindDevice {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        let description = AuditDescription::user(&self.user);
+        match &self.device {
+            Some(device) => {
+                description.with_details(format_args!("device {device} for {}", self.usages))
+            }
+            None => description.with_details("no device"),
+        }
+    }
+}
+
+impl Approved for BindDevice {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let builder = builder.line("user", &self.user);
+        match &self.device {
+            Some(device) => builder.line("device", device).line("usages", self.usages),
+            None => builder.line("effect", "the user's new keys are no longer made in a device"),
+        }
+    }
+}
+
+/// Gives a crypto user a key that already exists in a device. Requires the admin role, because a
+/// device may also hold the keys of other programs.
+///
+/// Refused with `AlreadyExists` if the cluster has this key, or has had it with another usage.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AdoptDeviceKey {
+    /// The device.
+    pub device: DeviceName,
+    /// Selects exactly one private key in it.
+    pub uri: DeviceKeyUri,
+    /// The future owner.
+    pub owner: UserName,
+    /// The key's label in the cluster.
+    pub label: KeyLabel,
+    /// One of [`DEVICE_USAGES`].
+    pub usage: Attribute,
+    /// The DER SubjectPublicKeyInfo, for a device that does not reveal it. May be empty.
+    #[serde(with = "serde_bytes")]
+    pub spki: Vec<u8>,
+}
+
+impl Described for AdoptDeviceKey {
+    type Reply = KeyInfo;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        let Self { device, uri, owner, usage, .. } = self;
+        AuditDescription::new_key(&self.label)
+            .with_details(format_args!("device {device}; {usage} for {owner}; {uri}"))
+    }
+}
+
+impl Approved for AdoptDeviceKey {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let builder = builder
+            .line("device", &self.device)
+            .line("uri", &self.uri)
+            .line("owner", &self.owner)
+            .line("new-label", &self.label)
+            .line("usage", self.usage);
+        if self.spki.is_empty() { builder } else { builder.line_sha256("public-key", &self.spki) }
+    }
+}
+
+/// Requests the state of the answering engine's devices. Needs no login, and a sealed engine
+/// answers too.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListDevices;
+
+/// The devices in an engine's configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceList {
+    /// At most [`MAX_DEVICES`].
+    pub devices: Vec<DeviceStatus>,
+}
+
+/// A device as one engine sees it. The counters start at zero with the engine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceStatus {
+    /// Its name.
+    pub name: DeviceName,
+    /// Its model and token; empty while its link is not connected.
+    pub description: String,
+    /// Why it can't sign; `None` if it can.
+    pub problem: Option<String>,
+    /// Problems that don't prevent signing.
+    pub warnings: Vec<String>,
+    /// Whether its keys are known to exist only on this machine, as with a TPM.
+    pub is_machine_bound: bool,
+    /// The number of requests that it works on at once.
+    pub sessions: u16,
+    /// Signatures that are waiting or in progress.
+    pub queue: u32,
+    /// Signatures that it has returned.
+    pub signatures: u64,
+    /// Requests for signatures that were refused, because it was busy or unavailable.
+    pub refused: u64,
+    /// Signatures that did not verify, and were discarded.
+    pub wrong_signatures: u64,
+    /// How often the link has restarted the device's library, since the link's own start.
+    pub restarts: u64,
+    /// The recent time for one signature, in microseconds.
+    pub latency_us: u32,
+}
+
+/// Lists keys in devices, including deleted keys that remain in their device. An admin gets all of
+/// them, and a crypto user its own.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum ListDeviceKeys {
+    /// A page of keys, in the order of their ids.
+    Page {
+        /// [`DeviceKeyPage::next`] of the previous page, or `None` for the first page.
+        after: Option<KeyId>,
+    },
+    /// This key, which may also be shared with the user. The page is empty for a software key.
+    Key(KeyId),
+}
+
+/// A page of keys in devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceKeyPage {
+    /// At most [`MAX_DEVICE_PAGE`].
+    pub keys: Vec<DeviceKeyInfo>,
+    /// Where the next page starts; `None` on the last page.
+    pub next: Option<KeyId>,
+}
+
+/// The place of a key in a device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceKeyInfo {
+    /// The key.
+    pub id: KeyId,
+    /// Its owner, who may have been deleted.
+    pub owner: UserId,
+    /// Its label in the cluster; `None` if the key was deleted, or its generation did not finish.
+    pub label: Option<KeyLabel>,
+    /// Its usage, one of [`DEVICE_USAGES`].
+    pub usages: Attributes,
+    /// The device.
+    pub device: DeviceName,
+    /// Its id in the device: `CKA_ID`, or the ARN of an adopted KMS key.
+    #[serde(with = "serde_bytes")]
+    pub object_id: Vec<u8>,
+    /// Its label in the device.
+    pub object_label: String,
+    /// Whether the cluster generated it, rather than adopted it.
+    pub is_generated: bool,
+    /// Whether a copy may exist outside the device; `None` if the device does not say.
+    pub extractable: Option<bool>,
+    /// Whether [`PruneDevice`] at the answering engine would destroy it.
+    pub is_prunable: bool,
+    /// When it was generated or adopted.
+    pub created_at: UnixMillis,
+}
+
+impl DeviceKeyInfo {
+    /// Describes the object in the device, by its label and its id in hexadecimal.
+    pub fn object(&self) -> String {
+        match core::str::from_utf8(&self.object_id) {
+            Ok(arn) if arn.starts_with("arn:") => arn.escape_debug().to_string(),
+            _ => format!("{:?}, id {}", self.object_label, Hex(&self.object_id)),
+        }
+    }
+}
+
+/// Lists the users who are bound to devices, in the order of their ids. Requires the admin role.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListDeviceBindings {
+    /// [`DeviceBindingPage::next`] of the previous page, or `None` for the first page.
+    pub after: Option<UserId>,
+}
+
+/// A page of bindings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceBindingPage {
+    /// At most [`MAX_DEVICE_PAGE`].
+    pub bindings: Vec<DeviceBindingInfo>,
+    /// Where the next page starts; `None` on the last page.
+    pub next: Option<UserId>,
+}
+
+/// The effect of a [`BindDevice`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceBindingInfo {
+    /// The user.
+    pub user: UserName,
+    /// The device.
+    pub device: DeviceName,
+    /// The usages of the keys that are generated in it.
+    pub usages: Attributes,
+}
+
+/// Proves that a device still has a key: the engine has it sign a random test message, and verifies
+/// and discards the signature. Requires the admin role.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct CheckDeviceKey {
+    /// The key.
+    pub key: KeyId,
+}
+
+impl Described for CheckDeviceKey {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key)
+    }
+}
+
+/// Destroys the keys that the cluster generated in a device and no longer has, at most
+/// [`MAX_DEVICE_PAGE`] at a time. Never destroys an adopted key. Requires the admin role.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PruneDevice {
+    /// The device.
+    pub device: DeviceName,
+}
+
+impl Described for PruneDevice {
+    type Reply = Pruned;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing)
+            .with_details(format_args!("device {}", self.device))
+            .with_reply_details(reply, |pruned| format!("; {} keys destroyed", pruned.destroyed))
+    }
+}
+
+impl Approved for PruneDevice {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("device", &self.device).line(
+            "effect",
+            "deleted keys are destroyed in the device, and no backup can restore them",
+        )
+    }
+}
+
+/// The result of pruning a device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pruned {
+    /// Number of keys that this request destroyed.
+    pub destroyed: u32,
+    /// Whether more keys remain to be destroyed.
+    pub more: bool,
+    /// Why a key could not be destroyed, if that happened.
+    pub problem: Option<String>,
+}
+
+describe_without_details! {
+    ListDevices => DeviceList;
+    ListDeviceKeys => DeviceKeyPage;
+    ListDeviceBindings => DeviceBindingPage;
+}
