@@ -12,6 +12,7 @@ use serde::Deserialize;
 mod audit_retention;
 mod backup;
 mod cluster;
+mod device;
 mod error;
 mod sandbox;
 mod value;
@@ -19,6 +20,7 @@ mod value;
 pub use audit_retention::AuditRetention;
 pub use backup::BackupConfig;
 pub use cluster::ClusterConfig;
+pub use device::DeviceConfig;
 pub use error::ConfigError;
 pub(crate) use error::LoadError;
 pub use sandbox::Sandbox;
@@ -46,7 +48,12 @@ pub struct Config {
     /// provider.
     pub zone: Option<ZoneName>,
     /// How the cluster is unsealed.
+    #[serde(deserialize_with = "device::unseal")]
     pub unseal: Unseal,
+    /// Whether `unseal` is `"device"`. Replicas then start sealed as with [`Unseal::Custodians`],
+    /// and a device's link acts as the custodians.
+    #[serde(skip)]
+    pub device_unseals: bool,
     /// File with the unseal secret: at least 16 bytes, readable by the owner only. The default is
     /// `$CREDENTIALS_DIRECTORY/unseal`.
     #[serde(deserialize_with = "value::some_path")]
@@ -128,6 +135,10 @@ pub struct Config {
     /// Sharing the store with other machines. Without this table, nothing listens for
     /// `hsm-store-link`.
     pub cluster: Option<ClusterConfig>,
+    /// The devices that hold keys, one `[[device]]` table each. Without any, nothing listens for
+    /// `hsm-device-link`.
+    #[serde(rename = "device")]
+    pub devices: Vec<DeviceConfig>,
 }
 
 /// How the cluster is unsealed.
@@ -206,6 +217,7 @@ impl Default for Config {
             replicas: 2,
             zone: None,
             unseal: Unseal::Secret,
+            device_unseals: false,
             unseal_file: None,
             allow_uids: Vec::new(),
             listen_tcp: Vec::new(),
@@ -235,6 +247,7 @@ impl Default for Config {
             audit_retention: AuditRetention::default(),
             backup: BackupConfig::default(),
             cluster: None,
+            devices: Vec::new(),
         }
     }
 }
@@ -255,7 +268,10 @@ impl Config {
     /// [`ConfigError`] with the line of the error. For an unknown key it also suggests the most
     /// similar valid one.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        let config: Self = toml::from_str(text).map_err(|error| ConfigError::new(text, &error))?;
+        let invalid = |error| ConfigError::new(text, &error);
+        let mut config: Self = toml::from_str(text).map_err(invalid)?;
+        config.device_unseals = device::unseals(text).map_err(invalid)?;
+        device::check(&config)?;
         let longest = config.socket_path(config.replicas - 1).as_os_str().len();
         if longest > Self::MAX_SOCKET_PATH {
             return Err(ConfigError::SocketPathTooLong {
@@ -300,6 +316,17 @@ impl Config {
     /// The TCP address of replica `index`, for clients on other machines.
     pub(crate) fn tcp_address(&self, index: u16) -> Option<SocketAddr> {
         self.listen_tcp.get(usize::from(index)).copied()
+    }
+
+    /// Returns the uids of the links that unseal replicas, as ordinary clients.
+    pub(crate) fn unsealing_uids(&self) -> impl Iterator<Item = u32> {
+        self.devices.iter().filter(|_| self.device_unseals).filter_map(|device| device.link_uid)
+    }
+
+    /// Whether a link runs as another user, who needs group access to the socket directory.
+    pub(crate) fn has_link_user(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.link_uid.is_some())
+            || self.devices.iter().any(|device| device.link_uid.is_some())
     }
 
     /// The socket at which replica `index` listens for `hsm-store-link`.
@@ -349,6 +376,8 @@ mod tests {
         let cluster = config.cluster.take().unwrap();
         assert_eq!(cluster.stale_for, ClusterConfig::default().stale_for);
         assert_eq!((cluster.advertise.len(), cluster.link_uid), (2, Some(991)));
+        let device = config.devices.pop().unwrap();
+        assert_eq!((device.name.as_str(), device.link_uid), ("main", Some(992)));
         config.worker_threads = Config::default().worker_threads;
         assert_eq!(config, Config::default());
         let mut config = Config::parse(sample).unwrap();
@@ -356,7 +385,7 @@ mod tests {
         assert_eq!(config, Config::default());
         let keys =
             every_key.lines().filter(|line| line.contains(" = ") && !line.starts_with('#')).count();
-        assert_eq!(keys, 37, "a key of the configuration is missing in the sample");
+        assert_eq!(keys, 39, "a key of the configuration is missing in the sample");
     }
 
     #[test]

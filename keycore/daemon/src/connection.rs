@@ -11,7 +11,8 @@ use mio::event::Source;
 use crate::client_group::ClientGroup;
 use crate::clock::Clock;
 use crate::connection_id::ConnectionId;
-use crate::timed_job::{RequestTiming, TimedJob, TimedResult};
+use crate::devices::DeviceWorkers;
+use crate::timed_job::{JobOutcome, RequestTiming, TimedJob};
 use crate::worker_pool::{Panicked, Task, WorkerPool};
 
 mod buffer;
@@ -28,7 +29,9 @@ pub(crate) struct TurnContext<'a> {
     /// The engine that handles requests.
     pub(crate) engine: &'a Engine,
     /// Runs slow jobs.
-    pub(crate) pool: &'a WorkerPool<TimedJob, TimedResult>,
+    pub(crate) pool: &'a WorkerPool<TimedJob, JobOutcome>,
+    /// Runs the jobs that block on a device.
+    pub(crate) devices: &'a DeviceWorkers,
     /// Jobs that one connection may have in the pool.
     pub(crate) max_in_flight: usize,
     /// Maximum frame length after the hello, in bytes.
@@ -225,13 +228,18 @@ impl Connection {
     pub(crate) fn on_job_completed(
         &mut self,
         engine: &Engine,
+        devices: &DeviceWorkers,
         request: u32,
-        result: Result<TimedResult, Panicked>,
+        result: Result<JobOutcome, Panicked>,
         now: Now,
     ) {
         self.in_flight -= 1;
         let answer = match result {
-            Ok(result) => {
+            Ok(JobOutcome::Deferred(job)) => {
+                return self.submit_to_device(engine, devices, request, job, now);
+            }
+            Ok(JobOutcome::Expired(refusal)) => engine.refuse(&mut self.session, now, refusal),
+            Ok(JobOutcome::Finished(result)) => {
                 let (finished, timing) = result.split();
                 let mut answer = engine.finish(&mut self.session, finished);
                 timing.write_to(&mut answer, now.mono);
@@ -393,6 +401,9 @@ impl Connection {
         let is_short = job.cost() == Cost::Signature;
         let group = self.group();
         let job = TimedJob { job, arrived_at: self.arrived_at };
+        if job.job.device().is_some() {
+            return self.submit_to_device(context.engine, context.devices, request, job, now);
+        }
         match context.pool.submit(Task {
             connection: self.id,
             group,
@@ -408,6 +419,23 @@ impl Connection {
                     "too many slow requests are waiting; try again",
                 );
                 let answer = context.engine.refuse(&mut self.session, now, refusal);
+                self.answer(request, &answer, now.mono);
+            }
+        }
+    }
+
+    fn submit_to_device(
+        &mut self,
+        engine: &Engine,
+        devices: &DeviceWorkers,
+        request: u32,
+        job: TimedJob,
+        now: Now,
+    ) {
+        match devices.submit(self.id, self.group(), request, job, now.mono) {
+            Ok(()) => self.in_flight += 1,
+            Err(refusal) => {
+                let answer = engine.refuse(&mut self.session, now, refusal);
                 self.answer(request, &answer, now.mono);
             }
         }

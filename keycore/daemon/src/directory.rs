@@ -27,11 +27,7 @@ pub(crate) fn all(config: &Config) -> impl Iterator<Item = Directory<'_>> {
     // systemd creates this directory with a fixed mode (`RuntimeDirectoryMode=`) regardless of
     // `socket-access`, so group access is always accepted. The group can only list names, because
     // each socket has its own permissions.
-    let access = match config.cluster.as_ref().and_then(|cluster| cluster.link_uid) {
-        // Another user has to reach the link's socket.
-        Some(_) => SocketAccess::Group,
-        None => config.socket_access,
-    };
+    let access = if config.has_link_user() { SocketAccess::Group } else { config.socket_access };
     let mode = access.directory_mode();
     let sockets = Directory {
         path: &config.socket_dir,

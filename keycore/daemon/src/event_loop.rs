@@ -21,10 +21,11 @@ use slab::Slab;
 use crate::clock::Clock;
 use crate::connection::{CloseReason, Connection, Stream, TurnContext, TurnOutcome};
 use crate::connection_id::ConnectionId;
+use crate::devices::DeviceWorkers;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
 use crate::shutdown::{self, Shutdown};
-use crate::timed_job::{TimedJob, TimedResult};
+use crate::timed_job::{JobOutcome, TimedJob};
 use crate::tls::NetworkIdentity;
 use crate::worker_pool::WorkerPool;
 
@@ -66,7 +67,8 @@ pub(crate) struct EventLoop {
     acceptor: Option<Acceptor<Listener>>,
     handshakes: Option<Handshakes>,
     engine: Arc<Engine>,
-    pool: WorkerPool<TimedJob, TimedResult>,
+    pool: WorkerPool<TimedJob, JobOutcome>,
+    devices: DeviceWorkers,
     limits: Limits,
     clients: Slab<Client>,
     /// Number of clients that may not connect and only get an error reply.
@@ -105,15 +107,15 @@ impl EventLoop {
     /// are closed without a reply.
     const MAX_REJECTED: usize = 16;
 
-    /// Creates a loop that accepts on `listeners` until `shutdown` fires. `pool` wakes `poll` with
-    /// [`RESULTS`].
+    /// Creates a loop that accepts on `listeners` until `shutdown` fires. `pool` and `devices` wake
+    /// `poll` with [`RESULTS`].
     pub(crate) fn new(
         poll: Poll,
         clock: Clock,
         mut shutdown: Shutdown,
         listeners: Listeners,
         engine: Arc<Engine>,
-        pool: WorkerPool<TimedJob, TimedResult>,
+        (pool, devices): (WorkerPool<TimedJob, JobOutcome>, DeviceWorkers),
         limits: Limits,
     ) -> io::Result<Self> {
         poll.registry().register(shutdown.source(), SHUTDOWN, Interest::READABLE)?;
@@ -128,6 +130,7 @@ impl EventLoop {
             handshakes,
             engine,
             pool,
+            devices,
             limits,
             clients: Slab::new(),
             rejected: 0,
@@ -321,7 +324,9 @@ impl EventLoop {
     }
 
     fn collect_results(&mut self) {
-        for completed in self.pool.collect() {
+        let mut results = self.pool.collect();
+        self.devices.collect_into(&mut results);
+        for completed in results {
             let slot = completed.connection.slot;
             let Some(client) = self.clients.get_mut(slot) else { continue };
             if client.connection.id() != completed.connection {
@@ -329,6 +334,7 @@ impl EventLoop {
             }
             client.connection.on_job_completed(
                 &self.engine,
+                &self.devices,
                 completed.request,
                 completed.result,
                 self.clock.now(),
@@ -346,6 +352,7 @@ impl EventLoop {
         let context = TurnContext {
             engine: &self.engine,
             pool: &self.pool,
+            devices: &self.devices,
             max_in_flight: self.limits.max_in_flight,
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
@@ -424,6 +431,7 @@ impl EventLoop {
         let now = self.clock.now();
         self.log_throttle.closed(client.peer, reason, now.mono);
         self.pool.cancel(client.connection.id());
+        self.devices.cancel(client.connection.id());
         // Fails if the socket was never registered. Closing it removes it from the kernel's event
         // queue in any case.
         let _not_registered = self.poll.registry().deregister(client.connection.source());

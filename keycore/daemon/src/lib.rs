@@ -23,6 +23,7 @@
 //! * `tls`: TLS for clients on other machines; `event_loop/handshakes.rs` holds their connections
 //!   until the handshake is complete
 //! * `link`: replication through `hsm-store-link`, managed by `store_command`
+//! * `devices`: the connections of `hsm-device-link`, and a queue and threads for each device
 //! * `worker_pool`: threads for slow operations, fair between client groups (`client_group`);
 //!   `timed_job` measures where their time goes
 
@@ -34,10 +35,12 @@ mod clock;
 mod config;
 mod connection;
 mod connection_id;
+mod devices;
 mod directory;
 mod event_loop;
 mod exit;
 mod link;
+mod link_stream;
 mod listener;
 mod logging;
 mod peer;
@@ -55,6 +58,6 @@ mod worker_pool;
 
 pub use cli::{Cli, run};
 pub use config::{
-    AuditRetention, BackupConfig, ClusterConfig, Config, ConfigError, LogFormat, Sandbox,
-    SocketAccess, Unseal,
+    AuditRetention, BackupConfig, ClusterConfig, Config, ConfigError, DeviceConfig, LogFormat,
+    Sandbox, SocketAccess, Unseal,
 };

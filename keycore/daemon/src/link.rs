@@ -37,18 +37,17 @@ mod reader;
 pub(crate) mod request;
 pub(crate) mod startup;
 pub(crate) mod status;
-mod stream;
 
 pub(crate) use copier::lock_path;
 pub(crate) use follower::machine;
 
 use follower::SyncStatus;
 use peers::Peers;
-use stream::Writer;
 
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::exit::StartError;
+use crate::link_stream::Writer;
 use crate::listener::SocketFile;
 
 /// The link counts as unreachable after this long without a message. It reports every poll of the

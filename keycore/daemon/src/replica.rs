@@ -1,6 +1,5 @@
 //! Runs one replica: opens its files and sockets in order, serves, and shuts down cleanly.
 
-use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,12 +10,14 @@ use mio::{Poll, Waker};
 use rustix::process::Signal;
 
 mod periodic_tasks;
+mod readiness;
 
 use periodic_tasks::PeriodicTasks;
 
 use crate::backups;
 use crate::clock::Clock;
-use crate::config::Config;
+use crate::config::{Config, SocketAccess};
+use crate::devices::{DeviceSet, DeviceWorkers};
 use crate::directory::{self, Lock, PidFile};
 use crate::event_loop::{self, EventLoop, Limits};
 use crate::exit::StartError;
@@ -27,7 +28,7 @@ use crate::peer::{self, PeerFilter};
 use crate::priority;
 use crate::sandbox;
 use crate::shutdown::{self, Shutdown};
-use crate::timed_job::{TimedJob, TimedResult};
+use crate::timed_job::{JobOutcome, TimedJob};
 use crate::unseal;
 use crate::worker_pool::WorkerPool;
 
@@ -65,39 +66,44 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
     let open = || open_engine(config, index, link.as_ref(), clock);
     let open = || if low_priority { at_low_priority(open) } else { open() };
-    let engine = Arc::new(match &link {
+    let mut engine = match &link {
         Some(link) => open_with_updates(open, &link.link, clock)?,
         None => open()?,
-    });
+    };
+    let devices = Arc::new(DeviceSet::new(config, clock, overflow_uid));
+    engine.enable_devices(Arc::clone(&devices) as _);
+    let engine = Arc::new(engine);
 
     let poll = Poll::new().map_err(StartError::system("can't create an event queue"))?;
-    let pool = start_workers(config, &engine, clock, &poll)?;
+    let workers = start_workers(config, &engine, &devices, clock, &poll)?;
     engine.record_lifecycle_event(LifecycleEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
     let periodic_tasks =
         PeriodicTasks::start(&engine, store, link.as_ref().map(|link| &link.link), clock)
             .map_err(StartError::system("can't start a thread"))?;
+    // A link that unseals as another user needs group access. Its uid is checked on accept.
+    let access =
+        config.unsealing_uids().next().map_or(config.socket_access, |_| SocketAccess::Group);
+    let allowed_uids: Vec<_> =
+        config.allow_uids.iter().copied().chain(config.unsealing_uids()).collect();
     let listeners = Listeners {
-        unix: Listener::bind(&config.socket_path(index), config.socket_access.socket_mode())?,
+        unix: Listener::bind(&config.socket_path(index), access.socket_mode())?,
         tcp: config.tcp_address(index).map(listener::bind_tcp).transpose()?,
     };
+    let _device_socket = devices.listen(config, index)?;
     let limits = Limits {
         max_connections: config.max_connections.get(),
         max_in_flight: usize::from(config.max_in_flight),
         max_frame: keycore_wire::frame::MAX_FRAME,
-        peers: PeerFilter::new(
-            rustix::process::geteuid().as_raw(),
-            &config.allow_uids,
-            overflow_uid,
-        ),
+        peers: PeerFilter::new(rustix::process::geteuid().as_raw(), &allowed_uids, overflow_uid),
     };
     let event_loop =
-        EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), pool, limits)
+        EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), workers, limits)
             .map_err(StartError::system("can't watch the socket"))?;
     let pid_file = PidFile::write(config.pid_path(index))?;
     sandbox::confine_system_calls(config)?;
-    // Standard output may be closed if the replica was not started by the supervisor.
-    let _ignored = std::io::stdout().write_all(b"ready\n").and_then(|()| std::io::stdout().flush());
+    readiness::report(config, &engine, &devices)
+        .map_err(StartError::system("can't start a thread"))?;
 
     let served = event_loop.run().map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
@@ -272,24 +278,26 @@ fn open_audit(dir: &Path, index: u16) -> Result<keycore_audit::Log, StartError> 
 fn start_workers(
     config: &Config,
     engine: &Arc<Engine>,
+    devices: &Arc<DeviceSet>,
     clock: Clock,
     poll: &Poll,
-) -> Result<WorkerPool<TimedJob, TimedResult>, StartError> {
+) -> Result<(WorkerPool<TimedJob, JobOutcome>, DeviceWorkers), StartError> {
     let context = "can't start the worker threads";
     let waker =
         Waker::new(poll.registry(), event_loop::RESULTS).map_err(StartError::system(context))?;
+    let waker = Arc::new(waker);
+    let notify = move || {
+        if let Err(error) = waker.wake() {
+            tracing::error!("can't wake the event loop: {error}");
+        }
+    };
     let engine = Arc::clone(engine);
-    WorkerPool::start(
-        config.worker_threads,
-        config.max_queue,
-        move |timed: TimedJob| timed.run(&engine, clock),
-        move || {
-            if let Err(error) = waker.wake() {
-                tracing::error!("can't wake the event loop: {error}");
-            }
-        },
-    )
-    .map_err(StartError::system(context))
+    let run = move |timed: TimedJob| timed.run(&engine, clock);
+    let devices = DeviceWorkers::start(Arc::clone(devices), run.clone(), notify.clone())
+        .map_err(StartError::system(context))?;
+    let pool = WorkerPool::start(config.worker_threads, config.max_queue, run, notify)
+        .map_err(StartError::system(context))?;
+    Ok((pool, devices))
 }
 
 #[cfg(test)]

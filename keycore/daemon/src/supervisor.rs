@@ -113,6 +113,11 @@ impl Replica {
     fn is_serving(&self) -> bool {
         matches!(&self.state, State::Running(process) if process.uptime().is_some())
     }
+
+    /// Whether the replica is serving, but still waits for a device.
+    fn is_waiting(&self) -> bool {
+        matches!(&self.state, State::Running(process) if process.is_waiting())
+    }
 }
 
 impl<'a> Supervisor<'a> {
@@ -342,7 +347,7 @@ impl<'a> Supervisor<'a> {
                     "the configuration is read again: the engines are started anew, one after the \
                      other"
                 );
-                self.rolling_restart.begin(self.config.replicas);
+                self.begin_rolling_restart();
             }
             Err(reason) => {
                 tracing::error!(
@@ -363,18 +368,30 @@ impl<'a> Supervisor<'a> {
                 tracing::info!("the engines change to the new program, one after the other");
                 let previous = std::mem::replace(&mut self.program, new);
                 self.previous_program.get_or_insert(previous);
-                self.rolling_restart.begin(self.config.replicas);
+                self.begin_rolling_restart();
             }
             Err(reason) => tracing::error!("the engines go on with the old program: {reason}"),
         }
     }
 
-    /// Stops the next replica of a rolling restart, once all replicas are serving.
+    fn begin_rolling_restart(&mut self) {
+        if let Some(replica) = self.replicas.iter().find(|replica| replica.is_waiting()) {
+            tracing::warn!(
+                replica = replica.index,
+                "no engine is restarted while this one waits for a device; see hsm cluster info"
+            );
+        }
+        self.rolling_restart.begin(self.config.replicas);
+    }
+
+    /// Stops the next replica of a rolling restart, once all replicas are serving and none
+    /// waits for a device.
     fn restart_next(&mut self) {
         if self.kill_at.is_some() {
             return;
         }
-        let all_serving = self.replicas.iter().all(Replica::is_serving);
+        let all_serving =
+            self.replicas.iter().all(|replica| replica.is_serving() && !replica.is_waiting());
         match self.rolling_restart.next(Instant::now(), all_serving) {
             Some(Step::Stop(index)) => {
                 if let State::Running(process) = &mut self.replicas[usize::from(index)].state {

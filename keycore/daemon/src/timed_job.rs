@@ -1,8 +1,10 @@
 //! Measures a request's queueing time (for a worker and for the event loop) and its computing time.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use keycore_engine::{Answer, Engine, Finished, Job};
+use keycore_wire::Refusal;
 
 use crate::clock::Clock;
 
@@ -11,6 +13,16 @@ pub(crate) struct TimedJob {
     pub(crate) job: Job,
     /// On the monotonic clock.
     pub(crate) arrived_at: Duration,
+}
+
+/// What became of a job.
+pub(crate) enum JobOutcome {
+    /// The job has run.
+    Finished(TimedResult),
+    /// The job's key is in a device, whose threads have to run it.
+    Deferred(TimedJob),
+    /// The job has waited too long for its device, and has not run.
+    Expired(Refusal),
 }
 
 /// The result of a job, with its timing.
@@ -22,11 +34,16 @@ pub(crate) struct TimedResult {
 
 impl TimedJob {
     /// Runs the job, on a worker.
-    pub(crate) fn run(self, engine: &Engine, clock: Clock) -> TimedResult {
+    pub(crate) fn run(self, engine: &Engine, clock: Clock) -> JobOutcome {
         let Self { job, arrived_at } = self;
         let now = clock.now();
-        let finished = engine.run(job, now);
-        TimedResult { finished, arrived_at, computing: clock.mono().saturating_sub(now.mono) }
+        match engine.run_or_defer(job, now) {
+            ControlFlow::Break(finished) => {
+                let computing = clock.mono().saturating_sub(now.mono);
+                JobOutcome::Finished(TimedResult { finished, arrived_at, computing })
+            }
+            ControlFlow::Continue(job) => JobOutcome::Deferred(Self { job, arrived_at }),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use keycore_store::StoreError;
-use keycore_wire::{MAX_PASSWORD, MIN_PASSWORD, Refusal, RefusalCode};
+use keycore_wire::{DeviceName, MAX_PASSWORD, MIN_PASSWORD, Refusal, RefusalCode};
 
 use crate::error::LeftBehind;
 
@@ -94,6 +94,11 @@ impl Denial {
             "this machine is cut off from the shared store, so changes are refused; use another \
              machine",
         )
+    }
+
+    /// The denial for a device that is busy, down or absent.
+    pub(crate) fn device(device: &DeviceName, reason: impl core::fmt::Display) -> Self {
+        Self { refusal: Refusal::device_unavailable(device, reason), reason: Cow::Borrowed("") }
     }
 
     /// The denial for a store failure. The error goes to the audit log only.

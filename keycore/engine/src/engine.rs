@@ -1,6 +1,8 @@
 //! The engine's interface for the daemon: opening it, connections, and their requests, which go to
 //! the pipeline.
 
+use core::ops::ControlFlow;
+
 use keycore_audit::{AuditError, Log, Peer};
 use keycore_store::Store;
 use keycore_wire::{ClusterState, MAX_UNSEAL_PART, Refusal, RefusalCode, Request};
@@ -129,8 +131,14 @@ impl Engine {
                 // signatures need.
                 let cost =
                     if cost == Cost::Change && self.is_shared() { Cost::Heavy } else { cost };
-                Step::Job(Job { body: Zeroizing::new(body.to_vec()), caller, cost })
+                Step::Job(Job { body: Zeroizing::new(body.to_vec()), caller, cost, device: None })
             }
+            PipelineOutcome::DeferredToDevice(route) => Step::Job(Job {
+                body: Zeroizing::new(body.to_vec()),
+                caller,
+                cost: Cost::Signature,
+                device: Some(route),
+            }),
             PipelineOutcome::Finished(finished) => {
                 let answer = self.finish(connection, finished);
                 if is_hello {
@@ -157,25 +165,33 @@ impl Engine {
         }
     }
 
-    /// Runs a job on a worker thread. May take seconds.
-    #[expect(clippy::needless_pass_by_value, reason = "a job is run once")]
+    /// Runs a job on a worker thread. May take seconds, and may block on a device.
     pub fn run(&self, job: Job, now: Now) -> Finished {
+        match self.run_or_defer(job, now) {
+            ControlFlow::Break(finished) => finished,
+            ControlFlow::Continue(job) => self.run(job, now),
+        }
+    }
+
+    /// Like [`Self::run`], but returns the job if its key turns out to be in a device. It then has
+    /// a [`Job::device`], and is not returned again.
+    pub fn run_or_defer(&self, job: Job, now: Now) -> ControlFlow<Finished, Job> {
         if self.sealing_keys.get().is_none() {
             // Another replica may have initialized the cluster a moment ago. If following fails,
             // the request finds the cluster uninitialized.
             let _best_effort = self.follow(now);
         }
-        match Request::decode(&job.body) {
-            Ok(request) => {
-                match pipeline::serve(self, &request, &job.caller, now, Executor::Worker) {
-                    PipelineOutcome::Finished(finished) => finished,
-                    PipelineOutcome::Deferred(_) => {
-                        Finished::refused(Denial::internal("a job was deferred").refusal)
-                    }
-                }
+        let executor = if job.device.is_some() { Executor::Device } else { Executor::Worker };
+        let outcome = Request::decode(&job.body)
+            .map(|request| pipeline::serve(self, &request, &job.caller, now, executor));
+        ControlFlow::Break(match outcome {
+            Ok(PipelineOutcome::Finished(finished)) => finished,
+            Ok(PipelineOutcome::DeferredToDevice(route)) if job.device.is_none() => {
+                return ControlFlow::Continue(Job { device: Some(route), ..job });
             }
+            Ok(_) => Finished::refused(Denial::internal("a job was deferred").refusal),
             Err(refusal) => Finished::refused(refusal),
-        }
+        })
     }
 
     /// Updates the connection after a job, and returns the answer.

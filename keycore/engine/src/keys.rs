@@ -5,6 +5,7 @@ pub(crate) mod changes;
 mod countdown;
 pub(crate) mod expiry;
 pub(crate) mod given_names;
+pub(crate) mod in_device;
 pub(crate) mod named_list;
 pub(crate) mod rotation;
 pub(crate) mod session_keys;
@@ -28,6 +29,7 @@ use crate::approval::{ApprovalQuery, reachability};
 use crate::crypto::material::Material;
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
+use crate::keys::in_device::GeneratedKey;
 use crate::keys::sharing::{delete_share, find_shared_pair, for_sharee, share_new};
 use crate::keys::versions::Version;
 use crate::lock::locked;
@@ -55,7 +57,7 @@ pub(crate) fn generate(
     now: Now,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
-    let new = NewKey {
+    let mut new = NewKey {
         permission,
         created_by: request.idempotency_key,
         attributes: attributes::for_new_key(
@@ -68,18 +70,27 @@ pub(crate) fn generate(
         approval: None,
     };
     // Generating an RSA key takes seconds, so run all checks first.
-    let replayed = engine.transact(|txn| {
+    let (replayed, device) = engine.transact(|txn| {
         let created = find_created(txn, owner, request.idempotency_key)?;
         if created.is_none() {
             check_label_and_limits(txn, engine, &new)?;
         }
-        Ok(created)
+        Ok((created, in_device::required_device(txn, owner, request.algorithm, new.attributes)?))
     })?;
     if let Some(created) = replayed {
+        if created.content.info.is_confined_to_device() {
+            new.attributes = new.attributes.set(Attribute::Local, false);
+        }
         return replay(created, &new, request.algorithm, None);
     }
     engine.self_tests.check_rng_health()?;
-    store_new(engine, &new, Material::generate(request.algorithm)?, now)
+    let Some(device) = device else {
+        return store_new(engine, &new, Material::generate(request.algorithm)?, now);
+    };
+    new.attributes = in_device::attributes(request.algorithm, new.attributes)?;
+    let generated = GeneratedKey::generate(engine, &device, request.algorithm, &new, now)?;
+    let (public, secret) = generated.build_records(&new, now)?;
+    store_records(engine, &new, public, &secret, Some(&generated))
 }
 
 /// Imports a key or a key pair.
@@ -195,7 +206,7 @@ pub(crate) fn load(
     let mut attempt = 0;
     loop {
         let epoch = locked(&engine.key_cache).epoch();
-        let (public, secret) = engine.transact(|txn| {
+        let (public, secret, in_device) = engine.transact(|txn| {
             let public = find(txn, permission, selector)?;
             if !public.content.info.attributes.has_any(Attributes::USAGES) {
                 states::check_enabled(
@@ -210,9 +221,14 @@ pub(crate) fn load(
                     "a key's public and secret records have different versions",
                 ));
             }
-            Ok((public, secret))
+            let is_in_device = secret.content.secret.expose().is_empty();
+            let in_device = is_in_device.then(|| in_device::load(txn, &public.content));
+            Ok((public, secret, in_device.transpose()?))
         })?;
-        let material = Material::load(public.content.info.algorithm, secret.content.secret)?;
+        let material = match in_device {
+            Some(key) => Material::Device(Box::new(key)),
+            None => Material::load(public.content.info.algorithm, secret.content.secret)?,
+        };
         let key = Arc::new(LoadedKey::new(public.content, material));
         attempt += 1;
         if locked(&engine.key_cache).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS
@@ -244,9 +260,20 @@ pub(crate) fn store_new(
     material: Material,
     now: Now,
 ) -> Result<KeyInfo, Denial> {
-    let owner = new.permission.actor()?;
     let (public, secret) = build_records(new, &material, now)?;
     drop(material);
+    store_records(engine, new, public, &secret, None)
+}
+
+/// Stores the records of a new key. `generated` is `None` for a software key.
+fn store_records(
+    engine: &Engine,
+    new: &NewKey<'_>,
+    public: PublicKeyPart,
+    secret: &SecretKeyPart,
+    generated: Option<&GeneratedKey>,
+) -> Result<KeyInfo, Denial> {
+    let owner = new.permission.actor()?;
     let session = new.session()?;
     let replayed = engine.transact(|txn| {
         if let Some(created) = find_created(txn, owner, new.created_by)? {
@@ -255,6 +282,7 @@ pub(crate) fn store_new(
         user_index::check_exists(txn, owner)?;
         check_label_and_limits(txn, engine, new)?;
         check_pair_is_new(txn, &public)?;
+        in_device::record_location(txn, &public.info, generated)?;
         if let Some((approval, query)) = new.approval {
             approval.consume(txn, query)?;
         }
@@ -264,7 +292,7 @@ pub(crate) fn store_new(
         if let Some(session) = &session {
             session_keys::register(txn, session, public.info.id)?;
         }
-        put(txn, None, &public, &secret)?;
+        put(txn, None, &public, secret)?;
         Ok(None)
     })?;
     match replayed {
@@ -401,6 +429,7 @@ fn replay(
     let is_same = (info.attributes, info.algorithm, &template)
         == (new.attributes, algorithm, new.template)
         && (info.attributes.has(Attribute::Local)
+            || info.is_confined_to_device()
             || imported_check_value.is_none_or(|value| value == info.check_value));
     if is_same {
         Ok(info)

@@ -1,6 +1,7 @@
 //! The engine's settings and the current time, both supplied by the daemon.
 
 pub(crate) mod backup_plan;
+pub(crate) mod devices;
 
 use core::num::NonZeroUsize;
 use core::time::Duration;

@@ -10,8 +10,8 @@ mod signing;
 use std::cell::RefCell;
 
 use keycore_wire::{
-    Action, BackupEndBy, BackupRestore, Blame, Done, Effect, MAX_AUDIT_CONTEXT, Recorded,
-    RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
+    Action, BackupEndBy, BackupRestore, Blame, DeviceList, Done, Effect, MAX_AUDIT_CONTEXT,
+    Recorded, RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
 };
 
 use crate::approval::ApprovalQuery;
@@ -19,6 +19,7 @@ use crate::backup;
 use crate::cluster::{health, identity, key_rotation, lifecycle, machines, unseal, zeroization};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
+use crate::devices::{adoption, bindings, inventory};
 use crate::keys::{
     self, changes, expiry, given_names, named_list, rotation, session_keys, session_ties, sharing,
     states, versions,
@@ -30,7 +31,7 @@ pub(crate) use crate::pipeline::record::throttled_detail;
 use crate::policy::{self, Permission, Requester};
 use crate::quorum;
 use crate::self_test;
-use crate::session::job::{Cost, Finished, LoopLoad};
+use crate::session::job::{Cost, DeviceRoute, Finished, LoopLoad};
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Session, SessionChange};
 use crate::state::{Engine, checkpoints};
@@ -43,6 +44,8 @@ pub(crate) enum Executor<'a> {
     EventLoop(&'a mut ConnectionThrottle, LoopLoad),
     /// A worker thread.
     Worker,
+    /// A thread that may block on a device.
+    Device,
 }
 
 /// The result of serving a request.
@@ -52,6 +55,8 @@ pub(crate) enum PipelineOutcome {
     Finished(Finished),
     /// Nothing was done yet. A worker has to serve the request again.
     Deferred(Cost),
+    /// Nothing was done yet. A thread of this device has to serve the request again.
+    DeferredToDevice(DeviceRoute),
 }
 
 /// Serves one request.
@@ -84,7 +89,7 @@ fn serve_untimed(
 ) -> PipelineOutcome {
     let mut audit = AuditData::default();
     let mut result = authorize_and_execute(engine, request, caller, now, &executor, &mut audit);
-    if let (Err(denial), Executor::Worker) = (&result, &executor)
+    if let (Err(denial), Executor::Worker | Executor::Device) = (&result, &executor)
         && may_be_due_to_lag(engine, request, denial)
     {
         result = engine.fetch_updates_after_miss(now).and_then(|()| {
@@ -93,6 +98,9 @@ fn serve_untimed(
     }
     let result = match result {
         Ok(OperationOutcome::Deferred(cost)) => return PipelineOutcome::Deferred(cost),
+        Ok(OperationOutcome::DeferredToDevice(route)) => {
+            return PipelineOutcome::DeferredToDevice(route);
+        }
         Ok(OperationOutcome::Replied(reply, change)) => Ok((reply, change)),
         Err(denial) => {
             engine.self_tests.latch(&denial);
@@ -142,7 +150,7 @@ fn authorize_and_execute(
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     // Fetch updates from other machines first, so that all stages below see them.
-    if matches!(executor, Executor::Worker) {
+    if matches!(executor, Executor::Worker | Executor::Device) {
         engine.check_contact(request, now)?;
     }
     engine.check_not_zeroized(request)?;
@@ -205,6 +213,7 @@ struct Context<'a> {
 enum OperationOutcome {
     Replied(Reply, SessionChange),
     Deferred(Cost),
+    DeferredToDevice(DeviceRoute),
 }
 
 #[deny(clippy::wildcard_enum_match_arm, reason = "every operation needs its own arm")]
@@ -357,7 +366,9 @@ fn execute(
         }
 
         Request::GenerateKey(generate) => {
-            audit.reply(generate, keys::generate(engine, permission, generate, now))
+            let generated = keys::generate(engine, permission, generate, now);
+            audit.note_device(engine, generated.as_ref().ok());
+            audit.reply(generate, generated)
         }
         Request::ImportKey(import) => {
             audit.reply(import, keys::import(engine, permission, import, now))
@@ -392,10 +403,14 @@ fn execute(
             audit.reply(list, sharing::list_shared(engine, permission, *list))
         }
         Request::RotateKey(rotate) => {
-            audit.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
+            let successor = rotation::rotate(engine, permission, &rotate.into(), query);
+            audit.note_device(engine, successor.as_ref().ok());
+            audit.reply(rotate, successor)
         }
         Request::RotateAndKeep(rotate) => {
-            audit.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
+            let successor = rotation::rotate(engine, permission, &rotate.into(), query);
+            audit.note_device(engine, successor.as_ref().ok());
+            audit.reply(rotate, successor)
         }
         Request::SetKeyState(set) => audit.reply(set, states::set(engine, permission, set, query)),
         Request::ListKeyVersions(list) => {
@@ -403,6 +418,26 @@ fn execute(
         }
         Request::ListSessionKeys(list) => audit.reply(list, session_keys::list(engine, permission)),
         Request::ZeroizeKeys(zeroize) => zeroize_keys(context, permission, zeroize, audit),
+
+        Request::BindDevice(bind) => audit.reply(bind, bindings::bind(engine, permission, bind)),
+        Request::AdoptDeviceKey(adopt) => {
+            audit.reply(adopt, adoption::adopt(engine, permission, adopt, now))
+        }
+        Request::ListDevices(list) => {
+            audit.reply(list, Ok(DeviceList { devices: engine.devices.statuses() }))
+        }
+        Request::PruneDevice(prune) => {
+            audit.reply(prune, inventory::prune(engine, permission, prune, now))
+        }
+        Request::ListDeviceKeys(list) => {
+            audit.reply(list, inventory::list(engine, permission, *list, now))
+        }
+        Request::ListDeviceBindings(list) => {
+            audit.reply(list, bindings::list(engine, permission, *list))
+        }
+        Request::CheckDeviceKey(check) => {
+            audit.reply(check, inventory::check(engine, permission, *check))
+        }
 
         Request::CreateObject(create) => {
             audit.reply(create, objects::create(engine, permission, create, now))

@@ -4,6 +4,7 @@
 pub(crate) mod backups;
 pub(crate) mod checkpoints;
 pub(crate) mod contact;
+pub(crate) mod devices;
 pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
@@ -23,6 +24,7 @@ use crate::crypto::mechanism::GcmNonces;
 use crate::denial::Denial;
 use crate::error::LeftBehind;
 use crate::lock::locked;
+use crate::options::devices::{Devices, NoDevices};
 use crate::options::{Now, Options};
 use crate::policy::Permission;
 use crate::policy::key_cache::{KeyCache, LoadedKey};
@@ -89,6 +91,7 @@ pub struct Engine {
     pub(crate) self_tests: SelfTests,
     pub(crate) checkpoints: CheckpointState,
     pub(crate) backups: Backups,
+    pub(crate) devices: Arc<dyn Devices>,
     /// The cluster's certificate and key for the network; `None` until a certificate is set.
     pub(crate) identity: RwLock<Option<Arc<ClusterIdentity>>>,
     /// Locks by user name. The passwords of one user are checked one after the other, so that
@@ -171,6 +174,7 @@ impl Engine {
             self_tests: SelfTests::default(),
             checkpoints: CheckpointState::default(),
             backups: Backups::default(),
+            devices: Arc::new(NoDevices),
             identity: RwLock::default(),
             login_locks: [const { Mutex::new(()) }; LOGIN_LOCKS],
             login_throttle: LoginThrottle::default(),

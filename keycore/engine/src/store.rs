@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod current_keys;
+pub(crate) mod device_records;
 pub(crate) mod handles;
 pub(crate) mod handover;
 pub(crate) mod key_index;

@@ -17,6 +17,7 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
+use crate::store::device_records;
 use crate::store::machine_uids;
 use crate::store::read::PlainRecord;
 use crate::store::records::{Content, PublicKeyPart, StoredObject, User};
@@ -134,6 +135,7 @@ pub(crate) fn delete(
             Role::ApplianceUser => {}
         }
         machine_uids::delete_for_user(txn, id)?;
+        device_records::delete_binding(txn, id)?;
         txn.delete::<User>(user.id, user.version);
         Ok(())
     })

@@ -21,7 +21,7 @@ pub struct ClusterConfig {
     pub stale_for: Duration,
     /// The user of `hsm-store-link`, who may connect to `link-<n>.sock` besides root and the
     /// engine's own user.
-    #[serde(deserialize_with = "uid")]
+    #[serde(deserialize_with = "value::some_uid")]
     pub link_uid: Option<u32>,
 }
 
@@ -30,10 +30,6 @@ impl Default for ClusterConfig {
         let defaults = keycore_engine::Options::new(0, 0);
         Self { advertise: Vec::new(), stale_for: defaults.stale_for, link_uid: None }
     }
-}
-
-fn uid<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u32>, D::Error> {
-    value::uid(deserializer).map(Some)
 }
 
 fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {

@@ -79,6 +79,21 @@ pub enum ConfigError {
          recipient"
     )]
     BackupIncomplete,
+    /// Two devices have the same name.
+    #[error("[[device]]: the name {name} is used twice")]
+    DeviceTwice {
+        /// The name.
+        name: keycore_wire::DeviceName,
+    },
+    /// More devices than an engine supports.
+    #[error("[[device]]: an engine has at most {} devices", keycore_wire::MAX_DEVICES)]
+    TooManyDevices,
+    /// A device is to unseal the cluster, but none is configured.
+    #[error("unseal = \"device\" needs a [[device]] table; hsm device add prints one")]
+    NoUnsealDevice,
+    /// An unseal file is configured together with unsealing by a device.
+    #[error("unseal = \"device\" and unseal-file contradict each other; remove one of them")]
+    UnsealFileAndDevice,
 }
 
 impl ConfigError {

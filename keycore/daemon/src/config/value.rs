@@ -43,8 +43,10 @@ pub(super) fn uids<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u32
 }
 
 /// Uid of a user on this machine.
-pub(super) fn uid<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
-    Uid::deserialize(deserializer).map(|Uid(uid)| uid)
+pub(super) fn some_uid<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<u32>, D::Error> {
+    Uid::deserialize(deserializer).map(|Uid(uid)| Some(uid))
 }
 
 struct Uid(u32);

@@ -14,11 +14,11 @@ use super::diagnosis::diagnose;
 use super::divergence::Divergence;
 use super::follower::{Follower, SyncStatus};
 use super::peers::{Membership, Peers};
-use super::stream::Writer;
 use super::{Reply, State, StoreLink, Task};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::exit::ExitOnPanic;
+use crate::link_stream::Writer;
 use crate::logging::RateLimit;
 
 /// Timeout for the link's first message.
@@ -79,7 +79,7 @@ struct Reader {
 impl Reader {
     /// Reads messages until the connection closes.
     fn serve(&mut self, stream: UnixStream) -> Result<std::convert::Infallible, io::Error> {
-        let (writer, mut messages) = Writer::split(stream)?;
+        let (writer, mut messages) = Writer::split(stream, super::HEARTBEAT_TIMEOUT)?;
         messages.socket().set_read_timeout(Some(HELLO_TIMEOUT))?;
         self.announced_identity = self.follower.machine().map_err(io::Error::other)?;
         writer.send(&self.link.0.hello(self.announced_identity));

@@ -15,7 +15,8 @@ use super::program::Program;
 ///
 /// Its standard input is a pipe whose write end only the supervisor holds. The replica exits when
 /// the pipe closes, either deliberately or because the supervisor was killed. It writes to its
-/// standard output once it is serving. Dropping this value kills the replica.
+/// standard output once it is serving: `waiting` if it still needs a device, and `ready` when it
+/// can replace another replica. Dropping this value kills the replica.
 #[derive(Debug)]
 pub(super) struct ReplicaProcess {
     child: Child,
@@ -23,6 +24,7 @@ pub(super) struct ReplicaProcess {
     ready_pipe: Option<Receiver>,
     started: Instant,
     ready: Option<Instant>,
+    is_waiting: bool,
 }
 
 impl ReplicaProcess {
@@ -49,8 +51,14 @@ impl ReplicaProcess {
         let stdin = child.stdin.take();
         let stdout = child.stdout.take();
         // If one of the following steps fails, the child is dropped, and that kills it.
-        let mut process =
-            Self { child, stdin, ready_pipe: None, started: Instant::now(), ready: None };
+        let mut process = Self {
+            child,
+            stdin,
+            ready_pipe: None,
+            started: Instant::now(),
+            ready: None,
+            is_waiting: false,
+        };
         if let Some(stdout) = stdout {
             let mut ready_pipe = Receiver::from(stdout);
             ready_pipe.set_nonblocking(true)?;
@@ -66,9 +74,17 @@ impl ReplicaProcess {
 
     /// Returns the startup time if the replica has become ready since the last call.
     pub(super) fn take_startup_time(&mut self) -> Option<Duration> {
-        let ready_pipe = self.ready_pipe.as_mut().filter(|_| self.ready.is_none())?;
-        let is_ready = ready_pipe.read(&mut [0; 64]).is_ok_and(|count| count > 0);
-        is_ready.then(|| self.ready.insert(Instant::now()).duration_since(self.started))
+        let is_starting = self.ready.is_none();
+        let ready_pipe = self.ready_pipe.as_mut().filter(|_| is_starting || self.is_waiting)?;
+        let mut lines = [0; 64];
+        let count = ready_pipe.read(&mut lines).ok().filter(|&count| count > 0)?;
+        self.is_waiting = lines[..count].ends_with(b"waiting\n");
+        is_starting.then(|| self.ready.insert(Instant::now()).duration_since(self.started))
+    }
+
+    /// Whether the replica still waits for a device to unseal it, or for a device's link.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.is_waiting
     }
 
     /// Returns how long the replica has been serving, or `None` if it is not ready yet.

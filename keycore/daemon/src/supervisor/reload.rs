@@ -20,7 +20,7 @@ pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(
     if let Some((key, _)) = needs_full_restart.iter().find(|(_, changed)| *changed) {
         return Err(format!("changing `{key}` requires a restart of the service"));
     }
-    if new.unseal == Unseal::Custodians {
+    if new.unseal == Unseal::Custodians && !new.device_unseals {
         return Err(
             "each engine would start sealed; restart the service when the custodians are available"
                 .to_owned(),

@@ -1,4 +1,5 @@
-//! The secret material of a key: a private key, or the bytes of a secret key.
+//! The secret material of a key: a private key, the bytes of a secret key, or a reference to a
+//! key in a device.
 
 use aws_lc_rs::cipher::{AES_128, AES_192, AES_256, EncryptingKey, UnboundCipherKey};
 use aws_lc_rs::error::Unspecified;
@@ -6,6 +7,7 @@ use aws_lc_rs::{digest, rand};
 use keycore_wire::{KeyAlgorithm, MAX_GENERIC_SECRET, MAX_PKCS8, PlainKey, RefusalCode, Secret};
 use zeroize::Zeroizing;
 
+use crate::crypto::device_key::DeviceKey;
 use crate::crypto::private_key::PrivateKey;
 use crate::denial::Denial;
 
@@ -13,6 +15,7 @@ use crate::denial::Denial;
 pub(crate) enum Material {
     Private(PrivateKey),
     Secret(SecretKey),
+    Device(Box<DeviceKey>),
 }
 
 /// A secret key. Its length is that of its algorithm.
@@ -67,11 +70,13 @@ impl Material {
         })
     }
 
-    /// Returns the key as it is stored: PKCS#8 of a private key, or the bytes of a secret one.
+    /// Returns the key as it is stored: PKCS#8 of a private key, the bytes of a secret one, or
+    /// nothing for a key in a device.
     pub(crate) fn to_stored(&self) -> Result<Secret, Unspecified> {
         match self {
             Self::Private(private) => private.to_pkcs8().map(Secret::from),
             Self::Secret(secret) => Ok(secret.bytes.duplicate()),
+            Self::Device(_) => Ok(Secret::new(Vec::new())),
         }
     }
 
@@ -79,6 +84,7 @@ impl Material {
         match self {
             Self::Private(private) => private.algorithm(),
             Self::Secret(secret) => secret.algorithm,
+            Self::Device(key) => key.algorithm(),
         }
     }
 
@@ -87,6 +93,7 @@ impl Material {
         match self {
             Self::Private(private) => private.spki().map(Some),
             Self::Secret(_) => Ok(None),
+            Self::Device(key) => Ok(Some(key.spki().to_vec())),
         }
     }
 
@@ -96,6 +103,7 @@ impl Material {
         match self {
             Self::Private(private) => sha1_prefix(private.public()),
             Self::Secret(secret) => secret.check_value(),
+            Self::Device(key) => sha1_prefix(key.public().map_err(|_| Unspecified)?.bits),
         }
     }
 }

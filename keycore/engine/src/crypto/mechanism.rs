@@ -33,6 +33,9 @@ pub(crate) fn sign(
     match key {
         Material::Private(private) => private.sign_with(mechanism, prehashed, data),
         Material::Secret(secret) => mac::compute(secret, mechanism, prehashed, data),
+        Material::Device(_) => {
+            Err(Denial::internal("a key in a device was used as a software key"))
+        }
     }
 }
 

@@ -76,13 +76,8 @@ impl PrivateKey {
     pub(crate) fn import(pkcs8: &[u8]) -> Result<Self, Denial> {
         let algorithm = algorithm_of(pkcs8)?;
         let key = Self::parse(algorithm, pkcs8)?;
-        if let Pair::Rsa(pair) = &key.pair
-            && roca::has_fingerprint(rsa_modulus(pair)?)
-        {
-            return Err(invalid(
-                "its modulus has the fingerprint of CVE-2017-15361 (ROCA): it can be \
-                 factored; generate a new key",
-            ));
+        if algorithm.is_rsa() {
+            rsa_public_algorithm(key.public())?;
         }
         key.check_consistency().map_err(|_| invalid("its private and public parts don't match"))?;
         Ok(key)
@@ -333,16 +328,15 @@ fn rsa_pair(key: &[u8]) -> Result<RsaKeyPair, Denial> {
 }
 
 /// Returns an RSA key's modulus, big-endian without leading zeros, if its public exponent is 65537.
-fn rsa_modulus(pair: &RsaKeyPair) -> Result<&[u8], Denial> {
+fn rsa_modulus(public: &[u8]) -> Result<&[u8], Denial> {
     // RSAPublicKey ::= SEQUENCE { modulus INTEGER, publicExponent INTEGER } (RFC 8017, appendix
     // A.1.1).
     let read = || {
-        let mut outer = Reader::new(pair.public_key().as_ref());
+        let mut outer = Reader::new(public);
         let mut public = Reader::new(outer.take(SEQUENCE)?);
         Ok::<_, NotDer>((public.take(INTEGER)?, public.take(INTEGER)?))
     };
-    let (modulus, exponent) =
-        read().map_err(|NotDer| Denial::internal("aws-lc returned an invalid RSAPublicKey"))?;
+    let (modulus, exponent) = read().map_err(|NotDer| invalid("its public key is damaged"))?;
     if exponent != PUBLIC_EXPONENT {
         return Err(invalid("the public exponent of an RSA key must be 65537"));
     }
@@ -351,7 +345,19 @@ fn rsa_modulus(pair: &RsaKeyPair) -> Result<&[u8], Denial> {
 }
 
 fn rsa_algorithm(pair: &RsaKeyPair) -> Result<KeyAlgorithm, Denial> {
-    rsa_size(rsa_modulus(pair)?)
+    rsa_size(rsa_modulus(pair.public_key().as_ref())?)
+}
+
+/// Returns the algorithm of an RSAPublicKey that was generated elsewhere. Refuses a weak key.
+pub(crate) fn rsa_public_algorithm(public: &[u8]) -> Result<KeyAlgorithm, Denial> {
+    let modulus = rsa_modulus(public)?;
+    if roca::has_fingerprint(modulus) {
+        return Err(invalid(
+            "its modulus has the fingerprint of CVE-2017-15361 (ROCA): it can be factored; \
+             generate a new key",
+        ));
+    }
+    rsa_size(modulus)
 }
 
 /// Returns the RSA algorithm of a big-endian modulus, by its size.

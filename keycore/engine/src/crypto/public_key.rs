@@ -18,6 +18,17 @@ pub(crate) enum Curve {
     Secp256k1,
 }
 
+impl Curve {
+    /// Length of the order of the base point, in bytes.
+    pub(crate) fn order_len(self) -> usize {
+        match self {
+            Self::P256 | Self::Secp256k1 => 32,
+            Self::P384 => 48,
+            Self::P521 => 66,
+        }
+    }
+}
+
 /// Parameter set of ML-DSA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MlDsa {

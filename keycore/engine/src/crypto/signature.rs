@@ -67,6 +67,23 @@ pub(crate) fn verify(
     verified.map_err(|_| wrong_signature())
 }
 
+/// Like [`verify`], but accepts only a PSS salt that is as long as the hash, as TLS requires (RFC
+/// 8446, section 4.2.3).
+pub(crate) fn verify_strictly(
+    public: &PublicKey<'_>,
+    mechanism: SignMechanism,
+    prehashed: bool,
+    data: &[u8],
+    signature: &[u8],
+) -> Result<(), Denial> {
+    let (PublicKeyKind::Rsa, SignMechanism::RsaPss(hash)) = (public.kind, mechanism) else {
+        return verify(public, mechanism, prehashed, data, signature);
+    };
+    UnparsedPublicKey::new(pss(hash)?, public.bits)
+        .verify_digest(&digest_of(hash, prehashed, data)?, signature)
+        .map_err(|_| wrong_signature())
+}
+
 #[cfg(not(feature = "fips"))]
 fn verify_with_any_salt(
     public: &[u8],

@@ -5,8 +5,9 @@ use core::time::Duration;
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    Attribute, Attributes, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeySelector, KeyTemplate,
-    KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
+    Attribute, Attributes, GivenNames, IdempotencyKey, KeyAlgorithm, KeyId, KeyInfo, KeySelector,
+    KeyTemplate, KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis,
+    UserId,
 };
 
 use crate::approval::ApprovalQuery;
@@ -14,12 +15,15 @@ use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::keys::countdown::GraceCountdown;
+use crate::keys::in_device::{self, GeneratedKey};
 use crate::keys::sharing::{put_share, record_change};
 use crate::keys::versions::{Lineage, Version, load_lifecycle, put_lifecycle};
 use crate::keys::{self, NewKey, given_names, states};
+use crate::options::Now;
 use crate::policy::Permission;
 use crate::policy::attributes::{self, Origin};
 use crate::state::Engine;
+use crate::store::device_records;
 use crate::store::key_index::key_record;
 use crate::store::records::{KeyLifecycle, Retirement, VersionList};
 use crate::store::transaction::Transaction;
@@ -29,7 +33,8 @@ use crate::store::user_index;
 const REVOKED_USAGES: Attributes =
     Attributes::of(&[Attribute::Sign, Attribute::Encrypt, Attribute::Wrap]);
 
-/// Attributes that a key needs to be rotated. With a grace period it needs `destroyable`, too.
+/// Attributes that a key needs to be rotated. With a grace period it needs `destroyable`, too. A
+/// key in a device is never `local`, and doesn't need to be.
 const REQUIRED_ATTRIBUTES: Attributes =
     Attributes::of(&[Attribute::Local, Attribute::Token, Attribute::Modifiable]);
 
@@ -66,7 +71,8 @@ pub(crate) fn rotate(
     let find = |txn: &mut Transaction<'_>| {
         let old = keys::find_own(txn, permission, &selector)?;
         let old = Version::from_key(txn, old)?;
-        check(&old, request).map(|()| old)
+        let is_in_device = device_records::load(txn, request.key)?.is_some();
+        check(&old, request, is_in_device).map(|()| old)
     };
     let old = engine.transact(|txn| match find_created(txn, owner, request)? {
         Some(created) => Ok(Err(created)),
@@ -96,7 +102,7 @@ pub(crate) fn rotate(
         unwrap_template: old.unwrap_template,
         share_with: Vec::new(),
     };
-    let new = NewKey {
+    let mut new = NewKey {
         permission,
         created_by: request.idempotency_key,
         attributes: attributes::for_new_key(
@@ -109,7 +115,11 @@ pub(crate) fn rotate(
         approval: None,
     };
     engine.self_tests.check_rng_health()?;
-    let (mut public, secret) = keys::build_records(&new, &Material::generate(old.algorithm)?, now)?;
+    let generated = generate_in_device(engine, &mut new, request.key, old.algorithm, now)?;
+    let (mut public, secret) = match &generated {
+        Some(generated) => generated.build_records(&new, now)?,
+        None => keys::build_records(&new, &Material::generate(old.algorithm)?, now)?,
+    };
     public.info.predecessor = Some(request.key);
     let until = request.grace.map_or(NEVER_EXPIRES, |grace| now.wall.plus(grace));
     let created = engine.transact(|txn| {
@@ -124,6 +134,7 @@ pub(crate) fn rotate(
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
         KeyApproval::find_and_consume(txn, query, old.info())?;
+        in_device::record_location(txn, &public.info, generated.as_ref())?;
         public.info.label = old.key.content.info.label.clone();
         public.shares = core::mem::take(&mut old.key.content.shares);
         for &sharee in &public.shares {
@@ -154,6 +165,25 @@ pub(crate) fn rotate(
         Some(created) => replay(created, request),
         None => Ok(public.info),
     }
+}
+
+/// Generates the successor of `old` in the device that its owner is bound to, or else in the old
+/// key's device. Returns `None` if the successor is a software key.
+fn generate_in_device(
+    engine: &Engine,
+    new: &mut NewKey<'_>,
+    old: KeyId,
+    algorithm: KeyAlgorithm,
+    now: Now,
+) -> Result<Option<GeneratedKey>, Denial> {
+    let owner = new.permission.actor()?;
+    let device = engine.transact(|txn| {
+        let bound = in_device::required_device(txn, owner, algorithm, new.attributes)?;
+        Ok(bound.or(device_records::load(txn, old)?.map(|object| object.content.device)))
+    })?;
+    let Some(device) = device else { return Ok(None) };
+    new.attributes = in_device::attributes(algorithm, new.attributes)?;
+    GeneratedKey::generate(engine, &device, algorithm, new, now).map(Some)
 }
 
 /// In the transaction, appends `new` to the version list, and returns the list's id. With `keep`,
@@ -224,7 +254,7 @@ fn find_created(
     Ok(Some(KeyInfo { attributes, ..created }))
 }
 
-fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
+fn check(old: &Version, request: &RotationRequest, is_in_device: bool) -> Result<(), Denial> {
     if old.info().retired_until.is_some() {
         return Err(Denial::new(RefusalCode::AttributeFixed, "the key was already rotated"));
     }
@@ -234,7 +264,9 @@ fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
                       rotate --keep";
         return Err(Denial::new(RefusalCode::AttributeFixed, detail));
     }
-    let needed = REQUIRED_ATTRIBUTES.set(Attribute::Destroyable, request.grace.is_some());
+    let needed = REQUIRED_ATTRIBUTES
+        .set(Attribute::Destroyable, request.grace.is_some())
+        .set(Attribute::Local, !is_in_device);
     let missing = needed.without(old.info().attributes);
     if !missing.is_empty() {
         return Err(Denial::new(

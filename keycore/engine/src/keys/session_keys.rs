@@ -101,6 +101,7 @@ pub(crate) fn keep(
         key.content.info.attributes = key.content.info.attributes.set(Attribute::Token, true);
         keys::check_label(txn, &key.content, &request.label)?;
         keys::check_pair_is_new(txn, &key.content)?;
+        keys::in_device::record_location(txn, &key.content.info, None)?;
         key.content.info.label = request.label.clone();
         unregister(txn, session, request.key)?;
         let names = given_names::load(txn, request.key)?;

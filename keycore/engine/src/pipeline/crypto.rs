@@ -37,6 +37,10 @@ pub(super) fn sign(
     let Some(key) = context.key_with_usage(permission, request.key, Attribute::Sign, audit)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
+    if let Some(device) = key.device() {
+        let input = (request.mechanism, request.prehashed, request.data);
+        return context.sign_in_device(permission, &key, device, input, audit);
+    }
     if context.must_defer(&key, key.is_slow(), request.data) {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
@@ -79,7 +83,7 @@ pub(super) fn verify(
             Material::Secret(secret) => {
                 mechanism::verify_mac(secret, mechanism, prehashed, data, signature)
             }
-            Material::Private(_) => {
+            Material::Private(_) | Material::Device(_) => {
                 let public = PublicKey::from_spki(&key.spki)?;
                 mechanism::verify(&public, mechanism, prehashed, data, signature)
             }

@@ -95,7 +95,7 @@ pub(super) fn resume(
     let keys = match (engine.sealing_keys(), executor) {
         (Ok(keys), _) => keys,
         (Err(_), Executor::EventLoop(..)) => return Ok(OperationOutcome::Deferred(Cost::Lookup)),
-        (Err(uninitialized), Executor::Worker) => return Err(uninitialized),
+        (Err(uninitialized), Executor::Worker | Executor::Device) => return Err(uninitialized),
     };
     let limits = engine.options.session_limits();
     let session = match (Session::resume(&resume.token, keys, now, limits), executor) {
@@ -103,7 +103,7 @@ pub(super) fn resume(
         // The token may belong to a generation of the cluster key that this replica does not know
         // yet.
         (Err(_), Executor::EventLoop(..)) => return Ok(OperationOutcome::Deferred(Cost::Lookup)),
-        (Err(_), Executor::Worker) => {
+        (Err(_), Executor::Worker | Executor::Device) => {
             let _ = engine.fetch_updates_after_miss(now);
             Session::resume(&resume.token, keys, now, limits)?
         }
@@ -111,7 +111,7 @@ pub(super) fn resume(
     let is_valid = session.check(&engine.snapshot(), now).is_ok();
     match executor {
         Executor::EventLoop(..) if !is_valid => Ok(OperationOutcome::Deferred(Cost::Lookup)),
-        Executor::Worker if !is_valid => {
+        Executor::Worker | Executor::Device if !is_valid => {
             // Clients discard a token that is reported as ended, so first rule out that the
             // snapshot is stale.
             let fetched = engine.fetch_updates_after_miss(now);

@@ -18,6 +18,7 @@ use crate::policy::Permission;
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Principal, Session, SessionChange, audit_writer};
 use crate::state::Engine;
+use crate::store::device_records;
 
 /// Data for a request's audit record, collected while the request is handled.
 #[derive(Default)]
@@ -80,6 +81,15 @@ impl AuditData {
     ) -> Result<OperationOutcome, Denial> {
         self.record_key(&result?);
         Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Keep))
+    }
+
+    /// Names the device in which a new key was generated, if any.
+    pub(super) fn note_device(&mut self, engine: &Engine, key: Option<&KeyInfo>) {
+        if let Some(key) = key.filter(|key| key.is_confined_to_device())
+            && let Ok(Some(object)) = engine.transact(|txn| device_records::load(txn, key.id))
+        {
+            self.note = format!("device {}", object.content.device);
+        }
     }
 
     fn record_key(&mut self, key: &KeyInfo) {
@@ -167,7 +177,7 @@ pub(super) fn audit(
             if ConnectionThrottle::applies_to(refusal.code) && !audit.intent_recorded {
                 let admitted = match executor {
                     Executor::EventLoop(throttle, _) => throttle.count(now),
-                    Executor::Worker => Some(0),
+                    Executor::Worker | Executor::Device => Some(0),
                 };
                 let admitted =
                     admitted.and_then(|unrecorded| engine.audit.admit_refusal(now, unrecorded));

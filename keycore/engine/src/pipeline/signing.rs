@@ -3,21 +3,23 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    KeySelector, MAX_SIGN_MESSAGE, MAX_SITE, MAX_TLS_MESSAGE, Reply, Sign, Signature,
-    TimedSignature, TlsSign,
+    DeviceName, KeySelector, MAX_SIGN_MESSAGE, MAX_SITE, MAX_TLS_MESSAGE, Reply, Sign,
+    SignMechanism, Signature, TimedSignature, TlsSign,
 };
 
 use super::record::AuditData;
 use super::{Context, Executor, OperationOutcome, PipelineOutcome};
 use crate::approval::key::{KeyApproval, needs_approval};
+use crate::crypto::device_key::DeviceSignature;
 use crate::crypto::material::Material;
+use crate::crypto::mechanism::check_sign;
 use crate::denial::Denial;
 use crate::keys;
 use crate::policy::Permission;
 use crate::policy::key_cache::LoadedKey;
 use crate::policy::signable::Signable;
 use crate::session::SessionChange;
-use crate::session::job::{Cost, Finished, LoopLoad};
+use crate::session::job::{Cost, DeviceRoute, Finished, LoopLoad};
 
 /// Maximum length in bytes of a message that is hashed on the event loop. Beyond that, hashing
 /// takes longer than signing.
@@ -43,7 +45,7 @@ pub(super) fn tls_sign(
     };
     audit.key = Some(key.info.id);
     let signable = Signable::handshake(&key, request.scheme, request.message)?;
-    context.sign(permission, &key, &signable)
+    context.sign(permission, &key, &signable, audit)
 }
 
 impl PipelineOutcome {
@@ -78,7 +80,7 @@ pub(super) fn sign_message(
     };
     audit.key = Some(key.info.id);
     let signable = Signable::message(&key, request.scheme, request.message)?;
-    context.sign(permission, &key, &signable)
+    context.sign(permission, &key, &signable, audit)
 }
 
 impl Context<'_> {
@@ -93,7 +95,9 @@ impl Context<'_> {
         match (cached, self.executor) {
             (Some(key), _) => Ok(Some(key)),
             (None, Executor::EventLoop(..)) => Ok(None),
-            (None, Executor::Worker) => keys::load(self.engine, permission, selector).map(Some),
+            (None, Executor::Worker | Executor::Device) => {
+                keys::load(self.engine, permission, selector).map(Some)
+            }
         }
     }
 
@@ -102,17 +106,53 @@ impl Context<'_> {
         permission: &Permission,
         key: &LoadedKey,
         signable: &Signable<'_>,
+        audit: &mut AuditData,
     ) -> Result<OperationOutcome, Denial> {
+        if let Some(device) = key.device() {
+            let input = (signable.scheme().mechanism(), false, signable.content());
+            return self.sign_in_device(permission, key, device, input, audit);
+        }
         let is_slow = key.is_slow() && !(self.is_loop_idle() && key.can_sign_inline());
         if self.must_defer(key, is_slow, signable.content()) {
             return Ok(OperationOutcome::Deferred(Cost::Signature));
         }
         let bytes = self.with_material(permission, key, |material| match material {
             Material::Private(private) => Ok(private.sign(signable.scheme(), signable.content())?),
-            Material::Secret(_) => {
-                Err(Denial::internal("a secret key was found to have a signature scheme"))
+            Material::Secret(_) | Material::Device(_) => {
+                Err(Denial::internal("a key with a signature scheme is not a private key"))
             }
         })?;
+        Ok(OperationOutcome::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
+    }
+
+    /// Has the key's device sign, or defers the request to one of that device's threads. The input
+    /// is the mechanism, whether the data is a digest, and the data.
+    #[cold]
+    pub(super) fn sign_in_device(
+        &self,
+        permission: &Permission,
+        key: &LoadedKey,
+        device: &DeviceName,
+        (mechanism, prehashed, data): (SignMechanism, bool, &[u8]),
+        audit: &mut AuditData,
+    ) -> Result<OperationOutcome, Denial> {
+        if self.query.is_dry_run {
+            check_sign(key.info.algorithm, mechanism)?;
+            KeyApproval::find(self.query, &key.info)?;
+        }
+        if !matches!(self.executor, Executor::Device) {
+            let route = DeviceRoute { device: device.clone(), key: key.info.id };
+            return Ok(OperationOutcome::DeferredToDevice(route));
+        }
+        let signed = self.with_material(permission, key, |material| match material {
+            Material::Device(key) => key.sign(&*self.engine.devices, mechanism, prehashed, data),
+            Material::Private(_) | Material::Secret(_) => {
+                Err(Denial::internal("a software key was sent to a device"))
+            }
+        })?;
+        let DeviceSignature { bytes, was_repeated } = signed;
+        let incident = if was_repeated { "; its first signature was wrong" } else { "" };
+        audit.note = format!("device {device}{incident}");
         Ok(OperationOutcome::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
     }
 

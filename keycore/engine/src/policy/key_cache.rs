@@ -4,7 +4,7 @@ use core::num::NonZeroUsize;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use keycore_wire::{KeyId, KeyInfo, SpkiSha256, UserId};
+use keycore_wire::{DeviceName, KeyId, KeyInfo, SpkiSha256, UserId};
 use lru::LruCache;
 
 use crate::approval::key::KeyApproval;
@@ -43,7 +43,15 @@ impl LoadedKey {
 
     /// Whether it is a key pair.
     pub(crate) fn is_pair(&self) -> bool {
-        matches!(&self.material, Material::Private(_))
+        !matches!(&self.material, Material::Secret(_))
+    }
+
+    /// Returns the device that holds the key, unless it is a software key.
+    pub(crate) fn device(&self) -> Option<&DeviceName> {
+        match &self.material {
+            Material::Device(key) => Some(key.device()),
+            Material::Private(_) | Material::Secret(_) => None,
+        }
     }
 
     /// Returns the secret material, if the acting user may use the key. `_approval` proves that the

@@ -3,7 +3,7 @@
 use core::time::Duration;
 
 pub use keycore_wire::Cost;
-use keycore_wire::{Refusal, Reply};
+use keycore_wire::{DeviceName, KeyId, Refusal, Reply};
 use zeroize::Zeroizing;
 
 use crate::session::{Caller, SessionChange};
@@ -75,6 +75,7 @@ pub struct Job {
     pub(crate) body: Zeroizing<Vec<u8>>,
     pub(crate) caller: Caller,
     pub(crate) cost: Cost,
+    pub(crate) device: Option<DeviceRoute>,
 }
 
 impl Job {
@@ -82,10 +83,33 @@ impl Job {
     pub fn cost(&self) -> Cost {
         self.cost
     }
+
+    /// The device that has to sign, if any. Such a job blocks until the device answers, so it must
+    /// not share a thread with other work.
+    pub fn device(&self) -> Option<&DeviceRoute> {
+        self.device.as_ref()
+    }
+}
+
+/// The device and the key that a job signs with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceRoute {
+    /// The device.
+    pub device: DeviceName,
+    /// The key.
+    pub key: KeyId,
 }
 
 /// The result of a job, for [`Engine::finish`](crate::Engine::finish).
 pub struct Finished {
     pub(crate) result: Result<Reply, Refusal>,
     pub(crate) session: SessionChange,
+}
+
+impl Finished {
+    /// Whether the request succeeded.
+    pub fn is_ok(&self) -> bool {
+        self.result.is_ok()
+    }
 }

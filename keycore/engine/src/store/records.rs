@@ -135,7 +135,7 @@ impl Content for PublicKeyPart {
 /// commit. Listing keys does not decrypt it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SecretKeyPart {
-    /// DER PKCS#8 of a private key, or the bytes of a secret key.
+    /// DER PKCS#8 of a private key, or the bytes of a secret key. Empty for a key in a device.
     pub(crate) secret: Secret,
 }
 

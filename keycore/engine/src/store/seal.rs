@@ -70,6 +70,9 @@ pub(crate) enum TagKind {
     ObjectRequest = 37,
     MachineUid = 40,
     UserMachineUids = 41,
+    DeviceObjectRequest = 60,
+    DeviceObjectFingerprint = 61,
+    DeviceObjectOwner = 62,
 }
 
 /// The keys that protect a cluster's records, tags and tokens. The keyring changes when the cluster

@@ -36,6 +36,7 @@ pub(crate) fn encrypt(
             return Ok(Ciphertext { iv: Vec::new(), bytes });
         }
         Material::Secret(_) => return Err(not_supported("a generic secret does not encrypt")),
+        Material::Device(_) => return Err(not_supported("a key in a device only signs")),
     };
     // A buffer that grows for the padding or the tag would leave a copy of the plaintext behind.
     let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + BLOCK_LEN));
@@ -94,6 +95,7 @@ pub(crate) fn decrypt(
             return rsa_cipher::decrypt(private, Padding::from_mechanism(mechanism)?, data);
         }
         Material::Secret(_) => return Err(not_supported("a generic secret does not decrypt")),
+        Material::Device(_) => return Err(not_supported("a key in a device only signs")),
     };
     let mut bytes = Zeroizing::new(data.to_vec());
     match mechanism {

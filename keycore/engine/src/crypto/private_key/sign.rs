@@ -96,17 +96,8 @@ fn rsa(
 fn ecdsa(curve: Curve, encoding: EcdsaEncoding, der: &[u8]) -> Result<Vec<u8>, Denial> {
     match encoding {
         EcdsaEncoding::Der => Ok(der.to_vec()),
-        EcdsaEncoding::Fixed => ecdsa_to_fixed(der, order_len(curve))
+        EcdsaEncoding::Fixed => ecdsa_to_fixed(der, curve.order_len())
             .map_err(|NotDer| Denial::internal("aws-lc returned an invalid ECDSA signature")),
-    }
-}
-
-/// Length of the order of a curve's base point, in bytes.
-fn order_len(curve: Curve) -> usize {
-    match curve {
-        Curve::P256 | Curve::Secp256k1 => 32,
-        Curve::P384 => 48,
-        Curve::P521 => 66,
     }
 }
 

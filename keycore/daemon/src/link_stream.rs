@@ -1,26 +1,27 @@
-//! Messages on the socket of `hsm-store-link`.
+//! Messages on the socket of a link: `hsm-store-link` or `hsm-device-link`.
 
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
-use keycore_link::{FromEngine, FromLink, decode, frame, frame_length};
-
-use super::HEARTBEAT_TIMEOUT;
+use keycore_link::{decode, frame, frame_length};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The sending half of a connection, for all threads of the replica.
-pub(super) struct Writer {
+pub(crate) struct Writer {
     stream: Mutex<UnixStream>,
     /// A second handle to the socket, to close the connection while another thread is writing.
     socket: UnixStream,
 }
 
 impl Writer {
-    /// Splits a connection into its halves.
-    pub(super) fn split(stream: UnixStream) -> io::Result<(Self, Reader)> {
-        // If the link reads nothing for this long, fail instead of blocking the queued commits.
-        stream.set_write_timeout(Some(HEARTBEAT_TIMEOUT))?;
+    /// Splits a connection into its halves. If the link reads nothing for `timeout`, sending fails
+    /// instead of blocking other threads.
+    pub(crate) fn split(stream: UnixStream, timeout: Duration) -> io::Result<(Self, Reader)> {
+        stream.set_write_timeout(Some(timeout))?;
         let socket = stream.try_clone()?;
         let reader = stream.try_clone()?;
         Ok((Self { stream: Mutex::new(stream), socket }, Reader(BufReader::new(reader))))
@@ -28,14 +29,14 @@ impl Writer {
 
     /// Sends a message. Returns `false` if it was not sent completely. A partial write closes the
     /// connection, so the link can't act on the message.
-    pub(super) fn send(&self, message: &FromEngine) -> bool {
+    pub(crate) fn send(&self, message: &impl Serialize) -> bool {
         match frame(message) {
             Ok(bytes) => {
                 let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
                 self.write(&mut stream, &bytes)
             }
             Err(error) => {
-                tracing::error!("hsm-store-link can't be given a message: {error}");
+                tracing::error!("a message can't be sent to a link: {error}");
                 false
             }
         }
@@ -43,7 +44,7 @@ impl Writer {
 
     /// Calls `message` while holding the write lock and sends the result, so that an older message
     /// never follows a newer one.
-    pub(super) fn send_latest(&self, message: impl FnOnce() -> Option<FromEngine>) {
+    pub(crate) fn send_latest<T: Serialize>(&self, message: impl FnOnce() -> Option<T>) {
         let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(bytes) = message().and_then(|message| frame(&message).ok()) {
             self.write(&mut stream, &bytes);
@@ -59,13 +60,13 @@ impl Writer {
     }
 
     /// Closes the connection, which makes the reader see EOF.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let _already_closed = self.socket.shutdown(Shutdown::Both);
     }
 }
 
 /// The receiving half of a connection.
-pub(super) struct Reader(BufReader<UnixStream>);
+pub(crate) struct Reader(BufReader<UnixStream>);
 
 impl Reader {
     /// Reads the next message.
@@ -73,7 +74,7 @@ impl Reader {
     /// # Errors
     ///
     /// Any socket error, or [`ErrorKind::InvalidData`] if the bytes are not a valid message.
-    pub(super) fn next(&mut self) -> io::Result<FromLink> {
+    pub(crate) fn next<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let invalid = |message: String| io::Error::new(ErrorKind::InvalidData, message);
         let mut length = [0; 4];
         self.0.read_exact(&mut length)?;
@@ -88,7 +89,7 @@ impl Reader {
     }
 
     /// The socket, for its timeouts.
-    pub(super) fn socket(&self) -> &UnixStream {
+    pub(crate) fn socket(&self) -> &UnixStream {
         self.0.get_ref()
     }
 }

@@ -1,0 +1,205 @@
+//! The state of one device: its link, its queue and its counters.
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::Duration;
+
+use keycore_link::device::{
+    Answer, Failure, FromEngine, KeyReference, MANAGEMENT_TIMEOUT, MAX_SESSIONS, Request, Status,
+};
+use keycore_wire::{DeviceName, DeviceStatus};
+
+use super::connection::{Connection, one_line};
+use super::lock;
+use super::queue::Queue;
+use crate::clock::Clock;
+use crate::logging::RateLimit;
+use crate::peer::PeerFilter;
+use crate::timed_job::TimedJob;
+
+/// Added to the link's own timeouts, so that its more specific error arrives first.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+
+/// The maximum number of warnings of one device.
+const MAX_WARNINGS: usize = 4;
+
+/// A device in the configuration.
+pub(super) struct Device {
+    pub(super) name: DeviceName,
+    /// The users as whom its link may run.
+    pub(super) peers: PeerFilter,
+    /// Signalled when a job can start.
+    pub(super) work: Condvar,
+    state: Mutex<State>,
+    clock: Clock,
+}
+
+pub(super) struct State {
+    pub(super) queue: Queue<TimedJob>,
+    /// The number of threads that serve the queue.
+    pub(super) threads: usize,
+    pub(super) refused: u64,
+    /// The link's last report; `None` while it is not connected.
+    status: Option<Status>,
+    connection: Option<Arc<Connection>>,
+    signatures: u64,
+    wrong_signatures: u64,
+    restarts: u64,
+    /// The moving average of the time for one signature.
+    latency: Duration,
+    wrong_signature_log: RateLimit,
+}
+
+impl State {
+    /// Returns why the device can't be used.
+    pub(super) fn problem(&self) -> Option<&str> {
+        match &self.status {
+            Some(status) => status.problem.as_deref(),
+            None => Some("its hsm-device-link is not connected"),
+        }
+    }
+}
+
+impl Device {
+    /// Creates a device for which at most `capacity` jobs wait.
+    pub(super) fn new(name: DeviceName, peers: PeerFilter, capacity: usize, clock: Clock) -> Self {
+        let state = State {
+            queue: Queue::new(capacity),
+            threads: 0,
+            refused: 0,
+            status: None,
+            connection: None,
+            signatures: 0,
+            wrong_signatures: 0,
+            restarts: 0,
+            latency: Duration::ZERO,
+            wrong_signature_log: RateLimit::default(),
+        };
+        Self { name, peers, work: Condvar::new(), state: Mutex::new(state), clock }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Whether a link has connected, even if it has not reported the device's state yet.
+    pub(super) fn has_connection(&self) -> bool {
+        self.state().connection.is_some()
+    }
+
+    /// Whether a link has connected and reported the device's state.
+    pub(super) fn is_connected(&self) -> bool {
+        self.state().status.is_some()
+    }
+
+    pub(super) fn on_connected(&self, connection: Arc<Connection>) {
+        self.state().connection = Some(connection);
+    }
+
+    pub(super) fn on_disconnected(&self, cause: &io::Error) {
+        let mut state = self.state();
+        state.status = None;
+        let connection = state.connection.take();
+        drop(state);
+        if let Some(connection) = connection {
+            connection.close();
+        }
+        tracing::warn!(device = %self.name, "hsm-device-link is disconnected: {cause}");
+    }
+
+    pub(super) fn on_status(&self, mut status: Status) {
+        status.description = one_line(&status.description);
+        status.problem = status.problem.as_deref().map(one_line);
+        status.warnings =
+            status.warnings.iter().take(MAX_WARNINGS).map(|it| one_line(it)).collect();
+        status.sessions = status.sessions.clamp(1, MAX_SESSIONS);
+        let mut state = self.state();
+        state.restarts = status.restarts;
+        state.queue.set_limits(status.sessions.into(), status.max_wait.min(MANAGEMENT_TIMEOUT));
+        let previous = state.status.replace(status.clone());
+        drop(state);
+        if previous.as_ref().is_none_or(|previous| previous.sessions < status.sessions) {
+            self.work.notify_all();
+        }
+        if previous.is_none_or(|previous| previous.problem != status.problem) {
+            let device = &self.name;
+            match status.problem {
+                Some(problem) => tracing::warn!(%device, "device is unavailable: {problem}"),
+                None => tracing::info!(%device, "device is ready: {}", status.description),
+            }
+        }
+    }
+
+    /// Sends a request to the link, and waits for the answer.
+    pub(super) fn call(&self, request: Request) -> Result<Answer, Failure> {
+        let is_signature = matches!(request, Request::Sign { .. });
+        let started_at = self.clock.mono();
+        let result = self.link().and_then(|(connection, sign_timeout)| {
+            let timeout = if is_signature { sign_timeout } else { MANAGEMENT_TIMEOUT };
+            connection.call(request, timeout.min(MANAGEMENT_TIMEOUT) + TIMEOUT_MARGIN)
+        });
+        if is_signature {
+            let elapsed = self.clock.mono().saturating_sub(started_at);
+            let mut state = self.state();
+            match &result {
+                Ok(_) => {
+                    let previous = if state.signatures == 0 { elapsed } else { state.latency };
+                    state.latency = (previous * 7 + elapsed) / 8;
+                    state.signatures += 1;
+                }
+                Err(Failure::Refused(_)) => {}
+                Err(_) => state.refused += 1,
+            }
+        }
+        result
+    }
+
+    /// Returns the connection and its timeout for signatures, if the device is usable.
+    fn link(&self) -> Result<(Arc<Connection>, Duration), Failure> {
+        let state = self.state();
+        match (&state.connection, &state.status, state.problem()) {
+            (Some(connection), Some(status), None) => {
+                Ok((Arc::clone(connection), status.sign_timeout))
+            }
+            (_, _, problem) => Err(Failure::Unavailable(problem.unwrap_or_default().to_owned())),
+        }
+    }
+
+    pub(super) fn report_wrong_signature(&self, key: &KeyReference, restart: bool) {
+        let mut state = self.state();
+        state.wrong_signatures += 1;
+        let suppressed = state.wrong_signature_log.admit(self.clock.mono());
+        let connection = state.connection.clone();
+        drop(state);
+        if let Some(more) = suppressed {
+            tracing::error!(
+                device = %self.name,
+                key = ?key.label,
+                more,
+                "the device returned a wrong signature, which was discarded"
+            );
+        }
+        if let Some(connection) = connection.filter(|_| restart) {
+            connection.send(&FromEngine::WrongSignature(key.clone()));
+        }
+    }
+
+    pub(super) fn status(&self) -> DeviceStatus {
+        let state = self.state();
+        let link = state.status.clone().unwrap_or_default();
+        DeviceStatus {
+            name: self.name.clone(),
+            description: link.description,
+            problem: state.problem().map(str::to_owned),
+            warnings: link.warnings,
+            is_machine_bound: link.is_machine_bound,
+            sessions: link.sessions,
+            queue: u32::try_from(state.queue.load()).unwrap_or(u32::MAX),
+            signatures: state.signatures,
+            refused: state.refused,
+            wrong_signatures: state.wrong_signatures,
+            restarts: state.restarts,
+            latency_us: u32::try_from(state.latency.as_micros()).unwrap_or(u32::MAX),
+        }
+    }
+}

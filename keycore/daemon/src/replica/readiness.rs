@@ -1,0 +1,48 @@
+//! Tells the supervisor when a replica serves, and when it can replace another one.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keycore_engine::Engine;
+use keycore_wire::ClusterState;
+
+use crate::config::Config;
+use crate::devices::DeviceSet;
+
+/// How long a rolling restart waits for the devices' links, which may be down.
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Writes `ready` to standard output. A replica with devices writes `waiting` first, and `ready`
+/// once their links have connected and, if that is their job, have unsealed it.
+pub(super) fn report(
+    config: &Config,
+    engine: &Arc<Engine>,
+    devices: &Arc<DeviceSet>,
+) -> io::Result<()> {
+    if config.devices.is_empty() {
+        write_line(b"ready\n");
+        return Ok(());
+    }
+    write_line(b"waiting\n");
+    let engine = Arc::clone(engine);
+    let devices = Arc::clone(devices);
+    let device_unseals = config.device_unseals;
+    let deadline = Instant::now() + LINK_TIMEOUT;
+    std::thread::Builder::new().name("readiness".into()).spawn(move || {
+        while device_unseals && engine.cluster_state() == ClusterState::Sealed
+            || !devices.are_connected() && Instant::now() < deadline
+        {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        write_line(b"ready\n");
+    })?;
+    Ok(())
+}
+
+fn write_line(line: &[u8]) {
+    // Standard output may be closed if the replica was not started by the supervisor.
+    let _ignored = io::stdout().write_all(line).and_then(|()| io::stdout().flush());
+}

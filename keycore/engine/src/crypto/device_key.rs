@@ -1,0 +1,234 @@
+//! Private keys in devices. The engine has only the public key, with which it verifies every
+//! signature: a faulty RSA signature can reveal the private key, and a stale handle signs with
+//! another key.
+
+use core::sync::atomic::{AtomicU8, Ordering};
+
+use data_encoding::HEXLOWER;
+use keycore_link::device::{Answer, Failure, KeyReference, Request};
+use keycore_wire::der::{NotDer, ecdsa_to_fixed};
+use keycore_wire::{
+    Attributes, DeviceName, EcdsaEncoding, Hash, KeyAlgorithm, RefusalCode, SignMechanism,
+};
+
+use crate::crypto::private_key::rsa_public_algorithm;
+use crate::crypto::public_key::{Curve, PublicKey, PublicKeyKind};
+use crate::crypto::signature::{digest_info, digest_of, verify, verify_strictly};
+use crate::crypto::{not_supported, unsupported_mechanism};
+use crate::denial::Denial;
+use crate::options::devices::Devices;
+
+/// The number of consecutive wrong signatures of a key that restart the device's library. Further
+/// restarts would not help, and would interrupt the device's other keys.
+const MAX_RESTARTS: u8 = 3;
+
+/// A private key in a device.
+pub(crate) struct DeviceKey {
+    device: DeviceName,
+    reference: KeyReference,
+    algorithm: KeyAlgorithm,
+    spki: Vec<u8>,
+    /// The number of wrong signatures since the last correct one, up to [`MAX_RESTARTS`].
+    wrong_signatures: AtomicU8,
+}
+
+/// A verified signature of a device.
+pub(crate) struct DeviceSignature {
+    pub(crate) bytes: Vec<u8>,
+    /// Whether the device's first signature was wrong.
+    pub(crate) was_repeated: bool,
+}
+
+impl DeviceKey {
+    /// # Errors
+    ///
+    /// `InvalidKey` if `spki` is not a public key of an algorithm that devices are used with.
+    pub(crate) fn new(
+        device: DeviceName,
+        reference: KeyReference,
+        spki: Vec<u8>,
+    ) -> Result<Self, Denial> {
+        let public = PublicKey::from_spki(&spki)?;
+        let algorithm = match public.kind {
+            PublicKeyKind::Rsa => rsa_public_algorithm(public.bits)?,
+            PublicKeyKind::Ec(Curve::P256) => KeyAlgorithm::P256,
+            PublicKeyKind::Ec(Curve::P384) => KeyAlgorithm::P384,
+            PublicKeyKind::Ec(Curve::P521) => KeyAlgorithm::P521,
+            _ => return Err(Denial::new(RefusalCode::InvalidKey, Self::ALGORITHMS)),
+        };
+        // A compressed point would give the same key a second hash, and so a second usage.
+        if algorithm.is_ec() && public.bits.first() != Some(&4) {
+            let detail = "the public key is not an uncompressed point";
+            return Err(Denial::new(RefusalCode::InvalidKey, detail));
+        }
+        Ok(Self { device, reference, algorithm, spki, wrong_signatures: AtomicU8::new(0) })
+    }
+
+    /// The message for an unsupported algorithm.
+    pub(crate) const ALGORITHMS: &str = "a key in a device must be RSA, P-256, P-384 or P-521";
+
+    /// Whether devices are used with this algorithm.
+    pub(crate) fn supports(algorithm: KeyAlgorithm) -> bool {
+        use KeyAlgorithm::{P256, P384, P521};
+        algorithm.is_rsa() || matches!(algorithm, P256 | P384 | P521)
+    }
+
+    pub(crate) fn device(&self) -> &DeviceName {
+        &self.device
+    }
+
+    pub(crate) fn algorithm(&self) -> KeyAlgorithm {
+        self.algorithm
+    }
+
+    /// Returns the DER SubjectPublicKeyInfo.
+    pub(crate) fn spki(&self) -> &[u8] {
+        &self.spki
+    }
+
+    pub(crate) fn public(&self) -> Result<PublicKey<'_>, Denial> {
+        PublicKey::from_spki(&self.spki)
+    }
+
+    /// Has the device sign `data`, or its digest if it is `prehashed`. Blocks. A wrong signature is
+    /// discarded, and requested once more.
+    pub(crate) fn sign(
+        &self,
+        devices: &dyn Devices,
+        mechanism: SignMechanism,
+        prehashed: bool,
+        data: &[u8],
+    ) -> Result<DeviceSignature, Denial> {
+        let input = SignInput::new(self.algorithm, mechanism, prehashed, data)?;
+        for was_repeated in [false, true] {
+            if let Some(bytes) = self.request_signature(devices, input)? {
+                self.wrong_signatures.store(0, Ordering::Relaxed);
+                return Ok(DeviceSignature { bytes: self.encode(mechanism, bytes)?, was_repeated });
+            }
+            let increment = |count| (count < MAX_RESTARTS).then_some(count + 1);
+            let counted =
+                self.wrong_signatures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
+            devices.report_wrong_signature(&self.device, &self.reference, counted.is_ok());
+        }
+        Err(Denial::device(&self.device, "it returned wrong signatures, which were discarded"))
+    }
+
+    /// Proves with a test signature that the device has this key, and can sign as `usages` require.
+    pub(crate) fn prove(&self, devices: &dyn Devices, usages: Attributes) -> Result<(), Denial> {
+        // The message is random, because the link caches answers.
+        let mut nonce = [0; 16];
+        aws_lc_rs::rand::fill(&mut nonce)?;
+        let message = format!("keycore device key test {}", HEXLOWER.encode(&nonce));
+        let test = |mechanism| {
+            let input = SignInput::new(self.algorithm, mechanism, false, message.as_bytes())?;
+            self.request_signature(devices, input)?.map(drop).ok_or_else(|| {
+                let detail = "the device's test signature does not match the public key";
+                Denial::new(RefusalCode::InvalidKey, detail)
+            })
+        };
+        match test(SignMechanism::best(self.algorithm)) {
+            Err(denial)
+                if self.algorithm.is_rsa()
+                    && denial.refusal.code == RefusalCode::MechanismNotOffered =>
+            {
+                if !usages.has_any(Attributes::TLS_BOUND) {
+                    return test(SignMechanism::RsaPkcs1(Hash::Sha256));
+                }
+                let detail =
+                    format!("TLS 1.3 requires RSA-PSS, so use a P-256 key: {}", denial.refusal);
+                Err(Denial::new(RefusalCode::KeyNotSuitable, detail))
+            }
+            result => result,
+        }
+    }
+
+    /// Requests one signature. Returns `None` if it does not verify.
+    fn request_signature(
+        &self,
+        devices: &dyn Devices,
+        SignInput { mechanism, prehashed, data }: SignInput<'_>,
+    ) -> Result<Option<Vec<u8>>, Denial> {
+        let request = Request::Sign {
+            key: self.reference.clone(),
+            algorithm: self.algorithm,
+            mechanism,
+            prehashed,
+            data: data.to_vec(),
+        };
+        let device = &self.device;
+        let signature = match devices.call(device, request) {
+            Ok(Answer::Signature(signature)) => signature,
+            Ok(_) => return Err(unexpected_answer(device)),
+            Err(Failure::Refused(reason)) => {
+                return Err(not_supported(format!("device {device}: {reason}")));
+            }
+            // Even a missing key is worth a retry: another machine's device may have it.
+            Err(failure) => return Err(Denial::device(device, failure)),
+        };
+        let public = self.public()?;
+        if verify_strictly(&public, mechanism, prehashed, data, &signature).is_ok() {
+            return Ok(Some(signature));
+        }
+        // Some devices always use the longest salt. That is no fault which a restart would fix.
+        if verify(&public, mechanism, prehashed, data, &signature).is_ok() {
+            let detail = format!("device {device}: its PSS salt is not as long as the hash");
+            return Err(not_supported(detail));
+        }
+        Ok(None)
+    }
+
+    /// Converts a verified signature to the encoding that the client requested.
+    fn encode(&self, mechanism: SignMechanism, signature: Vec<u8>) -> Result<Vec<u8>, Denial> {
+        match (mechanism, PublicKeyKind::from_algorithm(self.algorithm)) {
+            (SignMechanism::Ecdsa(_, EcdsaEncoding::Fixed), Some(PublicKeyKind::Ec(curve))) => {
+                ecdsa_to_fixed(&signature, curve.order_len())
+                    .map_err(|NotDer| Denial::internal("a verified ECDSA signature is not DER"))
+            }
+            _ => Ok(signature),
+        }
+    }
+}
+
+/// A request for a signature, in one of the three forms that the link accepts.
+#[derive(Clone, Copy)]
+struct SignInput<'a> {
+    mechanism: SignMechanism,
+    prehashed: bool,
+    data: &'a [u8],
+}
+
+impl<'a> SignInput<'a> {
+    /// Validates a request, so that a client's mistake never looks like a fault of the device.
+    fn new(
+        algorithm: KeyAlgorithm,
+        requested: SignMechanism,
+        prehashed: bool,
+        data: &'a [u8],
+    ) -> Result<Self, Denial> {
+        let (mechanism, hash, prehashed, data) = match requested {
+            SignMechanism::RsaPkcs1(hash) | SignMechanism::RsaPss(hash) => {
+                (requested, hash, prehashed, data)
+            }
+            SignMechanism::RsaPkcs1DigestInfo if algorithm.is_rsa() => {
+                let (hash, digest) = digest_info(data)?;
+                (SignMechanism::RsaPkcs1(hash), hash, true, digest)
+            }
+            SignMechanism::Ecdsa(hash, _) => {
+                (SignMechanism::Ecdsa(hash, EcdsaEncoding::Der), hash, prehashed, data)
+            }
+            _ => return Err(unsupported_mechanism(algorithm, requested)),
+        };
+        if !mechanism.supports_key(algorithm) {
+            return Err(unsupported_mechanism(algorithm, mechanism));
+        }
+        if prehashed {
+            digest_of(hash, true, data)?;
+        }
+        Ok(Self { mechanism, prehashed, data })
+    }
+}
+
+/// Returns the denial for an answer that does not fit its request.
+pub(crate) fn unexpected_answer(device: &DeviceName) -> Denial {
+    Denial::device(device, "its link sent an unexpected answer")
+}

@@ -1,0 +1,255 @@
+//! Decides whether a new key belongs in a device, and generates it there.
+
+use aws_lc_rs::rand;
+use keycore_link::device::{Answer, Failure, KeyReference, Request};
+use keycore_wire::{
+    Attribute, Attributes, DEVICE_USAGES, DeviceName, KeyAlgorithm, KeyClass, KeyId, KeyInfo,
+    RefusalCode, UserId,
+};
+
+use crate::crypto::device_key::{DeviceKey, unexpected_answer};
+use crate::crypto::material::Material;
+use crate::crypto::private_key::sha256;
+use crate::denial::Denial;
+use crate::keys::{self, NewKey};
+use crate::options::Now;
+use crate::policy::attributes::invalid;
+use crate::state::Engine;
+use crate::store::device_records::{self, DeviceBinding, DeviceObject, ObjectState};
+use crate::store::records::{PublicKeyPart, SecretKeyPart};
+use crate::store::snapshot::user_record;
+use crate::store::transaction::Transaction;
+
+/// Returns the device in which a key of `owner` with these properties has to be generated.
+pub(crate) fn required_device(
+    txn: &mut Transaction<'_>,
+    owner: UserId,
+    algorithm: KeyAlgorithm,
+    attributes: Attributes,
+) -> Result<Option<DeviceName>, Denial> {
+    if algorithm.class() != KeyClass::KeyPair || !attributes.has(Attribute::Token) {
+        return Ok(None);
+    }
+    let binding = txn.load::<DeviceBinding>(user_record(owner))?.map(|binding| binding.content);
+    Ok(binding.filter(|binding| attributes.has_any(binding.usages)).map(|binding| binding.device))
+}
+
+/// In the transaction that stores a key, completes its record if a device has `generated` it.
+/// Otherwise it is a software key, which is refused if its owner's binding requires a device.
+pub(crate) fn record_location(
+    txn: &mut Transaction<'_>,
+    key: &KeyInfo,
+    generated: Option<&GeneratedKey>,
+) -> Result<(), Denial> {
+    if let Some(generated) = generated {
+        return generated.store(txn);
+    }
+    match required_device(txn, key.owner, key.algorithm, key.attributes)? {
+        None => Ok(()),
+        Some(device) => Err(Denial::new(
+            RefusalCode::PermissionDenied,
+            format!(
+                "this user's {} keys must be in device {device}: generate a persistent key, or \
+                 have an admin run hsm device adopt",
+                key.attributes.and(DEVICE_USAGES)
+            ),
+        )),
+    }
+}
+
+/// Returns the attributes of a key that is generated in a device, from those that it would have in
+/// the engine. It is not `local`, or an older engine would rotate it to a software key.
+pub(crate) fn attributes(algorithm: KeyAlgorithm, local: Attributes) -> Result<Attributes, Denial> {
+    if !DeviceKey::supports(algorithm) {
+        return Err(invalid(DeviceKey::ALGORITHMS));
+    }
+    if !DEVICE_USAGES.with(Attributes::SIGN).has_all(local.and(Attributes::USAGES)) {
+        return Err(invalid("a key in a device can only sign"));
+    }
+    if local.has(Attribute::Extractable) {
+        return Err(invalid("a key in a device must not be extractable"));
+    }
+    Ok(local.set(Attribute::Local, false))
+}
+
+/// A key that a device has generated, and that is not stored yet.
+pub(crate) struct GeneratedKey {
+    id: KeyId,
+    material: Material,
+    fingerprint: [u8; 32],
+    extractable: Option<bool>,
+}
+
+impl GeneratedKey {
+    /// Generates a key in `device`, and proves it with a test signature. A retry of the request
+    /// gets the same key.
+    pub(crate) fn generate(
+        engine: &Engine,
+        device: &DeviceName,
+        algorithm: KeyAlgorithm,
+        new: &NewKey<'_>,
+        now: Now,
+    ) -> Result<Self, Denial> {
+        let (id, object) = record_intent(engine, device, algorithm, new, now)?;
+        let generated = Self::request(engine, id, &object);
+        if generated.as_ref().is_err_and(|denial| !denial.refusal.code.is_retryable()) {
+            // The client won't retry. If this fails too, pruning destroys the key later.
+            let _best_effort = abandon(engine, id);
+        }
+        generated
+    }
+
+    fn request(engine: &Engine, id: KeyId, object: &DeviceObject) -> Result<Self, Denial> {
+        let DeviceObject { device, reference, algorithm, usages, .. } = object;
+        let request = Request::Generate { key: reference.clone(), algorithm: *algorithm };
+        let refused = |reason: &str| {
+            let detail = format!("device {device} can't generate this key: {reason}");
+            Denial::new(RefusalCode::MechanismNotOffered, detail)
+        };
+        let (spki, extractable) = match engine.devices.call(device, request) {
+            Ok(Answer::Key { spki: Some(spki), extractable, .. }) => (spki, extractable),
+            Ok(Answer::Key { .. }) => return Err(refused("it does not reveal the public key")),
+            Ok(_) => return Err(unexpected_answer(device)),
+            Err(Failure::Refused(reason)) => return Err(refused(&reason)),
+            Err(failure) => return Err(Denial::device(device, failure)),
+        };
+        let key = DeviceKey::new(device.clone(), reference.clone(), spki)?;
+        if key.algorithm() != *algorithm {
+            return Err(refused(&format!("it generated a key of type {}", key.algorithm())));
+        }
+        if extractable == Some(true) {
+            return Err(refused("it made the key extractable"));
+        }
+        key.prove(&*engine.devices, *usages)?;
+        let fingerprint = sha256(key.public()?.bits);
+        Ok(Self { id, material: Material::Device(Box::new(key)), fingerprint, extractable })
+    }
+
+    /// Creates the key's public and secret records.
+    pub(crate) fn build_records(
+        &self,
+        new: &NewKey<'_>,
+        now: Now,
+    ) -> Result<(PublicKeyPart, SecretKeyPart), Denial> {
+        let (mut public, secret) = keys::build_records(new, &self.material, now)?;
+        public.info.id = self.id;
+        Ok((public, secret))
+    }
+
+    fn store(&self, txn: &mut Transaction<'_>) -> Result<(), Denial> {
+        let found = device_records::load(txn, self.id)?;
+        let Some(mut found) =
+            found.filter(|found| matches!(found.content.state, ObjectState::Generating(_)))
+        else {
+            let detail = "the key was pruned while it was being generated; try again";
+            return Err(Denial::new(RefusalCode::Overloaded, detail));
+        };
+        if device_records::find_by_fingerprint(txn, self.fingerprint)?.is_some() {
+            let detail = "the device returned a key that the cluster already has";
+            return Err(Denial::new(RefusalCode::AlreadyExists, detail));
+        }
+        found.content.state = ObjectState::Stored;
+        found.content.fingerprint = Some(self.fingerprint);
+        found.content.extractable = self.extractable;
+        device_records::put(txn, self.id, Some(found.version), &found.content)
+    }
+}
+
+/// Records that a key is about to be generated, or finds the record of an earlier attempt.
+fn record_intent(
+    engine: &Engine,
+    device: &DeviceName,
+    algorithm: KeyAlgorithm,
+    new: &NewKey<'_>,
+    now: Now,
+) -> Result<(KeyId, DeviceObject), Denial> {
+    let owner = new.permission.actor()?;
+    let machine = engine.check_device(device)?;
+    let mut id = KeyId([0; 16]);
+    rand::fill(&mut id.0)?;
+    let object = DeviceObject {
+        device: device.clone(),
+        reference: KeyReference { id: id.0.to_vec(), label: format!("hsm-{id}") },
+        owner,
+        algorithm,
+        usages: new.attributes.and(DEVICE_USAGES),
+        is_generated: true,
+        extractable: None,
+        machine,
+        fingerprint: None,
+        state: ObjectState::Generating(new.created_by),
+        created_at: now.wall,
+    };
+    engine.transact(|txn| {
+        let Some(mut earlier) = device_records::find_generating(txn, owner, new.created_by)? else {
+            check_limit(txn, engine)?;
+            device_records::put(txn, id, None, &object)?;
+            return Ok((id, object.clone()));
+        };
+        let content = &mut earlier.content;
+        if (&content.device, content.algorithm, content.usages)
+            != (device, algorithm, object.usages)
+        {
+            let detail = "this idempotency key was used to create another key";
+            return Err(Denial::new(RefusalCode::AlreadyExists, detail));
+        }
+        let earlier_id = KeyId(earlier.id.0);
+        if content.machine != machine {
+            // The first attempt's key is in another machine's device, which has to prune it.
+            content.state = ObjectState::Destroying;
+            device_records::put(txn, earlier_id, Some(earlier.version), content)?;
+            device_records::put(txn, id, None, &object)?;
+            return Ok((id, object.clone()));
+        }
+        // The new time keeps the key from being pruned during this attempt.
+        content.created_at = now.wall;
+        device_records::put(txn, earlier_id, Some(earlier.version), content)?;
+        Ok((earlier_id, earlier.content))
+    })
+}
+
+/// Bounds the records of keys in devices, which outlive their keys.
+pub(crate) fn check_limit(txn: &mut Transaction<'_>, engine: &Engine) -> Result<(), Denial> {
+    if txn.count::<DeviceObject>(None)? < engine.options.max_keys {
+        return Ok(());
+    }
+    let detail = "the keys in devices, including deleted ones, have reached the cluster's key \
+                  limit; see hsm device prune";
+    Err(Denial::new(RefusalCode::LimitReached, detail))
+}
+
+/// Destroys a key whose generation failed, unless another attempt has stored it.
+fn abandon(engine: &Engine, id: KeyId) -> Result<(), Denial> {
+    let marked = engine.transact(|txn| match device_records::load(txn, id)? {
+        Some(mut found) if matches!(found.content.state, ObjectState::Generating(_)) => {
+            found.content.state = ObjectState::Destroying;
+            device_records::put(txn, id, Some(found.version), &found.content)?;
+            Ok(Some(found.content))
+        }
+        _ => Ok(None),
+    })?;
+    marked.map_or(Ok(()), |object| destroy(engine, id, &object))
+}
+
+/// Destroys a key that is marked as [`ObjectState::Destroying`], and then deletes its record.
+pub(crate) fn destroy(engine: &Engine, id: KeyId, object: &DeviceObject) -> Result<(), Denial> {
+    let device = &object.device;
+    match engine.devices.call(device, Request::Destroy { key: object.reference.clone() }) {
+        Ok(Answer::Done) => {}
+        Ok(_) => return Err(unexpected_answer(device)),
+        Err(failure) => return Err(Denial::device(device, failure)),
+    }
+    engine.transact(|txn| {
+        if let Some(found) = device_records::load(txn, id)? {
+            txn.delete::<DeviceObject>(found.id, found.version);
+        }
+        Ok(())
+    })
+}
+
+/// Returns the material of a stored key whose secret part is empty.
+pub(crate) fn load(txn: &mut Transaction<'_>, key: &PublicKeyPart) -> Result<DeviceKey, Denial> {
+    let found = device_records::load(txn, key.info.id)?;
+    let found = found.ok_or_else(|| Denial::internal("a key has neither a secret nor a device"))?;
+    DeviceKey::new(found.content.device, found.content.reference, key.spki.clone())
+}

@@ -1,0 +1,128 @@
+//! The records of keys in devices, and of the users who are bound to devices.
+
+use keycore_link::device::KeyReference;
+use keycore_store::{IndexTag, Kind, Revision};
+use keycore_wire::{
+    Attributes, DeviceName, IdempotencyKey, KeyAlgorithm, KeyId, UnixMillis, UserId,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::denial::Denial;
+use crate::store::key_index::key_record;
+use crate::store::read::PlainRecord;
+use crate::store::records::Content;
+use crate::store::seal::{SealingKeys, TagKind};
+use crate::store::snapshot::user_record;
+use crate::store::transaction::Transaction;
+
+/// The place of a key in a device; the record's id is the key's.
+///
+/// It is written before the device generates the key, and kept until the key is destroyed there. So
+/// no generated key is forgotten, and no deleted key is adopted again with another usage.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct DeviceObject {
+    pub(crate) device: DeviceName,
+    pub(crate) reference: KeyReference,
+    pub(crate) owner: UserId,
+    pub(crate) algorithm: KeyAlgorithm,
+    pub(crate) usages: Attributes,
+    /// Whether the cluster generated the key, rather than adopted it.
+    pub(crate) is_generated: bool,
+    /// Whether a copy may exist outside the device, if the device says.
+    pub(crate) extractable: Option<bool>,
+    /// The only machine that has the key, if the device is known to be bound to one.
+    pub(crate) machine: Option<u16>,
+    /// The SHA-256 of the public key's bit string, once it is known. Unlike the hash of the whole
+    /// SubjectPublicKeyInfo, it does not depend on how the algorithm is encoded.
+    pub(crate) fingerprint: Option<[u8; 32]>,
+    pub(crate) state: ObjectState,
+    /// When the key was adopted, or when the last attempt to generate it began.
+    pub(crate) created_at: UnixMillis,
+}
+
+impl Content for DeviceObject {
+    const KIND: Kind = Kind(60);
+}
+
+/// The stage in the life of a [`DeviceObject`].
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ObjectState {
+    /// The device was asked to generate the key for this request.
+    Generating(IdempotencyKey),
+    /// The key was stored. It may have been deleted since.
+    Stored,
+    /// The device was asked to destroy the key, so it must not be used again.
+    Destroying,
+}
+
+/// The device in which a user's keys are generated; the record's id is the user's.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DeviceBinding {
+    pub(crate) device: DeviceName,
+    pub(crate) usages: Attributes,
+}
+
+impl Content for DeviceBinding {
+    const KIND: Kind = Kind(61);
+}
+
+/// Returns the record of a key, if the key is or was in a device.
+pub(crate) fn load(
+    txn: &mut Transaction<'_>,
+    key: KeyId,
+) -> Result<Option<PlainRecord<DeviceObject>>, Denial> {
+    txn.load::<DeviceObject>(key_record(key))
+}
+
+/// In the transaction, writes the record of a key with its tags.
+pub(crate) fn put(
+    txn: &mut Transaction<'_>,
+    key: KeyId,
+    expect: Option<Revision>,
+    object: &DeviceObject,
+) -> Result<(), Denial> {
+    let keys = txn.keys();
+    let mut index = Vec::from_iter(object.fingerprint.map(|hash| fingerprint_tag(keys, hash)));
+    if let ObjectState::Generating(request) = object.state {
+        index.push(request_tag(keys, object.owner, request));
+    }
+    let group = keys.group_tag(TagKind::DeviceObjectOwner, &object.owner.0);
+    txn.put(key_record(key), expect, object, index, Some(group))
+}
+
+/// Finds the key whose generation an earlier attempt of a request began.
+pub(crate) fn find_generating(
+    txn: &mut Transaction<'_>,
+    owner: UserId,
+    request: IdempotencyKey,
+) -> Result<Option<PlainRecord<DeviceObject>>, Denial> {
+    let tag = request_tag(txn.keys(), owner, request);
+    txn.find(&tag, |object: &DeviceObject| {
+        object.owner == owner && object.state == ObjectState::Generating(request)
+    })
+}
+
+/// Finds a key by its public key, whoever owns it and whichever device has it.
+pub(crate) fn find_by_fingerprint(
+    txn: &mut Transaction<'_>,
+    fingerprint: [u8; 32],
+) -> Result<Option<PlainRecord<DeviceObject>>, Denial> {
+    let tag = fingerprint_tag(txn.keys(), fingerprint);
+    txn.find(&tag, |object: &DeviceObject| object.fingerprint == Some(fingerprint))
+}
+
+/// In the transaction, removes a user's binding, if there is one.
+pub(crate) fn delete_binding(txn: &mut Transaction<'_>, user: UserId) -> Result<(), Denial> {
+    if let Some(binding) = txn.load::<DeviceBinding>(user_record(user))? {
+        txn.delete::<DeviceBinding>(binding.id, binding.version);
+    }
+    Ok(())
+}
+
+fn request_tag(keys: &SealingKeys, owner: UserId, request: IdempotencyKey) -> IndexTag {
+    keys.index_tag(TagKind::DeviceObjectRequest, &owner.0, &request.0)
+}
+
+fn fingerprint_tag(keys: &SealingKeys, fingerprint: [u8; 32]) -> IndexTag {
+    keys.index_tag(TagKind::DeviceObjectFingerprint, &[0; 16], &fingerprint)
+}
