@@ -10,6 +10,7 @@ use crate::cert::CertCommand;
 use crate::cluster::ClusterCommand;
 use crate::connection::Connection;
 use crate::crypto::CryptoCommand;
+use crate::device::DeviceCommand;
 use crate::key::KeyCommand;
 use crate::kms::KmsCommand;
 use crate::login::LogIn;
@@ -65,6 +66,9 @@ pub(crate) enum Command {
     /// Generate, import, find and delete keys
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Keep keys in a hardware security module, a TPM or AWS KMS
+    #[command(subcommand)]
+    Device(DeviceCommand),
     /// Store certificates, public keys and data alongside the keys
     #[command(subcommand)]
     Object(ObjectCommand),

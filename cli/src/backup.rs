@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use keycore_backup::{CustodianShare, Identity};
+use keycore_backup::{BackupReader, CustodianShare, Identity};
 use keycore_client::Error as ClientError;
 use keycore_client::blocking::Client;
 use keycore_files::{FileFormat, shell_path};
@@ -19,11 +19,12 @@ use zeroize::Zeroizing;
 
 use crate::cluster::{UnsealOptions, is_outcome_unknown};
 use crate::connection::Connection;
+use crate::device_status::NOT_IN_BACKUP;
 use crate::error::CliError;
 use crate::file;
 use crate::machines::SkippedMachines;
 use crate::output::{Output, table, timestamp};
-use crate::query::list_users;
+use crate::query::{list_device_keys, list_users};
 
 mod keygen;
 
@@ -80,7 +81,9 @@ impl BackupCommand {
                     created.name,
                     describe(&created.content)
                 );
-                Ok(Output::new(text, to_json(&created)))
+                // The backup exists, so a failure to list is not an error.
+                let in_devices = list_device_keys(user).unwrap_or_default();
+                Ok(with_device_note(Output::new(text, to_json(&created)), !in_devices.is_empty()))
             }),
             Self::List => list(connection),
             Self::Verify { file, identity } => verify(connection, file, &identity.read()?),
@@ -160,16 +163,17 @@ fn restore(
         },
     )?;
     let Some(method) = unseal.method() else {
-        let content = send_backup(&mut client, file)?;
+        let (content, uses_devices) = send_backup(&mut client, file)?;
         let text = format!(
             "restored {}\nEarlier sessions have ended: run hsm login. Anything changed after {} \
              is lost.",
             describe(&content),
             timestamp(content.made_at)
         );
-        return Ok(with_peer_logins(Output::new(text, content_to_json(&content)), client));
+        let output = with_device_note(Output::new(text, content_to_json(&content)), uses_devices);
+        return Ok(with_peer_logins(output, client));
     };
-    send_chunks(&mut client, file)?;
+    let uses_devices = send_chunks(&mut client, file)?;
     let created = client.call(&BackupEndBy { method }).map_err(|error| {
         if unseal.has_custodians() && is_outcome_unknown(&error) {
             CliError::Advised { error, advice: UNCERTAIN_RESTORE_ADVICE.into() }
@@ -179,7 +183,14 @@ fn restore(
     })?;
     let header =
         format!("restored {}\nEarlier sessions have ended: run hsm login.", file.display());
-    Ok(with_peer_logins(unseal.deliver_shares(header, &created, files, LOST_OUTPUT_ADVICE), client))
+    let output = unseal.deliver_shares(header, &created, files, LOST_OUTPUT_ADVICE);
+    Ok(with_peer_logins(with_device_note(output, uses_devices), client))
+}
+
+/// Says what a backup does not contain, if it refers to keys in devices.
+fn with_device_note(output: Output, uses_devices: bool) -> Output {
+    let output = output.with("refers_to_devices", uses_devices.into());
+    if uses_devices { output.note(NOT_IN_BACKUP) } else { output }
 }
 
 /// Lists the uids that can log in without a password. They were configured on another machine,
@@ -232,7 +243,7 @@ const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may have been restored, with
 
 fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Output, CliError> {
     let mut client = connection.connect()?;
-    let content = if client.hello().state == ClusterState::Uninitialized {
+    let (content, uses_devices) = if client.hello().state == ClusterState::Uninitialized {
         // A dry run of a restore, which needs no login.
         client.call(&BackupRestore { identity: secret(identity), rehearse: true })?;
         send_backup(&mut client, file)?
@@ -245,17 +256,21 @@ fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<O
     };
     let text =
         format!("{} is intact, every record decrypts: {}", file.display(), describe(&content));
-    Ok(Output::new(text, content_to_json(&content)))
+    Ok(with_device_note(Output::new(text, content_to_json(&content)), uses_devices))
 }
 
-/// Uploads a backup, and returns the engine's summary of it.
-fn send_backup(client: &mut Client, path: &Path) -> Result<BackupContent, CliError> {
-    send_chunks(client, path)?;
-    client.call(&BackupEnd).map_err(|error| with_path(path, error))
+/// Uploads a backup. Returns the engine's summary of it, and whether it refers to keys in devices.
+fn send_backup(client: &mut Client, path: &Path) -> Result<(BackupContent, bool), CliError> {
+    let uses_devices = send_chunks(client, path)?;
+    Ok((client.call(&BackupEnd).map_err(|error| with_path(path, error))?, uses_devices))
 }
 
-/// Uploads a file in chunks.
-fn send_chunks(client: &mut Client, path: &Path) -> Result<(), CliError> {
+/// Uploads a backup in chunks. Returns whether its manifest lists keys in devices.
+fn send_chunks(client: &mut Client, path: &Path) -> Result<bool, CliError> {
+    /// The record kind of a key in a device (docs/store-format.md).
+    const DEVICE_KEY_KIND: u8 = 60;
+    // The file may be a pipe, so its start is kept rather than read again.
+    let mut start = Vec::new();
     let read_error = |source| CliError::Read { path: path.to_owned(), source };
     let mut file = keycore_files::open(path).map_err(read_error)?;
     let mut chunk = vec![0; MAX_BACKUP_CHUNK];
@@ -271,8 +286,12 @@ fn send_chunks(client: &mut Client, path: &Path) -> Result<(), CliError> {
             .call(&BackupChunk { offset, bytes: &chunk[..length] })
             .map_err(|error| with_path(path, error))?;
         offset += length as u64;
+        if start.len() < MAX_BACKUP_CHUNK {
+            start.extend_from_slice(&chunk[..length]);
+        }
     }
-    Ok(())
+    let counts = BackupReader::peek(&start[..]).map(|manifest| manifest.counts).unwrap_or_default();
+    Ok(counts.iter().any(|&(kind, count)| kind == DEVICE_KEY_KIND && count > 0))
 }
 
 /// Adds the path to an error about the file's content.

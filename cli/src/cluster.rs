@@ -7,15 +7,17 @@ use clap::Subcommand;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error};
 use keycore_wire::{
-    ActivateCluster, ClusterId, ClusterInfo, ClusterState, ClusterStatus, RotateClusterKey,
-    UserName, ZeroizeCluster,
+    ActivateCluster, ClusterId, ClusterInfo, ClusterState, ClusterStatus, ListDevices,
+    RotateClusterKey, UserName, ZeroizeCluster,
 };
 use serde_json::{Value, json};
 
 use crate::connection::{Connection, query_all};
+use crate::device_status;
 use crate::error::CliError;
 use crate::output::{Output, table, timestamp};
 use crate::password::NewPassword;
+use crate::query::list_device_keys;
 
 mod backups;
 mod certificate;
@@ -120,14 +122,26 @@ impl ClusterCommand {
                      backup can restore them. Type yes: "
                 );
                 connection.confirm(*yes, &question)?;
-                connection.as_user(|engine| engine.call(&ZeroizeCluster { cluster: *cluster }))?;
-                Ok(Output::new(
+                let in_devices = connection.as_user(|engine| {
+                    // Nothing may prevent zeroization, so a failure to list is ignored.
+                    let in_devices = list_device_keys(engine).unwrap_or_default();
+                    engine.call(&ZeroizeCluster { cluster: *cluster })?;
+                    Ok(in_devices)
+                })?;
+                let output = Output::new(
                     format!(
                         "cluster {cluster} is destroyed; its engines restart without a cluster. \
                          Audit logs and backups are left as they are."
                     ),
                     json!({ "cluster": cluster.to_string() }),
-                ))
+                );
+                Ok(in_devices.iter().fold(output, |output, key| {
+                    output.note(format!(
+                        "NOT destroyed in device {}: {}. Use the device's own tools.",
+                        key.device,
+                        key.object()
+                    ))
+                }))
             }
             Self::SelfTest => self_test::run(connection),
         }
@@ -139,28 +153,32 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
     let timeout = connection.timeout().min(TIMEOUT);
     let results = query_all(&endpoints, |endpoint| {
         let mut engine = Client::connect(slice::from_ref(endpoint), timeout)?;
-        Ok((engine.call(&ClusterInfo)?, health::fetch(&mut engine)))
+        let status = engine.call(&ClusterInfo)?;
+        let problems = health::fetch(&mut engine);
+        // Older engines have no devices.
+        Ok((status, problems, engine.call(&ListDevices).unwrap_or_default().devices))
     });
-    let (replies, problems): (Vec<_>, Vec<_>) = results
+    let (replies, problems, devices): (Vec<_>, Vec<_>, Vec<_>) = results
         .into_iter()
         .map(|reply| match reply {
-            Ok((status, problems)) => (Ok(status), problems),
-            Err(error) => (Err(error), Vec::new()),
+            Ok((status, problems, devices)) => (Ok(status), problems, devices),
+            Err(error) => (Err(error), Vec::new(), Vec::new()),
         })
-        .unzip();
+        .collect();
     let rows: Vec<_> =
         endpoints.iter().zip(&replies).map(|(endpoint, reply)| row(endpoint, reply)).collect();
     let engines: Vec<_> = endpoints
         .iter()
         .zip(&replies)
-        .zip(&problems)
-        .map(|((endpoint, reply), problems)| {
+        .zip(problems.iter().zip(&devices))
+        .map(|((endpoint, reply), (problems, devices))| {
             let mut engine = match reply {
                 Ok(status) => to_json(status),
                 Err(error) => json!({ "error": error_reason(error) }),
             };
             if reply.is_ok() {
                 engine["troubles"] = health::json(problems);
+                engine["devices"] = device_status::json(devices);
             }
             engine["engine"] = endpoint.to_string().into();
             engine["reachable"] = reply.is_ok().into();
@@ -189,6 +207,9 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
     }
     for (endpoint, problems) in endpoints.iter().zip(&problems) {
         text.push_str(&health::lines(&endpoint.to_string(), problems));
+    }
+    for (endpoint, devices) in endpoints.iter().zip(&devices) {
+        text.push_str(&device_status::lines(&endpoint.to_string(), devices));
     }
     text.push_str(&unseal::rotation(replies.iter().flatten()));
     // All unsealed replicas have the same certificate, except for a few milliseconds after a

@@ -321,6 +321,9 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
         }
         _ => return None,
     };
+    if refusal.is_device_unavailable() {
+        return Some("hsm cluster info shows the state of each device");
+    }
     Some(match refusal.code {
         RefusalCode::BadCredentials => {
             "check user name and password; too many failed attempts lock the account"

@@ -12,11 +12,13 @@ use keycore_wire::{
 use serde_json::json;
 
 use crate::connection::{Connection, UserClient};
+use crate::device_status::{self, NOT_DESTROYED};
 use crate::error::CliError;
 use crate::file::{OutputFile, is_standard_input};
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::Output;
+use crate::query::device_key;
 use crate::wait::Wait;
 
 mod manage;
@@ -181,7 +183,10 @@ impl KeyCommand {
                 let names = fetch_names(engine, key.id)?;
                 let mut data = view_with_state(&key, state);
                 add_to(&mut data, &names);
-                Ok(Output::new(details_with_state(&key, state) + &describe(&names), data))
+                let place = device_key(engine, &key)?;
+                data["device"] = place.as_ref().map(device_status::key_json).into();
+                let details = details_with_state(&key, state, place.as_ref());
+                Ok(Output::new(details + &describe(&names), data))
             }),
             Self::Public { key, out } => {
                 out.check()?;
@@ -353,13 +358,18 @@ fn delete(
         .newest()
         .map(|old| format!("; its previous version, id:{old}, is kept"))
         .unwrap_or_default();
+    let place = device_key(engine, &key)?;
+    let remains = place.as_ref().map_or("No copy is kept".to_owned(), |place| {
+        format!("It remains in device {}", place.device)
+    });
     let question = format!(
-        "Delete {} key {} ({}) permanently? No copy is kept{old}. Type yes: ",
+        "Delete {} key {} ({}) permanently? {remains}{old}. Type yes: ",
         key.algorithm, key.label, key.id
     );
     connection.confirm(yes, &question)?;
     engine.call(&DeleteKey { key: key.id })?;
     let output = Output::new(format!("deleted key {} ({}){old}", key.label, key.id), view(&key));
+    let output = if place.is_some() { output.note(NOT_DESTROYED) } else { output };
     let advice = "They can still be used. Beginning with the first in this list, block them with \
                   hsm key disable id:ID, or delete each with hsm key delete id:ID.";
     Ok(older.report(output, "were not deleted", advice))

@@ -7,6 +7,8 @@ mod cert;
 mod cluster;
 mod connection;
 mod crypto;
+mod device;
+mod device_status;
 mod error;
 mod file;
 mod idempotency;
@@ -64,6 +66,7 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Outp
         Command::User(command) => command.run(connection),
         Command::Quorum(command) => command.run(connection, parse_command),
         Command::Key(command) => command.run(connection),
+        Command::Device(command) => command.run(connection),
         Command::Object(command) => command.run(connection),
         Command::Site(command) => command.run(connection),
         Command::Crypto(command) => command.run(connection),

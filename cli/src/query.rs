@@ -3,8 +3,8 @@
 use hsm_certs::ObjectStore;
 use keycore_client::Error;
 use keycore_wire::{
-    FindKey, KeyInfo, KeySelector, MAX_PAGE, ObjectFilter, ObjectInfo, Operation, RefusalCode,
-    SpkiSha256, UserInfo, UserList,
+    Attribute, DeviceKeyInfo, FindKey, KeyInfo, KeySelector, ListDeviceKeys, MAX_PAGE,
+    ObjectFilter, ObjectInfo, Operation, RefusalCode, SpkiSha256, UserInfo, UserList,
 };
 
 use crate::connection::UserClient;
@@ -45,5 +45,36 @@ pub(crate) fn list_users(
         if !more {
             return Ok(users);
         }
+    }
+}
+
+/// Fetches all keys in devices that the user may see. An older engine has none.
+pub(crate) fn list_device_keys(engine: &UserClient) -> Result<Vec<DeviceKeyInfo>, CliError> {
+    let mut keys = Vec::new();
+    let mut after = None;
+    loop {
+        let page = match engine.call(&ListDeviceKeys::Page { after }) {
+            Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => return Ok(keys),
+            page => page?,
+        };
+        keys.extend(page.keys);
+        after = page.next;
+        if after.is_none() {
+            return Ok(keys);
+        }
+    }
+}
+
+/// Returns the place of a key in its device, or `None` for a software key.
+pub(crate) fn device_key(
+    engine: &UserClient,
+    key: &KeyInfo,
+) -> Result<Option<DeviceKeyInfo>, CliError> {
+    if key.spki_sha256.is_none() || key.attributes.has(Attribute::Local) {
+        return Ok(None);
+    }
+    match engine.call(&ListDeviceKeys::Key(key.id)) {
+        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(None),
+        page => Ok(page?.keys.pop()),
     }
 }

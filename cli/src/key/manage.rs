@@ -14,10 +14,12 @@ use serde_json::json;
 use super::versions::{OlderVersions, fetch_versions};
 use super::view::{details, view};
 use crate::connection::UserClient;
+use crate::device_status::NOT_DESTROYED;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::{Output, timestamp};
+use crate::query::{list_device_keys, list_users};
 
 /// The change to a key: exactly one of these options.
 #[derive(Debug, Args)]
@@ -164,7 +166,14 @@ pub(super) fn rotate(
 
 pub(super) fn zeroize(engine: &UserClient, user: &UserName) -> Result<Output, CliError> {
     let keys = engine.call(&ZeroizeKeys { user: user.clone() })?.keys;
-    Ok(Output::new(format!("deleted {keys} keys of {user}"), json!({ "user": user, "keys": keys })))
+    let text = format!("deleted {keys} keys of {user}");
+    let output = Output::new(text, json!({ "user": user, "keys": keys }));
+    // The keys are deleted, so a failure to list what remains is not an error.
+    let users = list_users(|request| engine.call(request)).unwrap_or_default();
+    let owner = users.iter().find(|other| other.name == *user).map(|owner| owner.id);
+    let in_devices = list_device_keys(engine).unwrap_or_default();
+    let has_remains = in_devices.iter().any(|key| Some(key.owner) == owner);
+    Ok(if has_remains { output.note(NOT_DESTROYED) } else { output })
 }
 
 /// Returns the id of a key. An id that can't be looked up is returned as it is, because some

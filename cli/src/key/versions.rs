@@ -18,6 +18,7 @@ use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::{Output, table, timestamp};
+use crate::query::device_key;
 use crate::wait::Wait;
 
 #[derive(Subcommand)]
@@ -173,12 +174,12 @@ pub(super) fn rotate_and_keep(engine: &UserClient, key: &KeyArgument) -> Result<
     let key = resolve_id(engine, key)?;
     let new_key = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
     let state = KeyState::Enabled;
-    Ok(Output::new(details_with_state(&new_key, state), view_with_state(&new_key, state)).note(
-        format!(
-            "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
+    let place = device_key(engine, &new_key)?;
+    let details = details_with_state(&new_key, state, place.as_ref());
+    Ok(Output::new(details, view_with_state(&new_key, state)).note(format!(
+        "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
          other operations until the whole key is deleted (hsm key schedule-deletion)."
-        ),
-    ))
+    )))
 }
 
 /// Fetches a key's versions and state. Returns `None` if the engine predates key states, the key

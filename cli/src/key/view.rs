@@ -4,17 +4,21 @@ use core::array::from_fn;
 
 use data_encoding::HEXLOWER;
 use keycore_wire::{
-    Attribute, AttributeTemplate, Attributes, KeyClass, KeyInfo, KeyState, NEVER_EXPIRES,
-    UnixMillis,
+    Attribute, AttributeTemplate, Attributes, DeviceKeyInfo, KeyClass, KeyInfo, KeyState,
+    NEVER_EXPIRES, UnixMillis,
 };
 use serde_json::{Value, json};
 
 use super::versions::States;
 use crate::output::{fields, table, timestamp};
 
-/// Returns whether the key was generated in an engine or imported.
+/// Returns whether the key was generated in an engine, generated in a device, or imported.
 fn origin(key: &KeyInfo) -> &'static str {
-    if key.attributes.has(Attribute::Local) { "engine" } else { "imported" }
+    match key.attributes.has(Attribute::Local) {
+        true => "engine",
+        false if key.is_confined_to_device() => "device",
+        false => "imported",
+    }
 }
 
 /// Formats a key with one property per line.
@@ -22,9 +26,14 @@ pub(crate) fn details(key: &KeyInfo) -> String {
     fields(&properties(key))
 }
 
-/// Like [`details`], including the key's state.
-pub(super) fn details_with_state(key: &KeyInfo, state: KeyState) -> String {
+/// Like [`details`], including the key's state and its place in a device.
+pub(super) fn details_with_state(
+    key: &KeyInfo,
+    state: KeyState,
+    place: Option<&DeviceKeyInfo>,
+) -> String {
     let mut rows = properties(key);
+    rows.extend(place.map(|place| ("device", format!("{}: {}", place.device, place.object()))));
     rows.push(("state", describe_state(state)));
     fields(&rows)
 }

@@ -264,7 +264,8 @@ fn versions(client: &mut Client, key: &KeyInfo) -> Result<Option<KeyVersions>, E
 
 fn origin(key: &KeyInfo) -> &'static str {
     match (key.is_confined(), key.attributes.has(Attribute::Local)) {
-        (true, _) => "generated in the engines",
+        (true, true) => "generated in the engines",
+        (true, false) => "generated in a device",
         (false, true) => "extractable: a copy may exist",
         (false, false) => "imported: a copy may exist",
     }
