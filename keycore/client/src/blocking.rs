@@ -160,10 +160,28 @@ impl Client {
         operation: &T,
         deadline: Instant,
     ) -> Result<T::Reply, Error> {
+        self.call_with_retries(operation, deadline, RetryState::default())
+    }
+
+    /// Like [`Client::call`], but fails as soon as every engine has failed once.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::call`].
+    pub fn call_without_backoff<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Error> {
+        let last_round = RetryState { rounds: RETRY_DELAYS.len(), ..RetryState::default() };
+        self.call_with_retries(operation, Instant::now() + self.timeout, last_round)
+    }
+
+    fn call_with_retries<T: Operation>(
+        &mut self,
+        operation: &T,
+        deadline: Instant,
+        mut retry: RetryState,
+    ) -> Result<T::Reply, Error> {
         let info = const { OperationInfo::of::<T>() };
         let silence_limit = self.silence_limit(info, deadline);
         let body = encode(operation);
-        let mut retry = RetryState::default();
         let mut may_log_in = true;
         loop {
             if self.connection.is_none() {
@@ -203,6 +221,9 @@ impl Client {
                 Err(ReplyError::Refused(refusal)) => {
                     if should_avoid_engine(refusal.code) {
                         self.avoid_current_engine();
+                    }
+                    if refusal.is_device_unavailable() {
+                        retry.lacked_device.push(self.current);
                     }
                     retry.record_refusal(self.endpoint(), refusal);
                     retry.count_attempt(self.engines.endpoints().len(), deadline)?;
@@ -288,6 +309,8 @@ struct RetryState {
     attempts: usize,
     /// A login refusal that every other engine would return too.
     login_error: Option<Error>,
+    /// The engines that could not use the key's device, once for each refusal.
+    lacked_device: Vec<usize>,
     rounds: usize,
 }
 

@@ -59,6 +59,16 @@ pub(crate) enum Action {
     Ignore,
 }
 
+impl Action {
+    /// Refuses like an engine whose device is down.
+    pub(crate) fn device_unavailable() -> Self {
+        let mut body = Vec::new();
+        let refusal = Refusal::device_unavailable(&"main".parse().unwrap(), "as scripted");
+        Reply::encode(&Err(refusal), &mut body);
+        Self::Body(body)
+    }
+}
+
 type Script = Box<dyn FnMut(&Request<'_>) -> Action>;
 
 pub(crate) struct Behaviour {

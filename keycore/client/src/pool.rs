@@ -16,6 +16,7 @@ use crate::operation::OperationInfo;
 mod backoff;
 mod call;
 mod connection;
+mod device_refusals;
 mod dispatch;
 mod engine;
 mod hedging;
@@ -41,6 +42,7 @@ pub use status::{EngineCounters, EngineState, EngineStatus, PoolCounters};
 ///   outstanding requests are reassigned.
 /// * An engine that is sealed, cut off from the other machines or unable to use its store is
 ///   temporarily avoided, if another one is available.
+/// * If an engine can't use a key's device, requests for that key go to other engines.
 /// * The pool reconnects indefinitely: immediately, then every 10 to 200 ms, and every second after
 ///   half a minute.
 ///
@@ -101,6 +103,12 @@ impl Pool {
     /// due. Does not wait.
     pub fn store_statuses(&self) -> Vec<(Endpoint, keycore_wire::StoreStatus)> {
         self.inner.dispatch.borrow_mut().store_statuses(Instant::now())
+    }
+
+    /// Returns each healthy engine's last report on each of its devices, and requests new reports
+    /// that are due. Does not wait.
+    pub fn device_statuses(&self) -> Vec<(Endpoint, keycore_wire::DeviceStatus)> {
+        self.inner.dispatch.borrow_mut().device_statuses(Instant::now())
     }
 
     /// Returns how often engines have ended this pool's session, through a logout or expiry.

@@ -152,7 +152,13 @@ impl Engines {
             return Err(Error::NoEngine { engines: Vec::new() });
         }
         loop {
-            let order = self.order(first);
+            let mut order = self.order(first);
+            if !retry.lacked_device.is_empty() {
+                // Otherwise the call would alternate between the nearest engines.
+                let refusals =
+                    |index| retry.lacked_device.iter().filter(|it| **it == index).count();
+                order.sort_by_cached_key(|&index| (self.is_avoided(index), refusals(index)));
+            }
             for (&index, remaining) in order.iter().zip((1..=order.len()).rev()) {
                 match self.open(index, identity, attempt_deadline(deadline, remaining), deadline) {
                     Ok((connection, hello)) => return Ok((index, connection, hello)),

@@ -353,3 +353,23 @@ fn an_ended_session_is_renewed_once() {
         },
     );
 }
+
+#[test]
+fn a_call_reaches_the_far_engine_that_has_the_device() {
+    use crate::members::Distance;
+    let script = |index, engine: &mut FakeEngine, _: &Cluster| {
+        engine.script(move |request| match request {
+            Request::TlsSign(_) if index < 2 => Action::device_unavailable(),
+            _ => Action::Reply,
+        });
+    };
+    run(3, script, |endpoints| {
+        let distances = [Distance::Near, Distance::Near, Distance::OtherZone];
+        let engines = endpoints.iter().cloned().zip(distances).collect();
+        let engines = super::Engines::with_distances(engines, Arc::default());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut client = engines.connect(Some(&identity()), deadline).unwrap();
+        sign(&mut client, b"message").unwrap();
+        assert_eq!(*client.endpoint(), endpoints[2]);
+    });
+}

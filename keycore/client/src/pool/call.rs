@@ -37,6 +37,8 @@ pub(super) struct Call {
     pub(super) requests_sent: u8,
     /// The engine that received the hedged request.
     pub(super) hedge: Option<usize>,
+    /// The engines that could not use the key's device, once for each refusal.
+    pub(super) refused_by: Vec<usize>,
     pub(super) outcome: Option<Result<usize, Error>>,
     attempts: [Option<Attempt>; MAX_IN_FLIGHT],
     waker: Option<Waker>,
@@ -64,6 +66,7 @@ impl Call {
             queued_since: None,
             requests_sent: 0,
             hedge: None,
+            refused_by: Vec::new(),
             outcome: None,
             attempts: [None; MAX_IN_FLIGHT],
             waker: None,

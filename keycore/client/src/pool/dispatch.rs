@@ -11,12 +11,14 @@ use std::task::Waker;
 use std::time::Duration;
 
 use keycore_wire::{
-    ListMachines, MachineList, Ping, Refusal, ReplyError, StoreHealth, StoreStatus, decode_reply,
+    DeviceStatus, ListDevices, ListMachines, MachineList, Ping, Refusal, ReplyError, StoreHealth,
+    StoreStatus, decode_reply,
 };
 use slab::Slab;
 use tokio::time::Instant;
 
 use super::call::{Attempt, Call, CallKey};
+use super::device_refusals::{self, DeviceRefusals};
 use super::engine::{Engine, Tag};
 use super::hedging::{HedgeBudget, LatencyHistogram};
 use super::options::{PoolEngine, PoolOptions};
@@ -55,6 +57,7 @@ pub(super) struct Dispatch {
     timer_deadline: Option<Instant>,
     timer_waker: Option<Waker>,
     waiting_for_usable: Vec<Waker>,
+    device_refusals: DeviceRefusals,
 }
 
 impl Dispatch {
@@ -78,6 +81,7 @@ impl Dispatch {
             timer_deadline: None,
             timer_waker: None,
             waiting_for_usable: Vec::new(),
+            device_refusals: DeviceRefusals::default(),
             options,
         }
     }
@@ -143,6 +147,15 @@ impl Dispatch {
         self.engines.iter_mut().filter_map(status).collect()
     }
 
+    pub(super) fn device_statuses(&mut self, now: Instant) -> Vec<(Endpoint, DeviceStatus)> {
+        let statuses = |engine: &mut Engine| {
+            let endpoint = engine.endpoint().clone();
+            let devices = engine.device_statuses(now).to_vec();
+            devices.into_iter().map(move |device| (endpoint.clone(), device))
+        };
+        self.engines.iter_mut().flat_map(statuses).collect()
+    }
+
     /// Returns whether the engine was removed, so that its connection task can exit.
     pub(super) fn finish_removal(&mut self, index: usize) -> bool {
         self.engines[index].finish_removal()
@@ -200,7 +213,9 @@ impl Dispatch {
         }
         let generation = self.next_generation;
         self.next_generation = generation.wrapping_add(1);
+        let refused_by = self.device_refusals.engines(&body, now);
         let slot = self.calls.insert(Call::new(generation, info, body, deadline));
+        self.calls[slot].refused_by = refused_by;
         // More than 2³² calls would not fit into memory.
         let key = CallKey { slot: slot as u32, generation };
         if deadline <= now {
@@ -250,6 +265,11 @@ impl Dispatch {
                         Tag::Store => {
                             let reply = decode_reply::<StoreHealth>(body);
                             self.engines[index].on_store_status(&self.options, reply, now);
+                            None
+                        }
+                        Tag::Devices => {
+                            let reply = decode_reply::<ListDevices>(body);
+                            self.engines[index].on_device_list(reply, now);
                             None
                         }
                         Tag::Machines => {
@@ -396,7 +416,9 @@ impl Dispatch {
             let is_same_host = call.attempts().any(|attempt| {
                 engine.endpoint().shares_remote_host(self.engines[attempt.engine].endpoint())
             });
-            engine.request_cost(call.info.is_write) + if is_same_host { SAME_HOST_COST } else { 0 }
+            engine.request_cost(call.info.is_write)
+                + if is_same_host { SAME_HOST_COST } else { 0 }
+                + device_refusals::cost(&call.refused_by, &self.engines, index)
         };
         let best = (0..count)
             .map(|step| (self.rotation + step) % count)
@@ -464,6 +486,12 @@ impl Dispatch {
         } else if should_avoid_engine(refusal.code) {
             let is_write = self.call(key).is_some_and(|call| call.info.is_write);
             self.engines[index].on_store_error(is_write, &refusal, now);
+        }
+        if let Some(call) = self.calls.get_mut(key.slot as usize)
+            && refusal.is_device_unavailable()
+        {
+            call.refused_by.push(index);
+            self.device_refusals.record(&call.body, index, now);
         }
         let Some(call) = self.call(key) else { return };
         let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !session_ended);

@@ -20,10 +20,12 @@ use crate::error::EngineFailure;
 use crate::members::Distance;
 use crate::session::{SendError, Session};
 
+mod devices;
 mod login;
 mod machines;
 mod store_health;
 
+use devices::DevicePoll;
 use login::Login;
 use machines::MachinePoll;
 use store_health::StorePoll;
@@ -47,6 +49,8 @@ pub(super) enum Tag {
     Machines,
     /// A poll of the shared store's health.
     Store,
+    /// A poll of the engine's devices.
+    Devices,
 }
 
 impl Tag {
@@ -54,7 +58,7 @@ impl Tag {
         match self {
             Self::Call { quick, .. } => quick,
             Self::Ping => true,
-            Self::Machines | Self::Store => false,
+            Self::Machines | Self::Store | Self::Devices => false,
         }
     }
 }
@@ -66,6 +70,7 @@ pub(super) struct Engine {
     distance: Distance,
     machine_poll: MachinePoll,
     store_poll: StorePoll,
+    device_poll: DevicePoll,
     /// How often the engine has ended this pool's session.
     pub(super) ended_sessions: u64,
     membership: Membership,
@@ -130,6 +135,7 @@ impl Engine {
             distance,
             machine_poll: MachinePoll::Due(now),
             store_poll: StorePoll::default(),
+            device_poll: DevicePoll::default(),
             ended_sessions: 0,
             membership: Membership::Member,
             latency: LatencyHistogram::new(),
@@ -332,6 +338,7 @@ impl Engine {
         self.session = Some(Session::new(&options.client_name));
         self.machine_poll = MachinePoll::Due(now);
         self.store_poll.due = Some(now);
+        self.device_poll = DevicePoll::new(now);
         self.login = Login::Idle { refresh_at: None };
         self.close_cause = None;
         self.quick_in_flight = 0;

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::fake_engine::{Action, Cluster, FakeEngine, PASSWORD};
 use crate::identity::Identity;
 
+mod devices;
 mod failure;
 mod login;
 mod placement;
