@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::manage::{GracePeriod, resolve_id};
 use super::view::{describe_state, details_with_state, view_with_state};
 use crate::connection::{Connection, UserClient};
+use crate::device_status::NOT_DESTROYED;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
@@ -210,6 +211,9 @@ fn set_state(
     let output = Output::new(summary(&key), view(&key));
     let name = shell_quote(KeyArgument::for_label(&key.current.label));
     Ok(match (change, key.state) {
+        (_, KeyState::PendingDeletion { .. }) if key.current.is_confined_to_device() => {
+            output.note(format!("{NOT_DESTROYED}\nTo keep it: hsm key cancel-deletion {name}"))
+        }
         (_, KeyState::PendingDeletion { .. }) => output.note(format!(
             "What it encrypted or wrapped is lost with it. To keep it, or to set another date:\n\
              hsm key cancel-deletion {name}"

@@ -428,8 +428,7 @@ fn replay(
     };
     let is_same = (info.attributes, info.algorithm, &template)
         == (new.attributes, algorithm, new.template)
-        && (info.attributes.has(Attribute::Local)
-            || info.is_confined_to_device()
+        && (info.is_generated()
             || imported_check_value.is_none_or(|value| value == info.check_value));
     if is_same {
         Ok(info)

@@ -88,7 +88,7 @@ impl Key {
     /// because clients store their public keys.
     pub(crate) fn check_rotatable(&self) -> Result<()> {
         let current = &self.material.key.current;
-        let (kind, reason) = if !current.attributes.has(Attribute::Local) {
+        let (kind, reason) = if !current.is_generated() {
             (Kind::Unsupported, "it was imported")
         } else if !self.spec.is_symmetric() && !self.record().transit.is_origin {
             (Kind::Unsupported, "it is not symmetric, and was not created through the Transit API")

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use data_encoding::BASE64;
 use hsm_kms_records::{Action, KeyRecord, KeySpec, KeyUsage, Record};
-use keycore_wire::{Attribute, KeyState, StateChange};
+use keycore_wire::{KeyState, StateChange};
 use serde_json::{Value, json};
 
 use super::algorithms::with_key_spec;
@@ -161,7 +161,7 @@ fn description(text: &str) -> Result<String> {
 fn metadata(call: &Call<'_>, key: &Key) -> Value {
     let material = &key.material.key;
     let (state, deletion) = state_and_date(material.state);
-    let is_generated = material.current.attributes.has(Attribute::Local);
+    let is_generated = material.current.is_generated();
     let metadata = json!({
         "AWSAccountId": call.config().account,
         "KeyId": key.id(),

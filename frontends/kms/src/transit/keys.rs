@@ -5,7 +5,7 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use hsm_kms_records::{Action, Alias, AliasName, KeyRecord, KeySpec, KeyUsage};
 use http::StatusCode;
-use keycore_wire::{Attribute, KeyAlgorithm, KeyVersion, ObjectFilter, StateChange};
+use keycore_wire::{KeyAlgorithm, KeyVersion, ObjectFilter, StateChange};
 use serde_json::{Map, Value, json};
 
 use super::batch::Reply;
@@ -112,7 +112,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
         "min_encryption_version": transit.min_encryption_version,
         "deletion_allowed": transit.deletion_allowed,
         "auto_rotate_period": rotation.map_or(0, |schedule| schedule.period_secs),
-        "imported_key": !material.current.attributes.has(Attribute::Local),
+        "imported_key": !material.current.is_generated(),
         "derived": false,
         "exportable": false,
         "allow_plaintext_backup": false,

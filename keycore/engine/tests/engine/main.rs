@@ -14,6 +14,8 @@ mod cluster_rotation;
 mod crash;
 mod custodians;
 mod delegate;
+mod devices;
+mod fake_device;
 mod full_disks;
 mod harness;
 mod hooked;

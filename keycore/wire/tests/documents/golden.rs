@@ -183,6 +183,18 @@ operations! {
     ListMachines (ListMachines) => MachineList (machine_list());
     StoreHealth (StoreHealth) => StoreStatus (store_status());
     ForgetMachine (ForgetMachine { machine: 2 }) => Done (Done);
+    BindDevice (BindDevice {
+        user: "web".parse().unwrap(), device: Some(device()), usages: Attributes::TLS_BOUND,
+    }) => Done (Done);
+    AdoptDeviceKey (adoption()) => KeyInfo (Box::new(key()));
+    ListDevices (ListDevices) => DeviceList (DeviceList { devices: vec![device_status()] });
+    PruneDevice (PruneDevice { device: device() })
+        => Pruned (Pruned { destroyed: 6, more: false, problem: None });
+    ListDeviceKeys (ListDeviceKeys::Page { after: None })
+        => DeviceKeyPage (DeviceKeyPage { keys: vec![device_key()], next: None });
+    ListDeviceBindings (ListDeviceBindings { after: None })
+        => DeviceBindingPage (DeviceBindingPage { bindings: vec![device_binding()], next: None });
+    CheckDeviceKey (CheckDeviceKey { key: KeyId([0xaa; 16]) }) => Done (Done);
     AuditAnchors (AuditAnchors) => AuditAnchorList (anchors());
     ListAnchors (ListAnchors { after: Some(0), limit: 512 }) => AnchorPage (AnchorPage { list: anchors(), more: false });
 }
@@ -411,6 +423,59 @@ fn user() -> UserInfo {
         approval_key: Some(SpkiSha256([0xee; 32])),
         created_at: UnixMillis(1_700_000_000_000),
     }
+}
+
+fn device() -> DeviceName {
+    "main".parse().unwrap()
+}
+
+fn adoption() -> AdoptDeviceKey {
+    AdoptDeviceKey {
+        device: device(),
+        uri: "pkcs11:object=www;id=%01".parse().unwrap(),
+        owner: "web".parse().unwrap(),
+        label: "tls/www".parse().unwrap(),
+        usage: Attribute::TlsServer,
+        spki: vec![0x30, 0x00],
+    }
+}
+
+fn device_status() -> DeviceStatus {
+    DeviceStatus {
+        name: device(),
+        description: "SoftHSM v2".into(),
+        problem: None,
+        warnings: Vec::new(),
+        is_machine_bound: false,
+        sessions: 8,
+        queue: 1,
+        signatures: 1000,
+        refused: 2,
+        wrong_signatures: 0,
+        restarts: 3,
+        latency_us: 5000,
+    }
+}
+
+fn device_key() -> DeviceKeyInfo {
+    DeviceKeyInfo {
+        id: KeyId([0xaa; 16]),
+        owner: UserId([0xbb; 16]),
+        label: Some("tls/www".parse().unwrap()),
+        usages: Attributes::TLS_SERVER,
+        device: device(),
+        object_id: vec![1],
+        object_label: "www".into(),
+        is_generated: false,
+        extractable: Some(false),
+        is_prunable: false,
+        created_at: UnixMillis(1_700_000_000_000),
+    }
+}
+
+fn device_binding() -> DeviceBindingInfo {
+    let user = "web".parse().unwrap();
+    DeviceBindingInfo { user, device: device(), usages: Attributes::TLS_BOUND }
 }
 
 fn template() -> KeyTemplate {

@@ -137,8 +137,12 @@ impl KeyInfo {
     /// Whether the engines or a device generated the key and it has never been extractable, so that
     /// nobody can have a copy. Check this before trusting a key that was found by its label.
     pub fn is_confined(&self) -> bool {
-        self.attributes.has(Attribute::Local) && self.attributes.has(Attribute::NeverExtractable)
-            || self.is_confined_to_device()
+        self.is_generated() && self.attributes.has(Attribute::NeverExtractable)
+    }
+
+    /// Whether the engines or a device generated the key.
+    pub fn is_generated(&self) -> bool {
+        self.attributes.has(Attribute::Local) || self.is_confined_to_device()
     }
 
     /// Whether the key is in a device, and has never been outside it. No other key pair is
