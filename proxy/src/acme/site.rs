@@ -529,7 +529,7 @@ impl AcmeClient {
                 {
                     match keys.rotate(key.info.id, lifetime + KEY_GRACE_MARGIN) {
                         // A certificate for the old key is better than an expired one.
-                        Err(Error::Refused(refusal)) if refusal.code == RefusalCode::ClockOff => {
+                        Err(Error::Refused(refusal)) if prevents_only_rotation(refusal.code) => {
                             tracing::warn!(%label, %refusal, "renewing with the old key");
                             Ok(key)
                         }
@@ -541,6 +541,13 @@ impl AcmeClient {
         })
         .await
     }
+}
+
+/// Whether a refused rotation leaves the old key usable, and would be refused again: the clock is
+/// wrong, or a device is full or can't generate a suitable key.
+fn prevents_only_rotation(code: RefusalCode) -> bool {
+    use RefusalCode::{ClockOff, KeyNotSuitable, MechanismNotOffered};
+    matches!(code, ClockOff | KeyNotSuitable | MechanismNotOffered)
 }
 
 /// Returns how long ago `created_at` was, which is in milliseconds of Unix time.

@@ -5,7 +5,7 @@ mod metrics;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_wire::StoreStatus;
+use keycore_wire::{DeviceStatus, StoreStatus};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -20,7 +20,16 @@ pub(crate) struct StatusCollector {
 }
 
 /// A status query, in the form of its reply channel.
-type Query = oneshot::Sender<(Vec<SignerStatus>, SigningCounts, Vec<(String, StoreStatus)>)>;
+type Query = oneshot::Sender<WorkerReply>;
+
+/// One worker's view of the engines.
+#[derive(Debug, Default)]
+struct WorkerReply {
+    signers: Vec<SignerStatus>,
+    counts: SigningCounts,
+    stores: Vec<(String, StoreStatus)>,
+    devices: Vec<(String, DeviceStatus)>,
+}
 
 /// A worker's queue of status queries.
 pub(crate) struct StatusQueries(mpsc::UnboundedReceiver<Query>);
@@ -38,13 +47,16 @@ pub(crate) struct EngineStatus {
     pub(crate) counts: SigningCounts,
     /// Each engine's report on its store, by the engine's name.
     pub(crate) stores: Vec<(String, StoreStatus)>,
+    /// Each engine's report on each of its devices, by the engine's name.
+    pub(crate) devices: Vec<(String, DeviceStatus)>,
 }
 
-/// A problem of an engine that does not stop handshakes yet.
+/// A problem of an engine that does not stop all its handshakes.
 #[derive(serde::Serialize)]
 pub(crate) struct EngineProblem<'a> {
     pub(crate) engine: &'a str,
-    /// `store` if the shared store fails now, `engine-warning` if something will fail later.
+    /// `store` if the shared store fails now, `device` if a device does, and `engine-warning` if
+    /// something will fail later.
     pub(crate) problem: &'static str,
     pub(crate) text: String,
 }
@@ -78,7 +90,8 @@ impl StatusCollector {
         let mut all = EngineStatus { ready: true, ..EngineStatus::default() };
         for reply in pending {
             match timeout_at(deadline, reply).await {
-                Ok(Ok((signers, counts, stores))) => {
+                Ok(Ok(WorkerReply { signers, counts, stores, devices })) => {
+                    all.devices = devices;
                     all.stores = stores;
                     all.add(signers);
                     all.counts += counts;
@@ -99,7 +112,12 @@ impl StatusQueries {
     pub(crate) async fn answer(mut self, keys: Arc<dyn KeySource>) {
         while let Some(query) = self.0.recv().await {
             // Sending fails if the query has timed out.
-            let _ = query.send((keys.signers(), keys.counts(), keys.stores()));
+            let _ = query.send(WorkerReply {
+                signers: keys.signers(),
+                counts: keys.counts(),
+                stores: keys.stores(),
+                devices: keys.devices(),
+            });
         }
     }
 }
@@ -120,6 +138,15 @@ impl EngineStatus {
             }));
             let warning = |text| EngineProblem { engine, problem: "engine-warning", text };
             problems.extend(status.warning.clone().map(warning));
+        }
+        for (engine, device) in &self.devices {
+            let entry = |problem, text: &String| EngineProblem {
+                engine,
+                problem,
+                text: format!("device {}: {text}", device.name),
+            };
+            problems.extend(device.problem.iter().map(|text| entry("device", text)));
+            problems.extend(device.warnings.iter().map(|text| entry("engine-warning", text)));
         }
         problems
     }
@@ -206,11 +233,11 @@ mod tests {
                 .recv()
                 .await
                 .unwrap()
-                .send((
-                    vec![engine("0", true)],
-                    SigningCounts { hedges: 2, ..SigningCounts::default() },
-                    Vec::new(),
-                ))
+                .send(WorkerReply {
+                    signers: vec![engine("0", true)],
+                    counts: SigningCounts { hedges: 2, ..SigningCounts::default() },
+                    ..WorkerReply::default()
+                })
                 .unwrap();
         };
         let (status, ()) = tokio::join!(engine_status.all(), answer);

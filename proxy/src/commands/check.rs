@@ -1,6 +1,7 @@
 //! `hsm-proxy check`: checks whether a configuration would work, and for how long.
 
 mod certificate;
+mod devices;
 mod directory;
 mod environment;
 mod start;
@@ -26,8 +27,8 @@ use crate::{acme, files, spool};
 #[derive(Debug, Clone)]
 pub struct Report {
     /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
-    /// `[[upstream]]`, one for `[traces]` if its files are unusable, and one for any other errors
-    /// that would prevent `hsm-proxy run` from starting.
+    /// `[[upstream]]`, one per device of the engines, one for `[traces]` if its files are unusable,
+    /// and one for any other errors that would prevent `hsm-proxy run` from starting.
     pub sites: Vec<SiteReport>,
     /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
     pub warnings: Vec<String>,
@@ -36,11 +37,11 @@ pub struct Report {
 /// The result for one certificate.
 #[derive(Debug, Clone, Default)]
 pub struct SiteReport {
-    /// The site's hosts, comma-separated, or the name of the upstream.
+    /// The site's hosts, comma-separated, or the name of the upstream or the device.
     pub hosts: String,
     /// The certificate's file, if the site has more than one.
     pub file: Option<PathBuf>,
-    /// The key's algorithm; empty if no certificate could be read.
+    /// The key's algorithm, or a device's description; empty if no certificate could be read.
     pub key: String,
     /// Whole days until the certificate expires, or its key is deleted.
     pub days_left: Option<i64>,
@@ -72,13 +73,14 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .filter_map(|upstream| Some((upstream, upstream.client_cert.as_ref()?)));
     let client_certs =
         client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
+    let devices = devices::reports(&keys.query_devices());
     let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
         hosts: "[traces]".to_owned(),
         errors: vec![error.to_string()],
         ..SiteReport::default()
     });
     let mut sites: Vec<SiteReport> =
-        sites.chain(directories).chain(client_certs).chain(traces).collect();
+        sites.chain(directories).chain(client_certs).chain(devices).chain(traces).collect();
     let (mut start_errors, start_warnings) = start::check(config, file, keys);
     // Skip errors that a site's report already contains.
     start_errors.retain(|start_error| {

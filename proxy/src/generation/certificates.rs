@@ -187,7 +187,7 @@ impl<'a> CertificateLoader<'a> {
     }
 
     /// Makes a test signature with the key of a replacement certificate. Returns the error if no
-    /// engine is reachable.
+    /// engine is reachable, or if the key's device is unavailable.
     fn verify_key(
         &mut self,
         certificate: &LoadedCertificate,
@@ -205,6 +205,9 @@ impl<'a> CertificateLoader<'a> {
                 certificate.key,
                 purpose.name,
             );
+            if let Err(error @ ProofError::DeviceUnavailable(_)) = proof {
+                return Some(error);
+            }
             self.engine_error = proof.err();
         }
         self.engine_error.clone()

@@ -15,8 +15,8 @@ use crate::certs::files::LoadedCertificate;
 use crate::certs::health::KeyState;
 use crate::generation::{Generation, SharedResources};
 use crate::process::reload::Reloader;
-use crate::signing::Side;
 use crate::signing::keys::KeyFate;
+use crate::signing::{ProofError, Side};
 
 /// How often the thread wakes up to see whether a check is due.
 const TICK: Duration = Duration::from_secs(1);
@@ -161,6 +161,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
         .collect();
     known_keys.update(known.into_iter().zip(key_statuses));
     let mut proven = Vec::new();
+    let mut all_known = true;
     for (key, (side, site, certificate)) in &certificates {
         let needs_proof = match known_keys.state(key) {
             KeyState::Signs { .. } => false,
@@ -175,6 +176,10 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
         match known_keys.prove(&**keys, *side, &spki, *key, site) {
             Ok(KeyState::Signs { .. }) => proven.push(*key),
             Ok(_) => {}
+            Err(error @ ProofError::DeviceUnavailable(_)) => {
+                tracing::debug!(%error, site, "the key of a certificate can't be verified yet");
+                all_known = false;
+            }
             Err(error) => {
                 // The remaining keys would fail in the same way.
                 tracing::debug!(%error, "the keys of certificates can't be verified yet");
@@ -185,5 +190,5 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
     // A key that signs may nevertheless have been rotated and be scheduled for deletion.
     let key_statuses = keys.fates(&proven);
     known_keys.update(proven.into_iter().zip(key_statuses));
-    (certificates.len(), true)
+    (certificates.len(), all_known)
 }

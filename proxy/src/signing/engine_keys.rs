@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::{Endpoint, Error, Identity};
-use keycore_wire::{KeyAlgorithm, MAX_SITE, SpkiSha256, StoreStatus, TlsSign};
+use keycore_wire::{DeviceStatus, KeyAlgorithm, MAX_SITE, SpkiSha256, StoreStatus, TlsSign};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
@@ -44,6 +44,11 @@ pub struct EngineKeys {
 }
 
 impl EngineKeys {
+    /// Asks each engine about its devices. Blocks.
+    pub(crate) fn query_devices(&self) -> Vec<(String, DeviceStatus)> {
+        self.engines.query_devices()
+    }
+
     /// Creates a key source for the user `identity` on these engines, without connecting yet.
     /// `timeout` limits each signature.
     pub fn new(endpoints: Vec<Endpoint>, identity: Arc<Identity>, timeout: Duration) -> Self {
@@ -135,6 +140,10 @@ impl KeySource for EngineKeys {
 
     fn stores(&self) -> Vec<(String, StoreStatus)> {
         self.engines.stores()
+    }
+
+    fn devices(&self) -> Vec<(String, DeviceStatus)> {
+        self.engines.devices()
     }
 }
 

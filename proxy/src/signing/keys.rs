@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_wire::{SpkiSha256, StoreStatus};
+use keycore_wire::{DeviceStatus, SpkiSha256, StoreStatus};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::SigningKey;
 use time::OffsetDateTime;
@@ -111,6 +111,11 @@ pub trait KeySource: Send + Sync {
 
     /// Returns each engine's last report on its store, with the engine's name.
     fn stores(&self) -> Vec<(String, StoreStatus)> {
+        Vec::new()
+    }
+
+    /// Returns each engine's last report on each of its devices, with the engine's name.
+    fn devices(&self) -> Vec<(String, DeviceStatus)> {
         Vec::new()
     }
 }

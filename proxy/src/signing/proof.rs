@@ -47,6 +47,9 @@ pub enum ProofError {
     /// No engine was reachable, so the state of the key is unknown.
     #[error("no engine signed with the certificate's key: {0}")]
     NobodyAsked(Arc<str>),
+    /// No engine can use the key's device at the moment. Other keys may work.
+    #[error("the certificate's key is in a device that can't sign now: {0}")]
+    DeviceUnavailable(Arc<str>),
 }
 
 impl Side {
@@ -76,14 +79,17 @@ impl ProofError {
             KeyNotSuitable | NotATlsHandshake => Self::WrongUsage(side.usage()),
             KeyDisabled | KeyPendingDeletion | KeyExhausted | MechanismNotOffered
             | PermissionDenied | QuorumRequired => Self::Refused(refusal.to_string().into()),
+            _ if refusal.is_device_unavailable() => {
+                Self::DeviceUnavailable(refusal.to_string().into())
+            }
             _ => Self::NobodyAsked(error.to_string().into()),
         }
     }
 
     /// Whether the key itself is the problem, so that retrying won't help until an operator acts.
-    /// Otherwise no engine was reachable.
+    /// Otherwise no engine was reachable, or none could use the key's device.
     pub fn is_key_error(&self) -> bool {
-        !matches!(self, Self::NobodyAsked(_))
+        !matches!(self, Self::NobodyAsked(_) | Self::DeviceUnavailable(_))
     }
 
     /// The former name of [`Self::is_key_error`].

@@ -50,9 +50,17 @@ fn page_is_valid_prometheus_text_and_every_metric_is_documented() {
         }
     }
     let is_engine_metric = |name: &str| {
-        ["signatures", "signature_failures", "failovers", "hedges", "hedge_wins", "engine"]
-            .iter()
-            .any(|prefix| name.strip_prefix("hsm_proxy_").unwrap().starts_with(prefix))
+        [
+            "signatures",
+            "signature_failures",
+            "failovers",
+            "hedges",
+            "hedge_wins",
+            "engine",
+            "device",
+        ]
+        .iter()
+        .any(|prefix| name.strip_prefix("hsm_proxy_").unwrap().starts_with(prefix))
     };
     assert!(families.iter().all(|name| documented().contains(name)), "{families:?}");
     let missing: Vec<_> = documented()

@@ -7,12 +7,15 @@ use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyTemplate};
 use super::fixture::Fixture;
 use crate::signing::CertificateKeys;
 
+/// The attributes that an imported key lacks.
+const IMPORTED: [Attribute; 2] = [Attribute::Local, Attribute::NeverExtractable];
+
 #[tokio::test]
 async fn no_certificate_is_ordered_for_an_imported_or_extractable_key() {
-    for attribute in [Attribute::Local, Attribute::NeverExtractable] {
+    for attributes in [&[Attribute::NeverExtractable][..], &IMPORTED] {
         let mut fixture = Fixture::new(|_, _| None).await;
         let label = fixture.site.key_label(&fixture.client.settings).unwrap();
-        fixture.keys.remove_attribute(&label, attribute);
+        fixture.keys.remove_attributes(&label, attributes);
         fixture.assert_fails("was imported or is extractable, so no certificate is ordered").await;
         assert_eq!(fixture.authority.request_count("POST /order"), 0);
 
@@ -26,9 +29,8 @@ async fn no_certificate_is_ordered_for_an_imported_or_extractable_key() {
 async fn a_planted_key_that_cannot_be_removed_is_skipped() {
     let mut fixture = Fixture::new(|_, _| None).await;
     let label = fixture.site.key_label(&fixture.client.settings).unwrap();
-    for attribute in [Attribute::Local, Attribute::Modifiable, Attribute::Destroyable] {
-        fixture.keys.remove_attribute(&label, attribute);
-    }
+    fixture.keys.remove_attributes(&label, &IMPORTED);
+    fixture.keys.remove_attributes(&label, &[Attribute::Modifiable, Attribute::Destroyable]);
     let planted = fixture.keys.find(&label).unwrap().unwrap().info.id;
     for expected in [1, 0] {
         fixture.make_due();
@@ -59,7 +61,7 @@ async fn a_certificate_is_due_if_its_key_is_imported_or_missing() {
     let Fixture { client, site, schedule, keys, .. } = &mut fixture;
     assert!(client.until_due(site, schedule).await.is_some_and(|wait| !wait.is_zero()));
     let label = site.key_label(&client.settings).unwrap();
-    keys.remove_attribute(&label, Attribute::Local);
+    keys.remove_attributes(&label, &IMPORTED);
     assert_eq!(client.until_due(site, schedule).await, None);
     keys.remove(&label);
     assert_eq!(client.until_due(site, schedule).await, None);
@@ -73,7 +75,7 @@ async fn an_imported_account_key_is_used_with_a_warning() {
         let template = KeyTemplate::new(label.clone(), Attributes::SIGN);
         fixture.keys.make(KeyAlgorithm::P256, template).unwrap();
         if is_imported {
-            fixture.keys.remove_attribute(&label, Attribute::Local);
+            fixture.keys.remove_attributes(&label, &IMPORTED);
         }
         let lines = fixture.attempt().await;
         let warns = lines.iter().any(|line| line.contains("acme.account-key: the key"));

@@ -40,11 +40,11 @@ impl MemoryKeys {
         self.keys().iter().map(|(_, reply)| reply.info.label.to_string()).collect()
     }
 
-    /// Removes an attribute from the key with this label.
-    pub(super) fn remove_attribute(&self, label: &KeyLabel, attribute: Attribute) {
+    /// Removes attributes from the key with this label.
+    pub(super) fn remove_attributes(&self, label: &KeyLabel, attributes: &[Attribute]) {
         let mut keys = self.keys();
         let (_, key) = keys.iter_mut().find(|(_, key)| key.info.label == *label).unwrap();
-        key.info.attributes = key.info.attributes.set(attribute, false);
+        key.info.attributes = key.info.attributes.without(Attributes::of(attributes));
     }
 
     /// Deletes the key with this label, as an operator would.

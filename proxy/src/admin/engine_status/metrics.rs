@@ -1,12 +1,63 @@
 //! Engine metrics, aggregated over all workers.
 
-use keycore_wire::StoreStatus;
+use keycore_wire::{DeviceStatus, StoreStatus};
 
 use super::EngineStatus;
 use crate::metrics::{Collector, Page};
 use crate::signing::keys::SignerStatus;
 
 impl EngineStatus {
+    fn write_devices(&self, page: &mut Page) {
+        type Gauge = fn(&DeviceStatus) -> f64;
+        type Count = fn(&DeviceStatus) -> u64;
+        if self.devices.is_empty() {
+            return;
+        }
+        let gauges: [(&str, &str, Gauge); 3] = [
+            ("hsm_proxy_device_up", "Whether the engine can use the device.", |device| {
+                u8::from(device.problem.is_none()).into()
+            }),
+            ("hsm_proxy_device_queue", "Signatures that are waiting or in progress.", |device| {
+                device.queue.into()
+            }),
+            ("hsm_proxy_device_seconds", "Recent time for one signature.", |device| {
+                f64::from(device.latency_us) / 1e6
+            }),
+        ];
+        for (name, help, value) in gauges {
+            let mut family = page.gauge(name, help);
+            for (engine, device) in &self.devices {
+                family
+                    .series(&[("engine", engine), ("device", device.name.as_str())], value(device));
+            }
+        }
+        let counts: [(&str, &str, Count); 4] = [
+            ("hsm_proxy_device_signatures_total", "Signatures of the device.", |device| {
+                device.signatures
+            }),
+            (
+                "hsm_proxy_device_refused_total",
+                "Requests refused because the device was busy or unavailable.",
+                |device| device.refused,
+            ),
+            (
+                "hsm_proxy_device_wrong_signatures_total",
+                "Signatures of the device that did not verify and were discarded.",
+                |device| device.wrong_signatures,
+            ),
+            ("hsm_proxy_device_restarts_total", "Restarts of the device's library.", |device| {
+                device.restarts
+            }),
+        ];
+        for (name, help, count) in counts {
+            let mut family = page.counter(name, help);
+            for (engine, device) in &self.devices {
+                family
+                    .series(&[("engine", engine), ("device", device.name.as_str())], count(device));
+            }
+        }
+    }
+
     fn write_stores(&self, page: &mut Page) {
         type Value = fn(&StoreStatus) -> Option<u32>;
         let gauges: [(&str, &str, Value); 3] = [
@@ -103,6 +154,7 @@ impl Collector for EngineStatus {
             times.series(&[("engine", &signer.name)], signer.answer_time.as_secs_f64());
         }
         self.write_stores(page);
+        self.write_devices(page);
     }
 }
 

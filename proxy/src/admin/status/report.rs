@@ -4,6 +4,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use keycore_wire::DeviceStatus;
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -66,6 +67,7 @@ pub(super) struct Report<'a> {
     totals: Totals,
     engines: Vec<Engine<'a>>,
     engine_problems: Vec<EngineProblem<'a>>,
+    devices: Vec<Device<'a>>,
     /// The total number of sites. `sites` may be truncated.
     site_count: usize,
     sites: Vec<SiteRow<'a>>,
@@ -110,6 +112,23 @@ struct Engine<'a> {
     /// mean latency between two reports.
     timed_answers: u64,
     answer_us: u64,
+}
+
+/// A device, as one engine sees it.
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct Device<'a> {
+    name: &'a str,
+    engine: &'a str,
+    up: bool,
+    description: &'a str,
+    problem: Option<&'a str>,
+    queue: u32,
+    signatures: u64,
+    refused: u64,
+    wrong_signatures: u64,
+    restarts: u64,
+    latency_us: u32,
 }
 
 /// A site, or an upstream with a client certificate.
@@ -163,6 +182,7 @@ impl<'a> Report<'a> {
             totals: Totals::new(metrics, engine_status),
             engines: engine_status.signers.iter().map(Engine::new).collect(),
             engine_problems: engine_status.engine_problems(),
+            devices: engine_status.devices.iter().map(Device::new).collect(),
             site_count: generation.site_count(),
             sites: sites(generation, &health, now),
             server_count,
@@ -205,6 +225,24 @@ impl<'a> Engine<'a> {
             silences: signer.silences,
             timed_answers: signer.timed_answers,
             answer_us: u64::try_from(signer.answer_time.as_micros()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+impl<'a> Device<'a> {
+    fn new((engine, device): &'a (String, DeviceStatus)) -> Self {
+        Self {
+            name: device.name.as_str(),
+            engine,
+            up: device.problem.is_none(),
+            description: &device.description,
+            problem: device.problem.as_deref(),
+            queue: device.queue,
+            signatures: device.signatures,
+            refused: device.refused,
+            wrong_signatures: device.wrong_signatures,
+            restarts: device.restarts,
+            latency_us: device.latency_us,
         }
     }
 }

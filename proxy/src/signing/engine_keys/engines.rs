@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use keycore_client::{
     Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine, PoolOptions, sockets_in,
 };
 use keycore_wire::{
-    Operation, RefusalCode, Signature, SpkiSha256, StoreStatus, TlsSign, TlsSignTimed,
+    DeviceStatus, ListDevices, Operation, RefusalCode, Signature, SpkiSha256, StoreStatus, TlsSign,
+    TlsSignTimed,
 };
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
@@ -50,6 +51,10 @@ pub(super) struct Engines {
     refusals: AtomicU64,
     /// Each engine's last report on its store.
     stores: Mutex<Vec<(String, StoreStatus)>>,
+    /// Each engine's last report on each of its devices.
+    devices: Mutex<Vec<(String, DeviceStatus)>>,
+    /// Whether the last test signature was refused because of a device.
+    device_has_failed: AtomicBool,
     /// Held by the worker that collects the reports.
     store_watcher: tokio::sync::Mutex<()>,
 }
@@ -84,6 +89,8 @@ impl Engines {
             log_throttle: Throttle::new(),
             refusals: AtomicU64::new(0),
             stores: Mutex::default(),
+            devices: Mutex::default(),
+            device_has_failed: AtomicBool::new(false),
             store_watcher: tokio::sync::Mutex::default(),
         }
     }
@@ -130,13 +137,33 @@ impl Engines {
         self.stores.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Collects the engines' store reports. Only one worker at a time does this.
+    /// Returns each engine's last report on each of its devices.
+    pub(super) fn devices(&self) -> Vec<(String, DeviceStatus)> {
+        self.devices.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Asks each engine about its devices, and blocks until the replies. Skips engines that fail.
+    pub(super) fn query_devices(&self) -> Vec<(String, DeviceStatus)> {
+        let mut devices = Vec::new();
+        for PoolEngine { endpoint, .. } in self.with_members(&self.location.endpoints()) {
+            let client = Client::connect(std::slice::from_ref(&endpoint), self.timeout);
+            let list = client.and_then(|mut client| client.call_without_backoff(&ListDevices));
+            let list = list.unwrap_or_default().devices;
+            devices.extend(list.into_iter().map(|device| (endpoint.to_string(), device)));
+        }
+        devices
+    }
+
+    /// Collects the reports on stores and devices. Only one worker at a time does this.
     async fn watch_stores(self: Arc<Self>) {
         let _guard = self.store_watcher.lock().await;
         loop {
             sleep(POLL_INTERVAL).await;
             let reports = worker().map(|worker| worker.pool.store_statuses()).unwrap_or_default();
             *self.stores.lock().unwrap_or_else(PoisonError::into_inner) =
+                reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
+            let reports = worker().map(|worker| worker.pool.device_statuses()).unwrap_or_default();
+            *self.devices.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
         }
     }
@@ -200,13 +227,33 @@ impl Engines {
 
     /// Sends any request, and blocks until the reply.
     pub(super) fn call_blocking<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
+        self.with_blocking_client(|client| client.call(request))
+    }
+
+    /// Requests a test signature, and blocks until the reply. While a device keeps failing, there
+    /// are no delayed retries: with many keys in it, they would hold up the tests of other keys.
+    pub(super) fn sign_proof(&self, request: &TlsSign<'_>) -> Result<Signature, Error> {
+        let reply =
+            self.with_blocking_client(|client| match self.device_has_failed.load(Relaxed) {
+                true => client.call_without_backoff(request),
+                false => client.call(request),
+            });
+        let has_failed = matches!(&reply, Err(Error::Refused(it)) if it.is_device_unavailable());
+        self.device_has_failed.store(has_failed, Relaxed);
+        reply
+    }
+
+    fn with_blocking_client<R>(
+        &self,
+        call: impl FnOnce(&mut Client) -> Result<R, Error>,
+    ) -> Result<R, Error> {
         // Poisoning is harmless: the client is taken out during a call, so a panic drops it.
         let mut client = self.blocking.lock().unwrap_or_else(PoisonError::into_inner);
         let mut connected = match client.take() {
             Some(connected) => connected,
             None => self.connect_blocking(self.timeout)?,
         };
-        let reply = connected.call(request);
+        let reply = call(&mut connected);
         if let Ok(_) | Err(Error::Refused(_)) = &reply {
             *client = Some(connected);
         }

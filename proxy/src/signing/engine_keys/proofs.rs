@@ -37,7 +37,7 @@ pub(super) fn prove(
     let request =
         TlsSign { key: spki_sha256(spki), scheme, site: truncate_site(site), message: &message };
     let signature = engines
-        .call_blocking(&request)
+        .sign_proof(&request)
         .map_err(|error| ProofError::from_client_error(side, &error))?;
     verify(spki, scheme, &message, &signature.bytes)
 }

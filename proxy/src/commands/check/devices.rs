@@ -1,0 +1,23 @@
+//! Reports the engines' devices. A device that is down is only a warning here, because the test
+//! signatures show whether a site depends on it.
+
+use std::collections::BTreeMap;
+
+use keycore_wire::DeviceStatus;
+
+use super::SiteReport;
+
+/// Returns one report per device, from each engine's view of it.
+pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<SiteReport> {
+    let mut reports = BTreeMap::<_, SiteReport>::new();
+    for (engine, device) in devices {
+        let report = reports.entry(&device.name).or_default();
+        report.hosts = format!("device {}", device.name);
+        if report.key.is_empty() {
+            report.key.clone_from(&device.description);
+        }
+        let problems = device.problem.iter().chain(&device.warnings);
+        report.warnings.extend(problems.map(|problem| format!("{engine}: {problem}")));
+    }
+    reports.into_values().collect()
+}
