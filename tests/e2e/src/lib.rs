@@ -5,6 +5,7 @@
 //! * [`ProxyProcess`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
 //! * [`Installation`]: engines set up by an administrator, with their users' password files
 //! * [`Token`]: such engines behind the PKCS#11 library
+//! * [`KmsDevice`]: a second cluster that stands for AWS KMS
 //! * [`Authority`]: an ACME certificate authority
 //! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
 //! * [`Browser`][]: Debian's Chromium
@@ -22,6 +23,7 @@ mod certificate;
 pub mod containers;
 pub mod files;
 pub mod front;
+mod kms_device;
 mod load;
 mod machine;
 pub mod memory;
@@ -43,6 +45,7 @@ pub use hsm_hosts::{
     CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
     namespaces, run, tool, wait, write_private,
 };
+pub use kms_device::KmsDevice;
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;

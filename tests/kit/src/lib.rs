@@ -8,6 +8,7 @@
 //! * [`engines`]: configuration, sockets, pid files and first users of local engines
 //! * `fake_engine` (feature `fake-engine`): the engine's side of the wire protocol
 //! * [`Etcd`], [`PostgresServer`]: shared stores
+//! * [`device`]: SoftHSM, a TPM, a network HSM and a faulty token, and their link
 //! * [`OpensslAuthority`]: a certificate authority
 //!
 //! # Several hosts
@@ -22,6 +23,7 @@
 pub mod address;
 mod cluster;
 mod delay;
+pub mod device;
 pub mod engines;
 mod etcd;
 #[cfg(feature = "fake-engine")]

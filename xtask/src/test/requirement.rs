@@ -97,6 +97,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
     programs("opensc", &["opensc"], &["pkcs11-tool"]),
+    programs("p11-kit", &["p11-kit", "p11-kit-modules"], &["p11-kit", "pkcs11/p11-kit-client.so"]),
     programs("pebble", &["pebble"], &["pebble", "pebble-challtestsrv"]),
     programs("pgbouncer", &["pgbouncer"], &["pgbouncer"]),
     programs("pkcs11-engine", &["libengine-pkcs11-openssl"], &["engines-3/pkcs11.so"]),
@@ -109,10 +110,25 @@ static SECOND_TIER: &[Requirement] = &[
         &["ruby", "ruby-aws-sdk-s3"],
         &["/usr/bin/ruby", "/var/lib/dpkg/info/ruby-aws-sdk-s3.list"],
     ),
+    // The header is for the test token, a library in front of SoftHSM.
+    programs(
+        "softhsm",
+        &["softhsm2", "libp11-kit-dev"],
+        &[
+            "softhsm2-util",
+            "/usr/lib/softhsm/libsofthsm2.so",
+            "/usr/include/p11-kit-1/p11-kit/pkcs11.h",
+        ],
+    ),
     programs("sqlite3", &["sqlite3"], &["sqlite3"]),
     programs("ssh-keygen", &["openssh-client"], &["ssh-keygen"]),
     programs("sshd", &["openssh-server"], &["sshd"]),
     programs("strace", &["strace"], &["strace"]),
+    programs(
+        "swtpm",
+        &["swtpm", "libtpm2-pkcs11-1", "libtss2-tcti-swtpm0", "tpm2-tools"],
+        &["swtpm", "libtpm2_pkcs11.so.1", "libtss2-tcti-swtpm.so.0", "tpm2"],
+    ),
     programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll"]),
     programs("tomcat", &["tomcat10"], &["/usr/share/tomcat10/bin/catalina.sh"]),
     programs("valgrind", &["valgrind"], &["valgrind"]),

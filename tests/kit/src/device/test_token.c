@@ -1,0 +1,361 @@
+/*
+ * A PKCS#11 library in front of SoftHSM that misbehaves on request, and logs its calls.
+ *
+ * Its files are in $HSM_TEST_TOKEN. Each call appends its name to `calls`, and reads `faults`. The
+ * first line of that file is "VERSION BOOT PRESENT": sessions don't survive a change of BOOT, and
+ * the token is gone while PRESENT is 0. Each further line is "FUNCTION ACTION [A [B]] [once]".
+ *
+ * Actions for any function. A login for one key is called C_Login:key.
+ *   delay MS        sleep
+ *   concurrency N   admit N calls at a time to the delay, in order
+ *   hold            block until the rule is removed
+ *   hang, crash
+ *   fail CODE       return CODE
+ *   poison CODE     return CODE from this and all later calls of the process
+ *   leak MIB        allocate memory
+ *
+ * Actions for one function:
+ *   C_GetTokenInfo sessions N       announce this limit
+ *   C_GetTokenInfo flags BITS       add these flags
+ *   C_OpenSession limit N CODE      count sessions in `sessions/`, where a crash leaves them
+ *   C_OpenSession read-write        refuse read-only sessions
+ *   C_Login already                 log in, but return CKR_USER_ALREADY_LOGGED_IN
+ *   C_GetAttributeValue single      refuse to read several attributes at once
+ *   C_GetAttributeValue refuse TYPE
+ *   C_GetAttributeValue claim TYPE  report this boolean as true
+ *   C_GetAttributeValue bare-point  omit the OCTET STRING around CKA_EC_POINT
+ *   C_GenerateKeyPair small         refuse CKA_DERIVE, and a label on the public key
+ *   C_SignInit refuse MECHANISM
+ *   C_SignInit long-salt            use the longest PSS salt of RSA-2048
+ *   C_SignInit other-key            use another private key
+ *   C_Sign corrupt                  change one bit
+ *
+ * The log also has "listing" for a search without id or label, "overlap" for concurrent key
+ * generations, and "inherited" if $HSM_TEST_PRIVATE is set. Queries of a length are not logged.
+ */
+
+#define _GNU_SOURCE
+#include <dirent.h>
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <p11-kit-1/p11-kit/pkcs11.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdatomic.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+struct faults {
+    unsigned long version, boot, present;
+    char text[2048];
+};
+
+struct rule {
+    unsigned long a, b;
+};
+
+static CK_FUNCTION_LIST real, wrapper;
+static int directory = -1, calls = -1;
+static unsigned long boot;
+static _Atomic CK_RV poison;
+static atomic_int generating;
+
+static pthread_mutex_t turn_lock = PTHREAD_MUTEX_INITIALIZER;
+static pthread_cond_t turn_changed = PTHREAD_COND_INITIALIZER;
+static unsigned long turns_taken, turns_done;
+
+static void record(const char *event) {
+    char line[64];
+    if (write(calls, line, snprintf(line, sizeof line, "%s\n", event)) < 0) abort();
+}
+
+static void load(struct faults *faults) {
+    int file = openat(directory, "faults", O_RDONLY | O_CLOEXEC);
+    ssize_t length = read(file, faults->text, sizeof faults->text - 1);
+    if (length <= 0) _exit(1); /* The test is over. */
+    close(file);
+    faults->text[length] = 0;
+    sscanf(faults->text, "%lu %lu %lu", &faults->version, &faults->boot, &faults->present);
+}
+
+/* Returns whether a rule applies. If `wanted` is not null, its first argument must equal that. */
+static int find(const struct faults *faults, const char *function, const char *action,
+                const unsigned long *wanted, struct rule *rule) {
+    char prefix[96];
+    int length = snprintf(prefix, sizeof prefix, "\n%s %s", function, action);
+    for (const char *at = faults->text; (at = strstr(at, prefix)); at += length) {
+        char line[96], *rest;
+        snprintf(line, sizeof line, "%.*s", (int)strcspn(at + length, "\n"), at + length);
+        struct rule found = {.a = strtoul(line, &rest, 0)};
+        found.b = strtoul(rest, &rest, 0);
+        if (wanted && found.a != *wanted) continue;
+        if (strstr(rest, "once")) {
+            /* A file, because the next process must know too. */
+            snprintf(line, sizeof line, "used-%lu-%td", faults->version, at - faults->text);
+            int marker = openat(directory, line, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
+            if (marker < 0) continue;
+            close(marker);
+        }
+        if (rule) *rule = found;
+        return 1;
+    }
+    return 0;
+}
+
+static void delay(const struct faults *faults, const char *function) {
+    struct rule time, limit;
+    if (!find(faults, function, "delay", NULL, &time)) return;
+    int is_limited = find(faults, function, "concurrency", NULL, &limit);
+    if (is_limited) {
+        pthread_mutex_lock(&turn_lock);
+        for (unsigned long turn = turns_taken++; turn >= turns_done + limit.a;)
+            pthread_cond_wait(&turn_changed, &turn_lock);
+        pthread_mutex_unlock(&turn_lock);
+    }
+    usleep(time.a * 1000);
+    if (is_limited) {
+        pthread_mutex_lock(&turn_lock);
+        turns_done++;
+        pthread_cond_broadcast(&turn_changed);
+        pthread_mutex_unlock(&turn_lock);
+    }
+}
+
+/* Logs a call, and applies the actions that every function has. */
+static CK_RV enter(struct faults *faults, const char *function) {
+    struct rule rule;
+    load(faults);
+    int hangs = find(faults, function, "hang", NULL, NULL);
+    record(function);
+    while (hangs) pause();
+    for (; find(faults, function, "hold", NULL, NULL); load(faults)) usleep(2000);
+    if (find(faults, function, "crash", NULL, NULL)) raise(SIGKILL);
+    if (find(faults, function, "leak", NULL, &rule)) {
+        volatile char *memory = malloc(rule.a << 20);
+        for (unsigned long offset = 0; offset < rule.a << 20; offset += 4096) memory[offset] = 1;
+    }
+    delay(faults, function);
+    if (find(faults, function, "poison", NULL, &rule)) poison = rule.a;
+    if (find(faults, function, "fail", NULL, &rule)) return rule.a;
+    return CKR_OK;
+}
+
+/* Like `enter`, for a function that needs the device. */
+static CK_RV enter_device(struct faults *faults, const char *function) {
+    CK_RV code = enter(faults, function);
+    if (code != CKR_OK) return code;
+    if (!faults->present) return CKR_DEVICE_REMOVED;
+    return faults->boot != boot ? CKR_SESSION_HANDLE_INVALID : poison;
+}
+
+#define ENTER(function)                                   \
+    struct faults faults;                                 \
+    const char *name = function;                          \
+    CK_RV code = enter_device(&faults, name);             \
+    if (code != CKR_OK) return code
+#define HAS(action) find(&faults, name, action, NULL, NULL)
+
+static int has_attribute(CK_ATTRIBUTE_PTR template, CK_ULONG count, CK_ATTRIBUTE_TYPE type) {
+    while (count--)
+        if (template[count].type == type) return 1;
+    return 0;
+}
+
+/* Returns the number of sessions of all processes, after removing those with this prefix. */
+static unsigned long count_sessions(const char *removed) {
+    DIR *sessions = fdopendir(openat(directory, "sessions", O_RDONLY | O_CLOEXEC));
+    unsigned long count = 0;
+    for (struct dirent *entry; sessions && (entry = readdir(sessions));) {
+        if (removed && strncmp(entry->d_name, removed, strlen(removed)) == 0)
+            unlinkat(dirfd(sessions), entry->d_name, 0);
+        else
+            count += entry->d_name[0] != '.';
+    }
+    if (sessions) closedir(sessions);
+    return count;
+}
+
+static CK_RV initialize(CK_VOID_PTR arguments) {
+    struct faults faults;
+    if (getenv("HSM_TEST_PRIVATE")) record("inherited");
+    CK_RV code = enter(&faults, "C_Initialize");
+    boot = faults.boot;
+    return code != CKR_OK ? code : real.C_Initialize(arguments);
+}
+
+static CK_RV finalize(CK_VOID_PTR reserved) {
+    struct faults faults;
+    char prefix[32];
+    CK_RV code = enter(&faults, "C_Finalize");
+    snprintf(prefix, sizeof prefix, "%d-", getpid());
+    count_sessions(prefix);
+    return code != CKR_OK ? code : real.C_Finalize(reserved);
+}
+
+static CK_RV get_slot_list(CK_BBOOL with_token, CK_SLOT_ID_PTR slots, CK_ULONG_PTR count) {
+    struct faults faults;
+    load(&faults);
+    if (faults.present) return real.C_GetSlotList(with_token, slots, count);
+    *count = 0;
+    return CKR_OK;
+}
+
+static CK_RV get_token_info(CK_SLOT_ID slot, CK_TOKEN_INFO_PTR info) {
+    struct rule rule;
+    ENTER("C_GetTokenInfo");
+    code = real.C_GetTokenInfo(slot, info);
+    if (find(&faults, name, "sessions", NULL, &rule)) info->ulMaxRwSessionCount = rule.a;
+    if (find(&faults, name, "flags", NULL, &rule)) info->flags |= rule.a;
+    return code;
+}
+
+static CK_RV get_mechanism_list(CK_SLOT_ID slot, CK_MECHANISM_TYPE_PTR list, CK_ULONG_PTR count) {
+    ENTER("C_GetMechanismList");
+    return real.C_GetMechanismList(slot, list, count);
+}
+
+static CK_RV open_session(CK_SLOT_ID slot, CK_FLAGS flags, CK_VOID_PTR application,
+                          CK_NOTIFY notify, CK_SESSION_HANDLE_PTR session) {
+    struct rule rule;
+    char path[64];
+    ENTER("C_OpenSession");
+    if (HAS("read-write") && !(flags & CKF_RW_SESSION)) return CKR_ARGUMENTS_BAD;
+    if (find(&faults, name, "limit", NULL, &rule) && count_sessions(NULL) >= rule.a) return rule.b;
+    code = real.C_OpenSession(slot, flags, application, notify, session);
+    if (code != CKR_OK) return code;
+    snprintf(path, sizeof path, "sessions/%d-%lu.", getpid(), *session);
+    close(openat(directory, path, O_WRONLY | O_CREAT | O_CLOEXEC, 0600));
+    return CKR_OK;
+}
+
+static CK_RV close_session(CK_SESSION_HANDLE session) {
+    char prefix[64];
+    ENTER("C_CloseSession");
+    snprintf(prefix, sizeof prefix, "%d-%lu.", getpid(), session);
+    count_sessions(prefix);
+    return real.C_CloseSession(session);
+}
+
+static CK_RV login(CK_SESSION_HANDLE session, CK_USER_TYPE user, CK_BYTE_PTR pin, CK_ULONG length) {
+    ENTER(user == CKU_CONTEXT_SPECIFIC ? "C_Login:key" : "C_Login");
+    code = real.C_Login(session, user, pin, length);
+    return code == CKR_OK && HAS("already") ? CKR_USER_ALREADY_LOGGED_IN : code;
+}
+
+static CK_RV find_objects_init(CK_SESSION_HANDLE session, CK_ATTRIBUTE_PTR template, CK_ULONG n) {
+    ENTER("C_FindObjectsInit");
+    if (!has_attribute(template, n, CKA_ID) && !has_attribute(template, n, CKA_LABEL))
+        record("listing");
+    return real.C_FindObjectsInit(session, template, n);
+}
+
+static CK_RV get_attribute_value(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object,
+                                 CK_ATTRIBUTE_PTR template, CK_ULONG count) {
+    ENTER("C_GetAttributeValue");
+    if (count > 1 && HAS("single")) return CKR_FUNCTION_FAILED;
+    if (count && find(&faults, name, "refuse", &template->type, NULL)) return CKR_FUNCTION_FAILED;
+    code = real.C_GetAttributeValue(session, object, template, count);
+    if (code != CKR_OK || !count || !template->pValue) return code;
+    CK_BYTE *value = template->pValue;
+    if (find(&faults, name, "claim", &template->type, NULL)) *value = CK_TRUE;
+    if (template->type == CKA_EC_POINT && HAS("bare-point")) {
+        size_t header = value[1] < 0x80 ? 2 : 3;
+        memmove(value, value + header, template->ulValueLen -= header);
+    }
+    return CKR_OK;
+}
+
+static CK_RV generate_key_pair(CK_SESSION_HANDLE session, CK_MECHANISM_PTR mechanism,
+                               CK_ATTRIBUTE_PTR public, CK_ULONG public_count,
+                               CK_ATTRIBUTE_PTR private, CK_ULONG private_count,
+                               CK_OBJECT_HANDLE_PTR public_key, CK_OBJECT_HANDLE_PTR private_key) {
+    struct faults faults;
+    const char *name = "C_GenerateKeyPair";
+    if (generating++) record("overlap");
+    CK_RV code = enter_device(&faults, name);
+    if (HAS("small") && (has_attribute(private, private_count, CKA_DERIVE) ||
+                         has_attribute(public, public_count, CKA_LABEL)))
+        code = CKR_ATTRIBUTE_TYPE_INVALID;
+    if (code == CKR_OK)
+        code = real.C_GenerateKeyPair(session, mechanism, public, public_count, private,
+                                      private_count, public_key, private_key);
+    generating--;
+    return code;
+}
+
+static CK_OBJECT_HANDLE other_key(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE key) {
+    CK_OBJECT_CLASS class = CKO_PRIVATE_KEY;
+    CK_ATTRIBUTE template = {CKA_CLASS, &class, sizeof class};
+    CK_OBJECT_HANDLE found[2] = {0};
+    CK_ULONG count;
+    real.C_FindObjectsInit(session, &template, 1);
+    real.C_FindObjects(session, found, 2, &count);
+    real.C_FindObjectsFinal(session);
+    return found[found[0] == key];
+}
+
+static CK_RV sign_init(CK_SESSION_HANDLE session, CK_MECHANISM_PTR asked, CK_OBJECT_HANDLE key) {
+    CK_MECHANISM mechanism = *asked;
+    CK_RSA_PKCS_PSS_PARAMS pss;
+    ENTER("C_SignInit");
+    if (find(&faults, name, "refuse", &mechanism.mechanism, NULL)) return CKR_MECHANISM_INVALID;
+    if (mechanism.ulParameterLen == sizeof pss && HAS("long-salt")) {
+        memcpy(&pss, mechanism.pParameter, sizeof pss);
+        pss.sLen = 256 - 2 - pss.sLen;
+        mechanism.pParameter = &pss;
+    }
+    return real.C_SignInit(session, &mechanism, HAS("other-key") ? other_key(session, key) : key);
+}
+
+static CK_RV sign(CK_SESSION_HANDLE session, CK_BYTE_PTR data, CK_ULONG data_length,
+                  CK_BYTE_PTR signature, CK_ULONG_PTR length) {
+    if (!signature) return real.C_Sign(session, data, data_length, NULL, length);
+    ENTER("C_Sign");
+    code = real.C_Sign(session, data, data_length, signature, length);
+    if (code == CKR_OK && HAS("corrupt")) signature[*length - 1] ^= 1;
+    return code;
+}
+
+static CK_RV decrypt_init(CK_SESSION_HANDLE session, CK_MECHANISM_PTR how, CK_OBJECT_HANDLE key) {
+    ENTER("C_DecryptInit");
+    return real.C_DecryptInit(session, how, key);
+}
+
+static CK_RV generate_random(CK_SESSION_HANDLE session, CK_BYTE_PTR bytes, CK_ULONG length) {
+    ENTER("C_GenerateRandom");
+    return real.C_GenerateRandom(session, bytes, length);
+}
+
+/* `SOFTHSM` is the path of that library, from the compiler's command line. */
+CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list) {
+    *list = &wrapper;
+    if (calls >= 0) return CKR_OK;
+    const char *path = getenv("HSM_TEST_TOKEN");
+    void *library = dlopen(SOFTHSM, RTLD_NOW | RTLD_LOCAL | RTLD_DEEPBIND);
+    if (!path || !library) return CKR_GENERAL_ERROR;
+    CK_FUNCTION_LIST_PTR functions;
+    CK_RV code = ((CK_C_GetFunctionList)dlsym(library, "C_GetFunctionList"))(&functions);
+    if (code != CKR_OK) return code;
+    directory = open(path, O_RDONLY | O_CLOEXEC);
+    calls = openat(directory, "calls", O_WRONLY | O_APPEND | O_CLOEXEC);
+    wrapper = real = *functions;
+    wrapper.C_GetFunctionList = C_GetFunctionList;
+    wrapper.C_Initialize = initialize;
+    wrapper.C_Finalize = finalize;
+    wrapper.C_GetSlotList = get_slot_list;
+    wrapper.C_GetTokenInfo = get_token_info;
+    wrapper.C_GetMechanismList = get_mechanism_list;
+    wrapper.C_OpenSession = open_session;
+    wrapper.C_CloseSession = close_session;
+    wrapper.C_Login = login;
+    wrapper.C_FindObjectsInit = find_objects_init;
+    wrapper.C_GetAttributeValue = get_attribute_value;
+    wrapper.C_GenerateKeyPair = generate_key_pair;
+    wrapper.C_SignInit = sign_init;
+    wrapper.C_Sign = sign;
+    wrapper.C_DecryptInit = decrypt_init;
+    wrapper.C_GenerateRandom = generate_random;
+    return calls < 0 ? CKR_GENERAL_ERROR : CKR_OK;
+}
