@@ -1,0 +1,161 @@
+//! The child process: opens the device, and serves the parent's calls with one thread per session.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use keycore_service::log::LogFormat;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Signal, set_parent_process_death_signal};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+
+use crate::backend::{Backend, Session};
+use crate::channel::{self, Receiver, Sender};
+use crate::failure::{Fault, printable};
+use crate::kms::Kms;
+use crate::lock::lock;
+use crate::pkcs11::Token;
+use crate::protocol::{Call, DeviceInfo, FromChild, Reply, Settings};
+use crate::uri::DeviceUri;
+
+/// How long running calls may take before the library is finalized anyway. The parent kills the
+/// process after twice this time.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// C libraries expect the default stack of a POSIX thread, which is larger than Rust's.
+const STACK_SIZE: usize = 8 << 20;
+
+/// Serves the parent, whose socket is standard input, until it closes the connection.
+pub(crate) fn run() -> io::Result<()> {
+    keycore_service::log::init("off", LogFormat::Text);
+    keycore_service::lockdown::protect_memory()?;
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // These often reach the whole process group. The parent then stops the child in order, so that
+    // the device releases its sessions.
+    for signal in [SIGTERM, SIGINT, SIGHUP] {
+        signal_hook::flag::register(signal, Arc::default())?;
+    }
+    let (mut receiver, sender) = channel::split(take_stdin()?)?;
+    let settings: Settings = receiver.receive()?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    let mut backend = match open(&settings) {
+        Ok(backend) => backend,
+        Err(fault) => return sender.send(&FromChild::Started(Err(fault))),
+    };
+    let parent = Arc::new(Parent { receiver: Mutex::new(receiver), sender });
+    serve(&mut *backend, &settings, &parent)
+}
+
+struct Parent {
+    /// Idle sessions take turns to read the next call.
+    receiver: Mutex<Receiver>,
+    sender: Sender,
+}
+
+impl Parent {
+    fn next_call(&self) -> Option<(u64, Call)> {
+        lock(&self.receiver).receive().ok().flatten()
+    }
+
+    /// Returns whether the parent closes the connection within `timeout`.
+    fn closes_within(&self, timeout: Duration) -> bool {
+        let mut socket = [PollFd::new(self.sender.socket(), PollFlags::RDHUP)];
+        poll(&mut socket, Timespec::try_from(timeout).ok().as_ref()).is_ok_and(|ready| ready > 0)
+    }
+}
+
+fn open(settings: &Settings) -> Result<Box<dyn Backend>, Fault> {
+    match settings.uri.parse::<DeviceUri>().map_err(|error| Fault::Device(error.to_string()))? {
+        DeviceUri::Pkcs11(uri) => Ok(Box::new(Token::open(&uri, settings)?)),
+        DeviceUri::AwsKms { region } => Ok(Box::new(Kms::open(region)?)),
+    }
+}
+
+fn serve(backend: &mut dyn Backend, settings: &Settings, parent: &Arc<Parent>) -> io::Result<()> {
+    // Nothing is sent: the channel disconnects when the last thread has closed its session.
+    let (running, all_closed) = mpsc::channel::<()>();
+    let limit = settings.sessions.min(backend.max_sessions());
+    let mut sessions = 0;
+    loop {
+        let before = sessions;
+        let mut refusal = None;
+        // Devices report their limit with all kinds of errors, so any error ends the attempt.
+        while sessions < limit && refusal.is_none() {
+            match backend.open_session() {
+                Ok(session) => {
+                    let parent = Arc::clone(parent);
+                    let running = running.clone();
+                    thread::Builder::new().stack_size(STACK_SIZE).spawn(move || {
+                        serve_session(session, &parent);
+                        drop(running);
+                    })?;
+                    sessions += 1;
+                }
+                Err(fault) => refusal = Some(fault),
+            }
+        }
+        match refusal {
+            Some(fault) if sessions == 0 => {
+                return parent.sender.send(&FromChild::Started(Err(fault)));
+            }
+            _ if before == 0 => parent.sender.send(&FromChild::Started(Ok(DeviceInfo {
+                description: printable(&backend.description()),
+                mechanisms: backend.mechanisms(),
+                sessions,
+            })))?,
+            _ if sessions > before => parent.sender.send(&FromChild::Sessions(sessions))?,
+            _ => {}
+        }
+        if parent.closes_within(settings.session_retry_interval) {
+            break;
+        }
+    }
+    drop(running);
+    let _ = all_closed.recv_timeout(DRAIN_TIMEOUT);
+    Ok(())
+}
+
+/// Keeps the session open even while it is idle, because closing the last one logs out.
+fn serve_session(mut session: Box<dyn Session>, parent: &Parent) {
+    while let Some((id, call)) = parent.next_call() {
+        let result = execute(&mut *session, &call);
+        if parent.sender.send(&FromChild::Finished(id, result)).is_err() {
+            break;
+        }
+    }
+}
+
+fn execute(session: &mut dyn Session, call: &Call) -> Result<Reply, Fault> {
+    match call {
+        Call::Sign(request) => session.sign(request).map(Reply::Signature),
+        Call::Generate { key, algorithm } => session.generate(key, *algorithm).map(Reply::Key),
+        Call::Describe { key } => session.describe(key).map(Reply::Key),
+        Call::Destroy { key } => session.destroy(key).map(|()| Reply::Done),
+        Call::CreateWrappingKey { label } => {
+            session.create_wrapping_key(label).map(Reply::WrappingKey)
+        }
+        Call::Wrap { key, context, secret } => {
+            session.wrap(key, context, secret).map(Reply::Wrapped)
+        }
+        Call::Unwrap { key, context, wrapped } => {
+            session.unwrap(key, context, wrapped).map(Reply::Secret)
+        }
+        Call::Probe => session.probe().map(|()| Reply::Done),
+    }
+}
+
+/// Returns the socket on standard input, and puts /dev/null in its place. Otherwise a library that
+/// prompts, or a program that it starts, would read the parent's messages.
+#[expect(unsafe_code, reason = "the standard library can't replace standard input")]
+fn take_stdin() -> io::Result<UnixStream> {
+    let socket = io::stdin().as_fd().try_clone_to_owned()?;
+    let null = File::open("/dev/null")?;
+    // SAFETY: both descriptors are open, and descriptor 0 stays open for those who borrow it.
+    if unsafe { libc::dup2(null.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(socket.into())
+}

@@ -1,0 +1,86 @@
+//! The dispatcher behind a lock, and the I/O that its decisions require.
+
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::dispatcher::Dispatcher;
+use crate::channel::Sender;
+use crate::config::Config;
+use crate::failure::Failure;
+use crate::lock::lock;
+
+/// The state that the supervisor shares with the threads that submit calls.
+pub(super) struct Shared {
+    state: Mutex<State>,
+    /// Signals the result of a start, and a request to stop.
+    changed: Condvar,
+}
+
+struct State {
+    dispatcher: Dispatcher,
+    child: Option<Arc<Sender>>,
+    /// The result of the latest start.
+    start: Option<Result<(), Failure>>,
+    is_stopping: bool,
+}
+
+impl Shared {
+    pub(super) fn new(config: &Config) -> Self {
+        let dispatcher = Dispatcher::new(config.timeouts, config.child.sessions, Instant::now());
+        let state = State { dispatcher, child: None, start: None, is_stopping: false };
+        Self { state: Mutex::new(state), changed: Condvar::new() }
+    }
+
+    /// Runs `change`, and then sends the resulting calls and answers on this thread. That saves a
+    /// thread switch in each direction.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut Dispatcher, Instant) -> T) -> T {
+        let mut state = lock(&self.state);
+        let result = change(&mut state.dispatcher, Instant::now());
+        let output = state.dispatcher.take_output();
+        let child = state.child.clone();
+        drop(state);
+        if let Some(child) = child {
+            for (id, call) in output.calls {
+                // The supervisor notices a broken connection, and has the call repeated.
+                let _ = child.send(&(id, &*call));
+            }
+        }
+        for (respond, result) in output.answers {
+            respond(result);
+        }
+        result
+    }
+
+    pub(super) fn set_child(&self, child: Arc<Sender>) {
+        lock(&self.state).child = Some(child);
+    }
+
+    pub(super) fn set_start_result(&self, result: Result<(), Failure>) {
+        lock(&self.state).start = Some(result);
+        self.changed.notify_all();
+    }
+
+    pub(super) fn wait_until_ready(&self) -> Result<(), Failure> {
+        let is_pending = |state: &mut State| state.start.is_none() && !state.is_stopping;
+        let state = self.changed.wait_while(lock(&self.state), is_pending);
+        let start = state.unwrap_or_else(PoisonError::into_inner).start.clone();
+        start.unwrap_or_else(|| Err(Failure::Unavailable("the link is stopping".into())))
+    }
+
+    pub(super) fn request_stop(&self) {
+        lock(&self.state).is_stopping = true;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        lock(&self.state).is_stopping
+    }
+
+    /// Sleeps, unless the device is stopped earlier.
+    pub(super) fn sleep(&self, duration: Duration) {
+        drop(
+            self.changed
+                .wait_timeout_while(lock(&self.state), duration, |state| !state.is_stopping),
+        );
+    }
+}

@@ -1,0 +1,5 @@
+//! `hsm-device-link` with real libraries. The tests take the engine's side of the socket.
+
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod check;
