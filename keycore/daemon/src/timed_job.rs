@@ -19,7 +19,7 @@ pub(crate) struct TimedJob {
 pub(crate) enum JobOutcome {
     /// The job has run.
     Finished(TimedResult),
-    /// The job's key is in a device, whose threads have to run it.
+    /// The job needs a device, whose threads have to run it.
     Deferred(TimedJob),
     /// The job has waited too long for its device, and has not run.
     Expired(Refusal),

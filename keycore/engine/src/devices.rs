@@ -4,3 +4,4 @@
 pub(crate) mod adoption;
 pub(crate) mod bindings;
 pub(crate) mod inventory;
+pub(crate) mod routing;

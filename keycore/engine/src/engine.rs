@@ -173,7 +173,7 @@ impl Engine {
         }
     }
 
-    /// Like [`Self::run`], but returns the job if its key turns out to be in a device. It then has
+    /// Like [`Self::run`], but returns the job if it turns out to need a device. It then has
     /// a [`Job::device`], and is not returned again.
     pub fn run_or_defer(&self, job: Job, now: Now) -> ControlFlow<Finished, Job> {
         if self.sealing_keys.get().is_none() {

@@ -87,8 +87,7 @@ pub(crate) fn generate(
     let Some(device) = device else {
         return store_new(engine, &new, Material::generate(request.algorithm)?, now);
     };
-    new.attributes = in_device::attributes(request.algorithm, new.attributes)?;
-    let generated = GeneratedKey::generate(engine, &device, request.algorithm, &new, now)?;
+    let generated = GeneratedKey::generate(engine, &device, request.algorithm, &mut new, now)?;
     let (public, secret) = generated.build_records(&new, now)?;
     store_records(engine, &new, public, &secret, Some(&generated))
 }

@@ -19,7 +19,7 @@ use crate::backup;
 use crate::cluster::{health, identity, key_rotation, lifecycle, machines, unseal, zeroization};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
-use crate::devices::{adoption, bindings, inventory};
+use crate::devices::{adoption, bindings, inventory, routing};
 use crate::keys::{
     self, changes, expiry, given_names, named_list, rotation, session_keys, session_ties, sharing,
     states, versions,
@@ -186,6 +186,11 @@ fn authorize_and_execute(
     // Refuse an operation that could not be recorded afterwards.
     if request.row().recorded != Recorded::Never {
         engine.audit.check_ready()?;
+    }
+    if matches!(executor, Executor::Worker)
+        && let Some(device) = routing::device_for(engine, &permission, request)
+    {
+        return Ok(OperationOutcome::DeferredToDevice(DeviceRoute { device, key: None }));
     }
     // Record a change before making it, so that the log has it even if this process is killed.
     record::record_intent(engine, request, caller, now, executor, &permission, audit)?;

@@ -1,6 +1,8 @@
-//! The threads that block on devices. A device gets them on demand, at most one for each session.
+//! The threads that block on devices. For signatures, a device gets them on demand, at most one for
+//! each session. One more thread generates, adopts and destroys its keys.
 
 use std::io;
+use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -14,14 +16,19 @@ use super::{DeviceSet, NOT_CONFIGURED, lock};
 use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 use crate::timed_job::{JobOutcome, TimedJob};
-use crate::worker_pool::{Completed, Panicked};
+use crate::worker_pool::{Completed, Panicked, Task, WorkerPool};
 
 /// How often the queues are searched for jobs that have waited too long.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The event loop's handle for jobs that sign in a device. The threads run until the process exits.
+/// The capacity of a device's queue for management jobs. One user may fill half of it.
+const MAX_MANAGEMENT_JOBS: NonZeroUsize = NonZeroUsize::MIN.saturating_add(255);
+
+/// The event loop's handle for jobs that need a device. The threads run until the process exits.
 pub(crate) struct DeviceWorkers {
     shared: Arc<Shared>,
+    /// One pool for each device, in the order of the devices.
+    management: Vec<WorkerPool<TimedJob, JobOutcome>>,
 }
 
 struct Shared {
@@ -35,9 +42,13 @@ impl DeviceWorkers {
     /// Prepares to `run` jobs. A thread calls `notify` when there are new results.
     pub(crate) fn start(
         devices: Arc<DeviceSet>,
-        run: impl Fn(TimedJob) -> JobOutcome + Send + Sync + 'static,
-        notify: impl Fn() + Send + Sync + 'static,
+        run: impl Fn(TimedJob) -> JobOutcome + Clone + Send + Sync + 'static,
+        notify: impl Fn() + Clone + Send + Sync + 'static,
     ) -> io::Result<Self> {
+        let start_pool = |_| {
+            WorkerPool::start(NonZeroUsize::MIN, MAX_MANAGEMENT_JOBS, run.clone(), notify.clone())
+        };
+        let management = devices.devices.iter().map(start_pool).collect::<io::Result<_>>()?;
         let shared = Arc::new(Shared {
             devices,
             run: Box::new(run),
@@ -49,7 +60,7 @@ impl DeviceWorkers {
             let thread = std::thread::Builder::new().name("device-expiry".into());
             thread.spawn(move || shared.expire_jobs())?;
         }
-        Ok(Self { shared })
+        Ok(Self { shared, management })
     }
 
     /// Queues a job for its device.
@@ -68,9 +79,15 @@ impl DeviceWorkers {
         let Some(DeviceRoute { device: name, key, .. }) = job.job.device() else {
             return Err(Refusal::new(RefusalCode::Internal, "a job has no device"));
         };
-        let key = *key;
-        let Some(device) = self.shared.devices.find(name) else {
+        let mut devices = self.shared.devices.devices.iter().zip(&self.management);
+        let Some((device, management)) = devices.find(|(device, _)| device.name == *name) else {
             return Err(Refusal::device_unavailable(name, NOT_CONFIGURED));
+        };
+        let Some(key) = *key else {
+            let task = Task { connection, group, request, heavy: true, is_short: false, job };
+            return management.submit(task).map_err(|_| {
+                Refusal::device_unavailable(&device.name, "it is busy: too many keys are requested")
+            });
         };
         let mut state = device.state();
         let is_busy = || !state.queue.admits(group, key, now);
@@ -105,7 +122,8 @@ impl DeviceWorkers {
 
     /// Drops the waiting jobs of `connection`.
     pub(crate) fn cancel(&self, connection: ConnectionId) {
-        for device in &self.shared.devices.devices {
+        for (device, management) in self.shared.devices.devices.iter().zip(&self.management) {
+            management.cancel(connection);
             let cancelled = device.state().queue.remove(|entry| entry.connection == connection);
             // Dropping jobs wipes them, which takes time, so do it outside the lock.
             drop(cancelled);
@@ -114,8 +132,9 @@ impl DeviceWorkers {
 
     /// Appends the results that are ready.
     pub(crate) fn collect_into(&self, results: &mut Vec<Completed<JobOutcome>>) {
-        if !self.shared.devices.devices.is_empty() {
+        if !self.management.is_empty() {
             results.append(&mut lock(&self.shared.results));
+            results.extend(self.management.iter().flat_map(WorkerPool::collect));
         }
     }
 }

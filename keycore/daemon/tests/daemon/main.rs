@@ -5,6 +5,7 @@
 mod command_line;
 mod confinement;
 mod containers;
+mod devices;
 mod disk_full;
 mod fixture;
 mod hostile_peers;

@@ -18,12 +18,17 @@ const COUNT: u32 = 64;
 /// unless the store has changed and the key must be looked up again.
 const PARALLEL_SIGNERS: u32 = 3;
 
-fn secret() -> Secret {
+pub(crate) fn secret() -> Secret {
     Secret::new(b"a password of a test".to_vec())
 }
 
+/// Returns the content of a TLS 1.3 server's CertificateVerify.
+pub(crate) fn handshake() -> Vec<u8> {
+    [&[b' '; 64], &b"TLS 1.3, server CertificateVerify"[..], &[0], &[0xab; 32]].concat()
+}
+
 /// Returns the connection of a crypto user.
-fn connect_crypto_user(daemon: &Daemon) -> Peer {
+pub(crate) fn connect_crypto_user(daemon: &Daemon) -> Peer {
     let mut root = daemon.connect(0).greet();
     root.call(&InitializeCluster).unwrap();
     root.call(&ActivateCluster { admin: "root".parse().unwrap(), password: secret() }).unwrap();
@@ -48,8 +53,7 @@ fn sign(
     let template = KeyTemplate::new(label.parse().unwrap(), Attributes::TLS_SERVER);
     let idempotency_key = IdempotencyKey([label.as_bytes()[0]; 16]);
     let key = client.call(&GenerateKey { idempotency_key, algorithm, template }).unwrap();
-    let message =
-        [&[b' '; 64], &b"TLS 1.3, server CertificateVerify"[..], &[0], &[0xab; 32]].concat();
+    let message = handshake();
     let key = key.spki_sha256.unwrap();
     let scheme = algorithm.schemes()[0];
     let sign = TlsSignTimed(TlsSign { key, scheme, site: "www.example.org", message: &message });

@@ -334,7 +334,8 @@ fn rsa_modulus(public: &[u8]) -> Result<&[u8], Denial> {
     let read = || {
         let mut outer = Reader::new(public);
         let mut public = Reader::new(outer.take(SEQUENCE)?);
-        Ok::<_, NotDer>((public.take(INTEGER)?, public.take(INTEGER)?))
+        let numbers = (public.take(INTEGER)?, public.take(INTEGER)?);
+        outer.end().and(public.end()).map(|()| numbers)
     };
     let (modulus, exponent) = read().map_err(|NotDer| invalid("its public key is damaged"))?;
     if exponent != PUBLIC_EXPONENT {

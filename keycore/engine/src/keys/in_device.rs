@@ -34,6 +34,16 @@ pub(crate) fn required_device(
     Ok(binding.filter(|binding| attributes.has_any(binding.usages)).map(|binding| binding.device))
 }
 
+/// Returns the device for the successor of a key: the one that its owner is bound to, or else the
+/// key's own.
+pub(crate) fn successor_device(
+    txn: &mut Transaction<'_>,
+    old: &KeyInfo,
+) -> Result<Option<DeviceName>, Denial> {
+    let bound = required_device(txn, old.owner, old.algorithm, old.attributes)?;
+    Ok(bound.or(device_records::load(txn, old.id)?.map(|object| object.content.device)))
+}
+
 /// In the transaction that stores a key, completes its record if a device has `generated` it.
 /// Otherwise it is a software key, which is refused if its owner's binding requires a device.
 pub(crate) fn record_location(
@@ -59,7 +69,7 @@ pub(crate) fn record_location(
 
 /// Returns the attributes of a key that is generated in a device, from those that it would have in
 /// the engine. It is not `local`, or an older engine would rotate it to a software key.
-pub(crate) fn attributes(algorithm: KeyAlgorithm, local: Attributes) -> Result<Attributes, Denial> {
+fn attributes(algorithm: KeyAlgorithm, local: Attributes) -> Result<Attributes, Denial> {
     if !DeviceKey::supports(algorithm) {
         return Err(invalid(DeviceKey::ALGORITHMS));
     }
@@ -82,14 +92,15 @@ pub(crate) struct GeneratedKey {
 
 impl GeneratedKey {
     /// Generates a key in `device`, and proves it with a test signature. A retry of the request
-    /// gets the same key.
+    /// gets the same key. Adjusts the attributes of `new`.
     pub(crate) fn generate(
         engine: &Engine,
         device: &DeviceName,
         algorithm: KeyAlgorithm,
-        new: &NewKey<'_>,
+        new: &mut NewKey<'_>,
         now: Now,
     ) -> Result<Self, Denial> {
+        new.attributes = attributes(algorithm, new.attributes)?;
         let (id, object) = record_intent(engine, device, algorithm, new, now)?;
         let generated = Self::request(engine, id, &object);
         if generated.as_ref().is_err_and(|denial| !denial.refusal.code.is_retryable()) {

@@ -5,9 +5,8 @@ use core::time::Duration;
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    Attribute, Attributes, GivenNames, IdempotencyKey, KeyAlgorithm, KeyId, KeyInfo, KeySelector,
-    KeyTemplate, KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis,
-    UserId,
+    Attribute, Attributes, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeySelector, KeyTemplate,
+    KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
 };
 
 use crate::approval::ApprovalQuery;
@@ -19,7 +18,6 @@ use crate::keys::in_device::{self, GeneratedKey};
 use crate::keys::sharing::{put_share, record_change};
 use crate::keys::versions::{Lineage, Version, load_lifecycle, put_lifecycle};
 use crate::keys::{self, NewKey, given_names, states};
-use crate::options::Now;
 use crate::policy::Permission;
 use crate::policy::attributes::{self, Origin};
 use crate::state::Engine;
@@ -93,7 +91,7 @@ pub(crate) fn rotate(
             .into_iter()
             .chain([Attribute::Private, Attribute::Trusted]);
     let template = KeyTemplate {
-        label: old.label,
+        label: old.label.clone(),
         attributes: assigned_by_engine
             .fold(old.attributes, |attributes, attribute| attributes.set(attribute, false)),
         quorum_management: old.quorum_management,
@@ -115,7 +113,10 @@ pub(crate) fn rotate(
         approval: None,
     };
     engine.self_tests.check_rng_health()?;
-    let generated = generate_in_device(engine, &mut new, request.key, old.algorithm, now)?;
+    let device = engine.transact(|txn| in_device::successor_device(txn, &old))?;
+    let generated = device
+        .map(|device| GeneratedKey::generate(engine, &device, old.algorithm, &mut new, now))
+        .transpose()?;
     let (mut public, secret) = match &generated {
         Some(generated) => generated.build_records(&new, now)?,
         None => keys::build_records(&new, &Material::generate(old.algorithm)?, now)?,
@@ -165,25 +166,6 @@ pub(crate) fn rotate(
         Some(created) => replay(created, request),
         None => Ok(public.info),
     }
-}
-
-/// Generates the successor of `old` in the device that its owner is bound to, or else in the old
-/// key's device. Returns `None` if the successor is a software key.
-fn generate_in_device(
-    engine: &Engine,
-    new: &mut NewKey<'_>,
-    old: KeyId,
-    algorithm: KeyAlgorithm,
-    now: Now,
-) -> Result<Option<GeneratedKey>, Denial> {
-    let owner = new.permission.actor()?;
-    let device = engine.transact(|txn| {
-        let bound = in_device::required_device(txn, owner, algorithm, new.attributes)?;
-        Ok(bound.or(device_records::load(txn, old)?.map(|object| object.content.device)))
-    })?;
-    let Some(device) = device else { return Ok(None) };
-    new.attributes = in_device::attributes(algorithm, new.attributes)?;
-    GeneratedKey::generate(engine, &device, algorithm, new, now).map(Some)
 }
 
 /// In the transaction, appends `new` to the version list, and returns the list's id. With `keep`,

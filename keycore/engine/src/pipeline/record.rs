@@ -191,7 +191,7 @@ pub(super) fn audit(
     let entry = build_entry(request, description.target, caller, now, audit, refusal, &details);
     if audit.intent_recorded {
         engine.audit.record_outcome(&entry)
-    } else if matches!(executor, Executor::Worker) && is_management(recorded) {
+    } else if matches!(executor, Executor::Worker | Executor::Device) && is_management(recorded) {
         engine.audit.append_and_sync(&entry)
     } else {
         engine.audit.append(&entry)

@@ -141,7 +141,7 @@ impl Context<'_> {
             KeyApproval::find(self.query, &key.info)?;
         }
         if !matches!(self.executor, Executor::Device) {
-            let route = DeviceRoute { device: device.clone(), key: key.info.id };
+            let route = DeviceRoute { device: device.clone(), key: Some(key.info.id) };
             return Ok(OperationOutcome::DeferredToDevice(route));
         }
         let signed = self.with_material(permission, key, |material| match material {

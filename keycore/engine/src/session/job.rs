@@ -84,21 +84,21 @@ impl Job {
         self.cost
     }
 
-    /// The device that has to sign, if any. Such a job blocks until the device answers, so it must
+    /// The device that the job needs, if any. Such a job blocks until the device answers, so it must
     /// not share a thread with other work.
     pub fn device(&self) -> Option<&DeviceRoute> {
         self.device.as_ref()
     }
 }
 
-/// The device and the key that a job signs with.
+/// The device that a job needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceRoute {
     /// The device.
     pub device: DeviceName,
-    /// The key.
-    pub key: KeyId,
+    /// The key that signs; `None` for management, such as generating a key, which may take minutes.
+    pub key: Option<KeyId>,
 }
 
 /// The result of a job, for [`Engine::finish`](crate::Engine::finish).

@@ -126,7 +126,7 @@ fn a_common_worker_never_blocks_on_a_device_even_after_a_cache_miss() {
     let ControlFlow::Continue(cold) = engine.run_or_defer(cold, now) else { panic!("it has run") };
     assert_eq!(setup.device.state().signatures, before);
     for job in [cold, begin()] {
-        assert_eq!(job.device().unwrap().key, key.id);
+        assert_eq!(job.device().unwrap().key, Some(key.id));
         assert!(engine.run_or_defer(job, now).break_value().unwrap().is_ok());
     }
 }
