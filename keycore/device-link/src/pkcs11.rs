@@ -53,6 +53,7 @@ impl Token {
         let state = TokenState {
             has_random: session.generate_random_slice(&mut [0]).is_ok(),
             is_logged_in: login::is_logged_in(&session).unwrap_or(false),
+            is_tpm: uri.module.is_tpm(),
             token,
             login,
             path,
@@ -65,8 +66,7 @@ impl Token {
 
 impl Backend for Token {
     fn description(&self) -> String {
-        let info = &self.state.token.info;
-        format!("{} {}, token \"{}\"", info.manufacturer_id(), info.model(), info.label())
+        self.state.token.description()
     }
 
     fn mechanisms(&self) -> Vec<String> {
@@ -140,6 +140,7 @@ struct TokenState {
     has_random: bool,
     /// Whether the token reported the login at the start.
     is_logged_in: bool,
+    is_tpm: bool,
     path: PathBuf,
     raw: OnceLock<Option<RawLibrary>>,
     keys: Mutex<HashMap<KeyReference, Arc<SigningKey>>>,

@@ -10,6 +10,9 @@ use keycore_wire::{EcdsaEncoding, Hash, KeyAlgorithm, SignMechanism};
 use crate::failure::Fault;
 use crate::protocol::SignRequest;
 
+/// The first byte of an uncompressed point (SEC 1, section 2.3.3).
+const UNCOMPRESSED: u8 = 0x04;
+
 static CURVES: [Curve; 3] = [
     Curve { algorithm: KeyAlgorithm::P256, oid: der::SECP256R1, len: 32, hash: Sha2::Sha256 },
     Curve { algorithm: KeyAlgorithm::P384, oid: der::SECP384R1, len: 48, hash: Sha2::Sha384 },
@@ -58,13 +61,10 @@ impl Curve {
     /// Returns the SubjectPublicKeyInfo for a `CKA_EC_POINT`, with or without its OCTET STRING. The
     /// length tells which, since both forms start with 0x04.
     pub(crate) fn spki(&self, point: &[u8]) -> Option<Vec<u8>> {
-        let length = 1 + 2 * self.len;
-        let point = if point.len() == length {
-            point
-        } else {
-            Reader::new(point).take(OCTET_STRING).ok()?
-        };
-        (point.len() == length).then(|| spki(EC_PUBLIC_KEY, &self.parameters(), point))
+        let (header, point) = point.split_at(point.len().checked_sub(1 + 2 * self.len)?);
+        // The header's length is not parsed, because tpm2-pkcs11 encodes it wrongly for P-521.
+        let is_valid = matches!(header, [] | [OCTET_STRING, _] | [OCTET_STRING, 0x81, _]);
+        (is_valid && point[0] == UNCOMPRESSED).then(|| spki(EC_PUBLIC_KEY, &self.parameters(), point))
     }
 
     /// Converts r and s, as PKCS#11 returns them, to DER.

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::file::write_private;
 use crate::program::{CommandOutput, Program, run};
-use crate::{address, tool};
+use crate::{address, tool, wait};
 
 mod link;
 
@@ -25,9 +25,10 @@ pub const TOKEN: &str = "dev";
 pub const PIN: &str = "pin-271828";
 
 const OFFICER_PIN: &str = "12345678";
+const TPM_INTERFACE: &str = "tabrmd:bus_type=session";
 const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
 
-/// A device with its own directory. Its server, if it has one, is killed on drop.
+/// A device with its own directory. Its servers are killed on drop.
 #[derive(Debug)]
 pub struct TestDevice {
     kind: Kind,
@@ -70,12 +71,23 @@ impl TestDevice {
     }
 
     /// swtpm with tpm2-pkcs11, and no token yet. Needs `swtpm`.
+    ///
+    /// tpm2-abrmd, on a bus of its own, takes the place of the kernel's resource manager. Without
+    /// one, the TPM is full after two keys.
     pub fn blank_tpm() -> Self {
         let mut device = Self::new(Kind::Tpm, tool::require("libtpm2_pkcs11.so.1"));
         for directory in ["tpm", "store"] {
             fs::create_dir(device.path(directory)).expect("a new directory");
         }
-        device.set_env("TPM2_PKCS11_TCTI", "swtpm:path=", "tpm.sock");
+        let bus = format!(
+            "<busconfig><listen>unix:path={}</listen><policy context='default'>\
+             <allow user='*'/><allow own='*'/><allow send_destination='*'/>\
+             <allow receive_sender='*'/></policy></busconfig>",
+            device.path("bus.sock").display()
+        );
+        fs::write(device.path("bus.conf"), bus).expect("a new file");
+        device.set_env("DBUS_SESSION_BUS_ADDRESS", "unix:path=", "bus.sock");
+        device.env.push(("TPM2_PKCS11_TCTI".into(), TPM_INTERFACE.into()));
         device.set_env("TPM2_PKCS11_STORE", "", "store");
         device.env.push(("TPM2_PKCS11_BACKEND".into(), "esysdb".into()));
         device.start();
@@ -144,19 +156,24 @@ impl TestDevice {
         run(self.pkcs11_tool(module).args(login).args(arguments))
     }
 
+    /// Runs a command of tpm2-tools.
+    pub fn tpm2(&self, arguments: &[&str]) -> CommandOutput {
+        run(self.command(&tool::require("tpm2")).env("TPM2TOOLS_TCTI", TPM_INTERFACE).args(arguments))
+    }
+
     /// Switches the device off, which ends all sessions. Plain SoftHSM is not affected.
     pub fn stop(&self) {
         self.update(|state| {
             state.is_present = false;
-            state.server = None;
+            state.servers.clear();
         });
     }
 
     /// Switches the device on, and waits until it listens.
     pub fn start(&self) {
         self.update(|state| {
-            state.server = None;
-            state.server = self.start_server();
+            state.servers.clear();
+            state.servers = self.start_servers();
             state.boot += 1;
             state.is_present = true;
         });
@@ -208,30 +225,43 @@ impl TestDevice {
         fs::rename(self.path("faults.new"), self.path("faults")).expect("a writable directory");
     }
 
-    fn start_server(&self) -> Option<Server> {
-        let (mut command, socket) = match self.kind {
-            Kind::Softhsm | Kind::TestToken => return None,
+    fn start_servers(&self) -> Vec<Server> {
+        match self.kind {
+            Kind::Softhsm | Kind::TestToken => Vec::new(),
             Kind::Tpm => {
-                let mut command = self.command(&tool::require("swtpm"));
-                command.args(["socket", "--tpm2", "--flags", "not-need-init,startup-clear"]);
-                command.args(["--tpmstate", "dir=tpm", "--server", "type=unixio,path=tpm.sock"]);
-                command.args(["--ctrl", "type=unixio,path=tpm.sock.ctrl"]);
-                (command, self.path("tpm.sock"))
+                let tpm = "socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=tpm \
+                           --server type=unixio,path=tpm.sock --ctrl type=unixio,path=tpm.sock.ctrl";
+                let manager = "--session --allow-root --tcti swtpm:path=tpm.sock";
+                let servers = vec![
+                    self.start_server("swtpm", tpm, Some("tpm.sock")),
+                    self.start_server("dbus-daemon", "--nofork --config-file bus.conf", Some("bus.sock")),
+                    self.start_server("tpm2-abrmd", manager, None),
+                ];
+                wait::eventually("the TPM answers", || self.tpm2(&["getrandom", "1"]).code == Some(0));
+                servers
             }
             Kind::P11Kit => {
-                let socket = self.path("p11-kit.sock");
-                let mut command = self.command(&tool::require("p11-kit"));
-                command.args(["server", "--foreground", "--provider", SOFTHSM, "--name"]);
-                command.arg(&socket).arg(format!("pkcs11:token={TOKEN}"));
-                (command, socket)
+                let arguments =
+                    format!("server -f --provider {SOFTHSM} -n p11-kit.sock pkcs11:token={TOKEN}");
+                vec![self.start_server("p11-kit", &arguments, Some("p11-kit.sock"))]
             }
-        };
-        let _ = fs::remove_file(&socket);
-        let log = File::create(self.path("server.log")).expect("a writable directory");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).process_group(0);
-        let server = Server(Program::start(&mut command));
-        address::await_socket("the device", &socket);
-        Some(server)
+        }
+    }
+
+    /// Starts a program in the device's directory, and waits until it listens on `socket`.
+    fn start_server(&self, name: &str, arguments: &str, socket: Option<&str>) -> Server {
+        let socket = socket.map(|socket| self.path(socket));
+        if let Some(stale) = &socket {
+            let _ = fs::remove_file(stale);
+        }
+        let log = File::create(self.path(&format!("{name}.log"))).expect("a writable directory");
+        let mut command = self.command(&tool::require(name));
+        command.args(arguments.split_whitespace()).process_group(0);
+        let server = Server(Program::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log)));
+        if let Some(socket) = socket {
+            address::await_socket(name, &socket);
+        }
+        server
     }
 }
 
@@ -245,7 +275,7 @@ enum Kind {
 
 #[derive(Debug, Default)]
 struct State {
-    server: Option<Server>,
+    servers: Vec<Server>,
     rules: String,
     /// Counts the changes of the rules, and so resets those that apply once.
     version: u64,

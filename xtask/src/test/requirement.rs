@@ -126,8 +126,8 @@ static SECOND_TIER: &[Requirement] = &[
     programs("strace", &["strace"], &["strace"]),
     programs(
         "swtpm",
-        &["swtpm", "libtpm2-pkcs11-1", "libtss2-tcti-swtpm0", "tpm2-tools"],
-        &["swtpm", "libtpm2_pkcs11.so.1", "libtss2-tcti-swtpm.so.0", "tpm2"],
+        &["swtpm", "libtpm2-pkcs11-1", "libtss2-tcti-swtpm0", "tpm2-tools", "tpm2-abrmd", "libtss2-tcti-tabrmd0", "dbus"],
+        &["swtpm", "libtpm2_pkcs11.so.1", "libtss2-tcti-swtpm.so.0", "tpm2", "tpm2-abrmd", "libtss2-tcti-tabrmd.so.0", "dbus-daemon"],
     ),
     programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll"]),
     programs("tomcat", &["tomcat10"], &["/usr/share/tomcat10/bin/catalina.sh"]),

@@ -75,7 +75,11 @@ fn find_or_generate(
         session.handle.destroy_object(orphan).map_err(fault)?;
     }
     let signs = purpose == Purpose::Sign;
+    // tpm2-pkcs11 pads RSA signatures itself, and has the TPM decrypt the result.
+    let decrypts = !signs || session.state.is_tpm && matches!(key_type, KeyType::Rsa { .. });
     let label = Attribute::Label(key.label.clone().into_bytes());
+    // The public key gets no usages. Nothing needs them, and tpm2-pkcs11 refuses CKA_VERIFY on a key
+    // that can't decrypt.
     let mut public = vec![Attribute::Token(true), Attribute::Id(key.id.clone())];
     let mut private = public.clone();
     private.extend([
@@ -85,8 +89,7 @@ fn find_or_generate(
         Attribute::Extractable(false),
         Attribute::Sign(signs),
     ]);
-    public.push(if signs { Attribute::Verify(true) } else { Attribute::Encrypt(true) });
-    private.extend((!signs).then_some(Attribute::Decrypt(true)));
+    private.extend(decrypts.then_some(Attribute::Decrypt(true)));
     let mechanism = match key_type {
         KeyType::Rsa { bits } => {
             public.push(Attribute::ModulusBits(bits.try_into().map_err(fault)?));
@@ -102,10 +105,9 @@ fn find_or_generate(
     // with the same label.
     let mut full_public = public.clone();
     full_public.push(label);
-    full_public.push(if signs { Attribute::Encrypt(false) } else { Attribute::Verify(false) });
     let mut full_private = private.clone();
     full_private.extend([Attribute::Unwrap(false), Attribute::Derive(false)]);
-    full_private.extend(signs.then_some(Attribute::Decrypt(false)));
+    full_private.extend((!decrypts).then_some(Attribute::Decrypt(false)));
     let generated = match session.handle.generate_key_pair(&mechanism, &full_public, &full_private)
     {
         Err(error) if is_about_request(&error) => {

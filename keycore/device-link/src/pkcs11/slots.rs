@@ -22,8 +22,14 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
+    pub(super) fn description(&self) -> String {
+        let Self { info, .. } = self;
+        let [maker, model, label] = [info.manufacturer_id(), info.model(), info.label()].map(unpadded);
+        format!("{maker} {model}, token \"{label}\"")
+    }
+
     fn uri(&self) -> String {
-        let [label, serial] = [self.info.label(), self.info.serial_number()].map(escape);
+        let [label, serial] = [self.info.label(), self.info.serial_number()].map(unpadded).map(escape);
         format!("pkcs11:token={label};serial={serial}")
     }
 }
@@ -80,7 +86,7 @@ pub(super) fn create_token(
             tokens.into_iter().find(|token| is_wanted(&token.info)).map(|token| token.slot),
         )
     };
-    let has_label = |info: &TokenInfo| info.token_initialized() && info.label() == label;
+    let has_label = |info: &TokenInfo| info.token_initialized() && unpadded(info.label()) == label;
     if find(&has_label)?.is_some() {
         return Ok(());
     }
@@ -126,12 +132,16 @@ fn list(context: &Pkcs11) -> Result<Vec<Candidate>, Fault> {
             ("library-description", library.library_description()),
             ("library-version", &format!("{}.{}", version.major(), version.minor())),
         ]
-        // Some libraries pad with NUL instead of spaces.
-        .map(|(name, value)| (name, value.trim_end_matches(['\0', ' ']).to_owned()));
+        .map(|(name, value)| (name, unpadded(value).to_owned()));
         tokens.push(Candidate { slot, info, attributes: attributes.into() });
     }
     match failure {
         Some(error) if tokens.is_empty() => Err(device_fault(error)),
         _ => Ok(tokens),
     }
+}
+
+/// Some libraries, such as the TPM's, pad with NUL instead of spaces.
+fn unpadded(text: &str) -> &str {
+    text.trim_end_matches(['\0', ' '])
 }

@@ -60,7 +60,9 @@ fn a_new_tpm_gets_a_token_and_signs() {
         assert!(run(&mut DeviceLink::command("init-token", &config)).success().contains("is ready"));
     }
     let report = check(&config, &["--json"]).json();
-    assert_eq!(working_schemes(&report).len(), 9, "{report}");
+    // tpm2-pkcs11 1.9 can't use the P-521 keys that it generates.
+    let schemes = working_schemes(&report).into_iter().filter(|scheme| !scheme.contains("521"));
+    assert_eq!(schemes.count(), 8, "{report}");
 }
 
 #[test]
