@@ -3,6 +3,7 @@
 //!
 //! * [`Stack`]: `hsm-proxy dev` with its own directory and port
 //! * [`ProxyProcess`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
+//! * [`StandaloneProxy`]: `hsm-proxy run` on any engines
 //! * [`Installation`]: engines set up by an administrator, with their users' password files
 //! * [`Token`]: such engines behind the PKCS#11 library
 //! * [`KmsDevice`]: a second cluster that stands for AWS KMS
@@ -32,6 +33,7 @@ mod nginx;
 pub mod page;
 mod site;
 mod stack;
+mod standalone_proxy;
 mod token;
 mod upstream;
 pub mod writers;
@@ -51,5 +53,6 @@ pub use machine::Machine;
 pub use nginx::nginx;
 pub use site::{Installation, InstallationOptions};
 pub use stack::{Stack, StackOptions};
+pub use standalone_proxy::{SiteConnection, StandaloneProxy};
 pub use token::{Frozen, Library, Token, TokenOptions};
 pub use upstream::Upstream;

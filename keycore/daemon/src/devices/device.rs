@@ -125,7 +125,7 @@ impl Device {
             let device = &self.name;
             match status.problem {
                 Some(problem) => tracing::warn!(%device, "device is unavailable: {problem}"),
-                None => tracing::info!(%device, "device is ready: {}", status.description),
+                None => tracing::info!(%device, "device accepts requests"),
             }
         }
     }

@@ -1,0 +1,137 @@
+//! The life of keys in a device: adoption, rotation, ACME, deletion, pruning and backups.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, address, binary, run, wait};
+use hsm_hosts::device::TestDevice;
+
+use crate::cluster::{DEVICE_SITE, DeviceCluster};
+
+/// Returns the number of private keys in the token, according to `pkcs11-tool`.
+fn private_keys(device: &TestDevice) -> usize {
+    let listing = device.tool(&["--list-objects", "--type", "privkey"]).success();
+    listing.matches("Private Key Object").count()
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn an_adopted_key_is_served_rotated_and_never_pruned() {
+    let device = TestDevice::softhsm();
+    let generate = ["--keypairgen", "--key-type", "rsa:2048", "--usage-sign", "--id", "01"];
+    device.tool(&[&generate[..], &["--label", DEVICE_SITE]].concat()).success();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    let adopt = format!("device adopt main pkcs11:object={DEVICE_SITE} --owner web --usage");
+    let adopted = cluster.engines.json("alice", &*format!("{adopt} tls-server"));
+    cluster.certify(DEVICE_SITE);
+    cluster.start_proxy(&cluster.proxy.site(DEVICE_SITE));
+    cluster.connect(DEVICE_SITE).unwrap();
+    let engines = &cluster.engines;
+    let info = engines.json("web", &*format!("key info {DEVICE_SITE}"));
+    assert_eq!((&info["origin"], &info["device"]["object_id"]), (&"device".into(), &"01".into()));
+
+    let successor = engines.json("web", &*format!("key rotate {DEVICE_SITE}"));
+    assert_eq!(successor["origin"], "device");
+    cluster.connect(DEVICE_SITE).expect("the old key serves the old certificate");
+    for key in [&adopted, &successor] {
+        let id = key["id"].as_str().unwrap();
+        let deleted = engines.as_user("web", &*format!("key delete id:{id} --yes --wait"));
+        assert!(deleted.stderr.contains("Deleting destroys nothing in a device"), "{deleted:?}");
+    }
+    cluster.connect(DEVICE_SITE).unwrap_err();
+    assert_eq!(private_keys(&device), 2);
+    let again = engines.as_user("alice", &*format!("{adopt} sign"));
+    assert!(again.stderr.contains("its usage is fixed"), "{again:?}");
+
+    assert_eq!(engines.json("alice", "device prune main --yes")["destroyed"], 1);
+    assert_eq!(private_keys(&device), 1);
+    engines.as_user("alice", &*format!("{adopt} tls-server")).success();
+    cluster.connect(DEVICE_SITE).unwrap();
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
+    let device = TestDevice::softhsm();
+    let safe = tempfile::tempdir().unwrap();
+    let [identity, backups] = ["identity", "backups"].map(|name| safe.path().join(name));
+    let keygen = ["--output", "json", "backup", "keygen", "--out"];
+    let keygen = run(Command::new(binary("hsm")).args(keygen).arg(&identity)).json();
+    let recipient = &keygen["data"]["recipient"];
+    let table =
+        format!("[backup]\ndirectory = {backups:?}\nrecipients = [{recipient}]\nevery = 'never'");
+    let original = DeviceCluster::start(&device.settings(), &table);
+    assert_eq!(original.engines.json("alice", "backup create")["refers_to_devices"], false);
+    original.bind();
+    original.add_site(DEVICE_SITE);
+    let created = original.engines.as_user("alice", "--output json backup create");
+    assert!(created.stderr.contains("does NOT contain them"), "{created:?}");
+    let file = backups.join(created.json()["data"]["name"].as_str().unwrap());
+
+    let mut restored = DeviceCluster::empty("");
+    for name in ["root.pem".to_owned(), format!("{DEVICE_SITE}.pem")] {
+        fs::copy(original.engines.path(&name), restored.engines.path(&name)).unwrap();
+    }
+    drop(original);
+    for command in ["verify", "restore"] {
+        let line = format!("backup {command} {} --identity {}", file.display(), identity.display());
+        let output = restored.engines.hsm(&*line);
+        assert!(output.stderr.contains("does NOT contain them"), "{output:?}");
+        output.success();
+    }
+    let without_device = restored.engines.as_user("alice", "device list --check");
+    assert_eq!(without_device.code, Some(1), "{without_device:?}");
+
+    restored.start_link(&device.settings());
+    let listed = restored.engines.json("alice", "device list --check");
+    assert_eq!(listed["keys"][0]["state"], "verified");
+    assert_eq!(listed["bindings"][0]["user"], "web");
+    restored.start_proxy(&restored.proxy.site(DEVICE_SITE));
+    restored.connect(DEVICE_SITE).unwrap();
+
+    let id = listed["keys"][0]["object_id"].as_str().unwrap();
+    device.tool(&["--delete-object", "--type", "privkey", "--id", id]).success();
+    restored.start_link(&device.settings());
+    let lost = restored.engines.as_user("alice", "device list --check");
+    assert!(lost.code == Some(1) && lost.stdout.contains("failed"), "{lost:?}");
+}
+
+#[test]
+#[ignore = "needs softhsm, pebble"]
+fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    let device = TestDevice::softhsm();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    cluster.bind();
+    let [unused] = address::free();
+    let options = AuthorityOptions {
+        http_port: unused.port(),
+        tls_port: cluster.proxy.tls.port(),
+        lifetime: 60,
+        bad_nonces: 0,
+        max_validation_delay: 0,
+    };
+    let mut authority = Authority::prepare(AuthorityTools::find(), &cluster.engines.path(""), options);
+    authority.start();
+    let site = format!("[[site]]\nhost = '{DEVICE_SITE}'\ncert = 'acme'\nto = 'respond:200'");
+    cluster.start_proxy(&format!("{}{site}", authority.settings()));
+    let root = authority.root();
+    let is_served = || cluster.proxy.connect(DEVICE_SITE, &root).ok().map(drop);
+    wait::until("the site is served", TIMEOUT, is_served);
+
+    let path = cluster.engines.path(&format!("acme/{DEVICE_SITE}.pem"));
+    let first = fs::read(&path).unwrap();
+    wait::until("the certificate is renewed", TIMEOUT, || fs::read(&path).ok().filter(|it| *it != first));
+    wait::until("the site is still served", TIMEOUT, is_served);
+    let keys = cluster.engines.json("web", "key list");
+    let origins = |usage: &str| -> Vec<_> {
+        let keys = keys["keys"].as_array().unwrap().iter();
+        let keys = keys.filter(|key| key["attributes"].as_array().unwrap().contains(&usage.into()));
+        keys.map(|key| key["origin"].as_str().unwrap()).collect()
+    };
+    let site_keys = origins("tls-server");
+    assert!(site_keys.len() >= 2 && site_keys.iter().all(|it| *it == "device"), "{keys}");
+    assert!(origins("sign").iter().all(|it| *it == "engine"), "account and ticket keys: {keys}");
+    assert!(cluster.device_keys().len() >= 2);
+}

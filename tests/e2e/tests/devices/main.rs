@@ -1,0 +1,8 @@
+//! Keys in devices, through the real engines, link and proxy.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
+
+mod cluster;
+mod lifecycle;
+mod monitoring;
+mod slow;

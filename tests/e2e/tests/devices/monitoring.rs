@@ -1,0 +1,96 @@
+//! How a device and its outage appear to operators.
+
+use hsm_e2e::{Browser, wait};
+use hsm_hosts::device::TestDevice;
+use serde_json::Value;
+
+use crate::cluster::{DEVICE_SITE, DeviceCluster, SOFTWARE_SITE};
+
+const DISCONNECTED: &str = "its hsm-device-link is not connected";
+
+/// Waits until the sum of a device metric over both engines satisfies a condition.
+#[track_caller]
+fn await_metric(cluster: &DeviceCluster, name: &str, is_expected: impl Fn(f64) -> bool) {
+    wait::eventually(name, || {
+        let page = cluster.proxy.page("/metrics");
+        let series = page.lines().filter(|line| {
+            line.starts_with(&format!("hsm_proxy_device_{name}{{")) && line.contains("device=\"main\"")
+        });
+        let values: Vec<f64> =
+            series.map(|line| line.rsplit_once(' ').unwrap().1.parse().unwrap()).collect();
+        values.len() == 2 && is_expected(values.iter().sum())
+    });
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn metrics_status_check_and_cluster_info_show_a_device_and_its_outage() {
+    let device = TestDevice::test_token();
+    let mut cluster = DeviceCluster::serving(&device, "");
+    let report = cluster.proxy.check().success();
+    assert!(report.contains("ok      device main: ") && report.contains("SoftHSM"), "{report}");
+    device.faults("C_Sign corrupt once");
+    wait::eventually("a wrong signature is counted", || {
+        cluster.connect(DEVICE_SITE).unwrap();
+        cluster.engines.hsm("cluster info").success().contains("wrong signatures were discarded")
+    });
+    await_metric(&cluster, "up", |sum| sum >= 2.0);
+    for name in ["signatures_total", "wrong_signatures_total", "restarts_total", "seconds"] {
+        await_metric(&cluster, name, |sum| sum > 0.0);
+    }
+    await_metric(&cluster, "queue", |sum| sum < 1.0);
+
+    cluster.link = None;
+    cluster.await_state("down");
+    cluster.connect(DEVICE_SITE).unwrap_err();
+    cluster.connect(SOFTWARE_SITE).unwrap();
+    await_metric(&cluster, "up", |sum| sum < 1.0);
+    await_metric(&cluster, "refused_total", |sum| sum > 0.0);
+    let info = cluster.engines.hsm("cluster info").success();
+    assert!(info.contains(&format!("device main is down: {DISCONNECTED}")), "{info}");
+    wait::eventually("the proxy is ready, and reports the device", || {
+        let status: Value = serde_json::from_str(&cluster.proxy.page("/status.json")).unwrap();
+        let readiness = cluster.proxy.page("/readyz");
+        status["devices"][0]["problem"] == DISCONNECTED
+            && readiness.contains("\"ready\":true")
+            && readiness.contains("\"problem\":\"device\"")
+    });
+    let report = cluster.proxy.check();
+    assert_ne!(report.code, Some(0));
+    for expected in ["in a device that can't sign now", "warning device main", "key proven"] {
+        assert!(report.stdout.contains(expected), "{expected}: {}", report.stdout);
+    }
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_dead_device_does_not_keep_other_keys_unproven() {
+    let device = TestDevice::softhsm();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    cluster.add_site(SOFTWARE_SITE);
+    cluster.engines.as_user("web", &*format!("key delete {SOFTWARE_SITE} --yes")).success();
+    cluster.bind();
+    let hosts = ["a.example", "b.example", "c.example", SOFTWARE_SITE];
+    hosts[..3].iter().for_each(|host| cluster.add_site(host));
+    cluster.link = None;
+    cluster.await_state("down");
+    cluster.start_proxy(&hosts.map(|host| cluster.proxy.site(host)).concat());
+    wait::eventually("the missing software key is reported", || {
+        cluster.proxy.page("/readyz").contains("\"problem\":\"no-key\"")
+    });
+    assert!(cluster.proxy.page("/readyz").contains("\"failing-sites\":1,"));
+}
+
+#[test]
+#[ignore = "needs softhsm, chromium"]
+fn the_status_page_has_a_card_for_devices() {
+    let device = TestDevice::softhsm();
+    let mut cluster = DeviceCluster::serving(&device, "");
+    cluster.link = None;
+    await_metric(&cluster, "up", |sum| sum < 1.0);
+    let url = format!("http://{}/", cluster.proxy.admin);
+    let document = Browser::find().document("1180,1300", &url);
+    for expected in [">Serving, but no engine can use device main<", ">main at engine-1<"] {
+        assert!(document.contains(expected), "{expected}: {document}");
+    }
+}
