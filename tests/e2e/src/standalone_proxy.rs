@@ -62,7 +62,8 @@ impl StandaloneProxy {
     pub fn page(&self, path: &str) -> String {
         let mut stream = TcpStream::connect(self.admin).expect("the admin listener");
         stream.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).expect("a socket");
-        let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("an open connection");
         let mut response = String::new();
         stream.read_to_string(&mut response).expect("a response");

@@ -57,7 +57,9 @@ fn a_new_tpm_gets_a_token_and_signs() {
     let config = configure(&device, "");
     assert!(check(&config, &[]).stderr.contains("no initialized token"));
     for _repeated in 0..2 {
-        assert!(run(&mut DeviceLink::command("init-token", &config)).success().contains("is ready"));
+        assert!(
+            run(&mut DeviceLink::command("init-token", &config)).success().contains("is ready")
+        );
     }
     let report = check(&config, &["--json"]).json();
     // tpm2-pkcs11 1.9 can't use the P-521 keys that it generates.
@@ -69,6 +71,7 @@ fn a_new_tpm_gets_a_token_and_signs() {
 fn kms_is_reachable() {
     let device = KmsDevice::start();
     let directory = tempfile::tempdir().unwrap();
-    let config = DeviceLink::configure(directory.path(), "main", directory.path(), &device.settings());
+    let config =
+        DeviceLink::configure(directory.path(), "main", directory.path(), &device.settings());
     check(&config, &[]).success();
 }

@@ -47,7 +47,8 @@ impl DeviceCluster {
         cluster.add_site(SOFTWARE_SITE);
         cluster.bind();
         cluster.add_site(DEVICE_SITE);
-        cluster.start_proxy(&[DEVICE_SITE, SOFTWARE_SITE].map(|it| cluster.proxy.site(it)).concat());
+        cluster
+            .start_proxy(&[DEVICE_SITE, SOFTWARE_SITE].map(|it| cluster.proxy.site(it)).concat());
         cluster
     }
 
@@ -57,7 +58,8 @@ impl DeviceCluster {
             self.await_state("down");
         }
         let engines = &self.engines;
-        self.link = Some(DeviceLink::start(&engines.path(""), "main", &engines.path("run"), settings));
+        self.link =
+            Some(DeviceLink::start(&engines.path(""), "main", &engines.path("run"), settings));
         self.await_state("up");
     }
 
@@ -86,7 +88,9 @@ impl DeviceCluster {
         let request = format!("cert csr --key {host} --dns {host} --out {host}.csr");
         self.engines.as_user("web", &*request).success();
         let issue = "cert issue --issuer root.pem --issuer-key root";
-        self.engines.as_user("ca", &*format!("{issue} --csr {host}.csr --out {host}.pem")).success();
+        self.engines
+            .as_user("ca", &*format!("{issue} --csr {host}.csr --out {host}.pem"))
+            .success();
     }
 
     pub(crate) fn start_proxy(&mut self, tables: &str) {

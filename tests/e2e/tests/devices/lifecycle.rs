@@ -112,7 +112,8 @@ fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
         bad_nonces: 0,
         max_validation_delay: 0,
     };
-    let mut authority = Authority::prepare(AuthorityTools::find(), &cluster.engines.path(""), options);
+    let mut authority =
+        Authority::prepare(AuthorityTools::find(), &cluster.engines.path(""), options);
     authority.start();
     let site = format!("[[site]]\nhost = '{DEVICE_SITE}'\ncert = 'acme'\nto = 'respond:200'");
     cluster.start_proxy(&format!("{}{site}", authority.settings()));
@@ -122,7 +123,9 @@ fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
 
     let path = cluster.engines.path(&format!("acme/{DEVICE_SITE}.pem"));
     let first = fs::read(&path).unwrap();
-    wait::until("the certificate is renewed", TIMEOUT, || fs::read(&path).ok().filter(|it| *it != first));
+    wait::until("the certificate is renewed", TIMEOUT, || {
+        fs::read(&path).ok().filter(|it| *it != first)
+    });
     wait::until("the site is still served", TIMEOUT, is_served);
     let keys = cluster.engines.json("web", "key list");
     let origins = |usage: &str| -> Vec<_> {

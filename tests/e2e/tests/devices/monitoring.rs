@@ -14,7 +14,8 @@ fn await_metric(cluster: &DeviceCluster, name: &str, is_expected: impl Fn(f64) -
     wait::eventually(name, || {
         let page = cluster.proxy.page("/metrics");
         let series = page.lines().filter(|line| {
-            line.starts_with(&format!("hsm_proxy_device_{name}{{")) && line.contains("device=\"main\"")
+            line.starts_with(&format!("hsm_proxy_device_{name}{{"))
+                && line.contains("device=\"main\"")
         });
         let values: Vec<f64> =
             series.map(|line| line.rsplit_once(' ').unwrap().1.parse().unwrap()).collect();
