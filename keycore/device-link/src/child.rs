@@ -18,6 +18,7 @@ use crate::channel::{self, Receiver, Sender};
 use crate::failure::{Fault, printable};
 use crate::kms::Kms;
 use crate::lock::lock;
+use crate::no_device::NoDevice;
 use crate::pkcs11::Token;
 use crate::protocol::{Call, DeviceInfo, FromChild, Reply, Settings};
 use crate::uri::DeviceUri;
@@ -71,6 +72,7 @@ fn open(settings: &Settings) -> Result<Box<dyn Backend>, Fault> {
     match settings.uri.parse::<DeviceUri>().map_err(|error| Fault::Device(error.to_string()))? {
         DeviceUri::Pkcs11(uri) => Ok(Box::new(Token::open(&uri, settings)?)),
         DeviceUri::AwsKms { region } => Ok(Box::new(Kms::open(region)?)),
+        DeviceUri::None => Ok(Box::new(NoDevice)),
     }
 }
 

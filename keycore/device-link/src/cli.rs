@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use keycore_files::LoadError;
 use keycore_service::manual::Manual;
 use keycore_service::notify;
+use keycore_wire::ClusterId;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -17,6 +18,7 @@ use crate::config::{Config, ConfigError};
 use crate::device::Device;
 use crate::failure::Failure;
 use crate::pin::PinError;
+use crate::unseal::{self, KeySource, UnsealError, Watcher};
 use crate::uri::DeviceUri;
 use crate::{child, engines};
 
@@ -59,6 +61,21 @@ enum Command {
     /// Allow one more login with a PIN that has failed. Each wrong PIN brings the device closer to
     /// locking, so check the PIN first.
     RetryPin(ConfigFile),
+    /// Encrypt the unseal secret or shares, and print the content of an unseal file.
+    ///
+    /// Standard input has one secret or share per line, in lowercase hexadecimal. `hsm device
+    /// wrap-unseal` runs this command, and installs the result.
+    WrapUnseal {
+        #[command(flatten)]
+        file: ConfigFile,
+        /// The cluster's id, as `hsm cluster info` shows it.
+        #[arg(long, value_name = "ID")]
+        cluster: ClusterId,
+        /// An RSA key that may decrypt but not sign, or a symmetric KMS key. By default, the link
+        /// finds or generates the key hsm-unseal.
+        #[arg(long, value_name = "KEY")]
+        key: Option<String>,
+    },
     /// The process that loads the library. The other commands start it.
     #[command(hide = true)]
     Child,
@@ -94,6 +111,8 @@ enum Error {
     #[error(transparent)]
     Pin(#[from] PinError),
     #[error(transparent)]
+    Unseal(#[from] UnsealError),
+    #[error(transparent)]
     Io(#[from] io::Error),
 }
 
@@ -104,6 +123,7 @@ pub(crate) fn run(cli: &Cli) -> ExitCode {
         Command::Check { file, options } => run_check(file, options),
         Command::InitToken(file) => init_token(file),
         Command::RetryPin(file) => retry_pin(file),
+        Command::WrapUnseal { file, cluster, key } => wrap_unseal(file, *cluster, key.as_deref()),
         Command::Child => child::run().map_err(Error::from),
         Command::Manual(manual) => return manual.run::<Cli>(),
     };
@@ -123,6 +143,8 @@ fn serve(file: &ConfigFile) -> Result<(), Error> {
         let device = device.clone();
         move || engines::serve(&config, &device)
     });
+    let watcher = Watcher::new(&config, KeySource::new(&config, device.clone()));
+    thread::spawn(move || watcher.run());
     if let Err(error) = notify::send(notify::READY) {
         tracing::warn!("can't notify the service manager of startup: {error}");
     }
@@ -156,6 +178,16 @@ fn init_token(file: &ConfigFile) -> Result<(), Error> {
     device.stop();
     result?;
     Ok(writeln!(io::stdout(), "{} is ready", device.info().description)?)
+}
+
+fn wrap_unseal(file: &ConfigFile, cluster: ClusterId, key: Option<&str>) -> Result<(), Error> {
+    let mut config = file.load()?;
+    // The running link may already have most of the device's sessions.
+    config.child.sessions = 1;
+    let device = Device::start(&config);
+    let text = unseal::wrap(&KeySource::new(&config, device.clone()), cluster, key, io::stdin());
+    device.stop();
+    Ok(io::stdout().write_all(text?.as_bytes())?)
 }
 
 fn retry_pin(file: &ConfigFile) -> Result<(), Error> {

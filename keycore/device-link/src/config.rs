@@ -32,6 +32,10 @@ pub(crate) struct Config {
     /// The child's environment variables.
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) child: Settings,
+    /// The wrapped unseal secret. The file need not exist.
+    pub(crate) unseal_file: PathBuf,
+    /// The program that prints the key of `unseal_file`, and its arguments; empty if there is none.
+    pub(crate) unwrap_program: Vec<String>,
     pub(crate) log: String,
     pub(crate) log_format: LogFormat,
 }
@@ -62,10 +66,15 @@ impl Config {
             Some(name) => name,
             None => path.file_stem().unwrap_or_default().to_string_lossy().parse()?,
         };
+        match file.unwrap_program.first() {
+            Some(program) if !program.starts_with('/') => return Err(ConfigError::UnwrapProgram),
+            None if uri == DeviceUri::None => return Err(ConfigError::UnwrapProgram),
+            _ => {}
+        }
         let resolve = |relative: PathBuf| path.parent().unwrap_or(path).join(relative);
         let pin_source = match &uri {
             DeviceUri::Pkcs11(uri) => uri.pin_source.clone(),
-            DeviceUri::AwsKms { .. } => None,
+            DeviceUri::AwsKms { .. } | DeviceUri::None => None,
         };
         let credential = variable("CREDENTIALS_DIRECTORY").map(|directory| directory.join("pin"));
         let pin_file = file.pin_file.map(resolve).or(pin_source);
@@ -92,6 +101,8 @@ impl Config {
                 session_retry_interval: file.probe_interval,
                 creates_token: false,
             },
+            unseal_file: file.unseal_file.map_or_else(|| path.with_extension("unseal"), resolve),
+            unwrap_program: file.unwrap_program,
             log: file.log,
             log_format: file.log_format,
             name,
@@ -136,6 +147,8 @@ pub(crate) enum ConfigError {
          can read, and set AWS_SHARED_CREDENTIALS_FILE"
     )]
     AwsSecret,
+    #[error("`unwrap-program` must be an array with a program's absolute path and its arguments")]
+    UnwrapProgram,
 }
 
 /// The content of the file, with defaults for missing keys.
@@ -165,6 +178,8 @@ struct File {
     probe_interval: Duration,
     #[serde(deserialize_with = "whole_number::<32, 1_048_576, _, _>")]
     max_memory_mib: u64,
+    unseal_file: Option<PathBuf>,
+    unwrap_program: Vec<String>,
     #[serde(deserialize_with = "keycore_service::log::deserialize_filter")]
     log: String,
     log_format: LogFormat,
@@ -188,6 +203,8 @@ impl Default for File {
             generate_timeout: Duration::from_mins(2),
             probe_interval: Duration::from_secs(10),
             max_memory_mib: 512,
+            unseal_file: None,
+            unwrap_program: Vec::new(),
             log: "info".into(),
             log_format: LogFormat::Text,
             env: BTreeMap::new(),

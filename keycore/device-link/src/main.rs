@@ -4,11 +4,11 @@
 //! runs the vendor's library, and is replaced whenever it misbehaves.
 //!
 //! * `cli`, `config`, `uri`: the command line and the configuration
-//! * `engines`, `check`: the users of a device
+//! * `engines`, `check`, `unseal`: the users of a device
 //! * `device`: the parent's handle, which queues calls and supervises the child
 //! * `protocol`, `channel`: the messages between parent and child
 //! * `child`: the child's threads, one for each session of a `backend`
-//! * `pkcs11`, `kms`: the back ends
+//! * `pkcs11`, `kms`, `no_device`: the back ends
 //! * `pin`: keeps a wrong PIN from locking the device
 
 mod backend;
@@ -22,10 +22,12 @@ mod engines;
 mod failure;
 mod kms;
 mod lock;
+mod no_device;
 mod pin;
 mod pkcs11;
 mod protocol;
 mod signature;
+mod unseal;
 mod uri;
 
 use std::alloc::System;

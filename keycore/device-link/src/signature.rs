@@ -64,7 +64,8 @@ impl Curve {
         let (header, point) = point.split_at(point.len().checked_sub(1 + 2 * self.len)?);
         // The header's length is not parsed, because tpm2-pkcs11 encodes it wrongly for P-521.
         let is_valid = matches!(header, [] | [OCTET_STRING, _] | [OCTET_STRING, 0x81, _]);
-        (is_valid && point[0] == UNCOMPRESSED).then(|| spki(EC_PUBLIC_KEY, &self.parameters(), point))
+        (is_valid && point[0] == UNCOMPRESSED)
+            .then(|| spki(EC_PUBLIC_KEY, &self.parameters(), point))
     }
 
     /// Converts r and s, as PKCS#11 returns them, to DER.

@@ -33,13 +33,20 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DeviceUri {
     Pkcs11(TokenUri),
-    AwsKms { region: String },
+    AwsKms {
+        region: String,
+    },
+    /// The link only unseals, with `unwrap-program`.
+    None,
 }
 
 impl FromStr for DeviceUri {
     type Err = UriError;
 
     fn from_str(text: &str) -> Result<Self, UriError> {
+        if text == "none" {
+            return Ok(Self::None);
+        }
         let Some(region) = text.strip_prefix("aws-kms:") else {
             return text.parse().map(Self::Pkcs11);
         };

@@ -24,12 +24,14 @@ pub(super) struct Candidate {
 impl Candidate {
     pub(super) fn description(&self) -> String {
         let Self { info, .. } = self;
-        let [maker, model, label] = [info.manufacturer_id(), info.model(), info.label()].map(unpadded);
+        let [maker, model, label] =
+            [info.manufacturer_id(), info.model(), info.label()].map(unpadded);
         format!("{maker} {model}, token \"{label}\"")
     }
 
     fn uri(&self) -> String {
-        let [label, serial] = [self.info.label(), self.info.serial_number()].map(unpadded).map(escape);
+        let [label, serial] =
+            [self.info.label(), self.info.serial_number()].map(unpadded).map(escape);
         format!("pkcs11:token={label};serial={serial}")
     }
 }

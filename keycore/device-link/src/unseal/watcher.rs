@@ -1,0 +1,177 @@
+//! Finds sealed replicas, and unseals them.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use keycore_client::blocking::Client;
+use keycore_client::{Endpoint, Error, sockets_in};
+use keycore_files::{FileStamp, MAX_STATE_FILE};
+use keycore_wire::{ClusterState, RefusalCode, UnsealCluster};
+
+use super::file::UnsealFile;
+use super::{KeySource, UnsealError};
+use crate::config::Config;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A frozen replica delays the others by this much.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Unsealing may hash a passphrase, and load a large store.
+const UNSEAL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The longest delay between attempts while the device or the program fails.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The longest delay after the engine has rejected the secret. Each rejection is audited, and
+/// counts against the login throttle.
+const MAX_REJECTED_DELAY: Duration = Duration::from_secs(300);
+
+/// Polls the replicas of this machine while there is an unseal file.
+pub(crate) struct Watcher {
+    source: KeySource,
+    path: PathBuf,
+    stamp: Option<FileStamp>,
+    socket_dir: PathBuf,
+    engine_uid: Option<u32>,
+    /// The replicas that could not be unsealed, by their sockets.
+    failures: BTreeMap<PathBuf, Backoff>,
+}
+
+struct Backoff {
+    problem: String,
+    delay: Duration,
+    next_attempt: Instant,
+}
+
+impl Watcher {
+    pub(crate) fn new(config: &Config, source: KeySource) -> Self {
+        Self {
+            source,
+            path: config.unseal_file.clone(),
+            stamp: None,
+            socket_dir: config.socket_dir.clone(),
+            engine_uid: config.engine_uid,
+            failures: BTreeMap::new(),
+        }
+    }
+
+    /// Runs until the process exits.
+    pub(crate) fn run(mut self) -> ! {
+        let mut reported = Vec::new();
+        loop {
+            self.poll();
+            let warnings = self.warnings();
+            if warnings != reported {
+                self.source.device().set_warnings(warnings.clone());
+                reported = warnings;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn poll(&mut self) {
+        let stamp = FileStamp::of(&self.path);
+        if stamp != self.stamp {
+            self.stamp = stamp;
+            self.failures.clear();
+        }
+        if self.stamp.is_none() {
+            return;
+        }
+        let sockets = sockets_in(&self.socket_dir).unwrap_or_default();
+        self.failures.retain(|socket, _| sockets.contains(socket));
+        for socket in sockets {
+            let engine = Client::connect(&[Endpoint::Unix(socket.clone())], CONNECT_TIMEOUT);
+            let Some(mut engine) =
+                engine.ok().filter(|engine| engine.hello().state == ClusterState::Sealed)
+            else {
+                self.failures.remove(&socket);
+                continue;
+            };
+            if self
+                .failures
+                .get(&socket)
+                .is_some_and(|failure| Instant::now() < failure.next_attempt)
+            {
+                continue;
+            }
+            match self.unseal(&socket, &mut engine) {
+                Ok(()) => {
+                    tracing::info!(replica = engine.hello().replica, "unsealed");
+                    self.failures.remove(&socket);
+                }
+                Err(error) => self.record_failure(socket, engine.hello().replica, &error),
+            }
+        }
+    }
+
+    fn unseal(&self, socket: &Path, engine: &mut Client) -> Result<(), UnsealError> {
+        let content = keycore_files::read(&self.path, MAX_STATE_FILE);
+        let content =
+            content.map_err(|source| UnsealError::Read { path: self.path.clone(), source })?;
+        let file = UnsealFile::parse(&content)?;
+        if engine.hello().cluster != Some(file.cluster()) {
+            return Err(UnsealError::OtherCluster(file.cluster()));
+        }
+        self.check_owner(socket)?;
+        for part in file.open(&self.source.recover(file.cluster(), file.wrapping())?)? {
+            match engine.call_until(&UnsealCluster { part }, Instant::now() + UNSEAL_TIMEOUT) {
+                Ok(status) if status.state != ClusterState::Sealed => return Ok(()),
+                // A custodian or another link was faster.
+                Err(Error::Refused(refusal)) if refusal.code == RefusalCode::WrongClusterState => {
+                    return Ok(());
+                }
+                // The engine still has this share from an earlier attempt.
+                Err(Error::Refused(refusal)) if refusal.code == RefusalCode::AlreadyExists => {}
+                Ok(_) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(UnsealError::TooFewShares)
+    }
+
+    /// Checks that the engines' user has created the socket. As for the link's other connections,
+    /// that user is by default the owner of the directory.
+    fn check_owner(&self, socket: &Path) -> Result<(), UnsealError> {
+        let owner = |path: &Path, metadata: std::io::Result<std::fs::Metadata>| {
+            let error = |source| UnsealError::Read { path: path.to_owned(), source };
+            metadata.map(|metadata| metadata.uid()).map_err(error)
+        };
+        let expected = match self.engine_uid {
+            Some(uid) => uid,
+            None => owner(&self.socket_dir, self.socket_dir.metadata())?,
+        };
+        match owner(socket, socket.symlink_metadata())? {
+            uid if uid == expected => Ok(()),
+            uid => Err(UnsealError::ForeignSocket(uid)),
+        }
+    }
+
+    fn record_failure(&mut self, socket: PathBuf, replica: u16, error: &UnsealError) {
+        let is_rejected = matches!(
+            error,
+            UnsealError::Engine(Error::Refused(refusal)) if refusal.code == RefusalCode::WrongUnsealPart
+        );
+        let previous = self.failures.get(&socket);
+        let delay = previous.map_or(POLL_INTERVAL, |previous| 2 * previous.delay);
+        let delay = if is_rejected {
+            delay.clamp(MAX_RETRY_DELAY, MAX_REJECTED_DELAY)
+        } else {
+            delay.min(MAX_RETRY_DELAY)
+        };
+        let problem = format!("can't unseal replica {replica}: {error}");
+        if previous.is_none_or(|previous| previous.problem != problem) {
+            let file = self.path.display();
+            tracing::error!(%file, "{problem}; retrying. Custodians can run hsm cluster unseal");
+        }
+        self.failures
+            .insert(socket, Backoff { problem, delay, next_attempt: Instant::now() + delay });
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.failures.values().map(|failure| failure.problem.clone()).collect()
+    }
+}
