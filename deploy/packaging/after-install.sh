@@ -36,7 +36,7 @@ is_outdated() {
     fi
     for process in $processes; do
         case $(readlink "/proc/$process/exe") in
-            "/usr/bin/$1"*" (deleted)") return 0 ;;
+            "/usr/bin/${1%@*}"*" (deleted)") return 0 ;;
         esac
     done
     return 1
@@ -60,11 +60,24 @@ renew() {
     esac
 }
 
+# Prints the package's units, with the loaded instances in place of each template.
+list_units() {
+    for unit in $units; do
+        case $unit in
+            *@.service)
+                systemctl list-units --full --plain --no-legend "${unit%.service}*.service" |
+                    cut -d ' ' -f 1
+                ;;
+            *) echo "$unit" ;;
+        esac
+    done
+}
+
 make_users
 make_directories
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || true
-    for unit in $units; do
+    for unit in $(list_units); do
         service=${unit%.service}
         if [ "$service" != "$unit" ] && is_outdated "$service" && ! renew "$service"; then
             echo "$service does not run the new version yet; \`journalctl -u $service\` says why." \

@@ -2,7 +2,10 @@
 
 for unit in $units; do
     if [ -d /run/systemd/system ]; then
-        systemctl stop "$unit" || true
+        case $unit in
+            *@.service) systemctl stop "${unit%.service}*.service" || true ;;
+            *) systemctl stop "$unit" || true ;;
+        esac
     fi
     if command -v systemctl >/dev/null; then
         systemctl --quiet --no-reload disable "$unit" || true

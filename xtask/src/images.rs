@@ -37,6 +37,7 @@ const IMAGES: [Image; 4] = [
         programs: &[
             ("hsm-engine", "hsm-engine"),
             ("hsm-engine", "hsm-store-link"),
+            ("hsm-engine", "hsm-device-link"),
             ("hsm-tools", "hsm"),
         ],
         has_shell: true,

@@ -17,8 +17,8 @@ use crate::cargo::{LIBRARY, Workspace, artifact_name, llvm_tool};
 use crate::error::Error;
 use crate::process::run;
 
-/// Builds the programs as they are shipped: hsm-proxy, hsm-engine, hsm-store-link, hsm-kms, hsm and
-/// hsm-loadtest; and the PKCS#11 library, libhsm_pkcs11.so.
+/// Builds the programs as they are shipped: hsm-proxy, hsm-engine, hsm-store-link, hsm-device-link,
+/// hsm-kms, hsm and hsm-loadtest; and the PKCS#11 library, libhsm_pkcs11.so.
 #[derive(Args)]
 pub(crate) struct Release {
     /// Output directory [default: target/shipped]
@@ -27,8 +27,16 @@ pub(crate) struct Release {
 }
 
 /// The packages that are shipped.
-pub(crate) const PACKAGES: [&str; 7] =
-    ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-cli", "hsm-loadtest", "hsm-kms", LIBRARY];
+pub(crate) const PACKAGES: [&str; 8] = [
+    "hsm-proxy",
+    "hsm-engine",
+    "hsm-store-link",
+    "hsm-device-link",
+    "hsm-cli",
+    "hsm-loadtest",
+    "hsm-kms",
+    LIBRARY,
+];
 
 /// Packages that are optimized with hsm-proxy's profile. The second is the proxy's code with
 /// another `main`.

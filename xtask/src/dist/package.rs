@@ -38,11 +38,16 @@ pub(super) const ALL: &[Package] = &[
         name: "hsm-engine",
         summary: "Software HSM that keeps keys and records their use",
         description: "Engines run as replicas over one sealed store, and use its keys for clients\n\
-                      that are allowed to. hsm-store-link joins those of several machines.",
-        crates: &["hsm-engine", "hsm-store-link"],
-        units: &["hsm-engine.service", "hsm-store-link.service"],
-        configuration: &["hsm-engine", "hsm-store-link"],
-        samples: &["keycore/daemon/engine.sample.toml", "keycore/store-link/link.sample.toml"],
+                      that are allowed to. hsm-store-link joins those of several machines,\n\
+                      and hsm-device-link connects them to hardware HSMs, TPMs and AWS KMS.",
+        crates: &["hsm-engine", "hsm-store-link", "hsm-device-link"],
+        units: &["hsm-engine.service", "hsm-store-link.service", "hsm-device-link@.service"],
+        configuration: &["hsm-engine", "hsm-store-link", "hsm-device-link"],
+        samples: &[
+            "keycore/daemon/engine.sample.toml",
+            "keycore/store-link/link.sample.toml",
+            "keycore/device-link/device.sample.toml",
+        ],
         recommends: &["hsm-tools"],
     },
     Package {
@@ -124,6 +129,12 @@ mod tests {
         units.sort();
         assert_eq!(units, files::list_recursively(&source("docs/systemd")).unwrap());
         assert_eq!(crates().collect::<BTreeSet<_>>(), crate::release::PACKAGES.into());
+        // Samples are installed under their file names.
+        for Package { name, samples, .. } in ALL {
+            let names: BTreeSet<_> =
+                samples.iter().map(|path| Path::new(path).file_name()).collect();
+            assert_eq!(names.len(), samples.len(), "{name}");
+        }
         for sample in ALL.iter().flat_map(|package| package.samples) {
             assert!(source(sample).is_file(), "{sample}");
         }

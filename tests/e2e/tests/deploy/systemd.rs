@@ -7,6 +7,9 @@ use hsm_e2e::tool;
 /// The exposure score (out of 10) that each unit must stay below.
 const MAX_EXPOSURE: f64 = 2.0;
 
+/// The same for `hsm-device-link`, which needs access to hardware.
+const MAX_DEVICE_LINK_EXPOSURE: f64 = 2.3;
+
 fn path_of(unit: &str) -> String {
     format!("{}/../../docs/systemd/{unit}", env!("CARGO_MANIFEST_DIR"))
 }
@@ -24,11 +27,15 @@ fn engines_may_lower_the_priority_of_their_threads() {
 
 #[test]
 #[ignore = "needs systemd"]
-fn each_units_exposure_score_is_below_two() {
+fn each_units_exposure_score_is_low() {
     let systemd_analyze = tool::require("systemd-analyze");
-    for unit in
-        ["hsm-engine.service", "hsm-proxy.service", "hsm-store-link.service", "hsm-kms.service"]
-    {
+    for (unit, limit) in [
+        ("hsm-engine.service", MAX_EXPOSURE),
+        ("hsm-proxy.service", MAX_EXPOSURE),
+        ("hsm-store-link.service", MAX_EXPOSURE),
+        ("hsm-kms.service", MAX_EXPOSURE),
+        ("hsm-device-link@.service", MAX_DEVICE_LINK_EXPOSURE),
+    ] {
         let path = path_of(unit);
         let analysis = Command::new(&systemd_analyze)
             .args(["security", "--offline=yes", "--no-pager"])
@@ -43,6 +50,6 @@ fn each_units_exposure_score_is_below_two() {
             .unwrap_or_else(|| {
                 panic!("no exposure in {text}{}", String::from_utf8_lossy(&analysis.stderr))
             });
-        assert!(exposure < MAX_EXPOSURE, "{unit} has an exposure of {exposure}:\n{text}");
+        assert!(exposure < limit, "{unit} has an exposure of {exposure}:\n{text}");
     }
 }

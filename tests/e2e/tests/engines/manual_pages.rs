@@ -10,6 +10,7 @@ fn each_program_generates_its_own_manual() {
         ("hsm-proxy", "dev", "Terminates TLS"),
         ("hsm-engine", "store", "The HSM engine"),
         ("hsm-store-link", "check", "Connects the HSM engines"),
+        ("hsm-device-link", "check", "HSM engines"),
         ("hsm-loadtest", "drill", "Runs thousands"),
     ] {
         let directory = tempfile::tempdir().unwrap();
@@ -38,7 +39,15 @@ fn each_program_prints_its_version_and_commit() {
         .and_then(|_| git(&["rev-parse", "HEAD"]))
         .or_else(|| std::env::var("HSM_COMMIT").ok())
         .unwrap_or_else(|| "unknown".to_owned());
-    for program in ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-loadtest", "hsm-kms", "hsm"] {
+    for program in [
+        "hsm-proxy",
+        "hsm-engine",
+        "hsm-store-link",
+        "hsm-device-link",
+        "hsm-loadtest",
+        "hsm-kms",
+        "hsm",
+    ] {
         assert_eq!(
             run(Command::new(binary(program)).arg("--version")).success(),
             format!("{program} {} (commit {commit:.12})\n", env!("CARGO_PKG_VERSION"))
@@ -52,6 +61,7 @@ fn a_full_disk_is_an_error_and_not_a_panic() {
         ("hsm-proxy", 1),
         ("hsm-engine", 1),
         ("hsm-store-link", 1),
+        ("hsm-device-link", 1),
         ("hsm-loadtest", 1),
         ("hsm-kms", 73),
     ] {
