@@ -123,6 +123,12 @@ mod tests {
     #[test]
     fn documented_command_lines_parse() {
         for line in [
+            "hsm setup --device tpm --unseal tpm",
+            "hsm setup --device pkcs11: --device-env A=b --pin-file p --unseal device \
+             --recovery-dir /x",
+            "hsm device add main aws-kms:eu-west-1 --env AWS_PROFILE=a",
+            "hsm device check main --key alias/www",
+            "hsm device wrap-unseal main --share-file /1 --share-file /2",
             "hsm cluster init",
             "hsm cluster init --unseal passphrase",
             "hsm cluster init --custodians 2/3 --share-out /x",
@@ -244,6 +250,9 @@ mod tests {
             "hsm login --password-file a --password-fd 3",
             "hsm --tls-name hsm.example.org:2223 cluster info",
             "hsm --password secret login",
+            "hsm setup --unseal device",
+            "hsm setup --device-env A=b",
+            "hsm device wrap-unseal main --share-file /1 --secret-file /2",
             "hsm user create web --role root",
             "hsm user create no!name --role admin",
             "hsm key generate-asymmetric-pair rsa --label r --modulus-size-bits 1024",

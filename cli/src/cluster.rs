@@ -27,6 +27,7 @@ mod machines;
 mod self_test;
 mod unseal;
 
+pub(crate) use custodians::read_shares;
 pub(crate) use unseal::{UnsealOptions, is_outcome_unknown};
 
 use unseal::{Change, UnsealInput};

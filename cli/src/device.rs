@@ -14,13 +14,21 @@ use crate::cert;
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::key::describe_new_key;
-use crate::output::{Output, eprint};
+use crate::output::{Format, Output, eprint};
 use crate::query::list_device_keys;
+use crate::setup::{AddDevice, CheckDevice, WrapUnseal};
 
 mod list;
 
 #[derive(Subcommand)]
 pub(crate) enum DeviceCommand {
+    /// Configure, check and start the link to a device on this machine; requires root
+    Add(AddDevice),
+    /// Sign with every scheme, verify, and measure latency and rate; requires root
+    Check(CheckDevice),
+    /// Let a device unseal this machine's engines, by encrypting shares or the secret with one of
+    /// its keys; requires root
+    WrapUnseal(WrapUnseal),
     /// Generate a user's new keys in a device from now on; admins only
     Bind {
         /// Name of the device, as in engine.toml
@@ -75,8 +83,11 @@ impl From<Usage> for Attribute {
 }
 
 impl DeviceCommand {
-    pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+    pub(crate) fn run(&self, connection: &Connection, format: Format) -> Result<Output, CliError> {
         match self {
+            Self::Add(add) => add.run(connection),
+            Self::Check(check) => check.run(format),
+            Self::WrapUnseal(wrap) => wrap.run(connection),
             Self::Bind { device, owner, usage } => {
                 let usages: Vec<_> = usage.iter().copied().map(Attribute::from).collect();
                 connection.as_user(|engine| bind(engine, device, owner, Attributes::of(&usages)))

@@ -66,7 +66,7 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Outp
         Command::User(command) => command.run(connection),
         Command::Quorum(command) => command.run(connection, parse_command),
         Command::Key(command) => command.run(connection),
-        Command::Device(command) => command.run(connection),
+        Command::Device(command) => command.run(connection, output),
         Command::Object(command) => command.run(connection),
         Command::Site(command) => command.run(connection),
         Command::Crypto(command) => command.run(connection),

@@ -86,6 +86,19 @@ pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, CliError>
     prompt_twice("New unseal secret: ", "secrets", |_any| Ok(())).map_err(no_terminal)
 }
 
+/// Reads the current unseal secret from a file, or prompts for it twice.
+pub(crate) fn existing_unseal_secret(file: Option<&Path>) -> Result<Secret, CliError> {
+    if let Some(path) = file {
+        return unseal_file(path);
+    }
+    prompt_twice("Unseal secret: ", "secrets", |_any| Ok(())).map_err(|failure| match failure {
+        CliError::NotLoggedIn { .. } => CliError::Usage(
+            "there is no terminal to prompt for the secret: give --secret-file".to_owned(),
+        ),
+        other => other,
+    })
+}
+
 /// Reads an unseal secret from a file or from standard input (`-`), by the same rules as the
 /// engines.
 pub(crate) fn unseal_file(path: &Path) -> Result<Secret, CliError> {
@@ -160,7 +173,7 @@ fn prompt_new_password(user: &str) -> Result<Secret, CliError> {
 }
 
 /// Prompts for a new secret and its repetition, and starts over after a mistake.
-fn prompt_twice(
+pub(crate) fn prompt_twice(
     question: &str,
     noun: &str,
     check: impl Fn(&Secret) -> Result<(), CliError>,

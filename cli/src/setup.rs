@@ -7,6 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use keycore_wire::DeviceName;
 
 use crate::connection::Connection;
 use crate::error::CliError;
@@ -16,29 +17,43 @@ mod account;
 mod answers;
 mod certificate;
 mod cluster;
+mod device;
+mod device_commands;
 mod diagnostics;
 mod draft;
 mod engines;
 mod files;
 mod handshake;
 mod interview;
+mod link;
 mod nginx;
 mod ports;
 mod program;
 mod proxy;
+mod recovery;
 mod report;
 mod service;
 mod trust;
+mod unseal;
+
+pub(crate) use device_commands::{AddDevice, CheckDevice, WrapUnseal};
 
 use account::Account;
-use answers::{Answers, SAVED_ANSWERS, Source};
+use answers::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source};
 use cluster::Cluster;
+use device::{NewDevice, Variable};
+use engines::{Requirements, Settings};
+use link::Link;
 use proxy::Proxy;
 use report::Report;
-use service::Service;
+use service::{PROXY_CONFIGURATION, Service};
 use trust::Owners;
+use unseal::AutoUnseal;
 
 const LOCK: &str = "/run/hsm-setup.lock";
+
+/// The name of the device of `--device`.
+const DEVICE_NAME: &str = "main";
 
 #[derive(Args)]
 pub(crate) struct Setup {
@@ -46,23 +61,58 @@ pub(crate) struct Setup {
     /// there is none, hsm prompts for them]
     #[arg(long, value_name = "FILE")]
     answers: Option<PathBuf>,
+
+    /// Generate the sites' keys in a device: 'pkcs11:token=LABEL?module-path=LIBRARY' (RFC 7512),
+    /// tpm, or aws-kms:REGION; see docs/devices.md
+    #[arg(long, value_name = "URI")]
+    device: Option<String>,
+
+    /// Environment variable for the device's library, without secrets; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", requires = "device")]
+    device_env: Vec<Variable>,
+
+    /// File with the device's PIN, readable by its owner only; if omitted, hsm prompts for it
+    #[arg(long, value_name = "FILE", requires = "device")]
+    pin_file: Option<PathBuf>,
+
+    /// Keep the unseal secret of new engines off the disk; see docs/auto-unseal.md
+    #[arg(long, value_enum, value_name = "METHOD", requires_if("device", "device"))]
+    unseal: Option<AutoUnseal>,
+
+    /// Directory, such as on removable media, for the secret or shares that unseal the engines
+    /// without the TPM or device; if omitted, they are shown on the terminal
+    #[arg(long, value_name = "DIR", requires = "unseal")]
+    recovery_dir: Option<PathBuf>,
 }
 
 impl Setup {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         reject_connection_options(connection)?;
-        let _lock = lock()?;
-        // The services' users must be able to read what root writes.
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+        let new_device = self.device.as_deref();
+        let new_device = new_device
+            .map(|uri| NewDevice::new(uri, &self.device_env, self.pin_file.as_deref()))
+            .transpose()?;
+        let _lock = begin("hsm setup")?;
         let engine_program = program::find("hsm-engine")?;
         let proxy_program = program::find("hsm-proxy")?;
         let report = Report::default();
-        let answers = self.answers(&proxy_program, &report)?;
+        let device_name = self.device_name()?;
+        let recovery_dir = self.recovery_dir.as_deref();
+        let engine_settings = Settings::read()?;
+        if let Some(method) = self.unseal {
+            engine_settings.check_unseal(method, recovery_dir)?;
+        }
+        let answers = self.answers(&proxy_program, device_name.is_some(), &report)?;
         let timeout = connection.timeout();
 
         // Find mistakes in the answers before creating anything or prompting for passwords.
-        let proxy = Proxy::plan(&proxy_program, &answers, &report)?;
+        let mut proxy = Proxy::plan(&proxy_program, &answers, &report)?;
         cluster::check_admin_name(&answers, proxy.user())?;
+        let needs_import =
+            answers.certificate_files().iter().any(|site| !files::exists(&site.copy));
+        if device_name.is_some() && needs_import {
+            return Err(CliError::setup(CliError::USAGE, NO_IMPORT_INTO_DEVICE, answers.advice()));
+        }
         certificate::check_files(&answers)?;
 
         let engine_account = Account::ensure("hsm-engine", None, &report)?;
@@ -70,14 +120,27 @@ impl Setup {
         let engine_service = Service::engine(engine_program, &engine_account);
         let proxy_service = Service::proxy(proxy_program, &proxy_account);
 
-        let sockets = engines::ensure(&engine_service, &proxy_account, timeout, &report)?;
+        let link =
+            device_name.map(|name| Link::prepare(name, &engine_account, &report)).transpose()?;
+        if let Some(link) = &link {
+            let sockets = engine_settings.socket_dir.as_deref();
+            let rate =
+                new_device.map(|device| device.ensure(link, sockets, &report)).transpose()?;
+            proxy.limit_clients(rate.flatten(), &report);
+        }
+        let link = link.as_ref();
+        let requirements =
+            Requirements { proxy: &proxy_account, link, unseal: self.unseal, recovery_dir };
+        let sockets = engines::ensure(&engine_service, &requirements, timeout, &report)?;
         let cluster = Cluster {
             sockets: &sockets,
             timeout,
             proxy_account: &proxy_account,
             proxy_user: proxy.user(),
+            link,
             report: &report,
         };
+        cluster.await_device()?;
         let ca_password = cluster.ensure(&answers)?;
         certificate::ensure(&cluster, &answers, ca_password, &report)?;
         let url = proxy.ensure(&proxy_service, &sockets, timeout, &report)?;
@@ -87,12 +150,28 @@ impl Setup {
         Ok(report.finish(&url))
     }
 
-    fn answers(&self, proxy: &Path, report: &Report) -> Result<Answers, CliError> {
+    /// Returns the device for the sites' keys, if there is one.
+    fn device_name(&self) -> Result<Option<DeviceName>, CliError> {
+        let name = DEVICE_NAME.parse().expect("a valid name");
+        // Completing an interrupted run without the option must not create a software key.
+        let is_resumed = Link::is_configured(&name) && !files::exists(PROXY_CONFIGURATION.as_ref());
+        if self.device.is_none() && !is_resumed {
+            return Ok(None);
+        }
+        Link::find_program().map(|_| Some(name))
+    }
+
+    fn answers(
+        &self,
+        proxy: &Path,
+        has_device: bool,
+        report: &Report,
+    ) -> Result<Answers, CliError> {
         if let Some(path) = &self.answers {
             return Answers::read(path, proxy);
         }
         let path = Path::new(SAVED_ANSWERS);
-        files::ensure(path, files::PUBLIC, report, || interview::run(proxy))?;
+        files::ensure(path, files::PUBLIC, report, || interview::run(proxy, has_device))?;
         Answers::read(path, proxy)
     }
 }
@@ -113,15 +192,23 @@ fn reject_connection_options(connection: &Connection) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Takes a lock that excludes other runs until the returned file is closed.
-fn lock() -> Result<File, CliError> {
-    if !rustix::process::geteuid().is_root() {
-        return Err(CliError::setup(
-            CliError::PERMISSION,
-            "hsm setup creates system users and files in /etc, which requires root",
-            "run it with sudo; to try the proxy without root, use hsm-proxy dev",
-        ));
+fn require_root(command: &str) -> Result<(), CliError> {
+    if rustix::process::geteuid().is_root() {
+        return Ok(());
     }
+    Err(CliError::setup(
+        CliError::PERMISSION,
+        format!("{command} uses system users and files in /etc, which requires root"),
+        "run it with sudo; to try the proxy without root, use hsm-proxy dev",
+    ))
+}
+
+/// Prepares a command that changes this machine. Other such commands are excluded until the
+/// returned file is closed.
+fn begin(command: &str) -> Result<File, CliError> {
+    require_root(command)?;
+    // The services' users must be able to read what root writes.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let file = Owners::operators().open_append(Path::new(LOCK), files::PRIVATE)?;
     file.try_lock().map_err(|error| {
         CliError::setup(

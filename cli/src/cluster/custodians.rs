@@ -144,6 +144,19 @@ pub(super) fn confirm(connection: &Connection, files: &[PathBuf]) -> Result<Outp
     Ok(Output::new(confirmed(&status), json!({ "status": to_json(&status), "confirmed": true })))
 }
 
+/// Reads `needed` different shares of one set, from files or from the terminal.
+pub(crate) fn read_shares(files: &[PathBuf], needed: u8) -> Result<Vec<Secret>, CliError> {
+    let texts = if files.is_empty() { prompt_shares()? } else { read_files(files)? };
+    let shares = texts.iter().map(|text| parse_share(text, None));
+    let shares = shares.collect::<Result<Vec<_>, _>>()?;
+    if shares.len() != usize::from(needed) || shares[0].threshold() != needed {
+        return Err(CliError::Usage(format!("give exactly {needed} of the cluster's shares")));
+    }
+    // This rejects repeated shares, and shares of different sets.
+    Share::combine(&shares).map_err(|error| CliError::Usage(error.to_string()))?;
+    Ok(texts)
+}
+
 fn read_files(files: &[PathBuf]) -> Result<Vec<Secret>, CliError> {
     let share = |path: &PathBuf| {
         let text = password::share_file(path)?;

@@ -48,18 +48,33 @@ impl Account {
             )
         })?;
         if let Some(other) = member_of.filter(|other| !account.groups.contains(&other.gid)) {
-            run(
-                command("usermod").args(["--append", "--groups", other.name, name]),
-                MANUAL_ADVICE,
-            )?;
+            account.join_group(other.gid, report)?;
             account.groups.push(other.gid);
-            report.created(format_args!("membership of {name} in group {}", other.name));
         }
         Ok(account)
     }
 
+    /// Adds the user to a group, unless it is a member. Only new processes are affected.
+    pub(super) fn join_group(&self, gid: u32, report: &Report) -> Result<(), CliError> {
+        if self.groups.contains(&gid) {
+            return Ok(());
+        }
+        let number = gid.to_string();
+        run(command("usermod").args(["--append", "--groups", &number, self.name]), MANUAL_ADVICE)?;
+        let entry = query("getent", &["group", &number]).unwrap_or(number);
+        let group = entry.split(':').next().unwrap_or_default();
+        report.created(format_args!("membership of {} in group {group}", self.name));
+        Ok(())
+    }
+
+    /// Returns the start of a command line that runs a program as this user.
+    pub(super) fn setpriv_arguments(&self) -> [&'static str; 7] {
+        let name = self.name;
+        ["setpriv", "--reuid", name, "--regid", name, "--init-groups", "--no-new-privs"]
+    }
+
     /// Looks the user up with id(1), which also covers directory services.
-    fn find(name: &'static str) -> Option<Self> {
+    pub(super) fn find(name: &'static str) -> Option<Self> {
         let id = |option| query("id", &[option, name]);
         Some(Self {
             name,

@@ -23,6 +23,9 @@ pub(super) const CA_USER: &str = "ca";
 pub(super) const NO_WILDCARDS: &str = "wildcard certificates need DNS validation, which hsm setup \
                                        does not configure: add that site later, as in docs/acme.md";
 
+pub(super) const NO_IMPORT_INTO_DEVICE: &str = "a key from a file can't be imported into a device: \
+                                                choose acme or own-ca, which generate a key in it";
+
 /// The certificate of the private CA.
 pub(super) const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
 

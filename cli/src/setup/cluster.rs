@@ -7,18 +7,19 @@ use std::time::Duration;
 use keycore_client::blocking::Client;
 use keycore_client::{Error, Identity};
 use keycore_wire::{
-    ActivateCluster, ClusterState, Logout, RefusalCode, Role, Secret, UserCreate, UserInfo,
-    UserName,
+    ActivateCluster, Attributes, BindDevice, ClusterState, ListDeviceKeys, ListDevices, Logout,
+    RefusalCode, Role, Secret, UserCreate, UserInfo, UserName,
 };
 
 use super::account::Account;
 use super::answers::{Answers, CA_USER, Source};
+use super::link::Link;
 use super::report::Report;
 use super::trust::Kind;
 use super::{engines, files};
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
-use crate::output::eprint;
+use crate::output::{eprint, printable};
 use crate::password::{self, NewPassword};
 use crate::query::list_users;
 
@@ -31,12 +32,14 @@ pub(super) struct Cluster<'a> {
     pub(super) timeout: Duration,
     pub(super) proxy_account: &'a Account,
     pub(super) proxy_user: &'a UserName,
+    /// The link of the device that gets the proxy's new keys.
+    pub(super) link: Option<&'a Link>,
     pub(super) report: &'a Report,
 }
 
 impl Cluster<'_> {
-    /// Creates missing users. Returns the password of `ca` if that user is new, to avoid a second
-    /// prompt.
+    /// Creates missing users, and binds the proxy's to the device. Returns the password of `ca` if
+    /// that user is new, to avoid a second prompt.
     pub(super) fn ensure(&self, answers: &Answers) -> Result<Option<Secret>, CliError> {
         let admin = PasswordUser::admin(answers);
         let ca = PasswordUser::ca(answers);
@@ -44,7 +47,7 @@ impl Cluster<'_> {
             std::iter::once(self.proxy_user).chain(ca.iter().map(|ca| &ca.name)).collect();
         let password = if self.connect()?.hello().state != ClusterState::Active {
             self.activate(&admin)?
-        } else if self.proxy_sees_users(&crypto_users)? {
+        } else if self.proxy_sees_users(&crypto_users)? && self.proxy_uses_device()? {
             self.report.kept("the cluster's users");
             return Ok(None);
         } else {
@@ -53,6 +56,7 @@ impl Cluster<'_> {
         self.as_password_user(&admin, password, |session| {
             let users = list(session)?;
             self.ensure_proxy_user(session, &users)?;
+            self.bind_device(session)?;
             let Some(ca) = ca.filter(|ca| users.iter().all(|user| user.name != ca.name)) else {
                 return Ok(None);
             };
@@ -128,6 +132,45 @@ impl Cluster<'_> {
             Err(failure) if failure.is_refusal(RefusalCode::BadCredentials) => Ok(false),
             Err(failure) => Err(failure),
         }
+    }
+
+    /// Returns whether the proxy has generated a key in the device, or there is no device. Only an
+    /// admin can see the binding itself.
+    fn proxy_uses_device(&self) -> Result<bool, CliError> {
+        let Some(link) = self.link else { return Ok(true) };
+        let request = ListDeviceKeys::Page { after: None };
+        let page = self.as_proxy(|session| Ok(session.borrow_mut().call(&request)?))?;
+        Ok(page.keys.iter().any(|key| key.is_generated && key.device == link.name))
+    }
+
+    /// Has the proxy's future TLS keys generated in the device.
+    fn bind_device(&self, admin: &Session) -> Result<(), CliError> {
+        let Some(Link { name, .. }) = self.link else { return Ok(()) };
+        let user = self.proxy_user.clone();
+        let request =
+            BindDevice { user, device: Some(name.clone()), usages: Attributes::TLS_BOUND };
+        admin.borrow_mut().call(&request)?;
+        self.report.created(format_args!("binding of {} to device {name}", self.proxy_user));
+        Ok(())
+    }
+
+    /// Waits until the engines can use the device, if there is one.
+    pub(super) fn await_device(&self) -> Result<(), CliError> {
+        let Some(link) = self.link else { return Ok(()) };
+        let device = link.service().wait_until(self.timeout, || {
+            let list = self.connect().and_then(|mut engine| Ok(engine.call(&ListDevices)?));
+            let devices = list.map_err(|error| error.to_string())?.devices;
+            let device = devices.into_iter().find(|device| device.name == link.name);
+            let device = device.ok_or("the engines don't know the device: reload them")?;
+            device.problem.clone().map_or(Ok(device), |problem| Err(printable(&problem)))
+        })?;
+        if device.is_machine_bound {
+            self.report.warn(format_args!(
+                "keys in device {} are lost with this machine, and no backup contains them",
+                link.name
+            ));
+        }
+        Ok(())
     }
 
     fn ensure_proxy_user(&self, admin: &Session, users: &[UserInfo]) -> Result<(), CliError> {

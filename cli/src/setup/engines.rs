@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
-use keycore_wire::{ClusterState, InitializeCluster, RefusalCode};
+use keycore_wire::{ClusterState, DeviceName, InitializeCluster, RefusalCode};
 use serde::Deserialize;
 
 use super::account::Account;
 use super::files;
+use super::link::Link;
 use super::program::{command, has_credentials, query, run};
 use super::report::Report;
-use super::service::Service;
+use super::service::{ENGINE_CONFIGURATION, Service};
 use super::trust::Kind;
+use super::unseal::{self, AutoUnseal};
 use crate::error::CliError;
 
 /// The file from which the systemd unit loads the unseal secret.
@@ -25,26 +27,37 @@ const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
 const MIN_AUDIT_MIB: u64 = 256;
 const MAX_AUDIT_MIB: u64 = 10_240;
 
-/// Ensures that the engines are running and have a cluster key. Returns their socket directory.
+/// What the engines' configuration must provide.
+pub(super) struct Requirements<'a> {
+    pub(super) proxy: &'a Account,
+    /// The link of the device that setup configures.
+    pub(super) link: Option<&'a Link>,
+    pub(super) unseal: Option<AutoUnseal>,
+    pub(super) recovery_dir: Option<&'a Path>,
+}
+
+/// Ensures that the engines and the links of their devices are running, and that the engines have
+/// a cluster key. Returns their socket directory.
 pub(super) fn ensure(
     service: &Service<'_>,
-    proxy: &Account,
+    requirements: &Requirements<'_>,
     timeout: Duration,
     report: &Report,
 ) -> Result<PathBuf, CliError> {
-    let path = service.configuration;
+    let path = &service.configuration;
     files::ensure(path, files::PUBLIC, report, || {
-        let lines = Settings::default().missing_lines(proxy);
+        let lines = Settings::default().missing_lines(requirements);
+        let table = Settings::default().missing_table(requirements);
         let mib = audit_limit(Path::new(STATE_DIRECTORY));
         // A dotted key, because a table would capture the keys that operators append.
         Ok(format!(
             "# Every setting and its default: engine.sample.toml\n{lines}\
              # The oldest records are deleted when a replica's audit log exceeds this size.\n\
-             audit-retention.mib = {mib}\n"
+             audit-retention.mib = {mib}\n{table}"
         ))
     })?;
     let settings: Settings = files::read_toml(path)?;
-    let missing = settings.missing_lines(proxy);
+    let missing = settings.missing_lines(requirements) + &settings.missing_table(requirements);
     if !missing.is_empty() {
         let lines = format!(
             "# Insert above the first [table], and restart any running engines.\n{missing}"
@@ -52,7 +65,7 @@ pub(super) fn ensure(
         return Err(files::missing_settings(path, "is missing settings", &lines));
     }
     let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
-    let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
+    let state = settings.state_directory();
     if !settings.audit_retention.contains_key("mib") {
         report.warn(format_args!(
             "the audit log has no size limit, and signing stops when the disk is full: add mib = \
@@ -67,6 +80,9 @@ pub(super) fn ensure(
     owners.check(state, Kind::Directory)?;
     let is_running = has_sockets && connect(&sockets, timeout).is_ok();
     if !is_running {
+        if requirements.unseal == Some(AutoUnseal::Tpm) {
+            unseal::ensure_tpm_credential(requirements.recovery_dir, report)?;
+        }
         settings.ensure_secret(state, service.account, report)?;
         service.account.ensure_directory(state, 0o700)?;
         service.account.ensure_directory(&sockets, 0o750)?;
@@ -79,7 +95,22 @@ pub(super) fn ensure(
     let mut engine = service.ensure(is_running, timeout, report, || {
         if is_running { connect(&sockets, timeout) } else { Ok(Client::connect(&first, timeout)?) }
     })?;
-    settings.ensure_cluster_key(&mut engine, report)?;
+    // An operator who has configured a link elsewhere also starts it.
+    let names = settings.device.iter().map(|device| &device.name);
+    let links = names.filter(|name| Link::is_configured(name)).map(Link::open);
+    let links = links.collect::<Result<Vec<_>, _>>()?;
+    links.iter().try_for_each(|link| link.ensure_running(timeout, report))?;
+    if settings.has_device_unseal() && settings.cluster.is_none() && !links.is_empty() {
+        if engine.hello().state == ClusterState::Uninitialized {
+            let link = requirements.link.unwrap_or(&links[0]);
+            unseal::initialize(&mut engine, link, requirements.recovery_dir, report)?;
+        } else {
+            report.kept("the cluster key");
+        }
+        unseal::await_unsealed(&links, &sockets, timeout)?;
+    } else {
+        settings.ensure_cluster_key(&mut engine, report)?;
+    }
     Ok(sockets)
 }
 
@@ -119,24 +150,77 @@ fn has_other_secret(unit: &str) -> bool {
 /// The settings that setup depends on. `hsm-engine check` validates the whole file.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
-struct Settings {
+pub(super) struct Settings {
     state_dir: Option<PathBuf>,
-    socket_dir: Option<PathBuf>,
+    pub(super) socket_dir: Option<PathBuf>,
     socket_access: String,
     allow_uids: Vec<u32>,
     unseal: String,
     unseal_file: Option<PathBuf>,
     cluster: Option<toml::Table>,
     audit_retention: toml::Table,
+    device: Vec<DeviceSettings>,
+}
+
+#[derive(Deserialize)]
+struct DeviceSettings {
+    name: DeviceName,
 }
 
 impl Settings {
-    fn has_custodians(&self) -> bool {
-        self.unseal == "custodians"
+    /// Reads the configuration, or returns the defaults if there is none.
+    pub(super) fn read() -> Result<Self, CliError> {
+        let path = Path::new(ENGINE_CONFIGURATION);
+        if files::exists(path) { files::read_toml(path) } else { Ok(Self::default()) }
+    }
+
+    pub(super) fn has_device(&self, name: &DeviceName) -> bool {
+        self.device.iter().any(|device| device.name == *name)
+    }
+
+    /// Checks that setup can use `method`. It does not change the method of existing engines.
+    pub(super) fn check_unseal(
+        &self,
+        method: AutoUnseal,
+        recovery_dir: Option<&Path>,
+    ) -> Result<(), CliError> {
+        let has_store = files::exists(&self.state_directory().join("store.db"));
+        let (is_configured, conflicts) = match method {
+            AutoUnseal::Tpm => (unseal::has_tpm_credential(), self.starts_sealed()),
+            AutoUnseal::Device => (self.has_device_unseal(), self.unseal == "custodians"),
+        };
+        if conflicts || self.unseal_file.is_some() || (has_store && !is_configured) {
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                "--unseal is for new engines, and these already have another unseal method",
+                "omit it, or change the method as in docs/auto-unseal.md",
+            ));
+        }
+        if has_store { Ok(()) } else { method.check(recovery_dir) }
+    }
+
+    fn state_directory(&self) -> &Path {
+        self.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY))
+    }
+
+    fn has_device_unseal(&self) -> bool {
+        self.unseal == "device"
+    }
+
+    /// Returns whether the engines start without an unseal secret.
+    fn starts_sealed(&self) -> bool {
+        self.unseal == "custodians" || self.has_device_unseal()
+    }
+
+    /// Returns the table that is missing for the engines to accept the link.
+    fn missing_table(&self, requirements: &Requirements<'_>) -> String {
+        let link = requirements.link.filter(|link| !self.has_device(&link.name));
+        link.map(|link| format!("\n{}", link.engine_table())).unwrap_or_default()
     }
 
     /// Returns the lines that are missing for the engines to start and to accept the proxy.
-    fn missing_lines(&self, proxy: &Account) -> String {
+    fn missing_lines(&self, requirements: &Requirements<'_>) -> String {
+        let Requirements { proxy, unseal, .. } = requirements;
         let mut lines = String::new();
         if !self.allow_uids.contains(&proxy.uid) {
             let uids = [&self.allow_uids[..], &[proxy.uid]].concat();
@@ -145,7 +229,11 @@ impl Settings {
         if self.socket_access != "group" {
             lines += "socket-access = \"group\"\n";
         }
-        if self.unseal_file.is_none() && !self.has_custodians() && !has_credentials() {
+        if *unseal == Some(AutoUnseal::Device) {
+            if !self.has_device_unseal() {
+                lines += "unseal = \"device\"\n";
+            }
+        } else if self.unseal_file.is_none() && !self.starts_sealed() && !has_credentials() {
             lines += &format!("unseal-file = \"{UNSEAL_FILE}\"\n");
         }
         lines
@@ -157,12 +245,13 @@ impl Settings {
         owner: &Account,
         report: &Report,
     ) -> Result<(), CliError> {
-        if self.has_custodians() {
+        if self.starts_sealed() {
             return Ok(());
         }
         if self.unseal_file.is_none()
+            // systemctl can't show the drop-in of a unit that is not installed yet.
             && query("systemctl", &["cat", "hsm-engine.service"])
-                .is_some_and(|unit| has_other_secret(&unit))
+                .map_or_else(unseal::has_tpm_drop_in, |unit| has_other_secret(&unit))
         {
             report.kept("the unseal secret that the unit hsm-engine.service names");
             return Ok(());
@@ -198,7 +287,7 @@ impl Settings {
         };
         match engine.hello().state {
             ClusterState::Sealed => manual_step("the engines are sealed", "run hsm cluster unseal"),
-            ClusterState::Uninitialized if self.has_custodians() => manual_step(
+            ClusterState::Uninitialized if self.starts_sealed() => manual_step(
                 "the custodians' shares have not been created",
                 "run hsm cluster init --custodians M/N",
             ),

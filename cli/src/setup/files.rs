@@ -49,17 +49,31 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
         return Ok(());
     }
     let content = content()?;
-    let directory = path.parent().unwrap_or(path);
-    fs::create_dir_all(directory).map_err(unwritable(directory))?;
+    create_parent(path)?;
     // Another user may have created a missing directory first.
     owners.check(path, kind)?;
     file::write(path, content.as_ref(), mode, false).map_err(CliError::without_force_hint)?;
     owners.check(path, kind)?;
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(unwritable(directory))?;
+    sync_parent(path)?;
     report.created(path.display());
     Ok(())
+}
+
+/// Creates the missing directories above `path`.
+pub(super) fn create_parent(path: &Path) -> Result<(), CliError> {
+    let directory = path.parent().unwrap_or(path);
+    fs::create_dir_all(directory).map_err(unwritable(directory))
+}
+
+/// Moves a file within its directory, and syncs that.
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), CliError> {
+    fs::rename(from, to).map_err(unwritable(to))?;
+    sync_parent(to)
+}
+
+fn sync_parent(path: &Path) -> Result<(), CliError> {
+    let directory = path.parent().unwrap_or(path);
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(unwritable(directory))
 }
 
 /// Checks an existing file before it is read, and returns `path`.

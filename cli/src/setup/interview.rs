@@ -10,7 +10,7 @@ use hsm_certs::{DnsName, ServerNames};
 use keycore_wire::UserName;
 use toml::{Table, Value};
 
-use super::answers::{CA_USER, DEFAULT_ADMIN, NO_WILDCARDS, is_wildcard};
+use super::answers::{CA_USER, DEFAULT_ADMIN, NO_IMPORT_INTO_DEVICE, NO_WILDCARDS, is_wildcard};
 use super::nginx::{self, Import};
 use super::proxy::{self, ADMIN_LISTEN, site_table};
 use super::service::PROXY_CONFIGURATION;
@@ -29,8 +29,9 @@ const SOURCES: &str = "Where does the certificate come from?
 Certificate";
 
 /// Prompts for all answers, and returns the content of an answers file. The executable `proxy`
-/// validates the answers that become part of its configuration.
-pub(super) fn run(proxy: &Path) -> Result<String, CliError> {
+/// validates the answers that become part of its configuration. If setup `has_device`, it offers no
+/// source that would import a key.
+pub(super) fn run(proxy: &Path, has_device: bool) -> Result<String, CliError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(CliError::Usage(
             "there is no terminal to prompt on: give --answers FILE, as in docs/setup.md"
@@ -38,9 +39,9 @@ pub(super) fn run(proxy: &Path) -> Result<String, CliError> {
         ));
     }
     let proxy_user = proxy::configured_user()?;
-    let mut interview = Interview { proxy, answers: Table::new() };
+    let mut interview = Interview { proxy, has_device, answers: Table::new() };
     let is_new = !files::exists(PROXY_CONFIGURATION.as_ref());
-    let import = if is_new { interview.offer_import()? } else { None };
+    let import = if is_new && !has_device { interview.offer_import()? } else { None };
     let mut source = String::new();
     if let Some(import) = import {
         interview.ask_ports(&import.listen)?;
@@ -66,6 +67,7 @@ pub(super) fn run(proxy: &Path) -> Result<String, CliError> {
 
 struct Interview<'a> {
     proxy: &'a Path,
+    has_device: bool,
     answers: Table,
 }
 
@@ -146,6 +148,7 @@ impl Interview<'_> {
         loop {
             let source = question(SOURCES, "", |line| match line {
                 "acme" if hosts.iter().any(is_wildcard) => Err(Retry::because(NO_WILDCARDS)),
+                "files" if self.has_device => Err(Retry::because(NO_IMPORT_INTO_DEVICE)),
                 "acme" | "own-ca" | "files" => Ok(line.to_owned()),
                 _ => Err(Retry::because("type acme, own-ca or files")),
             })?;

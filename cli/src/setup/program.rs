@@ -1,9 +1,10 @@
 //! Finds and runs other programs.
 
 use std::ffi::OsStr;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use keycore_files::shell_path;
 
@@ -24,11 +25,13 @@ pub(super) fn has_systemd() -> bool {
 
 /// Returns whether systemd supports credentials, which were added in version 247.
 pub(super) fn has_credentials() -> bool {
-    let is_old = |message: String| {
-        let version = message.split_whitespace().nth(1).and_then(|word| word.parse::<u32>().ok());
-        version.is_some_and(|version| version < 247)
-    };
-    has_systemd() && !query("systemctl", &["--version"]).is_some_and(is_old)
+    has_systemd() && systemd_version().is_none_or(|version| version >= 247)
+}
+
+/// Returns the version of systemd, if it manages this machine.
+pub(super) fn systemd_version() -> Option<u32> {
+    let message = has_systemd().then(|| query("systemctl", &["--version"]))??;
+    message.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Finds a service's executable next to this one or in `$PATH`.
@@ -84,6 +87,20 @@ pub(super) fn run(command: &mut Command, advice: &str) -> Result<String, CliErro
     }
     let message = [output.stdout, output.stderr].concat();
     Err(failed(format!("{line} failed:\n{}", String::from_utf8_lossy(&message).trim_end())))
+}
+
+/// Runs a command with `input` on standard input, which must fit into a pipe's buffer.
+pub(super) fn output_with_input(command: &mut Command, input: &[u8]) -> Result<Output, CliError> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let output = command.spawn().and_then(|mut child| {
+        // If the program exits without reading, its own message explains why.
+        let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input));
+        child.wait_with_output()
+    });
+    output.map_err(|error| {
+        let problem = format!("can't run {}: {error}", command.get_program().display());
+        CliError::setup(CliError::READ, problem, "install it, and run this command again")
+    })
 }
 
 /// Runs a read-only command, and returns its standard output if it succeeds.

@@ -33,6 +33,8 @@ pub(super) struct Proxy<'a> {
     /// The plain HTTP addresses of a new configuration.
     redirect_listen: Vec<SocketAddr>,
     user: UserName,
+    /// New connections per second that a new configuration allows each client.
+    client_limit: Option<u32>,
 }
 
 impl<'a> Proxy<'a> {
@@ -54,7 +56,7 @@ impl<'a> Proxy<'a> {
             }
         };
         let user = user_of(existing.as_ref());
-        let proxy = Self { answers, existing, listen, redirect_listen, user };
+        let proxy = Self { answers, existing, listen, redirect_listen, user, client_limit: None };
         proxy.validate(program)?;
         Ok(proxy)
     }
@@ -76,6 +78,23 @@ impl<'a> Proxy<'a> {
         })
     }
 
+    /// Keeps one client from using up a device that makes `rate` signatures a second, if known.
+    pub(super) fn limit_clients(&mut self, rate: Option<f64>, report: &Report) {
+        let limit = client_limit(rate);
+        if self.existing.is_some() || matches!(self.answers.source, Source::Nginx(_)) {
+            report.warn(format_args!(
+                "existing keys stay where they are until they are replaced, and one client can use \
+                 up the device unless {PROXY_CONFIGURATION} limits it: see docs/devices.md"
+            ));
+        } else {
+            self.client_limit = Some(limit);
+            report.measured(format_args!(
+                "each client address may open {limit} connections a second; behind a load \
+                 balancer, change [limits] in {PROXY_CONFIGURATION}"
+            ));
+        }
+    }
+
     pub(super) fn listen(&self) -> &[SocketAddr] {
         &self.listen
     }
@@ -94,7 +113,7 @@ impl<'a> Proxy<'a> {
         timeout: Duration,
         report: &Report,
     ) -> Result<String, CliError> {
-        let Service { account, configuration, .. } = *service;
+        let Service { account, configuration, .. } = service;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         files::ensure(configuration, files::PUBLIC, report, || {
             let text = self.configuration(sockets);
@@ -243,6 +262,12 @@ impl<'a> Proxy<'a> {
         if sockets != Path::new(SOCKET_DIRECTORY) {
             text += &format!("engines = [{}]\n", Value::from(sockets.display().to_string()));
         }
+        if let Some(limit) = self.client_limit {
+            text += &format!(
+                "\n[limits]\n# The device signs each full handshake.\n\
+                 new-connections-per-ip = \"{limit}/s\"\n"
+            );
+        }
         match import {
             Some(import) => format!("{text}\n{}", self.with_copies(&import.tables)),
             None => format!("{text}\n{}{}", self.acme_table(), self.site_table()),
@@ -277,6 +302,12 @@ impl<'a> Proxy<'a> {
             _ => self.answers.certificate_path().display().to_string().into(),
         }
     }
+}
+
+/// Returns about a tenth of a device's rate, but enough for the connections of one browser.
+fn client_limit(rate: Option<f64>) -> u32 {
+    let Some(rate) = rate else { return 20 };
+    [100, 50, 20, 10].into_iter().find(|&limit| f64::from(limit) * 10.0 <= rate).unwrap_or(6)
 }
 
 /// Formats a `[[site]]` table.

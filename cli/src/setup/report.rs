@@ -41,6 +41,11 @@ impl Report {
         self.add("kept", what.to_string());
     }
 
+    /// Prints the result of a measurement.
+    pub(super) fn measured(&self, what: impl Display) {
+        self.add("note", what.to_string());
+    }
+
     pub(super) fn warn(&self, what: impl Display) {
         self.add("warning", what.to_string());
     }

@@ -1,4 +1,4 @@
-//! Starts the engines or the proxy, through systemd or else as a background process.
+//! Starts the engines, the proxy or a link, through systemd or else as a background process.
 
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use keycore_wire::DeviceName;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
@@ -16,6 +17,7 @@ use super::program::{command, has_systemd, query, run};
 use super::report::Report;
 use crate::error::CliError;
 
+pub(super) const ENGINE_CONFIGURATION: &str = "/etc/hsm-engine/engine.toml";
 pub(super) const PROXY_CONFIGURATION: &str = "/etc/hsm-proxy/hsm-proxy.toml";
 
 /// The initial and the maximum interval between probes of a starting service.
@@ -30,26 +32,50 @@ const MAX_LOG_TAIL: u64 = 256 * 1024;
 
 const LOGROTATE_DIRECTORY: &str = "/etc/logrotate.d";
 
-/// A service whose executable, unit and user all have the same name.
+/// A service whose executable and user have the same name.
 pub(super) struct Service<'a> {
     pub(super) program: PathBuf,
     pub(super) account: &'a Account,
-    pub(super) configuration: &'static Path,
+    pub(super) configuration: PathBuf,
+    /// The name of the unit and of the log: the user's, with `@INSTANCE` for a template unit.
+    name: String,
     unit: &'static str,
     needs_low_ports: bool,
 }
 
 impl<'a> Service<'a> {
     pub(super) fn engine(program: PathBuf, account: &'a Account) -> Self {
-        let configuration = Path::new("/etc/hsm-engine/engine.toml");
+        let configuration = ENGINE_CONFIGURATION.into();
         let unit = include_str!("../../../docs/systemd/hsm-engine.service");
-        Self { program, account, configuration, unit, needs_low_ports: false }
+        let name = account.name.to_owned();
+        Self { program, account, configuration, name, unit, needs_low_ports: false }
     }
 
     pub(super) fn proxy(program: PathBuf, account: &'a Account) -> Self {
-        let configuration = Path::new(PROXY_CONFIGURATION);
+        let configuration = PROXY_CONFIGURATION.into();
         let unit = include_str!("../../../docs/systemd/hsm-proxy.service");
-        Self { program, account, configuration, unit, needs_low_ports: true }
+        let name = account.name.to_owned();
+        Self { program, account, configuration, name, unit, needs_low_ports: true }
+    }
+
+    pub(super) fn device_link(
+        program: PathBuf,
+        account: &'a Account,
+        device: &DeviceName,
+        configuration: PathBuf,
+    ) -> Self {
+        let unit = include_str!("../../../docs/systemd/hsm-device-link@.service");
+        let name = format!("{}@{device}", account.name);
+        Self { program, account, configuration, name, unit, needs_low_ports: false }
+    }
+
+    /// Returns whether systemd, or else an earlier run of setup, has started the service.
+    pub(super) fn is_started(&self) -> bool {
+        if has_systemd() {
+            return is_active(&self.name);
+        }
+        // The process holds the lock on its log.
+        self.open_log().is_ok_and(|log| matches!(log.try_lock(), Err(TryLockError::WouldBlock)))
     }
 
     /// Starts the service unless it `is_running`, and waits until `probe` succeeds.
@@ -60,10 +86,9 @@ impl<'a> Service<'a> {
         report: &Report,
         probe: impl Fn() -> Result<T, E>,
     ) -> Result<T, CliError> {
-        let name = self.account.name;
+        let name = &self.name;
         let is_active = is_active(name);
         let is_running = is_running || is_active;
-        let mut process = None;
         if is_active {
             self.enable_unit(report)?;
         } else if !is_running && has_systemd() {
@@ -71,14 +96,40 @@ impl<'a> Service<'a> {
         } else if !has_systemd() {
             self.ensure_log_rotation(report)?;
         }
+        let ready = self.poll(!is_running && !has_systemd(), timeout, probe)?;
+        if is_running {
+            report.kept(format_args!("service {name} (already running)"));
+        } else {
+            report.created(format_args!("service {name} (started; log: {})", self.log_location()));
+        }
+        Ok(ready)
+    }
+
+    /// Waits until `probe` succeeds. After a timeout, the error shows the end of the log.
+    pub(super) fn wait_until<T, E: Display>(
+        &self,
+        timeout: Duration,
+        probe: impl Fn() -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        self.poll(false, timeout, probe)
+    }
+
+    fn poll<T, E: Display>(
+        &self,
+        needs_process: bool,
+        timeout: Duration,
+        probe: impl Fn() -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let name = &self.name;
         let deadline = Instant::now() + timeout;
         let mut interval = MIN_PROBE_INTERVAL;
-        let ready = loop {
-            if !is_running && !has_systemd() && process.is_none() {
+        let mut process = None;
+        loop {
+            if needs_process && process.is_none() {
                 process = self.start_process()?;
             }
             let reason = match probe() {
-                Ok(ready) => break ready,
+                Ok(ready) => return Ok(ready),
                 Err(reason) => reason,
             };
             if let Some(Ok(Some(status))) = process.as_mut().map(Child::try_wait) {
@@ -90,18 +141,12 @@ impl<'a> Service<'a> {
             }
             std::thread::sleep(interval);
             interval = MAX_PROBE_INTERVAL.min(2 * interval);
-        };
-        if is_running {
-            report.kept(format_args!("service {name} (already running)"));
-        } else {
-            report.created(format_args!("service {name} (started; log: {})", self.log_location()));
         }
-        Ok(ready)
     }
 
     /// Enables the unit, so that a manually started service also starts at boot.
     fn enable_unit(&self, report: &Report) -> Result<(), CliError> {
-        let name = self.account.name;
+        let name = &self.name;
         if query("systemctl", &["is-enabled", name]).is_none() {
             run(command("systemctl").args(["enable", name]), "fix that, and run hsm setup again")?;
             report.created(format_args!("autostart entry for {name}"));
@@ -110,10 +155,12 @@ impl<'a> Service<'a> {
     }
 
     fn start_unit(&self, report: &Report) -> Result<(), CliError> {
-        let unit = format!("{}.service", self.account.name);
+        let unit = format!("{}.service", self.name);
         let state = query("systemctl", &["show", "--property=LoadState", &unit]);
         if state.is_some_and(|state| state.ends_with("=not-found")) {
-            let path = Path::new("/etc/systemd/system").join(&unit);
+            // All instances share the file of their template.
+            let template = self.name.split_inclusive('@').next().unwrap_or_default();
+            let path = PathBuf::from(format!("/etc/systemd/system/{template}.service"));
             let text = with_program(self.unit, self.account.name, &self.program);
             files::ensure(&path, files::PUBLIC, report, || Ok(text))?;
         }
@@ -131,7 +178,6 @@ impl<'a> Service<'a> {
     /// process from an earlier run, which has inherited the lock on the log, is still starting or
     /// exiting.
     fn start_process(&self) -> Result<Option<Child>, CliError> {
-        let name = self.account.name;
         let path = PathBuf::from(self.log_location());
         let log = self.open_log()?;
         if matches!(log.try_lock(), Err(TryLockError::WouldBlock)) {
@@ -145,14 +191,13 @@ impl<'a> Service<'a> {
             let _ = setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files });
         }
         let mut start = command("setsid");
-        start.args(["setpriv", "--reuid", name, "--regid", name]);
-        start.args(["--init-groups", "--no-new-privs"]);
+        start.args(self.account.setpriv_arguments());
         if self.needs_low_ports
             && capability_is_in_bounding_set(CapabilitySet::NET_BIND_SERVICE) == Ok(true)
         {
             start.args(["--inh-caps=+net_bind_service", "--ambient-caps=+net_bind_service"]);
         }
-        start.arg(&self.program).args(["run", "--config"]).arg(self.configuration);
+        start.arg(&self.program).args(["run", "--config"]).arg(&self.configuration);
         start.stdout(log.try_clone().map_err(files::unwritable(&path))?).stderr(log);
         start.spawn().map(Some).map_err(|error| {
             CliError::setup(
@@ -169,7 +214,7 @@ impl<'a> Service<'a> {
         if query("logrotate", &["--version"]).is_none() {
             report.warn(format_args!("{log} grows without limit until logrotate is installed"));
         }
-        let path = Path::new(LOGROTATE_DIRECTORY).join(format!("{}-setup", self.account.name));
+        let path = Path::new(LOGROTATE_DIRECTORY).join(format!("{}-setup", self.name));
         files::ensure(&path, files::PUBLIC, report, || {
             let rules = "su root root\nsize 10M\nrotate 5\ncopytruncate\ncompress\nmissingok";
             Ok(format!("{log} {{\n    {}\n}}\n", rules.replace('\n', "\n    ")))
@@ -190,14 +235,14 @@ impl<'a> Service<'a> {
     }
 
     pub(super) fn log_location(&self) -> String {
-        let name = self.account.name;
+        let name = &self.name;
         if has_systemd() { format!("journalctl -u {name}") } else { format!("/var/log/{name}.log") }
     }
 
     /// Returns the end of the service's log.
     pub(super) fn recent_log(&self) -> Option<String> {
         if has_systemd() {
-            query("journalctl", &["--unit", self.account.name, "--output=cat", "--lines=1000"])
+            query("journalctl", &["--unit", &self.name, "--output=cat", "--lines=1000"])
         } else {
             self.log_tail()
         }

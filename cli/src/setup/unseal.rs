@@ -1,0 +1,177 @@
+//! `hsm setup --unseal`: keeps the unseal secret off the disk. See `docs/auto-unseal.md`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use keycore_client::blocking::Client;
+use keycore_client::{Endpoint, sockets_in};
+use keycore_wire::{ClusterId, ClusterState, InitializeBy, Secret, UnsealMethod};
+
+use super::files;
+use super::link::{Link, messages};
+use super::program::{command, output_with_input, run, systemd_version};
+use super::recovery::Recovery;
+use super::report::Report;
+use crate::error::CliError;
+
+/// The unseal secret, encrypted by `systemd-creds`.
+const CREDENTIAL: &str = "/etc/hsm-engine/unseal.cred";
+const DROP_IN: &str = "/etc/systemd/system/hsm-engine.service.d/unseal-tpm.conf";
+
+/// The first version with `systemd-creds`.
+const MIN_SYSTEMD_VERSION: u32 = 250;
+
+/// systemd's own override for the TPM's path or driver.
+const TPM_VARIABLE: &str = "SYSTEMD_TPM2_DEVICE";
+
+const SECRET_FILE: &str = "hsm-unseal.secret";
+
+/// The device gets the first two of five shares, which suffice, and three custodians the others.
+const THRESHOLD: u8 = 2;
+const SHARE_COUNT: u8 = 5;
+const SHARE_FILES: [&str; 3] = ["hsm-unseal-3.share", "hsm-unseal-4.share", "hsm-unseal-5.share"];
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum AutoUnseal {
+    /// systemd decrypts the secret with the TPM, as long as the Secure Boot state is the same
+    Tpm,
+    /// The device of --device decrypts two shares; any two of three custodians can replace it
+    Device,
+}
+
+impl AutoUnseal {
+    /// Checks that a new cluster can use this method, without changing anything.
+    pub(super) fn check(self, recovery_dir: Option<&Path>) -> Result<(), CliError> {
+        match self {
+            Self::Tpm if systemd_version().is_none_or(|version| version < MIN_SYSTEMD_VERSION) => {
+                Err(CliError::setup(
+                    CliError::USAGE,
+                    format!("--unseal tpm requires systemd {MIN_SYSTEMD_VERSION} or later"),
+                    "use --device tpm --unseal device instead",
+                ))
+            }
+            Self::Tpm if has_tpm_credential() => Ok(()),
+            Self::Tpm => Recovery::reserve(recovery_dir, &[SECRET_FILE]).map(drop),
+            Self::Device => Recovery::reserve(recovery_dir, &SHARE_FILES).map(drop),
+        }
+    }
+}
+
+/// Returns whether setup has encrypted the unseal secret with the TPM.
+pub(super) fn has_tpm_credential() -> bool {
+    files::exists(Path::new(CREDENTIAL))
+}
+
+/// Returns whether setup has told systemd to load that credential.
+pub(super) fn has_tpm_drop_in() -> bool {
+    files::exists(Path::new(DROP_IN))
+}
+
+/// Creates an unseal secret that only this machine's TPM can decrypt, and has systemd pass it to
+/// the engines.
+pub(super) fn ensure_tpm_credential(
+    recovery_dir: Option<&Path>,
+    report: &Report,
+) -> Result<(), CliError> {
+    files::ensure(Path::new(CREDENTIAL), files::PRIVATE, report, || {
+        let recovery = Recovery::reserve(recovery_dir, &[SECRET_FILE])?;
+        let secret = files::random_secret()?;
+        let encrypt = ["encrypt", "--with-key=tpm2", "--tpm2-pcrs=7"];
+        let (credential, warnings) = systemd_creds(&encrypt, secret.as_bytes())?;
+        systemd_creds(&["decrypt"], &credential)?;
+        // For example, that the firmware has measured nothing into PCR 7.
+        warnings.lines().for_each(|line| report.warn(format_args!("systemd-creds: {line}")));
+        let purpose = "You need this unseal secret if the TPM or the Secure Boot state changes";
+        recovery.deliver(&[secret.trim_end().as_bytes()], purpose, report)?;
+        Ok(credential)
+    })?;
+    files::ensure(Path::new(DROP_IN), files::PUBLIC, report, || {
+        Ok(format!("[Service]\nLoadCredential=\nLoadCredentialEncrypted=unseal:{CREDENTIAL}\n"))
+    })?;
+    run(command("systemctl").arg("daemon-reload"), "fix that, and run hsm setup again").map(drop)
+}
+
+/// Pipes `input` through `systemd-creds`, and returns its output and its warnings.
+fn systemd_creds(
+    arguments: &[&str],
+    input: &[u8],
+) -> Result<(zeroize::Zeroizing<Vec<u8>>, String), CliError> {
+    let mut creds = command("systemd-creds");
+    creds.args(arguments).args(["--name=unseal", "-", "-"]);
+    creds.envs(std::env::var_os(TPM_VARIABLE).map(|value| (TPM_VARIABLE, value)));
+    let output = output_with_input(&mut creds, input)?;
+    let messages = messages(&output);
+    if output.status.success() {
+        return Ok((output.stdout.into(), messages));
+    }
+    Err(CliError::setup(
+        CliError::REFUSED,
+        format!("systemd-creds {} failed:\n{messages}", arguments[0]),
+        "it needs a TPM 2.0 and the TSS libraries (Debian: tpm2-tools); see docs/auto-unseal.md",
+    ))
+}
+
+/// Creates the cluster key with shares for the device and for three custodians.
+pub(super) fn initialize(
+    engine: &mut Client,
+    link: &Link,
+    recovery_dir: Option<&Path>,
+    report: &Report,
+) -> Result<(), CliError> {
+    // The shares can't be requested again, so try everything that may fail beforehand.
+    let recovery = Recovery::reserve(recovery_dir, &SHARE_FILES)?;
+    link.wrap_unseal(ClusterId([0; 16]), None, &[Secret::new(b"trial".to_vec())])?;
+
+    let method = UnsealMethod::Custodians { needed: THRESHOLD, of: SHARE_COUNT };
+    let created = engine.call(&InitializeBy { method })?;
+    report.created("the cluster key");
+    let (Some(cluster), Some((for_device, for_custodians))) =
+        (created.status.cluster, created.shares.split_at_checked(THRESHOLD.into()))
+    else {
+        return Err(not_wrapped(link));
+    };
+    let shares: Vec<_> = for_custodians.iter().map(Secret::expose).collect();
+    let purpose =
+        "Give each share to another person: any two unseal the engines without the device";
+    recovery.deliver(&shares, purpose, report)?;
+    // Last, because later runs conclude from this file that the custodians have their shares.
+    link.save_unseal_file(&link.wrap_unseal(cluster, None, for_device)?)?;
+    report.created(link.unseal_file().display());
+    Ok(())
+}
+
+/// Waits until the links have unsealed all replicas.
+pub(super) fn await_unsealed(
+    links: &[Link],
+    sockets: &Path,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    let Some(link) = links.iter().find(|link| files::exists(&link.unseal_file())) else {
+        return links.first().map_or(Ok(()), |link| Err(not_wrapped(link)));
+    };
+    link.service().wait_until(timeout, || {
+        for socket in sockets_in(sockets).unwrap_or_default() {
+            let engine = Client::connect(&[Endpoint::Unix(socket.clone())], timeout);
+            if engine.is_ok_and(|engine| engine.hello().state == ClusterState::Sealed) {
+                return Err(format!(
+                    "{} is still sealed; without the device, custodians can run hsm cluster unseal",
+                    socket.display()
+                ));
+            }
+        }
+        Ok(())
+    })
+}
+
+fn not_wrapped(link: &Link) -> CliError {
+    CliError::setup(
+        CliError::REFUSED,
+        format!("the device can't unseal the engines: {} is missing", link.unseal_file().display()),
+        format!(
+            "run hsm device wrap-unseal {} with the custodians' shares, then hsm setup again. If \
+             nobody has them, see \"Lost shares\" in docs/auto-unseal.md",
+            link.name
+        ),
+    )
+}
