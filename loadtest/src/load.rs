@@ -193,7 +193,7 @@ async fn run_client(shared: &Shared, tally: &RefCell<Tally>) {
                 shared.handshakes.fetch_add(1, Ordering::Relaxed);
             }
             Err(failure) => {
-                tally.failed(&failure, now);
+                tally.failed(&failure, now.saturating_duration_since(started), now);
                 shared.failed.fetch_add(1, Ordering::Relaxed);
             }
         }

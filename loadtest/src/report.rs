@@ -48,6 +48,8 @@ pub struct Report {
     pub examples: BTreeMap<String, String>,
     /// Time from connecting (in an open loop, from the scheduled start) to the client's Finished.
     pub latency_ms: Latency,
+    /// The longest time until a handshake failed, in milliseconds; zero if none did.
+    pub slowest_failure_ms: f64,
     /// The results of each second.
     pub timeline: Vec<SecondReport>,
 }
@@ -112,6 +114,7 @@ impl Report {
                 .map(|(name, failures)| (name.clone(), failures.example.clone()))
                 .collect(),
             latency_ms: Latency::new(tally),
+            slowest_failure_ms: millis(tally.slowest_failure),
             timeline: tally
                 .seconds
                 .iter()

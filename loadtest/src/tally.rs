@@ -15,6 +15,8 @@ pub struct Tally {
     /// Latencies of successful handshakes in microseconds, up to the client's Finished.
     pub(crate) latency: Histogram<u64>,
     pub(crate) failures: BTreeMap<String, FailureCount>,
+    /// The longest time until a handshake failed.
+    pub(crate) slowest_failure: Duration,
     pub(crate) seconds: Vec<SecondTally>,
     pub(crate) negotiated: Option<Negotiated>,
     pub(crate) in_flight: u64,
@@ -44,6 +46,7 @@ impl Tally {
             started,
             latency: new_histogram(),
             failures: BTreeMap::new(),
+            slowest_failure: Duration::ZERO,
             seconds: Vec::new(),
             negotiated: None,
             in_flight: 0,
@@ -58,7 +61,8 @@ impl Tally {
         second.max_latency = second.max_latency.max(latency);
     }
 
-    pub(crate) fn failed(&mut self, failure: &Failure, now: Instant) {
+    pub(crate) fn failed(&mut self, failure: &Failure, latency: Duration, now: Instant) {
+        self.slowest_failure = self.slowest_failure.max(latency);
         let entry = self.failures.entry(failure.category()).or_default();
         if entry.count == 0 {
             entry.example = failure.to_string();
@@ -87,6 +91,7 @@ impl Tally {
             }
             entry.count += failures.count;
         }
+        self.slowest_failure = self.slowest_failure.max(other.slowest_failure);
         self.seconds.resize(self.seconds.len().max(other.seconds.len()), SecondTally::default());
         for (second_tally, other_tally) in self.seconds.iter_mut().zip(other.seconds) {
             second_tally.handshakes += other_tally.handshakes;
@@ -158,12 +163,14 @@ mod tests {
                 Duration::from_millis(10 * thread),
                 started + Duration::from_millis(1500),
             );
-            tally.failed(&Failure::Timeout, started + Duration::from_millis(500 * thread));
+            let now = started + Duration::from_millis(500 * thread);
+            tally.failed(&Failure::Timeout, Duration::from_millis(300 / thread), now);
             all.merge(tally);
         }
         assert_eq!(all.handshakes(), 2);
         assert_eq!(all.failed_count(), 2);
         assert_eq!(all.failed_by("timeout"), 2);
+        assert_eq!(all.slowest_failure, Duration::from_millis(300));
         let by_second: Vec<_> =
             all.seconds.iter().map(|second| (second.handshakes, second.failed)).collect();
         assert_eq!(by_second, [(0, 1), (2, 1)]);
