@@ -9,6 +9,7 @@ mod bench_clients;
 mod certificates;
 mod client;
 mod cores;
+mod device;
 mod engine;
 mod engine_process;
 mod files;
@@ -148,7 +149,10 @@ enum Benchmark {
     /// Encryptions and decryptions by hsm-kms, compared with OpenBao's Transit; and XKS at 1,800
     /// requests per second while one engine is frozen and another killed.
     Kms,
-    /// Everything except files, http3, instructions, routes, machines and kms.
+    /// Handshakes with a key in a PKCS#11 token that is fast, slow, restarting or hanging, compared
+    /// with nginx on the same token.
+    Device,
+    /// Everything except files, http3, instructions, routes, machines, kms and device.
     All,
 }
 
@@ -176,6 +180,7 @@ impl Benchmark {
             | Self::Idle
             | Self::Machines
             | Self::Kms
+            | Self::Device
             | Self::Routes
             | Self::Instructions => Vec::new(),
         }
@@ -196,6 +201,14 @@ impl Benchmark {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"]
             }
             Self::Kms => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-kms", "hsm-bench-clients"],
+            Self::Device => &[
+                "hsm-proxy",
+                "hsm-engine",
+                "hsm-device-link",
+                "hsm-cli",
+                "hsm-loadtest",
+                "hsm-bench-clients",
+            ],
             Self::Machines => &[
                 "hsm-proxy",
                 "hsm-engine",
@@ -259,7 +272,7 @@ impl Bench {
         if self.benchmark == Benchmark::Machines {
             tools::require_host_tools()?;
         }
-        if matches!(self.benchmark, Benchmark::Pkcs11 | Benchmark::All) {
+        if matches!(self.benchmark, Benchmark::Pkcs11 | Benchmark::Device | Benchmark::All) {
             tools::require_program("softhsm2-util", "softhsm2")?;
         }
         let workspace = Workspace::find()?;
@@ -297,6 +310,7 @@ impl Bench {
                 machines::run(self, self.keys.unwrap_or(100_000), &programs, root)
             }
             Benchmark::Kms => kms::run(self, &programs, &workspace, &cores),
+            Benchmark::Device => device::run(self, &programs, root, &cores),
             Benchmark::All => {
                 self.compare(root, &programs, &cores)?;
                 engine()?;

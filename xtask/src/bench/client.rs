@@ -248,12 +248,17 @@ pub(crate) struct Load {
 
 impl Load {
     /// Waits until the load has finished.
-    pub(crate) fn finish(mut self, peer: &Peer) -> Result<LoadResult, Error> {
+    pub(crate) fn finish(self, peer: &Peer) -> Result<LoadResult, Error> {
+        handshakes(peer, &self.output()?)
+    }
+
+    /// Waits until the load has finished, and returns its report even if handshakes have failed.
+    pub(crate) fn output(mut self) -> Result<String, Error> {
         let child = self
             .child
             .take()
             .ok_or_else(|| Error::LoadReport("the load has already finished".to_owned()))?;
-        handshakes(peer, &String::from_utf8_lossy(&child.wait_with_output()?.stdout))
+        Ok(String::from_utf8_lossy(&child.wait_with_output()?.stdout).into_owned())
     }
 }
 

@@ -94,6 +94,11 @@ pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
     Ok(total)
 }
 
+/// Returns the descendants of a process.
+pub(crate) fn descendants(root: Pid) -> Result<Vec<Pid>, Error> {
+    Ok(process_tree(root.as_raw_pid())?.into_iter().skip(1).filter_map(Pid::from_raw).collect())
+}
+
 /// Resident memory of a process and all its descendants.
 pub(crate) fn total_resident_kib(root: Pid) -> Result<u64, Error> {
     let processes = process_tree(root.as_raw_pid())?.into_iter().filter_map(Pid::from_raw);

@@ -1,5 +1,6 @@
 //! The servers that are compared, and how each is started and configured.
 
+mod device;
 mod haproxy;
 mod in_process;
 mod nginx;
@@ -22,6 +23,7 @@ use super::upstream::Upstream;
 use crate::error::Error;
 use crate::process::Server;
 
+pub(crate) use device::BenchToken;
 pub(crate) use ours::Cluster;
 pub(crate) use token::{PIN, Token};
 
@@ -97,6 +99,7 @@ impl<'a> Testbed<'a> {
             valgrind: None,
             files: None,
             routes: "",
+            nginx_workers: 1,
         }
     }
 }
@@ -120,6 +123,7 @@ pub(crate) struct Settings<'a> {
     pub(crate) files: Option<&'a Path>,
     /// The `[[route]]` tables of this proxy.
     pub(crate) routes: &'a str,
+    pub(crate) nginx_workers: u16,
 }
 
 impl Peer {
@@ -158,6 +162,16 @@ impl Peer {
     /// hsm-proxy and its engines.
     pub(crate) fn ours(settings: &Settings<'_>) -> Result<Self, Error> {
         ours::start(settings)
+    }
+
+    /// hsm-proxy with its P-256 key in a device, and the RSA key in the engines. With two tokens,
+    /// each replica has its own, as on two machines.
+    pub(crate) fn ours_with(
+        tokens: &[BenchToken],
+        sessions: u16,
+        settings: &Settings<'_>,
+    ) -> Result<Self, Error> {
+        device::start(settings, tokens, sessions)
     }
 
     /// nginx with its keys in files.

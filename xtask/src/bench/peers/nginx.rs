@@ -5,7 +5,7 @@ use std::process::Command;
 
 use hsm_hosts::address;
 
-use super::token::{PIN, Token};
+use super::token::Token;
 use super::{Kind, Peer, Program, Settings, create_directory, write};
 use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
@@ -33,7 +33,7 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Token(kind, _) => (*kind, "nginx-library"),
     };
     let address = address::reserve()?;
-    let directory = create_directory(settings, name)?;
+    let directory = create_directory(settings, &format!("{name}-{}", settings.nginx_workers))?;
     let config = directory.join("nginx.conf");
     // If root starts nginx, its workers run as nobody, who can't read the scratch directory.
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
@@ -44,7 +44,7 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
     let (connections, keepalive) =
         if settings.many_idle_connections { (19_000, "keepalive_timeout 1h;") } else { (4096, "") };
     let mut text = format!(
-        "daemon off; worker_processes 1; {user} {environment} pid nginx.pid; error_log stderr \
+        "daemon off; worker_processes {workers}; {user} {environment} pid nginx.pid; error_log stderr \
          error;\n\
          events {{ worker_connections {connections}; }}\n\
          http {{\n  access_log access.log combined; {keepalive}\n\
@@ -52,6 +52,7 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
          uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
          keepalive_requests 1000000000;\n\
          upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
+        workers = settings.nginx_workers,
         upstream = settings.upstream.address(),
     );
     let location = match settings.files {
@@ -102,8 +103,8 @@ impl Keys {
     fn key(&self, file: &Path) -> String {
         match self {
             Self::Files => file.display().to_string(),
-            Self::Token(..) => format!(
-                "\"engine:pkcs11:pkcs11:token=bench;object={};type=private?pin-value={PIN}\"",
+            Self::Token(_, Token { label, pin, .. }) => format!(
+                "\"engine:pkcs11:pkcs11:token={label};object={};type=private?pin-value={pin}\"",
                 Site::P256.label()
             ),
         }

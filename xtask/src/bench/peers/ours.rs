@@ -26,7 +26,16 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     let directory = create_directory(settings, "ours")?;
     let cluster = Cluster::from_settings(settings);
     let engines = cluster.start(settings, "tls-server")?;
+    start_proxy(settings, &directory, &cluster, vec![engines])
+}
 
+/// Starts the proxy in front of `cluster`, whose running `programs` become part of the server.
+pub(super) fn start_proxy(
+    settings: &Settings<'_>,
+    directory: &Path,
+    cluster: &Cluster,
+    mut programs: Vec<Program>,
+) -> Result<Peer, Error> {
     let address = address::reserve()?;
     let config = directory.join("hsm-proxy.toml");
     let mut text = format!(
@@ -59,8 +68,8 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     command.args(["run", "--config"]).arg(&config);
     let proxy = Program::start("hsm-proxy", command, settings, &directory.join("proxy.log"))?;
     let ca = settings.certificates.ca.clone();
-    Peer { kind: Kind::Ours, version, programs: vec![proxy, engines], address, ca }
-        .wait_until_ready()
+    programs.insert(0, proxy);
+    Peer { kind: Kind::Ours, version, programs, address, ca }.wait_until_ready()
 }
 
 /// Number of replicas: two, or one if instructions are counted, because hedged requests and the
@@ -110,9 +119,21 @@ impl Cluster {
 
     /// Starts its engines, and imports the keys of the certificates with this usage.
     pub(super) fn start(&self, settings: &Settings<'_>, usage: &str) -> Result<Program, Error> {
-        let mut engines = self.start_engines(settings)?;
+        let engines = self.start_without_keys(settings, "")?;
+        Site::ALL.into_iter().try_for_each(|site| self.import(settings, site, usage))?;
+        Ok(engines)
+    }
+
+    /// Starts its engines with `tables` at the end of their configuration, and creates the users.
+    pub(super) fn start_without_keys(
+        &self,
+        settings: &Settings<'_>,
+        tables: &str,
+    ) -> Result<Program, Error> {
+        let mut engines = self.start_engines(settings, tables)?;
         engines::await_ready(&self.directory, &mut engines.server, replica_count(settings))?;
-        self.provision(settings, usage)?;
+        let password = self.password().display().to_string();
+        engines::initialize(&self.directory, &self.programs, &password)?;
         Ok(engines)
     }
 
@@ -136,20 +157,18 @@ impl Cluster {
         Ok(self.directory.hsm(&self.programs, &admin.create(user))?)
     }
 
-    /// Runs `hsm` as a crypto user.
+    /// Runs `hsm` as a user.
     pub(crate) fn as_user(&self, user: &str, arguments: &[&str]) -> Result<(), Error> {
         let password = self.password().display().to_string();
         Ok(self.directory.hsm(&self.programs, &User::new(user, &password).run(arguments))?)
     }
 
-    fn start_engines(&self, settings: &Settings<'_>) -> Result<Program, Error> {
+    fn start_engines(&self, settings: &Settings<'_>, tables: &str) -> Result<Program, Error> {
         let directory = &self.directory;
         let under_valgrind = settings.valgrind.is_some();
         // valgrind makes system calls that the engine's sandbox forbids.
-        directory.prepare(
-            UNSEAL_KEY,
-            if under_valgrind { "replicas = 1\nsandbox = \"off\"" } else { "" },
-        )?;
+        let keys = if under_valgrind { "replicas = 1\nsandbox = \"off\"\n" } else { "" };
+        directory.prepare(UNSEAL_KEY, &format!("{keys}{tables}"))?;
         directory.write_secret("password", PASSWORD)?;
         let program = self.programs.join("hsm-engine");
         let mut command = program_command(settings, &program, &directory.path("engine.callgrind"));
@@ -168,16 +187,17 @@ impl Cluster {
         Ok(Program { name: "hsm-engine", server })
     }
 
-    fn provision(&self, settings: &Settings<'_>, usage: &str) -> Result<(), Error> {
-        let password = self.password().display().to_string();
-        engines::initialize(&self.directory, &self.programs, &password)?;
-        for site in Site::ALL {
-            let key = settings.certificates.for_site(site).key.display().to_string();
-            self.as_user(
-                "web",
-                &["key", "import", "--label", site.label(), "--usage", usage, "--file", &key],
-            )?;
-        }
-        Ok(())
+    /// Imports the key of a site's certificate.
+    pub(super) fn import(
+        &self,
+        settings: &Settings<'_>,
+        site: Site,
+        usage: &str,
+    ) -> Result<(), Error> {
+        let key = settings.certificates.for_site(site).key.display().to_string();
+        self.as_user(
+            "web",
+            &["key", "import", "--label", site.label(), "--usage", usage, "--file", &key],
+        )
     }
 }

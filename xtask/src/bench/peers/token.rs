@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::device;
 use hsm_hosts::tool::find;
 use rustix::process::Pid;
 
 use super::ours::Cluster;
-use super::{Program, Settings, create_directory, write};
+use super::{BenchToken, Program, Settings, create_directory, write};
 use crate::bench::scenario::Site;
 use crate::error::Error;
 use crate::process::output_of;
@@ -34,7 +35,9 @@ pub(crate) struct Token {
     /// The library's file.
     pub(crate) library: PathBuf,
     /// Environment variables that point to its configuration.
-    environment: Vec<(&'static str, PathBuf)>,
+    environment: Vec<(String, PathBuf)>,
+    pub(super) label: &'static str,
+    pub(super) pin: &'static str,
     /// The token's engines.
     pub(super) engines: Option<Program>,
 }
@@ -58,7 +61,9 @@ impl Token {
         let library = settings.programs.join("libhsm_pkcs11.so");
         let mut token = Self {
             library,
-            environment: vec![("HSM_PKCS11_CONFIG", config)],
+            environment: vec![("HSM_PKCS11_CONFIG".to_owned(), config)],
+            label: "bench",
+            pin: PIN,
             engines: Some(engines),
         };
         token.configure_openssl(&directory)?;
@@ -90,10 +95,24 @@ impl Token {
             let import = ["--import", &key, "--token", "bench", "--pin", PIN];
             util(&[&import[..], &["--label", site.label(), "--id", id]].concat())?;
         }
-        let mut token =
-            Self { library, environment: vec![("SOFTHSM2_CONF", config)], engines: None };
+        let environment = vec![("SOFTHSM2_CONF".to_owned(), config)];
+        let mut token = Self { library, environment, label: "bench", pin: PIN, engines: None };
         token.configure_openssl(&directory)?;
         Ok(Some(token))
+    }
+
+    /// The test token, which can delay, hang and restart.
+    pub(crate) fn test_token(token: &BenchToken) -> Result<Self, Error> {
+        let variables = token.device.env().into_iter();
+        let mut result = Self {
+            library: token.device.module().to_owned(),
+            environment: variables.map(|(name, value)| (name, value.into())).collect(),
+            label: device::TOKEN,
+            pin: device::PIN,
+            engines: None,
+        };
+        result.configure_openssl(&token.device.path(""))?;
+        Ok(result)
     }
 
     /// Sets the variables with which the library and OpenSSL's engine find the token.
@@ -102,8 +121,8 @@ impl Token {
     }
 
     /// The names of the variables, for programs that clear their environment.
-    pub(super) fn variables(&self) -> impl Iterator<Item = &'static str> {
-        self.environment.iter().map(|(name, _)| *name)
+    pub(super) fn variables(&self) -> impl Iterator<Item = &str> {
+        self.environment.iter().map(|(name, _)| name.as_str())
     }
 
     /// The process id of the engines' supervisor.
@@ -129,7 +148,7 @@ impl Token {
                 self.library.display()
             ),
         )?;
-        self.environment.push(("OPENSSL_CONF", config));
+        self.environment.push(("OPENSSL_CONF".to_owned(), config));
         Ok(())
     }
 }
