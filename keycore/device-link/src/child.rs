@@ -23,10 +23,6 @@ use crate::pkcs11::Token;
 use crate::protocol::{Call, DeviceInfo, FromChild, Reply, Settings};
 use crate::uri::DeviceUri;
 
-/// How long running calls may take before the library is finalized anyway. The parent kills the
-/// process after twice this time.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// C libraries expect the default stack of a POSIX thread, which is larger than Rust's.
 const STACK_SIZE: usize = 8 << 20;
 
@@ -116,7 +112,8 @@ fn serve(backend: &mut dyn Backend, settings: &Settings, parent: &Arc<Parent>) -
         }
     }
     drop(running);
-    let _ = all_closed.recv_timeout(DRAIN_TIMEOUT);
+    // The library is finalized even if a call hangs, so that the device releases the sessions.
+    let _ = all_closed.recv_timeout(settings.exit_timeout / 2);
     Ok(())
 }
 

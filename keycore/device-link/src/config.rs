@@ -18,6 +18,8 @@ use crate::uri::{DeviceUri, UriError};
 /// The variable that tells tpm2-pkcs11 how to reach the TPM.
 const TPM_INTERFACE: &str = "TPM2_PKCS11_TCTI";
 
+const MIN_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The settings of one device. `device.sample.toml` describes them.
 #[derive(Clone)]
 pub(crate) struct Config {
@@ -99,6 +101,7 @@ impl Config {
                 pin_records: PinRecords::new(&state_dir, &name),
                 sessions: file.sessions,
                 session_retry_interval: file.probe_interval,
+                exit_timeout: (file.call_timeout / 2).max(MIN_EXIT_TIMEOUT),
                 creates_token: false,
             },
             unseal_file: file.unseal_file.map_or_else(|| path.with_extension("unseal"), resolve),

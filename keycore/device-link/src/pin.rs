@@ -72,8 +72,9 @@ impl PinRecords {
         for path in [&self.token, &self.keys].into_iter().filter(|path| path.exists()) {
             let mut reset = || {
                 let file = open_locked(path)?;
-                had_failed |= !Record::read(&file).is_ok_and(|record| record.failed.is_empty());
-                Record::new()?.write(&file)
+                let record = Record::read(&file);
+                had_failed |= !record.as_ref().is_ok_and(|record| record.failed.is_empty());
+                Record { failed: Vec::new(), ..record.or_else(|_| Record::new())? }.write(&file)
             };
             reset().map_err(|error| PinError::Record(path.clone(), error))?;
         }

@@ -23,6 +23,8 @@ pub(crate) struct Settings {
     pub(crate) sessions: u16,
     /// How often to try again to open the sessions that the device refused.
     pub(crate) session_retry_interval: Duration,
+    /// How long the child may take to finish its calls and finalize the library, before it is killed.
+    pub(crate) exit_timeout: Duration,
     /// Whether to create the token if it does not exist.
     pub(crate) creates_token: bool,
 }

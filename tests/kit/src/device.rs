@@ -158,7 +158,10 @@ impl TestDevice {
 
     /// Runs a command of tpm2-tools.
     pub fn tpm2(&self, arguments: &[&str]) -> CommandOutput {
-        run(self.command(&tool::require("tpm2")).env("TPM2TOOLS_TCTI", TPM_INTERFACE).args(arguments))
+        run(self
+            .command(&tool::require("tpm2"))
+            .env("TPM2TOOLS_TCTI", TPM_INTERFACE)
+            .args(arguments))
     }
 
     /// Switches the device off, which ends all sessions. Plain SoftHSM is not affected.
@@ -234,10 +237,16 @@ impl TestDevice {
                 let manager = "--session --allow-root --tcti swtpm:path=tpm.sock";
                 let servers = vec![
                     self.start_server("swtpm", tpm, Some("tpm.sock")),
-                    self.start_server("dbus-daemon", "--nofork --config-file bus.conf", Some("bus.sock")),
+                    self.start_server(
+                        "dbus-daemon",
+                        "--nofork --config-file bus.conf",
+                        Some("bus.sock"),
+                    ),
                     self.start_server("tpm2-abrmd", manager, None),
                 ];
-                wait::eventually("the TPM answers", || self.tpm2(&["getrandom", "1"]).code == Some(0));
+                wait::eventually("the TPM answers", || {
+                    self.tpm2(&["getrandom", "1"]).code == Some(0)
+                });
                 servers
             }
             Kind::P11Kit => {
@@ -257,7 +266,8 @@ impl TestDevice {
         let log = File::create(self.path(&format!("{name}.log"))).expect("a writable directory");
         let mut command = self.command(&tool::require(name));
         command.args(arguments.split_whitespace()).process_group(0);
-        let server = Server(Program::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log)));
+        let server =
+            Server(Program::start(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log)));
         if let Some(socket) = socket {
             address::await_socket(name, &socket);
         }

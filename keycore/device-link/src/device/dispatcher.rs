@@ -28,7 +28,7 @@ const MAX_ATTEMPTS: u8 = 2;
 /// it stays within the protocol's `MANAGEMENT_TIMEOUT`.
 const MANAGEMENT_WAIT: Duration = Duration::from_secs(50);
 
-/// An allowance for stopping a child, and for the timer's resolution.
+/// An allowance for the timer's resolution, and for a busy machine.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 
 /// The restarts that one missing or wrong key may cause in [`KEY_RESTART_PERIOD`]. If they don't

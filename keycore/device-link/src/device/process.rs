@@ -60,24 +60,25 @@ impl Process {
     }
 
     /// Waits for the process to exit, and kills it at `deadline`. Returns its status unless it had
-    /// to be killed.
-    pub(super) fn reap(mut self, deadline: Instant) -> Option<ExitStatus> {
-        let status = self.wait_until(deadline);
+    /// to be killed. `meanwhile` is called repeatedly.
+    pub(super) fn reap(mut self, deadline: Instant, meanwhile: impl Fn()) -> Option<ExitStatus> {
+        let status = self.wait_until(deadline, &meanwhile);
         if status.is_none() {
             let _ = self.child.kill();
-            if self.wait_until(Instant::now() + KILL_TIMEOUT).is_none() {
+            if self.wait_until(Instant::now() + KILL_TIMEOUT, &meanwhile).is_none() {
                 thread::spawn(move || self.child.wait());
             }
         }
         status
     }
 
-    fn wait_until(&mut self, deadline: Instant) -> Option<ExitStatus> {
+    fn wait_until(&mut self, deadline: Instant, meanwhile: &impl Fn()) -> Option<ExitStatus> {
         loop {
             match self.child.try_wait() {
                 Ok(None) if Instant::now() < deadline => thread::sleep(Duration::from_millis(2)),
                 other => return other.ok().flatten(),
             }
+            meanwhile();
         }
     }
 }

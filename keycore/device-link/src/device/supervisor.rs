@@ -19,9 +19,6 @@ use crate::protocol::FromChild;
 /// The resolution of all deadlines.
 const TICK: Duration = Duration::from_millis(50);
 
-/// How long a child may take to finish its calls and finalize the library.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 const MIN_BACKOFF: Duration = Duration::from_millis(25);
@@ -83,7 +80,7 @@ impl Supervisor<'_> {
         };
         let record_stamp = self.record_stamp();
         process.sender.close();
-        let status = process.reap(Instant::now() + EXIT_TIMEOUT);
+        let status = self.reap(process, Instant::now() + self.config.child.exit_timeout);
         let fault = fault.unwrap_or_else(|| Fault::Device(exit_reason(status)));
         self.report_failure(&fault);
         if matches!(fault, Fault::Login(_)) {
@@ -159,11 +156,11 @@ impl Supervisor<'_> {
         let interim = reason.clone().unwrap_or_else(|| exit_reason(None));
         self.shared.update(|dispatcher, now| dispatcher.replace_child(interim, now));
         process.sender.close();
-        let deadline = Instant::now() + EXIT_TIMEOUT;
+        let deadline = Instant::now() + self.config.child.exit_timeout;
         while Instant::now() < deadline && self.receive(&mut process).is_ok() {
             self.shared.update(Dispatcher::tick);
         }
-        let status = process.reap(deadline);
+        let status = self.reap(process, deadline);
         let reason = reason.unwrap_or_else(|| exit_reason(status));
         if !self.shared.is_stopping() && self.log.admit().is_some() {
             tracing::warn!("restarting the library: {reason}");
@@ -183,6 +180,10 @@ impl Supervisor<'_> {
             next = process.receiver.buffered()?;
         }
         Ok(())
+    }
+
+    fn reap(&self, process: Process, deadline: Instant) -> Option<ExitStatus> {
+        process.reap(deadline, || self.shared.update(Dispatcher::tick))
     }
 
     fn report_failure(&mut self, fault: &Fault) {

@@ -55,3 +55,30 @@ pub(super) fn sign(
 fn sha256_hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest(&SHA256, bytes).as_ref())
 }
+
+#[cfg(test)]
+mod tests {
+    use time::macros::datetime;
+
+    use super::*;
+
+    /// The example request and credentials of AWS's documentation.
+    #[test]
+    fn the_signature_matches_the_reference() {
+        let credentials = Credentials {
+            access_key_id: "AKIDEXAMPLE".into(),
+            secret_access_key: "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".into(),
+            token: None,
+        };
+        let time = datetime!(2015-08-30 12:36 UTC);
+        let scope = Scope { region: "us-east-1", service: "service", time };
+        let mut headers = vec![("host", "example.amazonaws.com".to_owned())];
+        sign(&Method::GET, &mut headers, b"", &credentials, &scope);
+        assert_eq!(
+            headers.pop().unwrap().1,
+            "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/service/aws4_request, \
+             SignedHeaders=host;x-amz-date, \
+             Signature=5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"
+        );
+    }
+}

@@ -1,19 +1,17 @@
 //! The `check` and `init-token` commands with each kind of device.
 
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::PathBuf;
 
-use hsm_e2e::KmsDevice;
 use hsm_hosts::device::{DeviceLink, TestDevice};
-use hsm_hosts::{CommandOutput, run};
+use hsm_hosts::run;
 use serde_json::Value;
+
+use crate::fixture::check;
 
 fn configure(device: &TestDevice, lines: &str) -> PathBuf {
     let directory = device.path("");
     DeviceLink::configure(&directory, "main", &directory, &device.settings_with(lines))
-}
-
-pub(crate) fn check(config: &Path, arguments: &[&str]) -> CommandOutput {
-    run(DeviceLink::command("check", config).args(["--seconds", "0"]).args(arguments))
 }
 
 /// Returns the schemes whose signatures verified.
@@ -68,10 +66,85 @@ fn a_new_tpm_gets_a_token_and_signs() {
 }
 
 #[test]
-fn kms_is_reachable() {
-    let device = KmsDevice::start();
+#[ignore = "needs softhsm, opensc"]
+fn listed_keys_must_sign_and_have_their_public_key() {
+    let device = TestDevice::test_token();
+    let config = configure(&device, "");
+    device.tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01"]).success();
+    assert!(
+        check(&config, &["--key", "pkcs11:id=%01"]).success().contains("(p256): usable for TLS")
+    );
+
+    let list = device.path("keys");
+    fs::write(&list, format!("\u{feff}pkcs11:id=%01 {}\r\npkcs11:id=%02\r\n", "0".repeat(64)))
+        .unwrap();
+    let failed = check(&config, &["--keys", list.to_str().unwrap()]);
+    assert_eq!(
+        (failed.code, &*failed.stderr),
+        (Some(70), "hsm-device-link: 2 of 2 keys can't sign\n")
+    );
+    assert!(failed.stdout.contains("another key") && failed.stdout.contains("no private key"));
+
+    device.faults("C_Sign corrupt");
+    let failed = check(&config, &["--key", "pkcs11:id=%01"]);
+    assert_eq!(failed.code, Some(70));
+    assert!(failed.stdout.contains("does not verify"), "{}", failed.stdout);
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_long_pss_salt_makes_a_key_unusable_for_tls() {
+    let device = TestDevice::test_token();
+    device.tool(&["--keypairgen", "--key-type", "rsa:2048", "--id", "01"]).success();
+    device.faults("C_SignInit long-salt");
+    let report = check(&configure(&device, ""), &["--json", "--key", "pkcs11:id=%01"]).json();
+    assert_eq!(
+        working_schemes(&report),
+        ["rsa_pkcs1_sha256", "rsa_pkcs1_sha384", "rsa_pkcs1_sha512"]
+    );
+    let key = &report["keys"][0];
+    assert_eq!(key["tls"], false);
+    assert!(key["schemes"][0]["error"].as_str().unwrap().contains("use P-256"), "{key}");
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_uri_must_match_exactly_one_token() {
+    let device = TestDevice::softhsm();
+    let error = |uri: &str| {
+        let directory = device.path("");
+        let settings = device.settings().replace(&device.uri(), uri);
+        let output = check(&DeviceLink::configure(&directory, "main", &directory, &settings), &[]);
+        assert_eq!(output.code, Some(70));
+        output.stderr
+    };
+    let other = error("pkcs11:token=other?module-name=softhsm2");
+    assert!(
+        other.contains("no token matches the URI; the library has pkcs11:token=dev;serial="),
+        "{other}"
+    );
+    assert!(error("pkcs11:?module-name=no-such-library").contains("use module-path"));
+    let missing = format!("pkcs11:?module-path={}", device.path("missing.so").display());
+    assert!(error(&missing).contains("can't load the PKCS#11 library"));
+
+    let config = configure(&device, "");
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace("token=dev", "token=two"))
+        .unwrap();
+    run(&mut DeviceLink::command("init-token", &config)).success();
+    let both = error("pkcs11:?module-name=softhsm2");
+    assert!(
+        both.contains("several tokens") && both.contains("=dev;") && both.contains("=two;"),
+        "{both}"
+    );
+}
+
+#[test]
+fn the_syntax_check_opens_no_device() {
     let directory = tempfile::tempdir().unwrap();
-    let config =
-        DeviceLink::configure(directory.path(), "main", directory.path(), &device.settings());
-    check(&config, &[]).success();
+    let code = |settings| {
+        let config = DeviceLink::configure(directory.path(), "main", directory.path(), settings);
+        run(DeviceLink::command("check", &config).arg("--syntax-only")).code
+    };
+    assert_eq!(code("uri = 'pkcs11:?module-name=no-such-library'"), Some(0));
+    assert_eq!(code("uri = 'pkcs11:?module-name=no-such-library&pin-value=1'"), Some(64));
 }

@@ -3,3 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 mod check;
+mod engines;
+mod fixture;
+mod keys;
+mod kms;
+mod pins;
+mod recovery;
+mod sessions;

@@ -5,4 +5,5 @@
 mod cluster;
 mod lifecycle;
 mod monitoring;
+mod recovery;
 mod slow;

@@ -22,7 +22,7 @@
  *   C_Login already                 log in, but return CKR_USER_ALREADY_LOGGED_IN
  *   C_GetAttributeValue single      refuse to read several attributes at once
  *   C_GetAttributeValue refuse TYPE
- *   C_GetAttributeValue claim TYPE  report this boolean as true
+ *   C_GetAttributeValue claim TYPE VALUE  report this value of a boolean
  *   C_GetAttributeValue bare-point  omit the OCTET STRING around CKA_EC_POINT
  *   C_GenerateKeyPair small         refuse CKA_DERIVE, and a label on the public key
  *   C_SignInit refuse MECHANISM
@@ -253,13 +253,14 @@ static CK_RV find_objects_init(CK_SESSION_HANDLE session, CK_ATTRIBUTE_PTR templ
 
 static CK_RV get_attribute_value(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object,
                                  CK_ATTRIBUTE_PTR template, CK_ULONG count) {
+    struct rule rule;
     ENTER("C_GetAttributeValue");
     if (count > 1 && HAS("single")) return CKR_FUNCTION_FAILED;
     if (count && find(&faults, name, "refuse", &template->type, NULL)) return CKR_FUNCTION_FAILED;
     code = real.C_GetAttributeValue(session, object, template, count);
     if (code != CKR_OK || !count || !template->pValue) return code;
     CK_BYTE *value = template->pValue;
-    if (find(&faults, name, "claim", &template->type, NULL)) *value = CK_TRUE;
+    if (find(&faults, name, "claim", &template->type, &rule)) *value = rule.b;
     if (template->type == CKA_EC_POINT && HAS("bare-point")) {
         size_t header = value[1] < 0x80 ? 2 : 3;
         memmove(value, value + header, template->ulValueLen -= header);

@@ -1,0 +1,221 @@
+//! The AWS KMS back end, against `hsm-kms` and against a scripted server.
+//!
+//! Every link here gets loopback addresses for both KMS and the instance metadata service.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
+
+use hsm_e2e::KmsDevice;
+use hsm_hosts::device::{DeviceLink, link_settings};
+use hsm_hosts::{NEW_KEY, run, write_private};
+use keycore_link::device::{Answer, Failure, Request};
+use keycore_wire::KeyAlgorithm::{P256, P384, P521, Rsa2048};
+use keycore_wire::{EcdsaEncoding, Hash, SignMechanism};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+use crate::fixture::{Key, check, connect, reference};
+
+const CREDENTIALS: &str =
+    "[default]\naws_access_key_id = FILEKEY\naws_secret_access_key = secret\n";
+
+#[test]
+fn keys_are_generated_adopted_used_and_destroyed() {
+    let mut device = KmsDevice::start();
+    let directory = tempfile::tempdir().unwrap();
+    let (link, mut engine) = connect(directory.path(), &device.settings());
+    let keys = [(1, P256), (2, P384), (3, P521), (4, Rsa2048)];
+    let keys = keys.map(|(number, algorithm)| engine.generate(number, algorithm));
+    for key in &keys {
+        engine.sign(key).unwrap();
+    }
+    engine.sign_with(&keys[0], SignMechanism::Ecdsa(Hash::Sha384, EcdsaEncoding::Der)).unwrap();
+    engine.sign_with(&keys[1], SignMechanism::Ecdsa(Hash::Sha256, EcdsaEncoding::Der)).unwrap();
+    engine.sign_with(&keys[3], SignMechanism::RsaPkcs1(Hash::Sha512)).unwrap();
+
+    // The idle connections are closed now.
+    device.start_gateway();
+    engine.sign(&keys[0]).unwrap();
+    assert!(!link.log().contains("restarting"));
+    // A new child knows the keys only by their aliases.
+    link.kill_child();
+    assert_eq!(engine.generate(1, P256), keys[0]);
+    engine.sign(&keys[1]).unwrap();
+
+    let alias = format!("alias/hsm-{}", "01".repeat(16));
+    let adopted = Key::new(engine.describe(&alias).unwrap(), P256);
+    assert!(adopted.reference.id.starts_with(b"arn:aws:kms:"));
+    assert_eq!((&adopted.spki, adopted.extractable), (&keys[0].spki, Some(false)));
+    engine.sign(&adopted).unwrap();
+    let listed = format!("pkcs11:id={}", "%04".repeat(16));
+    let report = check(link.config(), &["--key", &alias, "--key", &listed]).success();
+    assert_eq!(report.matches(" ms\n").count(), 7, "{report}");
+
+    for _repeated in 0..2 {
+        assert_eq!(engine.call(Request::Destroy { key: reference(1) }), Ok(Answer::Done));
+    }
+    assert!(matches!(engine.sign(&keys[0]), Err(Failure::NotFound(_))));
+    assert!(matches!(engine.sign(&adopted), Err(Failure::Refused(_))));
+
+    let credentials = std::fs::read_to_string(device.credentials_file()).unwrap();
+    write_private(
+        &device.credentials_file(),
+        &credentials.replace("secret_access_key = ", "secret_access_key = x"),
+    );
+    let error = check(link.config(), &[]).stderr;
+    assert!(error.contains("InvalidSignatureException"), "{error}");
+}
+
+#[test]
+fn throttling_is_reported_as_overload_and_restarts_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let attempts = AtomicUsize::new(0);
+    let server = Server::start(None, move |head| {
+        if head.contains("TrentService.Sign") && attempts.fetch_add(1, Ordering::Relaxed) < 3 {
+            return (400, r#"{"__type":"com.amazonaws.kms#ThrottlingException","message":"slow"}"#);
+        }
+        (200, r#"{"Signature":"AQI="}"#)
+    });
+    let (link, mut engine) =
+        connect(directory.path(), &server.settings_with_file(directory.path(), &[]));
+    let key = Key::new(Answer::Key { key: reference(1), spki: None, extractable: None }, P256);
+    for _ in 0..3 {
+        let throttled = Failure::Busy("KMS answers Sign with ThrottlingException: slow".into());
+        assert_eq!(engine.call(key.request("a")), Err(throttled));
+    }
+    assert_eq!(engine.call(key.request("a")), Ok(Answer::Signature(vec![1, 2])));
+    assert!(!link.log().contains("restarting"));
+}
+
+#[test]
+fn the_role_of_the_instance_provides_credentials() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(None, |head| {
+        let has_token = head.contains("x-aws-ec2-metadata-token: session\r\n");
+        match head.split(" HTTP/").next().unwrap() {
+            "PUT /latest/api/token" if head.contains("token-ttl-seconds: ") => (200, "session"),
+            "GET /latest/meta-data/iam/security-credentials/" if has_token => (200, "web"),
+            "GET /latest/meta-data/iam/security-credentials/web" if has_token => (
+                200,
+                r#"{"Code":"Success","AccessKeyId":"ROLEKEY","SecretAccessKey":"s","Token":"t"}"#,
+            ),
+            "POST /" => (400, r#"{"__type":"AccessDeniedException"}"#),
+            _ => (401, ""),
+        }
+    });
+    let check = |env: &[(&str, &str)]| check_with(directory.path(), &server.settings(env));
+    assert!(check(&[("AWS_EC2_METADATA_DISABLED", "true")]).stderr.contains("no AWS credentials"));
+    assert!(server.requests.try_recv().is_err());
+
+    assert!(check(&[]).success().contains("the device is reachable"));
+    let request = server.requests.try_iter().last().unwrap();
+    for expected in [
+        "Credential=ROLEKEY/",
+        "/eu-west-1/kms/aws4_request",
+        "SignedHeaders=content-type;host;x-amz-date;x-amz-security-token;x-amz-target,",
+        "x-amz-security-token: t\r\n",
+    ] {
+        assert!(request.contains(expected), "{request}");
+    }
+}
+
+#[test]
+fn the_certificate_of_an_https_endpoint_is_verified() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    for name in ["server", "other"] {
+        let request = format!(
+            "req -x509 -subj /CN={name} -keyout {name}.key -out {name}.crt \
+             -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+        );
+        let mut openssl = Command::new("openssl");
+        run(openssl.args(request.split(' ')).args(NEW_KEY).current_dir(directory)).success();
+    }
+    let certificate = CertificateDer::from_pem_file(directory.join("server.crt")).unwrap();
+    let key = PrivateKeyDer::from_pem_file(directory.join("server.key")).unwrap();
+    let tls =
+        ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate], key);
+    let server = Server::start(Some(Arc::new(tls.unwrap())), |_| (200, "{}"));
+    let check = |ca: &str| {
+        let ca = directory.join(ca);
+        let env = [("AWS_CA_BUNDLE", ca.to_str().unwrap())];
+        check_with(directory, &server.settings_with_file(directory, &env))
+    };
+    let error = check("other.crt").stderr;
+    assert!(error.contains("invalid peer certificate"), "{error}");
+    assert!(server.requests.try_recv().is_err());
+    check("server.crt").success();
+    assert!(server.requests.try_recv().unwrap().contains("Credential=FILEKEY/"));
+}
+
+fn check_with(directory: &Path, settings: &str) -> hsm_hosts::CommandOutput {
+    check(&DeviceLink::configure(directory, "main", directory, settings), &[])
+}
+
+/// An HTTP server on loopback that closes each connection after one response.
+struct Server {
+    url: String,
+    /// The heads of the requests.
+    requests: mpsc::Receiver<String>,
+}
+
+impl Server {
+    fn start(
+        tls: Option<Arc<ServerConfig>>,
+        respond: impl Fn(&str) -> (u16, &'static str) + Send + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let url = format!("{scheme}://{}", listener.local_addr().unwrap());
+        let (sender, requests) = mpsc::channel();
+        let respond = move |head: String| {
+            let response = respond(&head);
+            let _ = sender.send(head);
+            response
+        };
+        let serve_one = move |stream: TcpStream| match &tls {
+            Some(tls) => serve(
+                StreamOwned::new(ServerConnection::new(Arc::clone(tls)).ok()?, stream),
+                &respond,
+            ),
+            None => serve(stream, &respond),
+        };
+        thread::spawn(move || listener.incoming().flatten().map(serve_one).count());
+        Self { url, requests }
+    }
+
+    fn settings(&self, env: &[(&str, &str)]) -> String {
+        let addresses = ["AWS_ENDPOINT_URL_KMS", "AWS_EC2_METADATA_SERVICE_ENDPOINT"];
+        let env = addresses.map(|name| (name, &*self.url)).into_iter().chain(env.iter().copied());
+        let env: Vec<_> = env.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        link_settings("aws-kms:eu-west-1", "", &env)
+    }
+
+    fn settings_with_file(&self, directory: &Path, env: &[(&str, &str)]) -> String {
+        let file = directory.join("credentials");
+        write_private(&file, CREDENTIALS);
+        self.settings(&[env, &[("AWS_SHARED_CREDENTIALS_FILE", file.to_str().unwrap())]].concat())
+    }
+}
+
+fn serve(stream: impl Read + Write, respond: impl Fn(String) -> (u16, &'static str)) -> Option<()> {
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        stream.read_line(&mut head).ok().filter(|&length| length > 0)?;
+    }
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    stream.read_exact(&mut vec![0; length.unwrap_or(0)]).ok()?;
+    let (status, body) = respond(head);
+    let length = body.len();
+    let response = format!(
+        "HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+    );
+    stream.get_mut().write_all(response.as_bytes()).ok()
+}

@@ -1,0 +1,168 @@
+//! Wrong PINs, locked devices, and keys that need a login of their own.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use hsm_hosts::device::{DeviceLink, PIN, TestDevice};
+use hsm_hosts::{run, write_private};
+use keycore_wire::KeyAlgorithm::P256;
+
+use crate::fixture::{Key, Setup, await_calls, check, ck, refusal};
+
+const NOT_REPEATED: &str = "is not repeated";
+
+/// Replaces the file in one step, so that the link never reads a part of it.
+fn set_pin(device: &TestDevice, pin: &str) {
+    write_private(&device.path("pin.new"), pin);
+    fs::rename(device.path("pin.new"), device.pin_file()).unwrap();
+}
+
+/// Fixes the salt of the link's record, so that the short fingerprints never collide by chance.
+fn with_wrong_pin(device: TestDevice, settings: &str) -> Setup {
+    let record = format!(r#"{{"salt":{:?},"accepted":null,"failed":[]}}"#, [0; 16]);
+    write_private(&device.path("main.login"), &record);
+    set_pin(&device, "wrong-314159");
+    Setup::with_device(device, settings)
+}
+
+fn retry_pin(link: &DeviceLink) {
+    assert!(
+        run(&mut DeviceLink::command("retry-pin", link.config())).success().contains("once more")
+    );
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_wrong_pin_is_tried_once_whatever_restarts() {
+    let mut setup = with_wrong_pin(TestDevice::test_token(), "probe-interval = '100ms'");
+    setup.engine.await_problem(NOT_REPEATED);
+    await_calls(&setup.device, "C_Initialize", 2);
+    // systemd writes a credential again at each start.
+    set_pin(&setup.device, "wrong-314159\r\n");
+    let mut setup = Setup::with_device(setup.stop(), "");
+    setup.engine.await_problem(NOT_REPEATED);
+    assert!(check(setup.link.config(), &[]).stderr.contains(NOT_REPEATED));
+    assert_eq!(setup.device.calls("C_Login"), 1);
+
+    retry_pin(&setup.link);
+    setup.engine.await_problem("CKR_PIN_INCORRECT");
+    assert_eq!(setup.device.calls("C_Login"), 2);
+
+    set_pin(&setup.device, &format!("\u{feff}{PIN}\r\n"));
+    setup.engine.await_ready();
+    assert_eq!(setup.device.calls("C_Login"), 3);
+    let written = setup.link.log() + &fs::read_to_string(setup.device.path("main.login")).unwrap();
+    assert!(!written.contains("wrong-314159") && !written.contains(PIN), "{written}");
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_crash_during_the_login_uses_up_only_an_unproven_pin() {
+    let mut setup = Setup::start("C_Login crash once", "");
+    setup.engine.await_problem(NOT_REPEATED);
+    assert_eq!(setup.device.calls("C_Login"), 1);
+    retry_pin(&setup.link);
+    setup.engine.await_ready();
+    let key = setup.engine.generate(1, P256);
+    setup.device.faults("C_Login crash once");
+    setup.link.kill_child();
+    setup.engine.sign(&key).unwrap();
+    assert_eq!(setup.device.calls("C_Login"), 4);
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn no_login_is_attempted_when_it_is_risky() {
+    let device = TestDevice::test_token();
+    let directory = device.path("");
+    let config = DeviceLink::configure(&directory, "main", &directory, &device.settings());
+    let assert_error = |text: &str| {
+        let error = check(&config, &[]).stderr;
+        assert!(error.contains(text), "{error}");
+    };
+    device.faults(&format!("C_GetTokenInfo flags {}", ck::CKF_USER_PIN_FINAL_TRY));
+    assert_error("one more wrong PIN would lock the device");
+    device.faults(&format!("C_GetTokenInfo flags {}", ck::CKF_USER_PIN_LOCKED));
+    assert_error("the device is locked");
+    device.faults("");
+    fs::create_dir(device.path("main.login")).unwrap();
+    assert_error("it can't be recorded in");
+    fs::remove_dir(device.path("main.login")).unwrap();
+    fs::set_permissions(device.pin_file(), fs::Permissions::from_mode(0o644)).unwrap();
+    assert_error("chmod 600");
+    set_pin(&device, "\n");
+    assert_error("is empty");
+    assert_eq!(device.calls("C_Login"), 0);
+}
+
+#[test]
+#[ignore = "needs swtpm, opensc"]
+fn a_wrong_pin_does_not_lock_a_tpm() {
+    let mut setup = with_wrong_pin(TestDevice::tpm(), "");
+    setup.engine.await_problem(NOT_REPEATED);
+    // The third failed login would lock it.
+    for _ in 0..3 {
+        assert_eq!(check(setup.link.config(), &[]).code, Some(70));
+    }
+    set_pin(&setup.device, PIN);
+    assert!(setup.engine.await_ready().is_machine_bound);
+    let properties = setup.device.tpm2(&["getcap", "properties-variable"]).success();
+    assert!(properties.contains("TPM2_PT_LOCKOUT_COUNTER: 0x1\n"), "{properties}");
+}
+
+#[test]
+#[ignore = "needs swtpm, opensc"]
+fn a_tpm_that_power_cuts_have_locked_is_used_once_it_is_unlocked() {
+    let device = TestDevice::tpm();
+    for _ in 0..3 {
+        device.tool(&["--list-objects"]).success();
+        device.stop();
+        device.start();
+    }
+    let mut setup = Setup::with_device(device, "probe-interval = '100ms'");
+    setup.engine.await_problem("the device is locked");
+    setup.device.tpm2(&["dictionarylockout", "--clear-lockout"]).success();
+    setup.engine.await_ready();
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_key_gets_its_own_login_only_if_it_asks_for_one() {
+    let device = TestDevice::test_token();
+    device
+        .tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01", "--always-auth"])
+        .success();
+    let mut setup = Setup::with_device(device, "sessions = 1");
+    let guarded = Key::new(setup.engine.describe("pkcs11:id=%01").unwrap(), P256);
+    let ordinary = setup.engine.generate(2, P256);
+    for key in [&guarded, &ordinary, &guarded] {
+        setup.engine.sign(key).unwrap();
+    }
+    assert_eq!(setup.device.calls("C_Login:key"), 2);
+
+    // As if the key had a PIN of its own.
+    setup.device.faults(&format!("C_Login:key fail {}", ck::CKR_PIN_INCORRECT));
+    for _ in 0..3 {
+        assert!(refusal(setup.engine.sign(&guarded)).contains(NOT_REPEATED));
+        setup.engine.sign(&ordinary).unwrap();
+    }
+    assert_eq!(setup.device.calls("C_Login:key"), 3);
+    setup.device.faults("");
+    retry_pin(&setup.link);
+    setup.engine.sign(&guarded).unwrap();
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_token_may_fail_the_login_that_its_key_asks_for() {
+    let faults = format!(
+        "C_GetAttributeValue claim {} 1\nC_Login:key fail {}",
+        ck::CKA_ALWAYS_AUTHENTICATE,
+        ck::CKR_FUNCTION_FAILED
+    );
+    let mut setup = Setup::start(&faults, "");
+    let key = setup.engine.generate(1, P256);
+    setup.engine.sign(&key).unwrap();
+    setup.engine.sign(&key).unwrap();
+    assert_eq!((setup.device.calls("C_Login:key"), setup.restarts()), (2, 0));
+}
