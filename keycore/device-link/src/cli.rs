@@ -42,7 +42,7 @@ pub(crate) struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serve the engines until SIGTERM or SIGINT. Starts even if the device or the engines are down.
+    /// Serve the engines until SIGTERM or SIGINT. Starts even without device or engines.
     Run(ConfigFile),
     /// Sign with every scheme, verify the signatures, and measure latency and rate.
     ///

@@ -140,7 +140,7 @@ impl Link {
         }
     }
 
-    /// Whoever listens on the socket can sign with every key of the device.
+    /// Checks the listener's user, since that process can sign with every key of the device.
     fn check_peer(&self, stream: &UnixStream) -> io::Result<()> {
         let expected = match self.config.engine_uid {
             Some(uid) => uid,

@@ -106,9 +106,12 @@ impl KmsSession {
     }
 
     fn arn(&mut self, alias: &str) -> Result<String, ApiError> {
-        let key = self.resolve(alias.to_owned());
-        let described = self.client.call("DescribeKey", &json!({ "KeyId": key }))?;
-        text(&described["KeyMetadata"], "Arn")
+        text(&self.metadata(alias)?, "Arn")
+    }
+
+    fn metadata(&mut self, key: &str) -> Result<Value, ApiError> {
+        let parameters = json!({ "KeyId": self.resolve(key.to_owned()) });
+        Ok(self.client.call("DescribeKey", &parameters)?["KeyMetadata"].clone())
     }
 
     fn schedule_deletion(&mut self, arn: &str) -> Result<(), ApiError> {
@@ -129,9 +132,8 @@ impl KmsSession {
         }
         let arn = text(&public, "KeyId")?;
         // Imported key material may have a copy. The permission for this call is optional.
-        let described =
-            self.client.call("DescribeKey", &json!({ "KeyId": arn })).unwrap_or_default();
-        let origin = described["KeyMetadata"]["Origin"].as_str();
+        let metadata = self.metadata(&arn).unwrap_or_default();
+        let origin = metadata["Origin"].as_str();
         Ok(KeyDescription {
             key: KeyReference { id: arn.into_bytes(), label: String::new() },
             spki: Some(binary(&public, "PublicKey")?),
@@ -186,10 +188,16 @@ impl Session for KmsSession {
 
     fn destroy(&mut self, key: &KeyReference) -> Result<(), Fault> {
         let alias = alias(key);
-        let arn = match self.arn(&alias) {
+        let metadata = match self.metadata(&alias) {
             Err(error) if error.is("NotFoundException") => return Ok(()),
             other => other?,
         };
+        // Someone may have pointed the alias at another program's key.
+        if metadata["Description"] != key.label {
+            let reason = format!("{alias} is not deleted: its description is not {}", key.label);
+            return Err(Fault::refused(reason));
+        }
+        let arn = text(&metadata, "Arn")?;
         // The alias goes last, so that a repeated request still finds the key.
         match self.schedule_deletion(&arn) {
             Err(error) if error.is("KMSInvalidStateException") => {}

@@ -155,7 +155,7 @@ pub(crate) enum Outcome {
 pub(crate) enum PinError {
     #[error("can't read the PIN from {}: {}", .0.display(), .1)]
     Unreadable(PathBuf, SecretFileError),
-    #[error("other users have access to the PIN: run `chmod 600 {}`", keycore_files::shell_path(.0))]
+    #[error("others can access the PIN: run `chmod 600 {}`", keycore_files::shell_path(.0))]
     TooOpen(PathBuf),
     #[error("the PIN file {} is empty", .0.display())]
     Empty(PathBuf),

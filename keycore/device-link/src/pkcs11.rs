@@ -132,7 +132,7 @@ impl Drop for Library {
     }
 }
 
-/// What the sessions share. It lasts for one login, so no handle outlives that.
+/// The state that the sessions share. It lasts for one login, so no handle outlives that.
 struct TokenState {
     token: Candidate,
     login: Login,

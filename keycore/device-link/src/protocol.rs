@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Fault;
 use crate::pin::PinRecords;
 
-/// What the child needs of the configuration, apart from its environment.
+/// The child's part of the configuration, apart from its environment.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Settings {
     pub(crate) uri: String,
@@ -23,7 +23,7 @@ pub(crate) struct Settings {
     pub(crate) sessions: u16,
     /// How often to try again to open the sessions that the device refused.
     pub(crate) session_retry_interval: Duration,
-    /// How long the child may take to finish its calls and finalize the library, before it is killed.
+    /// How long the child may take to finish its calls and finalize the library.
     pub(crate) exit_timeout: Duration,
     /// Whether to create the token if it does not exist.
     pub(crate) creates_token: bool,

@@ -233,7 +233,8 @@ impl TestDevice {
             Kind::Softhsm | Kind::TestToken => Vec::new(),
             Kind::Tpm => {
                 let tpm = "socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=tpm \
-                           --server type=unixio,path=tpm.sock --ctrl type=unixio,path=tpm.sock.ctrl";
+                           --server type=unixio,path=tpm.sock \
+                           --ctrl type=unixio,path=tpm.sock.ctrl";
                 let manager = "--session --allow-root --tcti swtpm:path=tpm.sock";
                 let servers = vec![
                     self.start_server("swtpm", tpm, Some("tpm.sock")),

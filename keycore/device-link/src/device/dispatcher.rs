@@ -403,7 +403,7 @@ impl Dispatcher {
     }
 }
 
-/// What the caller has to do after a change.
+/// The messages that the caller must send after a change.
 #[derive(Default)]
 pub(super) struct Output {
     /// To be sent to the child.

@@ -26,6 +26,9 @@ const MIN_BACKOFF: Duration = Duration::from_millis(25);
 /// Short, so that signing resumes soon after the device returns.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
+/// Applies while requests still wait for the device, and would fail after a longer pause.
+const MAX_BACKOFF_WHILE_WAITING: Duration = Duration::from_millis(200);
+
 /// A child that has worked for this long is replaced without delay.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
@@ -89,6 +92,9 @@ impl Supervisor<'_> {
                 self.pin_stamp() != pin_stamp || self.record_stamp() != record_stamp
             });
         } else {
+            if self.shared.update(|dispatcher, now| dispatcher.status(now).problem.is_none()) {
+                self.backoff = self.backoff.min(MAX_BACKOFF_WHILE_WAITING);
+            }
             self.back_off();
         }
     }

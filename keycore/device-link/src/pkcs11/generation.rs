@@ -78,8 +78,8 @@ fn find_or_generate(
     // tpm2-pkcs11 pads RSA signatures itself, and has the TPM decrypt the result.
     let decrypts = !signs || session.state.is_tpm && matches!(key_type, KeyType::Rsa { .. });
     let label = Attribute::Label(key.label.clone().into_bytes());
-    // The public key gets no usages. Nothing needs them, and tpm2-pkcs11 refuses CKA_VERIFY on a key
-    // that can't decrypt.
+    // The public key gets no usages. Nothing needs them, and tpm2-pkcs11 refuses CKA_VERIFY on a
+    // key that can't decrypt.
     let mut public = vec![Attribute::Token(true), Attribute::Id(key.id.clone())];
     let mut private = public.clone();
     private.extend([

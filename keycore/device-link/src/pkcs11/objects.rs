@@ -50,8 +50,8 @@ pub(super) fn find_by_uri(session: &TokenSession, uri: &str) -> Result<ObjectHan
     if !uri.token.matches(&session.state.token.attributes) {
         return Err(Failure::NotFound("the key's URI names another token".into()).into());
     }
-    let (id, label) = (uri.id.as_deref(), uri.label.as_deref());
-    only(session, &search(session, ObjectClass::PRIVATE_KEY, id, label)?, "matches the URI")
+    let found = search(session, ObjectClass::PRIVATE_KEY, uri.id.as_deref(), uri.label.as_deref())?;
+    only(session, &found, "matches the URI")
 }
 
 /// The label only decides between keys with the same id, so a key can be renamed.

@@ -62,11 +62,11 @@ fn a_key_without_a_public_object_is_described_by_its_certificate() {
     for arguments in [
         "ecparam -name prime256v1 -genkey -out issuer.key",
         "pkey -pubin -inform der -in public.der -out public.pem",
-        "x509 -new -subj /CN=test -key issuer.key -force_pubkey public.pem -outform der -out certificate",
+        "x509 -new -subj /CN=test -key issuer.key -force_pubkey public.pem -outform der -out crt",
     ] {
         run(Command::new("openssl").args(arguments.split(' ')).current_dir(&directory)).success();
     }
-    tool(&setup.device, "--write-object certificate --type cert --id 01");
+    tool(&setup.device, "--write-object crt --type cert --id 01");
     let mut setup = Setup::with_device(setup.stop(), "");
     assert_eq!(Key::new(setup.engine.describe("pkcs11:id=%01").unwrap(), P256), key);
 }

@@ -13,14 +13,14 @@ use std::thread;
 use hsm_e2e::KmsDevice;
 use hsm_hosts::device::{DeviceLink, link_settings};
 use hsm_hosts::{NEW_KEY, run, write_private};
-use keycore_link::device::{Answer, Failure, Request};
+use keycore_link::device::{Answer, Failure, KeyReference, Request};
 use keycore_wire::KeyAlgorithm::{P256, P384, P521, Rsa2048};
 use keycore_wire::{EcdsaEncoding, Hash, SignMechanism};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use crate::fixture::{Key, check, connect, reference};
+use crate::fixture::{Key, check, connect, reference, refusal};
 
 const CREDENTIALS: &str =
     "[default]\naws_access_key_id = FILEKEY\naws_secret_access_key = secret\n";
@@ -57,6 +57,8 @@ fn keys_are_generated_adopted_used_and_destroyed() {
     let report = check(link.config(), &["--key", &alias, "--key", &listed]).success();
     assert_eq!(report.matches(" ms\n").count(), 7, "{report}");
 
+    let foreign = KeyReference { label: "another description".into(), ..reference(1) };
+    assert!(refusal(engine.call(Request::Destroy { key: foreign })).contains("is not deleted"));
     for _repeated in 0..2 {
         assert_eq!(engine.call(Request::Destroy { key: reference(1) }), Ok(Answer::Done));
     }

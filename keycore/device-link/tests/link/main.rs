@@ -10,3 +10,4 @@ mod kms;
 mod pins;
 mod recovery;
 mod sessions;
+mod wrapping;
