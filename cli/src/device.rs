@@ -150,7 +150,7 @@ pub(crate) struct Adopt {
     /// The crypto user who will own the key
     #[arg(long, value_name = "USER")]
     owner: UserName,
-    /// What the key may sign; it can't be changed later
+    /// Usage of the key; it can't be changed later
     #[arg(long, value_enum)]
     usage: Usage,
     /// The key's label in the cluster [default: the URI's object, or the alias]

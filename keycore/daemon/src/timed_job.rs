@@ -15,7 +15,7 @@ pub(crate) struct TimedJob {
     pub(crate) arrived_at: Duration,
 }
 
-/// What became of a job.
+/// The outcome of a job.
 pub(crate) enum JobOutcome {
     /// The job has run.
     Finished(TimedResult),

@@ -24,7 +24,7 @@ pub(super) struct DeviceRefusals {
 impl DeviceRefusals {
     /// Records that `engine` has refused the request with this body.
     pub(super) fn record(&mut self, body: &[u8], engine: usize, now: Instant) {
-        let Some(key) = KeyName::of(body) else { return };
+        let Some(key) = KeyName::from_request(body) else { return };
         self.expire(now);
         self.expires_at.get_or_insert(now + MEMORY);
         let engines = self.engines.entry(key).or_default();
@@ -36,7 +36,7 @@ impl DeviceRefusals {
     /// Returns the engines that have refused the key of the request with this body.
     pub(super) fn engines(&mut self, body: &[u8], now: Instant) -> Vec<usize> {
         self.expire(now);
-        let key = self.expires_at.and_then(|_| KeyName::of(body));
+        let key = self.expires_at.and_then(|_| KeyName::from_request(body));
         key.and_then(|key| self.engines.get(&key)).cloned().unwrap_or_default()
     }
 
@@ -70,7 +70,7 @@ enum KeyName {
 }
 
 impl KeyName {
-    fn of(body: &[u8]) -> Option<Self> {
+    fn from_request(body: &[u8]) -> Option<Self> {
         match Request::decode(body).ok()? {
             Request::TlsSign(sign) | Request::TlsSignTimed(TlsSignTimed(sign)) => {
                 Some(Self::Spki(sign.key))

@@ -33,6 +33,8 @@ pub(super) struct Queue<J> {
     max_wait: Duration,
     /// The moving average of the time between two results while the device is busy.
     interval: Option<Duration>,
+    /// The last measurement of that time.
+    last_sample: Duration,
     /// When the device last returned a result or, if later, stopped being idle.
     progress_at: Duration,
 }
@@ -54,6 +56,7 @@ impl<J> Queue<J> {
             sessions: 1,
             max_wait: Duration::ZERO,
             interval: None,
+            last_sample: Duration::ZERO,
             progress_at: Duration::ZERO,
         }
     }
@@ -133,11 +136,14 @@ impl<J> Queue<J> {
         }
         let sample = now.saturating_sub(self.progress_at);
         self.progress_at = now;
-        self.interval = Some(match self.interval {
-            None => sample,
+        let mean = self.interval.map_or(sample, |mean| {
             // The limit keeps one pause, such as a restart, from making a fast device look slow.
-            Some(mean) => (mean * 15 + sample.min(mean * 8 + Duration::from_millis(10))) / 16,
+            (mean * 15 + sample.min(mean * 8 + Duration::from_millis(10))) / 16
         });
+        // Two long samples in a row count at once. A slow device yields few samples, so the average
+        // alone would admit too much for many seconds.
+        self.interval = Some(mean.max(sample.min(self.last_sample)));
+        self.last_sample = sample;
     }
 
     /// Removes the jobs that have waited half as long again as they should. That happens if the

@@ -92,6 +92,17 @@ fn one_pause_does_not_make_a_fast_device_refuse_a_burst() {
 }
 
 #[test]
+fn a_device_that_has_become_slow_is_noticed_after_two_signatures() {
+    let mut queue = queue(1, millis(1));
+    for start in [SECOND, 2 * SECOND] {
+        assert!(offer(&mut queue, WEB, 1, start));
+        queue.pop(start).unwrap();
+        queue.on_finished(true, start + SECOND);
+    }
+    assert_eq!((0..10).filter(|_| offer(&mut queue, WEB, 1, 3 * SECOND)).count(), 2);
+}
+
+#[test]
 fn jobs_behind_a_hung_call_expire() {
     let mut queue = queue(1, millis(1));
     for key in 1..=3 {
