@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use hsm_certs::Certificate;
 use keycore_wire::{
     AdoptDeviceKey, Attribute, Attributes, BindDevice, DeviceKeyUri, DeviceName, KeyLabel,
-    ListDevices, PruneDevice, UserName,
+    ListDevices, PruneDevice, RefusalCode, UserName,
 };
 use serde_json::json;
 
@@ -114,7 +114,8 @@ fn bind(
     owner: &UserName,
     usages: Attributes,
 ) -> Result<Output, CliError> {
-    engine.call(&BindDevice { user: owner.clone(), device: Some(device.clone()), usages })?;
+    let request = BindDevice { user: owner.clone(), device: Some(device.clone()), usages };
+    engine.call(&request).map_err(advise_on_names)?;
     let names: Vec<_> = usages.iter().map(Attribute::name).collect();
     let mut output = Output::new(
         format!("new {usages} keys of {owner} are generated in device {device}"),
@@ -179,7 +180,7 @@ impl Adopt {
             usage: self.usage.into(),
             spki,
         };
-        let key = connection.as_user(|engine| engine.call(&request))?;
+        let key = connection.as_user(|engine| engine.call(&request)).map_err(advise_on_names)?;
         let output = describe_new_key(&key).with("device", json!(self.device));
         if key.is_confined() {
             return Ok(output);
@@ -188,6 +189,19 @@ impl Adopt {
             "The device does not confirm that this key has never been outside it, so the key \
              counts as imported.",
         ))
+    }
+}
+
+/// Replaces the usual advice for `NotFound`, which is about a user's own keys.
+fn advise_on_names(failure: CliError) -> CliError {
+    let is_not_found = failure.is_refusal(RefusalCode::NotFound);
+    match failure {
+        CliError::Engine(error) if is_not_found => {
+            let advice = "hsm user list shows the users, and hsm device list the devices; the \
+                          device's own tools list the keys in it";
+            CliError::Advised { error, advice: advice.into() }
+        }
+        other => other,
     }
 }
 
@@ -220,7 +234,12 @@ fn prune(
 ) -> Result<Output, CliError> {
     let mut keys = list_device_keys(engine)?;
     keys.retain(|key| key.device == *device && key.is_prunable);
-    if !yes && !keys.is_empty() {
+    if !yes && keys.is_empty() {
+        // No request is sent: it would destroy keys that were deleted just now, unconfirmed.
+        let data = json!({ "device": device, "destroyed": 0, "more": false, "problem": null });
+        return Ok(Output::new(format!("no keys to destroy in device {device}"), data));
+    }
+    if !yes {
         for key in &keys {
             eprint(&format!("  {}\n", key.object()));
         }
@@ -231,7 +250,6 @@ fn prune(
         );
         connection.confirm(yes, &question)?;
     }
-    // Also sent for an empty list, so that a wrong name or a missing permission is reported.
     let pruned = engine.call(&PruneDevice { device: device.clone() })?;
     let output = Output::new(
         format!("destroyed {} keys in device {device}", pruned.destroyed),
