@@ -171,7 +171,9 @@ fn a_token_may_fail_the_login_that_its_key_asks_for() {
 #[ignore = "needs softhsm, opensc, p11-kit"]
 fn a_key_with_its_own_login_is_refused_through_p11_kit() {
     let device = TestDevice::p11_kit();
-    device.tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01", "--always-auth"]).success();
+    device
+        .tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01", "--always-auth"])
+        .success();
     let mut setup = Setup::with_device(device, "");
     let key = Key::new(setup.engine.describe("pkcs11:id=%01").unwrap(), P256);
     assert!(refusal(setup.engine.sign(&key)).contains("use the vendor's library"));

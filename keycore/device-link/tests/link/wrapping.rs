@@ -10,7 +10,12 @@ use keycore_wire::KeyAlgorithm::Rsa2048;
 use crate::fixture::{connect, refusal};
 
 /// `keys` are the names of the default unseal key, and of the signing key with the reference 1.
-fn wraps_only_with_a_key_that_cannot_sign(directory: &Path, settings: &str, keys: [&str; 2], method: &str) {
+fn wraps_only_with_a_key_that_cannot_sign(
+    directory: &Path,
+    settings: &str,
+    keys: [&str; 2],
+    method: &str,
+) {
     let [unseal_key, signing_key] = keys;
     let (link, mut engine) = connect(directory, settings);
     engine.generate(1, Rsa2048);
