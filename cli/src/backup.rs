@@ -189,8 +189,10 @@ fn restore(
 
 /// Says what a backup does not contain, if it refers to keys in devices.
 fn with_device_note(output: Output, uses_devices: bool) -> Output {
-    let output = output.with("refers_to_devices", uses_devices.into());
-    if uses_devices { output.note(NOT_IN_BACKUP) } else { output }
+    match uses_devices {
+        true => output.with("refers_to_devices", true.into()).note(NOT_IN_BACKUP),
+        false => output,
+    }
 }
 
 /// Lists the uids that can log in without a password. They were configured on another machine,

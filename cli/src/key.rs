@@ -184,7 +184,9 @@ impl KeyCommand {
                 let mut data = view_with_state(&key, state);
                 add_to(&mut data, &names);
                 let place = device_key(engine, &key)?;
-                data["device"] = place.as_ref().map(device_status::key_json).into();
+                if let Some(place) = &place {
+                    data["device"] = device_status::key_json(place);
+                }
                 let details = details_with_state(&key, state, place.as_ref());
                 Ok(Output::new(details + &describe(&names), data))
             }),

@@ -62,11 +62,12 @@ fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
     let table =
         format!("[backup]\ndirectory = {backups:?}\nrecipients = [{recipient}]\nevery = 'never'");
     let original = DeviceCluster::start(&device.settings(), &table);
-    assert_eq!(original.engines.json("alice", "backup create")["refers_to_devices"], false);
+    assert!(original.engines.json("alice", "backup create")["refers_to_devices"].is_null());
     original.bind();
     original.add_site(DEVICE_SITE);
     let created = original.engines.as_user("alice", "--output json backup create");
     assert!(created.stderr.contains("does NOT contain them"), "{created:?}");
+    assert_eq!(created.json()["data"]["refers_to_devices"], true);
     let file = backups.join(created.json()["data"]["name"].as_str().unwrap());
 
     let mut restored = DeviceCluster::empty("");
