@@ -14,10 +14,12 @@ use serde_json::{Value, json};
 use super::manage::{GracePeriod, resolve_id};
 use super::view::{describe_state, details_with_state, view_with_state};
 use crate::connection::{Connection, UserClient};
+use crate::device_status::NOT_DESTROYED;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::{Output, table, timestamp};
+use crate::query::device_key;
 use crate::wait::Wait;
 
 #[derive(Subcommand)]
@@ -173,12 +175,12 @@ pub(super) fn rotate_and_keep(engine: &UserClient, key: &KeyArgument) -> Result<
     let key = resolve_id(engine, key)?;
     let new_key = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
     let state = KeyState::Enabled;
-    Ok(Output::new(details_with_state(&new_key, state), view_with_state(&new_key, state)).note(
-        format!(
-            "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
+    let place = device_key(engine, &new_key)?;
+    let details = details_with_state(&new_key, state, place.as_ref());
+    Ok(Output::new(details, view_with_state(&new_key, state)).note(format!(
+        "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
          other operations until the whole key is deleted (hsm key schedule-deletion)."
-        ),
-    ))
+    )))
 }
 
 /// Fetches a key's versions and state. Returns `None` if the engine predates key states, the key
@@ -209,6 +211,9 @@ fn set_state(
     let output = Output::new(summary(&key), view(&key));
     let name = shell_quote(KeyArgument::for_label(&key.current.label));
     Ok(match (change, key.state) {
+        (_, KeyState::PendingDeletion { .. }) if key.current.is_confined_to_device() => {
+            output.note(format!("{NOT_DESTROYED}\nTo keep it: hsm key cancel-deletion {name}"))
+        }
         (_, KeyState::PendingDeletion { .. }) => output.note(format!(
             "What it encrypted or wrapped is lost with it. To keep it, or to set another date:\n\
              hsm key cancel-deletion {name}"

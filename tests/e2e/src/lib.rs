@@ -3,8 +3,10 @@
 //!
 //! * [`Stack`]: `hsm-proxy dev` with its own directory and port
 //! * [`ProxyProcess`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
+//! * [`StandaloneProxy`]: `hsm-proxy run` on any engines
 //! * [`Installation`]: engines set up by an administrator, with their users' password files
 //! * [`Token`]: such engines behind the PKCS#11 library
+//! * [`KmsDevice`]: a second cluster that stands for AWS KMS
 //! * [`Authority`]: an ACME certificate authority
 //! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
 //! * [`Browser`][]: Debian's Chromium
@@ -22,6 +24,7 @@ mod certificate;
 pub mod containers;
 pub mod files;
 pub mod front;
+mod kms_device;
 mod load;
 mod machine;
 pub mod memory;
@@ -30,6 +33,7 @@ mod nginx;
 pub mod page;
 mod site;
 mod stack;
+mod standalone_proxy;
 mod token;
 mod upstream;
 pub mod writers;
@@ -43,10 +47,12 @@ pub use hsm_hosts::{
     CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
     namespaces, run, tool, wait, write_private,
 };
+pub use kms_device::KmsDevice;
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
 pub use site::{Installation, InstallationOptions};
 pub use stack::{Stack, StackOptions};
+pub use standalone_proxy::{SiteConnection, StandaloneProxy};
 pub use token::{Frozen, Library, Token, TokenOptions};
 pub use upstream::Upstream;

@@ -14,12 +14,14 @@ use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::keys::countdown::GraceCountdown;
+use crate::keys::in_device::{self, GeneratedKey};
 use crate::keys::sharing::{put_share, record_change};
 use crate::keys::versions::{Lineage, Version, load_lifecycle, put_lifecycle};
 use crate::keys::{self, NewKey, given_names, states};
 use crate::policy::Permission;
 use crate::policy::attributes::{self, Origin};
 use crate::state::Engine;
+use crate::store::device_records;
 use crate::store::key_index::key_record;
 use crate::store::records::{KeyLifecycle, Retirement, VersionList};
 use crate::store::transaction::Transaction;
@@ -29,7 +31,8 @@ use crate::store::user_index;
 const REVOKED_USAGES: Attributes =
     Attributes::of(&[Attribute::Sign, Attribute::Encrypt, Attribute::Wrap]);
 
-/// Attributes that a key needs to be rotated. With a grace period it needs `destroyable`, too.
+/// Attributes that a key needs to be rotated. With a grace period it needs `destroyable`, too. A
+/// key in a device is never `local`, and doesn't need to be.
 const REQUIRED_ATTRIBUTES: Attributes =
     Attributes::of(&[Attribute::Local, Attribute::Token, Attribute::Modifiable]);
 
@@ -66,7 +69,8 @@ pub(crate) fn rotate(
     let find = |txn: &mut Transaction<'_>| {
         let old = keys::find_own(txn, permission, &selector)?;
         let old = Version::from_key(txn, old)?;
-        check(&old, request).map(|()| old)
+        let is_in_device = device_records::load(txn, request.key)?.is_some();
+        check(&old, request, is_in_device).map(|()| old)
     };
     let old = engine.transact(|txn| match find_created(txn, owner, request)? {
         Some(created) => Ok(Err(created)),
@@ -87,7 +91,7 @@ pub(crate) fn rotate(
             .into_iter()
             .chain([Attribute::Private, Attribute::Trusted]);
     let template = KeyTemplate {
-        label: old.label,
+        label: old.label.clone(),
         attributes: assigned_by_engine
             .fold(old.attributes, |attributes, attribute| attributes.set(attribute, false)),
         quorum_management: old.quorum_management,
@@ -96,7 +100,7 @@ pub(crate) fn rotate(
         unwrap_template: old.unwrap_template,
         share_with: Vec::new(),
     };
-    let new = NewKey {
+    let mut new = NewKey {
         permission,
         created_by: request.idempotency_key,
         attributes: attributes::for_new_key(
@@ -109,7 +113,14 @@ pub(crate) fn rotate(
         approval: None,
     };
     engine.self_tests.check_rng_health()?;
-    let (mut public, secret) = keys::build_records(&new, &Material::generate(old.algorithm)?, now)?;
+    let device = engine.transact(|txn| in_device::successor_device(txn, &old))?;
+    let generated = device
+        .map(|device| GeneratedKey::generate(engine, &device, old.algorithm, &mut new, now))
+        .transpose()?;
+    let (mut public, secret) = match &generated {
+        Some(generated) => generated.build_records(&new, now)?,
+        None => keys::build_records(&new, &Material::generate(old.algorithm)?, now)?,
+    };
     public.info.predecessor = Some(request.key);
     let until = request.grace.map_or(NEVER_EXPIRES, |grace| now.wall.plus(grace));
     let created = engine.transact(|txn| {
@@ -124,6 +135,7 @@ pub(crate) fn rotate(
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
         KeyApproval::find_and_consume(txn, query, old.info())?;
+        in_device::record_location(txn, &public.info, generated.as_ref())?;
         public.info.label = old.key.content.info.label.clone();
         public.shares = core::mem::take(&mut old.key.content.shares);
         for &sharee in &public.shares {
@@ -224,7 +236,7 @@ fn find_created(
     Ok(Some(KeyInfo { attributes, ..created }))
 }
 
-fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
+fn check(old: &Version, request: &RotationRequest, is_in_device: bool) -> Result<(), Denial> {
     if old.info().retired_until.is_some() {
         return Err(Denial::new(RefusalCode::AttributeFixed, "the key was already rotated"));
     }
@@ -234,7 +246,9 @@ fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
                       rotate --keep";
         return Err(Denial::new(RefusalCode::AttributeFixed, detail));
     }
-    let needed = REQUIRED_ATTRIBUTES.set(Attribute::Destroyable, request.grace.is_some());
+    let needed = REQUIRED_ATTRIBUTES
+        .set(Attribute::Destroyable, request.grace.is_some())
+        .set(Attribute::Local, !is_in_device);
     let missing = needed.without(old.info().attributes);
     if !missing.is_empty() {
         return Err(Denial::new(
