@@ -102,6 +102,9 @@ pub struct Config {
     /// Users with whom one key can be shared; 1 to 64.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 64, _, _>")]
     pub max_key_shares: NonZeroUsize,
+    /// Keys of one session; 1 to 65,536.
+    #[serde(deserialize_with = "keycore_files::whole_number::<1, 65_536, _, _>")]
+    pub max_session_keys: NonZeroUsize,
     /// Whether new RSA keys may allow both signing and decryption. Must be the same on every
     /// machine of the cluster.
     pub rsa_sign_and_decrypt: bool,
@@ -225,6 +228,8 @@ impl Default for Config {
             max_objects: defaults.max_objects,
             max_user_objects: defaults.max_user_objects,
             max_key_shares: NonZeroUsize::new(defaults.max_key_shares).unwrap_or(NonZeroUsize::MIN),
+            max_session_keys: NonZeroUsize::new(defaults.max_session_keys)
+                .unwrap_or(NonZeroUsize::MIN),
             rsa_sign_and_decrypt: defaults.rsa_sign_and_decrypt,
             max_user_sessions: NonZeroUsize::new(defaults.max_user_sessions)
                 .unwrap_or(NonZeroUsize::MIN),

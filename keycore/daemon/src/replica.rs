@@ -233,6 +233,7 @@ fn open_engine(
         max_objects: config.max_objects,
         max_user_objects: config.max_user_objects,
         max_key_shares: config.max_key_shares.get(),
+        max_session_keys: config.max_session_keys.get(),
         rsa_sign_and_decrypt: config.rsa_sign_and_decrypt,
         max_user_sessions: config.max_user_sessions.get(),
         accepted_audit_losses: config

@@ -1,6 +1,7 @@
 //! Cryptography: mechanisms, key material, password hashes, and their encodings.
 
 pub(crate) mod certification_request;
+pub(crate) mod extended;
 pub(crate) mod fault;
 pub(crate) mod hash;
 pub(crate) mod material;

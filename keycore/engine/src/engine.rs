@@ -243,6 +243,7 @@ impl Engine {
     #[expect(clippy::needless_pass_by_value, reason = "the connection is closed")]
     pub fn disconnect(&self, connection: Connection, now: Now) {
         self.backups.uploads.disconnect(connection.number);
+        self.messages.remove(connection.number);
         self.connection_counts.on_close(connection.session.is_some());
         let Some(unrecorded) = connection.throttle.unrecorded().checked_sub(1) else { return };
         if let Some(unrecorded) = self.audit.admit_refusal(now, unrecorded) {
@@ -268,6 +269,7 @@ impl Engine {
     /// differs from most others. The next call tries again.
     pub fn run_maintenance(&self, now: Now) -> Result<(), String> {
         self.probe_store();
+        self.messages.expire(now);
         if self.sealing_keys.get().is_none()
             || self.left_behind().is_some()
             || self.audit.check_ready().is_err()

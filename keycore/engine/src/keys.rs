@@ -3,7 +3,9 @@
 
 pub(crate) mod changes;
 mod countdown;
+pub(crate) mod details;
 pub(crate) mod expiry;
+pub(crate) mod extension;
 pub(crate) mod given_names;
 pub(crate) mod named_list;
 pub(crate) mod rotation;
@@ -19,8 +21,8 @@ use aws_lc_rs::rand;
 use keycore_store::{IndexTag, Revision};
 use keycore_wire::{
     Attribute, Attributes, GenerateKey, GivenNames, IdempotencyKey, ImportKey, KeyAlgorithm, KeyId,
-    KeyInfo, KeyLabel, KeyPage, KeySelector, KeyTemplate, ListKeys, MAX_PAGE, PublicKeyReply,
-    RefusalCode, SpkiSha256, UserId,
+    KeyInfo, KeyLabel, KeyOptions, KeyPage, KeySelector, KeyTemplate, ListKeys, MAX_PAGE,
+    PublicKeyReply, RefusalCode, SpkiSha256, UserId,
 };
 
 use crate::approval::key::KeyApproval;
@@ -39,7 +41,7 @@ use crate::session::Session;
 use crate::state::Engine;
 use crate::store::key_index::{self, key_record};
 use crate::store::read::PlainRecord;
-use crate::store::records::{Content, PublicKeyPart, SecretKeyPart};
+use crate::store::records::{Content, KeyExtension, PublicKeyPart, SecretKeyPart};
 use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
@@ -52,6 +54,7 @@ pub(crate) fn generate(
     engine: &Engine,
     permission: &Permission,
     request: &GenerateKey,
+    options: &KeyOptions,
     now: Now,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
@@ -65,6 +68,7 @@ pub(crate) fn generate(
             engine.options.rsa_purposes(),
         )?,
         template: &request.template,
+        options,
         approval: None,
     };
     // Generating an RSA key takes seconds, so run all checks first.
@@ -87,6 +91,7 @@ pub(crate) fn import(
     engine: &Engine,
     permission: &Permission,
     request: &ImportKey,
+    options: &KeyOptions,
     now: Now,
 ) -> Result<KeyInfo, Denial> {
     let material = Material::import(&request.key)?;
@@ -100,6 +105,7 @@ pub(crate) fn import(
             engine.options.rsa_purposes(),
         )?,
         template: &request.template,
+        options,
         approval: None,
     };
     store_new(engine, &new, material, now)
@@ -146,7 +152,9 @@ pub(crate) fn delete(
         let version = Version::from_key(txn, key)?;
         states::check_deletable_alone(txn, &version)?;
         let key = version.key;
-        if !key.content.info.attributes.has(Attribute::Destroyable) {
+        // A session key ends with its session anyway, and one PKCS#11 login has many sessions.
+        if !key.content.info.attributes.has(Attribute::Destroyable) && key.content.session.is_none()
+        {
             return Err(Denial::new(RefusalCode::AttributeFixed, "the key is not destroyable"));
         }
         KeyApproval::find_and_consume(txn, query, &key.content.info)?;
@@ -178,6 +186,7 @@ pub(crate) fn delete_records(
     key: &PlainRecord<PublicKeyPart>,
 ) -> Result<(), Denial> {
     given_names::put(txn, &key.content, &GivenNames::default())?;
+    extension::put(txn, &key.content, &KeyExtension::default())?;
     txn.delete::<PublicKeyPart>(key.id, key.version);
     // Both records were written in one commit, so they have the same version. If not, the commit
     // fails.
@@ -195,7 +204,7 @@ pub(crate) fn load(
     let mut attempt = 0;
     loop {
         let epoch = locked(&engine.key_cache).epoch();
-        let (public, secret) = engine.transact(|txn| {
+        let (public, secret, restrictions) = engine.transact(|txn| {
             let public = find(txn, permission, selector)?;
             if !public.content.info.attributes.has_any(Attributes::USAGES) {
                 states::check_enabled(
@@ -210,10 +219,13 @@ pub(crate) fn load(
                     "a key's public and secret records have different versions",
                 ));
             }
-            Ok((public, secret))
+            let restrictions = extension::load(txn, public.content.info.id)?.restrictions;
+            Ok((public, secret, restrictions))
         })?;
-        let material = Material::load(public.content.info.algorithm, secret.content.secret)?;
-        let key = Arc::new(LoadedKey::new(public.content, material));
+        let stored = extension::untag_secret(secret.content.secret, &restrictions)?;
+        let material = Material::load(public.content.info.algorithm, stored)?;
+        let key =
+            Arc::new(LoadedKey::new(public.content, material).with_restrictions(restrictions));
         attempt += 1;
         if locked(&engine.key_cache).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS
         {
@@ -232,6 +244,7 @@ pub(crate) struct NewKey<'a> {
     /// The attributes of the template, and those that the engine adds.
     pub(crate) attributes: Attributes,
     pub(crate) template: &'a KeyTemplate,
+    pub(crate) options: &'a KeyOptions,
     /// The approvals that are consumed when the key is stored; `None` unless it is made from
     /// another key.
     pub(crate) approval: Option<(&'a KeyApproval, &'a ApprovalQuery<'a>)>,
@@ -247,6 +260,7 @@ pub(crate) fn store_new(
     let owner = new.permission.actor()?;
     let (public, secret) = build_records(new, &material, now)?;
     drop(material);
+    extension::check_expected(&new.options.expected, &public.info)?;
     let session = new.session()?;
     let replayed = engine.transact(|txn| {
         if let Some(created) = find_created(txn, owner, new.created_by)? {
@@ -262,8 +276,9 @@ pub(crate) fn store_new(
         share_new(engine, txn, &mut public, &new.template.share_with)?;
         check_quorum(txn, &public)?;
         if let Some(session) = &session {
-            session_keys::register(txn, session, public.info.id)?;
+            session_keys::register(txn, session, public.info.id, engine.options.max_session_keys)?;
         }
+        extension::put_new(txn, &public, new.options)?;
         put(txn, None, &public, &secret)?;
         Ok(None)
     })?;
@@ -273,12 +288,12 @@ pub(crate) fn store_new(
     }
 }
 
-/// Checks that the user, or the session, does not have the same key pair already.
+/// Checks that the user does not have the same key pair already. Session keys may be duplicates.
 pub(crate) fn check_pair_is_new(
     txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
 ) -> Result<(), Denial> {
-    let Some(spki) = key.info.spki_sha256 else { return Ok(()) };
+    let (Some(spki), None) = (key.info.spki_sha256, key.session) else { return Ok(()) };
     let tag = spki_tag(txn.keys(), &scope(key.info.owner, key.session), &spki);
     match txn.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == Some(spki))? {
         None => Ok(()),
@@ -334,7 +349,9 @@ pub(crate) fn build_records(
     let shares = Vec::new();
     Ok((
         PublicKeyPart { info, spki, created_by, shares, session },
-        SecretKeyPart { secret: material.to_stored()? },
+        SecretKeyPart {
+            secret: extension::tag_secret(material.to_stored()?, &new.options.restrictions),
+        },
     ))
 }
 
@@ -347,12 +364,19 @@ pub(crate) fn put(
     secret: &SecretKeyPart,
 ) -> Result<(), Denial> {
     let PublicKeyPart { info, created_by, session, .. } = public;
-    let keys = txn.keys();
     let scope = scope(info.owner, *session);
+    // Tags are unique, so only the first of a session's equal keys is found by its public key.
+    let mut spki = info.spki_sha256;
+    if let (Some(hash), Some(_)) = (spki, session) {
+        let tag = spki_tag(txn.keys(), &scope, &hash);
+        let holder = txn.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == spki)?;
+        spki.take_if(|_| holder.is_some_and(|holder| holder.content.info.id != info.id));
+    }
+    let keys = txn.keys();
     let mut index = vec![request_tag(keys, info.owner, *created_by)];
     // A rotated key's label belongs to its successor.
     index.extend(info.retired_until.is_none().then(|| label_tag(keys, &scope, &info.label)));
-    index.extend(info.spki_sha256.iter().map(|spki| spki_tag(keys, &scope, spki)));
+    index.extend(spki.iter().map(|spki| spki_tag(keys, &scope, spki)));
     // Session keys are not in the owner's list of keys, but they are counted.
     let group = match session {
         None => TagKind::KeyOwner,

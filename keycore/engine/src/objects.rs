@@ -125,7 +125,15 @@ pub(crate) fn list(
     permission: &Permission,
     request: &ListObjects,
 ) -> Result<ObjectPage, Denial> {
-    let owner = permission.actor()?;
+    list_of(engine, permission.actor()?, request)
+}
+
+/// Like [`list`], for a caller that has checked who may see the owner's objects.
+pub(crate) fn list_of(
+    engine: &Engine,
+    owner: UserId,
+    request: &ListObjects,
+) -> Result<ObjectPage, Denial> {
     engine.transact(|txn| {
         let group = owner_group(txn.keys(), owner);
         let total = txn.count::<StoredObject>(Some(&group))?;

@@ -8,7 +8,7 @@ use core::time::Duration;
 use keycore_audit::Retention;
 use keycore_link::MAX_REPLICAS_PER_MACHINE;
 use keycore_wire::frame::MAX_FRAME;
-use keycore_wire::{MAX_SHARES, UnixMillis, ZoneName};
+use keycore_wire::{MAX_SESSION_KEYS, MAX_SHARES, UnixMillis, ZoneName};
 
 /// The current time by the caller's clocks: the engine reads no clock itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +61,8 @@ pub struct Options {
     pub max_user_objects: u64,
     /// Maximum number of users that a key is shared with; at most [`MAX_SHARES`].
     pub max_key_shares: usize,
+    /// Maximum number of keys of one session.
+    pub max_session_keys: usize,
     /// Whether new RSA keys may both sign and decrypt. Existing keys keep their usages.
     pub rsa_sign_and_decrypt: bool,
     /// Maximum number of sessions of one user with connections to this replica. A login that would
@@ -112,6 +114,7 @@ impl Options {
             max_objects: 100_000,
             max_user_objects: 100_000,
             max_key_shares: MAX_SHARES,
+            max_session_keys: MAX_SESSION_KEYS,
             rsa_sign_and_decrypt: false,
             max_user_sessions: 4_000,
             accepted_audit_losses: Vec::new(),

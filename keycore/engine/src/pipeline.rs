@@ -3,15 +3,18 @@
 
 mod crypto;
 mod derived;
+mod exchange;
+mod extended;
 mod logins;
+mod public_objects;
 mod record;
 mod signing;
 
 use std::cell::RefCell;
 
 use keycore_wire::{
-    Action, BackupEndBy, BackupRestore, Blame, Done, Effect, MAX_AUDIT_CONTEXT, Recorded,
-    RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
+    Action, BackupEndBy, BackupRestore, Blame, Done, Effect, KeyOptions, MAX_AUDIT_CONTEXT,
+    Recorded, RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
 };
 
 use crate::approval::ApprovalQuery;
@@ -20,8 +23,8 @@ use crate::cluster::{health, identity, key_rotation, lifecycle, machines, unseal
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::keys::{
-    self, changes, expiry, given_names, named_list, rotation, session_keys, session_ties, sharing,
-    states, versions,
+    self, changes, details, expiry, given_names, named_list, rotation, session_keys, session_ties,
+    sharing, states, versions,
 };
 use crate::objects;
 use crate::options::Now;
@@ -356,12 +359,12 @@ fn execute(
             audit.reply(set, quorum::set_policy(engine, permission, *set))
         }
 
-        Request::GenerateKey(generate) => {
-            audit.reply(generate, keys::generate(engine, permission, generate, now))
-        }
-        Request::ImportKey(import) => {
-            audit.reply(import, keys::import(engine, permission, import, now))
-        }
+        Request::GenerateKey(generate) => audit.reply(
+            generate,
+            keys::generate(engine, permission, generate, &KeyOptions::default(), now),
+        ),
+        Request::ImportKey(import) => audit
+            .reply(import, keys::import(engine, permission, import, &KeyOptions::default(), now)),
         Request::ListKeys(list) => audit.reply(list, keys::list(engine, permission, *list)),
         Request::FindKey(find) => {
             let found = keys::public(engine, permission, &find.key);
@@ -452,17 +455,50 @@ fn execute(
         Request::RecordEvent(event) => audit.reply(event, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),
         Request::Random(random) => audit.reply(random, crypto::random(engine, *random)),
-        Request::DeriveKey(derive) => {
-            audit.reply(derive, derived::derive(context, permission, derive))
-        }
+        Request::DeriveKey(derive) => audit
+            .reply(derive, derived::derive(context, permission, derive, &KeyOptions::default())),
         Request::WrapKey(wrap) => {
-            let wrapped = derived::wrap(context, permission, wrap, audit);
+            let wrapped = derived::wrap(context, permission, wrap, |plain| plain, audit);
             audit.reply(wrap, wrapped)
         }
-        Request::UnwrapKey(unwrap) => {
-            audit.reply(unwrap, derived::unwrap(context, permission, unwrap))
-        }
+        Request::UnwrapKey(unwrap) => audit.reply(
+            unwrap,
+            derived::unwrap(context, permission, unwrap, Ok, &KeyOptions::default()),
+        ),
 
+        Request::SignExtended(sign) => extended::sign(context, permission, sign, audit),
+        Request::VerifyExtended(verify) => extended::verify(context, permission, verify, audit),
+        Request::UploadMessage(upload) => {
+            audit.reply(upload, engine.messages.add(connection, permission.actor()?, upload, now))
+        }
+        Request::SignUploaded(sign) => extended::sign_uploaded(context, permission, sign, audit),
+        Request::VerifyUploaded(verify) => {
+            extended::verify_uploaded(context, permission, verify, audit)
+        }
+        Request::CreateKey(create) => {
+            audit.reply(create, derived::create(context, permission, create))
+        }
+        Request::ChangeKey(change) => {
+            audit.reply(change, details::change(engine, permission, change, query))
+        }
+        Request::ListKeyDetails(list) => {
+            let page = details::list(engine, permission.actor()?, permission.session_id(), &list.0);
+            audit.reply(list, page)
+        }
+        Request::WrapKeyFor(wrap) => {
+            let wrapped = exchange::wrap_for(context, permission, wrap, audit);
+            audit.reply(wrap, wrapped)
+        }
+        Request::TrustPublicKey(trust) => {
+            audit.reply(trust, exchange::trust(engine, permission, trust))
+        }
+        Request::AgreeSecret(agree) => exchange::agree(context, permission, agree, audit),
+        Request::ListPublicObjects(list) => {
+            audit.reply(list, public_objects::list(engine, list, peer))
+        }
+        Request::ChangePublicReaders(change) => {
+            audit.reply(change, public_objects::change_readers(engine, permission, change))
+        }
         Request::BackupCreate(create) => {
             audit.reply(create, backup::create(engine, permission, now))
         }

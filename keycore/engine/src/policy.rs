@@ -3,6 +3,7 @@
 pub(crate) mod attributes;
 pub(crate) mod key_cache;
 mod permission;
+pub(crate) mod restrictions;
 pub(crate) mod signable;
 pub(crate) mod wrapping;
 

@@ -7,6 +7,7 @@ pub(crate) mod contact;
 pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
+mod messages;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
 pub(crate) mod zeroized;
@@ -36,6 +37,7 @@ use crate::state::checkpoints::CheckpointState;
 use crate::state::contact::Freshness;
 use crate::state::follow::{StoreWatcher, check_not_rolled_back};
 use crate::state::identity::ClusterIdentity;
+use crate::state::messages::UploadedMessages;
 use crate::state::unsealing::Unsealing;
 use crate::store::clock::WallClock;
 use crate::store::handles::{Handle, Handles};
@@ -81,6 +83,7 @@ pub struct Engine {
     pub(crate) snapshot: RwLock<Snapshot>,
     pub(crate) key_cache: Mutex<KeyCache>,
     pub(crate) nonces: Mutex<GcmNonces>,
+    pub(crate) messages: UploadedMessages,
     pub(crate) audit: AuditWriter,
     /// Set when the cluster was destroyed. The engine then refuses everything.
     pub(crate) zeroized: AtomicBool,
@@ -165,6 +168,7 @@ impl Engine {
             snapshot: RwLock::default(),
             key_cache: Mutex::new(KeyCache::new(options.key_cache)),
             nonces: Mutex::new(GcmNonces::new()),
+            messages: UploadedMessages::default(),
             audit: AuditWriter::new(log),
             zeroized: AtomicBool::new(false),
             left_behind: OnceLock::new(),

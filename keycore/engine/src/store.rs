@@ -15,4 +15,5 @@ pub(crate) mod snapshot;
 pub(crate) mod transaction;
 pub(crate) mod unseal_secret;
 pub(crate) mod user_index;
+pub(crate) mod user_lists;
 pub(crate) mod wrapped_ring;

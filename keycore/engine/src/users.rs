@@ -17,13 +17,13 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
-use crate::store::machine_uids;
 use crate::store::read::PlainRecord;
 use crate::store::records::{Content, PublicKeyPart, StoredObject, User};
 use crate::store::seal::TagKind;
 use crate::store::snapshot::{CachedUser, user_record};
 use crate::store::transaction::Transaction;
 use crate::store::user_index::{admins, check_exists, find, find_created, name_tag, new_id, put};
+use crate::store::{machine_uids, user_lists};
 use crate::users::login::VerifiedUser;
 
 /// Creates a user.
@@ -134,6 +134,7 @@ pub(crate) fn delete(
             Role::ApplianceUser => {}
         }
         machine_uids::delete_for_user(txn, id)?;
+        user_lists::delete_for_user(txn, id)?;
         txn.delete::<User>(user.id, user.version);
         Ok(())
     })

@@ -21,8 +21,10 @@ mod mechanism;
 mod message;
 mod names;
 mod refusal;
+mod restrictions;
 mod secret;
 mod session;
+mod sign_algorithm;
 
 pub use algorithm::{KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, SignatureScheme, UnknownCode};
 pub use attribute::{Attribute, AttributeTemplate, Attributes, UnknownAttribute};
@@ -41,8 +43,10 @@ pub use message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
 pub use message::request::{Done, Operation, Repeat, encode_request};
 pub use names::{InvalidName, KeyLabel, UserName, ZoneName};
 pub use refusal::{Blame, Refusal, RefusalCode};
+pub use restrictions::{KeyRestrictions, KeyType, MAX_ALLOWED_MECHANISMS};
 pub use secret::Secret;
 pub use session::{Role, UnixMillis};
+pub use sign_algorithm::{HashAlgorithm, SignAlgorithm};
 
 /// The former name of [`AuditDescription`].
 #[deprecated(note = "renamed to `AuditDescription`")]

@@ -9,7 +9,7 @@ use crate::policy::Permission;
 use crate::state::Engine;
 use crate::state::checkpoints::delete_anchor;
 use crate::store::clock::is_in_contact;
-use crate::store::{machine_uids, user_index};
+use crate::store::{machine_uids, user_index, user_lists};
 
 /// Lists the machines, as this engine knows them.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> MachineList {
@@ -58,6 +58,7 @@ pub(crate) fn forget(
     while has_more_uids {
         has_more_uids = engine.transact(|txn| machine_uids::delete_for_machine(txn, machine))?;
     }
+    while engine.transact(|txn| user_lists::delete_for_machine(txn, machine))? {}
     if sharing.link().forget(machine) {
         Ok(())
     } else {

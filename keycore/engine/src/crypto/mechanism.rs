@@ -21,7 +21,7 @@ pub(crate) use cipher::{decrypt, encrypt};
 pub(crate) use derive::derive;
 pub(crate) use gcm_nonce::GcmNonces;
 pub(crate) use mac::verify_mac;
-pub(crate) use wrap::{unwrap, wrap};
+pub(crate) use wrap::{pad, unpad, unwrap, wrap, wrap_for};
 
 /// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes a MAC.
 pub(crate) fn sign(

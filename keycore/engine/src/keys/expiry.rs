@@ -201,7 +201,9 @@ fn zeroize_session_keys(engine: &Engine, user: RecordId) -> Result<u64, Denial> 
     loop {
         let sessions = engine.transact(|txn| txn.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
         for session in sessions.iter().filter(|session| session.content.user.0 == user.0) {
-            deleted += engine.transact(|txn| session_keys::end(txn, session.id))?;
+            while let count @ 1.. = engine.transact(|txn| session_keys::end(txn, session.id))? {
+                deleted += count;
+            }
         }
         match sessions.last() {
             Some(last) if sessions.len() == BATCH_SIZE => after = Some(last.id),

@@ -5,11 +5,12 @@ use keycore_wire::{
     GivenId, GivenLabel, KeyFilter, KeyId, KeyLabel, ListNamedKeys, MAX_PAGE, NamedKey,
     NamedKeyPage, Role, UserId,
 };
+use serde::Serialize;
 
 use crate::approval::key::may_use;
 use crate::denial::Denial;
 use crate::keys::sharing::for_sharee;
-use crate::keys::{given_names, label_tag};
+use crate::keys::{extension, given_names, label_tag};
 use crate::page::Page;
 use crate::policy::Permission;
 use crate::state::Engine;
@@ -37,7 +38,33 @@ pub(crate) fn list(
     permission: &Permission,
     request: &ListNamedKeys,
 ) -> Result<NamedKeyPage, Denial> {
-    let user = permission.actor()?;
+    let viewer = Viewer {
+        user: permission.actor()?,
+        session: permission.session_id(),
+        finds_public_names: false,
+    };
+    let (page, revision, total) = list_as(engine, viewer, request, |_, key| Ok(key))?;
+    Ok(NamedKeyPage { keys: page.entries, more: page.more, revision, total })
+}
+
+/// The user and the session whose keys are listed.
+#[derive(Clone, Copy)]
+pub(super) struct Viewer {
+    pub(super) user: UserId,
+    pub(super) session: Option<[u8; 16]>,
+    /// Whether ids and labels also match those of public keys.
+    pub(super) finds_public_names: bool,
+}
+
+/// Returns a page with an `entry` for each key, the revision up to which it is complete, and the
+/// length of the unfiltered list.
+pub(super) fn list_as<T: Serialize>(
+    engine: &Engine,
+    viewer: Viewer,
+    request: &ListNamedKeys,
+    entry: impl Fn(&mut Transaction<'_>, NamedKey) -> Result<T, Denial>,
+) -> Result<(Page<T>, u64, u64), Denial> {
+    let user = viewer.user;
     let others = match request.which {
         KeyFilter::WithLabel(_) => other_crypto_users(engine, user),
         _ => Vec::new(),
@@ -47,7 +74,7 @@ pub(crate) fn list(
         let shared = txn.keys().group_tag(TagKind::KeyShares, &user.0);
         let shares = txn.count::<KeyShare>(Some(&shared))?;
         let total = txn.count::<PublicKeyPart>(Some(&owner_tag))? + shares;
-        let mut list = KeyLister { txn, permission, user, after: request.after };
+        let mut list = KeyLister { txn, viewer, user, after: request.after };
         let results = match &request.which {
             KeyFilter::All => list.all()?,
             KeyFilter::ChangedSince(since) => list.changed(Revision(*since))?,
@@ -65,7 +92,8 @@ pub(crate) fn list(
                 Some(key) => key,
                 None => load(txn, id)?,
             };
-            if !page.add(to_named_key(txn, user, key)?) {
+            let key = to_named_key(txn, user, key)?;
+            if !page.add(entry(txn, key)?) {
                 break;
             }
             if matches!(request.which, KeyFilter::ChangedSince(_)) {
@@ -75,14 +103,14 @@ pub(crate) fn list(
         if !page.more {
             revision = txn.revision();
         }
-        Ok(NamedKeyPage { keys: page.entries, more: page.more, revision: revision.0, total })
+        Ok((page, revision.0, total))
     })
 }
 
 /// Finds the keys that match a list request, starting after the previous page.
 struct KeyLister<'a, 'b> {
     txn: &'a mut Transaction<'b>,
-    permission: &'a Permission,
+    viewer: Viewer,
     user: UserId,
     after: Option<KeyId>,
 }
@@ -163,20 +191,21 @@ impl KeyLister<'_, '_> {
     }
 
     fn session_keys(&mut self) -> Result<Vec<ListEntry>, Denial> {
-        let Some(session) = self.permission.session_id() else { return Ok(Vec::new()) };
+        let Some(session) = self.viewer.session else { return Ok(Vec::new()) };
         let stored = self.txn.load::<SessionKeys>(RecordId(session))?;
         self.load_accessible(stored.map(|stored| stored.content.keys).unwrap_or_default())
     }
 
     /// Returns the scopes to search: the session, then the user.
     fn scopes(&self) -> impl Iterator<Item = [u8; 16]> + use<> {
-        self.permission.session_id().into_iter().chain([self.user.0])
+        self.viewer.session.into_iter().chain([self.user.0])
     }
 
     fn by_name(&mut self, kind: TagKind, name: &[u8]) -> Result<Vec<KeyId>, Denial> {
         let after = self.after.map(|after| after.0);
         let mut results = Vec::new();
-        for scope in self.scopes() {
+        let public = self.viewer.finds_public_names.then(|| extension::public_scope(self.user));
+        for scope in self.scopes().chain(public) {
             results.extend(name_index::find(self.txn, kind, scope, name, after, SCAN_LIMIT)?);
         }
         Ok(results.into_iter().map(KeyId).collect())
@@ -189,11 +218,12 @@ impl KeyLister<'_, '_> {
     ) -> Result<Vec<ListEntry>, Denial> {
         let mut ids: Vec<_> = ids.into_iter().filter(|id| Some(*id) > self.after).collect();
         ids.sort_unstable();
+        ids.dedup();
         let mut results = Vec::with_capacity(ids.len());
         for id in ids {
             let Some(key) = key_index::load(self.txn, id)? else { continue };
             let is_in_session =
-                key.content.session.is_none_or(|id| self.permission.session_id() == Some(id));
+                key.content.session.is_none_or(|id| self.viewer.session == Some(id));
             if may_use(&key.content, self.user) && is_in_session {
                 results.push(ListEntry::loaded(key.version, key.content));
             }

@@ -5,8 +5,9 @@ use core::time::Duration;
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    Attribute, Attributes, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeySelector, KeyTemplate,
-    KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
+    Attribute, Attributes, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeyOptions, KeySelector,
+    KeyTemplate, KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis,
+    UserId,
 };
 
 use crate::approval::ApprovalQuery;
@@ -16,7 +17,7 @@ use crate::denial::Denial;
 use crate::keys::countdown::GraceCountdown;
 use crate::keys::sharing::{put_share, record_change};
 use crate::keys::versions::{Lineage, Version, load_lifecycle, put_lifecycle};
-use crate::keys::{self, NewKey, given_names, states};
+use crate::keys::{self, NewKey, extension, given_names, states};
 use crate::policy::Permission;
 use crate::policy::attributes::{self, Origin};
 use crate::state::Engine;
@@ -96,6 +97,8 @@ pub(crate) fn rotate(
         unwrap_template: old.unwrap_template,
         share_with: Vec::new(),
     };
+    let mut options = KeyOptions::default();
+    options.restrictions = engine.transact(|txn| extension::load(txn, request.key))?.restrictions;
     let new = NewKey {
         permission,
         created_by: request.idempotency_key,
@@ -106,6 +109,7 @@ pub(crate) fn rotate(
             engine.options.rsa_purposes(),
         )?,
         template: &template,
+        options: &options,
         approval: None,
     };
     engine.self_tests.check_rng_health()?;
@@ -136,6 +140,7 @@ pub(crate) fn rotate(
         let names = given_names::load(txn, request.key)?;
         given_names::put(txn, &old.key.content, &GivenNames::default())?;
         given_names::put(txn, &public, &names)?;
+        extension::inherit(txn, &old.key.content, &public)?;
         record_change(txn, &old.key.content)?;
         let list = append_to_version_list(txn, &old, &public.info, request.grace.is_none())?;
         old.lifecycle.list = list.or(old.lifecycle.list);

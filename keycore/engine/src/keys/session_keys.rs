@@ -3,8 +3,8 @@
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    Attribute, GivenNames, KeepKey, KeyId, KeyInfo, KeySelector, MAX_SESSION_KEYS, RefusalCode,
-    SessionKeyList, UnixMillis,
+    Attribute, GivenNames, KeepKey, KeyId, KeyInfo, KeyLabel, KeySelector, MAX_SESSION_KEY_LIST,
+    RefusalCode, SessionKeyList, UnixMillis,
 };
 
 use crate::denial::Denial;
@@ -15,10 +15,14 @@ use crate::session::Session;
 use crate::state::Engine;
 use crate::store::clock::ClockTrust;
 use crate::store::read::PlainRecord;
-use crate::store::records::{Revocation, SessionKeys, SessionTies, User};
+use crate::store::records::{PublicKeyPart, Revocation, SessionKeys, SessionTies, User};
 use crate::store::snapshot::{Snapshot, user_record};
 use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
+
+/// Maximum number of keys that one transaction deletes. Each has up to eight records, and a shared
+/// store accepts 9,000 changes per commit.
+const MAX_DELETIONS: usize = 1024;
 
 /// In the transaction, creates the record for the keys of a session that has none yet.
 pub(crate) fn begin(txn: &mut Transaction<'_>, session: &Session) -> Result<(), Denial> {
@@ -40,6 +44,7 @@ pub(crate) fn register(
     txn: &mut Transaction<'_>,
     session: &Session,
     key: KeyId,
+    max_keys: usize,
 ) -> Result<(), Denial> {
     let id = RecordId(session.id);
     let (expect, old_expiry, mut keys) = match txn.load::<SessionKeys>(id)? {
@@ -48,8 +53,10 @@ pub(crate) fn register(
         }
         None => (None, UnixMillis(0), Vec::new()),
     };
-    if keys.len() >= MAX_SESSION_KEYS {
-        let detail = format!("a session has at most {MAX_SESSION_KEYS} keys");
+    if keys.len() >= max_keys {
+        let detail = format!(
+            "a session has at most {max_keys} keys: destroy unused ones, or raise max-session-keys"
+        );
         return Err(Denial::new(RefusalCode::LimitReached, detail));
     }
     keys.push(key);
@@ -97,17 +104,28 @@ pub(crate) fn keep(
             };
         };
         attributes::check_modifiable(key.content.info.attributes)?;
-        key.content.session = None;
-        key.content.info.attributes = key.content.info.attributes.set(Attribute::Token, true);
-        keys::check_label(txn, &key.content, &request.label)?;
-        keys::check_pair_is_new(txn, &key.content)?;
-        key.content.info.label = request.label.clone();
-        unregister(txn, session, request.key)?;
+        make_permanent(txn, &mut key.content, session, &request.label)?;
         let names = given_names::load(txn, request.key)?;
         given_names::index(txn, session, request.key, &GivenNames::default())?;
         given_names::index(txn, owner.0, request.key, &names)?;
         rewrite(txn, &key)
     })
+}
+
+/// In the transaction, removes a key from its session. The caller must move the key's names, and
+/// write its records.
+pub(super) fn make_permanent(
+    txn: &mut Transaction<'_>,
+    key: &mut PublicKeyPart,
+    session: [u8; 16],
+    label: &KeyLabel,
+) -> Result<(), Denial> {
+    key.session = None;
+    key.info.attributes = key.info.attributes.set(Attribute::Token, true);
+    keys::check_label(txn, key, label)?;
+    keys::check_pair_is_new(txn, key)?;
+    key.info.label = label.clone();
+    unregister(txn, session, key.info.id)
 }
 
 /// Returns the keys of the requesting session.
@@ -118,21 +136,30 @@ pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKe
     engine.transact(|txn| {
         let stored = txn.load::<SessionKeys>(RecordId(session))?;
         let ids = stored.map(|stored| stored.content.keys).unwrap_or_default();
+        if ids.len() > MAX_SESSION_KEY_LIST {
+            let detail = "the session's keys don't fit in one reply: use ListNamedKeys";
+            return Err(Denial::new(RefusalCode::LimitReached, detail));
+        }
         let keys = ids.into_iter().map(|id| Ok(key_index::load_existing(txn, id)?.content.info));
         Ok(SessionKeyList { keys: keys.collect::<Result<_, Denial>>()? })
     })
 }
 
-/// In the transaction, deletes all keys of a session. Returns their number.
+/// In the transaction, deletes up to [`MAX_DELETIONS`] keys of a session, and returns their number.
+/// The next call deletes more.
 pub(crate) fn end(txn: &mut Transaction<'_>, session: RecordId) -> Result<u64, Denial> {
-    let Some(PlainRecord { id, version, content }) = txn.load::<SessionKeys>(session)? else {
+    let Some(PlainRecord { id, version, mut content }) = txn.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
     let mut deleted = 0;
-    for key in content.keys {
+    for key in content.keys.drain(..content.keys.len().min(MAX_DELETIONS)) {
         let key = key_index::load_existing(txn, key)?;
         keys::delete_records(txn, &key)?;
         deleted += 1;
+    }
+    if !content.keys.is_empty() {
+        txn.put(id, Some(version), &content, Vec::new(), None)?;
+        return Ok(deleted);
     }
     txn.delete::<SessionKeys>(id, version);
     if let Some(ties) = txn.load::<SessionTies>(session)? {

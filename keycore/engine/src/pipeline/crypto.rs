@@ -270,7 +270,7 @@ impl Context<'_> {
     }
 
     /// Whether an operation that uses no key's secret has to be left to a worker.
-    fn must_defer_public(&self, is_slow: bool, data: &[u8]) -> bool {
+    pub(super) fn must_defer_public(&self, is_slow: bool, data: &[u8]) -> bool {
         matches!(self.executor, Executor::EventLoop(..))
             && (is_slow || data.len() > MAX_INLINE_MESSAGE)
     }
@@ -304,7 +304,7 @@ fn require_pkcs1(key: &LoadedKey, mechanism: CipherMechanism<'_>) -> Result<(), 
     }
 }
 
-fn check_length(data: &[u8], max: usize) -> Result<(), Denial> {
+pub(super) fn check_length(data: &[u8], max: usize) -> Result<(), Denial> {
     if data.len() <= max {
         Ok(())
     } else {
@@ -314,6 +314,6 @@ fn check_length(data: &[u8], max: usize) -> Result<(), Denial> {
     }
 }
 
-fn replied(reply: Reply) -> OperationOutcome {
+pub(super) fn replied(reply: Reply) -> OperationOutcome {
     OperationOutcome::Replied(reply, SessionChange::Keep)
 }

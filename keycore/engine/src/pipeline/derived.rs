@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    Attribute, DeriveKey, IdempotencyKey, KeyForm, KeyId, KeyInfo, KeyTemplate, MAX_WRAPPED,
-    PlainKey, RefusalCode, Secret, UnwrapKey, WrapKey, WrappedKey,
+    Attribute, CreateKey, DeriveKey, IdempotencyKey, KeyDetails, KeyForm, KeyId, KeyInfo,
+    KeyOptions, KeySource, KeyTemplate, MAX_WRAPPED, PlainKey, RefusalCode, Secret, UnwrapKey,
+    WrapKey, WrapMechanism, WrappedKey,
 };
 
 use super::Context;
@@ -14,20 +15,41 @@ use crate::approval::key::KeyApproval;
 use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::mechanism;
 use crate::denial::Denial;
-use crate::keys::{self, NewKey};
+use crate::keys::{self, NewKey, details};
 use crate::lock::locked;
 use crate::policy::key_cache::LoadedKey;
-use crate::policy::{Permission, wrapping};
+use crate::policy::{Permission, restrictions, wrapping};
 
 /// Minimum length of a derived key, in bytes: 112 bits (SP 800-131A). An attacker could guess a
 /// shorter one, and then, byte by byte, a longer one that begins with it.
 const MIN_DERIVED_LEN: usize = 14;
+
+/// Creates a key from any source, with its metadata.
+pub(super) fn create(
+    context: &Context<'_>,
+    permission: &Permission,
+    CreateKey { source, options }: &CreateKey<'_>,
+) -> Result<KeyDetails, Denial> {
+    let &Context { engine, now, .. } = context;
+    let info = match source {
+        KeySource::Generate(request) => keys::generate(engine, permission, request, options, now),
+        KeySource::Import(request) => keys::import(engine, permission, request, options, now),
+        KeySource::Derive(request) => derive(context, permission, request, options),
+        KeySource::Unwrap(request) => unwrap(context, permission, request, Ok, options),
+        KeySource::UnwrapPadded(request) if request.mechanism == WrapMechanism::AesKw => {
+            unwrap(context, permission, request, |padded| mechanism::unpad(&padded), options)
+        }
+        _ => Err(Denial::malformed("only aes-kw is used with PKCS#5 padding")),
+    }?;
+    details::get(engine, permission, info.id)
+}
 
 /// Derives a key and stores it.
 pub(super) fn derive(
     context: &Context<'_>,
     permission: &Permission,
     request: &DeriveKey<'_>,
+    options: &KeyOptions,
 ) -> Result<KeyInfo, Denial> {
     let Some(length) = request.algorithm.secret_len().filter(|length| *length >= MIN_DERIVED_LEN)
     else {
@@ -60,29 +82,28 @@ pub(super) fn derive(
         created_by: request.idempotency_key,
         attributes,
         template: &request.template,
+        options,
         approval: Some((&approval, context.query)),
     };
     keys::store_new(context.engine, &new, material, context.now)
 }
 
-/// Wraps a key.
+/// Wraps a key. `encode` adds any padding.
 pub(super) fn wrap(
     context: &Context<'_>,
     permission: &Permission,
     request: &WrapKey,
+    encode: fn(Secret) -> Secret,
     audit: &mut AuditData,
 ) -> Result<WrappedKey, Denial> {
     let wrapping_key = context.load_key(permission, request.wrapping, Attribute::Wrap)?;
-    let key = context.load_key(permission, request.key, Attribute::Extractable)?;
-    audit.label = Some(key.info.label.to_string());
-    if key.info.owner != permission.actor()? {
-        return Err(Denial::new(RefusalCode::PermissionDenied, "only a key's owner can wrap it"));
-    }
+    let key = context.load_key_to_wrap(permission, request.key, audit)?;
     wrapping::check_wrap(&wrapping_key.info, &key.info)?;
+    restrictions::check_type(&wrapping_key.restrictions.wraps, key.info.algorithm)?;
     let query = context.query;
     let approval =
         KeyApproval::find(query, &wrapping_key.info)?.and(KeyApproval::find(query, &key.info)?);
-    let plain = key.material(permission, &approval)?.to_stored()?;
+    let plain = encode(key.material(permission, &approval)?.to_stored()?);
     let nonce = || locked(&context.engine.nonces).next(request.wrapping);
     let material = wrapping_key.material(permission, &approval)?;
     let bytes = mechanism::wrap(material, request.mechanism, plain.expose(), nonce)?;
@@ -90,11 +111,13 @@ pub(super) fn wrap(
     Ok(WrappedKey { bytes })
 }
 
-/// Unwraps a key and stores it.
+/// Unwraps a key and stores it. `decode` removes any padding.
 pub(super) fn unwrap(
     context: &Context<'_>,
     permission: &Permission,
     request: &UnwrapKey<'_>,
+    decode: fn(Secret) -> Result<Secret, Denial>,
+    options: &KeyOptions,
 ) -> Result<KeyInfo, Denial> {
     if request.wrapped.len() > MAX_WRAPPED {
         return Err(Denial::malformed(format!("a wrapped key has at most {MAX_WRAPPED} bytes")));
@@ -118,6 +141,7 @@ pub(super) fn unwrap(
     };
     let material = unwrapping.material(permission, &approval)?;
     let plain = mechanism::unwrap(material, request.mechanism, request.wrapped)
+        .and_then(decode)
         .map_err(|denial| with_predecessor_hint(denial, &unwrapping))?;
     let plain = match request.form {
         KeyForm::Pkcs8 => PlainKey::Pkcs8(plain),
@@ -130,6 +154,7 @@ pub(super) fn unwrap(
         Denial::new(RefusalCode::DecryptionFailed, "it does not decrypt under this key")
             .because(denial.refusal.detail)
     })?;
+    restrictions::check_type(&unwrapping.restrictions.unwraps, material.algorithm())?;
     let new = NewKey {
         permission,
         created_by: request.idempotency_key,
@@ -140,6 +165,7 @@ pub(super) fn unwrap(
             context.engine.options.rsa_purposes(),
         )?,
         template: &request.template,
+        options,
         approval: Some((&approval, context.query)),
     };
     keys::store_new(context.engine, &new, material, context.now)
@@ -175,6 +201,24 @@ impl Context<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns the key, if it is extractable and the user's own.
+    pub(super) fn load_key_to_wrap(
+        &self,
+        permission: &Permission,
+        id: KeyId,
+        audit: &mut AuditData,
+    ) -> Result<Arc<LoadedKey>, Denial> {
+        let key = self.load_key(permission, id, Attribute::Extractable)?;
+        audit.label = Some(key.info.label.to_string());
+        if key.info.owner != permission.actor()? {
+            return Err(Denial::new(
+                RefusalCode::PermissionDenied,
+                "only a key's owner can wrap it",
+            ));
+        }
+        Ok(key)
     }
 
     /// Returns the key, if it has `attribute`.

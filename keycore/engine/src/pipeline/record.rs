@@ -67,6 +67,7 @@ impl AuditData {
         match &reply {
             Reply::KeyInfo(info) => self.record_key(info),
             Reply::PublicKey(public) => self.record_key(&public.info),
+            Reply::KeyDetails(details) => self.record_key(&details.key.info),
             Reply::KeyVersions(versions) => self.record_key(&versions.current),
             _ => {}
         }

@@ -13,9 +13,9 @@ use crate::approval::key::{KeyApproval, needs_approval};
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::keys;
-use crate::policy::Permission;
 use crate::policy::key_cache::LoadedKey;
 use crate::policy::signable::Signable;
+use crate::policy::{Permission, restrictions};
 use crate::session::SessionChange;
 use crate::session::job::{Cost, Finished, LoopLoad};
 
@@ -83,18 +83,20 @@ pub(super) fn sign_message(
 
 impl Context<'_> {
     /// Returns the key from the cache or, on a worker, from the store. Returns `None` if a worker
-    /// has to load it.
+    /// has to load it. Refuses a key that does not allow the request's mechanism.
     pub(super) fn get_or_load_key(
         &self,
         cached: Option<Arc<LoadedKey>>,
         permission: &Permission,
         selector: &KeySelector,
     ) -> Result<Option<Arc<LoadedKey>>, Denial> {
-        match (cached, self.executor) {
-            (Some(key), _) => Ok(Some(key)),
-            (None, Executor::EventLoop(..)) => Ok(None),
-            (None, Executor::Worker) => keys::load(self.engine, permission, selector).map(Some),
-        }
+        let key = match (cached, self.executor) {
+            (Some(key), _) => key,
+            (None, Executor::EventLoop(..)) => return Ok(None),
+            (None, Executor::Worker) => keys::load(self.engine, permission, selector)?,
+        };
+        restrictions::check_mechanisms(self.query.request, &key)?;
+        Ok(Some(key))
     }
 
     fn sign(

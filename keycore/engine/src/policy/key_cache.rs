@@ -4,7 +4,7 @@ use core::num::NonZeroUsize;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use keycore_wire::{KeyId, KeyInfo, SpkiSha256, UserId};
+use keycore_wire::{KeyId, KeyInfo, KeyRestrictions, SpkiSha256, UserId};
 use lru::LruCache;
 
 use crate::approval::key::KeyApproval;
@@ -18,6 +18,7 @@ pub(crate) struct LoadedKey {
     pub(crate) info: KeyInfo,
     /// Empty for a secret key.
     pub(crate) spki: Vec<u8>,
+    pub(crate) restrictions: KeyRestrictions,
     /// The users with whom the key is shared.
     shares: Vec<UserId>,
     session: Option<[u8; 16]>,
@@ -27,7 +28,11 @@ pub(crate) struct LoadedKey {
 impl LoadedKey {
     pub(crate) fn new(public: PublicKeyPart, material: Material) -> Self {
         let PublicKeyPart { info, spki, shares, session, .. } = public;
-        Self { info, spki, shares, session, material }
+        Self { info, spki, restrictions: KeyRestrictions::default(), shares, session, material }
+    }
+
+    pub(crate) fn with_restrictions(self, restrictions: KeyRestrictions) -> Self {
+        Self { restrictions, ..self }
     }
 
     /// Whether signing is too slow for a busy event loop.
@@ -73,6 +78,8 @@ impl LoadedKey {
         let users = core::iter::once(self.info.owner).chain(self.shares.iter().copied());
         self.info
             .spki_sha256
+            // A session key may duplicate another key, and must not hide it from other sessions.
+            .filter(|_| self.session.is_none())
             .into_iter()
             .flat_map(move |spki| users.clone().map(move |user| (user, spki)))
     }

@@ -9,6 +9,11 @@ use crate::denial::Denial;
 use crate::policy::attributes;
 use crate::policy::key_cache::LoadedKey;
 
+/// Key pairs with one of these usages may sign their own certification request, as the exception in
+/// SP 800-57 part 1, section 8.1.5.1.1.2 allows.
+const PROVES_POSSESSION: Attributes =
+    Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap, Attribute::Derive]);
+
 /// A message that the key may sign with this scheme, by its usage and its algorithm.
 pub(crate) struct Signable<'a> {
     message: &'a [u8],
@@ -38,8 +43,8 @@ impl<'a> Signable<'a> {
         }
     }
 
-    /// Checks any other message. A key with the attribute `sign` may sign anything; a TLS-bound key
-    /// only its own certification request.
+    /// Checks any other message. A key with the attribute `sign` may sign anything; other key
+    /// pairs only their own certification request.
     pub(crate) fn message(
         key: &LoadedKey,
         scheme: SignatureScheme,
@@ -53,6 +58,12 @@ impl<'a> Signable<'a> {
                      and the certification request for its own public key",
                 )
             })?;
+            return Self::with_any_curve(key, scheme, message);
+        }
+        if !key.info.attributes.has(Attribute::Sign)
+            && key.info.attributes.has_any(PROVES_POSSESSION)
+            && certification_request::check(message, &key.spki).is_ok()
+        {
             return Self::with_any_curve(key, scheme, message);
         }
         attributes::require(&key.info, Attribute::Sign)?;

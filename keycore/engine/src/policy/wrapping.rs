@@ -51,6 +51,23 @@ pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Den
     }
 }
 
+/// Checks that `target` may be wrapped for a public key. Its private key is outside the HSM, as
+/// that of an imported wrapping key is.
+///
+/// # Errors
+///
+/// `KeyNotSuitable`.
+pub(crate) fn check_wrap_for_public_key(target: &KeyInfo, is_trusted: bool) -> Result<(), Denial> {
+    attributes::require(target, Attribute::Extractable)?;
+    let protected = Attributes::of(&[Attribute::Sensitive, Attribute::WrapWithTrusted]);
+    if target.attributes.has_any(protected) && !is_trusted {
+        let detail = "the key is sensitive or wrap-with-trusted: an admin has to trust the public \
+                      key first, with `hsm user trusted-keys`";
+        return Err(Denial::new(RefusalCode::KeyNotSuitable, detail));
+    }
+    Ok(())
+}
+
 /// Returns the attributes of a key that `unwrapping` unwraps, for the template `requested`.
 ///
 /// # Errors

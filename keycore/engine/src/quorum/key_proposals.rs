@@ -2,8 +2,8 @@
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    KeyId, KeyInfo, KeySelector, QuorumService, QuorumToken, QuorumTokenId, RefusalCode, Request,
-    Role, UserId,
+    KeyId, KeyInfo, KeySelector, KeySource, QuorumService, QuorumToken, QuorumTokenId, RefusalCode,
+    Request, Role, UserId, WrapRecipient,
 };
 
 use super::{NewProposal, not_needed, too_many, user_name};
@@ -192,6 +192,19 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
             ([re_encrypt.from.key, re_encrypt.to].map(KeySelector::Id).into(), None)
         }
         Request::DeriveKey(derive) => uses(derive.key),
+        Request::SignExtended(sign) => uses(sign.key),
+        Request::SignUploaded(sign) => uses(sign.key),
+        Request::AgreeSecret(agree) => uses(agree.key),
+        Request::ChangeKey(change) => changes(change.key),
+        Request::WrapKeyFor(wrap) => match wrap.recipient {
+            WrapRecipient::AesPadded(wrapping) => (vec![KeySelector::Id(wrapping)], Some(wrap.key)),
+            _ => changes(wrap.key),
+        },
+        Request::CreateKey(create) => match &create.source {
+            KeySource::Derive(derive) => uses(derive.key),
+            KeySource::Unwrap(unwrap) | KeySource::UnwrapPadded(unwrap) => uses(unwrap.unwrapping),
+            _ => (Vec::new(), None),
+        },
         _ => (Vec::new(), None),
     }
 }

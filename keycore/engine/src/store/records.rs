@@ -5,8 +5,9 @@
 
 use keycore_store::{Kind, RecordId};
 use keycore_wire::{
-    Attributes, BackupHealth, ClientProcess, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeyState,
-    KeyVersion, ObjectInfo, QuorumService, Role, Secret, SpkiSha256, UnixMillis, UserId, UserName,
+    Attributes, BackupHealth, ClientProcess, GivenNames, IdempotencyKey, KeyId, KeyInfo,
+    KeyMetadata, KeyRestrictions, KeyState, KeyVersion, ObjectAttribute, ObjectInfo, PublicReaders,
+    QuorumService, Role, Secret, SpkiSha256, TrustedPublicKeys, UnixMillis, UserId, UserName,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -235,6 +236,29 @@ impl Content for ScheduledDeletion {
 /// The application-assigned names of a key; the record's id is the key's.
 impl Content for GivenNames {
     const KIND: Kind = Kind(19);
+}
+
+/// The metadata and restrictions of a key, besides its names; the record's id is the key's.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeyExtension {
+    /// The application's attributes of the private or secret key.
+    pub(crate) attributes: Vec<ObjectAttribute>,
+    pub(crate) public: KeyMetadata,
+    pub(crate) restrictions: KeyRestrictions,
+}
+
+impl Content for KeyExtension {
+    const KIND: Kind = Kind(66);
+}
+
+/// The record's id is the user's.
+impl Content for PublicReaders {
+    const KIND: Kind = Kind(67);
+}
+
+/// The record's id is the user's.
+impl Content for TrustedPublicKeys {
+    const KIND: Kind = Kind(68);
 }
 
 /// An index entry for an application-assigned name of a key or an object. Its group tag is derived

@@ -326,6 +326,22 @@ impl Transaction<'_> {
             || self.changes.iter().map(sealed).sum::<usize>() >= MAX_SEALED_BYTES
     }
 
+    /// In this transaction, writes a record without tags if its content has changed. The default
+    /// content is stored as no record.
+    pub(crate) fn put_unless_default<T: Content + Default + PartialEq>(
+        &mut self,
+        id: RecordId,
+        content: &T,
+    ) -> Result<(), Denial> {
+        match (self.load::<T>(id)?, *content == T::default()) {
+            (Some(old), false) if old.content == *content => {}
+            (Some(old), true) => self.delete::<T>(id, old.version),
+            (None, true) => {}
+            (old, false) => self.put(id, old.map(|old| old.version), content, Vec::new(), None)?,
+        }
+        Ok(())
+    }
+
     /// In this transaction, deletes a record that was read at version `expect`.
     pub(crate) fn delete<T: Content>(&mut self, id: RecordId, expect: Revision) {
         self.changes.push(Change::Delete { kind: T::KIND, id, expect });

@@ -140,6 +140,21 @@ operations! {
     0xb0 ListMachines          safe   -      quick read    -      -      lookup - - A C U -;
     0xb1 ForgetMachine         unsafe -      -     change  twice  -      change - - A - - cluster;
     0xb2 StoreHealth           safe   -      quick read    -      -      lookup - - A C U -;
+    0xd0 SignExtended<'a>      safe   secret quick use     soon   -      now    - - - C - use;
+    0xd1 VerifyExtended<'a>    safe   secret quick use     soon   -      now    - - - C - -;
+    0xd2 UploadMessage<'a>     safe   secret -     use     -      -      lookup - - - C - -;
+    0xd3 SignUploaded          safe   -      -     use     soon   -      heavy  - - - C - use;
+    0xd4 VerifyUploaded<'a>    safe   -      -     use     soon   -      heavy  - - - C - -;
+    0xd5 CreateKey<'a>         safe   secret -     change  twice  -      heavy  - - - C - -
+         or CreateDerivedKey if derives                                  heavy  - - - C - use
+         or CreateUnwrappedKey if unwraps                                heavy  - - - C - manage;
+    0xd6 ChangeKey             safe   -      -     change  twice  -      change - - - C - manage;
+    0xd7 ListKeyDetails        safe   -      quick read    soon   -      lookup - - - C - -;
+    0xd8 WrapKeyFor<'a>        safe   -      -     change  twice  -      heavy  - - - C - manage;
+    0xd9 TrustPublicKey        safe   -      -     change  twice  -      change - - A - - -;
+    0xda AgreeSecret<'a>       safe   secret quick use     soon   -      now    - - - C - use;
+    0xdb ListPublicObjects     safe   -      quick read    soon   -      lookup N P A C U -;
+    0xdc ChangePublicReaders   safe   -      -     change  twice  -      change - - - C - -;
 }
 
 /// The static properties of an operation: its row in the table of operations.

@@ -7,10 +7,11 @@ use crate::refusal::{Refusal, RefusalCode};
 use crate::{
     AnchorPage, AuditAnchorList, BackupContent, BackupInfo, BackupPage, CertificationRequest,
     Challenge, Ciphertext, ClusterStatus, DataKey, DigestValue, EngineProblems, HelloReply,
-    KeyInfo, KeyPage, KeyShares, KeyVersions, MachineList, NamedKeyPage, NewUnseal, ObjectInfo,
-    ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply, QuorumRules, QuorumToken,
-    QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList, SessionPage,
-    Signature, StoreStatus, TimedSignature, UserInfo, UserPage, WrappedKey, Zeroized,
+    KeyDetails, KeyDetailsPage, KeyInfo, KeyPage, KeyShares, KeyVersions, MachineList,
+    NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply,
+    PublicObjectPage, PublicReaders, QuorumRules, QuorumToken, QuorumTokens, RandomBytes,
+    SelfTestReport, SessionGrant, SessionKeyList, SessionPage, Signature, StoreStatus,
+    TimedSignature, TrustedPublicKeys, UserInfo, UserPage, WrappedKey, Zeroized,
 };
 
 /// The content of a successful reply: one of the types that a [`Reply`] can have.
@@ -99,6 +100,11 @@ replies! {
     BackupInfo(BackupInfo);
     BackupPage(BackupPage);
     BackupContent(BackupContent);
+    KeyDetails(KeyDetails) boxed;
+    KeyDetailsPage(KeyDetailsPage);
+    PublicObjectPage(PublicObjectPage);
+    PublicReaders(PublicReaders);
+    TrustedPublicKeys(TrustedPublicKeys);
 }
 
 /// First byte of a reply's body.

@@ -185,6 +185,19 @@ operations! {
     ForgetMachine (ForgetMachine { machine: 2 }) => Done (Done);
     AuditAnchors (AuditAnchors) => AuditAnchorList (anchors());
     ListAnchors (ListAnchors { after: Some(0), limit: 512 }) => AnchorPage (AnchorPage { list: anchors(), more: false });
+    SignExtended (SignExtended { context: CONTEXT, key: KeyId([0xaa; 16]), algorithm: SignAlgorithm::RsaPss { hash: HashAlgorithm::Sha3_256, salt_len: 222 }, prehashed: false, data: b"message" }) => Signature (Signature { bytes: vec![1, 2, 3, 4] });
+    VerifyExtended (VerifyExtended { context: CONTEXT, signer: Signer::Key(KeyId([0xaa; 16])), algorithm: SignAlgorithm::Hmac(HashAlgorithm::Sha3_512), prehashed: false, data: b"message", signature: &[1, 2, 3, 4] }) => Done (Done);
+    UploadMessage (UploadMessage { length: 100_000, offset: 0, part: b"part" }) => Done (Done);
+    SignUploaded (SignUploaded { key: KeyId([0xaa; 16]), algorithm: SignAlgorithm::Ed25519, sha256: [0xee; 32] }) => Signature (Signature { bytes: vec![1, 2, 3, 4] });
+    VerifyUploaded (VerifyUploaded { key: KeyId([0xaa; 16]), algorithm: SignAlgorithm::AesCmac, sha256: [0xee; 32], signature: &[1, 2, 3, 4] }) => Done (Done);
+    CreateKey (CreateKey { source: KeySource::Generate(GenerateKey { idempotency_key: IdempotencyKey([0xdd; 16]), algorithm: KeyAlgorithm::P256, template: template() }), options: key_options() }) => KeyDetails (key_details().into());
+    ChangeKey (ChangeKey { off: Attributes::of(&[Attribute::Modifiable]), private: metadata(), ..ChangeKey::new(KeyId([0xaa; 16])) }) => KeyDetails (key_details().into());
+    ListKeyDetails (ListKeyDetails(ListNamedKeys { which: KeyFilter::All, after: None, limit: 10 })) => KeyDetailsPage (KeyDetailsPage { keys: vec![key_details()], more: false, revision: 13, total: 1 });
+    WrapKeyFor (WrapKeyFor { key: KeyId([0xaa; 16]), recipient: WrapRecipient::Rsa(&[0x30, 0x00], WrapMechanism::RsaAes(Hash::Sha256)) }) => WrappedKey (WrappedKey { bytes: vec![1, 2, 3, 4] });
+    TrustPublicKey (TrustPublicKey { user: "web".parse().unwrap(), add: Some(SpkiSha256([0xee; 32])), remove: None }) => TrustedPublicKeys (TrustedPublicKeys { keys: vec![SpkiSha256([0xee; 32])] });
+    AgreeSecret (AgreeSecret { key: KeyId([0xaa; 16]), mechanism: DeriveMechanism::Ecdh { peer: &[4, 1, 2] }, length: 32 }) => Plaintext (Plaintext { bytes: secret() });
+    ListPublicObjects (ListPublicObjects { user: "web".parse().unwrap(), of_key_pairs: false, id: Some(given_id()), label: None, after: None }) => PublicObjectPage (PublicObjectPage { keys: Vec::new(), objects: vec![object()], next: None });
+    ChangePublicReaders (ChangePublicReaders { add: readers(None), remove: PublicReaders::default() }) => PublicReaders (readers(Some(0)));
 }
 
 const CONTEXT: AuditContext<'_> = AuditContext {
@@ -246,6 +259,30 @@ fn given_id() -> GivenId {
 
 fn given_names() -> GivenNames {
     GivenNames { id: Some(given_id()), label: Some("Web server".to_owned().try_into().unwrap()) }
+}
+
+fn metadata() -> KeyMetadata {
+    let mut metadata = KeyMetadata::default();
+    metadata.names = given_names();
+    metadata.set(0x101, &[0x30, 0x00]);
+    metadata
+}
+
+fn key_options() -> KeyOptions {
+    let mut options = KeyOptions::default();
+    options.private = metadata();
+    options.restrictions.mechanisms = vec!["ecdsa".into()];
+    options.expected.key_type = Some(KeyType::Ec);
+    options
+}
+
+fn key_details() -> KeyDetails {
+    let key = NamedKey { info: key(), names: given_names(), spki: vec![0x30, 0x00] };
+    KeyDetails { key, attributes: metadata().attributes, public: KeyMetadata::default() }
+}
+
+fn readers(machine: Option<u16>) -> PublicReaders {
+    PublicReaders { readers: vec![PublicReader::Uid { machine, uid: 1000 }] }
 }
 
 fn certificate() -> ObjectContent {
@@ -503,7 +540,7 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
     );
     assert_eq!(
         secret_flags.iter().filter(|(_, has_secret, _)| *has_secret).count(),
-        22,
+        23,
         "samples lost their secrets"
     );
 }

@@ -53,7 +53,17 @@ pub(super) fn encrypt(
     data: &[u8],
 ) -> Result<Vec<u8>, Denial> {
     require_rsa(key)?;
-    let public = PublicEncryptingKey::from_der(&key.spki()?).map_err(|_| Unspecified)?;
+    encrypt_for(&key.spki()?, padding, data)
+}
+
+/// Encrypts with a public key in a SubjectPublicKeyInfo.
+pub(super) fn encrypt_for(
+    spki: &[u8],
+    padding: Padding<'_>,
+    data: &[u8],
+) -> Result<Vec<u8>, Denial> {
+    let public = PublicEncryptingKey::from_der(spki)
+        .map_err(|_| bad_input("the public key is not an RSA key of 2048 to 8192 bits"))?;
     let mut out = vec![0; public.key_size_bytes()];
     let too_long = |_| bad_input("the data is longer than the key can encrypt");
     let length = match padding {

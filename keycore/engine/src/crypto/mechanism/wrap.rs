@@ -10,11 +10,14 @@ use zeroize::Zeroizing;
 use super::rsa_cipher::{self, Padding};
 use super::{bad_input, cipher, decryption_failed, not_supported, unsupported_mechanism};
 use crate::crypto::material::{Material, SecretKey};
-use crate::crypto::private_key::PrivateKey;
+
 use crate::denial::Denial;
 
 /// Maximum number of bytes that AES key wrap adds: eight, and seven of padding.
 const KW_OVERHEAD: usize = 15;
+
+/// Length of a semiblock of AES key wrap, in bytes.
+const SEMIBLOCK_LEN: usize = 8;
 
 /// Length of a GCM nonce, in bytes.
 const NONCE_LEN: usize = 12;
@@ -41,7 +44,9 @@ pub(crate) fn wrap(
         (Material::Private(private), WrapMechanism::RsaOaep(hash)) => {
             rsa_cipher::encrypt(private, Padding::oaep(hash, &[])?, plain)
         }
-        (Material::Private(private), WrapMechanism::RsaAes(hash)) => rsa_aes(private, hash, plain),
+        (Material::Private(private), WrapMechanism::RsaAes(hash)) if key.algorithm().is_rsa() => {
+            rsa_aes(&private.spki()?, hash, plain)
+        }
         (
             _,
             WrapMechanism::AesKw
@@ -98,10 +103,44 @@ pub(crate) fn unwrap(
     }
 }
 
-fn rsa_aes(key: &PrivateKey, hash: Hash, plain: &[u8]) -> Result<Vec<u8>, Denial> {
+/// Wraps `plain` for an RSA public key. Without a mechanism, uses RSAES-PKCS1-v1_5.
+pub(crate) fn wrap_for(
+    spki: &[u8],
+    mechanism: Option<WrapMechanism>,
+    plain: &[u8],
+) -> Result<Vec<u8>, Denial> {
+    match mechanism {
+        None => rsa_cipher::encrypt_for(spki, Padding::Pkcs1, plain),
+        Some(WrapMechanism::RsaOaep(hash)) => {
+            rsa_cipher::encrypt_for(spki, Padding::oaep(hash, &[])?, plain)
+        }
+        Some(WrapMechanism::RsaAes(hash)) => rsa_aes(spki, hash, plain),
+        Some(other) => Err(not_supported(format!("a public key has no {other}"))),
+    }
+}
+
+/// Pads a key to whole semiblocks of AES key wrap, as in PKCS#5.
+pub(crate) fn pad(plain: &Secret) -> Secret {
+    let count = SEMIBLOCK_LEN - plain.expose().len() % SEMIBLOCK_LEN;
+    Secret::new([plain.expose(), &[count as u8; SEMIBLOCK_LEN][..count]].concat())
+}
+
+/// Removes the padding of [`pad`]. AES key wrap has authenticated it, so an attacker can't modify
+/// it to probe for errors.
+pub(crate) fn unpad(padded: &Secret) -> Result<Secret, Denial> {
+    let padded = padded.expose();
+    let count = padded.last().map_or(0, |count| usize::from(*count));
+    let (plain, padding) = padded.split_at(padded.len().saturating_sub(count));
+    if !(1..=SEMIBLOCK_LEN).contains(&count) || padding != &[count as u8; SEMIBLOCK_LEN][..count] {
+        return Err(decryption_failed());
+    }
+    Ok(Secret::new(plain.to_vec()))
+}
+
+fn rsa_aes(spki: &[u8], hash: Hash, plain: &[u8]) -> Result<Vec<u8>, Denial> {
     let mut bytes = Zeroizing::new(vec![0; 32]);
     rand::fill(&mut bytes)?;
-    let mut wrapped = rsa_cipher::encrypt(key, Padding::oaep(hash, &[])?, &bytes)?;
+    let mut wrapped = rsa_cipher::encrypt_for(spki, Padding::oaep(hash, &[])?, &bytes)?;
     let inner = SecretKey::new(KeyAlgorithm::Aes256, Secret::from(bytes))?;
     wrapped.extend_from_slice(&key_wrap(&inner, plain, true)?);
     Ok(wrapped)

@@ -150,7 +150,7 @@ impl Approved for UnwrapKey<'_> {
 }
 
 /// Adds the derivation algorithm and its parameters to an approval text.
-fn describe_derivation<'a>(
+pub(crate) fn describe_derivation<'a>(
     builder: TextBuilder<'a>,
     mechanism: &DeriveMechanism<'a>,
 ) -> TextBuilder<'a> {

@@ -12,6 +12,7 @@ use crate::message::ops::crypto::{
     Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, describe_cipher,
 };
 use crate::message::ops::sign::Signature;
+use crate::message::ops::sign_extended::{SignExtended, VerifyExtended};
 use crate::message::request::{Done, Operation};
 use crate::secret::Secret;
 
@@ -50,6 +51,7 @@ impl AuditContext<'_> {
     /// Whether the operation with this opcode has a context.
     pub fn applies_to_opcode(opcode: u8) -> bool {
         (EncryptInContext::OPCODE..=RecordEvent::OPCODE).contains(&opcode)
+            || matches!(opcode, SignExtended::OPCODE | VerifyExtended::OPCODE)
     }
 
     /// The former name of [`Self::applies_to_opcode`].
@@ -69,6 +71,8 @@ impl<'a> Request<'a> {
             | Self::VerifyInContext(VerifyInContext { context, .. })
             | Self::GenerateDataKey(GenerateDataKey { context, .. })
             | Self::ReEncrypt(ReEncrypt { context, .. })
+            | Self::SignExtended(SignExtended { context, .. })
+            | Self::VerifyExtended(VerifyExtended { context, .. })
             | Self::RecordEvent(RecordEvent { context, .. }) => Some(context),
             _ => None,
         }

@@ -211,7 +211,7 @@ pub struct ObjectPage {
     pub total: u64,
 }
 
-fn deserialize_attributes<'de, D: serde::Deserializer<'de>>(
+pub(crate) fn deserialize_attributes<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<ObjectAttribute>, D::Error> {
     at_most::<MAX_OBJECT_ATTRIBUTES, _, _>(deserializer)

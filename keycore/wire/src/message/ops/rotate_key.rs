@@ -41,18 +41,21 @@ impl Approved for RotateKey {
     }
 }
 
-/// Maximum number of keys of one session.
-pub const MAX_SESSION_KEYS: usize = 256;
+/// Maximum number of keys of one session, unless the engine is configured otherwise.
+pub const MAX_SESSION_KEYS: usize = 2048;
+
+/// Maximum number of keys that fit in a [`SessionKeyList`].
+pub const MAX_SESSION_KEY_LIST: usize = 512;
 
 /// Lists this session's keys: those created without `token`, which are deleted when the session
-/// ends.
+/// ends. Refused with `LimitReached` if they don't fit in the reply.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListSessionKeys;
 
 /// The keys of one session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionKeyList {
-    /// At most [`MAX_SESSION_KEYS`].
+    /// At most [`MAX_SESSION_KEY_LIST`].
     pub keys: Vec<KeyInfo>,
 }
 

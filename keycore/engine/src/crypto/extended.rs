@@ -1,0 +1,121 @@
+//! Signs and verifies with a [`SignAlgorithm`]. Those that aws-lc-rs lacks use `keycore-evp`.
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use keycore_evp::Failed;
+use keycore_wire::{HashAlgorithm, KeyAlgorithm, SignAlgorithm, SignMechanism};
+
+use crate::crypto::material::Material;
+use crate::crypto::public_key::{PublicKey, PublicKeyKind};
+use crate::crypto::signature::{reject_prehashed, wrong_signature};
+use crate::crypto::{bad_input, mechanism, not_supported, unsupported_mechanism};
+use crate::denial::Denial;
+
+/// Checks that keys of this algorithm can sign with `algorithm` in this build.
+pub(crate) fn check(key: KeyAlgorithm, algorithm: SignAlgorithm) -> Result<(), Denial> {
+    if !algorithm.supports_key(key) {
+        return Err(unsupported_mechanism(key, algorithm));
+    }
+    check_build(algorithm)
+}
+
+/// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes a MAC.
+pub(crate) fn sign(
+    key: &Material,
+    algorithm: SignAlgorithm,
+    prehashed: bool,
+    data: &[u8],
+) -> Result<Vec<u8>, Denial> {
+    check(key.algorithm(), algorithm)?;
+    if let Some(basic) = algorithm.basic() {
+        return mechanism::sign(key, basic, prehashed, data);
+    }
+    match (key, algorithm) {
+        (_, SignAlgorithm::Ecdsa(hash, encoding)) => {
+            let basic = SignMechanism::Ecdsa(hash.with_same_len(), encoding);
+            mechanism::sign(key, basic, true, &digest(hash, prehashed, data)?)
+        }
+        (Material::Secret(secret), SignAlgorithm::Hmac(hash)) => {
+            reject_prehashed(prehashed)?;
+            keycore_evp::hmac(hash, secret.expose(), data).map_err(internal)
+        }
+        (
+            Material::Private(private),
+            SignAlgorithm::RsaPkcs1(hash) | SignAlgorithm::RsaPss { hash, .. },
+        ) => {
+            let max_salt_len =
+                private.modulus_len().unwrap_or(0).saturating_sub(hash.digest_len() + 2);
+            if let SignAlgorithm::RsaPss { salt_len, .. } = algorithm
+                && usize::from(salt_len) > max_salt_len
+            {
+                let detail =
+                    format!("with this key and hash, a salt has at most {max_salt_len} bytes");
+                return Err(bad_input(detail));
+            }
+            let digest = digest(hash, prehashed, data)?;
+            keycore_evp::rsa_sign(&private.to_pkcs8()?, algorithm, &digest).map_err(internal)
+        }
+        _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
+    }
+}
+
+/// Verifies a MAC, in constant time.
+pub(crate) fn verify_mac(
+    key: &Material,
+    algorithm: SignAlgorithm,
+    prehashed: bool,
+    data: &[u8],
+    tag: &[u8],
+) -> Result<(), Denial> {
+    verify_slices_are_equal(&sign(key, algorithm, prehashed, data)?, tag)
+        .map_err(|_| wrong_signature())
+}
+
+/// Verifies a signature with a public key.
+pub(crate) fn verify(
+    spki: &[u8],
+    algorithm: SignAlgorithm,
+    prehashed: bool,
+    data: &[u8],
+    signature: &[u8],
+) -> Result<(), Denial> {
+    check_build(algorithm)?;
+    let public = PublicKey::from_spki(spki)?;
+    match (public.kind, algorithm, algorithm.basic()) {
+        // `mechanism::verify` would accept any salt length, except in the FIPS build.
+        (
+            PublicKeyKind::Rsa,
+            SignAlgorithm::RsaPkcs1(hash) | SignAlgorithm::RsaPss { hash, .. },
+            _,
+        ) if !cfg!(feature = "fips") => {
+            let digest = digest(hash, prehashed, data)?;
+            keycore_evp::rsa_verify(spki, algorithm, &digest, signature)
+                .map_err(|_| wrong_signature())
+        }
+        (_, _, Some(basic)) => mechanism::verify(&public, basic, prehashed, data, signature),
+        (_, SignAlgorithm::Ecdsa(hash, encoding), None) => {
+            let basic = SignMechanism::Ecdsa(hash.with_same_len(), encoding);
+            mechanism::verify(&public, basic, true, &digest(hash, prehashed, data)?, signature)
+        }
+        _ => Err(not_supported(format!("this key has no {algorithm}"))),
+    }
+}
+
+/// Refuses algorithms that would run outside the FIPS module in the FIPS build.
+fn check_build(algorithm: SignAlgorithm) -> Result<(), Denial> {
+    if cfg!(feature = "fips") && algorithm.basic().is_none() {
+        return Err(not_supported(format!("the FIPS build has no {algorithm}")));
+    }
+    Ok(())
+}
+
+fn digest(hash: HashAlgorithm, prehashed: bool, data: &[u8]) -> Result<Vec<u8>, Denial> {
+    match prehashed {
+        false => keycore_evp::digest(hash, data).map_err(internal),
+        true if data.len() == hash.digest_len() => Ok(data.to_vec()),
+        true => Err(bad_input(format!("a digest of {hash} has {} bytes", hash.digest_len()))),
+    }
+}
+
+fn internal(_: Failed) -> Denial {
+    Denial::internal("a call into AWS-LC failed")
+}

@@ -1,0 +1,110 @@
+//! Key exchange with other parties: wrapping for their public keys, and readable ECDH secrets.
+
+use keycore_wire::{
+    AgreeSecret, Attribute, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
+    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UserId, WrapKey, WrapKeyFor,
+    WrapMechanism, WrapRecipient, WrappedKey,
+};
+
+use super::crypto::replied;
+use super::record::AuditData;
+use super::{Context, OperationOutcome, derived};
+use crate::crypto::mechanism;
+use crate::crypto::private_key::spki_sha256;
+use crate::denial::Denial;
+use crate::policy::{Permission, attributes, wrapping};
+use crate::session::job::Cost;
+use crate::state::Engine;
+use crate::store::{user_index, user_lists};
+
+/// Wraps a key for a public key, or with PKCS#5 padding.
+pub(super) fn wrap_for(
+    context: &Context<'_>,
+    permission: &Permission,
+    &WrapKeyFor { key, recipient }: &WrapKeyFor<'_>,
+    audit: &mut AuditData,
+) -> Result<WrappedKey, Denial> {
+    match recipient {
+        WrapRecipient::Rsa(spki, mechanism) => {
+            wrap_for_public_key(context, permission, key, spki, Some(mechanism), audit)
+        }
+        WrapRecipient::RsaPkcs1(spki) => {
+            wrap_for_public_key(context, permission, key, spki, None, audit)
+        }
+        WrapRecipient::AesPadded(wrapping) => {
+            let request = WrapKey { wrapping, key, mechanism: WrapMechanism::AesKw };
+            derived::wrap(context, permission, &request, |plain| mechanism::pad(&plain), audit)
+        }
+        _ => Err(Denial::malformed("this recipient is not supported")),
+    }
+}
+
+fn wrap_for_public_key(
+    context: &Context<'_>,
+    permission: &Permission,
+    key: KeyId,
+    spki: &[u8],
+    mechanism: Option<WrapMechanism>,
+    audit: &mut AuditData,
+) -> Result<WrappedKey, Denial> {
+    let key = context.load_key_to_wrap(permission, key, audit)?;
+    let trusted: TrustedPublicKeys =
+        context.engine.transact(|txn| user_lists::load(txn, key.info.owner))?;
+    wrapping::check_wrap_for_public_key(&key.info, trusted.keys.contains(&spki_sha256(spki)))?;
+    let bytes = context.with_material(permission, &key, |material| {
+        mechanism::wrap_for(spki, mechanism, material.to_stored()?.expose())
+    })?;
+    Ok(WrappedKey { bytes })
+}
+
+/// Changes the trusted public keys of a user, as an admin.
+pub(super) fn trust(
+    engine: &Engine,
+    permission: &Permission,
+    request: &TrustPublicKey,
+) -> Result<TrustedPublicKeys, Denial> {
+    let admin = permission.actor()?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, admin)?;
+        let user = user_index::find(txn, &request.user)?
+            .filter(|user| user.content.role == Role::CryptoUser);
+        let user =
+            user.ok_or_else(|| Denial::new(RefusalCode::NotFound, "there is no such crypto user"))?;
+        let user = UserId(user.id.0);
+        let mut trusted: TrustedPublicKeys = user_lists::load(txn, user)?;
+        trusted.keys.extend(request.add.filter(|key| !trusted.keys.contains(key)));
+        trusted.keys.retain(|key| Some(*key) != request.remove);
+        if trusted.keys.len() > MAX_TRUSTED_PUBLIC_KEYS {
+            let detail =
+                format!("a user has at most {MAX_TRUSTED_PUBLIC_KEYS} trusted public keys");
+            return Err(Denial::new(RefusalCode::LimitReached, detail));
+        }
+        user_lists::put(txn, user, &trusted)?;
+        Ok(trusted)
+    })
+}
+
+/// Returns an ECDH secret. Only EC keys can have `readable-secrets`, so keys that are derived from
+/// secret keys stay unreadable.
+pub(super) fn agree(
+    context: &Context<'_>,
+    permission: &Permission,
+    request: &AgreeSecret<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    if !(1..=MAX_GENERIC_SECRET).contains(&request.length) {
+        return Err(Denial::malformed(format!("a secret has 1 to {MAX_GENERIC_SECRET} bytes")));
+    }
+    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Derive, audit)?
+    else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    attributes::require(&key.info, Attribute::ReadableSecrets)?;
+    if context.must_defer(&key, true, &[]) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
+    }
+    let secret = context.with_material(permission, &key, |material| {
+        mechanism::derive(material, request.mechanism, request.length.into())
+    })?;
+    Ok(replied(Reply::Plaintext(Plaintext { bytes: secret.into() })))
+}

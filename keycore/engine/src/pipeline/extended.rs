@@ -1,0 +1,136 @@
+//! Signs and verifies with a [`SignAlgorithm`], from the request or from an uploaded message.
+
+use keycore_wire::{
+    Attribute, Done, KeyId, MAX_CRYPTO_INPUT, Reply, SignAlgorithm, SignExtended, SignUploaded,
+    Signature, Signer, VerifyExtended, VerifyUploaded,
+};
+
+use super::crypto::{check_length, replied, with_predecessor_hint};
+use super::record::AuditData;
+use super::{Context, OperationOutcome};
+use crate::crypto::extended;
+use crate::denial::Denial;
+use crate::policy::{Permission, attributes};
+use crate::session::job::Cost;
+
+/// The data of a signature, and how to sign it.
+#[derive(Clone, Copy)]
+struct Input<'a> {
+    algorithm: SignAlgorithm,
+    prehashed: bool,
+    data: &'a [u8],
+}
+
+pub(super) fn sign(
+    context: &Context<'_>,
+    permission: &Permission,
+    &SignExtended { key, algorithm, prehashed, data, .. }: &SignExtended<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    check_length(data, MAX_CRYPTO_INPUT)?;
+    sign_input(context, permission, key, Input { algorithm, prehashed, data }, audit)
+}
+
+pub(super) fn sign_uploaded(
+    context: &Context<'_>,
+    permission: &Permission,
+    &SignUploaded { key, algorithm, sha256 }: &SignUploaded,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    // A proposal is checked before its message is uploaded.
+    let message = match context.query.is_dry_run {
+        true => Vec::new().into(),
+        false => {
+            context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?
+        }
+    };
+    sign_input(
+        context,
+        permission,
+        key,
+        Input { algorithm, prehashed: false, data: &message },
+        audit,
+    )
+}
+
+pub(super) fn verify(
+    context: &Context<'_>,
+    permission: &Permission,
+    &VerifyExtended { signer, algorithm, prehashed, data, signature, .. }: &VerifyExtended<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    check_length(data, MAX_CRYPTO_INPUT)?;
+    verify_input(
+        context,
+        permission,
+        signer,
+        Input { algorithm, prehashed, data },
+        signature,
+        audit,
+    )
+}
+
+pub(super) fn verify_uploaded(
+    context: &Context<'_>,
+    permission: &Permission,
+    &VerifyUploaded { key, algorithm, sha256, signature }: &VerifyUploaded<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    let message =
+        context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?;
+    let input = Input { algorithm, prehashed: false, data: &message };
+    verify_input(context, permission, Signer::Key(key), input, signature, audit)
+}
+
+fn sign_input(
+    context: &Context<'_>,
+    permission: &Permission,
+    key: KeyId,
+    Input { algorithm, prehashed, data }: Input<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    let Some(key) = context.key_with_usage(permission, key, Attribute::Sign, audit)? else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    extended::check(key.info.algorithm, algorithm)?;
+    if algorithm.is_rsa_with_sha1() {
+        attributes::require(&key.info, Attribute::Sha1Sign)?;
+    }
+    if context.must_defer(&key, key.is_slow(), data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
+    }
+    let bytes = context.with_material(permission, &key, |material| {
+        extended::sign(material, algorithm, prehashed, data)
+    })?;
+    Ok(replied(Reply::Signature(Signature { bytes })))
+}
+
+fn verify_input(
+    context: &Context<'_>,
+    permission: &Permission,
+    signer: Signer<'_>,
+    Input { algorithm, prehashed, data }: Input<'_>,
+    signature: &[u8],
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    let is_mac = matches!(algorithm, SignAlgorithm::Hmac(_) | SignAlgorithm::AesCmac);
+    if context.must_defer_public(!is_mac, data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
+    }
+    match signer {
+        Signer::PublicKey(spki) => extended::verify(spki, algorithm, prehashed, data, signature)?,
+        Signer::Key(id) => {
+            let Some(key) = context.key_with_usage(permission, id, Attribute::Verify, audit)?
+            else {
+                return Ok(OperationOutcome::Deferred(Cost::Lookup));
+            };
+            extended::check(key.info.algorithm, algorithm)?;
+            let verified = context.with_material(permission, &key, |material| match is_mac {
+                true => extended::verify_mac(material, algorithm, prehashed, data, signature),
+                false => extended::verify(&key.spki, algorithm, prehashed, data, signature),
+            });
+            verified.map_err(|denial| with_predecessor_hint(denial, &key))?;
+        }
+    }
+    Ok(replied(Reply::Done(Done)))
+}

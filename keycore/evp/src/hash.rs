@@ -1,0 +1,116 @@
+//! Digests and HMAC.
+
+use core::ptr;
+
+use aws_lc_sys as sys;
+use keycore_wire::HashAlgorithm;
+
+use crate::error::{Failed, check, non_null};
+
+/// An incremental hash computation.
+pub struct Hasher {
+    /// An initialized context that this value owns.
+    context: *mut sys::EVP_MD_CTX,
+    hash: HashAlgorithm,
+}
+
+// SAFETY: the context is not tied to a thread, and only `&mut self` modifies it.
+unsafe impl Send for Hasher {}
+
+impl Hasher {
+    /// Starts a computation.
+    pub fn new(hash: HashAlgorithm) -> Result<Self, Failed> {
+        let function = function(hash)?;
+        let hasher = Self::allocate(hash)?;
+        // SAFETY: the context is valid, and the function is static.
+        check(unsafe { sys::EVP_DigestInit_ex(hasher.context, function, ptr::null_mut()) })?;
+        Ok(hasher)
+    }
+
+    /// Adds data.
+    pub fn update(&mut self, data: &[u8]) -> Result<(), Failed> {
+        // SAFETY: the context is initialized, and the length is that of the slice.
+        check(unsafe { sys::EVP_DigestUpdate(self.context, data.as_ptr().cast(), data.len()) })
+    }
+
+    /// Returns the digest.
+    pub fn finish(self) -> Result<Vec<u8>, Failed> {
+        let mut digest = vec![0; self.hash.digest_len()];
+        let out = digest.as_mut_ptr();
+        // SAFETY: the context is initialized, and the buffer has the length of its digest.
+        check(unsafe { sys::EVP_DigestFinal_ex(self.context, out, ptr::null_mut()) })?;
+        Ok(digest)
+    }
+
+    /// Returns an independent copy.
+    pub fn try_clone(&self) -> Result<Self, Failed> {
+        let copy = Self::allocate(self.hash)?;
+        // SAFETY: both contexts are valid, and the source is initialized.
+        check(unsafe { sys::EVP_MD_CTX_copy_ex(copy.context, self.context) })?;
+        Ok(copy)
+    }
+
+    /// Allocates a context, which the caller must initialize.
+    fn allocate(hash: HashAlgorithm) -> Result<Self, Failed> {
+        // SAFETY: the function has no preconditions.
+        Ok(Self { context: non_null(unsafe { sys::EVP_MD_CTX_new() })?, hash })
+    }
+}
+
+impl Drop for Hasher {
+    fn drop(&mut self) {
+        // SAFETY: this value owns the context. AWS-LC zeroizes it.
+        unsafe { sys::EVP_MD_CTX_free(self.context) }
+    }
+}
+
+/// Hashes `data`.
+pub fn digest(hash: HashAlgorithm, data: &[u8]) -> Result<Vec<u8>, Failed> {
+    let mut hasher = Hasher::new(hash)?;
+    hasher.update(data)?;
+    hasher.finish()
+}
+
+/// Computes an HMAC.
+pub fn hmac(hash: HashAlgorithm, key: &[u8], data: &[u8]) -> Result<Vec<u8>, Failed> {
+    let function = function(hash)?;
+    let mut tag = vec![0; hash.digest_len()];
+    let mut length = 0;
+    // SAFETY: the lengths are those of the slices, and `tag` has the length of the digest.
+    non_null(unsafe {
+        let (key_len, key) = (key.len(), key.as_ptr().cast());
+        sys::HMAC(
+            function,
+            key,
+            key_len,
+            data.as_ptr(),
+            data.len(),
+            tag.as_mut_ptr(),
+            &raw mut length,
+        )
+    })?;
+    Ok(tag)
+}
+
+/// Returns AWS-LC's static description of a hash function.
+pub(crate) fn function(hash: HashAlgorithm) -> Result<*const sys::EVP_MD, Failed> {
+    sys::init();
+    let get = match hash {
+        HashAlgorithm::Sha1 => sys::EVP_sha1,
+        HashAlgorithm::Sha224 => sys::EVP_sha224,
+        HashAlgorithm::Sha256 => sys::EVP_sha256,
+        HashAlgorithm::Sha384 => sys::EVP_sha384,
+        HashAlgorithm::Sha512 => sys::EVP_sha512,
+        HashAlgorithm::Sha3_224 => sys::EVP_sha3_224,
+        HashAlgorithm::Sha3_256 => sys::EVP_sha3_256,
+        HashAlgorithm::Sha3_384 => sys::EVP_sha3_384,
+        HashAlgorithm::Sha3_512 => sys::EVP_sha3_512,
+        _ => return Err(Failed),
+    };
+    // SAFETY: these functions have no preconditions.
+    let function = unsafe { get() };
+    // Callers size their buffers by `digest_len`.
+    // SAFETY: the pointer refers to a static description.
+    let is_consistent = unsafe { sys::EVP_MD_size(function) } == hash.digest_len();
+    if is_consistent { Ok(function) } else { Err(Failed) }
+}

@@ -1,0 +1,167 @@
+//! Supersets of [`Hash`] and [`SignMechanism`], which are released and can't gain variants.
+
+use core::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::algorithm::KeyAlgorithm;
+use crate::mechanism::{EcdsaEncoding, Hash, SignMechanism};
+
+/// A hash function of FIPS 180-4 or FIPS 202.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each is named after its function")]
+#[non_exhaustive]
+pub enum HashAlgorithm {
+    Sha1,
+    Sha224,
+    Sha256,
+    Sha384,
+    Sha512,
+    Sha3_224,
+    Sha3_256,
+    Sha3_384,
+    Sha3_512,
+}
+
+impl HashAlgorithm {
+    /// All hash functions.
+    pub const ALL: &[Self] = &[
+        Self::Sha1,
+        Self::Sha224,
+        Self::Sha256,
+        Self::Sha384,
+        Self::Sha512,
+        Self::Sha3_224,
+        Self::Sha3_256,
+        Self::Sha3_384,
+        Self::Sha3_512,
+    ];
+
+    /// Returns the same function as a [`Hash`], or `None` for SHA-3.
+    pub fn basic(self) -> Option<Hash> {
+        Some(self.with_same_len()).filter(|hash| Self::from(*hash) == self)
+    }
+
+    /// Returns the [`Hash`] whose digests have the same length.
+    pub fn with_same_len(self) -> Hash {
+        match self {
+            Self::Sha1 => Hash::Sha1,
+            Self::Sha224 | Self::Sha3_224 => Hash::Sha224,
+            Self::Sha256 | Self::Sha3_256 => Hash::Sha256,
+            Self::Sha384 | Self::Sha3_384 => Hash::Sha384,
+            Self::Sha512 | Self::Sha3_512 => Hash::Sha512,
+        }
+    }
+
+    /// Length of a digest, in bytes.
+    pub fn digest_len(self) -> usize {
+        self.with_same_len().digest_len()
+    }
+}
+
+impl From<Hash> for HashAlgorithm {
+    fn from(hash: Hash) -> Self {
+        match hash {
+            Hash::Sha1 => Self::Sha1,
+            Hash::Sha224 => Self::Sha224,
+            Hash::Sha256 => Self::Sha256,
+            Hash::Sha384 => Self::Sha384,
+            Hash::Sha512 => Self::Sha512,
+        }
+    }
+}
+
+impl fmt::Display for HashAlgorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.basic() {
+            Some(hash) => hash.fmt(f),
+            None => write!(f, "sha3-{}", 8 * self.digest_len()),
+        }
+    }
+}
+
+/// A signature or MAC algorithm, with any hash and any PSS salt length.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum SignAlgorithm {
+    /// RSASSA-PKCS1-v1_5. Signing with SHA-1 requires the attribute `sha1-sign`.
+    RsaPkcs1(HashAlgorithm),
+    /// RSASSA-PSS, MGF1 with the same hash. Signing with SHA-1 requires `sha1-sign`.
+    RsaPss {
+        /// The hash function.
+        hash: HashAlgorithm,
+        /// Length of the salt in bytes: at most that of the modulus, minus that of the digest,
+        /// minus 2. Verification accepts only this length.
+        salt_len: u16,
+    },
+    /// ECDSA.
+    Ecdsa(HashAlgorithm, EcdsaEncoding),
+    /// PureEdDSA on edwards25519.
+    Ed25519,
+    /// ML-DSA, pure, with an empty context.
+    MlDsa,
+    /// HMAC, not truncated.
+    Hmac(HashAlgorithm),
+    /// AES-CMAC, not truncated.
+    AesCmac,
+}
+
+impl SignAlgorithm {
+    /// Returns the [`SignMechanism`] that creates the same signatures, if engines support one.
+    pub fn basic(self) -> Option<SignMechanism> {
+        let rsa = |mechanism: SignMechanism| {
+            mechanism.supports_key(KeyAlgorithm::Rsa2048).then_some(mechanism)
+        };
+        match self {
+            Self::RsaPkcs1(hash) => rsa(SignMechanism::RsaPkcs1(hash.basic()?)),
+            Self::RsaPss { hash, salt_len } if usize::from(salt_len) == hash.digest_len() => {
+                rsa(SignMechanism::RsaPss(hash.basic()?))
+            }
+            Self::RsaPss { .. } => None,
+            Self::Ecdsa(hash, encoding) => Some(SignMechanism::Ecdsa(hash.basic()?, encoding)),
+            Self::Ed25519 => Some(SignMechanism::Ed25519),
+            Self::MlDsa => Some(SignMechanism::MlDsa),
+            Self::Hmac(hash) => Some(SignMechanism::Hmac(hash.basic()?)),
+            Self::AesCmac => Some(SignMechanism::AesCmac),
+        }
+    }
+
+    /// Whether keys of this algorithm can sign with it.
+    pub fn supports_key(self, key: KeyAlgorithm) -> bool {
+        match self {
+            Self::RsaPkcs1(_) | Self::RsaPss { .. } => key.is_rsa(),
+            Self::Ecdsa(..) => key.is_ec(),
+            Self::Ed25519 => key == KeyAlgorithm::Ed25519,
+            Self::MlDsa => key.is_ml_dsa(),
+            Self::Hmac(_) => matches!(key, KeyAlgorithm::GenericSecret(_)),
+            Self::AesCmac => key.is_aes(),
+        }
+    }
+
+    /// Returns the hash of an RSA or ECDSA signature, whose digest the caller may compute.
+    pub fn prehash(self) -> Option<HashAlgorithm> {
+        match self {
+            Self::RsaPkcs1(hash) | Self::RsaPss { hash, .. } | Self::Ecdsa(hash, _) => Some(hash),
+            Self::Ed25519 | Self::MlDsa | Self::Hmac(_) | Self::AesCmac => None,
+        }
+    }
+
+    /// Whether it is RSA with SHA-1, which signs only with the attribute `sha1-sign`.
+    pub fn is_rsa_with_sha1(self) -> bool {
+        self.supports_key(KeyAlgorithm::Rsa2048) && self.prehash() == Some(HashAlgorithm::Sha1)
+    }
+}
+
+impl fmt::Display for SignAlgorithm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::RsaPkcs1(hash) => write!(f, "rsa-pkcs1-{hash}"),
+            Self::RsaPss { hash, salt_len } => write!(f, "rsa-pss-{hash}-salt-{salt_len}"),
+            Self::Ecdsa(hash, _) => write!(f, "ecdsa-{hash}"),
+            Self::Ed25519 => SignMechanism::Ed25519.fmt(f),
+            Self::MlDsa => SignMechanism::MlDsa.fmt(f),
+            Self::Hmac(hash) => write!(f, "hmac-{hash}"),
+            Self::AesCmac => SignMechanism::AesCmac.fmt(f),
+        }
+    }
+}
