@@ -1,6 +1,7 @@
 //! `NCryptGetProperty` and `NCryptSetProperty`, of providers and of keys. The names are those of
 //! "Key Storage Property Identifiers" in Microsoft's reference.
 
+use hsm_pkcs11_core::Level;
 use keycore_wire::MAX_GIVEN_NAME;
 use windows_sys::Win32::Foundation::{NTE_NOT_FOUND, NTE_NOT_SUPPORTED};
 use windows_sys::Win32::Security::Cryptography::{
@@ -13,6 +14,7 @@ use crate::algorithm::{Algorithm, CURVES, RSA_BITS};
 use crate::caller_properties::CallerProperties;
 use crate::error::{Error, Result};
 use crate::key::{Key, State};
+use crate::module::MODULE;
 
 /// Properties for dialogs. This provider shows none, but applications set them anyway.
 const DIALOG_PROPERTIES: [&str; 2] = ["HWND Handle", "Use Context"];
@@ -76,7 +78,16 @@ impl Key {
             }
             // Certificate templates routinely allow export. The key remains non-exportable, and
             // reading the property shows that.
-            "Export Policy" => number(value).and(self.draft().map(drop)),
+            "Export Policy" => {
+                let allows_export = number(value)? != 0;
+                self.draft()?;
+                if allows_export {
+                    let text = "an application allows the export of a new key, but keys in the \
+                                engines can't be exported through CNG";
+                    MODULE.log_message(Level::Warn, text);
+                }
+                Ok(())
+            }
             "Key Type" => {
                 self.is_machine_key = number(value)? & NCRYPT_MACHINE_KEY_FLAG != 0;
                 Ok(())

@@ -78,7 +78,8 @@ pub fn hmac(hash: HashAlgorithm, key: &[u8], data: &[u8]) -> Result<Vec<u8>, Fai
     let mut length = 0;
     // SAFETY: the lengths are those of the slices, and `tag` has the length of the digest.
     non_null(unsafe {
-        let (key_len, key) = (key.len(), key.as_ptr().cast());
+        let key_len = key.len();
+        let key = key.as_ptr().cast();
         sys::HMAC(
             function,
             key,

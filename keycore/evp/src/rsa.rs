@@ -19,8 +19,10 @@ pub fn rsa_sign(pkcs8: &[u8], algorithm: SignAlgorithm, digest: &[u8]) -> Result
     let rsa = key.rsa()?;
     // SAFETY: `rsa` is valid while `key` lives.
     let mut signature = vec![0; unsafe { sys::RSA_size(rsa) } as usize];
-    let (out, capacity) = (signature.as_mut_ptr(), signature.len());
-    let (digest, digest_len) = (digest.as_ptr(), digest.len());
+    let out = signature.as_mut_ptr();
+    let capacity = signature.len();
+    let digest_len = digest.len();
+    let digest = digest.as_ptr();
     // SAFETY: as above. The lengths are those of the slices, and `out` is as long as the modulus.
     check(unsafe {
         match algorithm {
@@ -49,8 +51,10 @@ pub fn rsa_verify(
     let hash = hash_function(algorithm, digest)?;
     let key = Key::parse(spki, sys::EVP_parse_public_key)?;
     let rsa = key.rsa()?;
-    let (digest, digest_len) = (digest.as_ptr(), digest.len());
-    let (signature, length) = (signature.as_ptr(), signature.len());
+    let digest_len = digest.len();
+    let digest = digest.as_ptr();
+    let length = signature.len();
+    let signature = signature.as_ptr();
     // SAFETY: `rsa` is valid while `key` lives, and the lengths are those of the slices.
     check(unsafe {
         match algorithm {

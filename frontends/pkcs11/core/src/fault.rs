@@ -86,7 +86,11 @@ impl From<Error> for Fault {
             Error::Refused(refusal) | Error::Login(refusal) => Some(refusal.code),
             _ => None,
         };
-        Self { refusal, ..Self::new(code, error.to_string()) }
+        let reason = match refusal {
+            Some(RefusalCode::UnknownOperation) => format!("{error}: upgrade hsm-engine"),
+            _ => error.to_string(),
+        };
+        Self { refusal, ..Self::new(code, reason) }
     }
 }
 

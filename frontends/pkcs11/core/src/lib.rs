@@ -29,9 +29,11 @@ mod module;
 mod objects;
 mod operations;
 mod output;
+mod random;
 mod state;
 mod system;
 mod template;
+mod vendor;
 
 pub use config::single_user::SingleUserLogins;
 pub use fault::{Fault, Result};
@@ -46,6 +48,7 @@ pub use output::Room;
 pub use output::{BufferLen, Output};
 pub use state::session::SessionData;
 pub use template::{Attribute, Template};
+pub use vendor::{CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_SP800_108_COUNTER_KDF};
 
 /// The former name of [`SingleUserLogins`].
 #[deprecated(note = "renamed to `SingleUserLogins`")]

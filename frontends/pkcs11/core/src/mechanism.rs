@@ -2,6 +2,7 @@
 
 use cryptoki_sys::{CK_MECHANISM_TYPE, CK_ULONG};
 
+pub(crate) mod allowed;
 mod keys;
 pub(crate) mod table;
 

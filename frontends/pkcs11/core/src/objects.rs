@@ -2,24 +2,37 @@
 
 use std::sync::Arc;
 
-use cryptoki_sys::CKA_PRIVATE;
-use keycore_wire::{Attribute, Attributes, KeyClass, KeyInfo, NamedKey, ObjectInfo};
+use cryptoki_sys::{CK_MECHANISM_TYPE, CKA_ALLOWED_MECHANISMS, CKA_PRIVATE, CKA_TOKEN};
+use keycore_wire::{
+    Attribute, Attributes, GivenId, GivenLabel, GivenNames, KeyClass, KeyDetails, KeyInfo,
+    KeyMetadata, NamedKey, ObjectClass, ObjectInfo,
+};
+use zeroize::Zeroizing;
 
+use crate::fault::Result;
+use crate::mechanism::allowed::AllowedMechanisms;
+use crate::objects::metadata::code_of;
 use crate::objects::unique_id::{KeyPart, UniqueId};
 use crate::template::Template;
 
+pub(crate) mod algorithm;
 pub(crate) mod attributes;
 mod cache;
 pub(crate) mod certificate;
+pub(crate) mod content;
 mod handles;
+pub(crate) mod key_request;
 pub(crate) mod list;
+pub(crate) mod metadata;
 pub(crate) mod private_key;
 pub(crate) mod profiles;
 pub(crate) mod public_key;
+pub(crate) mod rules;
 #[cfg(test)]
 pub(crate) mod sample_key;
 pub(crate) mod unique_id;
 pub(crate) mod usages;
+pub(crate) mod wrap_template;
 
 pub(crate) use cache::ObjectCache;
 pub(crate) use handles::Handles;
@@ -40,14 +53,21 @@ pub(crate) enum Object {
 }
 
 /// An engine key, with the attributes that applications read.
+#[derive(Clone)]
 pub(crate) struct Key {
     pub(crate) info: KeyInfo,
     /// `CKA_ID`.
     pub(crate) id: Vec<u8>,
-    /// `CKA_LABEL`.
+    /// `CKA_LABEL` as text; see [`metadata::label_text`].
     pub(crate) label: String,
     /// DER SubjectPublicKeyInfo; empty for a secret key.
     pub(crate) spki: Vec<u8>,
+    /// The names and attributes that the application assigned to the private or secret key.
+    pub(crate) private: KeyMetadata,
+    /// Those of the public key. Without them it reflects the private key.
+    pub(crate) public: KeyMetadata,
+    /// The value of a readable ECDH secret, in the process that derived it.
+    pub(crate) value: Option<Zeroizing<Vec<u8>>>,
 }
 
 /// An object that exists only in this process.
@@ -56,6 +76,8 @@ pub(crate) struct SessionObject {
     pub(crate) attributes: Template,
     /// DER SubjectPublicKeyInfo of a public key; empty for others.
     pub(crate) spki: Vec<u8>,
+    /// The key pair that a public key was generated with.
+    pub(crate) pair: Option<KeyInfo>,
 }
 
 /// The result of reading one attribute.
@@ -89,6 +111,28 @@ impl Key {
         }
     }
 
+    /// Whether the public half exists. It does not after it was destroyed, or if it was generated
+    /// as a separate object.
+    pub(crate) fn has_public_half(&self) -> bool {
+        self.public.attribute(code_of(CKA_TOKEN)) != Some(&[0])
+    }
+
+    /// Whether the public half must outlive the private key, because the application has stored or
+    /// changed it as a token object.
+    pub(crate) fn has_standalone_public_half(&self) -> bool {
+        self.public.attribute(code_of(CKA_TOKEN)) == Some(&[1])
+    }
+
+    /// Returns the key with changed metadata.
+    pub(crate) fn with_metadata(mut self, private: &KeyMetadata, public: &KeyMetadata) -> Self {
+        self.private.merge(private);
+        self.public.merge(public);
+        let GivenNames { id, label } = &self.private.names;
+        self.id = id.as_ref().map_or(&self.info.id.0[..], GivenId::as_bytes).to_vec();
+        self.label = label.as_ref().map_or(self.info.label.as_str(), GivenLabel::as_str).to_owned();
+        self
+    }
+
     /// Whether another user owns the key. Engines report `Private` only for the user's own keys.
     pub(crate) fn is_shared(&self) -> bool {
         !self.info.attributes.has(Attribute::Private)
@@ -100,12 +144,51 @@ impl Object {
     pub(crate) fn is_private(&self) -> bool {
         self.is(CKA_PRIVATE)
     }
+
+    /// Returns the key pair that a public key is known to belong to.
+    pub(crate) fn pair(&self) -> Option<&KeyInfo> {
+        match self {
+            Self::PublicKey(key) => Some(&key.info),
+            Self::Session(object) => object.pair.as_ref(),
+            Self::PrivateKey(_) | Self::SecretKey(_) | Self::Stored(_) => None,
+        }
+    }
+
+    /// Returns the SubjectPublicKeyInfo of a public key, and nothing for other objects.
+    pub(crate) fn spki(&self) -> &[u8] {
+        match self {
+            Self::PublicKey(key) => &key.spki,
+            Self::Session(object) => &object.spki,
+            Self::Stored(object) if object.content.class == ObjectClass::PublicKey => {
+                &object.content.value
+            }
+            Self::PrivateKey(_) | Self::SecretKey(_) | Self::Stored(_) => &[],
+        }
+    }
+
+    /// Refuses a mechanism that the key's `CKA_ALLOWED_MECHANISMS` does not allow.
+    pub(crate) fn check_mechanism(&self, kind: CK_MECHANISM_TYPE) -> Result<()> {
+        match self.assigned(CKA_ALLOWED_MECHANISMS) {
+            Some(list) => AllowedMechanisms::from_bytes(list).check(kind),
+            None => Ok(()),
+        }
+    }
+}
+
+impl From<KeyDetails> for Key {
+    fn from(
+        KeyDetails { key: NamedKey { info, names, spki }, attributes, public }: KeyDetails,
+    ) -> Self {
+        let mut private = KeyMetadata::default();
+        (private.names, private.attributes) = (names, attributes);
+        let key =
+            Self { info, id: Vec::new(), label: String::new(), spki, private, public, value: None };
+        key.with_metadata(&KeyMetadata::default(), &KeyMetadata::default())
+    }
 }
 
 impl From<NamedKey> for Key {
-    fn from(NamedKey { info, names, spki }: NamedKey) -> Self {
-        let id = names.id.map_or(info.id.0.to_vec(), |id| id.as_bytes().to_vec());
-        let label = names.label.map_or(info.label.as_str().to_owned(), String::from);
-        Self { info, id, label, spki }
+    fn from(key: NamedKey) -> Self {
+        KeyDetails::from(key).into()
     }
 }

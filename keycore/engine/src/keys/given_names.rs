@@ -5,10 +5,10 @@ use keycore_wire::{GivenId, GivenNames, KeyId, KeyInfo, KeySelector, SetGivenNam
 use crate::approval::ApprovalQuery;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
-use crate::keys;
 use crate::keys::changes::rewrite;
 use crate::keys::sharing::record_change;
 use crate::keys::versions::load_lifecycle;
+use crate::keys::{self, extension};
 use crate::policy::{Permission, attributes};
 use crate::state::Engine;
 use crate::store::key_index::key_record;
@@ -30,11 +30,15 @@ pub(crate) fn set(
         let key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
         let withheld = load_lifecycle(txn, request.key)?.withheld;
         attributes::check_modifiable(key.content.info.attributes.with(withheld))?;
-        if load(txn, request.key)? == request.names {
+        // This operation names both halves of a key pair.
+        let mut extension = extension::load(txn, request.key)?;
+        let public_names = core::mem::take(&mut extension.public.names);
+        if load(txn, request.key)? == request.names && public_names == GivenNames::default() {
             return Ok(key.content.info);
         }
         KeyApproval::find_and_consume(txn, query, &key.content.info)?;
         put(txn, &key.content, &request.names)?;
+        extension::put(txn, &key.content, &extension)?;
         record_change(txn, &key.content)?;
         // Rewrite the unchanged record to give it a new version, so that it appears in lists of
         // changes.

@@ -2,7 +2,7 @@
 
 use aws_lc_rs::error::Unspecified;
 use keycore_audit::Head;
-use keycore_wire::{Hash, KeyAlgorithm, SignMechanism};
+use keycore_wire::{Hash, HashAlgorithm, KeyAlgorithm, SignMechanism};
 
 use super::known_answer::{KnownAnswer, hex};
 use super::{NIST_PLAINTEXT, material};
@@ -50,6 +50,25 @@ pub(super) const HASHES: &[KnownAnswer] = &[
             ))
         },
         compute: || Ok(mechanism::digest(Hash::Sha512, b"abc").as_ref().to_vec()),
+    },
+    KnownAnswer {
+        name: "SHA3-256",
+        source: "FIPS 202, \"abc\"",
+        expected: const {
+            &hex::<32>("3a985da74fe225b2045c172d6bd390bd855f086e3e9d525b46bfe24511431532")
+        },
+        compute: || keycore_evp::digest(HashAlgorithm::Sha3_256, b"abc").map_err(|_| Unspecified),
+    },
+    KnownAnswer {
+        name: "HMAC-SHA3-256",
+        source: "the input of RFC 4231, test case 2",
+        expected: const {
+            &hex::<32>("c7d4072e788877ae3596bbb0da73b887c9171f93095b294ae857fbe2645e1ba5")
+        },
+        compute: || {
+            let data = b"what do ya want for nothing?";
+            keycore_evp::hmac(HashAlgorithm::Sha3_256, b"Jefe", data).map_err(|_| Unspecified)
+        },
     },
     KnownAnswer {
         name: "HMAC-SHA-1",

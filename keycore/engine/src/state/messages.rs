@@ -42,10 +42,12 @@ impl UploadedMessages {
         request: &UploadMessage<'_>,
         now: Now,
     ) -> Result<(), Denial> {
-        let (length, offset) = (request.length as usize, request.offset as usize);
+        let length = request.length as usize;
+        let offset = request.offset as usize;
         if length > MAX_UPLOADED_MESSAGE || offset.saturating_add(request.part.len()) > length {
             return Err(Denial::malformed(format!(
-                "a message has at most {MAX_UPLOADED_MESSAGE} bytes, and its parts must fit its length"
+                "a message has at most {MAX_UPLOADED_MESSAGE} bytes, and its parts must fit \
+                 its length"
             )));
         }
         if offset == 0 {

@@ -19,6 +19,7 @@ mod harness;
 mod hooked;
 mod identity;
 mod in_context;
+mod key_details;
 mod key_lifetimes;
 mod key_quorum;
 mod key_states;

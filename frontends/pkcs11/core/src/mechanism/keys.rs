@@ -6,10 +6,14 @@ use cryptoki_sys::{
 };
 use keycore_wire::{DeriveMechanism, Hash, WrapMechanism};
 
-use super::table::{self, Capability, invalid_parameter};
+use super::table::{self, Capability, Wrapping, invalid_parameter};
 use super::{Mechanism, Parameter};
 use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
+
+/// The default IVs of RFC 3394 and RFC 5649.
+const KW_IV: [u8; 8] = [0xa6; 8];
+const KWP_IV: [u8; 4] = [0xa6, 0x59, 0x59, 0xa6];
 
 impl Mechanism {
     /// Returns the engine's mechanism for `C_DeriveKey`.
@@ -46,7 +50,11 @@ impl Mechanism {
             (
                 DeriveMechanism::Hkdf { .. },
                 Parameter::Hkdf { extract: true, expand: true, hash, salt: Some(salt), info },
-            ) => Ok(DeriveMechanism::Hkdf { hash: table::hash(*hash)?, salt, info }),
+            ) => Ok(DeriveMechanism::Hkdf {
+                hash: table::without_sha3(table::hash(*hash)?)?,
+                salt,
+                info,
+            }),
             (DeriveMechanism::Hkdf { .. }, Parameter::Hkdf { .. }) => Err(invalid_parameter(
                 "HKDF must extract and expand in one call, and its salt must not be a key",
             )),
@@ -65,35 +73,44 @@ impl Mechanism {
     /// # Errors
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`.
-    pub(crate) fn wrapping(&self) -> Result<WrapMechanism> {
+    pub(crate) fn wrapping(&self) -> Result<Wrapping> {
         let wrapping =
             table::capabilities(self.kind)?.iter().find_map(|capability| match capability {
                 Capability::Wrap(wrapping) => Some(*wrapping),
                 _ => None,
             });
-        let without_label = |label: &[u8]| {
-            if label.is_empty() {
-                Ok(())
-            } else {
-                Err(invalid_parameter("key wrapping does not support a label"))
+        let oaep_hash = || match &self.parameter {
+            Parameter::Oaep { hash, mask, label } if label.is_empty() => {
+                table::without_sha3(table::hash_with_mgf(*hash, *mask)?)
             }
+            _ => Err(invalid_parameter("key wrapping requires OAEP parameters without a label")),
         };
-        match (wrapping.ok_or_else(|| self.unsupported_use("wrap keys"))?, &self.parameter) {
-            (wrapping @ (WrapMechanism::AesKw | WrapMechanism::AesKwp), Parameter::None) => {
+        let wrapping = wrapping.ok_or_else(|| self.unsupported_use("wrap keys"))?;
+        match (wrapping, &self.parameter) {
+            (Wrapping::Basic(WrapMechanism::RsaOaep(_)), _) => {
+                Ok(Wrapping::Basic(WrapMechanism::RsaOaep(oaep_hash()?)))
+            }
+            (Wrapping::Basic(WrapMechanism::RsaAes(_)), _) => {
+                Ok(Wrapping::Basic(WrapMechanism::RsaAes(oaep_hash()?)))
+            }
+            (
+                Wrapping::Basic(WrapMechanism::AesGcm),
+                Parameter::Gcm { additional, tag_bits: 128, .. },
+            ) if additional.is_empty() => Ok(wrapping),
+            (Wrapping::Basic(WrapMechanism::AesGcm), _) => Err(invalid_parameter(
+                "AES-GCM wraps keys with a 128-bit tag and no additional data",
+            )),
+            (_, Parameter::None) => Ok(wrapping),
+            (Wrapping::Basic(WrapMechanism::AesKw) | Wrapping::AesPadded, Parameter::Bytes(iv))
+                if *iv == KW_IV =>
+            {
                 Ok(wrapping)
             }
-            (WrapMechanism::RsaOaep(_), Parameter::Oaep { hash, mask: mgf, label }) => {
-                without_label(label)?;
-                Ok(WrapMechanism::RsaOaep(table::hash_with_mgf(*hash, *mgf)?))
+            (Wrapping::Basic(WrapMechanism::AesKwp), Parameter::Bytes(iv)) if *iv == KWP_IV => {
+                Ok(wrapping)
             }
-            (WrapMechanism::RsaAes(_), Parameter::Oaep { hash, mask: mgf, label }) => {
-                without_label(label)?;
-                Ok(WrapMechanism::RsaAes(table::hash_with_mgf(*hash, *mgf)?))
-            }
-            (WrapMechanism::AesKw | WrapMechanism::AesKwp, _) => {
-                Err(invalid_parameter("AES key wrap supports only the default IV"))
-            }
-            _ => Err(invalid_parameter("invalid parameter for this mechanism")),
+            (Wrapping::RsaPkcs1, _) => Err(invalid_parameter("this mechanism has no parameter")),
+            _ => Err(invalid_parameter("AES key wrap supports only the default IV")),
         }
     }
 
@@ -136,9 +153,9 @@ mod tests {
             parameter: Parameter::Oaep { hash: CKM_SHA256, mask: mgf, label: Vec::new() },
         };
         let wrapping = oaep(CKG_MGF1_SHA256).wrapping();
-        assert_eq!(wrapping, Ok(WrapMechanism::RsaOaep(Hash::Sha256)));
+        assert_eq!(wrapping, Ok(Wrapping::Basic(WrapMechanism::RsaOaep(Hash::Sha256))));
         assert_eq!(oaep(CKG_MGF1_SHA1).wrapping().unwrap_err().code, CKR_MECHANISM_PARAM_INVALID);
         let kw = Mechanism { kind: CKM_AES_KEY_WRAP, parameter: Parameter::None };
-        assert_eq!(kw.wrapping(), Ok(WrapMechanism::AesKw));
+        assert_eq!(kw.wrapping(), Ok(Wrapping::Basic(WrapMechanism::AesKw)));
     }
 }

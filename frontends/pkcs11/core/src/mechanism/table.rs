@@ -6,28 +6,44 @@ use cryptoki_sys::{
     CK_FLAGS, CK_MECHANISM_TYPE, CK_ULONG, CKF_DECRYPT, CKF_DERIVE, CKF_DIGEST, CKF_EC_F_P,
     CKF_EC_OID, CKF_EC_UNCOMPRESS, CKF_ENCRYPT, CKF_GENERATE, CKF_GENERATE_KEY_PAIR,
     CKF_MESSAGE_DECRYPT, CKF_MESSAGE_ENCRYPT, CKF_MESSAGE_SIGN, CKF_MESSAGE_VERIFY, CKF_SIGN,
-    CKF_UNWRAP, CKF_VERIFY, CKF_WRAP, CKG_MGF1_SHA1, CKG_MGF1_SHA224, CKG_MGF1_SHA256,
-    CKG_MGF1_SHA384, CKG_MGF1_SHA512, CKM_AES_CBC, CKM_AES_CBC_PAD, CKM_AES_CMAC,
-    CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_ECB, CKM_AES_GCM, CKM_AES_KEY_GEN, CKM_AES_KEY_WRAP,
-    CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EC_KEY_PAIR_GEN,
-    CKM_ECDH1_COFACTOR_DERIVE, CKM_ECDH1_DERIVE, CKM_ECDSA, CKM_ECDSA_SHA1, CKM_ECDSA_SHA224,
-    CKM_ECDSA_SHA256, CKM_ECDSA_SHA384, CKM_ECDSA_SHA512, CKM_EDDSA, CKM_GENERIC_SECRET_KEY_GEN,
-    CKM_HKDF_DERIVE, CKM_ML_DSA, CKM_ML_DSA_KEY_PAIR_GEN, CKM_RSA_AES_KEY_WRAP, CKM_RSA_PKCS,
-    CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_RSA_PKCS_OAEP, CKM_RSA_PKCS_PSS, CKM_SHA_1, CKM_SHA_1_HMAC,
-    CKM_SHA_1_HMAC_GENERAL, CKM_SHA224, CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, CKM_SHA256,
-    CKM_SHA256_HMAC, CKM_SHA256_HMAC_GENERAL, CKM_SHA256_RSA_PKCS, CKM_SHA256_RSA_PKCS_PSS,
-    CKM_SHA384, CKM_SHA384_HMAC, CKM_SHA384_HMAC_GENERAL, CKM_SHA384_RSA_PKCS,
-    CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512, CKM_SHA512_HMAC, CKM_SHA512_HMAC_GENERAL,
-    CKM_SHA512_RSA_PKCS, CKM_SHA512_RSA_PKCS_PSS, CKM_SP800_108_COUNTER_KDF, CKR_MECHANISM_INVALID,
-    CKR_MECHANISM_PARAM_INVALID,
+    CKF_UNWRAP, CKF_VERIFY, CKF_WRAP, CKG_MGF1_SHA1, CKG_MGF1_SHA3_224, CKG_MGF1_SHA3_256,
+    CKG_MGF1_SHA3_384, CKG_MGF1_SHA3_512, CKG_MGF1_SHA224, CKG_MGF1_SHA256, CKG_MGF1_SHA384,
+    CKG_MGF1_SHA512, CKM_AES_CBC, CKM_AES_CBC_PAD, CKM_AES_CMAC, CKM_AES_CMAC_GENERAL, CKM_AES_CTR,
+    CKM_AES_ECB, CKM_AES_GCM, CKM_AES_KEY_GEN, CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP,
+    CKM_AES_KEY_WRAP_PAD, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EC_KEY_PAIR_GEN,
+    CKM_ECDH1_COFACTOR_DERIVE, CKM_ECDH1_DERIVE, CKM_ECDSA, CKM_ECDSA_SHA1, CKM_ECDSA_SHA3_224,
+    CKM_ECDSA_SHA3_256, CKM_ECDSA_SHA3_384, CKM_ECDSA_SHA3_512, CKM_ECDSA_SHA224, CKM_ECDSA_SHA256,
+    CKM_ECDSA_SHA384, CKM_ECDSA_SHA512, CKM_EDDSA, CKM_GENERIC_SECRET_KEY_GEN, CKM_HKDF_DERIVE,
+    CKM_ML_DSA, CKM_ML_DSA_KEY_PAIR_GEN, CKM_RSA_AES_KEY_WRAP, CKM_RSA_PKCS,
+    CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_RSA_PKCS_OAEP, CKM_RSA_PKCS_PSS, CKM_RSA_X9_31_KEY_PAIR_GEN,
+    CKM_SHA_1, CKM_SHA_1_HMAC, CKM_SHA_1_HMAC_GENERAL, CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS,
+    CKM_SHA3_224, CKM_SHA3_224_HMAC, CKM_SHA3_224_HMAC_GENERAL, CKM_SHA3_224_RSA_PKCS,
+    CKM_SHA3_224_RSA_PKCS_PSS, CKM_SHA3_256, CKM_SHA3_256_HMAC, CKM_SHA3_256_HMAC_GENERAL,
+    CKM_SHA3_256_RSA_PKCS, CKM_SHA3_256_RSA_PKCS_PSS, CKM_SHA3_384, CKM_SHA3_384_HMAC,
+    CKM_SHA3_384_HMAC_GENERAL, CKM_SHA3_384_RSA_PKCS, CKM_SHA3_384_RSA_PKCS_PSS, CKM_SHA3_512,
+    CKM_SHA3_512_HMAC, CKM_SHA3_512_HMAC_GENERAL, CKM_SHA3_512_RSA_PKCS, CKM_SHA3_512_RSA_PKCS_PSS,
+    CKM_SHA224, CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, CKM_SHA224_RSA_PKCS,
+    CKM_SHA224_RSA_PKCS_PSS, CKM_SHA256, CKM_SHA256_HMAC, CKM_SHA256_HMAC_GENERAL,
+    CKM_SHA256_RSA_PKCS, CKM_SHA256_RSA_PKCS_PSS, CKM_SHA384, CKM_SHA384_HMAC,
+    CKM_SHA384_HMAC_GENERAL, CKM_SHA384_RSA_PKCS, CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512,
+    CKM_SHA512_HMAC, CKM_SHA512_HMAC_GENERAL, CKM_SHA512_RSA_PKCS, CKM_SHA512_RSA_PKCS_PSS,
+    CKM_SP800_108_COUNTER_KDF, CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID,
 };
-use keycore_wire::Hash::{self, Sha1, Sha224, Sha256, Sha384, Sha512};
+use keycore_wire::HashAlgorithm::{
+    self, Sha1, Sha3_224, Sha3_256, Sha3_384, Sha3_512, Sha224, Sha256, Sha384, Sha512,
+};
+use keycore_wire::SignAlgorithm::{self, Hmac, RsaPkcs1};
 use keycore_wire::{
-    Attribute, Attributes, CipherMechanism, DeriveMechanism, EcdsaEncoding, KeyAlgorithm, KeyClass,
-    KeyInfo, MAX_GENERIC_SECRET, SignMechanism, SignatureScheme, WrapMechanism,
+    Attribute, Attributes, CipherMechanism, DeriveMechanism, EcdsaEncoding, Hash, KeyAlgorithm,
+    KeyClass, KeyInfo, MAX_GENERIC_SECRET, SignatureScheme, WrapMechanism,
 };
 
+use self::Capability::{Derive, Digest, Encrypt, GenerateKey, GenerateKeyPair, Sign, Wrap};
 use crate::fault::{Fault, Result};
+use crate::vendor::{
+    CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD, CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD,
+    CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD, CKM_CLOUDHSM_SP800_108_COUNTER_KDF,
+};
 
 /// `CK_MECHANISM_INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +59,6 @@ pub struct MechanismInfo {
 /// A supported mechanism.
 struct Entry {
     kind: CK_MECHANISM_TYPE,
-    #[cfg_attr(not(test), expect(dead_code, reason = "a test compares it with the documentation"))]
     name: &'static str,
     keys: KeyTypes,
     capabilities: &'static [Capability],
@@ -53,16 +68,26 @@ struct Entry {
 /// placeholders if the mechanism's parameter supplies them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Capability {
-    Digest(Hash),
+    Digest(HashAlgorithm),
     /// Creates and verifies signatures or MACs.
-    Sign(SignMechanism, Input),
+    Sign(SignAlgorithm, Input),
     /// Encrypts and decrypts.
     Encrypt(CipherMechanism<'static>),
     /// Wraps and unwraps keys.
-    Wrap(WrapMechanism),
+    Wrap(Wrapping),
     Derive(DeriveMechanism<'static>),
     GenerateKey,
     GenerateKeyPair,
+}
+
+/// A key wrapping algorithm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wrapping {
+    Basic(WrapMechanism),
+    /// AES key wrap with PKCS#5 padding.
+    AesPadded,
+    /// RSAES-PKCS1-v1_5. It only wraps: a failure to unwrap would reveal invalid padding.
+    RsaPkcs1,
 }
 
 /// The input of a signature mechanism.
@@ -72,7 +97,9 @@ pub(crate) enum Input {
     Message,
     /// A digest that the caller has computed.
     Digest,
-    /// A message or a DigestInfo, which is sent to the engine unchanged.
+    /// A DigestInfo, which names the hash.
+    DigestInfo,
+    /// A message, which is sent to the engine unchanged.
     Raw,
     /// Like `Raw`, but the MAC is truncated to the length in the parameter.
     Truncated,
@@ -93,84 +120,135 @@ enum KeyTypes {
 }
 
 macro_rules! row {
-    ($kind:ident, $keys:expr, $capabilities:expr) => {
-        Entry { kind: $kind, name: stringify!($kind), keys: $keys, capabilities: $capabilities }
+    ($kind:ident, $keys:ident, $capabilities:expr) => {
+        Entry {
+            kind: $kind,
+            name: stringify!($kind),
+            keys: KeyTypes::$keys,
+            capabilities: $capabilities,
+        }
     };
 }
 
-const fn ecdsa(hash: Hash) -> SignMechanism {
-    SignMechanism::Ecdsa(hash, EcdsaEncoding::Fixed)
+const fn ecdsa(hash: HashAlgorithm) -> SignAlgorithm {
+    SignAlgorithm::Ecdsa(hash, EcdsaEncoding::Fixed)
 }
 
-// CKM_RSA_X_509 is missing because the engine has no unpadded RSA. Nor does the engine create RSA
-// signatures with SHA-1 or SHA-224.
+const fn pss(hash: HashAlgorithm) -> SignAlgorithm {
+    SignAlgorithm::RsaPss { hash, salt_len: 0 }
+}
+
+const fn wrap(mechanism: WrapMechanism) -> Capability {
+    Wrap(Wrapping::Basic(mechanism))
+}
+
+const HKDF: Capability = Derive(DeriveMechanism::Hkdf { hash: Hash::Sha256, salt: &[], info: &[] });
+const COUNTER_KDF: Capability =
+    Derive(DeriveMechanism::CounterKdf { hash: Hash::Sha256, fixed_input: &[] });
+
+// CKM_RSA_X_509 is missing because the engine has no unpadded RSA.
 #[rustfmt::skip]
 static TABLE: &[Entry] = &[
-    row!(CKM_RSA_PKCS_KEY_PAIR_GEN, KeyTypes::Rsa, &[Capability::GenerateKeyPair]),
-    row!(CKM_RSA_PKCS, KeyTypes::Rsa, &[
-        Capability::Sign(SignMechanism::RsaPkcs1DigestInfo, Input::Raw),
-        Capability::Encrypt(CipherMechanism::RsaPkcs1),
+    row!(CKM_RSA_PKCS_KEY_PAIR_GEN, Rsa, &[GenerateKeyPair]),
+    // CloudHSM's programs use this name. The keys are generated as in FIPS 186 either way.
+    row!(CKM_RSA_X9_31_KEY_PAIR_GEN, Rsa, &[GenerateKeyPair]),
+    row!(CKM_RSA_PKCS, Rsa, &[
+        Sign(RsaPkcs1(Sha256), Input::DigestInfo),
+        Encrypt(CipherMechanism::RsaPkcs1),
+        Wrap(Wrapping::RsaPkcs1),
     ]),
-    row!(CKM_SHA256_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha256), Input::Message)]),
-    row!(CKM_SHA384_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha384), Input::Message)]),
-    row!(CKM_SHA512_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha512), Input::Message)]),
-    row!(CKM_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha256), Input::Digest)]),
-    row!(CKM_SHA256_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha256), Input::Message)]),
-    row!(CKM_SHA384_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha384), Input::Message)]),
-    row!(CKM_SHA512_RSA_PKCS_PSS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPss(Sha512), Input::Message)]),
-    row!(CKM_RSA_PKCS_OAEP, KeyTypes::Rsa, &[
-        Capability::Encrypt(CipherMechanism::RsaOaep { hash: Sha256, label: &[] }),
-        Capability::Wrap(WrapMechanism::RsaOaep(Sha256)),
+    row!(CKM_SHA1_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha1), Input::Message)]),
+    row!(CKM_SHA224_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha224), Input::Message)]),
+    row!(CKM_SHA256_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha256), Input::Message)]),
+    row!(CKM_SHA384_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha384), Input::Message)]),
+    row!(CKM_SHA512_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha512), Input::Message)]),
+    row!(CKM_SHA3_224_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha3_224), Input::Message)]),
+    row!(CKM_SHA3_256_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha3_256), Input::Message)]),
+    row!(CKM_SHA3_384_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha3_384), Input::Message)]),
+    row!(CKM_SHA3_512_RSA_PKCS, Rsa, &[Sign(RsaPkcs1(Sha3_512), Input::Message)]),
+    row!(CKM_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha256), Input::Digest)]),
+    row!(CKM_SHA1_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha1), Input::Message)]),
+    row!(CKM_SHA224_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha224), Input::Message)]),
+    row!(CKM_SHA256_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha256), Input::Message)]),
+    row!(CKM_SHA384_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha384), Input::Message)]),
+    row!(CKM_SHA512_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha512), Input::Message)]),
+    row!(CKM_SHA3_224_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha3_224), Input::Message)]),
+    row!(CKM_SHA3_256_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha3_256), Input::Message)]),
+    row!(CKM_SHA3_384_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha3_384), Input::Message)]),
+    row!(CKM_SHA3_512_RSA_PKCS_PSS, Rsa, &[Sign(pss(Sha3_512), Input::Message)]),
+    row!(CKM_RSA_PKCS_OAEP, Rsa, &[
+        Encrypt(CipherMechanism::RsaOaep { hash: Hash::Sha256, label: &[] }),
+        wrap(WrapMechanism::RsaOaep(Hash::Sha256)),
     ]),
-    row!(CKM_RSA_AES_KEY_WRAP, KeyTypes::Rsa, &[Capability::Wrap(WrapMechanism::RsaAes(Sha256))]),
-
-    row!(CKM_EC_KEY_PAIR_GEN, KeyTypes::Ec, &[Capability::GenerateKeyPair]),
-    row!(CKM_ECDSA, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha256), Input::Digest)]),
-    row!(CKM_ECDSA_SHA1, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha1), Input::Message)]),
-    row!(CKM_ECDSA_SHA224, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha224), Input::Message)]),
-    row!(CKM_ECDSA_SHA256, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha256), Input::Message)]),
-    row!(CKM_ECDSA_SHA384, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha384), Input::Message)]),
-    row!(CKM_ECDSA_SHA512, KeyTypes::Ec, &[Capability::Sign(ecdsa(Sha512), Input::Message)]),
+    row!(CKM_RSA_AES_KEY_WRAP, Rsa, &[wrap(WrapMechanism::RsaAes(Hash::Sha256))]),
+    row!(CKM_EC_KEY_PAIR_GEN, Ec, &[GenerateKeyPair]),
+    row!(CKM_ECDSA, Ec, &[Sign(ecdsa(Sha256), Input::Digest)]),
+    row!(CKM_ECDSA_SHA1, Ec, &[Sign(ecdsa(Sha1), Input::Message)]),
+    row!(CKM_ECDSA_SHA224, Ec, &[Sign(ecdsa(Sha224), Input::Message)]),
+    row!(CKM_ECDSA_SHA256, Ec, &[Sign(ecdsa(Sha256), Input::Message)]),
+    row!(CKM_ECDSA_SHA384, Ec, &[Sign(ecdsa(Sha384), Input::Message)]),
+    row!(CKM_ECDSA_SHA512, Ec, &[Sign(ecdsa(Sha512), Input::Message)]),
+    row!(CKM_ECDSA_SHA3_224, Ec, &[Sign(ecdsa(Sha3_224), Input::Message)]),
+    row!(CKM_ECDSA_SHA3_256, Ec, &[Sign(ecdsa(Sha3_256), Input::Message)]),
+    row!(CKM_ECDSA_SHA3_384, Ec, &[Sign(ecdsa(Sha3_384), Input::Message)]),
+    row!(CKM_ECDSA_SHA3_512, Ec, &[Sign(ecdsa(Sha3_512), Input::Message)]),
     // All supported curves have cofactor 1, so these two are equivalent.
-    row!(CKM_ECDH1_DERIVE, KeyTypes::Ec, &[Capability::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
-    row!(CKM_ECDH1_COFACTOR_DERIVE, KeyTypes::Ec, &[Capability::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
-    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, KeyTypes::Ed25519, &[Capability::GenerateKeyPair]),
-    row!(CKM_EDDSA, KeyTypes::Ed25519, &[Capability::Sign(SignMechanism::Ed25519, Input::Raw)]),
-    row!(CKM_ML_DSA_KEY_PAIR_GEN, KeyTypes::MlDsa, &[Capability::GenerateKeyPair]),
-    row!(CKM_ML_DSA, KeyTypes::MlDsa, &[Capability::Sign(SignMechanism::MlDsa, Input::Raw)]),
-
-    row!(CKM_AES_KEY_GEN, KeyTypes::Aes, &[Capability::GenerateKey]),
-    row!(CKM_AES_GCM, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesGcm { aad: &[] })]),
-    row!(CKM_AES_CBC_PAD, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCbcPad)]),
-    row!(CKM_AES_CBC, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCbc)]),
-    row!(CKM_AES_CTR, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCtr)]),
-    row!(CKM_AES_ECB, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesEcb)]),
-    row!(CKM_AES_CMAC, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Raw)]),
-    row!(CKM_AES_CMAC_GENERAL, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Truncated)]),
-    row!(CKM_AES_KEY_WRAP, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKw)]),
-    row!(CKM_AES_KEY_WRAP_KWP, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKwp)]),
+    row!(CKM_ECDH1_DERIVE, Ec, &[Derive(DeriveMechanism::Ecdh { peer: &[] })]),
+    row!(CKM_ECDH1_COFACTOR_DERIVE, Ec, &[Derive(DeriveMechanism::Ecdh { peer: &[] })]),
+    row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, Ed25519, &[GenerateKeyPair]),
+    row!(CKM_EDDSA, Ed25519, &[Sign(SignAlgorithm::Ed25519, Input::Raw)]),
+    row!(CKM_ML_DSA_KEY_PAIR_GEN, MlDsa, &[GenerateKeyPair]),
+    row!(CKM_ML_DSA, MlDsa, &[Sign(SignAlgorithm::MlDsa, Input::Raw)]),
+    row!(CKM_AES_KEY_GEN, Aes, &[GenerateKey]),
+    row!(CKM_AES_GCM, Aes, &[Encrypt(CipherMechanism::AesGcm { aad: &[] })]),
+    row!(CKM_AES_CBC_PAD, Aes, &[Encrypt(CipherMechanism::AesCbcPad)]),
+    row!(CKM_AES_CBC, Aes, &[Encrypt(CipherMechanism::AesCbc)]),
+    row!(CKM_AES_CTR, Aes, &[Encrypt(CipherMechanism::AesCtr)]),
+    row!(CKM_AES_ECB, Aes, &[Encrypt(CipherMechanism::AesEcb)]),
+    row!(CKM_AES_CMAC, Aes, &[Sign(SignAlgorithm::AesCmac, Input::Raw)]),
+    row!(CKM_AES_CMAC_GENERAL, Aes, &[Sign(SignAlgorithm::AesCmac, Input::Truncated)]),
+    row!(CKM_AES_KEY_WRAP, Aes, &[wrap(WrapMechanism::AesKw)]),
+    row!(CKM_AES_KEY_WRAP_KWP, Aes, &[wrap(WrapMechanism::AesKwp)]),
     // PKCS#11 2.40 used this constant for RFC 5649.
-    row!(CKM_AES_KEY_WRAP_PAD, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKwp)]),
-
-    row!(CKM_GENERIC_SECRET_KEY_GEN, KeyTypes::Generic, &[Capability::GenerateKey]),
-    row!(CKM_SHA_1_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Raw)]),
-    row!(CKM_SHA224_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Raw)]),
-    row!(CKM_SHA256_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Raw)]),
-    row!(CKM_SHA384_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha384), Input::Raw)]),
-    row!(CKM_SHA512_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha512), Input::Raw)]),
-    row!(CKM_SHA_1_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Truncated)]),
-    row!(CKM_SHA224_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Truncated)]),
-    row!(CKM_SHA256_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Truncated)]),
-    row!(CKM_SHA384_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha384), Input::Truncated)]),
-    row!(CKM_SHA512_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha512), Input::Truncated)]),
-    row!(CKM_HKDF_DERIVE, KeyTypes::Secret, &[Capability::Derive(DeriveMechanism::Hkdf { hash: Sha256, salt: &[], info: &[] })]),
-    row!(CKM_SP800_108_COUNTER_KDF, KeyTypes::Secret, &[Capability::Derive(DeriveMechanism::CounterKdf { hash: Sha256, fixed_input: &[] })]),
-
-    row!(CKM_SHA_1, KeyTypes::None, &[Capability::Digest(Sha1)]),
-    row!(CKM_SHA224, KeyTypes::None, &[Capability::Digest(Sha224)]),
-    row!(CKM_SHA256, KeyTypes::None, &[Capability::Digest(Sha256)]),
-    row!(CKM_SHA384, KeyTypes::None, &[Capability::Digest(Sha384)]),
-    row!(CKM_SHA512, KeyTypes::None, &[Capability::Digest(Sha512)]),
+    row!(CKM_AES_KEY_WRAP_PAD, Aes, &[wrap(WrapMechanism::AesKwp)]),
+    row!(CKM_GENERIC_SECRET_KEY_GEN, Generic, &[GenerateKey]),
+    row!(CKM_SHA_1_HMAC, Generic, &[Sign(Hmac(Sha1), Input::Raw)]),
+    row!(CKM_SHA224_HMAC, Generic, &[Sign(Hmac(Sha224), Input::Raw)]),
+    row!(CKM_SHA256_HMAC, Generic, &[Sign(Hmac(Sha256), Input::Raw)]),
+    row!(CKM_SHA384_HMAC, Generic, &[Sign(Hmac(Sha384), Input::Raw)]),
+    row!(CKM_SHA512_HMAC, Generic, &[Sign(Hmac(Sha512), Input::Raw)]),
+    row!(CKM_SHA3_224_HMAC, Generic, &[Sign(Hmac(Sha3_224), Input::Raw)]),
+    row!(CKM_SHA3_256_HMAC, Generic, &[Sign(Hmac(Sha3_256), Input::Raw)]),
+    row!(CKM_SHA3_384_HMAC, Generic, &[Sign(Hmac(Sha3_384), Input::Raw)]),
+    row!(CKM_SHA3_512_HMAC, Generic, &[Sign(Hmac(Sha3_512), Input::Raw)]),
+    row!(CKM_SHA_1_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha1), Input::Truncated)]),
+    row!(CKM_SHA224_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha224), Input::Truncated)]),
+    row!(CKM_SHA256_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha256), Input::Truncated)]),
+    row!(CKM_SHA384_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha384), Input::Truncated)]),
+    row!(CKM_SHA512_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha512), Input::Truncated)]),
+    row!(CKM_SHA3_224_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha3_224), Input::Truncated)]),
+    row!(CKM_SHA3_256_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha3_256), Input::Truncated)]),
+    row!(CKM_SHA3_384_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha3_384), Input::Truncated)]),
+    row!(CKM_SHA3_512_HMAC_GENERAL, Generic, &[Sign(Hmac(Sha3_512), Input::Truncated)]),
+    row!(CKM_HKDF_DERIVE, Secret, &[HKDF]),
+    row!(CKM_SP800_108_COUNTER_KDF, Secret, &[COUNTER_KDF]),
+    row!(CKM_SHA_1, None, &[Digest(Sha1)]),
+    row!(CKM_SHA224, None, &[Digest(Sha224)]),
+    row!(CKM_SHA256, None, &[Digest(Sha256)]),
+    row!(CKM_SHA384, None, &[Digest(Sha384)]),
+    row!(CKM_SHA512, None, &[Digest(Sha512)]),
+    row!(CKM_SHA3_224, None, &[Digest(Sha3_224)]),
+    row!(CKM_SHA3_256, None, &[Digest(Sha3_256)]),
+    row!(CKM_SHA3_384, None, &[Digest(Sha3_384)]),
+    row!(CKM_SHA3_512, None, &[Digest(Sha3_512)]),
+    row!(CKM_CLOUDHSM_AES_GCM, Aes, &[
+        Encrypt(CipherMechanism::AesGcm { aad: &[] }),
+        wrap(WrapMechanism::AesGcm),
+    ]),
+    row!(CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD, Aes, &[wrap(WrapMechanism::AesKw)]),
+    row!(CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD, Aes, &[Wrap(Wrapping::AesPadded)]),
+    row!(CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD, Aes, &[wrap(WrapMechanism::AesKwp)]),
+    row!(CKM_CLOUDHSM_SP800_108_COUNTER_KDF, Secret, &[COUNTER_KDF]),
 ];
 
 /// All mechanisms, as `CKM_…`.
@@ -192,6 +270,8 @@ pub(crate) fn mechanism_info(kind: CK_MECHANISM_TYPE) -> Result<MechanismInfo> {
         .capabilities
         .iter()
         .fold(row.keys.flags(), |flags, capability| flags | capability.flags());
+    let flags =
+        if kind == CKM_AES_GCM { flags | CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT } else { flags };
     Ok(MechanismInfo { smallest: smallest * unit, largest: largest * unit, flags })
 }
 
@@ -211,18 +291,26 @@ pub(crate) fn allowed_mechanisms(key: &KeyInfo) -> Vec<CK_MECHANISM_TYPE> {
     TABLE.iter().filter(is_allowed).map(|row| row.kind).collect()
 }
 
+/// Returns the name of a mechanism, for messages.
+pub(crate) fn name(kind: CK_MECHANISM_TYPE) -> Cow<'static, str> {
+    find(kind).map_or_else(|_| format!("the mechanism {kind:#x}").into(), |row| row.name.into())
+}
+
+/// Whether a mechanism works with keys of this algorithm.
+pub(crate) fn supports_key(kind: CK_MECHANISM_TYPE, algorithm: KeyAlgorithm) -> bool {
+    find(kind).is_ok_and(|row| row.keys.contains(algorithm))
+}
+
 /// Returns the hash for a `CKM_…` constant in a parameter.
 ///
 /// # Errors
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
-pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
-    let found =
-        capabilities(kind).unwrap_or_default().iter().find_map(|capability| match capability {
-            Capability::Digest(hash) => Some(*hash),
-            _ => None,
-        });
-    found.ok_or_else(|| invalid_parameter("the hash must be SHA-1 or SHA-2"))
+pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<HashAlgorithm> {
+    match capabilities(kind) {
+        Ok([Digest(hash)]) => Ok(*hash),
+        _ => Err(invalid_parameter("the hash must be SHA-1, SHA-2 or SHA-3")),
+    }
 }
 
 /// Like [`hash`], but also checks that the mask generation function uses the same hash.
@@ -230,22 +318,23 @@ pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
 /// # Errors
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
-pub(crate) fn hash_with_mgf(kind: CK_MECHANISM_TYPE, mgf: CK_ULONG) -> Result<Hash> {
-    let hash = hash(kind)?;
-    let expected_mgf = match hash {
-        Sha1 => CKG_MGF1_SHA1,
-        Sha224 => CKG_MGF1_SHA224,
-        Sha256 => CKG_MGF1_SHA256,
-        Sha384 => CKG_MGF1_SHA384,
-        Sha512 => CKG_MGF1_SHA512,
+pub(crate) fn hash_with_mgf(kind: CK_MECHANISM_TYPE, mgf: CK_ULONG) -> Result<HashAlgorithm> {
+    let mgf_hash = match mgf {
+        CKG_MGF1_SHA1 => Some(Sha1),
+        CKG_MGF1_SHA224 => Some(Sha224),
+        CKG_MGF1_SHA256 => Some(Sha256),
+        CKG_MGF1_SHA384 => Some(Sha384),
+        CKG_MGF1_SHA512 => Some(Sha512),
+        CKG_MGF1_SHA3_224 => Some(Sha3_224),
+        CKG_MGF1_SHA3_256 => Some(Sha3_256),
+        CKG_MGF1_SHA3_384 => Some(Sha3_384),
+        CKG_MGF1_SHA3_512 => Some(Sha3_512),
+        _ => None,
     };
-    if mgf == expected_mgf {
-        Ok(hash)
-    } else {
-        Err(invalid_parameter(
-            "the mask generation function must use the same hash as the mechanism",
-        ))
-    }
+    let hash = hash(kind)?;
+    mgf_hash.filter(|mgf_hash| *mgf_hash == hash).ok_or_else(|| {
+        invalid_parameter("the mask generation function must use the same hash as the mechanism")
+    })
 }
 
 /// Returns the hash of a pseudorandom function such as `CKM_SHA256_HMAC`.
@@ -255,9 +344,14 @@ pub(crate) fn hash_with_mgf(kind: CK_MECHANISM_TYPE, mgf: CK_ULONG) -> Result<Ha
 /// `CKR_MECHANISM_PARAM_INVALID`.
 pub(crate) fn hmac_hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
     match capabilities(kind) {
-        Ok([Capability::Sign(SignMechanism::Hmac(hash), Input::Raw)]) => Ok(*hash),
+        Ok([Sign(Hmac(hash), Input::Raw)]) => without_sha3(*hash),
         _ => Err(invalid_parameter("the pseudorandom function must be HMAC with SHA-2")),
     }
+}
+
+/// Refuses SHA-3, which only signatures, MACs and digests support.
+pub(crate) fn without_sha3(hash: HashAlgorithm) -> Result<Hash> {
+    hash.basic().ok_or_else(|| invalid_parameter("this mechanism does not support SHA-3"))
 }
 
 pub(crate) fn invalid_parameter(reason: impl Into<Cow<'static, str>>) -> Fault {
@@ -275,10 +369,8 @@ impl Capability {
         match self {
             Self::Digest(_) => CKF_DIGEST,
             Self::Sign(..) => CKF_SIGN | CKF_VERIFY | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY,
-            Self::Encrypt(CipherMechanism::AesGcm { .. }) => {
-                CKF_ENCRYPT | CKF_DECRYPT | CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT
-            }
             Self::Encrypt(_) => CKF_ENCRYPT | CKF_DECRYPT,
+            Self::Wrap(Wrapping::RsaPkcs1) => CKF_WRAP,
             Self::Wrap(_) => CKF_WRAP | CKF_UNWRAP,
             Self::Derive(_) => CKF_DERIVE,
             Self::GenerateKey => CKF_GENERATE,
@@ -293,10 +385,18 @@ impl Capability {
             Self::Sign(mechanism, Input::Message | Input::Raw)
                 if attributes.has_any(Attributes::TLS_BOUND) =>
             {
+                let mechanism = match mechanism {
+                    SignAlgorithm::RsaPss { hash, .. } => {
+                        SignAlgorithm::RsaPss { hash, salt_len: hash.digest_len() as u16 }
+                    }
+                    other => other,
+                };
                 tls_scheme(mechanism, algorithm).is_some()
             }
             Self::Sign(mechanism, _) => {
-                attributes.has_any(Attributes::SIGN) && mechanism.supports_key(algorithm)
+                attributes.has_any(Attributes::SIGN)
+                    && mechanism.supports_key(algorithm)
+                    && (!mechanism.is_rsa_with_sha1() || attributes.has(Attribute::Sha1Sign))
             }
             Self::Encrypt(mechanism) => {
                 attributes.has_any(Attributes::ENCRYPT)
@@ -304,7 +404,12 @@ impl Capability {
                     && (mechanism != CipherMechanism::RsaPkcs1
                         || attributes.has(Attribute::Pkcs1Decrypt))
             }
-            Self::Wrap(mechanism) => {
+            Self::Wrap(wrapping) => {
+                let mechanism = match wrapping {
+                    Wrapping::Basic(mechanism) => mechanism,
+                    Wrapping::AesPadded => WrapMechanism::AesKw,
+                    Wrapping::RsaPkcs1 => return false,
+                };
                 attributes.has_any(Attributes::WRAP) && mechanism.supports_key(algorithm)
             }
             Self::Derive(mechanism) => {
@@ -370,13 +475,16 @@ fn size(algorithm: KeyAlgorithm) -> CK_ULONG {
 
 /// Returns the TLS signature scheme for a mechanism and key algorithm. In TLS 1.2 and in CSRs,
 /// ECDSA may use any hash on any curve: OpenSSL signs both with SHA-256 on P-384.
-pub(crate) fn tls_scheme(mechanism: SignMechanism, key: KeyAlgorithm) -> Option<SignatureScheme> {
-    match mechanism {
-        SignMechanism::Ecdsa(..) if !key.is_ec() => None,
-        SignMechanism::Ecdsa(Sha256, _) => Some(SignatureScheme::EcdsaP256Sha256),
-        SignMechanism::Ecdsa(Sha384, _) => Some(SignatureScheme::EcdsaP384Sha384),
-        SignMechanism::Ecdsa(Sha512, _) => Some(SignatureScheme::EcdsaP521Sha512),
-        other => key.schemes().iter().find(|scheme| scheme.mechanism() == other).copied(),
+pub(crate) fn tls_scheme(algorithm: SignAlgorithm, key: KeyAlgorithm) -> Option<SignatureScheme> {
+    match algorithm {
+        SignAlgorithm::Ecdsa(..) if !key.is_ec() => None,
+        SignAlgorithm::Ecdsa(Sha256, _) => Some(SignatureScheme::EcdsaP256Sha256),
+        SignAlgorithm::Ecdsa(Sha384, _) => Some(SignatureScheme::EcdsaP384Sha384),
+        SignAlgorithm::Ecdsa(Sha512, _) => Some(SignatureScheme::EcdsaP521Sha512),
+        other => {
+            let mechanism = other.basic()?;
+            key.schemes().iter().find(|scheme| scheme.mechanism() == mechanism).copied()
+        }
     }
 }
 
@@ -397,16 +505,19 @@ mod tests {
     /// Compares mechanisms by name, ignoring hashes that come from a parameter.
     #[test]
     fn the_table_matches_the_engine_mechanisms() {
-        let signs = |mechanism: &SignMechanism| any_algorithm(|key| mechanism.supports_key(key));
-        let engine: BTreeSet<_> =
-            SignMechanism::all().filter(signs).map(|mechanism| mechanism.to_string()).collect();
-        let table: BTreeSet<_> = all_capabilities()
-            .filter_map(|capability| match capability {
-                Capability::Sign(mechanism, _) => Some(mechanism.to_string()),
-                _ => None,
-            })
-            .collect();
-        assert_eq!(table, engine);
+        let has = |algorithm| {
+            all_capabilities().any(|known| matches!(known, Sign(known, _) if known == algorithm))
+        };
+        for &hash in HashAlgorithm::ALL {
+            for algorithm in [RsaPkcs1(hash), pss(hash), ecdsa(hash), Hmac(hash)] {
+                assert!(has(algorithm), "{algorithm}");
+            }
+        }
+        assert!(
+            [SignAlgorithm::Ed25519, SignAlgorithm::MlDsa, SignAlgorithm::AesCmac]
+                .into_iter()
+                .all(has)
+        );
 
         let without_hash = |name: String| {
             let hash = Hash::ALL.into_iter().find(|hash| name.ends_with(hash.name()));
@@ -414,10 +525,7 @@ mod tests {
         };
         let encrypts =
             |mechanism: &CipherMechanism<'_>| any_algorithm(|key| mechanism.supports_key(key));
-        let wraps = |mechanism: &WrapMechanism| {
-            // PKCS#11 has no way to return the nonce that the engine generates.
-            any_algorithm(|key| mechanism.supports_key(key)) && *mechanism != WrapMechanism::AesGcm
-        };
+        let wraps = |mechanism: &WrapMechanism| any_algorithm(|key| mechanism.supports_key(key));
         // The parameter of CKM_ECDH1_DERIVE selects the KDF.
         let derives = |mechanism: &DeriveMechanism<'_>| {
             any_algorithm(|key| mechanism.supports_key(key))
@@ -437,13 +545,11 @@ mod tests {
             .collect();
         let table: BTreeSet<_> = all_capabilities()
             .filter_map(|capability| match capability {
-                Capability::Encrypt(mechanism) => Some(format!("encrypt {mechanism}")),
-                Capability::Wrap(mechanism) => Some(format!("wrap {mechanism}")),
-                Capability::Derive(mechanism) => Some(format!("derive {mechanism}")),
-                Capability::Digest(hash) => Some(format!("digest {}", hash.digest_len())),
-                Capability::Sign(..) | Capability::GenerateKey | Capability::GenerateKeyPair => {
-                    None
-                }
+                Encrypt(mechanism) => Some(format!("encrypt {mechanism}")),
+                Wrap(Wrapping::Basic(mechanism)) => Some(format!("wrap {mechanism}")),
+                Derive(mechanism) => Some(format!("derive {mechanism}")),
+                Digest(hash) => Some(format!("digest {}", hash.digest_len())),
+                Wrap(_) | Sign(..) | GenerateKey | GenerateKeyPair => None,
             })
             .map(without_hash)
             .collect();
@@ -468,7 +574,7 @@ mod tests {
             (smallest, largest, flags)
         };
         let signs = CKF_SIGN | CKF_VERIFY | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY;
-        assert_eq!(info(CKM_RSA_PKCS), (2048, 4096, signs | CKF_ENCRYPT | CKF_DECRYPT));
+        assert_eq!(info(CKM_RSA_PKCS), (2048, 4096, signs | CKF_ENCRYPT | CKF_DECRYPT | CKF_WRAP));
         let curves = CKF_EC_F_P | CKF_EC_OID | CKF_EC_UNCOMPRESS;
         assert_eq!(info(CKM_ECDSA), (256, 521, signs | curves));
         assert_eq!(info(CKM_AES_CBC), (16, 32, CKF_ENCRYPT | CKF_DECRYPT));

@@ -6,11 +6,15 @@ use std::time::Instant;
 
 use cryptoki_sys::CK_SLOT_ID;
 use keycore_client::Error;
-use keycore_wire::Operation;
+use keycore_client::blocking::Client;
+use keycore_wire::{MAX_CRYPTO_INPUT, Operation, RefusalCode, UploadMessage};
 
 use crate::fault::Result;
 use crate::module::Module;
 use crate::state::connection::Connection;
+
+/// Maximum number of attempts to upload a message.
+const MAX_UPLOADS: usize = 3;
 
 impl Module {
     /// Sends a single request, without batching.
@@ -19,9 +23,53 @@ impl Module {
         slot: CK_SLOT_ID,
         operation: &T,
     ) -> Result<T::Reply> {
+        self.with_client(slot, |client, deadline| client.call_until(operation, deadline))
+    }
+
+    /// Uploads a message in parts, and sends the request that refers to it on the same connection.
+    pub(crate) fn call_with_message<T: Operation>(
+        &self,
+        slot: CK_SLOT_ID,
+        message: &[u8],
+        operation: &T,
+    ) -> Result<T::Reply> {
+        let timeout = self.with(|library| Ok(library.config.timeout))?;
+        let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+        let send = |client: &mut Client, _| {
+            for (offset, part) in
+                (0..).step_by(MAX_CRYPTO_INPUT).zip(message.chunks(MAX_CRYPTO_INPUT))
+            {
+                client.call_until(
+                    &UploadMessage { length, offset, part },
+                    Instant::now() + timeout,
+                )?;
+            }
+            client.call_until(operation, Instant::now() + timeout)
+        };
+        let mut attempts = 1;
+        loop {
+            match self.with_client(slot, send) {
+                // The client has failed over to an engine that lacks the earlier parts.
+                Err(fault)
+                    if fault.refusal == Some(RefusalCode::ChangedMeanwhile)
+                        && attempts < MAX_UPLOADS =>
+                {
+                    attempts += 1;
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// Runs `send` with a connection and a deadline, and returns the connection to the pool.
+    fn with_client<T>(
+        &self,
+        slot: CK_SLOT_ID,
+        send: impl FnOnce(&mut Client, Instant) -> core::result::Result<T, Error>,
+    ) -> Result<T> {
         let deadline = self.deadline()?;
         let mut connection = self.connection(slot, deadline)?;
-        let reply = connection.client.call_until(operation, deadline);
+        let reply = send(&mut connection.client, deadline);
         match reply {
             Ok(_) | Err(Error::Refused(_) | Error::TooLarge { .. }) => {
                 self.record_relogin(slot, &mut connection);

@@ -1,29 +1,35 @@
 //! The object management functions.
 
+use std::sync::Arc;
+
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_SLOT_ID, CK_ULONG, CKA_DESTROYABLE,
-    CKA_TOKEN, CKR_ACTION_PROHIBITED, CKR_OBJECT_HANDLE_INVALID, CKR_SESSION_READ_ONLY,
-    CKR_USER_NOT_LOGGED_IN,
+    CKA_TOKEN, CKR_ACTION_PROHIBITED, CKR_DEVICE_ERROR, CKR_OBJECT_HANDLE_INVALID,
+    CKR_SESSION_READ_ONLY, CKR_USER_NOT_LOGGED_IN,
 };
-use keycore_wire::{Attributes, DeleteKey, DeleteObject, KeyId, Operation, RefusalCode, UserName};
+use keycore_wire::{
+    Attribute, Attributes, ChangeKey, DeleteKey, DeleteObject, KeyId, Operation, RefusalCode,
+    UserName,
+};
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::objects::list::Filter;
+use crate::objects::metadata::code_of;
 use crate::objects::unique_id::{KeyPart, UniqueId};
-use crate::objects::{AttributeAnswer, Key, Object, ObjectCache};
+use crate::objects::{AttributeAnswer, Key, Object, ObjectCache, content, rules};
 use crate::state::Library;
 
 mod change;
 mod copy;
 mod creation;
+mod derivation;
 mod generation;
 mod new_key;
+mod public;
 mod remote;
 mod search;
 mod wrapping;
-
-pub(super) use new_key::random;
 
 /// An object with its slot and id.
 struct ResolvedObject {
@@ -65,7 +71,7 @@ impl Library {
         let resolved = self.find(session, handle)?;
         self.check_may_write(session, resolved.object.is(CKA_TOKEN))?;
         if !resolved.object.is(permission) {
-            let reason = format!("the attribute {permission:#x} of the object does not allow it");
+            let reason = format!("the object's {} is false", rules::name(permission));
             return Err(Fault::new(CKR_ACTION_PROHIBITED, reason));
         }
         Ok(resolved)
@@ -166,8 +172,8 @@ impl Module {
 
     /// `C_DestroyObject`.
     ///
-    /// Destroying a private key also destroys its public key. A public key can't be deleted
-    /// separately, so it is only hidden from this process.
+    /// The public half of a key pair is destroyed with its private key, unless the application has
+    /// stored or changed it as an object of its own.
     ///
     /// # Errors
     ///
@@ -184,28 +190,69 @@ impl Module {
             }
             library.find_for_update(session, object, CKA_DESTROYABLE).map(Some)
         })?;
-        let Some(ResolvedObject { slot, id, .. }) = resolved else { return Ok(()) };
-        match id {
-            UniqueId::Key(key, KeyPart::Private | KeyPart::Secret) => {
-                self.delete(slot, &DeleteKey { key })?;
+        let Some(ResolvedObject { slot, id, object }) = resolved else { return Ok(()) };
+        match &object {
+            Object::PrivateKey(key) | Object::SecretKey(key) => {
+                self.destroy_key(session, slot, key)?;
             }
-            UniqueId::Stored(object) => self.delete(slot, &DeleteObject { object })?,
-            UniqueId::Key(_, KeyPart::Public) | UniqueId::Session(_) | UniqueId::Profile(_) => {}
+            Object::PublicKey(key) => {
+                let mut change = ChangeKey::new(key.info.id);
+                change.public.set(code_of(CKA_TOKEN), &[0]);
+                self.change_key(slot, key, &change)?;
+            }
+            Object::Stored(_) | Object::Session(_) => self.remove_object(slot, id)?,
+        }
+        self.with(|library| {
+            library.handles.forget(slot, id);
+            Ok(())
+        })
+    }
+
+    /// Deletes a key. A standalone public half becomes a separate object, with the same handle.
+    fn destroy_key(
+        &self,
+        session: CK_SESSION_HANDLE,
+        slot: CK_SLOT_ID,
+        key: &Arc<Key>,
+    ) -> Result<()> {
+        let id = key.info.id;
+        let mut survivor = None;
+        if key.has_standalone_public_half() {
+            let content =
+                content::from_template(&Object::PublicKey(Arc::clone(key)).to_template())?;
+            survivor = Some(match key.attributes().has(Attribute::Token) {
+                true => self.store_object(slot, content)?,
+                false => self.add_session_object(session, &content, None)?,
+            });
+        }
+        self.delete(slot, &DeleteKey { key: id }).inspect_err(|_| {
+            let _ = survivor.map(|survivor| self.remove_object(slot, survivor));
+        })?;
+        self.with(|library| {
+            let cache = &mut library.slot(slot)?.cache;
+            cache.forget_session_key(id);
+            cache.keys.remove(id);
+            let public = UniqueId::Key(id, KeyPart::Public);
+            match survivor {
+                Some(survivor) => library.handles.transfer(slot, public, survivor),
+                None => library.handles.detach(slot, public),
+            }
+            Ok(())
+        })
+    }
+
+    /// Deletes a stored object or a session object.
+    fn remove_object(&self, slot: CK_SLOT_ID, id: UniqueId) -> Result<()> {
+        if let UniqueId::Stored(object) = id {
+            self.delete(slot, &DeleteObject { object })?;
         }
         self.with(|library| {
             let cache = &mut library.slot(slot)?.cache;
             match id {
-                UniqueId::Key(key, KeyPart::Public) => cache.hide(key),
-                UniqueId::Key(key, _) => {
-                    cache.forget_session_key(key);
-                    cache.keys.remove(key);
-                    library.handles.detach(slot, UniqueId::Key(key, KeyPart::Public));
-                }
                 UniqueId::Stored(object) => drop(cache.stored.remove(object)),
                 UniqueId::Session(number) => cache.remove_session_object(number),
-                UniqueId::Profile(_) => {}
+                UniqueId::Key(..) | UniqueId::Profile(_) => {}
             }
-            library.handles.forget(slot, id);
             Ok(())
         })
     }
@@ -235,7 +282,11 @@ impl Module {
             Ok(keys)
         });
         for key in keys.unwrap_or_default() {
-            if self.delete(slot, &DeleteKey { key }).is_err() {
+            // Without an engine, each further key would wait for the timeout.
+            if self
+                .delete(slot, &DeleteKey { key })
+                .is_err_and(|fault| fault.code == CKR_DEVICE_ERROR)
+            {
                 return;
             }
         }

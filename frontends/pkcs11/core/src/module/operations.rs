@@ -17,6 +17,7 @@ use crate::operations::messages::Messages;
 use crate::operations::saved::STATE_ID_LEN;
 use crate::operations::{Operation, Purpose, wrong_function};
 use crate::output::{BufferLen, Output};
+use crate::random::fill_random;
 
 mod iv_policy;
 
@@ -261,13 +262,18 @@ impl Module {
         })
     }
 
-    /// `C_GenerateRandom`: fetches random bytes from an engine.
+    /// `C_GenerateRandom`: fetches random bytes from an engine. Before a login, uses this process's
+    /// generator.
     ///
     /// # Errors
     ///
     /// `CKR_DEVICE_ERROR`.
     pub fn random(&self, session: CK_SESSION_HANDLE, length: usize) -> Result<Vec<u8>> {
         let slot = self.session_slot(session)?;
+        if !self.with(|library| Ok(library.slot(slot)?.login.is_logged_in()))? {
+            let mut bytes = vec![0; length];
+            return fill_random(&mut bytes).map(|()| bytes);
+        }
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             let missing = u16::try_from(length - bytes.len()).unwrap_or(MAX_RANDOM);
@@ -384,5 +390,13 @@ struct SlotEngines<'a> {
 impl Engine for SlotEngines<'_> {
     fn call<T: keycore_wire::Operation>(&self, request: &T) -> Result<T::Reply> {
         self.module.call(self.slot, request)
+    }
+
+    fn call_with_message<T: keycore_wire::Operation>(
+        &self,
+        message: &[u8],
+        request: &T,
+    ) -> Result<T::Reply> {
+        self.module.call_with_message(self.slot, message, request)
     }
 }

@@ -10,7 +10,7 @@ use crate::fault::{Fault, Result};
 use crate::level::Level;
 use crate::module::Module;
 use crate::module::login::POLL_INTERVAL;
-use crate::module::objects::random;
+use crate::random::random;
 use crate::state::Library;
 use crate::state::tie::SessionTie;
 

@@ -2,7 +2,7 @@
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use cryptoki_sys::{
-    CK_ATTRIBUTE_TYPE, CK_MECHANISM_TYPE, CK_ULONG, CK_UNAVAILABLE_INFORMATION,
+    CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_MECHANISM_TYPE, CK_ULONG, CK_UNAVAILABLE_INFORMATION,
     CKA_ALLOWED_MECHANISMS, CKA_ALWAYS_AUTHENTICATE, CKA_ALWAYS_SENSITIVE, CKA_APPLICATION,
     CKA_CERTIFICATE_CATEGORY, CKA_CERTIFICATE_TYPE, CKA_CHECK_VALUE, CKA_CLASS, CKA_COEFFICIENT,
     CKA_COPYABLE, CKA_DECAPSULATE, CKA_DECRYPT, CKA_DERIVE, CKA_DERIVE_TEMPLATE, CKA_DESTROYABLE,
@@ -20,14 +20,17 @@ use cryptoki_sys::{
     CKO_CERTIFICATE, CKO_DATA, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY,
 };
 use keycore_wire::{
-    Attribute, AttributeTemplate, Attributes, KeyAlgorithm, ObjectClass, ObjectContent,
+    Attribute, AttributeTemplate, Attributes, GivenId, KeyAlgorithm, ObjectClass, ObjectContent,
 };
 
 use crate::mechanism::table::allowed_mechanisms;
 use crate::objects::certificate::Certificate;
+use crate::objects::metadata::{code_of, is_metadata, label_bytes};
+use crate::objects::private_key::is_generic;
 use crate::objects::unique_id::{KeyPart, UniqueId};
-use crate::objects::{AttributeAnswer, Key, Object, public_key};
+use crate::objects::{AttributeAnswer, Key, Object, public_key, rules};
 use crate::template::Template;
+use crate::vendor::{CKA_HSM_READABLE_SECRETS, CKA_HSM_SHA1_SIGN};
 
 /// A bit set of the key classes that have an attribute.
 type KeyClasses = u8;
@@ -68,15 +71,14 @@ const VERIFIES: Attributes = SIGNS.with(Attributes::SIGN);
 #[rustfmt::skip]
 const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_KEY_TYPE,            PAIR,    PublicKey),
-    (CKA_KEY_TYPE,            SECRET,  Computed(|key| number(secret_type(key.info.algorithm)))),
-    (CKA_ID,                  ANY,     Computed(|key| Some(key.id.clone()))),
-    (CKA_LABEL,               ANY,     Computed(|key| Some(key.label.clone().into_bytes()))),
+    (CKA_KEY_TYPE,            SECRET,  Computed(|key| number(secret_type(key)))),
     (CKA_TOKEN,               ANY,     has(Attribute::Token)),
     (CKA_PRIVATE,             NON_PUBLIC,  Always(true)),
     (CKA_PRIVATE,             PUBLIC,  Always(false)),
     (CKA_MODIFIABLE,          ANY,     has(Attribute::Modifiable)),
     (CKA_DESTROYABLE,         ANY,     has(Attribute::Destroyable)),
-    (CKA_COPYABLE,            ANY,     Computed(|key| flag(!key.attributes().has(Attribute::Token)))),
+    (CKA_COPYABLE,            NON_PUBLIC,  Computed(|key| flag(is_copyable(key.attributes())))),
+    (CKA_COPYABLE,            PUBLIC,  Always(true)),
     (CKA_LOCAL,               ANY,     has(Attribute::Local)),
     (CKA_KEY_GEN_MECHANISM,   ANY,     Computed(|key| number(generation_mechanism(key)))),
     (CKA_ALLOWED_MECHANISMS,  ANY,     Computed(|key| Some(mechanisms(key)))),
@@ -99,8 +101,12 @@ const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_ENCAPSULATE,         PUBLIC,  Always(false)),
     (CKA_DECAPSULATE,         PRIVATE, Always(false)),
 
-    // The engine's `Sensitive` only restricts wrapping. No key's value is ever readable.
-    (CKA_SENSITIVE,           NON_PUBLIC,  Always(true)),
+    (CKA_HSM_SHA1_SIGN,       PRIVATE, has(Attribute::Sha1Sign)),
+    (CKA_HSM_READABLE_SECRETS, PRIVATE, has(Attribute::ReadableSecrets)),
+    // The engine's `Sensitive` only restricts wrapping. Engines never reveal a key's value.
+    (CKA_SENSITIVE,           NON_PUBLIC,  Computed(|key| {
+        flag(key.value.is_none() || key.attributes().has(Attribute::Sensitive))
+    })),
     (CKA_ALWAYS_SENSITIVE,    NON_PUBLIC,  has(Attribute::AlwaysSensitive)),
     (CKA_EXTRACTABLE,         NON_PUBLIC,  has(Attribute::Extractable)),
     (CKA_NEVER_EXTRACTABLE,   NON_PUBLIC,  has(Attribute::NeverExtractable)),
@@ -114,7 +120,7 @@ const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_PUBLIC_KEY_INFO,     PAIR,    PublicKey),
     (CKA_MODULUS,             PAIR,    PublicKey),
     (CKA_PUBLIC_EXPONENT,     PAIR,    PublicKey),
-    (CKA_MODULUS_BITS,        PUBLIC,  PublicKey),
+    (CKA_MODULUS_BITS,        PAIR,    PublicKey),
     (CKA_EC_PARAMS,           PAIR,    PublicKey),
     (CKA_EC_POINT,            PAIR,    PublicKey),
     (CKA_PARAMETER_SET,       PAIR,    PublicKey),
@@ -168,10 +174,11 @@ const DEFAULT_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
     (CKA_VERIFY,                     &[PublicKey],                    Fallback::Flag(true)),
     (CKA_VERIFY_RECOVER,             &[PublicKey],                    Fallback::Flag(false)),
     (CKA_ENCRYPT,                    &[PublicKey],                    Fallback::Flag(true)),
-    (CKA_WRAP,                       &[PublicKey],                    Fallback::Flag(false)),
+    (CKA_WRAP,                       &[PublicKey],                    Fallback::Flag(true)),
     (CKA_DERIVE,                     &[PublicKey],                    Fallback::Flag(false)),
     (CKA_ENCAPSULATE,                &[PublicKey],                    Fallback::Flag(false)),
     (CKA_WRAP_TEMPLATE,              &[PublicKey],                    Fallback::Empty),
+        (CKA_ALLOWED_MECHANISMS,         &[PublicKey],                    Fallback::Empty),
     ]
 };
 
@@ -201,11 +208,63 @@ impl Object {
             Self::Stored(object) => match kind {
                 CKA_TOKEN => flag(true),
                 CKA_UNIQUE_ID => Some(UniqueId::Stored(object.id).to_string().into_bytes()),
+                // Engines list data before a login only if it is explicitly public.
+                CKA_PRIVATE
+                    if object.content.class == ObjectClass::Data
+                        && self.assigned(kind).is_none() =>
+                {
+                    flag(true)
+                }
                 _ => content_attribute(&object.content, kind),
             },
             Self::Session(object) => object.attributes.bytes(kind).map(<[u8]>::to_vec),
         };
         found.map_or(AttributeAnswer::Unknown, AttributeAnswer::Value)
+    }
+
+    /// Returns the value of a readable attribute.
+    pub(crate) fn value(&self, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
+        match self.attribute(kind) {
+            AttributeAnswer::Value(value) => Some(value),
+            AttributeAnswer::Sensitive | AttributeAnswer::Unknown => None,
+        }
+    }
+
+    /// Returns the value of a numeric attribute.
+    pub(crate) fn number(&self, kind: CK_ATTRIBUTE_TYPE) -> Option<CK_ULONG> {
+        Some(CK_ULONG::from_ne_bytes(self.value(kind)?.try_into().ok()?))
+    }
+
+    /// Returns the stored value of an attribute, as opposed to a computed one.
+    pub(crate) fn assigned(&self, kind: CK_ATTRIBUTE_TYPE) -> Option<&[u8]> {
+        match self {
+            Self::PrivateKey(key) | Self::SecretKey(key) => key.private.attribute(code_of(kind)),
+            Self::PublicKey(key) => key.public.attribute(code_of(kind)),
+            Self::Stored(object) => stored_attribute(&object.content, kind),
+            Self::Session(object) => object.attributes.bytes(kind),
+        }
+    }
+
+    /// Returns the attributes that a separate copy of a certificate, data or a public key needs.
+    pub(crate) fn to_template(&self) -> Template {
+        let stored = match self {
+            Self::Session(object) => return object.attributes.clone().without(CKA_UNIQUE_ID),
+            Self::Stored(object) => &object.content.attributes,
+            Self::PrivateKey(key) | Self::SecretKey(key) | Self::PublicKey(key) => {
+                &key.public.attributes
+            }
+        };
+        #[allow(clippy::useless_conversion, reason = "`CK_ULONG` has 32 bits on Windows")]
+        let vendor = stored.iter().filter_map(|attribute| attribute.code.try_into().ok());
+        let kinds = rules::attributes_of(self.number(CKA_CLASS).unwrap_or_default())
+            .chain(vendor.filter(|kind| rules::is_vendor_attribute(*kind)))
+            .filter(|kind| *kind != CKA_UNIQUE_ID)
+            // A computed list would become a restriction.
+            .filter(|kind| *kind != CKA_ALLOWED_MECHANISMS || self.assigned(*kind).is_some());
+        kinds.fold(Template::default(), |all, kind| match self.value(kind) {
+            Some(value) => all.with(kind, value),
+            None => all,
+        })
     }
 
     /// Whether a boolean attribute is true.
@@ -229,6 +288,9 @@ impl Key {
             KeyPart::Public => (CKO_PUBLIC_KEY, PUBLIC),
             KeyPart::Secret => (CKO_SECRET_KEY, SECRET),
         };
+        if let Some(value) = self.assigned(part, kind) {
+            return AttributeAnswer::Value(value.to_vec());
+        }
         let value = match kind {
             CKA_CLASS => number(class),
             CKA_UNIQUE_ID => Some(UniqueId::Key(self.info.id, part).to_string().into_bytes()),
@@ -249,17 +311,33 @@ impl Key {
         };
         value.map_or(AttributeAnswer::Unknown, AttributeAnswer::Value)
     }
+
+    /// Returns a name, or an attribute that overrides the table of key attributes.
+    fn assigned(&self, part: KeyPart, kind: CK_ATTRIBUTE_TYPE) -> Option<&[u8]> {
+        let metadata = if part == KeyPart::Public { &self.public } else { &self.private };
+        let stored = metadata.attribute(code_of(kind));
+        match kind {
+            CKA_ID => Some(metadata.names.id.as_ref().map_or(&self.id, GivenId::as_bytes)),
+            CKA_LABEL => Some(match &metadata.names.label {
+                Some(label) => label_bytes(label.as_str(), stored),
+                None => label_bytes(&self.label, self.private.attribute(code_of(kind))),
+            }),
+            CKA_VALUE => {
+                let flags = self.attributes();
+                let is_readable =
+                    flags.has(Attribute::Extractable) && !flags.has(Attribute::Sensitive);
+                self.value.as_ref().filter(|_| is_readable).map(|value| &value[..])
+            }
+            // Metadata can take these away, but not grant them.
+            CKA_ENCRYPT | CKA_WRAP | CKA_COPYABLE if stored != Some(&[0]) => None,
+            _ => stored.filter(|_| is_metadata(part, kind)),
+        }
+    }
 }
 
-/// Returns the code under which engines store an attribute.
-#[allow(clippy::useless_conversion, reason = "it has 32 bits on Windows")]
-pub(crate) fn code_of(kind: CK_ATTRIBUTE_TYPE) -> u64 {
-    kind.into()
-}
-
-/// Whether keys have this attribute.
-pub(crate) fn is_key_attribute(kind: CK_ATTRIBUTE_TYPE) -> bool {
-    matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEY_ATTRIBUTES.iter().any(|row| row.0 == kind)
+/// Whether `C_CopyObject` can make a key with these attributes permanent.
+pub(crate) fn is_copyable(attributes: Attributes) -> bool {
+    attributes.has(Attribute::Modifiable) && !attributes.has(Attribute::Token)
 }
 
 /// Whether every object of this class has the attribute, as a fixed field or derived from its
@@ -267,7 +345,8 @@ pub(crate) fn is_key_attribute(kind: CK_ATTRIBUTE_TYPE) -> bool {
 pub(crate) fn is_builtin_attribute(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_TOKEN | CKA_ID | CKA_LABEL | CKA_VALUE | CKA_CERTIFICATE_TYPE)
         || kind == CKA_TRUSTED
-        || class == ObjectClass::Certificate && DERIVED_ATTRIBUTES.contains(&kind)
+        || class == ObjectClass::Certificate
+            && matches!(kind, CKA_CHECK_VALUE | CKA_PUBLIC_KEY_INFO)
         || class == ObjectClass::PublicKey
             && DERIVED_ATTRIBUTES.contains(&kind)
             && kind != CKA_SUBJECT
@@ -293,7 +372,10 @@ pub(crate) fn session_object_attributes(content: &ObjectContent, id: UniqueId) -
 }
 
 /// Returns an attribute of a certificate, of data or of a public key.
-fn content_attribute(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
+pub(crate) fn content_attribute(
+    content: &ObjectContent,
+    kind: CK_ATTRIBUTE_TYPE,
+) -> Option<Vec<u8>> {
     let known = match (content.class, kind) {
         (ObjectClass::Certificate, CKA_CLASS) => number(CKO_CERTIFICATE),
         (ObjectClass::Data, CKA_CLASS) => number(CKO_DATA),
@@ -301,19 +383,22 @@ fn content_attribute(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option
         // Data objects have `CKA_ID` only if it was set.
         (ObjectClass::Data, CKA_ID) if content.id.as_bytes().is_empty() => None,
         (_, CKA_ID) => Some(content.id.as_bytes().to_vec()),
-        (_, CKA_LABEL) => Some(content.label.as_str().as_bytes().to_vec()),
+        (_, CKA_LABEL) => {
+            Some(label_bytes(content.label.as_str(), stored_attribute(content, kind)).to_vec())
+        }
         (ObjectClass::Certificate | ObjectClass::Data, CKA_VALUE) => Some(content.value.clone()),
         (ObjectClass::PublicKey, _) => public_key::attribute(&content.value, kind),
+        (ObjectClass::Certificate, CKA_SUBJECT | CKA_ISSUER | CKA_SERIAL_NUMBER)
+            if stored_attribute(content, kind).is_some() =>
+        {
+            None
+        }
         (ObjectClass::Certificate, _) => certificate_attribute(&content.value, kind),
         (ObjectClass::Data, _) => None,
     };
-    let stored = || {
-        // Users can't mark their own objects as trusted.
-        let is_match = |attribute: &&keycore_wire::ObjectAttribute| {
-            attribute.code == code_of(kind) && kind != CKA_TRUSTED
-        };
-        content.attributes.iter().find(is_match).map(|attribute| attribute.value.clone())
-    };
+    // Users can't mark their own objects as trusted.
+    let stored =
+        || stored_attribute(content, kind).filter(|_| kind != CKA_TRUSTED).map(<[u8]>::to_vec);
     let default = || {
         let row = DEFAULT_ATTRIBUTES
             .iter()
@@ -325,6 +410,11 @@ fn content_attribute(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option
         }
     };
     known.or_else(stored).or_else(default)
+}
+
+fn stored_attribute(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option<&[u8]> {
+    let found = content.attributes.iter().find(|attribute| attribute.code == code_of(kind));
+    found.map(|attribute| &attribute.value[..])
 }
 
 fn certificate_attribute(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
@@ -342,7 +432,7 @@ fn certificate_attribute(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>>
     Some(part.to_vec())
 }
 
-/// The engine attributes that wrap and unwrap templates can contain.
+/// The boolean attributes that are attributes of the engine.
 pub(crate) const TEMPLATE_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_SIGN, Attribute::Sign),
     (CKA_VERIFY, Attribute::Verify),
@@ -362,6 +452,8 @@ pub(crate) const TEMPLATE_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_TRUSTED, Attribute::Trusted),
     (CKA_WRAP_WITH_TRUSTED, Attribute::WrapWithTrusted),
     (CKA_LOCAL, Attribute::Local),
+    (CKA_HSM_SHA1_SIGN, Attribute::Sha1Sign),
+    (CKA_HSM_READABLE_SECRETS, Attribute::ReadableSecrets),
 ];
 
 /// Encodes a wrapping key's constraints as a nested template.
@@ -381,8 +473,17 @@ fn mechanisms(key: &Key) -> Vec<u8> {
     allowed_mechanisms(&key.info).into_iter().flat_map(CK_MECHANISM_TYPE::to_ne_bytes).collect()
 }
 
-fn secret_type(algorithm: KeyAlgorithm) -> CK_ULONG {
-    if algorithm.is_aes() { CKK_AES } else { CKK_GENERIC_SECRET }
+/// Returns `CKA_KEY_TYPE`. A generic secret may have been created with an HMAC type.
+fn secret_type(key: &Key) -> CK_KEY_TYPE {
+    if key.info.algorithm.is_aes() {
+        return CKK_AES;
+    }
+    let stored =
+        key.private.attribute(code_of(CKA_KEY_TYPE)).and_then(|value| value.try_into().ok());
+    stored
+        .map(CK_KEY_TYPE::from_ne_bytes)
+        .filter(|stored| is_generic(*stored))
+        .unwrap_or(CKK_GENERIC_SECRET)
 }
 
 /// Returns `CKA_KEY_GEN_MECHANISM`.

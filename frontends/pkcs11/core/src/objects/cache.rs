@@ -1,10 +1,10 @@
 //! The object cache of a slot.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use cryptoki_sys::{CK_SESSION_HANDLE, CKA_PRIVATE};
-use keycore_wire::{Attribute, KeyId, ObjectId, ObjectInfo, UserName};
+use keycore_wire::{Attribute, GivenId, GivenLabel, KeyId, ObjectId, ObjectInfo, UserName};
 
 use crate::objects::list::{CachedList, ListEntry};
 use crate::objects::unique_id::{KeyPart, UniqueId};
@@ -22,8 +22,6 @@ pub(crate) struct ObjectCache {
     last_session_object: u64,
     /// The session that owns each session key on the engines.
     session_keys: HashMap<KeyId, CK_SESSION_HANDLE>,
-    /// Public keys that the application has destroyed while their private keys remain.
-    hidden: HashSet<KeyId>,
 }
 
 impl ObjectCache {
@@ -34,7 +32,7 @@ impl ObjectCache {
                 let key = Arc::clone(self.keys.get(id)?);
                 match part {
                     KeyPart::Private => Some(Object::PrivateKey(key)),
-                    KeyPart::Public if self.hidden.contains(&id) => None,
+                    KeyPart::Public if !key.has_public_half() => None,
                     KeyPart::Public => Some(Object::PublicKey(key)),
                     KeyPart::Secret => Some(Object::SecretKey(key)),
                 }
@@ -91,11 +89,6 @@ impl ObjectCache {
         self.session_keys.remove(&key);
     }
 
-    /// Hides the public half of a key pair.
-    pub(crate) fn hide(&mut self, key: KeyId) {
-        self.hidden.insert(key);
-    }
-
     /// Removes the objects of closed sessions. Returns their ids, and the session keys to delete on
     /// the engines.
     pub(crate) fn remove_sessions(
@@ -149,6 +142,14 @@ impl ListEntry for Key {
 
     fn given_label(&self) -> &str {
         &self.label
+    }
+
+    fn public_id(&self) -> Option<&[u8]> {
+        self.public.names.id.as_ref().map(GivenId::as_bytes)
+    }
+
+    fn public_label(&self) -> Option<&str> {
+        self.public.names.label.as_ref().map(GivenLabel::as_str)
     }
 
     fn is_permanent(&self) -> bool {

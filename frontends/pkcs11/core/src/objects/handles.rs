@@ -52,6 +52,14 @@ impl Handles {
         }
     }
 
+    /// Makes the handle of `old`, if it has one, refer to the object that replaces it.
+    pub(crate) fn transfer(&mut self, slot: CK_SLOT_ID, old: UniqueId, new: UniqueId) {
+        if let Some(handle) = self.handles.remove(&(slot, old)) {
+            self.handles.insert((slot, new), handle);
+            self.objects.insert(handle, HandleTarget { slot, object: new, is_detached: false });
+        }
+    }
+
     /// Forgets a handle if it is detached. Returns whether it was.
     pub(crate) fn forget_detached(&mut self, handle: CK_OBJECT_HANDLE) -> bool {
         let is_detached = self.objects.get(&handle).is_some_and(|target| target.is_detached);

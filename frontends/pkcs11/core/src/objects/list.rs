@@ -27,6 +27,16 @@ pub(crate) trait ListEntry {
     /// `CKA_LABEL`.
     fn given_label(&self) -> &str;
 
+    /// The `CKA_ID` of a key pair's public half, if it has its own.
+    fn public_id(&self) -> Option<&[u8]> {
+        None
+    }
+
+    /// The `CKA_LABEL` of a key pair's public half, if it has its own.
+    fn public_label(&self) -> Option<&str> {
+        None
+    }
+
     /// Whether engines list this entry. They don't list session keys.
     fn is_permanent(&self) -> bool;
 }
@@ -133,6 +143,13 @@ impl<T: ListEntry> CachedList<T> {
         self.put(entry);
     }
 
+    /// Adds or replaces an entry that was listed without a login. It may lack private details, so
+    /// the list is fetched again before it is searched after a login.
+    pub(crate) fn set_public(&mut self, entry: Arc<T>) {
+        self.snapshot = None;
+        self.put(entry);
+    }
+
     /// Removes a deleted entry, and returns it if it was cached.
     pub(crate) fn remove(&mut self, id: T::Id) -> Option<Arc<T>> {
         self.record_change(id);
@@ -211,8 +228,12 @@ impl<T: ListEntry> CachedList<T> {
     fn put(&mut self, entry: Arc<T>) {
         let id = entry.id();
         self.take(id);
-        self.by_id.entry(entry.given_id().into()).or_default().push(id);
-        self.by_label.entry(entry.given_label().into()).or_default().push(id);
+        for name in distinct(entry.given_id(), entry.public_id()) {
+            self.by_id.entry(name.into()).or_default().push(id);
+        }
+        for name in distinct(entry.given_label(), entry.public_label()) {
+            self.by_label.entry(name.into()).or_default().push(id);
+        }
         self.permanent += u64::from(entry.is_permanent());
         self.entries.insert(id, entry);
     }
@@ -220,19 +241,30 @@ impl<T: ListEntry> CachedList<T> {
     fn take(&mut self, id: T::Id) -> Option<Arc<T>> {
         let entry = self.entries.remove(&id)?;
         self.permanent -= u64::from(entry.is_permanent());
-        if let Some(ids) = self.by_id.get_mut(entry.given_id()) {
-            ids.retain(|other| *other != id);
-            if ids.is_empty() {
-                self.by_id.remove(entry.given_id());
-            }
+        for name in distinct(entry.given_id(), entry.public_id()) {
+            unindex(&mut self.by_id, name, id);
         }
-        if let Some(ids) = self.by_label.get_mut(entry.given_label()) {
-            ids.retain(|other| *other != id);
-            if ids.is_empty() {
-                self.by_label.remove(entry.given_label());
-            }
+        for name in distinct(entry.given_label(), entry.public_label()) {
+            unindex(&mut self.by_label, name, id);
         }
         Some(entry)
+    }
+}
+
+fn distinct<N: PartialEq + Copy>(first: N, second: Option<N>) -> impl Iterator<Item = N> {
+    core::iter::once(first).chain(second.filter(|second| *second != first))
+}
+
+fn unindex<N: Eq + Hash + ?Sized, Id: PartialEq + Copy>(
+    index: &mut HashMap<Box<N>, Vec<Id>>,
+    name: &N,
+    id: Id,
+) {
+    if let Some(ids) = index.get_mut(name) {
+        ids.retain(|other| *other != id);
+        if ids.is_empty() {
+            index.remove(name);
+        }
     }
 }
 

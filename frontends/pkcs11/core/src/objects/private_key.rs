@@ -1,11 +1,12 @@
 //! Converts the components of an imported key to the engine's import formats.
 
 use cryptoki_sys::{
-    CK_KEY_TYPE, CKA_EC_PARAMS, CKA_MODULUS, CKA_PARAMETER_SET, CKA_PRIME_1, CKA_PRIME_2,
-    CKA_PRIVATE_EXPONENT, CKA_PUBLIC_EXPONENT, CKA_SEED, CKA_VALUE, CKK_AES, CKK_EC,
-    CKK_EC_EDWARDS, CKK_GENERIC_SECRET, CKK_ML_DSA, CKK_RSA, CKK_SHA_1_HMAC, CKK_SHA224_HMAC,
-    CKK_SHA256_HMAC, CKK_SHA384_HMAC, CKK_SHA512_HMAC, CKR_ATTRIBUTE_VALUE_INVALID,
-    CKR_CURVE_NOT_SUPPORTED,
+    CK_KEY_TYPE, CKA_COEFFICIENT, CKA_EC_PARAMS, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_MODULUS,
+    CKA_PARAMETER_SET, CKA_PRIME_1, CKA_PRIME_2, CKA_PRIVATE_EXPONENT, CKA_PUBLIC_EXPONENT,
+    CKA_SEED, CKA_VALUE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_GENERIC_SECRET, CKK_ML_DSA, CKK_RSA,
+    CKK_SHA_1_HMAC, CKK_SHA3_224_HMAC, CKK_SHA3_256_HMAC, CKK_SHA3_384_HMAC, CKK_SHA3_512_HMAC,
+    CKK_SHA224_HMAC, CKK_SHA256_HMAC, CKK_SHA384_HMAC, CKK_SHA512_HMAC,
+    CKR_ATTRIBUTE_VALUE_INVALID, CKR_CURVE_NOT_SUPPORTED,
 };
 use keycore_wire::der::{
     EC_PUBLIC_KEY, ED25519, INTEGER, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SECP256K1, SECP256R1,
@@ -13,12 +14,14 @@ use keycore_wire::der::{
 };
 use keycore_wire::{PlainKey, Secret};
 use rsa::pkcs8::EncodePrivateKey;
+use rsa::traits::PrivateKeyParts;
 use rsa::{BigUint, RsaPrivateKey};
 use zeroize::Zeroizing;
 
 use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
 use crate::objects::public_key::{is_ed25519, ml_dsa};
+use crate::objects::rules;
 use crate::template::Template;
 
 /// Tag of the seed in an ML-DSA private key (RFC 9881, section 6).
@@ -44,6 +47,10 @@ pub(crate) fn is_generic(key_type: CK_KEY_TYPE) -> bool {
             | CKK_SHA256_HMAC
             | CKK_SHA384_HMAC
             | CKK_SHA512_HMAC
+            | CKK_SHA3_224_HMAC
+            | CKK_SHA3_256_HMAC
+            | CKK_SHA3_384_HMAC
+            | CKK_SHA3_512_HMAC
     )
 }
 
@@ -81,12 +88,30 @@ fn rsa(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
     let primes = [CKA_PRIME_1, CKA_PRIME_2].into_iter().filter_map(|kind| template.bytes(kind));
     let mut primes: Vec<_> =
         primes.filter(|prime| !prime.is_empty()).map(BigUint::from_bytes_be).collect();
-    if primes.len() < 2 {
+    let has_primes = primes.len() == 2;
+    if !has_primes {
         primes.clear();
     }
     let modulus = number(CKA_MODULUS)?;
     let key =
         RsaPrivateKey::from_components(modulus, exponent, number(CKA_PRIVATE_EXPONENT)?, primes);
+    // The CRT values are recomputed. They depend on the order of the primes, if those are given.
+    if let (Ok(key), true) = (&key, has_primes) {
+        let coefficient = key.crt_coefficient().map(Zeroizing::new);
+        let computed = [
+            (CKA_EXPONENT_1, key.dp()),
+            (CKA_EXPONENT_2, key.dq()),
+            (CKA_COEFFICIENT, coefficient.as_deref()),
+        ];
+        for (kind, computed) in computed {
+            let given = template.bytes(kind).filter(|given| !given.is_empty());
+            if given.is_some_and(|given| {
+                Some(&*Zeroizing::new(BigUint::from_bytes_be(given))) != computed
+            }) {
+                return Err(rules::mismatch(kind));
+            }
+        }
+    }
     let pkcs8 = key.ok().and_then(|key| key.to_pkcs8_der().ok());
     Ok(pkcs8.ok_or_else(|| invalid("the components do not form a valid RSA key"))?.to_bytes())
 }
@@ -144,7 +169,7 @@ mod tests {
         Ed25519KeyPair, KeyPair, RsaKeyPair,
     };
     use cryptoki_sys::CKA_ID;
-    use rsa::traits::{PrivateKeyParts, PublicKeyParts};
+    use rsa::traits::PublicKeyParts;
 
     use super::*;
 

@@ -29,5 +29,5 @@ pub(super) fn object(profile: CK_PROFILE_ID) -> SessionObject {
         .with_flag(CKA_DESTROYABLE, false)
         .with(CKA_LABEL, Vec::new())
         .with(CKA_UNIQUE_ID, UniqueId::Profile(profile).to_string().into_bytes());
-    SessionObject { attributes, spki: Vec::new() }
+    SessionObject { attributes, spki: Vec::new(), pair: None }
 }

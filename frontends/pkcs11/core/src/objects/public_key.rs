@@ -1,11 +1,13 @@
 //! Converts between public key attributes and SubjectPublicKeyInfo.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_ULONG, CKA_EC_PARAMS, CKA_EC_POINT, CKA_KEY_TYPE,
     CKA_MODULUS, CKA_MODULUS_BITS, CKA_PARAMETER_SET, CKA_PUBLIC_EXPONENT, CKA_PUBLIC_KEY_INFO,
     CKA_VALUE, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA, CKP_ML_DSA_44, CKP_ML_DSA_65,
     CKP_ML_DSA_87, CKR_ATTRIBUTE_VALUE_INVALID,
 };
+use keycore_wire::SpkiSha256;
 use keycore_wire::der::{
     BIT_STRING, EC_PUBLIC_KEY, ED25519, INTEGER, ML_DSA_44, ML_DSA_65, ML_DSA_87, NULL,
     OBJECT_IDENTIFIER, OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SEQUENCE, element,
@@ -13,6 +15,7 @@ use keycore_wire::der::{
 
 use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
+use crate::objects::rules;
 use crate::template::Template;
 
 /// The curve name as a PrintableString, which older applications pass.
@@ -23,7 +26,7 @@ const ML_DSA: [(CK_ULONG, &[u8]); 3] =
     [(CKP_ML_DSA_44, ML_DSA_44), (CKP_ML_DSA_65, ML_DSA_65), (CKP_ML_DSA_87, ML_DSA_87)];
 
 /// Derives an attribute from a SubjectPublicKeyInfo. Returns `None` if the key type lacks it.
-pub(super) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
+pub(crate) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
     let key = PublicKeyInfo::read(spki).ok()?;
     let key_type = key_type(key.algorithm)?;
     let number = |number: CK_ULONG| number.to_ne_bytes().to_vec();
@@ -50,16 +53,34 @@ pub(super) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>>
 ///
 /// `CKR_TEMPLATE_INCOMPLETE`, `CKR_ATTRIBUTE_VALUE_INVALID`.
 pub(crate) fn from_template(template: &Template) -> Result<Vec<u8>> {
+    let spki = match template.bytes(CKA_PUBLIC_KEY_INFO) {
+        None | Some([]) => encode(template)?,
+        Some(spki) if attribute(spki, CKA_KEY_TYPE).is_some() => spki.to_vec(),
+        Some(_) => return Err(invalid("CKA_PUBLIC_KEY_INFO is not a supported public key in DER")),
+    };
+    for given in template.attributes() {
+        let Some(actual) = attribute(&spki, given.kind) else { continue };
+        let is_same = match given.kind {
+            CKA_MODULUS | CKA_PUBLIC_EXPONENT => without_zeros(&given.value) == actual,
+            CKA_EC_POINT => strip_octet_string(&given.value) == strip_octet_string(&actual),
+            CKA_EC_PARAMS if is_ed25519(&actual) => is_ed25519(&given.value),
+            CKA_PUBLIC_KEY_INFO => true,
+            _ => *given.value == actual,
+        };
+        if !is_same {
+            return Err(rules::mismatch(given.kind));
+        }
+    }
+    Ok(spki)
+}
+
+/// Encodes the components of a public key.
+fn encode(template: &Template) -> Result<Vec<u8>> {
     let info = |algorithm: &[u8], parameters: &[u8], bits: &[u8]| {
         let identifier = element(OBJECT_IDENTIFIER, &[algorithm]);
         let identifier = element(SEQUENCE, &[&identifier, parameters]);
         element(SEQUENCE, &[&identifier, &element(BIT_STRING, &[&[0], bits])])
     };
-    if let Some(spki) = template.bytes(CKA_PUBLIC_KEY_INFO)
-        && PublicKeyInfo::read(spki).is_ok()
-    {
-        return Ok(spki.to_vec());
-    }
     let key_type = template.required_number(CKA_KEY_TYPE)?;
     match key_type {
         CKK_RSA => {
@@ -102,6 +123,13 @@ pub(super) fn ml_dsa(set: Option<CK_ULONG>) -> Result<&'static [u8]> {
 pub(crate) fn is_ed25519(parameters: &[u8]) -> bool {
     parameters == EDWARDS25519
         || Reader::new(parameters).take(OBJECT_IDENTIFIER).is_ok_and(|id| id == ED25519)
+}
+
+/// Returns the hash by which the engines identify a public key.
+pub(crate) fn spki_sha256(spki: &[u8]) -> SpkiSha256 {
+    let mut hash = SpkiSha256([0; 32]);
+    hash.0.copy_from_slice(digest(&SHA256, spki).as_ref());
+    hash
 }
 
 fn key_type(algorithm: &[u8]) -> Option<CK_KEY_TYPE> {

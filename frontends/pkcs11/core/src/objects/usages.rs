@@ -2,8 +2,7 @@
 //! each key one purpose.
 
 use cryptoki_sys::{
-    CK_KEY_TYPE, CKA_DECRYPT, CKA_DERIVE, CKA_ENCRYPT, CKA_SIGN, CKA_UNWRAP, CKA_VERIFY, CKA_WRAP,
-    CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA, CKR_TEMPLATE_INCONSISTENT,
+    CK_KEY_TYPE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{Attribute, Attributes};
 
@@ -19,6 +18,14 @@ const DERIVE: Attributes = Attributes::DERIVE;
 /// Usages that unwrapped and derived keys can't have.
 const DENIED_IF_UNWRAPPED_OR_DERIVED: Attributes = WRAP.with(DERIVE);
 
+/// The purposes, each with the usage that its private key needs.
+const PURPOSES: [(Attributes, Attribute); 4] = [
+    (SIGN, Attribute::Sign),
+    (ENCRYPT, Attribute::Decrypt),
+    (WRAP, Attribute::Unwrap),
+    (DERIVE, Attribute::Derive),
+];
+
 /// The usages that templates enable or disable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct RequestedUsages {
@@ -27,42 +34,61 @@ pub(crate) struct RequestedUsages {
 }
 
 impl RequestedUsages {
-    /// Reads the templates of a private key and its public key, or that of a secret key.
-    pub(crate) fn from_templates(templates: &[&Template]) -> Result<Self> {
-        let usages =
-            [CKA_SIGN, CKA_VERIFY, CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
+    /// Reads the template of a secret key.
+    pub(crate) fn from_template(template: &Template) -> Result<Self> {
         let mut requested = Self::default();
-        for (kind, usage) in TEMPLATE_ATTRIBUTES.iter().filter(|(kind, _)| usages.contains(kind)) {
-            for template in templates {
-                match template.flag(*kind)? {
-                    Some(true) => requested.enabled = requested.enabled.set(*usage, true),
-                    Some(false) => requested.disabled = requested.disabled.set(*usage, true),
-                    None => {}
-                }
+        for (kind, usage) in
+            TEMPLATE_ATTRIBUTES.iter().filter(|(_, flag)| Attributes::USAGES.has(*flag))
+        {
+            match template.flag(*kind)? {
+                Some(true) => requested.enabled = requested.enabled.set(*usage, true),
+                Some(false) => requested.disabled = requested.disabled.set(*usage, true),
+                None => {}
             }
         }
-        // If the two templates of a pair disagree, as on CKA_DERIVE, the usage is enabled.
-        requested.disabled = requested.disabled.without(requested.enabled);
         Ok(requested)
+    }
+
+    /// Reads the templates of a key pair. The private key's decides. The public key's selects the
+    /// purpose only if the private key's enables nothing.
+    pub(crate) fn from_pair(
+        key_type: CK_KEY_TYPE,
+        private: &Template,
+        public: &Template,
+    ) -> Result<Self> {
+        let private = Self::from_template(private)?;
+        let public = Self::from_template(public)?;
+        let excluded = PURPOSES.into_iter().filter(|(_, usage)| private.disabled.has(*usage));
+        let disabled =
+            excluded.fold(public.disabled.without(DERIVE), |all, (purpose, _)| all.with(purpose));
+        let supported = purposes(key_type).iter().copied().fold(Attributes::NONE, Attributes::with);
+        let suggested = public.enabled.and(supported).without(disabled);
+        Ok(Self {
+            enabled: if private.enabled.is_empty() { suggested } else { private.enabled },
+            disabled,
+        })
     }
 
     /// Returns the usage sets to offer to the engine, best first.
     ///
     /// Usages come in pairs, such as sign and verify, unless the template turns one off. If the
-    /// template has no usage, the key gets the default for its type.
+    /// template has no usage, the key gets the default for its type. `with_mechanism` has the
+    /// usages for which `CKA_ALLOWED_MECHANISMS` allows a mechanism.
     ///
     /// # Errors
     ///
     /// `CKR_TEMPLATE_INCONSISTENT` if the key type supports none of the requested usages or, with
-    /// `strict`, not all of them.
+    /// `strict`, not all of them, or if the key would have no usage.
     pub(crate) fn candidates(
         self,
         key_type: CK_KEY_TYPE,
         is_unwrapped_or_derived: bool,
+        with_mechanism: Attributes,
         strict: bool,
     ) -> Result<Vec<Attributes>> {
         let purposes = purposes(key_type).iter();
         let purposes: Vec<_> = purposes
+            .filter(|purpose| with_mechanism.has_any(**purpose))
             .filter(|purpose| {
                 !is_unwrapped_or_derived || !purpose.has_any(DENIED_IF_UNWRAPPED_OR_DERIVED)
             })
@@ -77,11 +103,12 @@ impl RequestedUsages {
         };
         if enabled.is_empty() {
             let defaults = purposes.iter().map(|purpose| purpose.without(self.disabled));
-            return Ok(vec![
-                defaults.into_iter().find(|remaining| !remaining.is_empty()).unwrap_or_default(),
-            ]);
+            let usage = defaults.into_iter().find(|remaining| !remaining.is_empty());
+            let reason = "the key could do nothing: the template turns off its usages, or \
+                          CKA_ALLOWED_MECHANISMS has no mechanism for them";
+            return Ok(vec![usage.ok_or_else(|| Fault::new(CKR_TEMPLATE_INCONSISTENT, reason))?]);
         }
-        let pairs = [SIGN, ENCRYPT, WRAP, DERIVE].into_iter();
+        let pairs = PURPOSES.into_iter().map(|(purpose, _)| purpose);
         let requested_pairs = pairs.filter(|purpose| enabled.has_any(*purpose));
         let requested =
             requested_pairs.fold(Attributes::NONE, Attributes::with).without(self.disabled);
@@ -89,7 +116,7 @@ impl RequestedUsages {
             return Ok(vec![requested]);
         }
         // An operator can allow RSA keys that both sign and decrypt.
-        let dual_use = requested.and(SIGN.with(ENCRYPT));
+        let dual_use = requested.and(SIGN.with(ENCRYPT)).and(with_mechanism);
         let signs_and_decrypts = key_type == CKK_RSA
             && !is_unwrapped_or_derived
             && dual_use.has(Attribute::Sign)
@@ -105,7 +132,10 @@ impl RequestedUsages {
             }
             Some(single_purpose) if !strict => Ok(vec![single_purpose]),
             _ => {
-                let reason = format!("keys of this type can't be used for {requested}");
+                let reason = format!(
+                    "a key of this type, origin and CKA_ALLOWED_MECHANISMS can't be used for \
+                     {requested}: request one purpose"
+                );
                 Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason))
             }
         }
@@ -125,7 +155,10 @@ fn purposes(key_type: CK_KEY_TYPE) -> &'static [Attributes] {
 
 #[cfg(test)]
 mod tests {
-    use cryptoki_sys::CKK_GENERIC_SECRET;
+    use cryptoki_sys::{
+        CKA_DECRYPT, CKA_DERIVE, CKA_ENCRYPT, CKA_SIGN, CKA_UNWRAP, CKA_VERIFY, CKA_WRAP,
+        CKK_GENERIC_SECRET,
+    };
 
     use super::*;
 
@@ -140,9 +173,12 @@ mod tests {
                 .fold(Template::default(), |all, (kind, enabled)| all.with_flag(*kind, *enabled))
         });
         let templates: Vec<_> = templates.collect();
-        let templates: Vec<_> = templates.iter().collect();
-        let requested = RequestedUsages::from_templates(&templates).unwrap();
-        let candidates = requested.candidates(key_type, false, strict).ok()?;
+        let requested = match &templates[..] {
+            [private, public] => RequestedUsages::from_pair(key_type, private, public),
+            _ => RequestedUsages::from_template(&templates[0]),
+        };
+        let requested = requested.unwrap();
+        let candidates = requested.candidates(key_type, false, Attributes::USAGES, strict).ok()?;
         Some(candidates.iter().map(ToString::to_string).collect())
     }
 
@@ -188,11 +224,28 @@ mod tests {
     }
 
     #[test]
+    fn the_private_template_decides() {
+        let public = &[(CKA_VERIFY, true), (CKA_ENCRYPT, true)][..];
+        for (key_type, private, expected) in [
+            (CKK_RSA, &[(CKA_DECRYPT, true), (CKA_SIGN, false)][..], Some("encrypt,decrypt")),
+            (CKK_RSA, &[(CKA_DECRYPT, true)], Some("encrypt,decrypt")),
+            (CKK_RSA, &[(CKA_SIGN, false)], Some("encrypt,decrypt")),
+            (CKK_EC, &[(CKA_DERIVE, true), (CKA_SIGN, false)], Some("derive")),
+            (CKK_EC, &[(CKA_DERIVE, true)], Some("derive")),
+            (CKK_EC, &[(CKA_DERIVE, false), (CKA_SIGN, false)], None),
+            (CKK_EC_EDWARDS, &[(CKA_SIGN, false)], None),
+        ] {
+            let expected = expected.map(|usage| vec![usage.to_owned()]);
+            assert_eq!(candidates(key_type, &[private, public], false), expected, "{private:?}");
+        }
+    }
+
+    #[test]
     fn usages_that_the_key_type_lacks_are_refused() {
         assert_eq!(candidates(CKK_EC_EDWARDS, &[&[(CKA_DERIVE, true)]], false), None);
         let requested = RequestedUsages { enabled: DERIVE, disabled: Attributes::NONE };
         assert!(
-            requested.candidates(CKK_AES, true, false).is_err(),
+            requested.candidates(CKK_AES, true, Attributes::USAGES, false).is_err(),
             "a derived key can't have the usage derive"
         );
     }

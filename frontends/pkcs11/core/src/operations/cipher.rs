@@ -9,8 +9,8 @@ use cryptoki_sys::{
     CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID,
 };
 use keycore_wire::{
-    Attribute, CipherMechanism, Ciphertext, Decrypt, Encrypt, Hash, KeyAlgorithm, KeyId,
-    MAX_CRYPTO_INPUT, SignMechanism,
+    Attribute, CipherMechanism, Ciphertext, Decrypt, Encrypt, Hash, HashAlgorithm, KeyAlgorithm,
+    KeyId, MAX_CRYPTO_INPUT, SignAlgorithm,
 };
 use zeroize::Zeroizing;
 
@@ -23,6 +23,8 @@ use crate::fault::{Fault, Result};
 use crate::mechanism::table::{self, Capability, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
+use crate::random::random;
+use crate::vendor::CKM_CLOUDHSM_AES_GCM;
 
 /// Length of an AES block, in bytes.
 const BLOCK_LEN: usize = 16;
@@ -36,11 +38,16 @@ const MAX_REQUEST_LEN: usize = MAX_CRYPTO_INPUT - BLOCK_LEN;
 /// Maximum length of the AAD or OAEP label, in bytes, so that it fits in a request with the data.
 const MAX_AAD_LEN: usize = 32 * 1024;
 
+/// Maximum length of the plaintext of AES-GCM, in bytes. It is held in memory.
+const MAX_GCM_LEN: usize = 1 << 30;
+
 /// An encryption or a decryption.
 pub(crate) struct Cipher {
     direction: Direction,
     key: CipherKey,
     mode: Mode,
+    /// Whether the ciphertext starts with the IV, as in CloudHSM's variant of AES-GCM.
+    has_iv_prefix: bool,
     /// Whether a part has been added.
     is_multi_part: bool,
     /// Input that is buffered until its block is complete, or until the end.
@@ -139,13 +146,33 @@ impl Cipher {
             let reason = format!("the mechanism {:#x} does not encrypt", mechanism.kind);
             Fault::new(CKR_MECHANISM_INVALID, reason)
         })?;
-        let mode = Mode::new(direction, cipher, &mechanism.parameter)?;
+        let has_iv_prefix = mechanism.kind == CKM_CLOUDHSM_AES_GCM;
+        let mode = match &mechanism.parameter {
+            Parameter::Gcm { additional, tag_bits: TAG_BITS, .. } if has_iv_prefix => {
+                Mode::Gcm { nonce: Vec::new(), aad: additional.clone() }
+            }
+            _ if has_iv_prefix => {
+                return Err(invalid_parameter(
+                    "CKM_CLOUDHSM_AES_GCM requires CK_GCM_PARAMS with a 128-bit tag",
+                ));
+            }
+            parameter => Mode::new(direction, cipher, parameter)?,
+        };
         let cipher = match mode {
             Mode::Rsa { hash: Some(hash), .. } => CipherMechanism::RsaOaep { hash, label: &[] },
             _ => cipher,
         };
+        let object = key;
         let key = CipherKey::new(direction, cipher, key)?;
-        Ok(Self { direction, key, mode, is_multi_part: false, buffered: SecretBuffer::default() })
+        object.check_mechanism(mechanism.kind)?;
+        Ok(Self {
+            direction,
+            key,
+            mode,
+            has_iv_prefix,
+            is_multi_part: false,
+            buffered: SecretBuffer::default(),
+        })
     }
 
     /// Whether this is an AES-GCM encryption whose IV is already fixed, and so must run only once.
@@ -198,10 +225,10 @@ impl Cipher {
                 Ok(Length::Exactly(total))
             }
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Encrypt) => {
-                Ok(Length::Exactly(total + self.tag_len()))
+                Ok(Length::Exactly(total + self.overhead()))
             }
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Decrypt) => {
-                total.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(length_error)
+                total.checked_sub(self.overhead()).map(Length::Exactly).ok_or_else(length_error)
             }
             (Mode::Rsa { .. }, Direction::Encrypt) => Ok(Length::Exactly(self.key.modulus_len())),
             (Mode::Rsa { .. }, Direction::Decrypt) if total == self.key.modulus_len() => {
@@ -332,26 +359,73 @@ impl Cipher {
     /// Processes the complete input of a non-streaming mechanism.
     fn process_buffered(&self, engine: &impl Engine, data: &[u8]) -> Result<CipherOutput> {
         check_length(data.len(), self.max_input_len())?;
-        let (mechanism, iv, aad_len) = match &self.mode {
+        let mechanism = match &self.mode {
             Mode::GcmOverCtr(gcm) => return self.gcm_over_ctr(engine, gcm, data),
-            Mode::Gcm { nonce, aad } => (CipherMechanism::AesGcm { aad }, &nonce[..], aad.len()),
-            Mode::Rsa { hash: Some(hash), label } => {
-                (CipherMechanism::RsaOaep { hash: *hash, label }, &[][..], label.len())
+            Mode::Gcm { aad, .. } if self.has_iv_prefix => {
+                return self.gcm_with_iv_prefix(engine, aad, data);
             }
-            _ => (CipherMechanism::RsaPkcs1, &[][..], 0),
+            Mode::Gcm { nonce, aad } => return self.gcm(engine, nonce, aad, data),
+            Mode::Rsa { hash: Some(hash), label } => {
+                check_length(label.len(), MAX_AAD_LEN)?;
+                CipherMechanism::RsaOaep { hash: *hash, label }
+            }
+            _ => CipherMechanism::RsaPkcs1,
         };
-        check_length(aad_len, MAX_AAD_LEN)?;
-        if let CipherKey::Public { key, .. } = &self.key {
-            return Ok(CipherOutput { bytes: key.encrypt(mechanism, data)?.into(), iv: None });
+        match &self.key {
+            CipherKey::Public { key, .. } => {
+                Ok(CipherOutput { bytes: key.encrypt(mechanism, data)?.into(), iv: None })
+            }
+            CipherKey::Remote { .. } => self.send_whole(engine, mechanism, &[], data),
         }
+    }
+
+    /// Sends the complete input in one request.
+    fn send_whole(
+        &self,
+        engine: &impl Engine,
+        mechanism: CipherMechanism<'_>,
+        iv: &[u8],
+        data: &[u8],
+    ) -> Result<CipherOutput> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + TAG_LEN));
         let key = self.key.engine_id()?;
         let output = call_engine(engine, self.direction, key, mechanism, iv, data, &mut bytes)?;
         Ok(CipherOutput { bytes, iv: output.filter(|iv| !iv.is_empty()) })
     }
 
+    /// Runs AES-GCM with a standard IV and tag. An encryption generates its IV.
+    fn gcm(
+        &self,
+        engine: &impl Engine,
+        nonce: &[u8],
+        aad: &[u8],
+        data: &[u8],
+    ) -> Result<CipherOutput> {
+        let encrypts = self.direction == Direction::Encrypt;
+        let max = if encrypts { MAX_CRYPTO_INPUT } else { MAX_CRYPTO_INPUT + TAG_LEN };
+        if data.len() <= max && aad.len() <= MAX_AAD_LEN {
+            return self.send_whole(engine, CipherMechanism::AesGcm { aad }, nonce, data);
+        }
+        let iv = if encrypts { random::<NONCE_LEN>()?.to_vec() } else { nonce.to_vec() };
+        let output = self.gcm_over_ctr(engine, &Gcm::new(&iv, aad, TAG_BITS)?, data)?;
+        Ok(CipherOutput { iv: encrypts.then_some(iv), ..output })
+    }
+
+    fn gcm_with_iv_prefix(
+        &self,
+        engine: &impl Engine,
+        aad: &[u8],
+        data: &[u8],
+    ) -> Result<CipherOutput> {
+        if self.direction == Direction::Decrypt {
+            let (nonce, sealed) = data.split_at(NONCE_LEN.min(data.len()));
+            return self.gcm(engine, nonce, aad, sealed);
+        }
+        let CipherOutput { bytes, iv } = self.gcm(engine, &[], aad, data)?;
+        Ok(CipherOutput { bytes: [&iv.unwrap_or_default()[..], &bytes].concat().into(), iv: None })
+    }
+
     fn gcm_over_ctr(&self, engine: &impl Engine, gcm: &Gcm, data: &[u8]) -> Result<CipherOutput> {
-        check_length(gcm.aad.len(), MAX_AAD_LEN)?;
         let key = self.key.engine_id()?;
         // CTR is its own inverse. The direction selects the usage that the key must have.
         let ctr = |counter: &[u8; BLOCK_LEN], data: &[u8], out: &mut Vec<u8>| {
@@ -369,18 +443,21 @@ impl Cipher {
         matches!(self.mode, Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. })
     }
 
-    fn tag_len(&self) -> usize {
+    /// Returns the number of bytes by which an AES-GCM ciphertext exceeds its plaintext.
+    fn overhead(&self) -> usize {
         match &self.mode {
             Mode::GcmOverCtr(gcm) => gcm.tag_len,
+            _ if self.has_iv_prefix => NONCE_LEN + TAG_LEN,
             _ => TAG_LEN,
         }
     }
 
     /// Returns the maximum input length of a non-streaming mechanism.
     fn max_input_len(&self) -> usize {
-        match self.direction {
-            Direction::Encrypt => MAX_CRYPTO_INPUT,
-            Direction::Decrypt => MAX_CRYPTO_INPUT + self.tag_len(),
+        match (&self.mode, self.direction) {
+            (Mode::Rsa { .. }, _) => MAX_CRYPTO_INPUT,
+            (_, Direction::Encrypt) => MAX_GCM_LEN,
+            (_, Direction::Decrypt) => MAX_GCM_LEN + self.overhead(),
         }
     }
 }
@@ -422,7 +499,7 @@ impl Mode {
                 Ok(Self::GcmOverCtr(gcm))
             }
             (CipherMechanism::RsaOaep { .. }, Parameter::Oaep { hash, mask: mgf, label }) => {
-                let hash = table::hash_with_mgf(*hash, *mgf)?;
+                let hash = table::without_sha3(table::hash_with_mgf(*hash, *mgf)?)?;
                 Ok(Self::Rsa { hash: Some(hash), label: label.clone() })
             }
             (CipherMechanism::RsaPkcs1, Parameter::None) => {
@@ -457,10 +534,15 @@ impl CipherKey {
             _ => &[usage],
         };
         if let Some(missing) = required.iter().find(|usage| !key.info.attributes.has(**usage)) {
-            let reason = format!("the key {} lacks the attribute {missing}", key.info.label);
+            let reason = format!(
+                "the key {} lacks the attribute {missing}, which can only \
+                 be set when a key is created",
+                key.info.label
+            );
             return Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason));
         }
-        let modulus_len = signature_len(SignMechanism::RsaPkcs1DigestInfo, key.info.algorithm);
+        let modulus_len =
+            signature_len(SignAlgorithm::RsaPkcs1(HashAlgorithm::Sha256), key.info.algorithm);
         Ok(Self::Remote { id: key.info.id, modulus_len })
     }
 

@@ -3,8 +3,9 @@
 use core::ops::Deref;
 
 use aws_lc_rs::digest;
-use cryptoki_sys::{CKR_DATA_LEN_RANGE, CKR_OPERATION_NOT_INITIALIZED};
-use keycore_wire::{Hash, MAX_CRYPTO_INPUT};
+use cryptoki_sys::{CKR_DATA_LEN_RANGE, CKR_HOST_MEMORY, CKR_OPERATION_NOT_INITIALIZED};
+use keycore_evp::Hasher;
+use keycore_wire::{Hash, HashAlgorithm};
 use zeroize::Zeroizing;
 
 use crate::fault::{Fault, Result};
@@ -12,39 +13,61 @@ use crate::fault::{Fault, Result};
 /// The input so far.
 #[derive(Clone)]
 pub(crate) struct Data {
-    /// The hash function, if only the digest is needed.
-    hash: Option<Hash>,
+    retention: Retention,
     parts: Parts,
 }
 
-#[derive(Clone)]
+/// The form in which an operation needs its input.
+#[derive(Clone, Copy)]
+enum Retention {
+    Digest(HashAlgorithm),
+    /// All of it, up to this many bytes.
+    Bytes(usize),
+}
+
 enum Parts {
     None,
-    Hashed(digest::Context),
+    Hashed(Hasher),
     Buffered(SecretBuffer),
+    /// A copy of a hash state that could not be allocated.
+    Lost,
+}
+
+impl Clone for Parts {
+    fn clone(&self) -> Self {
+        match self {
+            Self::None => Self::None,
+            Self::Hashed(hasher) => hasher.try_clone().map_or(Self::Lost, Self::Hashed),
+            Self::Buffered(buffer) => Self::Buffered(buffer.clone()),
+            Self::Lost => Self::Lost,
+        }
+    }
 }
 
 /// The complete input, or its digest.
 pub(crate) enum CompleteData<'a> {
-    Digest(digest::Digest),
+    Digest(Vec<u8>),
     Borrowed(&'a [u8]),
     Buffered(SecretBuffer),
 }
 
 impl Data {
     /// Creates an input that is hashed incrementally, and can have any length.
-    pub(crate) fn hashed(hash: Hash) -> Self {
-        Self { hash: Some(hash), parts: Parts::None }
+    pub(crate) fn hashed(hash: impl Into<HashAlgorithm>) -> Self {
+        Self { retention: Retention::Digest(hash.into()), parts: Parts::None }
     }
 
-    /// Creates an input that is buffered for the engine, and must fit in one request.
-    pub(crate) fn buffered() -> Self {
-        Self { hash: None, parts: Parts::None }
+    /// Creates an input that is buffered for the engine, up to `max` bytes.
+    pub(crate) fn buffered(max: usize) -> Self {
+        Self { retention: Retention::Bytes(max), parts: Parts::None }
     }
 
     /// Length of the digest; 0 if the data is not hashed.
     pub(crate) fn digest_len(&self) -> usize {
-        self.hash.map_or(0, Hash::digest_len)
+        match self.retention {
+            Retention::Digest(hash) => hash.digest_len(),
+            Retention::Bytes(_) => 0,
+        }
     }
 
     /// Adds a part.
@@ -54,17 +77,18 @@ impl Data {
     /// `CKR_DATA_LEN_RANGE`.
     pub(crate) fn add(&mut self, part: &[u8]) -> Result<()> {
         if let Parts::None = self.parts {
-            self.parts = match self.hash {
-                Some(hash) => Parts::Hashed(digest::Context::new(algorithm(hash))),
-                None => Parts::Buffered(SecretBuffer::default()),
+            self.parts = match self.retention {
+                Retention::Digest(hash) => {
+                    Parts::Hashed(Hasher::new(hash).map_err(|_| no_memory())?)
+                }
+                Retention::Bytes(_) => Parts::Buffered(SecretBuffer::default()),
             };
         }
-        match &mut self.parts {
-            Parts::None => {}
-            Parts::Hashed(context) => context.update(part),
-            Parts::Buffered(buffer) => buffer.add(part, MAX_CRYPTO_INPUT)?,
+        match (&mut self.parts, self.retention) {
+            (Parts::Hashed(hasher), _) => hasher.update(part).map_err(|_| no_memory()),
+            (Parts::Buffered(buffer), Retention::Bytes(max)) => buffer.add(part, max),
+            _ => Err(no_memory()),
         }
-        Ok(())
     }
 
     /// Returns the `single_part` input, or else the added parts.
@@ -73,20 +97,18 @@ impl Data {
     ///
     /// `CKR_DATA_LEN_RANGE`; `CKR_OPERATION_NOT_INITIALIZED` if there are both.
     pub(crate) fn complete(self, single_part: Option<&[u8]>) -> Result<CompleteData<'_>> {
-        match (self.parts, self.hash, single_part) {
-            (Parts::None, Some(hash), single_part) => Ok(CompleteData::Digest(digest::digest(
-                algorithm(hash),
-                single_part.unwrap_or_default(),
-            ))),
-            (Parts::None, None, single_part) => {
-                let single_part = single_part.unwrap_or_default();
-                check_length(single_part.len(), MAX_CRYPTO_INPUT)?;
-                Ok(CompleteData::Borrowed(single_part))
+        let whole = single_part.unwrap_or_default();
+        let digest = match (self.parts, self.retention, single_part) {
+            (Parts::None, Retention::Digest(hash), _) => keycore_evp::digest(hash, whole),
+            (Parts::None, Retention::Bytes(max), _) => {
+                return check_length(whole.len(), max).map(|()| CompleteData::Borrowed(whole));
             }
-            (Parts::Hashed(context), _, None) => Ok(CompleteData::Digest(context.finish())),
-            (Parts::Buffered(buffer), _, None) => Ok(CompleteData::Buffered(buffer)),
-            (Parts::Hashed(_) | Parts::Buffered(_), _, Some(_)) => Err(multi_part_active()),
-        }
+            (_, _, Some(_)) => return Err(multi_part_active()),
+            (Parts::Hashed(hasher), ..) => hasher.finish(),
+            (Parts::Buffered(buffer), ..) => return Ok(CompleteData::Buffered(buffer)),
+            (Parts::Lost, ..) => return Err(no_memory()),
+        };
+        digest.map(CompleteData::Digest).map_err(|_| no_memory())
     }
 }
 
@@ -95,7 +117,7 @@ impl Deref for CompleteData<'_> {
 
     fn deref(&self) -> &[u8] {
         match self {
-            Self::Digest(digest) => digest.as_ref(),
+            Self::Digest(digest) => digest,
             Self::Borrowed(bytes) => bytes,
             Self::Buffered(buffer) => buffer,
         }
@@ -116,7 +138,10 @@ impl SecretBuffer {
         let length = self.0.len() + part.len();
         check_length(length, max)?;
         if length > self.0.capacity() {
-            let mut larger = Zeroizing::new(Vec::with_capacity(length.next_power_of_two()));
+            let mut larger = Zeroizing::new(Vec::new());
+            larger
+                .try_reserve_exact(length.next_power_of_two().min(max))
+                .map_err(|_| no_memory())?;
             larger.extend_from_slice(&self.0);
             self.0 = larger;
         }
@@ -133,7 +158,7 @@ impl Deref for SecretBuffer {
     }
 }
 
-/// Refuses input that is longer than `max` bytes, the limit of one request.
+/// Refuses input that is longer than `max` bytes.
 ///
 /// # Errors
 ///
@@ -142,11 +167,12 @@ pub(crate) fn check_length(length: usize, max: usize) -> Result<()> {
     if length <= max {
         return Ok(());
     }
-    let reason = format!(
-        "this mechanism needs all data at once, and an engine accepts at most {max} bytes; sign \
-         a digest, or encrypt with CKM_AES_CTR or CKM_AES_CBC"
-    );
+    let reason = format!("this mechanism needs all data at once, and accepts at most {max} bytes");
     Err(Fault::new(CKR_DATA_LEN_RANGE, reason))
+}
+
+fn no_memory() -> Fault {
+    Fault::new(CKR_HOST_MEMORY, "the data or its hash state can't be allocated")
 }
 
 /// Returns the aws-lc-rs algorithm for a hash.

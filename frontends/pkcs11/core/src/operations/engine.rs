@@ -12,4 +12,7 @@ pub(crate) trait Engine {
     ///
     /// The engine's refusals, and `CKR_DEVICE_ERROR` if no engine is reachable.
     fn call<T: Operation>(&self, request: &T) -> Result<T::Reply>;
+
+    /// Like [`Self::call`], but first uploads the message that the request refers to.
+    fn call_with_message<T: Operation>(&self, message: &[u8], request: &T) -> Result<T::Reply>;
 }

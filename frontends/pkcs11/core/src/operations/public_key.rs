@@ -7,22 +7,23 @@ use aws_lc_rs::rsa::{
 };
 use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use cryptoki_sys::{
-    CKA_ENCRYPT, CKA_VERIFY, CKR_DATA_INVALID, CKR_DATA_LEN_RANGE, CKR_KEY_FUNCTION_NOT_PERMITTED,
-    CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_PARAM_INVALID,
+    CK_ATTRIBUTE_TYPE, CKA_ENCRYPT, CKA_VERIFY, CKR_DATA_INVALID, CKR_DATA_LEN_RANGE,
+    CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_PARAM_INVALID,
 };
 use keycore_wire::der::{
     EC_PUBLIC_KEY, ED25519, ML_DSA_44, ML_DSA_65, ML_DSA_87, NULL, NotDer, OBJECT_IDENTIFIER,
     OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SECP256K1, SECP256R1, SECP384R1,
-    SECP521R1, SEQUENCE, SHA_1, SHA_256, SHA_384, SHA_512,
+    SECP521R1, SEQUENCE, SHA_1,
 };
-use keycore_wire::{
-    Attribute, Attributes, CipherMechanism, Hash, KeyAlgorithm, ObjectClass, SignMechanism,
-};
+use keycore_wire::{Attribute, CipherMechanism, Hash, HashAlgorithm, KeyAlgorithm, SignAlgorithm};
 
 use super::data::algorithm;
 use super::signature::wrong_signature;
 use crate::fault::{Fault, Result};
-use crate::objects::Object;
+use crate::objects::{Object, rules};
+
+/// The arc of NIST's hash functions, 2.16.840.1.101.3.4.2.
+const NIST_HASHES: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02];
 
 /// A public key: the public half of an engine key, or a separate object.
 #[derive(Clone)]
@@ -43,7 +44,7 @@ impl PublicKey {
         let inconsistent = |reason| Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason);
         let algorithm = match &object {
             Object::PublicKey(key) => key.info.algorithm,
-            _ => match object_spki(&object) {
+            _ => match object.spki() {
                 [] => return Err(inconsistent("this object is not a public key")),
                 spki => spki_algorithm(spki).map_err(|NotDer| {
                     inconsistent("the public key is not an RSA, ECDSA, Ed25519 or ML-DSA key")
@@ -60,7 +61,7 @@ impl PublicKey {
 
     /// SubjectPublicKeyInfo in DER.
     pub(crate) fn spki(&self) -> &[u8] {
-        object_spki(&self.object)
+        self.object.spki()
     }
 
     /// Length of an RSA modulus in bytes, which is that of signatures and ciphertexts.
@@ -70,56 +71,47 @@ impl PublicKey {
 
     /// Refuses a key that is not for signatures.
     pub(crate) fn check_can_verify(&self) -> Result<()> {
-        self.check(CKA_VERIFY, Attributes::SIGN.with(Attributes::TLS_BOUND))
+        self.check(CKA_VERIFY)
     }
 
-    /// Verifies a signature. `data` is a digest if it is `prehashed`.
+    /// Verifies a signature. For RSA and ECDSA, `data` is the digest.
     ///
     /// # Errors
     ///
     /// `CKR_SIGNATURE_INVALID`.
     pub(crate) fn verify(
         &self,
-        mechanism: SignMechanism,
-        prehashed: bool,
+        algorithm: SignAlgorithm,
         data: &[u8],
         signature: &[u8],
     ) -> Result<()> {
         let verifier = |algorithm| UnparsedPublicKey::new(algorithm, self.spki());
-        let verified = match mechanism {
-            SignMechanism::RsaPkcs1(hash) => {
-                verifier(pkcs1(hash)?).verify_digest(&digest(hash, data)?, signature)
+        let is_valid = match algorithm {
+            SignAlgorithm::RsaPkcs1(_) | SignAlgorithm::RsaPss { .. } => {
+                keycore_evp::rsa_verify(self.spki(), algorithm, data, signature).is_ok()
             }
-            SignMechanism::RsaPkcs1DigestInfo => {
-                let (hash, data) = digest_info(data)?;
-                verifier(pkcs1(hash)?).verify_digest(&digest(hash, data)?, signature)
-            }
-            SignMechanism::RsaPss(hash) => {
-                verifier(pss(hash)?).verify_digest(&digest(hash, data)?, signature)
-            }
-            SignMechanism::Ecdsa(..) => {
+            SignAlgorithm::Ecdsa(..) => {
                 let number = fit_digest_to_curve(self.algorithm, data);
                 let digest = digest(curve_hash(self.algorithm), &number)?;
-                verifier(ecdsa(self.algorithm)).verify_digest(&digest, signature)
+                verifier(ecdsa(self.algorithm)).verify_digest(&digest, signature).is_ok()
             }
-            _ if prehashed => return Err(unsupported("this mechanism requires the message")),
-            SignMechanism::Ed25519 => verifier(&signature::ED25519).verify(data, signature),
-            SignMechanism::MlDsa => verifier(ml_dsa(self.algorithm)).verify(data, signature),
-            SignMechanism::Hmac(_) | SignMechanism::AesCmac => {
-                return Err(unsupported("a public key can't be used for a MAC"));
+            SignAlgorithm::Ed25519 => verifier(&signature::ED25519).verify(data, signature).is_ok(),
+            SignAlgorithm::MlDsa => {
+                verifier(ml_dsa(self.algorithm)).verify(data, signature).is_ok()
             }
+            _ => return Err(unsupported("a public key can't be used for a MAC")),
         };
-        verified.map_err(|_| wrong_signature())
+        if is_valid { Ok(()) } else { Err(wrong_signature()) }
     }
 
     /// Refuses a key that is not for encryption.
     pub(crate) fn check_can_encrypt(&self, mechanism: CipherMechanism<'_>) -> Result<()> {
-        self.check(CKA_ENCRYPT, Attributes::of(&[Attribute::Encrypt]))?;
-        match (&self.object, mechanism) {
-            (Object::PublicKey(key), CipherMechanism::RsaPkcs1)
-                if !key.info.attributes.has(Attribute::Pkcs1Decrypt) =>
+        self.check(CKA_ENCRYPT)?;
+        match (self.object.pair(), mechanism) {
+            (Some(pair), CipherMechanism::RsaPkcs1)
+                if !pair.attributes.has(Attribute::Pkcs1Decrypt) =>
             {
-                let label = &key.info.label;
+                let label = &pair.label;
                 let reason = format!("the key {label} could not decrypt it without pkcs1-decrypt");
                 Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason))
             }
@@ -164,19 +156,11 @@ impl PublicKey {
         PublicEncryptingKey::from_der(self.spki()).map_err(|_| not_rsa())
     }
 
-    /// Checks the key's usage. A session object allows every usage that its template does not turn
-    /// off.
-    fn check(&self, flag: cryptoki_sys::CK_ATTRIBUTE_TYPE, any_of: Attributes) -> Result<()> {
-        let is_permitted = match &self.object {
-            Object::PublicKey(key) => key.info.attributes.has_any(any_of),
-            Object::Session(object) => object.attributes.flag(flag)? != Some(false),
-            _ => true,
-        };
-        if is_permitted {
+    fn check(&self, usage: CK_ATTRIBUTE_TYPE) -> Result<()> {
+        if self.object.is(usage) {
             Ok(())
         } else {
-            let reason = "the public key lacks CKA_VERIFY or CKA_ENCRYPT";
-            Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason))
+            Err(rules::refusal(CKR_KEY_FUNCTION_NOT_PERMITTED, usage, "of the public key is false"))
         }
     }
 }
@@ -198,17 +182,6 @@ pub(crate) fn fit_digest_to_curve(key: KeyAlgorithm, digest: &[u8]) -> Vec<u8> {
     let mut number = vec![0; length.saturating_sub(digest.len())];
     number.extend_from_slice(&digest[..digest.len().min(length)]);
     number
-}
-
-fn object_spki(object: &Object) -> &[u8] {
-    match object {
-        Object::PublicKey(key) => &key.spki,
-        Object::Session(object) => &object.spki,
-        Object::Stored(object) if object.content.class == ObjectClass::PublicKey => {
-            &object.content.value
-        }
-        Object::PrivateKey(_) | Object::SecretKey(_) | Object::Stored(_) => &[],
-    }
 }
 
 fn spki_algorithm(spki: &[u8]) -> core::result::Result<KeyAlgorithm, NotDer> {
@@ -233,50 +206,38 @@ fn digest(hash: Hash, data: &[u8]) -> Result<Digest> {
 }
 
 /// Reads a DigestInfo (RFC 8017, appendix A.2.4).
-pub(super) fn digest_info(der: &[u8]) -> Result<(Hash, &[u8])> {
+pub(super) fn digest_info(der: &[u8]) -> Result<(HashAlgorithm, &[u8])> {
     let read = || {
         let mut outer = Reader::new(der);
         let mut info = Reader::new(outer.take(SEQUENCE)?);
         outer.end()?;
         let mut identifier = Reader::new(info.take(SEQUENCE)?);
         let oid = identifier.take(OBJECT_IDENTIFIER)?;
-        identifier.take(NULL)?;
+        let parameters = identifier.take(NULL)?;
         identifier.end()?;
         let digest = info.take(OCTET_STRING)?;
         info.end()?;
-        let hash = match oid {
-            SHA_1 => Hash::Sha1,
-            SHA_256 => Hash::Sha256,
-            SHA_384 => Hash::Sha384,
-            SHA_512 => Hash::Sha512,
+        let hash = match (oid, oid.strip_prefix(NIST_HASHES)) {
+            (SHA_1, _) => HashAlgorithm::Sha1,
+            (_, Some([1])) => HashAlgorithm::Sha256,
+            (_, Some([2])) => HashAlgorithm::Sha384,
+            (_, Some([3])) => HashAlgorithm::Sha512,
+            (_, Some([4])) => HashAlgorithm::Sha224,
+            (_, Some([7])) => HashAlgorithm::Sha3_224,
+            (_, Some([8])) => HashAlgorithm::Sha3_256,
+            (_, Some([9])) => HashAlgorithm::Sha3_384,
+            (_, Some([10])) => HashAlgorithm::Sha3_512,
             _ => return Err(NotDer),
         };
-        Ok((hash, digest))
+        if parameters.is_empty() && digest.len() == hash.digest_len() {
+            Ok((hash, digest))
+        } else {
+            Err(NotDer)
+        }
     };
     read().map_err(|NotDer| {
         Fault::new(CKR_DATA_INVALID, "CKM_RSA_PKCS signs the DigestInfo of a SHA digest in DER")
     })
-}
-
-fn pkcs1(hash: Hash) -> Result<&'static dyn VerificationAlgorithm> {
-    match hash {
-        Hash::Sha1 => Ok(&signature::RSA_PKCS1_2048_8192_SHA1_FOR_LEGACY_USE_ONLY),
-        Hash::Sha256 => Ok(&signature::RSA_PKCS1_2048_8192_SHA256),
-        Hash::Sha384 => Ok(&signature::RSA_PKCS1_2048_8192_SHA384),
-        Hash::Sha512 => Ok(&signature::RSA_PKCS1_2048_8192_SHA512),
-        Hash::Sha224 => Err(unsupported("RSA does not support SHA-224")),
-    }
-}
-
-fn pss(hash: Hash) -> Result<&'static dyn VerificationAlgorithm> {
-    match hash {
-        Hash::Sha256 => Ok(&signature::RSA_PSS_2048_8192_SHA256),
-        Hash::Sha384 => Ok(&signature::RSA_PSS_2048_8192_SHA384),
-        Hash::Sha512 => Ok(&signature::RSA_PSS_2048_8192_SHA512),
-        Hash::Sha1 | Hash::Sha224 => {
-            Err(unsupported("RSASSA-PSS requires SHA-256, SHA-384 or SHA-512"))
-        }
-    }
 }
 
 fn ecdsa(key: KeyAlgorithm) -> &'static dyn VerificationAlgorithm {

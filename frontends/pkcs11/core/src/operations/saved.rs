@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
-use aws_lc_rs::rand;
-use cryptoki_sys::{CKR_DEVICE_ERROR, CKR_SAVED_STATE_INVALID};
+use cryptoki_sys::CKR_SAVED_STATE_INVALID;
 
 use super::{Operation, Purpose};
 use crate::fault::{Fault, Result};
+use crate::random::random;
 
 /// Length of a state id, in bytes.
 pub(crate) const STATE_ID_LEN: usize = 32;
@@ -29,9 +29,7 @@ struct SavedState {
 impl SavedStates {
     /// Stores a state, and returns its id.
     pub(crate) fn save(&mut self, operations: Vec<(Purpose, Operation)>) -> Result<Vec<u8>> {
-        let mut id = [0; STATE_ID_LEN];
-        rand::fill(&mut id)
-            .map_err(|_| Fault::new(CKR_DEVICE_ERROR, "the random number generator has failed"))?;
+        let id = random()?;
         if self.0.len() == MAX_STATES {
             self.0.pop_front();
         }

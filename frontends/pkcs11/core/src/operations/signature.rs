@@ -2,15 +2,17 @@
 
 use std::borrow::Cow;
 
-use aws_lc_rs::constant_time;
+use aws_lc_rs::{constant_time, digest};
 use cryptoki_sys::{
-    CK_ULONG, CKR_DATA_INVALID, CKR_DATA_LEN_RANGE, CKR_DEVICE_ERROR,
+    CK_RV, CK_ULONG, CKR_DATA_INVALID, CKR_DATA_LEN_RANGE, CKR_DEVICE_ERROR,
     CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_INVALID,
     CKR_SIGNATURE_INVALID, CKR_SIGNATURE_LEN_RANGE,
 };
 use keycore_wire::der::{NotDer, ecdsa_to_fixed};
 use keycore_wire::{
-    Attribute, Attributes, Hash, KeyAlgorithm, KeyId, SignData, SignMechanism, Signer, VerifyData,
+    Attribute, Attributes, AuditContext, Hash, KeyAlgorithm, KeyId, KeyInfo, MAX_CRYPTO_INPUT,
+    MAX_UPLOADED_MESSAGE, SignAlgorithm, SignData, SignExtended, SignUploaded, Signer, VerifyData,
+    VerifyExtended, VerifyUploaded,
 };
 
 use super::data::Data;
@@ -29,12 +31,10 @@ const MAX_DIGEST_LEN: usize = 64;
 #[derive(Clone, Copy)]
 struct Scheme {
     key: KeyAlgorithm,
-    mechanism: SignMechanism,
+    algorithm: SignAlgorithm,
     input: Input,
     /// Length of a signature, in bytes.
     length: usize,
-    /// Whether the RSASSA-PSS salt is as long as the hash. The engine signs with no other length.
-    has_default_salt_len: bool,
 }
 
 /// A signature or MAC in progress.
@@ -47,8 +47,12 @@ pub(crate) struct Signing {
 
 #[derive(Clone, Copy)]
 enum SigningKey {
-    General(KeyId),
-    TlsBound(TlsSigner),
+    General {
+        id: KeyId,
+        allows_sha1: bool,
+    },
+    /// A key that signs only messages that the engine can check.
+    Bound(TlsSigner),
 }
 
 impl Signing {
@@ -58,31 +62,26 @@ impl Signing {
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`, `CKR_KEY_TYPE_INCONSISTENT`,
     /// `CKR_KEY_FUNCTION_NOT_PERMITTED`.
-    pub(crate) fn new(mechanism: &Mechanism, key: &Object) -> Result<Self> {
-        let (Object::PrivateKey(key) | Object::SecretKey(key)) = key else {
+    pub(crate) fn new(mechanism: &Mechanism, object: &Object) -> Result<Self> {
+        let (Object::PrivateKey(key) | Object::SecretKey(key)) = object else {
             return Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, "only private and secret keys sign"));
         };
         let info = &key.info;
-        let scheme = Scheme::new(mechanism, info.algorithm)?;
-        if !scheme.has_default_salt_len {
-            return Err(invalid_parameter("the salt length must equal the hash length"));
-        }
-        if info.attributes.has(Attribute::Sign) {
-            let signer = SigningKey::General(info.id);
-            return Ok(Self { signer, scheme, data: scheme.data() });
-        }
-        if !info.attributes.has_any(Attributes::TLS_BOUND) {
-            return Err(not_permitted(format!("the key {} lacks the attribute sign", info.label)));
-        }
-        match scheme.input {
-            Input::Message | Input::Raw
-                if scheme.mechanism != SignMechanism::RsaPkcs1DigestInfo =>
-            {
-                let signer = SigningKey::TlsBound(TlsSigner::new(info, scheme.mechanism)?);
-                Ok(Self { signer, scheme, data: Data::buffered() })
+        let scheme = Scheme::new(mechanism, info.algorithm, None)?;
+        let signing = if info.attributes.has(Attribute::Sign) {
+            let allows_sha1 = info.attributes.has(Attribute::Sha1Sign);
+            check_sha1(scheme.algorithm, allows_sha1, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
+            Self {
+                signer: SigningKey::General { id: info.id, allows_sha1 },
+                scheme,
+                data: scheme.data(),
             }
-            _ => Err(tls::message_required(info)),
-        }
+        } else {
+            let signer = SigningKey::Bound(bound_signer(info, scheme)?);
+            Self { signer, scheme, data: Data::buffered(MAX_CRYPTO_INPUT) }
+        };
+        object.check_mechanism(mechanism.kind)?;
+        Ok(signing)
     }
 
     /// Length of the signature, in bytes.
@@ -99,11 +98,17 @@ impl Signing {
     pub(crate) fn sign(self, engine: &impl Engine, single_part: Option<&[u8]>) -> Result<Vec<u8>> {
         let data = self.data.complete(single_part)?;
         match self.signer {
-            SigningKey::General(key) => self.scheme.sign(engine, key, &data),
-            SigningKey::TlsBound(signer) => {
+            SigningKey::General { id, allows_sha1 } => {
+                let (algorithm, data) = self.scheme.prepare(&data)?;
+                check_sha1(algorithm, allows_sha1, CKR_DATA_INVALID)?;
+                let mut signature = sign(engine, id, algorithm, &data)?;
+                signature.truncate(self.scheme.length);
+                Ok(signature)
+            }
+            SigningKey::Bound(signer) => {
                 let signature = signer.sign(engine, &data)?;
-                match self.scheme.mechanism {
-                    SignMechanism::Ecdsa(..) => der_to_fixed(&signature, self.scheme.length / 2),
+                match self.scheme.algorithm {
+                    SignAlgorithm::Ecdsa(..) => der_to_fixed(&signature, self.scheme.length / 2),
                     _ => Ok(signature),
                 }
             }
@@ -132,10 +137,10 @@ impl Verifying {
     /// # Errors
     ///
     /// As for [`Signing::new`].
-    pub(crate) fn new(mechanism: &Mechanism, key: &Object) -> Result<Self> {
-        let (verifier, scheme) = match key {
+    pub(crate) fn new(mechanism: &Mechanism, object: &Object) -> Result<Self> {
+        let (verifier, scheme) = match object {
             Object::SecretKey(key) if key.info.attributes.has(Attribute::Verify) => {
-                (Verifier::Secret(key.info.id), Scheme::new(mechanism, key.info.algorithm)?)
+                (Verifier::Secret(key.info.id), Scheme::new(mechanism, key.info.algorithm, None)?)
             }
             Object::SecretKey(key) => {
                 let reason = format!("the key {} lacks the attribute verify", key.info.label);
@@ -144,11 +149,11 @@ impl Verifying {
             other => {
                 let key = PublicKey::from_object(other)?;
                 key.check_can_verify()?;
-                let scheme = Scheme::new(mechanism, key.algorithm())?;
-                let length = key.modulus_len()?.unwrap_or(scheme.length);
-                (Verifier::Public(key), Scheme { length, ..scheme })
+                let scheme = Scheme::new(mechanism, key.algorithm(), key.modulus_len()?)?;
+                (Verifier::Public(key), scheme)
             }
         };
+        object.check_mechanism(mechanism.kind)?;
         Ok(Self { verifier, scheme, data: scheme.data() })
     }
 
@@ -174,43 +179,42 @@ impl Verifying {
             let reason = format!("a signature by this key has {} bytes", scheme.length);
             return Err(Fault::new(CKR_SIGNATURE_LEN_RANGE, reason));
         }
-        let signer = match &verifier {
-            Verifier::Public(key) if scheme.has_default_salt_len => {
-                let (mechanism, prehashed, data) = scheme.prepare(&data)?;
-                return key.verify(mechanism, prehashed, &data, signature);
-            }
+        let (algorithm, data) = scheme.prepare(&data)?;
+        match verifier {
+            Verifier::Public(key) => key.verify(algorithm, &data, signature),
+            // The engine verifies only full-length MACs.
             Verifier::Secret(key) if scheme.input == Input::Truncated => {
-                // The engine verifies only full-length MACs.
-                let expected = scheme.sign(engine, *key, &data)?;
-                return constant_time::verify_slices_are_equal(&expected, signature)
-                    .map_err(|_| wrong_signature());
+                let mut expected = sign(engine, key, algorithm, &data)?;
+                expected.truncate(scheme.length);
+                constant_time::verify_slices_are_equal(&expected, signature)
+                    .map_err(|_| wrong_signature())
             }
-            // aws-lc-rs verifies only the default salt length, but the engine verifies any.
-            Verifier::Public(key) => Signer::PublicKey(key.spki()),
-            Verifier::Secret(key) => Signer::Key(*key),
-        };
-        let (mechanism, prehashed, data) = scheme.prepare(&data)?;
-        engine.call(&VerifyData { signer, mechanism, prehashed, data: &data, signature })?;
-        Ok(())
+            Verifier::Secret(key) => verify_mac(engine, key, algorithm, &data, signature),
+        }
     }
 }
 
 impl Scheme {
-    fn new(mechanism: &Mechanism, key: KeyAlgorithm) -> Result<Self> {
+    /// `modulus_len` overrides the size in `key`, for an RSA public key of any size.
+    fn new(mechanism: &Mechanism, key: KeyAlgorithm, modulus_len: Option<usize>) -> Result<Self> {
         let capability =
             table::capabilities(mechanism.kind)?.iter().find_map(|capability| match capability {
-                Capability::Sign(base, input) => Some((*base, *input)),
+                Capability::Sign(algorithm, input) => Some((*algorithm, *input)),
                 _ => None,
             });
-        let (base, input) = capability.ok_or_else(|| {
-            let reason = format!("the mechanism {:#x} does not sign", mechanism.kind);
-            Fault::new(CKR_MECHANISM_INVALID, reason)
+        let name = || table::name(mechanism.kind);
+        let (algorithm, input) = capability.ok_or_else(|| {
+            Fault::new(CKR_MECHANISM_INVALID, format!("{} does not sign", name()))
         })?;
-        let length = signature_len(base, key);
-        let mut scheme = Self { key, mechanism: base, input, length, has_default_salt_len: true };
-        match (base, input, &mechanism.parameter) {
+        if !algorithm.supports_key(key) {
+            let reason = format!("a key of type {key} does not support {}", name());
+            return Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason));
+        }
+        let length = modulus_len.unwrap_or_else(|| signature_len(algorithm, key));
+        let mut scheme = Self { key, algorithm, input, length };
+        match (algorithm, input, &mechanism.parameter) {
             (
-                SignMechanism::RsaPss(mechanism_hash),
+                SignAlgorithm::RsaPss { hash: mechanism_hash, .. },
                 _,
                 Parameter::Pss { hash, mask: mgf, salt },
             ) => {
@@ -220,86 +224,155 @@ impl Scheme {
                         "the parameter's hash does not match the mechanism",
                     ));
                 }
-                scheme.mechanism = SignMechanism::RsaPss(hash);
-                scheme.has_default_salt_len = usize::try_from(*salt) == Ok(hash.digest_len());
+                let max = length.saturating_sub(hash.digest_len() + 2);
+                let salt_len = u16::try_from(*salt).ok().filter(|salt| usize::from(*salt) <= max);
+                let salt_len = salt_len.ok_or_else(|| {
+                    invalid_parameter(format!(
+                        "with this key and hash, a salt has at most {max} bytes"
+                    ))
+                })?;
+                scheme.algorithm = SignAlgorithm::RsaPss { hash, salt_len };
             }
-            (SignMechanism::RsaPss(_), ..) => {
+            (SignAlgorithm::RsaPss { .. }, ..) => {
                 return Err(invalid_parameter("RSASSA-PSS requires CK_RSA_PKCS_PSS_PARAMS"));
             }
             (_, Input::Truncated, Parameter::Number(length)) => {
                 scheme.length = truncated_len(*length, scheme.length)?;
             }
-            (_, Input::Truncated, _) => {
-                return Err(invalid_parameter("the MAC length is missing"));
-            }
+            (_, Input::Truncated, _) => return Err(invalid_parameter("the MAC length is missing")),
             (_, _, Parameter::None) => {}
             (
-                SignMechanism::Ed25519 | SignMechanism::MlDsa,
+                SignAlgorithm::Ed25519 | SignAlgorithm::MlDsa,
                 _,
                 Parameter::Context { hashed: false, context },
             ) if context.is_empty() => {}
-            (SignMechanism::Ed25519 | SignMechanism::MlDsa, _, Parameter::Context { .. }) => {
+            (SignAlgorithm::Ed25519 | SignAlgorithm::MlDsa, _, Parameter::Context { .. }) => {
                 return Err(invalid_parameter(
                     "the engine signs only messages, and does not support a context",
                 ));
             }
             _ => return Err(invalid_parameter("this mechanism has no parameter")),
         }
-        if scheme.mechanism.supports_key(key) {
-            Ok(scheme)
-        } else if base.supports_key(key) {
-            Err(invalid_parameter("RSA signs with SHA-256, SHA-384 and SHA-512"))
-        } else {
-            let reason = format!("a key of type {key} does not support {base}");
-            Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason))
-        }
+        Ok(scheme)
     }
 
     fn data(self) -> Data {
-        match (self.input, self.mechanism) {
-            (
-                Input::Message,
-                SignMechanism::RsaPkcs1(hash)
-                | SignMechanism::RsaPss(hash)
-                | SignMechanism::Ecdsa(hash, _),
-            ) => Data::hashed(hash),
-            _ => Data::buffered(),
+        match (self.input, self.algorithm.prehash()) {
+            (Input::Message, Some(hash)) => Data::hashed(hash),
+            (_, Some(_)) => Data::buffered(MAX_CRYPTO_INPUT),
+            (_, None) => Data::buffered(MAX_UPLOADED_MESSAGE),
         }
     }
 
-    /// Signs with a key that is not TLS-bound.
-    fn sign(self, engine: &impl Engine, key: KeyId, data: &[u8]) -> Result<Vec<u8>> {
-        if self.mechanism == SignMechanism::RsaPkcs1DigestInfo
-            && !SignMechanism::RsaPkcs1(digest_info(data)?.0).supports_key(self.key)
-        {
-            let reason = "RSA signs digests of SHA-256, SHA-384 and SHA-512 only";
-            return Err(Fault::new(CKR_DATA_INVALID, reason));
-        }
-        let (mechanism, prehashed, data) = self.prepare(data)?;
-        let mut output = engine.call(&SignData { key, mechanism, prehashed, data: &data })?.bytes;
-        output.truncate(self.length);
-        Ok(output)
-    }
-
-    /// Returns the fields of the engine request: the mechanism, whether the data is a digest, and
-    /// the data.
-    fn prepare(self, data: &[u8]) -> Result<(SignMechanism, bool, Cow<'_, [u8]>)> {
-        match (self.input, self.mechanism) {
-            (Input::Digest, SignMechanism::Ecdsa(_, encoding)) => {
+    /// Returns the algorithm and its input: the digest for RSA and ECDSA, and else the message.
+    fn prepare(self, data: &[u8]) -> Result<(SignAlgorithm, Cow<'_, [u8]>)> {
+        match (self.input, self.algorithm) {
+            (Input::Digest, SignAlgorithm::Ecdsa(_, encoding)) => {
                 let (hash, digest) = raw_ecdsa(self.key, data)?;
-                Ok((SignMechanism::Ecdsa(hash, encoding), true, digest))
+                Ok((SignAlgorithm::Ecdsa(hash.into(), encoding), digest))
             }
-            (Input::Digest, SignMechanism::RsaPss(hash)) if data.len() != hash.digest_len() => {
+            (Input::Digest, SignAlgorithm::RsaPss { hash, .. })
+                if data.len() != hash.digest_len() =>
+            {
                 Err(wrong_length(format!("a digest of {hash} has {} bytes", hash.digest_len())))
             }
-            (Input::Digest | Input::Message, mechanism) => {
-                Ok((mechanism, true, Cow::Borrowed(data)))
+            (Input::DigestInfo, _) => {
+                let (hash, digest) = digest_info(data)?;
+                Ok((SignAlgorithm::RsaPkcs1(hash), Cow::Borrowed(digest)))
             }
-            (Input::Raw | Input::Truncated, mechanism) => {
-                Ok((mechanism, false, Cow::Borrowed(data)))
-            }
+            (_, algorithm) => Ok((algorithm, Cow::Borrowed(data))),
         }
     }
+}
+
+/// Returns the signer for a key without the attribute `sign`. A TLS key signs handshakes, and any
+/// usable key pair signs its own certification request.
+fn bound_signer(info: &KeyInfo, scheme: Scheme) -> Result<TlsSigner> {
+    const SIGNS_CSR: Attributes =
+        Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap, Attribute::Derive]);
+    let has_message = matches!(scheme.input, Input::Message | Input::Raw);
+    if info.attributes.has_any(Attributes::TLS_BOUND) {
+        return if has_message {
+            TlsSigner::new(info, scheme.algorithm)
+        } else {
+            Err(tls::message_required(info))
+        };
+    }
+    let signs_csr = info.attributes.has_any(SIGNS_CSR);
+    let signer = TlsSigner::new(info, scheme.algorithm).ok();
+    signer.filter(|_| has_message && signs_csr).ok_or_else(|| {
+        let advice = if signs_csr && info.spki_sha256.is_some() {
+            ". For its certificate request, use `hsm cert csr` or OpenSSL's provider"
+        } else {
+            ""
+        };
+        not_permitted(format!("the key {} lacks the attribute sign{advice}", info.label))
+    })
+}
+
+/// Sends the oldest request that can express the signature, so that older engines still sign.
+fn sign(
+    engine: &impl Engine,
+    key: KeyId,
+    algorithm: SignAlgorithm,
+    data: &[u8],
+) -> Result<Vec<u8>> {
+    let prehashed = algorithm.prehash().is_some();
+    let signature = match algorithm.basic() {
+        _ if data.len() > MAX_CRYPTO_INPUT => {
+            engine.call_with_message(data, &SignUploaded { key, algorithm, sha256: sha256(data) })
+        }
+        Some(mechanism) => engine.call(&SignData { key, mechanism, prehashed, data }),
+        None => engine.call(&SignExtended {
+            context: AuditContext::default(),
+            key,
+            algorithm,
+            prehashed,
+            data,
+        }),
+    };
+    Ok(signature?.bytes)
+}
+
+fn verify_mac(
+    engine: &impl Engine,
+    key: KeyId,
+    algorithm: SignAlgorithm,
+    data: &[u8],
+    signature: &[u8],
+) -> Result<()> {
+    let signer = Signer::Key(key);
+    let prehashed = false;
+    let context = AuditContext::default();
+    let verified = match algorithm.basic() {
+        _ if data.len() > MAX_CRYPTO_INPUT => engine.call_with_message(
+            data,
+            &VerifyUploaded { key, algorithm, sha256: sha256(data), signature },
+        ),
+        Some(mechanism) => {
+            engine.call(&VerifyData { signer, mechanism, prehashed, data, signature })
+        }
+        None => {
+            engine.call(&VerifyExtended { context, signer, algorithm, prehashed, data, signature })
+        }
+    };
+    verified.map(drop)
+}
+
+fn sha256(data: &[u8]) -> [u8; 32] {
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest::digest(&digest::SHA256, data).as_ref());
+    hash
+}
+
+/// Refuses RSA with SHA-1 with `code`, unless the key allows it.
+fn check_sha1(algorithm: SignAlgorithm, allows_sha1: bool, code: CK_RV) -> Result<()> {
+    if allows_sha1 || !algorithm.is_rsa_with_sha1() {
+        return Ok(());
+    }
+    let reason = "RSA signs with SHA-1 only if the key was created with the attribute sha1-sign, \
+                  or with CKM_SHA1_RSA_PKCS in CKA_ALLOWED_MECHANISMS; prefer SHA-256";
+    Err(Fault::new(code, reason))
 }
 
 /// Finds a hash whose digest length is that of `data`. `CKM_ECDSA` also accepts other lengths,
@@ -317,10 +390,10 @@ fn raw_ecdsa(key: KeyAlgorithm, data: &[u8]) -> Result<(Hash, Cow<'_, [u8]>)> {
 }
 
 /// Returns the length of a signature in its PKCS#11 encoding, in bytes.
-pub(super) fn signature_len(mechanism: SignMechanism, key: KeyAlgorithm) -> usize {
+pub(super) fn signature_len(mechanism: SignAlgorithm, key: KeyAlgorithm) -> usize {
     match (mechanism, key) {
-        (SignMechanism::Hmac(hash), _) => hash.digest_len(),
-        (SignMechanism::AesCmac, _) => 16,
+        (SignAlgorithm::Hmac(hash), _) => hash.digest_len(),
+        (SignAlgorithm::AesCmac, _) => 16,
         (_, KeyAlgorithm::Rsa2048) => 256,
         (_, KeyAlgorithm::Rsa3072) => 384,
         (_, KeyAlgorithm::Rsa4096) => 512,

@@ -196,7 +196,8 @@ fn known_signatures_verify() {
     ];
     with_engine(|engine| {
         for (spki, kind, message, signature) in cases {
-            let key = SessionObject { attributes: Template::default(), spki: hex(spki) };
+            let attributes = Template::default().with_flag(cryptoki_sys::CKA_VERIFY, true);
+            let key = SessionObject { attributes, spki: hex(spki), pair: None };
             let key = Object::Session(Arc::new(key));
             let verifying = Verifying::new(&plain(kind), &key).unwrap();
             let verified = verifying.verify(engine, Some(message), &hex(signature));
@@ -215,11 +216,12 @@ fn public_keys_verify_without_an_engine() {
         let verifying = Verifying::new(&mechanism, &verifier(&key)).unwrap();
         verifying.verify(engine, Some(b"message"), &signature).unwrap();
         assert!(engine.requests.borrow().is_empty());
-        // Only the engine verifies other salt lengths.
+        // Other salt lengths are verified locally too.
         let key = verifier(&engine.object(KeyAlgorithm::Rsa2048, Attributes::SIGN));
         let verifying = Verifying::new(&pss(CKM_RSA_PKCS_PSS, 20), &key).unwrap();
-        verifying.verify(engine, Some(&[1; 48]), &[0; 256]).unwrap();
-        assert_eq!(*engine.requests.borrow(), ["VerifyData"]);
+        let verified = verifying.verify(engine, Some(&[1; 48]), &[0; 256]);
+        assert_eq!(code(verified), CKR_SIGNATURE_INVALID);
+        assert!(engine.requests.borrow().is_empty());
     });
 }
 
@@ -264,22 +266,20 @@ fn wrong_keys_parameters_and_lengths_are_refused() {
             (CKR_MECHANISM_PARAM_INVALID, signing(rsa, Attributes::SIGN, plain(CKM_RSA_PKCS_PSS))),
             (
                 CKR_MECHANISM_PARAM_INVALID,
-                signing(rsa, Attributes::SIGN, pss(CKM_RSA_PKCS_PSS, 20)),
+                signing(rsa, Attributes::SIGN, pss(CKM_RSA_PKCS_PSS, 207)),
             ),
         ] {
             assert_eq!(actual, expected);
         }
         let key = engine.object(p256, Attributes::SIGN);
         assert_eq!(code(sign(engine, &key, &plain(CKM_ECDSA), &[&[1; 65]])), CKR_DATA_LEN_RANGE);
-        let sha1 = [&b"\x30\x21\x30\x09\x06\x05\x2b\x0e\x03\x02\x1a\x05\x00\x04\x14"[..], &[1; 20]];
         let key = engine.object(rsa, Attributes::SIGN);
-        for data in [&sha1[..], &[b"no DigestInfo"]] {
-            assert_eq!(code(sign(engine, &key, &plain(CKM_RSA_PKCS), data)), CKR_DATA_INVALID);
-        }
+        let signed = sign(engine, &key, &plain(CKM_RSA_PKCS), &[b"no DigestInfo"]);
+        assert_eq!(code(signed), CKR_DATA_INVALID);
         let key = engine.object(KeyAlgorithm::Ed25519, Attributes::SIGN);
         let long = vec![0; 64 * 1024];
         assert!(sign(engine, &key, &plain(CKM_EDDSA), &[&long]).is_ok());
-        let too_long = sign(engine, &key, &plain(CKM_EDDSA), &[&long, &[0]]);
+        let too_long = sign(engine, &key, &plain(CKM_EDDSA), &[&long[..]; 1025]);
         assert_eq!(code(too_long), CKR_DATA_LEN_RANGE);
     });
 }
@@ -399,7 +399,9 @@ fn gcm_uses_the_nonce_from_the_engine() {
         let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
         assert!(run(engine, decryption, &[&ciphertext]).unwrap() == max_len);
         let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-        assert_eq!(code(run(engine, encryption, &[&max_len, &[0]])), CKR_DATA_LEN_RANGE);
+        let ciphertext = run(engine, encryption, &[&max_len, &[0]]).unwrap();
+        let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
+        assert!(run(engine, decryption, &[&ciphertext]).unwrap() == [0; 64 * 1024 + 1]);
     });
 }
 
@@ -418,8 +420,6 @@ fn gcm_with_a_caller_iv_matches_the_engine_gcm() {
                     .unwrap();
             assert!(actual == expected, "{length} bytes");
         }
-        let too_long = with_caller_iv().end(engine, Some(&vec![0; 65_537]));
-        assert_eq!(code(too_long), CKR_DATA_LEN_RANGE);
     });
 }
 

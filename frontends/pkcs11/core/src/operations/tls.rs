@@ -1,4 +1,5 @@
-//! Signatures with TLS-bound keys, which sign only TLS handshakes and their own CSR.
+//! Signatures with TLS-bound keys, which sign only TLS handshakes and their own CSR, and with keys
+//! that decrypt or derive, which sign only their own CSR.
 //!
 //! The engine needs the complete message in order to check it. OpenSSL's provider and Java pass the
 //! message if the mechanism includes a hash. An engine can't check a precomputed digest.
@@ -6,8 +7,8 @@
 use cryptoki_sys::CKR_KEY_FUNCTION_NOT_PERMITTED;
 use keycore_wire::der::{INTEGER, Reader, SEQUENCE};
 use keycore_wire::{
-    KeyId, KeyInfo, MAX_TLS_MESSAGE, Sign, SignMechanism, Signature, SignatureScheme, SpkiSha256,
-    TlsSign,
+    Attributes, KeyId, KeyInfo, MAX_TLS_MESSAGE, Sign, SignAlgorithm, Signature, SignatureScheme,
+    SpkiSha256, TlsSign,
 };
 
 use super::engine::Engine;
@@ -20,6 +21,7 @@ pub(crate) struct TlsSigner {
     key: KeyId,
     spki: SpkiSha256,
     scheme: SignatureScheme,
+    signs_handshakes: bool,
 }
 
 impl TlsSigner {
@@ -28,9 +30,14 @@ impl TlsSigner {
     /// # Errors
     ///
     /// `CKR_KEY_FUNCTION_NOT_PERMITTED` if TLS has no scheme for this mechanism and key.
-    pub(crate) fn new(key: &KeyInfo, mechanism: SignMechanism) -> Result<Self> {
+    pub(crate) fn new(key: &KeyInfo, mechanism: SignAlgorithm) -> Result<Self> {
         match (tls_scheme(mechanism, key.algorithm), key.spki_sha256) {
-            (Some(scheme), Some(spki)) => Ok(Self { key: key.id, spki, scheme }),
+            (Some(scheme), Some(spki)) => Ok(Self {
+                key: key.id,
+                spki,
+                scheme,
+                signs_handshakes: key.attributes.has_any(Attributes::TLS_BOUND),
+            }),
             _ => Err(not_permitted(format!(
                 "the key {} signs only TLS handshakes, and TLS does not use {mechanism} with it",
                 key.label
@@ -40,11 +47,12 @@ impl TlsSigner {
 
     /// Signs a message. An ECDSA signature is in DER.
     pub(crate) fn sign(&self, engine: &impl Engine, message: &[u8]) -> Result<Vec<u8>> {
-        let Signature { bytes } = if is_csr_info(message) || message.len() > MAX_TLS_MESSAGE {
-            engine.call(&Sign { key: self.key, scheme: self.scheme, message })?
-        } else {
-            engine.call(&TlsSign { key: self.spki, scheme: self.scheme, site: "", message })?
-        };
+        let Signature { bytes } =
+            if !self.signs_handshakes || is_csr_info(message) || message.len() > MAX_TLS_MESSAGE {
+                engine.call(&Sign { key: self.key, scheme: self.scheme, message })?
+            } else {
+                engine.call(&TlsSign { key: self.spki, scheme: self.scheme, site: "", message })?
+            };
         Ok(bytes)
     }
 }

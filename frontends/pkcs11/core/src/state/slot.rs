@@ -1,6 +1,7 @@
 //! The state of a slot.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::CK_SLOT_ID;
@@ -26,6 +27,8 @@ pub(crate) struct Slot {
     /// Whether searches return keys that other users share with this user.
     pub(crate) shows_shared_keys: bool,
     pub(crate) gcm_iv: GcmIv,
+    /// When listing the public objects without a login last failed.
+    pub(crate) public_list_failed_at: Option<Instant>,
 }
 
 impl Slot {
@@ -45,6 +48,7 @@ impl Slot {
             cache: ObjectCache::default(),
             shows_shared_keys: config.shared_keys,
             gcm_iv: config.gcm_iv,
+            public_list_failed_at: None,
         }
     }
 }

@@ -1,11 +1,16 @@
 //! The argument of `C_Initialize`.
 
 use core::ffi::{CStr, c_void};
+use std::io::Read;
+use std::os::fd::AsRawFd;
 
 use cryptoki_sys::{CK_C_INITIALIZE_ARGS, CKF_OS_LOCKING_OK, CKR_CANT_LOCK};
 use hsm_pkcs11_core::{Fault, Result};
 
 use super::{Argument, In, invalid_utf8};
+
+/// Maximum length of the text in `pReserved`, in bytes.
+const MAX_RESERVED_LEN: usize = 64 * 1024;
 
 /// The arguments of `C_Initialize`, or NULL.
 pub(crate) struct Initialization(In<CK_C_INITIALIZE_ARGS>);
@@ -44,11 +49,33 @@ impl Initialization {
         if arguments.pReserved.is_null() {
             return Ok(None);
         }
+        if !is_c_string(arguments.pReserved.cast()) {
+            return Err(Fault::arguments("pReserved is neither NULL nor a string"));
+        }
         // SAFETY: the callers that set this field (OpenSSL's provider, NSS, p11-kit) pass C
-        // strings.
+        // strings, and the memory was found to be readable.
         let text = unsafe { CStr::from_ptr(arguments.pReserved.cast()) };
         text.to_str().map(Some).map_err(|_| invalid_utf8())
     }
+}
+
+/// Whether a zero byte follows `start` in readable memory. PKCS#11 reserves the field, so test
+/// suites pass numbers in it. The kernel reads each byte, and reports a bad address as an error.
+fn is_c_string(start: *const u8) -> bool {
+    let Ok((mut reader, writer)) = std::io::pipe() else { return false };
+    for offset in 0..MAX_RESERVED_LEN {
+        let mut byte = [0];
+        // SAFETY: the descriptor is open, and the kernel checks the address.
+        let written =
+            unsafe { libc::write(writer.as_raw_fd(), start.wrapping_add(offset).cast(), 1) };
+        if written != 1 || reader.read_exact(&mut byte).is_err() {
+            return false;
+        }
+        if byte == [0] {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]
@@ -96,6 +123,17 @@ mod tests {
             read(CK_C_INITIALIZE_ARGS { LockMutex: None, ..functions }),
             Err(CKR_ARGUMENTS_BAD)
         );
+    }
+
+    #[test]
+    fn a_reserved_field_that_is_no_address_is_refused() {
+        for address in [1, 0xdead, usize::MAX] {
+            let reserved = core::ptr::without_provenance_mut(address);
+            assert_eq!(
+                read(CK_C_INITIALIZE_ARGS { pReserved: reserved, ..EMPTY_ARGS }),
+                Err(CKR_ARGUMENTS_BAD)
+            );
+        }
     }
 
     #[test]

@@ -19,11 +19,15 @@ use cryptoki_sys::{
     CKM_SHA384_HMAC_GENERAL, CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512_HMAC_GENERAL,
     CKM_SHA512_RSA_PKCS_PSS, CKM_SP800_108_COUNTER_KDF, CKR_MECHANISM_PARAM_INVALID,
 };
-use hsm_pkcs11_core::{Fault, Mechanism, Parameter, Result};
+use hsm_pkcs11_core::{
+    CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_SP800_108_COUNTER_KDF, Fault, Mechanism, Parameter, Result,
+};
 
 use super::{Argument, In, copy, null};
 
-/// Maximum length of a byte string in a parameter. The engines accept up to 64 KiB.
+mod cloudhsm;
+
+/// Maximum length of a byte string in a parameter.
 const MAX_LEN: usize = 1 << 20;
 
 /// A mechanism with its parameter, or NULL.
@@ -51,6 +55,21 @@ impl MechanismArgument {
     /// Returns the mechanism, and refuses NULL.
     pub(crate) fn read(&self) -> Result<Mechanism> {
         self.optional().ok_or_else(null)
+    }
+
+    /// Like [`Self::read`], for deriving a key of `key_len` bytes, which is an input of some KDFs.
+    pub(crate) fn read_for_derivation(&self, key_len: Option<CK_ULONG>) -> Result<Mechanism> {
+        let mechanism = self.0.read().ok_or_else(null)?;
+        let (CKM_CLOUDHSM_SP800_108_COUNTER_KDF, Some(key_len)) = (mechanism.mechanism, key_len)
+        else {
+            return self.read();
+        };
+        // SAFETY: guaranteed by the caller of `from_raw`.
+        let parameter = unsafe { cloudhsm::counter_kdf(&mechanism, key_len) };
+        Ok(Mechanism {
+            kind: mechanism.mechanism,
+            parameter: parameter.unwrap_or(Parameter::Unreadable),
+        })
     }
 
     /// Overwrites the IV in `CK_GCM_PARAMS` with a generated one of the same length.
@@ -119,6 +138,7 @@ unsafe fn parameter(mechanism: &CK_MECHANISM) -> Parameter {
             CKM_RSA_AES_KEY_WRAP => oaep_with_aes(mechanism),
             CKM_AES_CTR => counter(mechanism),
             CKM_AES_GCM => gcm(mechanism).map(|(_, parameter)| parameter),
+            CKM_CLOUDHSM_AES_GCM => cloudhsm::gcm(mechanism),
             CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(mechanism),
             CKM_HKDF_DERIVE | CKM_HKDF_DATA => hkdf(mechanism),
             CKM_SP800_108_COUNTER_KDF => counter_kdf(mechanism),

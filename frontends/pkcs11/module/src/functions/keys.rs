@@ -1,6 +1,6 @@
 //! Key generation, wrapping, unwrapping and derivation.
 
-use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
+use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_VALUE_LEN};
 use hsm_pkcs11_core::{Fault, Output};
 
 use crate::MODULE;
@@ -78,7 +78,11 @@ exported! {
         template[count]: Attributes,
         key: Out<CK_OBJECT_HANDLE>,
     ) {
-        key.fill(|| MODULE.derive_key(session, &mechanism.read()?, base, &template.template()?))
+        key.fill(|| {
+            let template = template.template()?;
+            let mechanism = mechanism.read_for_derivation(template.number(CKA_VALUE_LEN)?)?;
+            MODULE.derive_key(session, &mechanism, base, &template)
+        })
     }
 
     /// Not supported.

@@ -1,39 +1,40 @@
-//! `C_SetAttributeValue`.
+//! `C_SetAttributeValue`. The whole template is checked first, and applied in one request.
 
 use std::sync::Arc;
 
 use cryptoki_sys::{
-    CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_CLASS, CKA_END_DATE, CKA_ID, CKA_LABEL,
-    CKA_MODIFIABLE, CKA_SENSITIVE, CKA_START_DATE, CKA_SUBJECT, CKA_TOKEN, CKA_TRUSTED, CKA_VALUE,
-    CKR_ATTRIBUTE_READ_ONLY, CKR_ATTRIBUTE_TYPE_INVALID, CKR_ATTRIBUTE_VALUE_INVALID,
-    CKR_OBJECT_HANDLE_INVALID,
+    CK_ATTRIBUTE_TYPE, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_SLOT_ID, CKA_CLASS, CKA_ENCRYPT,
+    CKA_KEY_TYPE, CKA_LABEL, CKA_MODIFIABLE, CKA_SENSITIVE, CKA_SIGN, CKA_TOKEN, CKA_WRAP,
+    CKR_ACTION_PROHIBITED, CKR_ATTRIBUTE_READ_ONLY, CKR_FUNCTION_FAILED, CKR_OBJECT_HANDLE_INVALID,
 };
 use keycore_wire::{
-    Attribute as KeyAttribute, AttributeChange, GivenNames, KeyInfo, ListObjects, ObjectAttribute,
-    ObjectClass, ObjectContent, ObjectFilter, ObjectInfo, RefusalCode, ReplaceObject, SetAttribute,
-    SetGivenNames,
+    Attribute, Attributes, ChangeKey, KeyMetadata, ListObjects, ObjectFilter, ObjectInfo,
+    RefusalCode, ReplaceObject,
 };
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::ResolvedObject;
-use crate::module::objects::new_key::given_names;
-use crate::objects::attributes::{
-    TEMPLATE_ATTRIBUTES, code_of, is_builtin_attribute, is_key_attribute,
-};
-use crate::objects::unique_id::UniqueId;
-use crate::objects::{AttributeAnswer, Key, Object, SessionObject};
-use crate::template::{Attribute, Template};
+use crate::objects::attributes::TEMPLATE_ATTRIBUTES;
+use crate::objects::metadata::{self, code_of};
+use crate::objects::rules::{self, Call};
+use crate::objects::unique_id::{KeyPart, UniqueId};
+use crate::objects::{Key, Object, SessionObject, content};
+use crate::template::Template;
 
 /// Maximum number of attempts to replace an object that others change concurrently.
 const MAX_ATTEMPTS: usize = 5;
+
+/// The usages of a public key that are useless, or lose data, unless its private key has them too.
+const PAIR_USAGES: [(CK_ATTRIBUTE_TYPE, Attribute); 2] =
+    [(CKA_ENCRYPT, Attribute::Encrypt), (CKA_WRAP, Attribute::Wrap)];
 
 impl Module {
     /// `C_SetAttributeValue`.
     ///
     /// # Errors
     ///
-    /// `CKR_ATTRIBUTE_READ_ONLY`.
+    /// `CKR_ATTRIBUTE_READ_ONLY`. After an error, nothing has changed.
     pub fn set_attributes(
         &self,
         session: CK_SESSION_HANDLE,
@@ -42,179 +43,177 @@ impl Module {
     ) -> Result<()> {
         let resolved =
             self.with(|library| library.find_for_update(session, object, CKA_MODIFIABLE))?;
-        // Applications write back values that they have read, so skip unchanged ones.
-        let is_new = |change: &&Attribute| {
-            // This always reads as true, but the engine's attribute may differ.
-            change.kind == CKA_SENSITIVE
-                || resolved.object.attribute(change.kind)
-                    != AttributeAnswer::Value(change.value.to_vec())
-        };
-        let changes: Vec<_> = changes.attributes().iter().filter(is_new).collect();
+        let changes = check_changes(Call::Set, &resolved.object, changes)?;
+        if changes.attributes().is_empty() {
+            return Ok(());
+        }
         match &resolved.object {
-            Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) => {
-                self.change_key(&resolved, key, &changes)
+            Object::PrivateKey(key) | Object::SecretKey(key) => {
+                self.change_key(resolved.slot, key, &private_change(key, &changes)?)
             }
-            Object::Stored(stored) => self.change_stored(&resolved, stored, &changes),
+            Object::PublicKey(key) => {
+                self.change_key(resolved.slot, key, &public_change(key, &changes)?)
+            }
+            Object::Stored(stored) => self.change_stored(resolved.slot, stored, &changes),
             Object::Session(object) => self.change_session_object(&resolved, object, &changes),
         }
     }
 
-    fn change_key(
-        &self,
-        resolved: &ResolvedObject,
-        key: &Key,
-        changes: &[&Attribute],
-    ) -> Result<()> {
-        let mut flags = Vec::new();
-        let mut id = &key.id[..];
-        let mut label = key.label.as_bytes();
-        for change in changes {
-            let flag = TEMPLATE_ATTRIBUTES.iter().find(|(kind, _)| *kind == change.kind);
-            match (change.kind, flag, &change.value[..]) {
-                (CKA_ID, ..) => id = &change.value,
-                (CKA_LABEL, ..) => label = &change.value,
-                // Keys don't have these, but applications set them when they store a certificate.
-                (CKA_SUBJECT | CKA_START_DATE | CKA_END_DATE, ..) => {}
-                (CKA_TOKEN, ..) => return Err(read_only(change)),
-                (_, Some((_, attribute)), [on]) => {
-                    let on = *on != 0;
-                    if key.info.attributes.has(*attribute) != on {
-                        flags.push((*attribute, on));
-                    }
-                }
-                (_, Some(_), _) => return Err(invalid(change)),
-                (kind, None, _) if is_key_attribute(kind) => return Err(read_only(change)),
-                _ => return Err(unknown(change)),
+    /// Changes a key on the engines and in the cache.
+    pub(super) fn change_key(&self, slot: CK_SLOT_ID, key: &Key, change: &ChangeKey) -> Result<()> {
+        let changed = if key.attributes().has(Attribute::Token) || change.keep_as.is_some() {
+            Key::from(self.call(slot, change)?)
+        } else {
+            // The metadata of a session key is kept only in this process.
+            let mut changed = key.clone().with_metadata(&change.private, &change.public);
+            metadata::check_size(&changed.private.attributes, 0)?;
+            if !change.on.with(change.off).is_empty() {
+                let flags =
+                    ChangeKey { on: change.on, off: change.off, ..ChangeKey::new(change.key) };
+                changed.info = self.call(slot, &flags)?.key.info;
             }
-        }
-        let mut info = key.info.clone();
-        for (attribute, on) in flags {
-            info = self.set_flag(resolved, &info, attribute, on)?;
-        }
-        let names = given_names(id, label)?;
-        let names = GivenNames {
-            id: names.id.filter(|id| id.as_bytes() != info.id.0),
-            label: names.label.filter(|label| label.as_str() != info.label.as_str()),
+            changed
         };
-        let is_renamed = id != key.id || label != key.label.as_bytes();
-        // The id and label of a session key are kept only in this process.
-        if is_renamed && info.attributes.has(KeyAttribute::Token) {
-            self.call(resolved.slot, &SetGivenNames { key: info.id, names: names.clone() })?;
-        }
-        let renamed = Key::from(keycore_wire::NamedKey { info, names, spki: key.spki.clone() });
         self.with(|library| {
-            library.slot(resolved.slot)?.cache.keys.set(Arc::new(renamed));
+            library.slot(slot)?.cache.keys.set(Arc::new(changed));
             Ok(())
         })
     }
 
-    fn set_flag(
-        &self,
-        resolved: &ResolvedObject,
-        info: &KeyInfo,
-        attribute: KeyAttribute,
-        on: bool,
-    ) -> Result<KeyInfo> {
-        let change = AttributeChange::Set(attribute, on);
-        self.call(resolved.slot, &SetAttribute { key: info.id, change })
-    }
-
     fn change_stored(
         &self,
-        resolved: &ResolvedObject,
+        slot: CK_SLOT_ID,
         stored: &ObjectInfo,
-        changes: &[&Attribute],
+        changes: &Template,
     ) -> Result<()> {
         let mut current = stored.clone();
         for _ in 0..MAX_ATTEMPTS {
-            let content = with_changes(&current.content, changes)?;
+            let content = content::with_changes(current.content, changes)?;
             let replace = ReplaceObject { object: current.id, expected: current.version, content };
-            match self.call(resolved.slot, &replace) {
+            match self.call(slot, &replace) {
                 Err(fault) if fault.refusal == Some(RefusalCode::ChangedMeanwhile) => {
-                    let selector = ObjectFilter::One(current.id);
-                    let list = ListObjects { which: selector, after: None, limit: 1 };
-                    let reloaded = self.call(resolved.slot, &list)?.objects.into_iter().next();
+                    let list =
+                        ListObjects { which: ObjectFilter::One(current.id), after: None, limit: 1 };
+                    let reloaded = self.call(slot, &list)?.objects.into_iter().next();
                     current = reloaded.ok_or_else(|| {
                         Fault::new(CKR_OBJECT_HANDLE_INVALID, "the object was deleted concurrently")
                     })?;
+                    if !Object::Stored(Arc::new(current.clone())).is(CKA_MODIFIABLE) {
+                        return Err(Fault::new(
+                            CKR_ACTION_PROHIBITED,
+                            "the object is no longer modifiable",
+                        ));
+                    }
                 }
                 other => {
                     let replaced = Arc::new(other?);
                     return self.with(|library| {
-                        library.slot(resolved.slot)?.cache.stored.set(replaced);
+                        library.slot(slot)?.cache.stored.set(replaced);
                         Ok(())
                     });
                 }
             }
         }
-        Err(Fault::new(
-            cryptoki_sys::CKR_FUNCTION_FAILED,
-            "too many concurrent changes to the object",
-        ))
+        Err(Fault::new(CKR_FUNCTION_FAILED, "too many concurrent changes to the object"))
     }
 
     fn change_session_object(
         &self,
         resolved: &ResolvedObject,
         object: &SessionObject,
-        changes: &[&Attribute],
+        changes: &Template,
     ) -> Result<()> {
-        let mut attributes = object.attributes.clone();
-        for change in changes {
-            if matches!(change.kind, CKA_CLASS | CKA_TOKEN | CKA_TRUSTED)
-                || !object.spki.is_empty()
-                    && is_builtin_attribute(ObjectClass::PublicKey, change.kind)
-                    && !matches!(change.kind, CKA_ID | CKA_LABEL)
-            {
-                return Err(read_only(change));
-            }
-            attributes = attributes.replacing(change.kind, change.value.to_vec());
-        }
+        let attributes = overwrite(object.attributes.clone(), changes);
+        let changed =
+            SessionObject { attributes, spki: object.spki.clone(), pair: object.pair.clone() };
         self.with(|library| {
-            let cache = &mut library.slot(resolved.slot)?.cache;
             if let UniqueId::Session(number) = resolved.id {
-                cache.replace_session_object(
-                    number,
-                    SessionObject { attributes, spki: object.spki.clone() },
-                );
+                library.slot(resolved.slot)?.cache.replace_session_object(number, changed);
             }
             Ok(())
         })
     }
 }
 
-/// Returns a copy of `content` with the changes applied.
-fn with_changes(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectContent> {
-    let mut content = content.clone();
-    for change in changes {
-        match change.kind {
-            CKA_ID => content.id = given_names(&change.value, &[])?.id.unwrap_or_default(),
-            CKA_LABEL => content.label = given_names(&[], &change.value)?.label.unwrap_or_default(),
-            CKA_VALUE if content.class == ObjectClass::Data => {
-                content.value = change.value.to_vec();
-            }
-            kind if is_builtin_attribute(content.class, kind) => return Err(read_only(change)),
-            kind => {
-                let code = code_of(kind);
-                content.attributes.retain(|attribute| attribute.code != code);
-                content.attributes.push(ObjectAttribute { code, value: change.value.to_vec() });
-            }
+/// Checks a template against the table of attributes, and returns the attributes that change.
+pub(super) fn check_changes(call: Call, object: &Object, template: &Template) -> Result<Template> {
+    let current = |kind| match object {
+        // This reads as true even if the engine's attribute is off.
+        Object::PrivateKey(key) | Object::SecretKey(key) if kind == CKA_SENSITIVE => {
+            Some(vec![key.attributes().has(Attribute::Sensitive).into()])
+        }
+        _ => object.value(kind),
+    };
+    let class = object.number(CKA_CLASS).unwrap_or_default();
+    let changes =
+        rules::check_changes(call, class, object.number(CKA_KEY_TYPE), template, current)?;
+    for (kind, usage) in PAIR_USAGES {
+        if changes.flag(kind)? == Some(true)
+            && object.pair().is_some_and(|pair| !pair.attributes.has(usage))
+        {
+            let reason = "can't be turned on, because the key pair has another purpose";
+            return Err(rules::refusal(CKR_ATTRIBUTE_READ_ONLY, kind, reason));
         }
     }
-    Ok(content)
+    Ok(changes)
 }
 
-fn read_only(change: &Attribute) -> Fault {
-    let reason = format!("the attribute {:#x} is read-only", change.kind);
-    Fault::new(CKR_ATTRIBUTE_READ_ONLY, reason)
+/// Returns `template` with the values of `changes`.
+pub(super) fn overwrite(template: Template, changes: &Template) -> Template {
+    changes
+        .attributes()
+        .iter()
+        .fold(template, |all, change| all.replacing(change.kind, change.value.to_vec()))
 }
 
-fn invalid(change: &Attribute) -> Fault {
-    let reason = format!("the attribute {:#x} must be CK_TRUE or CK_FALSE", change.kind);
-    Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason)
+/// Returns the request that changes a private or a secret key.
+pub(super) fn private_change(key: &Key, changes: &Template) -> Result<ChangeKey> {
+    let mut change = ChangeKey::new(key.info.id);
+    change.private = changed_metadata(KeyPart::Private, &key.private, changes)?;
+    for (kind, attribute) in TEMPLATE_ATTRIBUTES {
+        match changes.flag(*kind)? {
+            Some(true) => change.on = change.on.set(*attribute, true),
+            Some(false) => change.off = change.off.set(*attribute, true),
+            None => {}
+        }
+    }
+    if change.off.has(Attribute::Sign) && key.info.attributes.has_any(Attributes::TLS_BOUND) {
+        return Err(rules::refusal(
+            CKR_ATTRIBUTE_READ_ONLY,
+            CKA_SIGN,
+            "can't be turned off on a TLS key",
+        ));
+    }
+    // The engine refuses pkcs1-decrypt without a usage to apply it to.
+    if !key.info.attributes.without(change.off).has_any(Attributes::ENCRYPT.with(Attributes::WRAP))
+        && !change.off.is_empty()
+    {
+        change.off = change
+            .off
+            .set(Attribute::Pkcs1Decrypt, key.info.attributes.has(Attribute::Pkcs1Decrypt));
+    }
+    Ok(change)
 }
 
-fn unknown(change: &Attribute) -> Fault {
-    let reason = format!("keys have no attribute {:#x}", change.kind);
-    Fault::new(CKR_ATTRIBUTE_TYPE_INVALID, reason)
+/// Returns the request that changes the public half of a key pair, and nothing else.
+fn public_change(key: &Key, changes: &Template) -> Result<ChangeKey> {
+    let mut change = ChangeKey::new(key.info.id);
+    change.public = changed_metadata(KeyPart::Public, &key.public, changes)?;
+    change.public.set(code_of(CKA_TOKEN), &[1]);
+    Ok(change)
+}
+
+fn changed_metadata(
+    part: KeyPart,
+    current: &KeyMetadata,
+    changes: &Template,
+) -> Result<KeyMetadata> {
+    let mut changed = metadata::from_template(part, changes)?;
+    // Stored bytes of the old label must not survive as the new one.
+    if let (Some(label), Some(_)) =
+        (changes.bytes(CKA_LABEL), current.attribute(code_of(CKA_LABEL)))
+    {
+        changed.set(code_of(CKA_LABEL), label);
+    }
+    Ok(changed)
 }

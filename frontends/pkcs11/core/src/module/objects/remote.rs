@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use cryptoki_sys::CK_SLOT_ID;
 use keycore_wire::{
-    KeyFilter, KeyId, ListNamedKeys, ListObjects, MAX_PAGE, ObjectFilter, ObjectId, ObjectInfo,
+    KeyDetailsPage, KeyFilter, KeyId, ListKeyDetails, ListNamedKeys, ListObjects, MAX_PAGE,
+    NamedKeyPage, ObjectFilter, ObjectId, ObjectInfo, RefusalCode,
 };
 
 use crate::fault::Result;
@@ -51,7 +52,20 @@ impl RemoteEntry for Key {
             Filter::WithId(id) => KeyFilter::WithId(id.clone()),
             Filter::WithLabel(label) => KeyFilter::WithLabel(label.clone()),
         };
-        let page = module.call(slot, &ListNamedKeys { which: selector, after, limit: MAX_PAGE })?;
+        let request = ListKeyDetails(ListNamedKeys { which: selector, after, limit: MAX_PAGE });
+        let page = match module.call(slot, &request) {
+            // An older engine, during an upgrade: existing keys must remain usable.
+            Err(fault) if fault.refusal == Some(RefusalCode::UnknownOperation) => {
+                let NamedKeyPage { keys, more, revision, total } = module.call(slot, &request.0)?;
+                KeyDetailsPage {
+                    keys: keys.into_iter().map(Into::into).collect(),
+                    more,
+                    revision,
+                    total,
+                }
+            }
+            other => other?,
+        };
         let entries = page.keys.into_iter().map(Self::from).collect();
         Ok((QueryResult { entries, revision: page.revision, total: page.total }, page.more))
     }
@@ -139,6 +153,8 @@ impl Module {
             result.entries.extend(next.entries);
             result.total = next.total;
         }
+        // Only this process has the names and metadata of its session keys.
+        result.entries.retain(ListEntry::is_permanent);
         let ids = result.entries.iter().map(ListEntry::id).collect();
         self.with(|library| {
             let cache = &mut library.slots.get_mut(&slot);

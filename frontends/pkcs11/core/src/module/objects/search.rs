@@ -13,7 +13,8 @@ use keycore_wire::{KeyInfo, ObjectClass, ObjectInfo};
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::remote::RemoteEntry;
-use crate::objects::list::Filter;
+use crate::objects::list::{Filter, ListEntry};
+use crate::objects::metadata::label_text;
 use crate::objects::unique_id::UniqueId;
 use crate::objects::{Key, Object, profiles};
 use crate::state::Library;
@@ -76,8 +77,14 @@ impl Module {
         let class = template.number(CKA_CLASS)?;
         let is_one_of = |classes: &[_]| class.is_none_or(|class| classes.contains(&class));
         let Some(filter) = filter_for(template) else { return Ok(Vec::new()) };
-        let mut found = Vec::new();
-        if is_one_of(&[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY]) {
+        let is_logged_in = self.with(|library| Ok(library.slot(slot)?.login.is_logged_in()))?;
+        let mut public = None;
+        if !is_logged_in && is_one_of(&[CKO_CERTIFICATE, CKO_DATA, CKO_PUBLIC_KEY]) {
+            public = self.public_objects(slot, &filter, is_one_of(&[CKO_PUBLIC_KEY]))?;
+        }
+        let is_listed = public.is_some();
+        let mut found = public.unwrap_or_default();
+        if !is_listed && is_one_of(&[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY]) {
             let mut keys = self.candidates::<Key>(slot, &filter)?;
             if !self.with(|library| Ok(library.slot(slot)?.shows_shared_keys))? {
                 keys.retain(|key| !key.is_shared());
@@ -91,7 +98,7 @@ impl Module {
             });
             found.extend(keys.iter().flat_map(|key| key.unique_ids()));
         }
-        if is_one_of(&[CKO_CERTIFICATE, CKO_DATA, CKO_PUBLIC_KEY]) {
+        if !is_listed && is_one_of(&[CKO_CERTIFICATE, CKO_DATA, CKO_PUBLIC_KEY]) {
             let mut stored = self.candidates::<ObjectInfo>(slot, &filter)?;
             stored.sort_by_key(|object| (object.created_at, object.id));
             found.extend(stored.iter().flat_map(|object| object.unique_ids()));
@@ -158,12 +165,9 @@ fn filter_for(template: &Template) -> Option<Filter> {
     if let Some(id) = template.bytes(CKA_ID) {
         return id.to_vec().try_into().ok().map(Filter::WithId);
     }
-    match template.bytes(CKA_LABEL) {
-        Some(label) => {
-            String::from_utf8(label.to_vec()).ok()?.try_into().ok().map(Filter::WithLabel)
-        }
-        None => Some(Filter::All),
-    }
+    Some(
+        template.bytes(CKA_LABEL).map_or(Filter::All, |label| Filter::WithLabel(label_text(label))),
+    )
 }
 
 /// Removes other users' keys that an application could mistake for the user's own.
@@ -174,23 +178,23 @@ fn filter_for(template: &Template) -> Option<Filter> {
 /// a colliding label is still found by its id, and vice versa.
 fn remove_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
     let id = template.bytes(CKA_ID);
-    let label = template.bytes(CKA_LABEL);
+    let label = template.bytes(CKA_LABEL).map(label_text);
     let (own, shared): (Vec<_>, Vec<_>) = keys.iter().partition(|key| !key.is_shared());
     if own.is_empty() || shared.is_empty() {
         return;
     }
     if id.is_some() || label.is_some() {
         let is_match = |key: &&Arc<Key>| {
-            id.is_none_or(|id| id == key.id)
-                && label.is_none_or(|label| label == key.label.as_bytes())
+            id.is_none_or(|id| ids(key).any(|own| own == id))
+                && label.as_ref().is_none_or(|label| labels(key).any(|own| own == label.as_str()))
         };
         if own.iter().any(is_match) {
             keys.retain(|key| !key.is_shared());
         }
         return;
     }
-    let ids: HashSet<_> = own.iter().map(|key| key.id.clone()).collect();
-    let labels: HashSet<_> = own.iter().map(|key| key.label.clone()).collect();
+    let ids: HashSet<_> = own.iter().flat_map(|key| ids(key)).map(<[u8]>::to_vec).collect();
+    let labels: HashSet<_> = own.iter().flat_map(|key| labels(key)).map(str::to_owned).collect();
     keys.retain(|key| {
         let has_same_name =
             ids.contains(&key.id) || !key.label.is_empty() && labels.contains(&key.label);
@@ -198,23 +202,24 @@ fn remove_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
     });
 }
 
-/// Removes stored public keys that duplicate the public half of a key pair in the results. Some
-/// applications store the public key separately, and others expect only one per id.
+fn ids(key: &Key) -> impl Iterator<Item = &[u8]> {
+    core::iter::once(key.given_id()).chain(key.public_id())
+}
+
+fn labels(key: &Key) -> impl Iterator<Item = &str> {
+    core::iter::once(key.given_label()).chain(key.public_label())
+}
+
+/// Removes the public halves that the application never created, if the results have a stored
+/// object with the same key. Some applications import both halves, and expect one public key.
 fn without_repeated_public_keys(found: &[(UniqueId, Object)]) -> Vec<UniqueId> {
-    let is_stored_key = |object: &Object| match object {
-        Object::Stored(stored) => stored.content.class == ObjectClass::PublicKey,
+    let stored = found.iter().filter(|(_, object)| matches!(object, Object::Stored(_)));
+    let stored: HashSet<_> = stored.map(|(_, object)| object.spki()).collect();
+    let is_repeated = |object: &Object| match object {
+        Object::PublicKey(key) => {
+            !key.has_standalone_public_half() && stored.contains(&key.spki[..])
+        }
         _ => false,
-    };
-    let mut pairs = HashSet::new();
-    if found.iter().any(|(_, object)| is_stored_key(object)) {
-        pairs.extend(found.iter().filter_map(|(_, object)| match object {
-            Object::PublicKey(key) => Some(&key.spki[..]),
-            _ => None,
-        }));
-    }
-    let is_repeated = |object: &Object| {
-        matches!(object, Object::Stored(stored)
-            if is_stored_key(object) && pairs.contains(&stored.content.value[..]))
     };
     found.iter().filter(|(_, object)| !is_repeated(object)).map(|(id, _)| *id).collect()
 }

@@ -3,10 +3,10 @@
 //! Under CloudHSM's convention, a caller passes 12 zero bytes and the token overwrites them. The
 //! library does that during `C_EncryptInit`, because the buffer may be freed afterwards.
 
-use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKR_GENERAL_ERROR};
+use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKM_AES_GCM};
 
 use crate::config::GcmIv;
-use crate::fault::{Fault, Result};
+use crate::fault::Result;
 use crate::level::Level;
 use crate::mechanism::table::invalid_parameter;
 use crate::mechanism::{Mechanism, Parameter};
@@ -14,6 +14,7 @@ use crate::module::Module;
 use crate::operations::cipher::{Cipher, Direction};
 use crate::operations::gcm::NONCE_LEN;
 use crate::operations::{Operation, Purpose};
+use crate::random::random;
 
 const USE_CALLER: &str = "set gcm-iv = \"caller\" in the [[slot]] of pkcs11.toml, and pass a new \
                           random IV for each message";
@@ -36,7 +37,9 @@ impl Module {
         key: CK_OBJECT_HANDLE,
         binding_that_loses_iv: impl FnOnce() -> Option<&'static str>,
     ) -> Result<Option<[u8; NONCE_LEN]>> {
-        let Parameter::Gcm { iv, additional: aad, tag_bits } = &mechanism.parameter else {
+        let (CKM_AES_GCM, Parameter::Gcm { iv, additional: aad, tag_bits }) =
+            (mechanism.kind, &mechanism.parameter)
+        else {
             return self.begin(session, Purpose::Encrypt, mechanism, Some(key)).map(|()| None);
         };
         let key = self.key(session, key)?;
@@ -103,11 +106,8 @@ fn choose(
              to the program: {USE_CALLER}"
         )));
     }
-    // 96 random bits (SP 800-38D, section 8.2.2), as in the engine. aws-lc reseeds after a fork.
-    let mut iv = [0; NONCE_LEN];
-    aws_lc_rs::rand::fill(&mut iv)
-        .map_err(|_| Fault::new(CKR_GENERAL_ERROR, "the random number generator has failed"))?;
-    Ok(Some(iv))
+    // 96 random bits (SP 800-38D, section 8.2.2), as in the engine.
+    random().map(Some)
 }
 
 #[cfg(test)]

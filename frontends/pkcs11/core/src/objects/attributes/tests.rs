@@ -104,7 +104,7 @@ fn wrapping_constraints_are_encoded_as_a_template() {
 fn data_objects_have_given_and_default_attributes() {
     let content = ObjectContent {
         class: ObjectClass::Data,
-        id: keycore_wire::GivenId::default(),
+        id: GivenId::default(),
         label: "notes".to_owned().try_into().unwrap(),
         value: b"text".to_vec(),
         attributes: vec![ObjectAttribute { code: CKA_APPLICATION, value: b"editor".to_vec() }],
@@ -138,7 +138,7 @@ fn data_objects_have_given_and_default_attributes() {
 fn users_cannot_mark_objects_as_trusted() {
     let content = ObjectContent {
         class: ObjectClass::Certificate,
-        id: keycore_wire::GivenId::default(),
+        id: GivenId::default(),
         label: keycore_wire::GivenLabel::default(),
         value: Vec::new(),
         attributes: vec![ObjectAttribute { code: CKA_TRUSTED, value: vec![1] }],

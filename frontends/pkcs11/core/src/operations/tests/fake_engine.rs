@@ -21,9 +21,9 @@ use aws_lc_rs::signature::{
 use aws_lc_rs::{cmac, hmac};
 use keycore_client::Error;
 use keycore_wire::{
-    Attributes, CipherMechanism, Ciphertext, Done, EcdsaEncoding, Hash, KeyAlgorithm, KeyId,
-    KeyInfo, Operation, Plaintext, Refusal, RefusalCode, Reply, ReplyError, Request, Secret,
-    SignMechanism, Signature, Signer, SpkiSha256, decode_reply, encode_request,
+    Attributes, CipherMechanism, Ciphertext, Done, EcdsaEncoding, GivenNames, Hash, KeyAlgorithm,
+    KeyId, KeyInfo, NamedKey, Operation, Plaintext, Refusal, RefusalCode, Reply, ReplyError,
+    Request, Secret, SignMechanism, Signature, Signer, SpkiSha256, decode_reply, encode_request,
 };
 
 use super::super::data::algorithm;
@@ -95,7 +95,7 @@ impl FakeEngine {
             spki_sha256: Some(SpkiSha256(id(algorithm).0.repeat(2).try_into().unwrap())),
             ..key_info(algorithm, attributes)
         };
-        Arc::new(Key { info, id: Vec::new(), label: "fake".into(), spki })
+        Arc::new(Key::from(NamedKey { info, names: GivenNames::default(), spki }))
     }
 
     /// The private or secret key of this type.
@@ -161,9 +161,6 @@ impl FakeEngine {
             SignMechanism::RsaPkcs1(Hash::Sha256) if prehashed => {
                 rsa(&signature::RSA_PKCS1_SHA256, &digest(Hash::Sha256, data))
             }
-            SignMechanism::RsaPkcs1DigestInfo if !prehashed => {
-                rsa(&signature::RSA_PKCS1_SHA256, &digest(Hash::Sha256, &data[19..]))
-            }
             SignMechanism::RsaPss(Hash::Sha384) if prehashed => {
                 rsa(&signature::RSA_PSS_SHA384, &digest(Hash::Sha384, data))
             }
@@ -192,6 +189,10 @@ impl FakeEngine {
 }
 
 impl Engine for FakeEngine {
+    fn call_with_message<T: Operation>(&self, _: &[u8], _: &T) -> Result<T::Reply> {
+        panic!("{} was not expected", T::NAME)
+    }
+
     fn call<T: Operation>(&self, request: &T) -> Result<T::Reply> {
         let mut body = Vec::new();
         let mut reply = Vec::new();

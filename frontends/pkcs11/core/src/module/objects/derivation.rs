@@ -1,0 +1,176 @@
+//! `C_DeriveKey`.
+
+use cryptoki_sys::{
+    CK_KEY_TYPE, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_DERIVE, CKA_EXTRACTABLE, CKA_KEY_TYPE,
+    CKA_SENSITIVE, CKA_VALUE_LEN, CKK_AES, CKK_GENERIC_SECRET, CKO_SECRET_KEY,
+    CKR_KEY_HANDLE_INVALID, CKR_KEY_TYPE_INCONSISTENT, CKR_TEMPLATE_INCONSISTENT,
+};
+use keycore_wire::{
+    AgreeSecret, Attribute, DeriveKey, DeriveMechanism, ImportKey, KeyAlgorithm, KeySource,
+    PlainKey,
+};
+
+use crate::fault::{Fault, Result};
+use crate::mechanism::Mechanism;
+use crate::module::Module;
+use crate::module::objects::wrapping::engine_key;
+use crate::objects::Key;
+use crate::objects::algorithm::secret_key_algorithm;
+use crate::objects::key_request::KeyRequest;
+use crate::objects::private_key::is_generic;
+use crate::objects::rules::{self, Call};
+use crate::template::Template;
+
+impl Module {
+    /// `C_DeriveKey`.
+    ///
+    /// # Errors
+    ///
+    /// `CKR_MECHANISM_PARAM_INVALID`, `CKR_TEMPLATE_INCONSISTENT`.
+    pub fn derive_key(
+        &self,
+        session: CK_SESSION_HANDLE,
+        mechanism: &Mechanism,
+        base: CK_OBJECT_HANDLE,
+        template: &Template,
+    ) -> Result<CK_OBJECT_HANDLE> {
+        let kind = mechanism.kind;
+        let mechanism = mechanism.derivation()?;
+        let base = self.key_for(session, base, CKA_DERIVE, kind, CKR_KEY_HANDLE_INVALID)?;
+        let base = engine_key(&base.object, kind, CKR_KEY_TYPE_INCONSISTENT)?;
+        let key_type = template.number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET);
+        if key_type != CKK_AES && !is_generic(key_type) {
+            return Err(rules::refusal(
+                CKR_TEMPLATE_INCONSISTENT,
+                CKA_KEY_TYPE,
+                "must be AES or a generic secret",
+            ));
+        }
+        let algorithm = derived_algorithm(&mechanism, base, key_type, template)?;
+        let key = if template.flag(CKA_SENSITIVE)? == Some(false) {
+            self.derive_readable(session, mechanism, base, (key_type, algorithm), template)?
+        } else {
+            let request = KeyRequest::new(Call::Derive, CKO_SECRET_KEY, key_type, template)?;
+            let key = base.info.id;
+            self.create_key(session, &request, |idempotency_key, template| {
+                Ok(KeySource::Derive(DeriveKey {
+                    idempotency_key,
+                    key,
+                    mechanism,
+                    algorithm,
+                    template,
+                }))
+            })?
+        };
+        self.add_key(session, key)
+    }
+
+    /// Fetches an ECDH secret, and imports it as a session key so that it can also be used.
+    fn derive_readable(
+        &self,
+        session: CK_SESSION_HANDLE,
+        mechanism: DeriveMechanism<'_>,
+        base: &Key,
+        (key_type, algorithm): (CK_KEY_TYPE, KeyAlgorithm),
+        template: &Template,
+    ) -> Result<Key> {
+        let refused = |reason| Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
+        if !base.info.attributes.has(Attribute::ReadableSecrets) {
+            return refused(
+                "the application requested a readable derived key, which requires an EC key that \
+                 was created with the attribute readable-secrets (hsm key … --with \
+                 readable-secrets); omit CKA_SENSITIVE = false to use the key in the engine",
+            );
+        }
+        let mut template = template.clone();
+        if template.bytes(CKA_EXTRACTABLE).is_none() {
+            template = template.with_flag(CKA_EXTRACTABLE, true);
+        }
+        let request = KeyRequest::new(Call::Derive, CKO_SECRET_KEY, key_type, &template)?;
+        if request.is_permanent() {
+            return refused("a readable derived key must be a session object");
+        }
+        let length = algorithm.secret_len().unwrap_or_default() as u16;
+        let agree = AgreeSecret { key: base.info.id, mechanism, length };
+        let secret = self.call(self.session_slot(session)?, &agree)?.bytes;
+        let request = request.with_forced(Attribute::Sensitive, false);
+        let key = self.create_key(session, &request, |idempotency_key, template| {
+            let plain = if algorithm.is_aes() { PlainKey::Aes } else { PlainKey::GenericSecret };
+            Ok(KeySource::Import(ImportKey {
+                idempotency_key,
+                template,
+                key: plain(secret.duplicate()),
+            }))
+        })?;
+        Ok(Key { value: Some(secret.expose().to_vec().into()), ..key })
+    }
+}
+
+/// Returns the algorithm of a derived key.
+fn derived_algorithm(
+    mechanism: &DeriveMechanism<'_>,
+    base: &Key,
+    key_type: CK_KEY_TYPE,
+    template: &Template,
+) -> Result<KeyAlgorithm> {
+    // An ECDH shared secret is the x coordinate of a point, so the curve determines its length.
+    let secret_len = match base.info.algorithm {
+        KeyAlgorithm::P256 => Some(32),
+        KeyAlgorithm::P384 => Some(48),
+        KeyAlgorithm::P521 => Some(66),
+        _ => None,
+    };
+    let requested_len = template.number(CKA_VALUE_LEN)?.filter(|length| *length != 0);
+    let length = match (mechanism, requested_len, secret_len) {
+        // Truncation is refused: PKCS#11 keeps the last bytes, but the engine would keep the first.
+        (DeriveMechanism::Ecdh { .. }, Some(requested_len), Some(secret_len))
+            if requested_len != secret_len =>
+        {
+            let reason = format!(
+                "without a key derivation function, ECDH on this curve yields {secret_len} bytes, \
+                 not {requested_len}: use CKD_SHA256_KDF"
+            );
+            return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
+        }
+        (DeriveMechanism::Ecdh { .. }, None, Some(secret_len)) => secret_len,
+        _ => template.required_number(CKA_VALUE_LEN)?,
+    };
+    secret_key_algorithm(key_type, length)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use keycore_wire::{Attributes, GivenNames, Hash, NamedKey};
+
+    use super::*;
+    use crate::objects::sample_key::key_info;
+
+    fn key(algorithm: KeyAlgorithm) -> Arc<Key> {
+        let info = key_info(algorithm, Attributes::DERIVE);
+        Arc::new(Key::from(NamedKey { info, names: GivenNames::default(), spki: Vec::new() }))
+    }
+
+    #[test]
+    fn derived_key_length_defaults_to_that_of_the_shared_secret() {
+        let raw = DeriveMechanism::Ecdh { peer: &[] };
+        let hashed = DeriveMechanism::EcdhX963 { peer: &[], hash: Hash::Sha256, info: &[] };
+        let with_len = |bytes| Template::default().with_number(CKA_VALUE_LEN, bytes);
+        let none = Template::default();
+        let p384 = key(KeyAlgorithm::P384);
+        let generic = CKK_GENERIC_SECRET;
+        let all = KeyAlgorithm::GenericSecret(48);
+        assert_eq!(derived_algorithm(&raw, &p384, generic, &none), Ok(all));
+        assert_eq!(derived_algorithm(&raw, &p384, generic, &with_len(48)), Ok(all));
+        let shorter = derived_algorithm(&raw, &p384, CKK_AES, &with_len(32));
+        assert_eq!(shorter.unwrap_err().code, CKR_TEMPLATE_INCONSISTENT);
+        assert_eq!(
+            derived_algorithm(&hashed, &p384, CKK_AES, &with_len(32)),
+            Ok(KeyAlgorithm::Aes256)
+        );
+        assert!(derived_algorithm(&hashed, &p384, CKK_AES, &none).is_err());
+        let p256 = key(KeyAlgorithm::P256);
+        assert_eq!(derived_algorithm(&raw, &p256, CKK_AES, &none), Ok(KeyAlgorithm::Aes256));
+    }
+}
