@@ -34,7 +34,7 @@ use new::{Form, KeyFile, Pair, SecretKey};
 use versions::{OlderVersions, States, VersionsCommand, rotate_and_keep, with_state};
 pub(crate) use view::{details, view};
 use view::{details_with_state, listing, view_with_state};
-use wrap::{Wrapped, Wrapping, unwrap, wrap};
+use wrap::{Recipient, Wrapped, unwrap, wrap};
 
 #[derive(Subcommand)]
 pub(crate) enum KeyCommand {
@@ -61,7 +61,7 @@ pub(crate) enum KeyCommand {
         /// Label, id or hash of the public key; the key must be extractable
         key: KeyArgument,
         #[command(flatten)]
-        wrapping: Wrapping,
+        wrapping: Recipient,
         #[command(flatten)]
         out: OutputFile,
     },

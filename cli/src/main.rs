@@ -21,6 +21,7 @@ mod password;
 mod pkcs11;
 mod private_key;
 mod prompt;
+mod public_key;
 mod query;
 mod quorum;
 mod recovery;
@@ -34,6 +35,7 @@ mod split;
 mod tsig_file;
 mod user;
 mod user_key;
+mod user_lists;
 mod wait;
 
 use std::process::ExitCode;

@@ -16,6 +16,7 @@ use crate::password::NewPassword;
 use crate::query::list_users;
 use crate::recovery::Recovery;
 use crate::user_key::Registration;
+use crate::user_lists::{ReaderChanges, TrustChanges};
 use crate::wait::{Wait, Waiter};
 
 #[derive(Subcommand)]
@@ -85,6 +86,10 @@ pub(crate) enum UserCommand {
     /// keys, shares and objects that an intruder may have added or changed, with the commands that
     /// remove them. Nothing else is deleted.
     Recover(Recovery),
+    /// List or change the clients that may read your certificates and public keys without a login
+    PublicReaders(ReaderChanges),
+    /// List or change the public keys for which a user may wrap sensitive keys (admins only)
+    TrustedKeys(TrustChanges),
 }
 
 #[derive(Subcommand)]
@@ -154,6 +159,8 @@ impl UserCommand {
                 ))
             }
             Self::Recover(recovery) => recovery.run(connection, engine),
+            Self::PublicReaders(changes) => changes.run(engine),
+            Self::TrustedKeys(changes) => changes.run(engine),
             Self::ChangePassword { name, password, wait } => {
                 change_password(engine, name.as_ref(), password, wait.prepare(connection, engine)?)
             }

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use data_encoding::BASE64;
-use keycore_wire::{KeyForm, MAX_WRAPPED, UnwrapKey, WrapKey, WrapMechanism};
+use keycore_wire::{
+    KeyForm, MAX_WRAPPED, UnwrapKey, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient,
+};
 use serde_json::json;
 
 use super::describe_new_key;
@@ -16,6 +18,7 @@ use crate::file::{self, CryptoResult, OutputFile};
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::Output;
+use crate::public_key;
 
 /// The wrapping key and the mechanism.
 #[derive(Debug, Args)]
@@ -23,6 +26,20 @@ pub(crate) struct Wrapping {
     /// Label, id or hash of the public key of the wrapping key
     #[arg(long, value_name = "KEY")]
     wrapping_key: KeyArgument,
+    /// Mechanism, such as aes-kwp, aes-gcm, rsa-oaep-sha256 or rsa-aes-sha256
+    #[arg(long)]
+    mechanism: WrapMechanism,
+}
+
+/// The key for which a key is wrapped, and the mechanism.
+#[derive(Debug, Args)]
+pub(crate) struct Recipient {
+    /// Label, id or hash of the public key of the wrapping key
+    #[arg(long, value_name = "KEY", required_unless_present = "public_key")]
+    wrapping_key: Option<KeyArgument>,
+    /// PEM file with another party's RSA public key, instead of --wrapping-key
+    #[arg(long, value_name = "FILE", conflicts_with = "wrapping_key")]
+    public_key: Option<PathBuf>,
     /// Mechanism, such as aes-kwp, aes-gcm, rsa-oaep-sha256 or rsa-aes-sha256
     #[arg(long)]
     mechanism: WrapMechanism,
@@ -46,17 +63,29 @@ pub(crate) struct Wrapped {
 pub(super) fn wrap(
     engine: &UserClient,
     key: &KeyArgument,
-    wrapping: &Wrapping,
+    wrapping: &Recipient,
     out: &OutputFile,
 ) -> Result<Output, CliError> {
     let key = engine.find(key)?;
-    let kek = engine.find(&wrapping.wrapping_key)?.id;
     let mechanism = wrapping.mechanism;
-    let wrapped = engine.call(&WrapKey { wrapping: kek, key: key.id, mechanism })?.bytes;
+    let (kek, wrapped) = match (&wrapping.wrapping_key, &wrapping.public_key) {
+        (Some(kek), _) => {
+            let kek = engine.find(kek)?.id;
+            let request = WrapKey { wrapping: kek, key: key.id, mechanism };
+            (kek.to_string(), engine.call(&request)?.bytes)
+        }
+        (None, Some(path)) => {
+            let spki = public_key::read(path)?;
+            let request =
+                WrapKeyFor { key: key.id, recipient: WrapRecipient::Rsa(&spki, mechanism) };
+            (public_key::sha256(&spki).to_string(), engine.call(&request)?.bytes)
+        }
+        (None, None) => return Err(CliError::Usage("--wrapping-key is missing".to_owned())),
+    };
     let text = BASE64.encode(&wrapped);
     let data = json!({
         "key": key.id.to_string(),
-        "wrapping_key": kek.to_string(),
+        "wrapping_key": kek,
         "mechanism": mechanism.to_string(),
         "wrapped": text,
     });
