@@ -3,6 +3,7 @@
 mod command_lines;
 mod directory;
 mod disks;
+mod everyday;
 mod gcm;
 mod java;
 mod knot;
@@ -10,6 +11,7 @@ mod nss;
 mod openssh;
 mod oracle;
 mod python;
+mod scripted;
 mod suite;
 mod table;
 mod tomcat;

@@ -98,5 +98,5 @@ fn the_whole_suite_has_only_expected_failures() {
     let known: BTreeSet<_> = known.map(str::to_owned).collect();
     let new: Vec<_> = failed.difference(&known).collect();
     assert!(new.is_empty(), "{passed} passed; new failures: {new:#?}");
-    assert!(passed >= 1200, "only {passed} tests ran");
+    assert!(passed >= 1800, "only {passed} tests ran");
 }

@@ -1,0 +1,185 @@
+"""Checks of templates and mechanisms. Usage: cases.py LIBRARY PIN CASE"""
+
+import hmac
+import subprocess
+import sys
+from ctypes import CDLL
+
+from binding import *
+
+library, pin, case = sys.argv[1:]
+ON, OFF = b"\1", b"\0"
+RSA_2048, CURVE = dict(MODULUS_BITS=2048), dict(EC_PARAMS=P256)
+ECB, KWP, ECDSA, SHA256_RSA = 0x1081, 0x210B, 0x1041, 0x40
+PSS = (0x43, words(0x250, 2, 32))
+
+
+def refused(code, function, *arguments, **attributes):
+    actual, _ = outcome(function, *arguments, **attributes)
+    assert actual == code, actual
+
+
+def aes(**attributes):
+    return s.generate(VALUE_LEN=32, **attributes)
+
+
+def templates_are_kept_or_refused():
+    key = aes(EXTRACTABLE=True, ENCRYPT=True, DECRYPT=True)
+    kept = s.copy(key, TOKEN=True, EXTRACTABLE=False, DECRYPT=False)
+    assert [s.get(kept, name) for name in ("TOKEN", "EXTRACTABLE", "DECRYPT")] == [ON, OFF, OFF]
+
+    _, key = s.pair(RSA_GEN, RSA_2048, dict(SIGN=True, ALLOWED_MECHANISMS=words(0x43)))
+    assert s.get(key, "ALLOWED_MECHANISMS") == words(0x43)
+    s.run("Sign", PSS, key, b"text")
+    for other in SHA256_RSA, (0x44, words(0x260, 3, 48)):
+        refused("MECHANISM_INVALID", s.run, "Sign", other, key, b"text")
+
+    key = aes(ENCRYPT=True, DECRYPT=True)
+    refused("ATTRIBUTE_READ_ONLY", s.set, key, DECRYPT=False, EXTRACTABLE=True)
+    assert s.get(key, "DECRYPT") == ON
+    s.run("Decrypt", ECB, key, bytes(16))
+
+    wrapping = aes(WRAP=True, UNWRAP=True)
+    _, key = s.pair(EC_GEN, CURVE, dict(SIGN=True, EXTRACTABLE=True, SUBJECT=b"0\0"))
+    assert s.get(key, "SUBJECT") == b"0\0" and s.find(CLASS=PRIVATE, SUBJECT=b"0\0") == [key]
+    wrapped = s.wrap(KWP, wrapping, key)
+    before = s.find()
+    refused("TEMPLATE_INCONSISTENT", s.unwrap, KWP, wrapping, wrapped, CLASS=PRIVATE, KEY_TYPE=RSA)
+    assert sorted(s.find()) == sorted(before)
+    # A backup can be tested while the original exists.
+    restored = s.unwrap(KWP, wrapping, wrapped, CLASS=PRIVATE, KEY_TYPE=EC, SIGN=True)
+    s.run("Sign", ECDSA, restored, bytes(32))
+
+    key = s.create(CLASS=SECRET, KEY_TYPE=0x2B, VALUE=bytes(32), LABEL=b"mac", SIGN=True)
+    assert s.find(LABEL=b"mac", KEY_TYPE=0x2B) == [key]
+    for token in False, True:
+        data = s.create(CLASS=DATA, VALUE=b"x", COPYABLE=False, TOKEN=token)
+        refused("ACTION_PROHIBITED", s.copy, data)
+
+
+def changes_are_atomic():
+    frozen = dict(TOKEN=True, ID=b"ca", MODIFIABLE=False)
+    key = aes(DESTROYABLE=False, **frozen)
+    pair = s.pair(EC_GEN, dict(CURVE, **frozen), dict(SIGN=True, **frozen))
+    assert sorted(s.find(**frozen)) == sorted([key, *pair])
+    refused("ACTION_PROHIBITED", s.destroy, key)
+    key = aes(TOKEN=True)
+    s.set(key, LABEL=b"final", MODIFIABLE=False)
+    assert s.find(LABEL=b"final", MODIFIABLE=False) == [key]
+
+    other = Session(library)
+    other.generate(VALUE_LEN=32, LABEL=b"brief", DESTROYABLE=False)
+    assert s.find(LABEL=b"brief")
+    other.call("CloseSession")
+    assert not s.find(LABEL=b"brief")
+
+
+def private_template_selects_the_purpose():
+    for unset in {}, dict(SIGN=False):
+        halves = dict(RSA_2048, ENCRYPT=True, VERIFY=True), dict(DECRYPT=True, **unset)
+        public, private = s.pair(RSA_GEN, *halves)
+        assert s.run("Decrypt", OAEP, private, s.run("Encrypt", OAEP, public, b"x")) == b"x"
+        refused("KEY_FUNCTION_NOT_PERMITTED", s.run, "Sign", SHA256_RSA, private, b"x")
+        _, private = s.pair(EC_GEN, dict(CURVE, VERIFY=True), dict(DERIVE=True, **unset))
+        assert (s.get(private, "DERIVE"), s.get(private, "SIGN")) == (ON, OFF)
+    assert s.get(aes(ENCRYPT=True, WRAP=True), "WRAP") == OFF
+
+
+def halves_are_separate_objects():
+    for token in False, True:
+        halves = dict(CURVE, LABEL=b"k-pub", TOKEN=token), dict(LABEL=b"k-priv", TOKEN=token)
+        public, private = s.pair(EC_GEN, *halves)
+        assert (s.find(LABEL=b"k-pub"), s.find(LABEL=b"k-priv")) == ([public], [private])
+        s.set(public, LABEL=b"renamed")
+        assert (s.get(public, "LABEL"), s.get(private, "LABEL")) == (b"renamed", b"k-priv")
+        s.destroy(private)
+    other = Session(library)
+    other.pair(EC_GEN, dict(CURVE, LABEL=b"lasting", TOKEN=True), dict(TOKEN=False))
+    other.call("CloseSession")
+    assert [s.get(key, "CLASS") for key in s.find(LABEL=b"lasting")] == [words(PUBLIC)]
+
+
+def wraps_for_another_party():
+    command = "openssl rsa -in other.key -noout -modulus".split()
+    modulus = bytes.fromhex(subprocess.check_output(command, text=True).split("=")[1])
+    public = s.create(CLASS=PUBLIC, KEY_TYPE=RSA, MODULUS=modulus, PUBLIC_EXPONENT=b"\1\0\1",
+                      WRAP=True)
+    for name, sensitive in ("plain", False), ("sensitive", True):
+        key = s.create(CLASS=SECRET, KEY_TYPE=AES, VALUE=b"k" * 32, EXTRACTABLE=True,
+                       SENSITIVE=sensitive, ENCRYPT=True)
+        code, wrapped = outcome(s.wrap, OAEP, public, key)
+        if wrapped:
+            command = "openssl pkeyutl -decrypt -inkey other.key -pkeyopt rsa_padding_mode:oaep"
+            assert subprocess.check_output(command.split(), input=wrapped) == b"k" * 32
+        print(name, code)
+
+
+def everyday_calls():
+    public, private = s.pair(0xA, RSA_2048, dict(SIGN=True))
+    longest = (0x43, words(0x250, 2, 222))
+    sha3 = 0x66, 0x60, 0x61, 0x62, (0x63, words(0x2B0, 7, 32))
+    for kind in longest, 0x46, *sha3:
+        s.verify(kind, public, b"x", s.run("Sign", kind, private, b"x"))
+    refused("MECHANISM_PARAM_INVALID", s.run, "Sign", (0x43, words(0x250, 2, 223)), private, b"x")
+    assert outcome(s.run, "Sign", 6, private, b"x")[0] != "OK", "SHA-1 needs sha1-sign"
+
+    large = bytes(range(256)) * 4000
+    public, private = s.pair(EDWARDS_GEN, dict(EC_PARAMS=ED25519), dict(SIGN=True))
+    s.verify(0x1057, public, large, s.run("Sign", 0x1057, private, large))
+    key = s.create(CLASS=SECRET, KEY_TYPE=GENERIC, VALUE=b"k" * 32, SIGN=True)
+    for kind, name in (0x251, "sha256"), (0x2B1, "sha3_256"), (0x2D1, "sha3_512"):
+        for data in b"x", large:
+            assert s.run("Sign", kind, key, data) == hmac.digest(b"k" * 32, data, name)
+
+    keys = [s.create(CLASS=SECRET, KEY_TYPE=AES, VALUE=bytes(16), ENCRYPT=True) for _ in range(400)]
+    assert len(set(keys)) == 400
+    key = aes(LABEL=b"caf\xe9", TOKEN=True)
+    assert s.find(LABEL=b"caf\xe9") == [key]
+
+    wrapping = aes(WRAP=True, UNWRAP=True, WRAP_TEMPLATE=dict(KEY_TYPE=AES),
+                   UNWRAP_TEMPLATE=dict(CLASS=SECRET))
+    wrapped = s.wrap(KWP, wrapping, aes(EXTRACTABLE=True))
+    s.unwrap(KWP, wrapping, wrapped, CLASS=SECRET, KEY_TYPE=AES, ENCRYPT=True)
+    refused("TEMPLATE_INCONSISTENT", s.unwrap, KWP, wrapping, wrapped, CLASS=PRIVATE, KEY_TYPE=EC)
+    _, private = s.pair(EC_GEN, CURVE, dict(SIGN=True, EXTRACTABLE=True))
+    refused("KEY_NOT_WRAPPABLE", s.wrap, KWP, wrapping, private)
+
+
+def shared_secrets_are_readable_on_request():
+    def agree(private, public):
+        point = s.get(public, "EC_POINT")[2:]
+        kind = (0x1050, words(1, 0, 0, len(point), point))
+        return s.get(s.derive(kind, private, CLASS=SECRET, KEY_TYPE=GENERIC, SENSITIVE=False,
+                              EXTRACTABLE=True), "VALUE")
+
+    a, b, c = (s.pair(EC_GEN, CURVE, dict(DERIVE=True, READABLE_SECRETS=readable))
+               for readable in (True, True, False))
+    assert agree(a[1], b[0]) == agree(b[1], a[0]) and len(agree(a[1], b[0])) == 32
+    assert outcome(agree, c[1], a[0])[0] != "OK"
+    refused("ATTRIBUTE_READ_ONLY", s.set, c[1], READABLE_SECRETS=True)
+
+
+def cloudhsm_mechanisms():
+    wrapping, key = aes(WRAP=True, UNWRAP=True), aes(EXTRACTABLE=True, ENCRYPT=True, DECRYPT=True)
+    block = s.run("Encrypt", ECB, key, bytes(16))
+    gcm = (0x80001087, words(0, 0, 0, 0, 0, 128))
+    for kind, length in (0x80002109, 40), (0x8000210A, 48), (0x8000216F, 40), (gcm, 60):
+        wrapped = s.wrap(kind, wrapping, key)
+        assert len(wrapped) == length, (kind, len(wrapped))
+        copy = s.unwrap(kind, wrapping, wrapped, CLASS=SECRET, KEY_TYPE=AES, ENCRYPT=True)
+        assert s.run("Encrypt", ECB, copy, bytes(16)) == block
+    assert s.run("Decrypt", gcm, key, s.run("Encrypt", gcm, key, b"text")) == b"text"
+
+    base = s.create(CLASS=SECRET, KEY_TYPE=AES, VALUE=b"k" * 32, DERIVE=True)
+    parts = words(4, words(32), 8, 7, words(1, 32), 16, 5, b"label", 5, 6, b"context", 7)
+    derived = s.derive((0x80000001, words(0x251, 4, parts)), base, CLASS=SECRET, KEY_TYPE=GENERIC,
+                       VALUE_LEN=32, SIGN=True)
+    expected = hmac.digest(b"k" * 32, b"\0\0\0\1label\0context\0\0\1\0", "sha256")
+    assert s.run("Sign", 0x251, derived, b"x") == hmac.digest(expected, b"x", "sha256")
+
+
+if case == "invalid_reserved_pointer":
+    assert CDLL(library).C_Initialize(words(0, 0, 0, 0, 0, 1)) == 7
+else:
+    s = Session(library, pin)
+    globals()[case]()
