@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(config, Config::default());
         let keys =
             every_key.lines().filter(|line| line.contains(" = ") && !line.starts_with('#')).count();
-        assert_eq!(keys, 37, "a key of the configuration is missing in the sample");
+        assert_eq!(keys, 38, "a key of the configuration is missing in the sample");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Converts the templates of a new key to the engine's attributes, metadata and restrictions.
 
-use cryptoki_sys::{
+use cryptoki_sys::{CKK_AES, 
     CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_OBJECT_CLASS, CKA_ALLOWED_MECHANISMS, CKA_CHECK_VALUE,
     CKA_COPYABLE, CKA_DESTROYABLE, CKA_EC_POINT, CKA_ENCRYPT, CKA_EXTRACTABLE, CKA_ID,
     CKA_KEY_TYPE, CKA_LABEL, CKA_MODIFIABLE, CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_PUBLIC_KEY_INFO,
@@ -234,7 +234,9 @@ impl KeyRequest {
 
     /// Returns the metadata of the private or secret key. A missing name is the public key's.
     fn private_metadata(&self) -> Result<KeyMetadata> {
-        let mut template = without_empty_id(self.template.clone());
+        let is_secret = is_generic(self.key_type) || self.key_type == CKK_AES;
+let template = self.template.clone();
+let mut template = if is_secret { template } else { without_empty_id(template) };
         let public = without_empty_id(self.public.clone().unwrap_or_default());
         for (kind, default) in [(CKA_ID, None), (CKA_LABEL, Some(&[][..]))] {
             if let (None, Some(name)) = (template.bytes(kind), public.bytes(kind).or(default)) {
@@ -325,14 +327,15 @@ fn check(
     rules::check_new(call, class, Some(key_type), template)
 }
 
-/// An empty id is the default of PKCS#11, and selects this token's default.
+/// Bindings pass an empty id by default. A key pair then gets the token's default, because programs
+/// match its halves and its certificate by id.
 fn without_empty_id(template: Template) -> Template {
     if template.bytes(CKA_ID) == Some(&[]) { template.without(CKA_ID) } else { template }
 }
 
 #[cfg(test)]
 mod tests {
-    use cryptoki_sys::CKK_AES;
+    
 
     use super::*;
 

@@ -52,6 +52,9 @@ def templates_are_kept_or_refused():
 
     key = s.create(CLASS=SECRET, KEY_TYPE=0x2B, VALUE=bytes(32), LABEL=b"mac", SIGN=True)
     assert s.find(LABEL=b"mac", KEY_TYPE=0x2B) == [key]
+    usages = dict.fromkeys("SIGN VERIFY ENCRYPT DECRYPT WRAP UNWRAP DERIVE".split(), False)
+    key = aes(ID=b"", **usages)
+    assert s.find(ID=b"", **usages) == [key]
     for token in False, True:
         data = s.create(CLASS=DATA, VALUE=b"x", COPYABLE=False, TOKEN=token)
         refused("ACTION_PROHIBITED", s.copy, data)
