@@ -181,7 +181,7 @@ fn unsupported_requests_are_refused_and_logged() {
         (signs(Padding::Pkcs1(Some("SHA1")), &[1; 20]), NTE_NOT_SUPPORTED, "use SHA256"),
         (signs(Padding::Pkcs1(Some("MD5")), &[1; 16]), NTE_NOT_SUPPORTED, "not \"MD5\""),
         (signs(Padding::Pkcs1(None), &[1; 36]), NTE_BAD_DATA, "the DigestInfo of a SHA digest"),
-        (signs(Padding::Pss("SHA256", 20), SHA256.1), NTE_NOT_SUPPORTED, "equal the hash length"),
+        (signs(Padding::Pss("SHA256", 223), SHA256.1), NTE_NOT_SUPPORTED, "at most 222 bytes"),
         (signs(Padding::Pss("SHA384", 48), SHA256.1), NTE_BAD_DATA, "has 48 bytes"),
         (signs(Padding::None, SHA256.1), NTE_INVALID_PARAMETER, "BCRYPT_PAD_PKCS1 or"),
         (rsa.export("RSAFULLPRIVATEBLOB").map(drop), NTE_NOT_SUPPORTED, "only the public key"),

@@ -1,11 +1,11 @@
 //! Converts the templates of a new key to the engine's attributes, metadata and restrictions.
 
-use cryptoki_sys::{CKK_AES, 
+use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_OBJECT_CLASS, CKA_ALLOWED_MECHANISMS, CKA_CHECK_VALUE,
     CKA_COPYABLE, CKA_DESTROYABLE, CKA_EC_POINT, CKA_ENCRYPT, CKA_EXTRACTABLE, CKA_ID,
     CKA_KEY_TYPE, CKA_LABEL, CKA_MODIFIABLE, CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_PUBLIC_KEY_INFO,
     CKA_SENSITIVE, CKA_TOKEN, CKA_UNWRAP_TEMPLATE, CKA_VALUE, CKA_VALUE_LEN, CKA_WRAP,
-    CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKK_GENERIC_SECRET, CKK_RSA, CKM_RSA_PKCS,
+    CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKK_AES, CKK_GENERIC_SECRET, CKK_RSA, CKM_RSA_PKCS,
     CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY,
     CKR_TEMPLATE_INCOMPLETE, CKR_TEMPLATE_INCONSISTENT,
 };
@@ -235,8 +235,8 @@ impl KeyRequest {
     /// Returns the metadata of the private or secret key. A missing name is the public key's.
     fn private_metadata(&self) -> Result<KeyMetadata> {
         let is_secret = is_generic(self.key_type) || self.key_type == CKK_AES;
-let template = self.template.clone();
-let mut template = if is_secret { template } else { without_empty_id(template) };
+        let template = self.template.clone();
+        let mut template = if is_secret { template } else { without_empty_id(template) };
         let public = without_empty_id(self.public.clone().unwrap_or_default());
         for (kind, default) in [(CKA_ID, None), (CKA_LABEL, Some(&[][..]))] {
             if let (None, Some(name)) = (template.bytes(kind), public.bytes(kind).or(default)) {
@@ -335,7 +335,6 @@ fn without_empty_id(template: Template) -> Template {
 
 #[cfg(test)]
 mod tests {
-    
 
     use super::*;
 

@@ -102,11 +102,11 @@ impl RequestedUsages {
             self.enabled
         };
         // A secret key without usages can still be wrapped.
-let is_secret = is_generic || key_type == CKK_AES;
-if is_secret && self.disabled.has_all(SIGN.with(ENCRYPT).with(WRAP).with(DERIVE)) {
-return Ok(vec![Attributes::NONE]);
-}
-if enabled.is_empty() {
+        let is_secret = is_generic || key_type == CKK_AES;
+        if is_secret && self.disabled.has_all(SIGN.with(ENCRYPT).with(WRAP).with(DERIVE)) {
+            return Ok(vec![Attributes::NONE]);
+        }
+        if enabled.is_empty() {
             let defaults = purposes.iter().map(|purpose| purpose.without(self.disabled));
             let usage = defaults.into_iter().find(|remaining| !remaining.is_empty());
             let reason = "the key could do nothing: the template turns off its usages, or \

@@ -399,11 +399,11 @@ fn gcm_uses_the_nonce_from_the_engine() {
         let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
         assert!(run(engine, decryption, &[&ciphertext]).unwrap() == max_len);
         // For longer data, the library generates the IV.
-let longer = vec![0; 64 * 1024 + 1];
-let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-let output = encryption.complete(engine, Some(&longer)).unwrap();
-let decryption = cipher(engine, Purpose::Decrypt, &gcm(&output.iv.unwrap())).unwrap();
-assert!(run(engine, decryption, &[&output.bytes]).unwrap() == longer);
+        let longer = vec![0; 64 * 1024 + 1];
+        let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
+        let output = encryption.complete(engine, Some(&longer)).unwrap();
+        let decryption = cipher(engine, Purpose::Decrypt, &gcm(&output.iv.unwrap())).unwrap();
+        assert!(run(engine, decryption, &[&output.bytes]).unwrap() == longer);
     });
 }
 

@@ -95,7 +95,10 @@ def halves_are_separate_objects():
         assert (s.find(LABEL=b"k-pub"), s.find(LABEL=b"k-priv")) == ([public], [private])
         s.set(public, LABEL=b"renamed")
         assert (s.get(public, "LABEL"), s.get(private, "LABEL")) == (b"renamed", b"k-priv")
-        s.destroy(private)
+        copy = s.copy(public, TOKEN=True)
+        assert sorted(s.find(LABEL=b"renamed")) == sorted([public, copy])
+        for key in copy, public, private:
+            s.destroy(key)
     other = Session(library)
     other.pair(EC_GEN, dict(CURVE, LABEL=b"lasting", TOKEN=True), dict(TOKEN=False))
     other.call("CloseSession")

@@ -86,6 +86,8 @@ class Twin:
     def __init__(self, kind, handles, assigned, half=False):
         self.kind, self.handles, self.assigned, self.half = kind, handles, dict(assigned), half
         self.differing = set()
+        # Only imported public keys are exempt. Their templates name a class.
+        self.has_one_purpose = kind in KEYS or (kind == PUBLIC and "CLASS" not in assigned)
 
     def both(self, method, *arguments, **attributes):
         return [outcome(method, session, handle, *arguments, **attributes)
@@ -105,7 +107,6 @@ class Twin:
 
     def explain(self, name, a, b):
         is_key = self.kind in KEYS
-        is_generated = "EC_PARAMS" in self.assigned and "CLASS" not in self.assigned
         if is_key and name == "VALUE":
             return "sensitive" if a[0] == "ATTRIBUTE_SENSITIVE" else None
         if is_key and name in ("SENSITIVE", "ALWAYS_SENSITIVE", "PRIVATE") and a == TRUE:
@@ -117,7 +118,7 @@ class Twin:
         if name not in self.assigned:
             is_default = name in FLAGS + TEXTS + ["NEVER_EXTRACTABLE"] and name != "LOCAL"
             return "defaults" if is_default else None
-        if (is_key or is_generated) and name in USAGES and (a, b) == (FALSE, TRUE):
+        if self.has_one_purpose and name in USAGES and (a, b) == (FALSE, TRUE):
             return "one-purpose"
         if is_key and name == "EXTRACTABLE" and a == FALSE:
             return "one-purpose"
@@ -148,7 +149,7 @@ def explain_codes(call, kind, attributes, a, b, twin):
     if twin and twin.differing & (names | {"MODIFIABLE"}):
         return "defaults"
     if a in TEMPLATE_ERRORS and b == "OK":
-        if twin and kind in KEYS and raised & USAGES:
+        if twin and twin.has_one_purpose and raised & USAGES:
             return "one-purpose"
         if not twin and kind in KEYS and a == "TEMPLATE_INCONSISTENT" and names & USAGES:
             return "one-purpose"

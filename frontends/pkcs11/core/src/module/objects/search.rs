@@ -216,9 +216,7 @@ fn without_repeated_public_keys(found: &[(UniqueId, Object)]) -> Vec<UniqueId> {
     let stored = found.iter().filter(|(_, object)| matches!(object, Object::Stored(_)));
     let stored: HashSet<_> = stored.map(|(_, object)| object.spki()).collect();
     let is_repeated = |object: &Object| match object {
-        Object::PublicKey(key) => {
-            !key.has_standalone_public_half() && stored.contains(&key.spki[..])
-        }
+        Object::PublicKey(key) => key.public.is_empty() && stored.contains(&key.spki[..]),
         _ => false,
     };
     found.iter().filter(|(_, object)| !is_repeated(object)).map(|(id, _)| *id).collect()
