@@ -23,6 +23,7 @@ mod password;
 mod pkcs11;
 mod private_key;
 mod prompt;
+mod public_key;
 mod query;
 mod quorum;
 mod recovery;
@@ -36,6 +37,7 @@ mod split;
 mod tsig_file;
 mod user;
 mod user_key;
+mod user_lists;
 mod wait;
 
 use std::process::ExitCode;

@@ -2,6 +2,7 @@
 
 pub(crate) mod certification_request;
 pub(crate) mod device_key;
+pub(crate) mod extended;
 pub(crate) mod fault;
 pub(crate) mod hash;
 pub(crate) mod material;

@@ -3,7 +3,9 @@
 
 pub(crate) mod changes;
 mod countdown;
+pub(crate) mod details;
 pub(crate) mod expiry;
+pub(crate) mod extension;
 pub(crate) mod given_names;
 pub(crate) mod in_device;
 pub(crate) mod named_list;
@@ -20,8 +22,8 @@ use aws_lc_rs::rand;
 use keycore_store::{IndexTag, Revision};
 use keycore_wire::{
     Attribute, Attributes, GenerateKey, GivenNames, IdempotencyKey, ImportKey, KeyAlgorithm, KeyId,
-    KeyInfo, KeyLabel, KeyPage, KeySelector, KeyTemplate, ListKeys, MAX_PAGE, PublicKeyReply,
-    RefusalCode, SpkiSha256, UserId,
+    KeyInfo, KeyLabel, KeyOptions, KeyPage, KeySelector, KeyTemplate, ListKeys, MAX_PAGE,
+    PublicKeyReply, RefusalCode, SpkiSha256, UserId,
 };
 
 use crate::approval::key::KeyApproval;
@@ -41,7 +43,7 @@ use crate::session::Session;
 use crate::state::Engine;
 use crate::store::key_index::{self, key_record};
 use crate::store::read::PlainRecord;
-use crate::store::records::{Content, PublicKeyPart, SecretKeyPart};
+use crate::store::records::{Content, KeyExtension, PublicKeyPart, SecretKeyPart};
 use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
@@ -54,6 +56,7 @@ pub(crate) fn generate(
     engine: &Engine,
     permission: &Permission,
     request: &GenerateKey,
+    options: &KeyOptions,
     now: Now,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
@@ -67,6 +70,7 @@ pub(crate) fn generate(
             engine.options.rsa_purposes(),
         )?,
         template: &request.template,
+        options,
         approval: None,
     };
     // Generating an RSA key takes seconds, so run all checks first.
@@ -97,6 +101,7 @@ pub(crate) fn import(
     engine: &Engine,
     permission: &Permission,
     request: &ImportKey,
+    options: &KeyOptions,
     now: Now,
 ) -> Result<KeyInfo, Denial> {
     let material = Material::import(&request.key)?;
@@ -110,6 +115,7 @@ pub(crate) fn import(
             engine.options.rsa_purposes(),
         )?,
         template: &request.template,
+        options,
         approval: None,
     };
     store_new(engine, &new, material, now)
@@ -156,7 +162,9 @@ pub(crate) fn delete(
         let version = Version::from_key(txn, key)?;
         states::check_deletable_alone(txn, &version)?;
         let key = version.key;
-        if !key.content.info.attributes.has(Attribute::Destroyable) {
+        // A session key ends with its session anyway, and one PKCS#11 login has many sessions.
+        if !key.content.info.attributes.has(Attribute::Destroyable) && key.content.session.is_none()
+        {
             return Err(Denial::new(RefusalCode::AttributeFixed, "the key is not destroyable"));
         }
         KeyApproval::find_and_consume(txn, query, &key.content.info)?;
@@ -188,6 +196,7 @@ pub(crate) fn delete_records(
     key: &PlainRecord<PublicKeyPart>,
 ) -> Result<(), Denial> {
     given_names::put(txn, &key.content, &GivenNames::default())?;
+    extension::put(txn, &key.content, &KeyExtension::default())?;
     txn.delete::<PublicKeyPart>(key.id, key.version);
     // Both records were written in one commit, so they have the same version. If not, the commit
     // fails.
@@ -205,7 +214,7 @@ pub(crate) fn load(
     let mut attempt = 0;
     loop {
         let epoch = locked(&engine.key_cache).epoch();
-        let (public, secret, in_device) = engine.transact(|txn| {
+        let (public, stored, restrictions, in_device) = engine.transact(|txn| {
             let public = find(txn, permission, selector)?;
             if !public.content.info.attributes.has_any(Attributes::USAGES) {
                 states::check_enabled(
@@ -220,15 +229,18 @@ pub(crate) fn load(
                     "a key's public and secret records have different versions",
                 ));
             }
-            let is_in_device = secret.content.secret.expose().is_empty();
+            let restrictions = extension::load(txn, public.content.info.id)?.restrictions;
+            let stored = extension::untag_secret(secret.content.secret, &restrictions)?;
+            let is_in_device = stored.expose().is_empty();
             let in_device = is_in_device.then(|| in_device::load(txn, &public.content));
-            Ok((public, secret, in_device.transpose()?))
+            Ok((public, stored, restrictions, in_device.transpose()?))
         })?;
         let material = match in_device {
             Some(key) => Material::Device(Box::new(key)),
-            None => Material::load(public.content.info.algorithm, secret.content.secret)?,
+            None => Material::load(public.content.info.algorithm, stored)?,
         };
-        let key = Arc::new(LoadedKey::new(public.content, material));
+        let key =
+            Arc::new(LoadedKey::new(public.content, material).with_restrictions(restrictions));
         attempt += 1;
         if locked(&engine.key_cache).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS
         {
@@ -247,6 +259,7 @@ pub(crate) struct NewKey<'a> {
     /// The attributes of the template, and those that the engine adds.
     pub(crate) attributes: Attributes,
     pub(crate) template: &'a KeyTemplate,
+    pub(crate) options: &'a KeyOptions,
     /// The approvals that are consumed when the key is stored; `None` unless it is made from
     /// another key.
     pub(crate) approval: Option<(&'a KeyApproval, &'a ApprovalQuery<'a>)>,
@@ -273,6 +286,7 @@ fn store_records(
     generated: Option<&GeneratedKey>,
 ) -> Result<KeyInfo, Denial> {
     let owner = new.permission.actor()?;
+    extension::check_expected(&new.options.expected, &public.info)?;
     let session = new.session()?;
     let replayed = engine.transact(|txn| {
         if let Some(created) = find_created(txn, owner, new.created_by)? {
@@ -289,8 +303,9 @@ fn store_records(
         share_new(engine, txn, &mut public, &new.template.share_with)?;
         check_quorum(txn, &public)?;
         if let Some(session) = &session {
-            session_keys::register(txn, session, public.info.id)?;
+            session_keys::register(txn, session, public.info.id, engine.options.max_session_keys)?;
         }
+        extension::put_new(txn, &public, new.options)?;
         put(txn, None, &public, secret)?;
         Ok(None)
     })?;
@@ -300,12 +315,12 @@ fn store_records(
     }
 }
 
-/// Checks that the user, or the session, does not have the same key pair already.
+/// Checks that the user does not have the same key pair already. Session keys may be duplicates.
 pub(crate) fn check_pair_is_new(
     txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
 ) -> Result<(), Denial> {
-    let Some(spki) = key.info.spki_sha256 else { return Ok(()) };
+    let (Some(spki), None) = (key.info.spki_sha256, key.session) else { return Ok(()) };
     let tag = spki_tag(txn.keys(), &scope(key.info.owner, key.session), &spki);
     match txn.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == Some(spki))? {
         None => Ok(()),
@@ -361,7 +376,9 @@ pub(crate) fn build_records(
     let shares = Vec::new();
     Ok((
         PublicKeyPart { info, spki, created_by, shares, session },
-        SecretKeyPart { secret: material.to_stored()? },
+        SecretKeyPart {
+            secret: extension::tag_secret(material.to_stored()?, &new.options.restrictions),
+        },
     ))
 }
 
@@ -374,12 +391,19 @@ pub(crate) fn put(
     secret: &SecretKeyPart,
 ) -> Result<(), Denial> {
     let PublicKeyPart { info, created_by, session, .. } = public;
-    let keys = txn.keys();
     let scope = scope(info.owner, *session);
+    // Tags are unique, so only the first of a session's equal keys is found by its public key.
+    let mut spki = info.spki_sha256;
+    if let (Some(hash), Some(_)) = (spki, session) {
+        let tag = spki_tag(txn.keys(), &scope, &hash);
+        let holder = txn.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == spki)?;
+        spki.take_if(|_| holder.is_some_and(|holder| holder.content.info.id != info.id));
+    }
+    let keys = txn.keys();
     let mut index = vec![request_tag(keys, info.owner, *created_by)];
     // A rotated key's label belongs to its successor.
     index.extend(info.retired_until.is_none().then(|| label_tag(keys, &scope, &info.label)));
-    index.extend(info.spki_sha256.iter().map(|spki| spki_tag(keys, &scope, spki)));
+    index.extend(spki.iter().map(|spki| spki_tag(keys, &scope, spki)));
     // Session keys are not in the owner's list of keys, but they are counted.
     let group = match session {
         None => TagKind::KeyOwner,

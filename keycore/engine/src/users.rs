@@ -17,14 +17,13 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
-use crate::store::device_records;
-use crate::store::machine_uids;
 use crate::store::read::PlainRecord;
 use crate::store::records::{Content, PublicKeyPart, StoredObject, User};
 use crate::store::seal::TagKind;
 use crate::store::snapshot::{CachedUser, user_record};
 use crate::store::transaction::Transaction;
 use crate::store::user_index::{admins, check_exists, find, find_created, name_tag, new_id, put};
+use crate::store::{device_records, machine_uids, user_lists};
 use crate::users::login::VerifiedUser;
 
 /// Creates a user.
@@ -136,6 +135,7 @@ pub(crate) fn delete(
         }
         machine_uids::delete_for_user(txn, id)?;
         device_records::delete_binding(txn, id)?;
+        user_lists::delete_for_user(txn, id)?;
         txn.delete::<User>(user.id, user.version);
         Ok(())
     })

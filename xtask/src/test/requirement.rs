@@ -97,6 +97,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
     programs("opensc", &["opensc"], &["pkcs11-tool"]),
+    programs("openvpn", &["openvpn"], &["openvpn"]),
     programs("p11-kit", &["p11-kit", "p11-kit-modules"], &["p11-kit", "pkcs11/p11-kit-client.so"]),
     programs("pebble", &["pebble"], &["pebble", "pebble-challtestsrv"]),
     programs("pgbouncer", &["pgbouncer"], &["pgbouncer"]),

@@ -4,7 +4,7 @@ use aws_lc_rs::rand;
 use keycore_link::device::{Answer, Failure, KeyReference, MAX_REFERENCE, Request};
 use keycore_wire::{
     AdoptDeviceKey, Attribute, Attributes, DEVICE_USAGES, IdempotencyKey, KeyId, KeyInfo,
-    KeyTemplate, RefusalCode,
+    KeyOptions, KeyTemplate, RefusalCode,
 };
 
 use crate::crypto::device_key::{DeviceKey, unexpected_answer};
@@ -61,7 +61,8 @@ pub(crate) fn adopt(
             .set(Attribute::NeverExtractable, extractable == Some(false));
     let mut created_by = IdempotencyKey([0; 16]);
     rand::fill(&mut created_by.0)?;
-    let new = NewKey { permission, created_by, attributes, template: &template, approval: None };
+    let options = &KeyOptions::default();
+    let new = NewKey { permission, created_by, attributes, template: &template, options, approval: None };
     let (mut public, secret) = keys::build_records(&new, &Material::Device(Box::new(key)), now)?;
     public.info.owner = owner;
     engine.transact_as(permission, |txn| {
