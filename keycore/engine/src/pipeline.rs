@@ -400,6 +400,9 @@ fn execute(
         Request::RotateAndKeep(rotate) => {
             audit.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
         }
+        Request::AddKeyVersion(add) => {
+            audit.reply(add, rotation::rotate(engine, permission, &add.into(), query))
+        }
         Request::SetKeyState(set) => audit.reply(set, states::set(engine, permission, set, query)),
         Request::ListKeyVersions(list) => {
             audit.reply(list, versions::list(engine, permission, list))
@@ -435,7 +438,7 @@ fn execute(
         Request::SignData(sign) => crypto::sign(context, permission, sign, audit),
         Request::VerifyData(verify) => crypto::verify(context, permission, verify, audit),
         Request::Encrypt(encrypt) => crypto::encrypt(context, permission, encrypt, audit),
-        Request::Decrypt(decrypt) => crypto::decrypt(context, permission, decrypt, audit),
+        Request::Decrypt(decrypt) => crypto::decrypt(context, permission, decrypt, None, audit),
         Request::SignInContext(sign) => crypto::sign(context, permission, &sign.request, audit),
         Request::VerifyInContext(verify) => {
             crypto::verify(context, permission, &verify.request, audit)
@@ -444,13 +447,19 @@ fn execute(
             crypto::encrypt(context, permission, &encrypt.request, audit)
         }
         Request::DecryptInContext(decrypt) => {
-            crypto::decrypt(context, permission, &decrypt.request, audit)
+            crypto::decrypt(context, permission, &decrypt.request, None, audit)
         }
         Request::GenerateDataKey(generate) => {
             crypto::data_key(context, permission, generate, audit)
         }
         Request::ReEncrypt(re_encrypt) => {
-            crypto::re_encrypt(context, permission, re_encrypt, audit)
+            crypto::re_encrypt(context, permission, re_encrypt, None, audit)
+        }
+        Request::DecryptWithSubkey(with) => {
+            crypto::decrypt(context, permission, &with.request, Some(with.info), audit)
+        }
+        Request::ReEncryptFromSubkey(from) => {
+            crypto::re_encrypt(context, permission, &from.request, Some(from.info), audit)
         }
         Request::RecordEvent(event) => audit.reply(event, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),

@@ -6,6 +6,7 @@ mod derive;
 mod gcm_nonce;
 mod mac;
 mod rsa_cipher;
+mod subkey;
 mod wrap;
 
 use keycore_wire::{CipherMechanism, KeyAlgorithm, RefusalCode, SignMechanism};
@@ -21,6 +22,7 @@ pub(crate) use cipher::{decrypt, encrypt};
 pub(crate) use derive::derive;
 pub(crate) use gcm_nonce::GcmNonces;
 pub(crate) use mac::verify_mac;
+pub(crate) use subkey::decrypt_request;
 pub(crate) use wrap::{pad, unpad, unwrap, wrap, wrap_for};
 
 /// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes a MAC.

@@ -121,10 +121,12 @@ pub(super) fn encrypt(
     Ok(replied(Reply::Ciphertext(encrypted)))
 }
 
+/// Decrypts with the key or, if there is a `subkey_info`, with its subkey.
 pub(super) fn decrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &Decrypt<'_>,
+    subkey_info: Option<&[u8]>,
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
@@ -140,7 +142,7 @@ pub(super) fn decrypt(
         mechanism::check_cipher(key.info.algorithm, request.mechanism)?;
     }
     let bytes = context.with_material(permission, &key, |material| {
-        mechanism::decrypt(material, request.mechanism, request.iv, request.data)
+        mechanism::decrypt_request(material, request, subkey_info)
     });
     let bytes = bytes.map_err(|denial| with_predecessor_hint(denial, &key))?;
     Ok(replied(Reply::Plaintext(Plaintext { bytes })))
@@ -179,6 +181,7 @@ pub(super) fn re_encrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &ReEncrypt<'_>,
+    subkey_info: Option<&[u8]>,
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let from = &request.from;
@@ -208,13 +211,8 @@ pub(super) fn re_encrypt(
         }
     }
     let approval = KeyApproval::find(query, &old.info)?.and(KeyApproval::find(query, &new.info)?);
-    let plain = mechanism::decrypt(
-        old.material(permission, &approval)?,
-        from.mechanism,
-        from.iv,
-        from.data,
-    )
-    .map_err(|denial| with_predecessor_hint(denial, &old))?;
+    let plain = mechanism::decrypt_request(old.material(permission, &approval)?, from, subkey_info)
+        .map_err(|denial| with_predecessor_hint(denial, &old))?;
     // Anything longer could not be decrypted again.
     check_length(plain.expose(), MAX_CRYPTO_INPUT)?;
     let nonce = || locked(&context.engine.nonces).next(request.to);

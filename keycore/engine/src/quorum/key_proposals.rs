@@ -2,8 +2,8 @@
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    KeyId, KeyInfo, KeySelector, KeySource, QuorumService, QuorumToken, QuorumTokenId, RefusalCode,
-    Request, Role, UserId, WrapRecipient,
+    KeyId, KeyInfo, KeySelector, KeySource, QuorumService, QuorumToken, QuorumTokenId,
+    ReEncryptFromSubkey, RefusalCode, Request, Role, UserId, WrapRecipient,
 };
 
 use super::{NewProposal, not_needed, too_many, user_name};
@@ -174,6 +174,7 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::UnshareKey(unshare) => changes(unshare.key),
         Request::RotateKey(rotate) => changes(rotate.key),
         Request::RotateAndKeep(rotate) => changes(rotate.key),
+        Request::AddKeyVersion(add) => changes(add.key),
         Request::SetKeyState(set) => changes(set.key),
         Request::SetGivenNames(set) => changes(set.key),
         Request::DeleteKey(delete) => changes(delete.key),
@@ -188,7 +189,9 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::Decrypt(decrypt) => uses(decrypt.key),
         Request::DecryptInContext(decrypt) => uses(decrypt.request.key),
         Request::GenerateDataKey(generate) => uses(generate.key),
-        Request::ReEncrypt(re_encrypt) => {
+        Request::DecryptWithSubkey(decrypt) => uses(decrypt.request.key),
+        Request::ReEncrypt(re_encrypt)
+        | Request::ReEncryptFromSubkey(ReEncryptFromSubkey { request: re_encrypt, .. }) => {
             ([re_encrypt.from.key, re_encrypt.to].map(KeySelector::Id).into(), None)
         }
         Request::DeriveKey(derive) => uses(derive.key),

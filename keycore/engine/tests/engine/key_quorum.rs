@@ -3,14 +3,14 @@
 
 use keycore_wire::{
     Attribute, AttributeChange, Attributes, AuditContext, CipherMechanism, Decrypt,
-    DecryptInContext, DeleteKey, DeriveKey, DeriveMechanism, Encrypt, EncryptInContext,
-    GenerateKey, GivenNames, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId, KeyInfo,
-    KeyPurpose, KeyTemplate, ListShares, Logout, Operation, QuorumApprove, QuorumDelete,
-    QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt, Refusal,
-    RefusalCode, Role, RotateKey, SetAttribute, SetGivenNames, ShareKey, Sign, SignData,
-    SignInContext, SignMechanism, SignatureScheme, Signer, StateChange, TlsSign, TlsSignTimed,
-    UnshareKey, UnwrapKey, UserDelete, UserRemoveKey, VerifyData, VerifyInContext, WrapKey,
-    WrapMechanism, encode_request,
+    DecryptInContext, DecryptWithSubkey, DeleteKey, DeriveKey, DeriveMechanism, Encrypt,
+    EncryptInContext, GenerateKey, GivenNames, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId,
+    KeyInfo, KeyPurpose, KeyTemplate, ListShares, Logout, Operation, QuorumApprove, QuorumDelete,
+    QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt,
+    ReEncryptFromSubkey, Refusal, RefusalCode, Role, RotateKey, SetAttribute, SetGivenNames,
+    ShareKey, Sign, SignData, SignInContext, SignMechanism, SignatureScheme, Signer, StateChange,
+    TlsSign, TlsSignTimed, UnshareKey, UnwrapKey, UserDelete, UserRemoveKey, VerifyData,
+    VerifyInContext, WrapKey, WrapMechanism, encode_request,
 };
 
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
@@ -228,6 +228,12 @@ impl Keys {
         let from = Decrypt { key, mechanism: GCM, iv: &[0; 12], data: &[0; 32] };
         match row {
             "RotateAndKeep" => body(&rotate_and_keep(self.base.id)),
+            "AddKeyVersion" => body(&crate::migration::add_version(self.base.id, None)),
+            "DecryptWithSubkey" => body(&DecryptWithSubkey { context, request: from, info: b"" }),
+            "ReEncryptFromSubkey, of both keys" => {
+                let request = ReEncrypt { context, from, to: key, mechanism: GCM };
+                body(&ReEncryptFromSubkey { request, info: b"" })
+            }
             "SetKeyState" => body(&set(self.tls.id, StateChange::Disable)),
             "SignInContext" => body(&SignInContext { context, request: sign(self.secret.id, b"") }),
             "EncryptInContext" => body(&EncryptInContext { context, request: encrypt(key) }),
@@ -280,7 +286,7 @@ fn key_operations_need_approvals_as_documented() {
             );
         }
     }
-    assert_eq!(documented.len(), 26);
+    assert_eq!(documented.len(), 29);
 }
 
 #[test]

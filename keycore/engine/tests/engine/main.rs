@@ -27,6 +27,7 @@ mod keys;
 mod limits;
 mod logins;
 mod machine_uids;
+mod migration;
 mod model;
 mod named_keys;
 mod objects;

@@ -179,6 +179,9 @@ operations! {
     SetKeyState (SetKeyState { key: KeyId([0xaa; 16]), change: StateChange::ScheduleDeletion { after_secs: 86_400 }, seen: 7 }) => KeyVersions (versions(KeyState::PendingDeletion { at: UnixMillis(1_700_086_400_000) }).into());
     RotateAndKeep (RotateAndKeep { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]) }) => KeyInfo (key().into());
     ListKeyVersions (ListKeyVersions { key: KeySelector::Id(KeyId([0xaa; 16])) }) => KeyVersions (versions(KeyState::Disabled).into());
+    AddKeyVersion (AddKeyVersion { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]), material: Some(PlainKey::Aes(secret())) }) => KeyInfo (key().into());
+    DecryptWithSubkey (DecryptWithSubkey { context: CONTEXT, request: DECRYPT, info: b"info" }) => Plaintext (Plaintext { bytes: secret() });
+    ReEncryptFromSubkey (ReEncryptFromSubkey { request: ReEncrypt { context: CONTEXT, from: DECRYPT, to: KeyId([0xab; 16]), mechanism: CipherMechanism::AesGcm { aad: b"other" } }, info: b"info" }) => Ciphertext (Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] });
     SelfTest (SelfTest) => SelfTestReport (self_test_report());
     ListMachines (ListMachines) => MachineList (machine_list());
     StoreHealth (StoreHealth) => StoreStatus (store_status());
@@ -540,7 +543,7 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
     );
     assert_eq!(
         secret_flags.iter().filter(|(_, has_secret, _)| *has_secret).count(),
-        23,
+        25,
         "samples lost their secrets"
     );
 }

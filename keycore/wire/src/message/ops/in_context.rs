@@ -11,6 +11,7 @@ use crate::message::operations::Request;
 use crate::message::ops::crypto::{
     Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, describe_cipher,
 };
+use crate::message::ops::migration::{DecryptWithSubkey, ReEncryptFromSubkey};
 use crate::message::ops::sign::Signature;
 use crate::message::ops::sign_extended::{SignExtended, VerifyExtended};
 use crate::message::request::{Done, Operation};
@@ -52,6 +53,7 @@ impl AuditContext<'_> {
     pub fn applies_to_opcode(opcode: u8) -> bool {
         (EncryptInContext::OPCODE..=RecordEvent::OPCODE).contains(&opcode)
             || matches!(opcode, SignExtended::OPCODE | VerifyExtended::OPCODE)
+            || [DecryptWithSubkey::OPCODE, ReEncryptFromSubkey::OPCODE].contains(&opcode)
     }
 
     /// The former name of [`Self::applies_to_opcode`].
@@ -73,7 +75,9 @@ impl<'a> Request<'a> {
             | Self::ReEncrypt(ReEncrypt { context, .. })
             | Self::SignExtended(SignExtended { context, .. })
             | Self::VerifyExtended(VerifyExtended { context, .. })
+            | Self::DecryptWithSubkey(DecryptWithSubkey { context, .. })
             | Self::RecordEvent(RecordEvent { context, .. }) => Some(context),
+            Self::ReEncryptFromSubkey(re_encrypt) => Some(&re_encrypt.request.context),
             _ => None,
         }
     }
