@@ -7,9 +7,11 @@ use crate::error::CliError;
 use crate::output::Output;
 
 mod access_key;
+mod import_vault;
 mod key;
 mod principal;
 mod records;
+mod vault_export;
 
 pub(crate) use key::check_grace_period_allowed;
 
@@ -21,7 +23,7 @@ pub(crate) enum KmsCommand {
     /// Manage the actions and keys that clients may use
     #[command(subcommand)]
     Principal(principal::PrincipalCommand),
-    /// Make one of your keys available to clients, or reset a key's policy
+    /// List and import the keys of clients, or recover from a client's mistake
     #[command(subcommand)]
     Key(key::KmsKeyCommand),
 }

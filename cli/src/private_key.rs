@@ -15,6 +15,8 @@ use crate::{file, tsig_file};
 
 mod openssh;
 
+pub(crate) use openssh::from_ed25519_seed;
+
 /// The maximum length of a PEM file in bytes, allowing for certificates next to the key.
 const MAX_FILE_LEN: usize = 256 * 1024;
 
@@ -31,6 +33,11 @@ pub(crate) fn read(path: &Path) -> Result<Secret, CliError> {
         problem,
         advice: advice.map(|advice| advice.replace("FILE", &shell_path(path))),
     })
+}
+
+/// Converts the only private key in PEM text to PKCS#8.
+pub(crate) fn from_pem(text: &[u8]) -> Option<Secret> {
+    convert(text).ok()
 }
 
 /// The error for an unusable key file.

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 
 use clap::Subcommand;
 use hsm_kms_records::{
-    AccessKey, Alias, AliasName, Credential, KeyRecord, KeySpec, Policy, Principal, Record, Stored,
-    Uuid,
+    AccessKey, Alias, AliasName, Credential, KeyEntry, KeyRecord, KeySpec, Policy, Principal,
+    Record, Stored, Uuid,
 };
 use keycore_wire::{
-    AttributeChange, FindKey, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, ListKeyVersions,
-    NEVER_EXPIRES, ObjectFilter, RefusalCode, SetAttribute,
+    AttributeChange, FindKey, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyState,
+    ListKeyVersions, NEVER_EXPIRES, ObjectFilter, RefusalCode, SetAttribute,
 };
 use serde_json::json;
 
+use super::import_vault::ImportVault;
 use super::records::{self, error_with_advice, ignore_refusal};
 use crate::connection::UserClient;
 use crate::error::CliError;
@@ -20,7 +21,7 @@ use crate::output::{Output, printable, table, timestamp};
 
 #[derive(Subcommand)]
 pub(crate) enum KmsKeyCommand {
-    /// List the KMS keys with their labels and aliases
+    /// List the KMS keys with their labels, aliases and states
     List,
     /// Make a key that you generated, imported or unwrapped a KMS key; its label becomes kms/ID
     Adopt {
@@ -34,6 +35,13 @@ pub(crate) enum KmsKeyCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Import a Transit key of Vault or OpenBao with its versions, so that its data stays readable
+    ImportVault(ImportVault),
+    /// Undo a trim of the Transit API, within its seven days
+    CancelTrim {
+        /// The id in the key's ARN
+        id: Uuid,
+    },
     /// Give a KMS key the default policy, if its own has locked everybody out
     ResetPolicy {
         /// The id in its ARN
@@ -46,18 +54,58 @@ impl KmsKeyCommand {
         match self {
             Self::List => list(engine),
             Self::Adopt { label, alias, force } => adopt(engine, label, alias.as_ref(), *force),
+            Self::ImportVault(import) => import.run(engine),
+            Self::CancelTrim { id } => {
+                let mut stored = find(engine, *id)?;
+                if stored.record.options.pending_trim.take().is_none() {
+                    let advice = "a trim can be undone for seven days";
+                    return Err(error_with_advice("this key has no pending trim", advice));
+                }
+                engine.call(&stored.replacement())?;
+                let message =
+                    "the trim is undone; lower min_decryption_version to use the versions";
+                Ok(Output::new(message.to_owned(), json!({ "key_id": id })))
+            }
             Self::ResetPolicy { id } => {
-                let mut stored =
-                    records::find::<KeyRecord>(engine, &id.to_string())?.ok_or_else(|| {
-                        error_with_advice("there is no such KMS key", "see hsm kms key list")
-                    })?;
-                let old = stored.record.policy.take();
+                let mut stored = find(engine, *id)?;
+                let old = stored.record.key.policy.take();
                 engine.call(&stored.replacement())?;
                 let message = format!("the KMS key {id} has the default policy");
                 Ok(Output::new(message, json!({ "key_id": id, "old_policy": old })))
             }
         }
     }
+}
+
+fn find(engine: &UserClient, id: Uuid) -> Result<Stored<KeyEntry>, CliError> {
+    records::find(engine, &id.to_string())?
+        .ok_or_else(|| error_with_advice("there is no such KMS key", "see hsm kms key list"))
+}
+
+/// Returns the name of a key's state, and the time of its deletion.
+fn state(
+    engine: &UserClient,
+    entry: &KeyEntry,
+) -> Result<(&'static str, Option<String>), CliError> {
+    let lookup = |label| {
+        let found = engine.call(&ListKeyVersions { key: KeySelector::Label(label) });
+        ignore_refusal(RefusalCode::NotFound, found).map(|found| found.map(|key| key.state))
+    };
+    let external = entry.options.external.as_ref();
+    let material = lookup(entry.key.id.label())?;
+    let is_missing =
+        material.is_none() || external.is_some_and(|key| key.has_expired(records::now()));
+    let state = match material {
+        None if external.is_some() => lookup(entry.key.id.placeholder_label())?,
+        found => found,
+    };
+    Ok(match state {
+        None => ("missing", None),
+        Some(KeyState::PendingDeletion { at }) => ("pending-deletion", Some(timestamp(at))),
+        Some(_) if is_missing => ("pending-import", None),
+        Some(KeyState::Disabled) => ("disabled", None),
+        Some(KeyState::Enabled) => ("enabled", None),
+    })
 }
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
@@ -68,8 +116,9 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut rows = Vec::new();
     let mut json_values = Vec::new();
     let mut warnings = Vec::new();
-    for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
-    {
+    for stored in records::list::<KeyEntry>(engine, &KeyEntry::in_group(""))? {
+        let (state, deleted_at) = state(engine, &stored.record)?;
+        let KeyEntry { key, options, .. } = stored.record;
         let label = key.id.label().to_string();
         let created_at = timestamp(key.created_at);
         let aliases = aliases.remove(&key.id.to_string()).unwrap_or_default();
@@ -87,11 +136,18 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
             "aliases": aliases,
             "description": key.description,
             "policy_defect": defect,
+            "state": state,
+            "deleted_at": deleted_at,
+            "former_alias": options.former_alias,
         }));
-        rows.push([label, created_at, aliases.join(",")]);
+        let former = options.former_alias.map(|alias| format!("formerly {alias}"));
+        let names = Vec::from_iter(aliases.into_iter().chain(former)).join(",");
+        rows.push([label, created_at, names, state.to_owned()]);
     }
-    let output =
-        Output::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": json_values }));
+    let output = Output::new(
+        table(["LABEL", "CREATED", "ALIASES", "STATE"], &rows),
+        json!({ "keys": json_values }),
+    );
     Ok(warnings.into_iter().fold(output, Output::note))
 }
 
@@ -99,7 +155,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
 pub(crate) fn check_grace_period_allowed(engine: &UserClient, key: KeyId) -> Result<(), CliError> {
     let key = engine.call(&FindKey { key: KeySelector::Id(key) })?;
     let problem = if let Some(id) = key.label.as_str().strip_prefix("kms/")
-        && records::find::<KeyRecord>(engine, id)?.is_some()
+        && records::find::<KeyEntry>(engine, id)?.is_some()
     {
         "this is a KMS key, and its ciphertexts would be lost after the grace period"
     } else if is_exposed_through_xks(engine, &key)? {
@@ -179,7 +235,7 @@ fn adopt(
         let change = AttributeChange::Label(id.label());
         engine.call(&SetAttribute { key: key.current.id, change })?;
     }
-    if records::find::<KeyRecord>(engine, &id.to_string())?.is_none() {
+    if records::find::<KeyEntry>(engine, &id.to_string())?.is_none() {
         records::create(engine, &KeyRecord::new(id, first, records::now()))?;
     }
     if let (Some(name), None) = (alias, existing_alias) {

@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 use hsm_kms_records::{
-    AccessKey, ActionPattern, KeyPattern, KeyRecord, Pattern, Policy, Principal, PrincipalName,
-    Record, Stored,
+    AccessKey, ActionPattern, KeyEntry, KeyPattern, Pattern, Policy, Principal, PrincipalName,
+    Record,
 };
 use keycore_wire::DeleteObject;
 use serde_json::json;
@@ -133,8 +133,8 @@ fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError>
         let advice = "see hsm kms access-key list, and delete them first";
         return Err(error_with_advice("the principal has access keys", advice));
     }
-    for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
-    {
+    for stored in records::list::<KeyEntry>(engine, &KeyEntry::in_group(""))? {
+        let key = stored.record.key;
         if key.policy.iter().flat_map(Policy::principals).any(|(_, user)| user == Some(name)) {
             return Err(CliError::Usage(format!(
                 "the policy of the key {} names {name}, and would apply to the next principal of \

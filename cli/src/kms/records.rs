@@ -25,7 +25,10 @@ pub(super) fn find<R: Record>(
     engine: &UserClient,
     name: &str,
 ) -> Result<Option<Stored<R>>, CliError> {
-    Ok(list(engine, &R::named(name))?.pop())
+    match (list(engine, &R::named(name))?.pop(), R::extended_named(name)) {
+        (None, Some(extended)) => Ok(list(engine, &extended)?.pop()),
+        (found, _) => Ok(found),
+    }
 }
 
 pub(super) fn create(engine: &UserClient, record: &impl Record) -> Result<(), CliError> {

@@ -55,7 +55,12 @@ pub(super) fn to_pkcs8(bytes: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyFileError>
 /// Converts an Ed25519 key, whose private part is the seed followed by the public key.
 fn ed25519(mut fields: SshReader<'_>) -> Option<Zeroizing<Vec<u8>>> {
     let [_public, private] = fields.strings()?;
-    wrap(ED25519, None, &octet_string(&[], private.get(..32)?)).ok()
+    from_ed25519_seed(private.get(..32)?)
+}
+
+/// Converts the 32 bytes of an Ed25519 private key to PKCS#8.
+pub(crate) fn from_ed25519_seed(seed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+    wrap(ED25519, None, &octet_string(&[], seed)).ok()
 }
 
 /// Converts a key to an ECPrivateKey (RFC 5915, section 3). The curve goes into the PKCS#8 header.

@@ -15,17 +15,22 @@ use crate::sigv4::Signature;
 pub(crate) struct Caller {
     access_key: Rc<Stored<AccessKey>>,
     principal: Rc<Stored<Principal>>,
+    uses_tls: bool,
 }
 
 impl Caller {
-    /// Authenticates a request to the KMS API, or to the XKS API if `xks_prefix` is given.
+    /// Authenticates a request by its SigV4 signature.
     pub(crate) async fn from_signature(
         cluster: Cluster<'_>,
         request: &Request,
         body: &[u8],
-        xks_prefix: Option<&str>,
+        api: SignedApi<'_>,
     ) -> Result<Self> {
-        let service = if xks_prefix.is_some() { "kms-xks-proxy" } else { "kms" };
+        let service = match api {
+            SignedApi::Kms => "kms",
+            SignedApi::Sts => "sts",
+            SignedApi::Xks { .. } => "kms-xks-proxy",
+        };
         let signature = Signature::parse(request, body, service, OffsetDateTime::now_utc())?;
         let access_key = find_access_key(cluster, signature.access_key).await?;
         let credential = &access_key.record.credential;
@@ -33,23 +38,22 @@ impl Caller {
         signature.verify(
             &cluster.date_key(secret, signature.day).await?.ok_or_else(invalid_credentials)?,
         )?;
-        match (credential, xks_prefix) {
-            (Credential::Kms { .. }, None) => {}
-            (Credential::Xks { prefix, .. }, Some(requested)) if prefix.as_str() == requested => {}
-            (Credential::Xks { prefix, .. }, Some(_)) => {
+        match (credential, api) {
+            (Credential::Kms { .. }, SignedApi::Kms | SignedApi::Sts) => {}
+            (Credential::Xks { prefix, .. }, SignedApi::Xks { prefix: requested })
+                if prefix.as_str() == requested => {}
+            (Credential::Xks { prefix, .. }, SignedApi::Xks { .. }) => {
                 let reason = format!("This access key is for the path {prefix}/kms/xks/v1.");
                 return Err(Kind::UnknownOperation.error(reason));
             }
             _ => return Err(wrong_api(credential)),
         }
-        Self::from_access_key(cluster, access_key).await
+        Self::from_access_key(cluster, request, access_key).await
     }
 
     /// Authenticates a request to the Transit API.
     pub(crate) async fn from_token(cluster: Cluster<'_>, request: &Request) -> Result<Self> {
-        let bearer = || request.header("authorization")?.strip_prefix("Bearer ");
-        let token = request.header("x-vault-token").or_else(bearer);
-        let token = token.ok_or_else(|| Kind::NoCredentials.error("missing client token"))?;
+        let token = token(request)?;
         let access_key =
             find_access_key(cluster, token.split_once('.').ok_or_else(invalid_credentials)?.0)
                 .await?;
@@ -59,15 +63,23 @@ impl Caller {
         if token_hash.ct_ne(&Credential::token_hash(token)).into() {
             return Err(invalid_credentials());
         }
-        Self::from_access_key(cluster, access_key).await
+        Self::from_access_key(cluster, request, access_key).await
     }
 
     async fn from_access_key(
         cluster: Cluster<'_>,
+        request: &Request,
         access_key: Rc<Stored<AccessKey>>,
     ) -> Result<Self> {
         let principal = cluster.record(access_key.record.principal.as_str()).await?;
-        Ok(Self { access_key, principal: principal.ok_or_else(invalid_credentials)? })
+        let uses_tls = request.header("x-forwarded-proto") == Some("https");
+        Ok(Self { access_key, principal: principal.ok_or_else(invalid_credentials)?, uses_tls })
+    }
+
+    /// Returns whether a reverse proxy received the request over TLS. The gateway listens only
+    /// locally, and hsm-proxy overwrites the header, so a remote client can't forge this.
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.uses_tls
     }
 
     pub(crate) fn principal(&self) -> &Principal {
@@ -77,6 +89,26 @@ impl Caller {
     pub(crate) fn access_key(&self) -> &AccessKey {
         &self.access_key.record
     }
+}
+
+/// An API whose requests are signed.
+#[derive(Clone, Copy)]
+pub(crate) enum SignedApi<'a> {
+    Kms,
+    Sts,
+    Xks { prefix: &'a str },
+}
+
+/// Returns the Transit token of a request, without verifying it.
+pub(crate) fn token(request: &Request) -> Result<&str> {
+    // Ceph sends the header twice.
+    let mut values = request.head.headers.get_all("x-vault-token").iter();
+    let token = match values.next().filter(|value| !value.is_empty()) {
+        Some(first) if values.all(|other| other == first) => first.to_str().ok(),
+        Some(_) => return Err(invalid_credentials()),
+        None => request.header("authorization").and_then(|value| value.strip_prefix("Bearer ")),
+    };
+    token.ok_or_else(|| Kind::NoCredentials.error("missing client token"))
 }
 
 /// Looks up an access key. All of them are cached as one group, so requests with invented ids cause

@@ -15,7 +15,8 @@ mod audit;
 mod authorization;
 mod crypto;
 
-pub(crate) use authorization::NO_CONTEXT;
+pub(crate) use authorization::{Access, ConditionValues};
+pub(crate) use crypto::SignInput;
 
 /// Delays before retries. The first retry only bypasses the cache. Later ones wait for a replica
 /// that has not yet applied a change.

@@ -14,13 +14,15 @@ use crate::config::Config;
 use crate::error::Result;
 
 mod engines;
+mod external;
 mod key;
 mod lifecycle;
 mod records;
 mod versions;
 
 pub(crate) use engines::EnginesError;
-pub(crate) use key::{Key, Material};
+pub(crate) use external::Import;
+pub(crate) use key::{Key, KeyProperties, Material};
 
 /// The first key in SigV4's derivation chain (`DateKey`). `None` if the secret is deleted or
 /// disabled.
@@ -57,6 +59,10 @@ impl Gateway {
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Cluster<'_> {
         let started_at = Instant::now();
         Cluster { gateway: self, started_at, deadline: started_at + timeout }
+    }
+
+    pub(crate) fn has_usable_engine(&self) -> bool {
+        self.pool.status().iter().any(|engine| engine.state.is_usable())
     }
 
     /// Drops the cached date keys and records. Records are included because a store restored from a

@@ -14,6 +14,10 @@ use keycore_wire::{UserName, ZoneName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
+mod mount;
+
+pub(crate) use mount::{Mount, Mounts, RsaUsage};
+
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Config {
@@ -36,6 +40,7 @@ pub(crate) struct Config {
     pub(crate) log: String,
     pub(crate) log_format: LogFormat,
     pub(crate) hsm: HsmSettings,
+    pub(crate) transit_mounts: Mounts,
 }
 
 impl Config {
@@ -94,6 +99,7 @@ impl Default for Config {
             log: "info".to_owned(),
             log_format: LogFormat::Text,
             hsm: HsmSettings::default(),
+            transit_mounts: Mounts::default(),
         }
     }
 }
@@ -227,6 +233,10 @@ mod tests {
             ("listen = [\"0.0.0.0:80\"]", "without TLS"),
             ("listen = []", "at least one"),
             ("forget-after = \"1h\"", "15m"),
+            ("[transit-mounts.sys]", "outside sys"),
+            ("[transit-mounts.\"sops/\"]", "such as sops"),
+            ("[transit-mounts.\"transit/a\"]", "inside the mount \"transit\""),
+            ("transit-mounts.a.rsa-usage = \"both\"", "sign-and-encrypt"),
         ] {
             let text = format!("\n{line}\n");
             let error = toml::from_str::<Config>(&text).unwrap_err();

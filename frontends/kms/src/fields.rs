@@ -55,7 +55,17 @@ impl<'a> Fields<'a> {
         Err(kind.error(format!("{name} must have {min} to {max} bytes, and has {len}.")))
     }
 
-    /// Returns an integer field. It may be quoted, as Vault's CLI sends it.
+    /// Decodes a Base64 field of any length.
+    pub(crate) fn blob(self, name: &str) -> Result<Vec<u8>> {
+        self.bytes(name, 0..=usize::MAX)
+    }
+
+    /// Returns an integer field whose range has been validated, or does not matter.
+    pub(crate) fn integer(self, name: &str) -> Result<Option<u32>> {
+        self.number(name, 0..=u32::MAX)
+    }
+
+    /// Returns an integer field. It may be quoted.
     pub(crate) fn number(self, name: &str, bounds: RangeInclusive<u32>) -> Result<Option<u32>> {
         let expected = format_args!("a number from {} to {}", bounds.start(), bounds.end());
         self.read(name, expected, |value| {

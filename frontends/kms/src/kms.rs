@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use hsm_kms_records::Action;
+use hsm_kms_records::KmsAction;
 use http::{HeaderValue, Method, StatusCode};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 
-use crate::authentication::Caller;
+use crate::authentication::{Caller, SignedApi};
 use crate::body;
 use crate::call::{Call, OperationClass};
 use crate::cluster::Gateway;
@@ -19,20 +19,27 @@ mod algorithms;
 mod aliases;
 mod blob;
 mod cipher;
+mod conditions;
 mod data_keys;
+mod empty_lists;
+mod import;
 mod keys;
 mod parameters;
 mod policies;
 mod rotation;
 mod signing;
 mod tags;
+mod validation;
+
+pub(crate) use blob::DOMAIN as AAD_DOMAIN;
+use validation::Parameters;
 
 /// Timeout for the engine calls of a request. SDKs wait for a minute, and generating an RSA-4096
 /// key takes seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Parameters that are copied verbatim to the audit log. None is secret.
-const AUDITED_PARAMETERS: [&str; 25] = [
+const AUDITED_PARAMETERS: [&str; 30] = [
     "AliasName",
     "BypassPolicyLockoutSafetyCheck",
     "Description",
@@ -41,6 +48,8 @@ const AUDITED_PARAMETERS: [&str; 25] = [
     "DryRun",
     "EncryptionAlgorithm",
     "EncryptionContext",
+    "ExpirationModel",
+    "ImportType",
     "KeyId",
     "KeyPairSpec",
     "KeySpec",
@@ -58,18 +67,25 @@ const AUDITED_PARAMETERS: [&str; 25] = [
     "TagKeys",
     "Tags",
     "TargetKeyId",
+    "ValidTo",
+    "WrappingAlgorithm",
+    "WrappingKeySpec",
 ];
 
-/// Generates `dispatch` from a table of operation class, name, handler and accepted parameters.
+/// Generates `dispatch` from a table of operation class, name, handler, required parameters and
+/// optional parameters.
 macro_rules! operations {
-    ($($class:ident $name:ident $function:path [$($parameter:ident)*];)*) => {
+    ($($class:ident $name:ident $function:path [$($required:ident)*] [$($optional:ident)*];)*) => {
         async fn dispatch(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Value> {
-            let (class, parameters): (_, &[&str]) = match name {
-                $(stringify!($name) => (OperationClass::$class, &[$(stringify!($parameter)),*]),)*
+            let (class, parameters) = match name {
+                $(stringify!($name) => (OperationClass::$class, Parameters {
+                    required: &[$(stringify!($required)),*],
+                    all: &[$(stringify!($required),)* $(stringify!($optional),)*],
+                }),)*
                 _ => return call.audit_error(Err(unknown_operation(name))).await,
             };
             let operation = async || {
-                fields.deny_unknown(parameters)?;
+                parameters.validate(name, fields)?;
                 if !fields.list("GrantTokens")?.is_empty() {
                     return Err(Kind::InvalidGrantToken.error("Grants are not offered."));
                 }
@@ -89,57 +105,71 @@ macro_rules! operations {
 
 operations! {
     Use Encrypt cipher::encrypt
-        [KeyId Plaintext EncryptionContext EncryptionAlgorithm GrantTokens DryRun];
+        [KeyId Plaintext] [EncryptionContext EncryptionAlgorithm GrantTokens DryRun];
     Use Decrypt cipher::decrypt
-        [KeyId CiphertextBlob EncryptionContext EncryptionAlgorithm GrantTokens DryRun];
+        [CiphertextBlob] [KeyId EncryptionContext EncryptionAlgorithm GrantTokens DryRun];
     Use ReEncrypt cipher::re_encrypt
-        [CiphertextBlob SourceKeyId SourceEncryptionContext SourceEncryptionAlgorithm GrantTokens
-         DestinationKeyId DestinationEncryptionContext DestinationEncryptionAlgorithm DryRun];
+        [CiphertextBlob DestinationKeyId]
+        [SourceKeyId SourceEncryptionContext SourceEncryptionAlgorithm GrantTokens
+         DestinationEncryptionContext DestinationEncryptionAlgorithm DryRun];
     Use GenerateDataKey data_keys::key::<true>
-        [KeyId EncryptionContext KeySpec NumberOfBytes GrantTokens DryRun];
+        [KeyId] [EncryptionContext KeySpec NumberOfBytes GrantTokens DryRun];
     Use GenerateDataKeyWithoutPlaintext data_keys::key::<false>
-        [KeyId EncryptionContext KeySpec NumberOfBytes GrantTokens DryRun];
+        [KeyId] [EncryptionContext KeySpec NumberOfBytes GrantTokens DryRun];
     Use GenerateDataKeyPair data_keys::pair::<true>
-        [KeyId EncryptionContext KeyPairSpec GrantTokens DryRun];
+        [KeyId KeyPairSpec] [EncryptionContext GrantTokens DryRun];
     Use GenerateDataKeyPairWithoutPlaintext data_keys::pair::<false>
-        [KeyId EncryptionContext KeyPairSpec GrantTokens DryRun];
-    Use GenerateRandom data_keys::random [NumberOfBytes];
-    Use Sign signing::sign [KeyId Message MessageType SigningAlgorithm GrantTokens DryRun];
+        [KeyId KeyPairSpec] [EncryptionContext GrantTokens DryRun];
+    Use GenerateRandom data_keys::random [NumberOfBytes] [];
+    Use Sign signing::sign [KeyId Message SigningAlgorithm] [MessageType GrantTokens DryRun];
     Use Verify signing::verify
-        [KeyId Message MessageType SigningAlgorithm Signature GrantTokens DryRun];
-    Use GenerateMac signing::generate_mac [KeyId Message MacAlgorithm GrantTokens DryRun];
-    Use VerifyMac signing::verify_mac [KeyId Message MacAlgorithm Mac GrantTokens DryRun];
+        [KeyId Message SigningAlgorithm Signature] [MessageType GrantTokens DryRun];
+    Use GenerateMac signing::generate_mac [KeyId Message MacAlgorithm] [GrantTokens DryRun];
+    Use VerifyMac signing::verify_mac [KeyId Message MacAlgorithm Mac] [GrantTokens DryRun];
 
     Manage CreateKey keys::create
-        [Description KeySpec CustomerMasterKeySpec KeyUsage Origin MultiRegion Tags
-         Policy BypassPolicyLockoutSafetyCheck];
-    Manage DescribeKey keys::describe [KeyId GrantTokens];
-    Manage GetPublicKey keys::public_key [KeyId GrantTokens];
-    Manage ListKeys keys::list [Limit Marker];
-    Manage UpdateKeyDescription keys::update_description [KeyId Description];
-    Manage EnableKey keys::set_enabled::<true> [KeyId];
-    Manage DisableKey keys::set_enabled::<false> [KeyId];
-    Manage ScheduleKeyDeletion keys::schedule_deletion [KeyId PendingWindowInDays];
-    Manage CancelKeyDeletion keys::cancel_deletion [KeyId];
+        [] [Description KeySpec CustomerMasterKeySpec KeyUsage Origin MultiRegion Tags
+            Policy BypassPolicyLockoutSafetyCheck];
+    Manage DescribeKey keys::describe [KeyId] [GrantTokens];
+    Manage GetPublicKey keys::public_key [KeyId] [GrantTokens];
+    Manage ListKeys keys::list [] [Limit Marker];
+    Manage UpdateKeyDescription keys::update_description [KeyId Description] [];
+    Manage EnableKey keys::set_enabled::<true> [KeyId] [];
+    Manage DisableKey keys::set_enabled::<false> [KeyId] [];
+    Manage ScheduleKeyDeletion keys::schedule_deletion [KeyId] [PendingWindowInDays];
+    Manage CancelKeyDeletion keys::cancel_deletion [KeyId] [];
 
-    Manage EnableKeyRotation rotation::enable [KeyId RotationPeriodInDays];
-    Manage DisableKeyRotation rotation::disable [KeyId];
-    Manage GetKeyRotationStatus rotation::status [KeyId];
-    Manage RotateKeyOnDemand rotation::on_demand [KeyId];
-    Manage ListKeyRotations rotation::list [KeyId IncludeKeyMaterial Limit Marker];
+    Manage GetParametersForImport import::parameters [KeyId WrappingAlgorithm WrappingKeySpec] [];
+    Manage ImportKeyMaterial import::import
+        [KeyId ImportToken EncryptedKeyMaterial]
+        [ExpirationModel ValidTo ImportType KeyMaterialDescription KeyMaterialId];
+    Manage DeleteImportedKeyMaterial import::delete [KeyId] [KeyMaterialId];
 
-    Manage CreateAlias aliases::create [AliasName TargetKeyId];
-    Manage UpdateAlias aliases::update [AliasName TargetKeyId];
-    Manage DeleteAlias aliases::delete [AliasName];
-    Manage ListAliases aliases::list [KeyId Limit Marker];
+    Manage EnableKeyRotation rotation::enable [KeyId] [RotationPeriodInDays];
+    Manage DisableKeyRotation rotation::disable [KeyId] [];
+    Manage GetKeyRotationStatus rotation::status [KeyId] [];
+    Manage RotateKeyOnDemand rotation::on_demand [KeyId] [];
+    Manage ListKeyRotations rotation::list [KeyId] [IncludeKeyMaterial Limit Marker];
 
-    Manage TagResource tags::add [KeyId Tags];
-    Manage UntagResource tags::remove [KeyId TagKeys];
-    Manage ListResourceTags tags::list [KeyId Limit Marker];
+    Manage CreateAlias aliases::create [AliasName TargetKeyId] [];
+    Manage UpdateAlias aliases::update [AliasName TargetKeyId] [];
+    Manage DeleteAlias aliases::delete [AliasName] [];
+    Manage ListAliases aliases::list [] [KeyId Limit Marker];
 
-    Manage GetKeyPolicy policies::read [KeyId PolicyName];
-    Manage PutKeyPolicy policies::put [KeyId PolicyName Policy BypassPolicyLockoutSafetyCheck];
-    Manage ListKeyPolicies policies::list [KeyId Limit Marker];
+    Manage TagResource tags::add [KeyId Tags] [];
+    Manage UntagResource tags::remove [KeyId TagKeys] [];
+    Manage ListResourceTags tags::list [KeyId] [Limit Marker];
+
+    Manage GetKeyPolicy policies::read [KeyId] [PolicyName];
+    Manage PutKeyPolicy policies::put [KeyId Policy] [PolicyName BypassPolicyLockoutSafetyCheck];
+    Manage ListKeyPolicies policies::list [KeyId] [Limit Marker];
+
+    Manage ListGrants empty_lists::grants
+        [KeyId] [GrantId GranteePrincipal GranteeServicePrincipal Limit Marker];
+    Manage ListRetirableGrants empty_lists::retirable_grants
+        [] [RetiringPrincipal RetiringServicePrincipal Limit Marker];
+    Manage DescribeCustomKeyStores empty_lists::custom_key_stores
+        [] [CustomKeyStoreId CustomKeyStoreName Limit Marker];
 }
 
 pub(crate) async fn handle(
@@ -156,7 +186,7 @@ pub(crate) async fn handle(
     };
     let body = body::read(body, body::MAX_SIGNED_BODY_LEN).await?;
     let cluster = gateway.with_timeout(REQUEST_TIMEOUT);
-    let caller = Caller::from_signature(cluster, request, &body, None).await?;
+    let caller = Caller::from_signature(cluster, request, &body, SignedApi::Kms).await?;
     let id = request.id.to_string();
     let call = Call::new(cluster, caller, name, &id, exception);
     let body = call.audit_error(body::parse(&body)).await?;
@@ -201,7 +231,7 @@ fn drop_nulls(value: &mut Value) {
 }
 
 fn unknown_operation(operation: &str) -> Error {
-    match Action::UNSUPPORTED.contains(&operation) {
+    match KmsAction::UNSUPPORTED.contains(&operation) {
         true => unsupported(operation),
         false => Kind::UnknownOperation.error(format!("There is no operation {operation}.")),
     }
@@ -219,16 +249,21 @@ pub(crate) fn exception(kind: Kind) -> &'static str {
         Kind::Invalid | Kind::TooLarge => "ValidationException",
         Kind::Unsupported => "UnsupportedOperationException",
         Kind::InvalidAlias => "InvalidAliasNameException",
+        Kind::InvalidArn => "InvalidArnException",
+        Kind::InvalidImportToken => "InvalidImportTokenException",
+        Kind::ExpiredImportToken => "ExpiredImportTokenException",
         Kind::InvalidGrantToken => "InvalidGrantTokenException",
         Kind::InvalidMarker => "InvalidMarkerException",
         Kind::InvalidTag => "TagException",
         Kind::MalformedPolicy => "MalformedPolicyDocumentException",
         Kind::NotFound => "NotFoundException",
+        Kind::UnknownKeyStore => "CustomKeyStoreNotFoundException",
         Kind::AlreadyExists => "AlreadyExistsException",
         Kind::Disabled => "DisabledException",
         Kind::WrongState => "KMSInvalidStateException",
         Kind::WrongUsage => "InvalidKeyUsageException",
         Kind::WrongKey => "IncorrectKeyException",
+        Kind::WrongKeyMaterial => "IncorrectKeyMaterialException",
         Kind::WrongCiphertext => "InvalidCiphertextException",
         Kind::WrongSignature => "KMSInvalidSignatureException",
         Kind::WrongMac => "KMSInvalidMacException",

@@ -15,6 +15,7 @@ mod maintenance;
 mod message;
 mod server;
 mod sigv4;
+mod sts;
 mod transit;
 mod xks;
 

@@ -1,9 +1,10 @@
-//! Background maintenance: performs due rotations, and removes the records of deleted keys.
+//! Background maintenance: performs due rotations and trims, deletes expired key material, and
+//! removes the records of deleted keys.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use hsm_kms_records::{KeyRecord, Policy, Record, Stored};
+use hsm_kms_records::{KeyEntry, Policy, Record, Stored};
 use keycore_wire::KeyState;
 
 use crate::clock;
@@ -39,18 +40,17 @@ async fn round(gateway: &Gateway, is_full_scan: bool) -> Result<()> {
     let mut after = None;
     loop {
         let cluster = gateway.with_timeout(STEP_TIMEOUT);
-        let (records, next) =
-            cluster.page::<KeyRecord>(KeyRecord::in_group(""), after, 1000).await?;
+        let (records, next) = cluster.page::<KeyEntry>(KeyEntry::in_group(""), after, 1000).await?;
         for stored in records {
-            let key = stored.record.id;
-            let defect = stored.record.policy.as_ref().and_then(Policy::defect);
+            let key = stored.record.key.id;
+            let defect = stored.record.key.policy.as_ref().and_then(Policy::defect);
             if let Some(defect) = defect.filter(|_| is_full_scan) {
                 let problem = defect.to_string();
                 tracing::warn!(%key, problem, "invalid key policy; replace it with PutKeyPolicy");
             }
             if let Err(error) = maintain_key(gateway, stored, is_full_scan).await {
                 let problem = error.log_message();
-                tracing::warn!(%key, problem, "failed to rotate or remove a key");
+                tracing::warn!(%key, problem, "failed to rotate, trim or remove a key");
             }
         }
         after = next;
@@ -64,16 +64,29 @@ async fn round(gateway: &Gateway, is_full_scan: bool) -> Result<()> {
 
 async fn maintain_key(
     gateway: &Gateway,
-    stored: Stored<KeyRecord>,
+    stored: Stored<KeyEntry>,
     is_full_scan: bool,
 ) -> Result<()> {
     let cluster = gateway.with_timeout(STEP_TIMEOUT);
-    let due = stored.record.rotation.filter(|schedule| schedule.due_at() <= clock::now());
-    if (is_full_scan || due.is_some())
-        && let Some(key) = cluster.key_from_record(Rc::new(stored), false).await?
-        && let Some(schedule) = due
-        && key.material.key.state == KeyState::Enabled
-    {
+    let now = clock::now();
+    let KeyEntry { key, options, .. } = &stored.record;
+    let rotation = key.rotation.filter(|schedule| schedule.due_at() <= now);
+    let trim = options.pending_trim.filter(|(_, due_at)| *due_at <= now);
+    let has_expired = options.external.as_ref().is_some_and(|external| {
+        external.has_expired(now) || external.tokens.iter().any(|token| token.valid_to <= now)
+    });
+    if !(is_full_scan || has_expired || rotation.is_some() || trim.is_some()) {
+        return Ok(());
+    }
+    let Some(key) = cluster.key_from_record(Rc::new(stored), false).await? else { return Ok(()) };
+    if has_expired {
+        cluster.delete_expired(&key).await?;
+    }
+    if let Some((number, _)) = trim {
+        cluster.complete_trim(&key, number).await?;
+        tracing::info!(key = %key.id(), "made a trim permanent");
+    }
+    if let Some(schedule) = rotation.filter(|_| key.material.key.state == KeyState::Enabled) {
         cluster.rotate_as_scheduled(&key, schedule).await?;
         tracing::info!(key = %key.id(), "rotated a key as scheduled");
     }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Gateway, random};
 use crate::message::{Request, Response, respond};
-use crate::{kms, transit, xks};
+use crate::{kms, sts, transit, xks};
 
 mod listener;
 mod telemetry;
@@ -174,6 +174,10 @@ impl Shared {
                     return text(StatusCode::OK, self.telemetry.metrics(&gateway.pool));
                 }
                 (Purpose::Metrics, _) => return text(StatusCode::NOT_FOUND, "see /metrics\n"),
+                (_, "/") if sts::is_addressed(request) => {
+                    let outcome = Box::pin(sts::handle(gateway, request, body)).await;
+                    ("sts", outcome, sts::error_response)
+                }
                 (_, "/") => ("kms", kms::handle(gateway, request, body).await, kms::error_response),
                 (_, path) if path.starts_with("/v1/") && !path.contains(xks::ROOT) => (
                     "transit",
@@ -187,7 +191,7 @@ impl Shared {
     }
 
     fn health(&self) -> Response {
-        match self.gateway.pool.status().iter().any(|engine| engine.state.is_usable()) {
+        match self.gateway.has_usable_engine() {
             true => text(StatusCode::OK, "ok\n"),
             false => text(StatusCode::SERVICE_UNAVAILABLE, "no engine can be used\n"),
         }

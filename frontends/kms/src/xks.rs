@@ -1,14 +1,14 @@
 //! The External Key Store Proxy API, version 1 (`aws/aws-kms-xksproxy-api-spec`), which AWS KMS
 //! calls. Unknown fields are ignored, because KMS may add new ones.
 
-use hsm_kms_records::{Action, Pattern, XksPrefix};
+use hsm_kms_records::{KmsAction, Pattern, XksPrefix};
 use http::{HeaderValue, Method, StatusCode, header};
 use hyper::body::Incoming;
 use keycore_client::EngineState;
 use keycore_wire::{Attributes, KeyAlgorithm, KeyState};
 use serde_json::{Value, json};
 
-use crate::authentication::Caller;
+use crate::authentication::{Caller, SignedApi};
 use crate::body;
 use crate::call::{Call, OperationClass};
 use crate::cluster::{Gateway, Material};
@@ -36,7 +36,7 @@ pub(crate) async fn handle(
     }
     let body = body::read(body, body::MAX_SIGNED_BODY_LEN).await?;
     let cluster = gateway.with_timeout(gateway.config.xks_deadline);
-    let caller = Caller::from_signature(cluster, request, &body, Some(prefix)).await?;
+    let caller = Caller::from_signature(cluster, request, &body, SignedApi::Xks { prefix }).await?;
     let body = body::parse(&body);
     let id =
         body.as_ref().ok().and_then(|body| body.fields.get(METADATA)?["kmsRequestId"].as_str());
@@ -47,15 +47,15 @@ pub(crate) async fn handle(
     let metadata = call.audit_error(metadata(fields)).await?;
     call.audit_parameter(METADATA, metadata.0.clone());
     let class = match target {
-        Some((Action::DescribeKey, _)) => OperationClass::Manage,
+        Some((KmsAction::DescribeKey, _)) => OperationClass::Manage,
         _ => OperationClass::Use,
     };
     let operation = async || {
         let Some((action, id)) = target else { return health(call).await };
         let key = authorized_key(call, action, id, metadata).await?;
         match action {
-            Action::Encrypt => cipher::encrypt(call, &key, fields).await,
-            Action::Decrypt => cipher::decrypt(call, &key, fields).await,
+            KmsAction::Encrypt => cipher::encrypt(call, &key, fields).await,
+            KmsAction::Decrypt => cipher::decrypt(call, &key, fields).await,
             _ => Ok(describe(&key)),
         }
     };
@@ -100,7 +100,7 @@ struct Route<'a> {
     /// The operation's name in the specification.
     name: &'static str,
     /// The action and the external key id; `None` for the health check.
-    target: Option<(Action, &'a str)>,
+    target: Option<(KmsAction, &'a str)>,
 }
 
 impl<'a> Route<'a> {
@@ -111,9 +111,9 @@ impl<'a> Route<'a> {
         }
         let (name, target) = match *rest.split('/').collect::<Vec<_>>() {
             ["health"] => ("GetHealthStatus", None),
-            ["keys", id, "metadata"] => ("GetKeyMetadata", Some((Action::DescribeKey, id))),
-            ["keys", id, "encrypt"] => ("Encrypt", Some((Action::Encrypt, id))),
-            ["keys", id, "decrypt"] => ("Decrypt", Some((Action::Decrypt, id))),
+            ["keys", id, "metadata"] => ("GetKeyMetadata", Some((KmsAction::DescribeKey, id))),
+            ["keys", id, "encrypt"] => ("Encrypt", Some((KmsAction::Encrypt, id))),
+            ["keys", id, "decrypt"] => ("Decrypt", Some((KmsAction::Decrypt, id))),
             _ => return None,
         };
         (!rest.contains('%')).then_some(Self { prefix, name, target })
@@ -132,7 +132,7 @@ fn metadata(fields: Fields<'_>) -> Result<Fields<'_>> {
 /// secrets contain a slash, so this API can't address them.
 async fn authorized_key(
     call: &Call<'_>,
-    action: Action,
+    action: KmsAction,
     id: &str,
     metadata: Fields<'_>,
 ) -> Result<Material> {
@@ -143,7 +143,7 @@ async fn authorized_key(
     call.audit_parameter("externalKeyId", id);
     metadata.string("awsPrincipalArn")?;
     // GetKeyMetadata has neither kmsKeyArn nor kmsViaService: AWS KMS sends it for CreateKey.
-    let uses_key = action != Action::DescribeKey;
+    let uses_key = action != KmsAction::DescribeKey;
     if uses_key {
         metadata.string("kmsKeyArn")?;
     }
@@ -155,7 +155,7 @@ async fn authorized_key(
     let not_found = || Kind::NotFound.error(format!("No key has the label {id}."));
     let label = id.parse().map_err(|_| not_found())?;
     let key = call.cluster.versions(&label, call.allow_cached()).await?.ok_or_else(not_found)?;
-    Ok(Material { name: format!("The key {id}"), key })
+    Ok(Material::new(format!("The key {id}"), key))
 }
 
 fn authorize_value(metadata: Fields<'_>, name: &str, allowed: &[Pattern]) -> Result<()> {

@@ -7,6 +7,7 @@
 #![deny(missing_docs)]
 
 mod action;
+mod extended;
 mod key;
 mod names;
 mod pattern;
@@ -15,11 +16,14 @@ mod principal;
 mod record;
 mod spec;
 
-pub use action::Action;
+pub use action::{Action, KmsAction};
+pub use extended::{ExternalKey, Fingerprint, ImportToken, KeyEntry, KeyOptions};
 pub use key::{Alias, KeyRecord, Rotation, TransitSettings};
 pub use names::{AccessKeyId, Account, AliasName, Invalid, PrincipalName, Region, Uuid, XksPrefix};
 pub use pattern::{ActionPattern, KeyPattern, Pattern};
-pub use policy::{AccessRequest, EncryptionContext, MalformedPolicy, Policy, Verdict};
+pub use policy::{
+    AccessRequest, EncryptionContext, MalformedPolicy, Policy, PolicyRequest, RequestKey, Verdict,
+};
 pub use principal::{AccessKey, Credential, Principal};
 pub use record::{Record, Stored, UnreadableRecord, idempotency_key_of};
 pub use spec::{KeySpec, KeyUsage};

@@ -153,7 +153,17 @@ impl Uuid {
 
     /// Returns the label of the Transit HMAC secret that belongs to a version of the key.
     pub fn hmac_label(self, version: u32) -> KeyLabel {
-        label(&format!("kms/{self}/hmac-{version}"))
+        self.sublabel(&format!("hmac-{version}"))
+    }
+
+    /// Returns the label of the engine key that holds the state of a key without material.
+    pub fn placeholder_label(self) -> KeyLabel {
+        self.sublabel("placeholder")
+    }
+
+    /// Returns the label of an auxiliary key. `purpose` has at most 15 characters.
+    pub(crate) fn sublabel(self, purpose: &str) -> KeyLabel {
+        label(&format!("kms/{self}/{purpose}"))
     }
 }
 

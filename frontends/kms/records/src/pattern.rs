@@ -6,7 +6,7 @@ use core::str::FromStr;
 use serde::{Deserialize, Serialize};
 use wildmatch::WildMatch;
 
-use crate::action::Action;
+use crate::action::{Action, KmsAction};
 use crate::names::{Invalid, serde_as_string};
 
 /// A case-sensitive wildcard pattern.
@@ -47,13 +47,18 @@ serde_as_string!(Pattern);
 #[derive(Debug, Clone)]
 pub struct ActionPattern {
     name: Box<str>,
-    actions: Vec<Action>,
+    actions: Vec<KmsAction>,
 }
 
 impl ActionPattern {
     /// Returns whether the pattern covers `action`.
-    pub fn matches(&self, action: Action) -> bool {
+    pub fn covers(&self, action: KmsAction) -> bool {
         self.actions.contains(&action)
+    }
+
+    /// Like [`Self::covers`], for an [`Action`].
+    pub fn matches(&self, action: Action) -> bool {
+        self.covers(action.into())
     }
 }
 
@@ -68,10 +73,11 @@ impl FromStr for ActionPattern {
         };
         let pattern: Pattern = name.to_ascii_lowercase().parse()?;
         let matches = |name: &str| pattern.matches(&name.to_ascii_lowercase());
-        let all = Action::ALL.iter().copied();
+        let all = KmsAction::ALL.iter().copied();
         let actions: Vec<_> = all.clone().filter(|action| matches(action.name())).collect();
-        if actions.is_empty() && !Action::UNSUPPORTED.iter().copied().any(matches) {
-            let similar = keycore_files::nearest(name, all.map(Action::name).chain(["ReEncrypt*"]));
+        if actions.is_empty() && !KmsAction::UNSUPPORTED.iter().copied().any(matches) {
+            let similar =
+                keycore_files::nearest(name, all.map(KmsAction::name).chain(["ReEncrypt*"]));
             let advice =
                 similar.map(|name| format!("; did you mean kms:{name}?")).unwrap_or_default();
             return Err(Invalid(format!("{text:?} is not a KMS action{advice}")));

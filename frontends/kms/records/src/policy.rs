@@ -11,16 +11,18 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::action::Action;
+use crate::action::{Action, KmsAction};
 use crate::names::{Account, Invalid, PrincipalName};
 use crate::pattern::{ActionPattern, Pattern};
 
 mod condition;
+mod condition_key;
 mod json;
 #[cfg(test)]
 mod tests;
 
 use condition::Condition;
+pub use condition_key::RequestKey;
 use json::{elements, one_or_many, strings};
 
 /// The key-value pairs that a ciphertext is bound to, sorted by key.
@@ -50,8 +52,23 @@ impl Policy {
         self.defect.as_ref()
     }
 
-    /// Evaluates the policy for a request.
+    /// Like [`Self::evaluate`], but denies if the policy needs the value of a [`RequestKey`].
     pub fn decide(&self, request: &AccessRequest<'_>) -> Verdict {
+        if self.needs_request_values() {
+            return Verdict::Denied;
+        }
+        let &AccessRequest { account, principal, action, key, context } = request;
+        let action = action.into();
+        self.evaluate(&PolicyRequest { account, principal, action, key, context, values: &[] })
+    }
+
+    /// Returns whether a condition has a [`RequestKey`].
+    pub fn needs_request_values(&self) -> bool {
+        self.conditions().any(Condition::needs_request_values)
+    }
+
+    /// Evaluates the policy for a request.
+    pub fn evaluate(&self, request: &PolicyRequest<'_>) -> Verdict {
         if self.conditions().any(|condition| condition.is_ambiguous(request)) {
             return Verdict::Denied;
         }
@@ -116,8 +133,8 @@ impl Policy {
         let policy = Self { text: text.into(), statements, defect };
         if policy.conditions().map(Condition::cost).sum::<usize>() > MAX_COST {
             return Err(malformed(format!(
-                "patterns for the encryption context have at most {MAX_COST} bytes together, each \
-                 counted from its first *"
+                "patterns for the encryption context, tags and aliases have at most {MAX_COST} \
+                 bytes together, each counted from its first *"
             )));
         }
         Ok(policy)
@@ -162,6 +179,38 @@ impl<'de> Deserialize<'de> for Policy {
 }
 
 /// The attributes of a request that a policy can evaluate.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct PolicyRequest<'a> {
+    /// The gateway's account.
+    pub account: &'a Account,
+    /// The caller.
+    pub principal: &'a PrincipalName,
+    /// The requested action.
+    pub action: KmsAction,
+    /// The ARN of the key.
+    pub key: &'a str,
+    /// The encryption context; empty if the request has none.
+    pub context: &'a EncryptionContext<'a>,
+    /// The values of the other condition keys. A key that is not listed is absent.
+    pub values: &'a [(RequestKey, String)],
+}
+
+impl<'a> PolicyRequest<'a> {
+    /// Creates a request.
+    pub fn new(
+        account: &'a Account,
+        principal: &'a PrincipalName,
+        action: KmsAction,
+        key: &'a str,
+        context: &'a EncryptionContext<'a>,
+        values: &'a [(RequestKey, String)],
+    ) -> Self {
+        Self { account, principal, action, key, context, values }
+    }
+}
+
+/// A [`PolicyRequest`] without the values of [`RequestKey`]s.
 #[derive(Debug, Clone, Copy)]
 pub struct AccessRequest<'a> {
     /// The gateway's account.
@@ -275,8 +324,8 @@ impl Statement {
         self.resources.iter().any(|pattern| pattern.matches(key))
     }
 
-    fn decide(&self, request: &AccessRequest<'_>) -> Verdict {
-        let is_listed = self.actions.iter().any(|pattern| pattern.matches(request.action));
+    fn decide(&self, request: &PolicyRequest<'_>) -> Verdict {
+        let is_listed = self.actions.iter().any(|pattern| pattern.covers(request.action));
         let applies = is_listed != self.is_not_action
             && self.covers_key(request.key)
             && self.conditions.iter().all(|condition| condition.is_satisfied(request));
@@ -339,7 +388,7 @@ impl PolicyPrincipal {
 
     /// Returns the verdict of an `Allow` statement for this entry; `None` if it doesn't match the
     /// caller.
-    fn allow_verdict(&self, request: &AccessRequest<'_>) -> Option<Verdict> {
+    fn allow_verdict(&self, request: &PolicyRequest<'_>) -> Option<Verdict> {
         match self {
             Self::Anyone => Some(Verdict::Allowed),
             Self::Account(account) => {

@@ -4,7 +4,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use keycore_wire::{KeyId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::action::Action;
+use crate::action::{Action, KmsAction};
 use crate::names::{AccessKeyId, PrincipalName, XksPrefix};
 use crate::pattern::{ActionPattern, KeyPattern, Pattern};
 use crate::record::Record;
@@ -28,8 +28,13 @@ pub struct Principal {
 
 impl Principal {
     /// Returns whether one of the action patterns covers `action`.
+    pub fn allows(&self, action: KmsAction) -> bool {
+        self.actions.iter().any(|pattern| pattern.covers(action))
+    }
+
+    /// Like [`Self::allows`], for an [`Action`].
     pub fn allows_action(&self, action: Action) -> bool {
-        self.actions.iter().any(|pattern| pattern.matches(action))
+        self.allows(action.into())
     }
 
     /// The former name of [`Self::allows_action`].

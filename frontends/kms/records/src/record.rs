@@ -16,6 +16,14 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
     /// The prefix of the object's label.
     const KIND: &'static str;
 
+    /// The prefix of the label of a record that [is extended](Self::is_extended).
+    const EXTENDED_KIND: Option<&'static str> = None;
+
+    /// Returns whether the record has content that older versions don't know.
+    fn is_extended(&self) -> bool {
+        false
+    }
+
     /// Returns the name, which is unique within the kind.
     fn name(&self) -> String;
 
@@ -30,9 +38,14 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
         true
     }
 
-    /// Selects the record with this name.
+    /// Selects the record with this name, unless it is extended.
     fn named(name: &str) -> ObjectFilter {
-        ObjectFilter::WithLabel(label::<Self>(name))
+        ObjectFilter::WithLabel(label(Self::KIND, name))
+    }
+
+    /// Selects the extended record with this name, if this type has such records.
+    fn extended_named(name: &str) -> Option<ObjectFilter> {
+        Self::EXTENDED_KIND.map(|kind| ObjectFilter::WithLabel(label(kind, name)))
     }
 
     /// Returns the filter that selects the records of a group.
@@ -65,8 +78,10 @@ impl<R: Record> Stored<R> {
     pub fn from_objects(
         objects: &[ObjectInfo],
     ) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
-        let matching =
-            objects.iter().filter(|object| object.content.label.as_str().starts_with(R::KIND));
+        let matching = objects.iter().filter(|object| {
+            let has_kind = |kind: &str| object.content.label.as_str().starts_with(kind);
+            has_kind(R::KIND) || R::EXTENDED_KIND.is_some_and(has_kind)
+        });
         let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
             Ok(record) => Ok(Self { object: object.id, version: object.version, record }),
             Err(source) => Err(UnreadableRecord { label: object.content.label.clone(), source }),
@@ -104,19 +119,20 @@ pub fn idempotency_key_of(change: &str) -> IdempotencyKey {
 }
 
 fn content<R: Record>(record: &R) -> ObjectContent {
+    let kind = R::EXTENDED_KIND.filter(|_| record.is_extended()).unwrap_or(R::KIND);
     ObjectContent {
         class: ObjectClass::Data,
         id: given_id::<R>(&record.group()),
-        label: label::<R>(&record.name()),
+        label: label(kind, &record.name()),
         value: serde_json::to_vec(record).expect("all maps in records have string keys"),
         attributes: Vec::new(),
     }
 }
 
 /// Returns the object's label. A name that is too long for a label is replaced by its hash.
-fn label<R: Record>(name: &str) -> GivenLabel {
-    GivenLabel::try_from(format!("{}{name}", R::KIND))
-        .or_else(|_| format!("{}#{}", R::KIND, KeyId(idempotency_key_of(name).0)).try_into())
+fn label(kind: &str, name: &str) -> GivenLabel {
+    GivenLabel::try_from(format!("{kind}{name}"))
+        .or_else(|_| format!("{kind}#{}", KeyId(idempotency_key_of(name).0)).try_into())
         .expect("a kind and a hash are short")
 }
 

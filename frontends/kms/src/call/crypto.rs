@@ -1,9 +1,10 @@
 //! Cryptographic operations. The engine audits each with the call's principal and parameters.
 
 use keycore_wire::{
-    Attribute, CipherMechanism, Ciphertext, DataKey, Decrypt, DecryptInContext, Encrypt,
-    EncryptInContext, FindKey, GenerateDataKey, KeyId, KeySelector, Operation, ReEncrypt, Secret,
-    SignData, SignInContext, Signer, VerifyData, VerifyInContext,
+    Attribute, CipherMechanism, Ciphertext, DataKey, Decrypt, DecryptInContext, DecryptWithSubkey,
+    Encrypt, EncryptInContext, FindKey, GenerateDataKey, KeyId, KeySelector, MAX_RANDOM, Operation,
+    Random, ReEncrypt, ReEncryptFromSubkey, Secret, SignAlgorithm, SignData, SignExtended,
+    SignInContext, Signer, VerifyData, VerifyExtended, VerifyInContext,
 };
 
 use super::Call;
@@ -27,17 +28,36 @@ impl Call<'_> {
         Ok(decrypted.map_err(Error::no_retry_if_key_lacks_usage)?.bytes)
     }
 
-    /// Re-encrypts inside the engine, so the gateway never sees the plaintext.
+    /// Decrypts under the subkey that Vault derives from `info`.
+    pub(crate) async fn decrypt_with_subkey(
+        &self,
+        request: Decrypt<'_>,
+        info: &[u8],
+    ) -> Result<Secret> {
+        let parameters = self.parameters();
+        let context = self.context(&parameters);
+        let decrypted = self.use_key(&DecryptWithSubkey { context, request, info }).await;
+        Ok(decrypted.map_err(Error::no_retry_if_key_lacks_usage)?.bytes)
+    }
+
+    /// Re-encrypts inside the engine, so the gateway never sees the plaintext. With `subkey_info`,
+    /// it decrypts as [`Self::decrypt_with_subkey`] does.
     pub(crate) async fn re_encrypt(
         &self,
         from: Decrypt<'_>,
+        subkey_info: Option<&[u8]>,
         to: KeyId,
         mechanism: CipherMechanism<'_>,
     ) -> Result<Ciphertext> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
         let source = KeySelector::Id(from.key);
-        match self.use_key(&ReEncrypt { context, from, to, mechanism }).await {
+        let request = ReEncrypt { context, from, to, mechanism };
+        let encrypted = match subkey_info {
+            Some(info) => self.use_key(&ReEncryptFromSubkey { request, info }).await,
+            None => self.use_key(&request).await,
+        };
+        match encrypted {
             // Either the source or the destination key may lack its usage.
             Err(error) if error.kind == Kind::WrongUsage => {
                 let usages = self.cluster.send(&FindKey { key: source }).await?.attributes;
@@ -63,6 +83,16 @@ impl Call<'_> {
         self.use_key(&GenerateDataKey { context, key, aad, length, with_plaintext }).await
     }
 
+    /// Returns random bytes from the engines.
+    pub(crate) async fn random(&self, length: usize) -> Result<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            let length = (length - bytes.len()).min(MAX_RANDOM.into()) as u16;
+            bytes.extend(&self.cluster.send(&Random { length }).await?.bytes);
+        }
+        Ok(bytes)
+    }
+
     pub(crate) async fn sign(&self, request: SignData<'_>) -> Result<Vec<u8>> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
@@ -76,11 +106,32 @@ impl Call<'_> {
             VerifyData { signer: Signer::Key(key), mechanism, prehashed, data, signature };
         let parameters = self.parameters();
         let context = self.context(&parameters);
-        let verified = self.use_key(&VerifyInContext { context, request }).await;
-        Ok(verified
-            .map_err(Error::no_retry_if_key_lacks_usage)
-            .none_if(Kind::WrongSignature)?
-            .is_some())
+        is_valid(self.use_key(&VerifyInContext { context, request }).await)
+    }
+
+    /// Signs with any algorithm. Older engines get the operation that they know, if there is one.
+    pub(crate) async fn sign_with(&self, input: SignInput<'_>) -> Result<Vec<u8>> {
+        let SignInput { key, algorithm, prehashed, data } = input;
+        if let Some(mechanism) = algorithm.basic() {
+            return self.sign(SignData { key, mechanism, prehashed, data }).await;
+        }
+        let parameters = self.parameters();
+        let context = self.context(&parameters);
+        Ok(self.use_key(&SignExtended { context, key, algorithm, prehashed, data }).await?.bytes)
+    }
+
+    /// Verifies what [`Self::sign_with`] creates. If the algorithm is PSS with SHA-256 to SHA-512
+    /// and a salt as long as the hash, a salt of any length is valid.
+    pub(crate) async fn verify_with(&self, input: SignInput<'_>, signature: &[u8]) -> Result<bool> {
+        let SignInput { key, algorithm, prehashed, data } = input;
+        if let Some(mechanism) = algorithm.basic() {
+            return self.verify(SignData { key, mechanism, prehashed, data }, signature).await;
+        }
+        let parameters = self.parameters();
+        let context = self.context(&parameters);
+        let signer = Signer::Key(key);
+        let request = VerifyExtended { context, signer, algorithm, prehashed, data, signature };
+        is_valid(self.use_key(&request).await)
     }
 
     async fn use_key<T: Operation>(&self, operation: &T) -> Result<T::Reply> {
@@ -89,4 +140,18 @@ impl Call<'_> {
         self.is_audited.set(reply.is_ok());
         reply
     }
+}
+
+/// Like [`SignData`], with a [`SignAlgorithm`].
+#[derive(Clone, Copy)]
+pub(crate) struct SignInput<'a> {
+    pub(crate) key: KeyId,
+    pub(crate) algorithm: SignAlgorithm,
+    pub(crate) prehashed: bool,
+    pub(crate) data: &'a [u8],
+}
+
+fn is_valid<T>(verified: Result<T>) -> Result<bool> {
+    let verified = verified.map_err(Error::no_retry_if_key_lacks_usage);
+    Ok(verified.none_if(Kind::WrongSignature)?.is_some())
 }

@@ -2,14 +2,16 @@
 
 use std::rc::Rc;
 
-use hsm_kms_records::{KeyRecord, KeySpec, KeyUsage, Stored, Uuid};
-use keycore_wire::{Attribute, KeyId, KeyState, KeyVersions};
+use hsm_kms_records::{
+    ExternalKey, KeyEntry, KeyOptions, KeyRecord, KeySpec, KeyUsage, Stored, Uuid,
+};
+use keycore_wire::{Attribute, KeyId, KeyState, KeyVersion, KeyVersions};
 
 use crate::error::{Error, Kind, Result};
 
 /// A key of the KMS and Transit APIs.
 pub(crate) struct Key {
-    pub(crate) stored: Rc<Stored<KeyRecord>>,
+    pub(crate) stored: Rc<Stored<KeyEntry>>,
     pub(crate) material: Material,
     pub(crate) spec: KeySpec,
     pub(crate) usage: KeyUsage,
@@ -17,7 +19,7 @@ pub(crate) struct Key {
 
 impl Key {
     pub(crate) fn id(&self) -> Uuid {
-        self.stored.record.id
+        self.record().id
     }
 
     pub(crate) fn arn(&self) -> &str {
@@ -25,7 +27,43 @@ impl Key {
     }
 
     pub(crate) fn record(&self) -> &KeyRecord {
-        &self.stored.record
+        &self.stored.record.key
+    }
+
+    pub(crate) fn options(&self) -> &KeyOptions {
+        &self.stored.record.options
+    }
+
+    pub(crate) fn properties(&self) -> KeyProperties<'_> {
+        let origin = KeyProperties::origin(self.is_imported());
+        KeyProperties { entry: &self.stored.record, spec: self.spec, usage: self.usage, origin }
+    }
+
+    /// Returns whether the key has material from outside the engines, or is meant to get it.
+    pub(crate) fn is_imported(&self) -> bool {
+        self.options().external.is_some()
+            || self.options().vault_versions.is_some()
+            || !self.material.key.current.attributes.has(Attribute::Local)
+    }
+
+    /// Returns the import state of a key that was created with `Origin=EXTERNAL`.
+    pub(crate) fn external(&self) -> Result<&ExternalKey> {
+        self.options().external.as_ref().ok_or_else(|| {
+            Kind::Unsupported.error(format!("{} was not created with Origin=EXTERNAL.", self.arn()))
+        })
+    }
+
+    /// Returns the id by which clients know a version. Material that is deleted and imported again
+    /// gets a new id in the engines, so an external key's only version has the id of the key.
+    pub(crate) fn public_version_id(&self, version: KeyId) -> KeyId {
+        if self.options().external.is_some() { KeyId(self.id().0) } else { version }
+    }
+
+    /// Returns the number of the version with this [public id](Self::public_version_id).
+    pub(crate) fn version_number(&self, public_id: KeyId) -> Result<u32> {
+        let current = self.material.key.current.id;
+        let is_current = self.public_version_id(current) == public_id;
+        self.material.version_number(if is_current { current } else { public_id })
     }
 
     /// Returns the newest version, if the key is enabled and has this usage and attribute.
@@ -43,7 +81,8 @@ impl Key {
 
     /// Returns the number of the oldest version that may decrypt and verify, in any API.
     pub(crate) fn oldest_version_to_decrypt_or_verify(&self) -> u32 {
-        self.record().transit.min_decryption_version.max(1)
+        let untrimmed = self.options().oldest_untrimmed_version();
+        self.record().transit.min_decryption_version.max(untrimmed).max(1)
     }
 
     /// Returns the versions that may decrypt and verify, newest first.
@@ -55,14 +94,13 @@ impl Key {
     /// Returns the version with this number if it may decrypt and verify. A version below
     /// `min_decryption_version` is an error of the kind `too_old`.
     pub(crate) fn readable_version(&self, number: u32, too_old: Kind) -> Result<KeyId> {
-        let version = self.version(number)?;
         let oldest = self.oldest_version_to_decrypt_or_verify();
         if number < oldest {
             let reason =
                 format!("Version {number} is too old: min_decryption_version is {oldest}.");
             return Err(too_old.error(reason));
         }
-        Ok(version)
+        self.version(number)
     }
 
     /// Checks that the settings allow a version to encrypt, sign and compute HMACs. The newest
@@ -87,19 +125,43 @@ impl Key {
     /// Checks that the key can be rotated. As in AWS, asymmetric keys of the KMS API can't be,
     /// because clients store their public keys.
     pub(crate) fn check_rotatable(&self) -> Result<()> {
-        let current = &self.material.key.current;
-        let (kind, reason) = if !current.attributes.has(Attribute::Local) {
-            (Kind::Unsupported, "it was imported")
+        let reason = if self.is_imported() && self.options().vault_versions.is_none() {
+            "it was imported"
         } else if !self.spec.is_symmetric() && !self.record().transit.is_origin {
-            (Kind::Unsupported, "it is not symmetric, and was not created through the Transit API")
-        } else if !current.attributes.has(Attribute::Modifiable) {
-            (Kind::WrongState, "it is not modifiable")
+            "it is not symmetric, and was not created through the Transit API"
+        } else {
+            return self.check_modifiable("rotated");
+        };
+        Err(Kind::Unsupported.error(format!("{} can't be rotated: {reason}.", self.arn())))
+    }
+
+    /// Checks that the engines let the gateway change the key. `change` completes the message.
+    pub(crate) fn check_modifiable(&self, change: &str) -> Result<()> {
+        let current = &self.material.key.current;
+        let reason = if !current.attributes.has(Attribute::Modifiable) {
+            "it is not modifiable"
         } else if current.quorum_management > 1 {
-            (Kind::WrongState, "that requires quorum approval")
+            "that requires quorum approval"
         } else {
             return Ok(());
         };
-        Err(kind.error(format!("{} can't be rotated: {reason}.", self.arn())))
+        Err(Kind::WrongState.error(format!("{} can't be {change}: {reason}.", self.arn())))
+    }
+}
+
+/// The properties of a key that authorization needs. The key need not exist yet.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyProperties<'a> {
+    pub(crate) entry: &'a KeyEntry,
+    pub(crate) spec: KeySpec,
+    pub(crate) usage: KeyUsage,
+    pub(crate) origin: &'static str,
+}
+
+impl KeyProperties<'_> {
+    /// Returns `Origin` of the KMS API.
+    pub(crate) fn origin(is_imported: bool) -> &'static str {
+        if is_imported { "EXTERNAL" } else { "AWS_KMS" }
     }
 }
 
@@ -108,9 +170,17 @@ pub(crate) struct Material {
     /// The name used in messages: an ARN, or the id of an external key.
     pub(crate) name: String,
     pub(crate) key: Rc<KeyVersions>,
+    /// The number of the first version. A key from Vault may lack earlier ones.
+    pub(super) first_number: u32,
+    /// Whether the key awaits an import. Then `key` is its placeholder, or has expired.
+    pub(crate) is_missing: bool,
 }
 
 impl Material {
+    pub(crate) fn new(name: String, key: Rc<KeyVersions>) -> Self {
+        Self { name, key, first_number: 1, is_missing: false }
+    }
+
     /// Returns the newest version, if the key is enabled and has this attribute.
     pub(crate) fn usable_version(&self, attribute: Attribute) -> Result<KeyId> {
         self.check_enabled()?;
@@ -121,9 +191,19 @@ impl Material {
     }
 
     pub(crate) fn check_enabled(&self) -> Result<()> {
+        self.check_not_pending()?;
         match self.key.state {
             KeyState::Disabled => Err(Kind::Disabled.error(format!("{} is disabled.", self.name))),
-            _ => self.check_not_pending_deletion(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the key is neither pending deletion nor pending import.
+    pub(crate) fn check_not_pending(&self) -> Result<()> {
+        self.check_not_pending_deletion()?;
+        match self.is_missing {
+            true => Err(Kind::WrongState.error(format!("{} is pending import.", self.name))),
+            false => Ok(()),
         }
     }
 
@@ -139,7 +219,7 @@ impl Material {
     /// Returns the number of the version that a ciphertext names. Without this check, a ciphertext
     /// could name any key of the user.
     pub(crate) fn version_number(&self, version: KeyId) -> Result<u32> {
-        let found = (1..).zip(&self.key.versions).find(|(_, known)| known.id == version);
+        let found = self.versions().find(|(_, known)| known.id == version);
         found.map(|(number, _)| number).ok_or_else(|| self.wrong_key_error())
     }
 
@@ -147,12 +227,17 @@ impl Material {
         Kind::WrongCiphertext.error(format!("The ciphertext was not encrypted with {}.", self.name))
     }
 
-    /// Returns the number of the newest version. Numbers start at 1.
+    /// Returns the versions with their numbers, oldest first.
+    pub(crate) fn versions(&self) -> impl Iterator<Item = (u32, &KeyVersion)> {
+        (self.first_number..).zip(&self.key.versions)
+    }
+
+    /// Returns the number of the newest version.
     pub(crate) fn latest(&self) -> u32 {
-        self.key.versions.len().try_into().unwrap_or(u32::MAX)
+        self.first_number + self.key.versions.len() as u32 - 1
     }
 
     fn version_id(&self, number: u32) -> Option<KeyId> {
-        Some(self.key.versions.get(number.checked_sub(1)? as usize)?.id)
+        Some(self.key.versions.get(number.checked_sub(self.first_number)? as usize)?.id)
     }
 }

@@ -4,12 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hsm_kms_records::{
-    Alias, KeyRecord, KeySpec, KeyUsage, Record, Rotation, Stored, Uuid, idempotency_key_of,
+    Alias, ImportToken, KeyEntry, KeyRecord, KeySpec, Record, Rotation, Stored, Uuid,
+    idempotency_key_of,
 };
 use keycore_wire::{
-    Attributes, CipherMechanism, Decrypt, DecryptInContext, DeleteKey, Encrypt, EncryptInContext,
-    FindKey, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyId, KeyLabel, KeySelector, KeyState,
-    KeyTemplate, PublicKey, RotateAndKeep, SetKeyState, StateChange,
+    AddKeyVersion, Attribute, AttributeChange, Attributes, CipherMechanism, Decrypt,
+    DecryptInContext, DeleteKey, Encrypt, EncryptInContext, FindKey, GenerateKey, IdempotencyKey,
+    KeyAlgorithm, KeyId, KeyLabel, KeySelector, KeyState, KeyTemplate, KeyVersions, PublicKey,
+    RotateAndKeep, SetAttribute, SetKeyState, StateChange,
 };
 
 use super::records::check_size;
@@ -20,6 +22,8 @@ use crate::error::{Kind, Result, ResultExt};
 /// The minimum age at which a record without a key is removed. Before that, the key may not have
 /// replicated to this machine yet.
 const MIN_ORPHAN_AGE: Duration = Duration::from_hours(1);
+
+const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Cluster<'_> {
     pub(crate) async fn key(self, id: Uuid, allow_cached: bool) -> Result<Option<Key>> {
@@ -32,50 +36,62 @@ impl Cluster<'_> {
     /// Returns the key of a record. If the engines have deleted the key, removes the record too.
     pub(crate) async fn key_from_record(
         self,
-        stored: Rc<Stored<KeyRecord>>,
+        stored: Rc<Stored<KeyEntry>>,
         allow_cached: bool,
     ) -> Result<Option<Key>> {
-        let id = stored.record.id;
-        let Some(key) = self.versions(&id.label(), allow_cached).await? else {
+        let KeyEntry { key: KeyRecord { id, .. }, options, .. } = &stored.record;
+        let external = options.external.as_ref();
+        let mut found = self.versions(&id.label(), allow_cached).await?;
+        let mut is_missing = external.is_some_and(|external| external.has_expired(clock::now()));
+        if found.is_none() && external.is_some() {
+            found = Box::pin(self.versions(&id.placeholder_label(), false)).await?;
+            is_missing = true;
+        }
+        let Some(key) = found else {
             Box::pin(self.remove_if_deleted(&stored)).await?;
             return Ok(None);
         };
+        let spec_and_usage = match external {
+            Some(external) => external.spec_and_usage(),
+            None => KeySpec::from_key(&key.current),
+        };
         let name = self.gateway.config.arn(format_args!("key/{id}"));
-        let spec_and_usage = KeySpec::from_key(&key.current);
-        Ok(spec_and_usage.map(|(spec, usage)| Key {
-            stored,
-            material: Material { name, key },
-            spec,
-            usage,
-        }))
+        let first_number = options.vault_versions.map_or(1, |(first, _)| first);
+        let material = Material { name, key, first_number, is_missing };
+        Ok(spec_and_usage.map(|(spec, usage)| Key { stored, material, spec, usage }))
     }
 
     /// Returns a new record for [`Cluster::create_key`], which fills in the first version.
-    pub(crate) fn draft() -> Result<KeyRecord> {
-        Ok(KeyRecord::new(Uuid::from_random(random()?), KeyId([0xff; 16]), clock::now()))
+    pub(crate) fn draft() -> Result<KeyEntry> {
+        Ok(KeyRecord::new(Uuid::from_random(random()?), KeyId([0xff; 16]), clock::now()).into())
     }
 
+    /// Creates a key. An external one gets only its placeholder.
     pub(crate) async fn create_key(
         self,
-        mut draft: KeyRecord,
+        mut draft: KeyEntry,
         spec: KeySpec,
-        usage: KeyUsage,
+        usage: Attributes,
     ) -> Result<Key> {
         check_size(&draft.creation().content)?;
-        draft.first =
-            self.get_or_generate(draft.id.label(), spec.algorithm, usage.attributes()).await?;
+        let id = draft.key.id;
+        let (label, algorithm, usage) = match draft.options.external {
+            Some(_) => (id.placeholder_label(), KeyAlgorithm::Aes256, Attributes::NONE),
+            None => (id.label(), spec.algorithm, usage),
+        };
+        draft.key.first = self.get_or_generate(label.clone(), algorithm, usage).await?;
         if let Err(error) = self.create(&draft).await {
             if error.kind == Kind::LimitReached {
-                self.delete_labelled(&draft.id.label()).await?;
+                self.delete_labelled(&label).await?;
             }
             return Err(error);
         }
         // An engine on another machine sees the key only after replication. The deadline ends this
         // loop.
         loop {
-            match self.key(draft.id, false).await? {
+            match self.key(id, false).await? {
                 Some(key) => return Ok(key),
-                None => tokio::time::sleep(Duration::from_millis(25)).await,
+                None => tokio::time::sleep(REPLICATION_POLL_INTERVAL).await,
             }
         }
     }
@@ -86,13 +102,47 @@ impl Cluster<'_> {
         self.delete_labelled(&key.id().label()).await
     }
 
+    /// Changes the state of a key. A placeholder shares the deletion of the material, in an order
+    /// that never leaves usable material with a placeholder that is about to be deleted.
     pub(crate) async fn set_state(self, key: &Key, change: StateChange) -> Result<KeyState> {
-        let current = &key.material.key.current;
-        let expected_revision = key.material.key.revision;
-        let changed =
-            self.send(&SetKeyState { key: current.id, change, seen: expected_revision }).await;
-        self.gateway.versions.remove(&current.label);
+        let label = key.id().placeholder_label();
+        let mut placeholder = None;
+        if key.options().external.is_some() && key.material.key.current.label != label {
+            placeholder = self.versions(&label, false).await?;
+        }
+        if let (Some(placeholder), StateChange::CancelDeletion) = (&placeholder, change) {
+            self.set_engine_state(placeholder, change).await?;
+        }
+        let state = self.set_engine_state(&key.material.key, change).await?;
+        if let (Some(placeholder), StateChange::ScheduleDeletion { .. }) = (&placeholder, change) {
+            self.set_engine_state(placeholder, change).await?;
+        }
+        Ok(state)
+    }
+
+    async fn set_engine_state(self, key: &KeyVersions, change: StateChange) -> Result<KeyState> {
+        let request = SetKeyState { key: key.current.id, change, seen: key.revision };
+        let changed = self.send(&request).await;
+        self.gateway.versions.remove(&key.current.label);
         Ok(changed?.state)
+    }
+
+    /// Makes a trim permanent: the versions below `number` lose their usages and HMAC secrets.
+    pub(crate) async fn complete_trim(self, key: &Key, number: u32) -> Result<()> {
+        let trimmed = key.options().min_available_version..number;
+        for (old, version) in key.material.versions().filter(|(old, _)| trimmed.contains(old)) {
+            for usage in [Attribute::Decrypt, Attribute::Verify] {
+                let change = AttributeChange::Set(usage, false);
+                self.send(&SetAttribute { key: version.id, change }).await?;
+            }
+            self.delete_labelled(&key.id().hmac_label(old)).await?;
+        }
+        let update = self.update(&key.stored, |KeyEntry { options, .. }| {
+            options.min_available_version = options.min_available_version.max(number);
+            options.pending_trim.take_if(|(pending, _)| *pending <= number);
+            Ok(())
+        });
+        update.await
     }
 
     /// Rotates a key. Concurrent requests that saw the same version rotate it once, and all
@@ -109,7 +159,7 @@ impl Cluster<'_> {
         let is_new = created.none_if(Kind::AlreadyExists)?.is_some();
         let version = key.material.latest() + u32::from(is_new);
         let since = clock::now();
-        let mark_rotated = |record: &mut KeyRecord| {
+        let mark_rotated = |KeyEntry { key: record, .. }: &mut KeyEntry| {
             if record.rotation == Some(schedule) {
                 record.rotation = Some(Rotation { since, ..schedule });
                 record.automatic_versions.insert(version);
@@ -121,7 +171,11 @@ impl Cluster<'_> {
 
     async fn rotate_once(self, key: &Key, idempotency_key: IdempotencyKey) -> Result<()> {
         let current = &key.material.key.current;
-        let rotated = self.send(&RotateAndKeep { idempotency_key, key: current.id }).await;
+        let key = current.id;
+        let rotated = match current.attributes.has(Attribute::Local) {
+            true => self.send(&RotateAndKeep { idempotency_key, key }).await,
+            false => self.send(&AddKeyVersion { idempotency_key, key, material: None }).await,
+        };
         self.gateway.versions.remove(&current.label);
         rotated.map(drop)
     }
@@ -162,8 +216,8 @@ impl Cluster<'_> {
         }
     }
 
-    async fn remove_if_deleted(self, stored: &Stored<KeyRecord>) -> Result<()> {
-        let KeyRecord { id, first, created_at, transit, .. } = &stored.record;
+    async fn remove_if_deleted(self, stored: &Stored<KeyEntry>) -> Result<()> {
+        let KeyRecord { id, first, created_at, transit, .. } = &stored.record.key;
         let first = self.send(&FindKey { key: KeySelector::Id(*first) }).await;
         if first.none_if(Kind::NotFound)?.is_some()
             || clock::now() < created_at.plus(MIN_ORPHAN_AGE)
@@ -173,6 +227,9 @@ impl Cluster<'_> {
         for version in 1..=transit.last_hmac_version {
             self.delete_labelled(&id.hmac_label(version)).await?;
         }
+        if let Some(external) = &stored.record.options.external {
+            self.delete_wrapping_keys(&external.tokens).await?;
+        }
         let aliases = self.page::<Alias>(Alias::in_group(&id.to_string()), None, usize::MAX);
         for alias in aliases.await?.0 {
             self.delete(&alias).await?;
@@ -181,7 +238,22 @@ impl Cluster<'_> {
         self.delete(stored).await
     }
 
-    async fn delete_labelled(self, label: &KeyLabel) -> Result<()> {
+    /// Waits until a new key has replicated. The deadline ends this loop.
+    pub(super) async fn await_label(self, label: &KeyLabel) -> Result<()> {
+        while self.versions(label, false).await?.is_none() {
+            tokio::time::sleep(REPLICATION_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_wrapping_keys(self, tokens: &[ImportToken]) -> Result<()> {
+        for token in tokens {
+            self.delete_labelled(&token.label()).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn delete_labelled(self, label: &KeyLabel) -> Result<()> {
         if let Some(key) = self.versions(label, false).await? {
             self.send(&DeleteKey { key: key.current.id }).await.none_if(Kind::NotFound)?;
             self.gateway.versions.remove(label);

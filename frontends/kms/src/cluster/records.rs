@@ -200,9 +200,9 @@ impl Cluster<'_> {
         if let Some(cached) = cached() {
             return Ok(cached);
         }
-        let (selector, is_group) = match &key.1 {
-            Query::Name(name) => (R::named(name), false),
-            Query::Group(group) => (R::in_group(group), true),
+        let (mut selector, mut fallback, is_group) = match &key.1 {
+            Query::Name(name) => (R::named(name), R::extended_named(name), false),
+            Query::Group(group) => (R::in_group(group), None, true),
         };
         let mut found = Records::new();
         let mut after = None;
@@ -223,7 +223,8 @@ impl Cluster<'_> {
             found.extend(records.into_iter().map(|stored| (stored.record.name(), Rc::new(stored))));
             after = page.objects.last().map(|last| last.id);
             if !page.more {
-                break;
+                let Some(next) = fallback.take().filter(|_| found.is_empty()) else { break };
+                (selector, after) = (next, None);
             }
         }
         let found = Rc::new(found);

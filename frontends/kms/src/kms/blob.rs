@@ -6,11 +6,13 @@ use data_encoding::HEXLOWER;
 use hsm_kms_records::{EncryptionContext, Uuid};
 use keycore_wire::{Ciphertext, KeyId};
 
+use crate::cluster::Key;
+
 const FORMAT: u8 = 1;
 
 /// The domain separator at the start of the AAD. An XKS AAD starts with a length that can't be
 /// 0xffff.
-const DOMAIN: &[u8] = b"\xff\xffkms\0";
+pub(crate) const DOMAIN: &[u8] = b"\xff\xffkms\0";
 
 /// Identifies the key and version that encrypted a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +22,10 @@ pub(super) struct Header {
 }
 
 impl Header {
+    pub(super) fn new(key: &Key, version: KeyId) -> Self {
+        Self { key: key.id(), version: key.public_version_id(version) }
+    }
+
     /// Splits a blob into the header, the nonce, and the ciphertext with its tag.
     pub(super) fn split(blob: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let (key, rest) = blob.strip_prefix(&[FORMAT])?.split_first_chunk()?;
@@ -48,8 +54,8 @@ impl Header {
 }
 
 /// Returns the `KeyMaterialId` of a version: 64 hexadecimal digits.
-pub(super) fn material_id(version: KeyId) -> String {
-    HEXLOWER.encode(digest(&SHA256, &version.0).as_ref())
+pub(super) fn material_id(key: &Key, version: KeyId) -> String {
+    HEXLOWER.encode(digest(&SHA256, &key.public_version_id(version).0).as_ref())
 }
 
 #[cfg(test)]

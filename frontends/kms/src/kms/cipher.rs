@@ -1,21 +1,22 @@
 //! Encrypt, Decrypt and ReEncrypt.
 
 use data_encoding::BASE64;
-use hsm_kms_records::{Action, EncryptionContext, KeyUsage};
+use hsm_kms_records::{KeyUsage, KmsAction};
 use keycore_wire::{Attribute, CipherMechanism, Ciphertext, Decrypt, Hash, KeyId};
 use serde_json::{Value, json};
 
 use super::algorithms::{self, SYMMETRIC};
 use super::blob::{Header, material_id};
-use super::parameters::{self, stop_if_dry_run};
+use super::conditions::KeyFields;
+use super::parameters::{self, KeyRequest, stop_if_dry_run};
 use crate::call::Call;
 use crate::cluster::Key;
 use crate::error::{Kind, Result, ResultExt};
-use crate::fields::{Fields, missing};
+use crate::fields::Fields;
 
 pub(super) async fn encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let plaintext = fields.bytes("Plaintext", 1..=4096)?;
-    let to = Cipher::for_encryption(call, Action::Encrypt, fields).await?;
+    let plaintext = fields.blob("Plaintext")?;
+    let to = Cipher::for_encryption(call, KmsAction::Encrypt, fields).await?;
     stop_if_dry_run(fields)?;
     let encrypted = call.encrypt(to.version, to.mechanism(), &plaintext).await?;
     Ok(json!({
@@ -26,8 +27,9 @@ pub(super) async fn encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value
 }
 
 pub(super) async fn decrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let blob = fields.bytes("CiphertextBlob", 1..=6144)?;
-    let from = Cipher::for_decryption(call, Action::Decrypt, fields, &blob).await?;
+    let blob = fields.blob("CiphertextBlob")?;
+    let source = Source::new(call, KmsAction::Decrypt, fields, &blob).await?;
+    let from = Cipher::for_decryption(call, &source).await?;
     stop_if_dry_run(fields)?;
     let plaintext = from.try_decrypt(&blob, async |request| call.decrypt(request).await).await?;
     Ok(json!({
@@ -39,12 +41,18 @@ pub(super) async fn decrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value
 }
 
 pub(super) async fn re_encrypt(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let blob = fields.bytes("CiphertextBlob", 1..=6144)?;
-    let from = Cipher::for_decryption(call, Action::ReEncryptFrom, fields, &blob).await?;
-    let to = Cipher::for_encryption(call, Action::ReEncryptTo, fields).await?;
+    let blob = fields.blob("CiphertextBlob")?;
+    let mut source = Source::new(call, KmsAction::ReEncryptFrom, fields, &blob).await?;
+    let mut destination = KeyRequest::named(call, KmsAction::ReEncryptTo, fields).await?;
+    destination.is_same_key = Some(source.request.id == destination.id);
+    source.request.is_same_key = destination.is_same_key;
+    let from = Cipher::for_decryption(call, &source).await?;
+    let algorithm = algorithm(KmsAction::ReEncryptTo, fields)?;
+    let to = Cipher::newest(call, &destination, algorithm, Attribute::Encrypt).await?;
     stop_if_dry_run(fields)?;
-    let re_encrypt =
-        async |request: Decrypt<'_>| call.re_encrypt(request, to.version, to.mechanism()).await;
+    let re_encrypt = async |request: Decrypt<'_>| {
+        call.re_encrypt(request, None, to.version, to.mechanism()).await
+    };
     let encrypted = from.try_decrypt(&blob, re_encrypt).await?;
     Ok(json!({
         "CiphertextBlob": to.blob(&encrypted),
@@ -71,62 +79,49 @@ pub(super) struct Cipher<'a> {
 impl<'a> Cipher<'a> {
     pub(super) async fn for_encryption(
         call: &Call<'_>,
-        action: Action,
+        action: KmsAction,
         fields: Fields<'a>,
     ) -> Result<Self> {
-        let requested = KeyParameters::from_fields(action, fields)?;
-        let key = requested.named_key(call).await?;
-        let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
-        Self::new(key, version, &requested)
+        let request = KeyRequest::named(call, action, fields).await?;
+        Self::newest(call, &request, algorithm(action, fields)?, Attribute::Encrypt).await
     }
 
-    async fn for_decryption(
-        call: &Call<'_>,
-        action: Action,
-        fields: Fields<'a>,
-        blob: &[u8],
-    ) -> Result<Self> {
-        let requested = KeyParameters::from_fields(action, fields)?;
-        if requested.algorithm != SYMMETRIC {
-            let key = requested.named_key(call).await?;
-            let version = key.usable_version(KeyUsage::Encrypt, Attribute::Decrypt)?;
-            return Self::new(key, version, &requested);
-        }
-        let (header, ..) = Header::split(blob).ok_or_else(|| {
-            Kind::WrongCiphertext.error(
-                "The ciphertext was not encrypted with a symmetric hsm-kms key. For RSA, specify \
-                 the key and the encryption algorithm.",
+    async fn for_decryption(call: &Call<'_>, source: &Source<'a>) -> Result<Self> {
+        let Source { request, algorithm, version } = source;
+        let Some(version) = *version else {
+            return Self::newest(call, request, algorithm, Attribute::Decrypt).await;
+        };
+        let key = request.find(call).await?.ok_or_else(|| {
+            // Clients match on this exact AWS message.
+            Kind::AccessDenied.error(
+                "The ciphertext refers to a customer master key that does not exist, does not \
+                 exist in this region, or you are not allowed to access.",
             )
         })?;
-        if let Some(name) = requested.key
-            && parameters::resolve(call, name).await? != header.key
-        {
-            return Err(
-                Kind::WrongKey.error(format!("The ciphertext was not encrypted with {name}."))
-            );
-        }
-        let key = call.authorized_key(action, header.key, &requested.context).await?.ok_or_else(
-            || {
-                // Clients match on this exact AWS message.
-                Kind::AccessDenied.error(
-                    "The ciphertext refers to a customer master key that does not exist, does not \
-                 exist in this region, or you are not allowed to access.",
-                )
-            },
-        )?;
         key.usable_version(KeyUsage::Encrypt, Attribute::Decrypt)?;
-        let number = key.material.version_number(header.version)?;
-        let version = key.readable_version(number, Kind::WrongCiphertext)?;
-        Self::new(key, version, &requested)
+        let version = key.readable_version(key.version_number(version)?, Kind::WrongCiphertext)?;
+        Self::new(key, version, request, algorithm)
     }
 
-    fn new(key: Key, version: KeyId, requested: &KeyParameters<'a>) -> Result<Self> {
-        let oaep = algorithms::find(&key, algorithms::for_encryption(&key), requested.algorithm)?;
-        if oaep.is_some() && !requested.context.is_empty() {
+    /// Selects the newest version of the requested key, which must have the attribute `usage`.
+    async fn newest(
+        call: &Call<'_>,
+        request: &KeyRequest<'_>,
+        algorithm: &'a str,
+        usage: Attribute,
+    ) -> Result<Self> {
+        let key = request.key(call).await?;
+        let version = key.usable_version(KeyUsage::Encrypt, usage)?;
+        Self::new(key, version, request, algorithm)
+    }
+
+    fn new(key: Key, version: KeyId, request: &KeyRequest<'_>, algorithm: &'a str) -> Result<Self> {
+        let oaep = algorithms::find(&key, algorithms::for_encryption(&key), algorithm)?;
+        if oaep.is_some() && !request.context.is_empty() {
             return Err(Kind::Invalid.error("RSA keys do not support an encryption context."));
         }
-        let aad = Header { key: key.id(), version }.aad(&requested.context);
-        Ok(Self { key, version, aad, algorithm: requested.algorithm, oaep })
+        let aad = Header::new(&key, version).aad(&request.context);
+        Ok(Self { key, version, aad, algorithm, oaep })
     }
 
     pub(super) fn mechanism(&self) -> CipherMechanism<'_> {
@@ -139,14 +134,12 @@ impl<'a> Cipher<'a> {
     pub(super) fn blob(&self, encrypted: &Ciphertext) -> String {
         match self.oaep {
             Some(_) => BASE64.encode(&encrypted.bytes),
-            None => {
-                BASE64.encode(&Header { key: self.key.id(), version: self.version }.join(encrypted))
-            }
+            None => BASE64.encode(&Header::new(&self.key, self.version).join(encrypted)),
         }
     }
 
     pub(super) fn material_id(&self) -> Option<String> {
-        self.oaep.is_none().then(|| material_id(self.version))
+        self.oaep.is_none().then(|| material_id(&self.key, self.version))
     }
 
     /// Calls `attempt` with the version that the blob names. An RSA ciphertext names none, so each
@@ -177,39 +170,44 @@ impl<'a> Cipher<'a> {
     }
 }
 
-/// The parameters of a request that refer to one of its keys.
-struct KeyParameters<'a> {
-    action: Action,
-    key_field: &'static str,
-    key: Option<&'a str>,
-    context: EncryptionContext<'a>,
+/// The key that decrypts a request's ciphertext, before it is authorized.
+struct Source<'a> {
+    request: KeyRequest<'a>,
     algorithm: &'a str,
+    /// The version that a symmetric ciphertext names.
+    version: Option<KeyId>,
 }
 
-impl<'a> KeyParameters<'a> {
-    fn from_fields(action: Action, fields: Fields<'a>) -> Result<Self> {
-        let [key_field, context, algorithm] = match action {
-            Action::ReEncryptFrom => {
-                ["SourceKeyId", "SourceEncryptionContext", "SourceEncryptionAlgorithm"]
-            }
-            Action::ReEncryptTo => [
-                "DestinationKeyId",
-                "DestinationEncryptionContext",
-                "DestinationEncryptionAlgorithm",
-            ],
-            _ => ["KeyId", "EncryptionContext", "EncryptionAlgorithm"],
-        };
-        Ok(Self {
-            action,
-            key_field,
-            key: fields.optional_string(key_field)?,
-            context: parameters::context(fields, context)?,
-            algorithm: fields.optional_string(algorithm)?.unwrap_or(SYMMETRIC),
-        })
+impl<'a> Source<'a> {
+    async fn new(
+        call: &Call<'_>,
+        action: KmsAction,
+        fields: Fields<'a>,
+        blob: &[u8],
+    ) -> Result<Self> {
+        let algorithm = algorithm(action, fields)?;
+        if algorithm != SYMMETRIC {
+            let request = KeyRequest::named(call, action, fields).await?;
+            return Ok(Self { request, algorithm, version: None });
+        }
+        let (header, ..) = Header::split(blob).ok_or_else(|| {
+            Kind::WrongCiphertext.error(
+                "The ciphertext was not encrypted with a symmetric hsm-kms key. For RSA, specify \
+                 the key and the encryption algorithm.",
+            )
+        })?;
+        if let Some(name) = fields.optional_string(KeyFields::new(action).key)?
+            && parameters::resolve(call, name).await? != header.key
+        {
+            return Err(
+                Kind::WrongKey.error(format!("The ciphertext was not encrypted with {name}."))
+            );
+        }
+        let request = KeyRequest::with_id(action, fields, header.key);
+        Ok(Self { request, algorithm, version: Some(header.version) })
     }
+}
 
-    async fn named_key(&self, call: &Call<'_>) -> Result<Key> {
-        let name = self.key.ok_or_else(|| missing(self.key_field))?;
-        parameters::key(call, self.action, name, &self.context).await
-    }
+fn algorithm(action: KmsAction, fields: Fields<'_>) -> Result<&str> {
+    Ok(fields.optional_string(KeyFields::new(action).algorithm)?.unwrap_or(SYMMETRIC))
 }

@@ -4,8 +4,8 @@ use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
 use aws_lc_rs::rsa::{self, KeySize};
 use aws_lc_rs::signature::{self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair};
 use data_encoding::BASE64;
-use hsm_kms_records::Action;
-use keycore_wire::{Random, Secret};
+use hsm_kms_records::KmsAction;
+use keycore_wire::Secret;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -13,7 +13,7 @@ use super::cipher::Cipher;
 use super::parameters::stop_if_dry_run;
 use crate::call::Call;
 use crate::error::{Kind, Result};
-use crate::fields::{Fields, missing};
+use crate::fields::Fields;
 
 /// Limits the number of key pairs that are queued or being generated. RSA-4096 occupies the thread
 /// for seconds.
@@ -34,14 +34,14 @@ pub(super) async fn key<const WITH_PLAINTEXT: bool>(
     call: &Call<'_>,
     fields: Fields<'_>,
 ) -> Result<Value> {
-    let length = match (fields.number("NumberOfBytes", 1..=1024)?, fields.value("KeySpec")) {
+    let length = match (fields.integer("NumberOfBytes")?, fields.value("KeySpec")) {
         (Some(length), None) => length as u16,
         (None, Some(_)) => fields.choice("KeySpec", &[("AES_256", 32), ("AES_128", 16)])?,
         _ => return Err(Kind::Invalid.error("Send either NumberOfBytes or KeySpec.")),
     };
     let action = match WITH_PLAINTEXT {
-        true => Action::GenerateDataKey,
-        false => Action::GenerateDataKeyWithoutPlaintext,
+        true => KmsAction::GenerateDataKey,
+        false => KmsAction::GenerateDataKeyWithoutPlaintext,
     };
     let to = Cipher::for_encryption(call, action, fields).await?;
     stop_if_dry_run(fields)?;
@@ -63,8 +63,8 @@ pub(super) async fn pair<const WITH_PLAINTEXT: bool>(
     let name = fields.string("KeyPairSpec")?;
     let spec = fields.choice("KeyPairSpec", &PAIR_SPECS)?;
     let action = match WITH_PLAINTEXT {
-        true => Action::GenerateDataKeyPair,
-        false => Action::GenerateDataKeyPairWithoutPlaintext,
+        true => KmsAction::GenerateDataKeyPair,
+        false => KmsAction::GenerateDataKeyPairWithoutPlaintext,
     };
     let to = Cipher::for_encryption(call, action, fields).await?;
     stop_if_dry_run(fields)?;
@@ -89,10 +89,9 @@ pub(super) async fn pair<const WITH_PLAINTEXT: bool>(
 }
 
 pub(super) async fn random(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let length = fields.number("NumberOfBytes", 1..=1024)?;
-    let length = length.ok_or_else(|| missing("NumberOfBytes"))? as u16;
-    call.authorize(Action::GenerateRandom)?;
-    Ok(json!({ "Plaintext": BASE64.encode(&call.cluster.send(&Random { length }).await?.bytes) }))
+    let length = fields.integer("NumberOfBytes")?.unwrap_or_default() as usize;
+    call.authorize(KmsAction::GenerateRandom)?;
+    Ok(json!({ "Plaintext": BASE64.encode(&call.random(length).await?) }))
 }
 
 #[derive(Clone, Copy)]

@@ -3,47 +3,53 @@
 use std::rc::Rc;
 
 use data_encoding::BASE64;
-use hsm_kms_records::{Action, KeyRecord, KeySpec, KeyUsage, Record};
-use keycore_wire::{Attribute, KeyState, StateChange};
+use hsm_kms_records::{ExternalKey, KeyEntry, KeyRecord, KeySpec, KeyUsage, KmsAction, Record};
+use keycore_wire::{KeyState, StateChange};
 use serde_json::{Value, json};
 
 use super::algorithms::with_key_spec;
 use super::blob::material_id;
+use super::conditions::DEFAULT_PENDING_DAYS;
 use super::parameters::{self, Page, managed_key};
-use super::{policies, tags};
-use crate::call::{Call, NO_CONTEXT};
+use super::{import, policies, tags};
+use crate::call::Call;
 use crate::clock::{DAY_SECS, seconds};
-use crate::cluster::{Cluster, Key};
+use crate::cluster::{Cluster, Key, KeyProperties};
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be, unsupported};
 
 pub(super) async fn create(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    call.authorize(Action::CreateKey)?;
+    call.authorize(KmsAction::CreateKey)?;
     let (spec, usage) = spec_and_usage(fields)?;
+    let is_external = fields.choice("Origin", &[("AWS_KMS", false), ("EXTERNAL", true)])?;
     let mut draft = Cluster::draft()?;
-    draft.creator = Some(call.caller.principal().name.clone());
-    draft.description = description(fields.optional_string("Description")?.unwrap_or_default())?;
-    tags::merge(&mut draft, fields)?;
-    if !draft.tags.is_empty() {
-        call.authorize(Action::TagResource)?;
+    draft.options.external = is_external.then(|| ExternalKey::new(spec, usage));
+    draft.key.creator = Some(call.caller.principal().name.clone());
+    fields
+        .optional_string("Description")?
+        .unwrap_or_default()
+        .clone_into(&mut draft.key.description);
+    tags::merge(&mut draft.key, fields)?;
+    if !draft.key.tags.is_empty() {
+        call.authorize(KmsAction::TagResource)?;
     }
     if fields.value("Policy").is_some() {
-        draft.policy = policies::validate(call, &draft, fields).await?;
+        let origin = KeyProperties::origin(is_external);
+        let key = KeyProperties { entry: &draft, spec, usage, origin };
+        draft.key.policy = policies::validate(call, key, fields).await?;
     }
-    let key = call.cluster.create_key(draft, spec, usage).await?;
+    let key = call.cluster.create_key(draft, spec, usage.attributes()).await?;
     call.audit_parameter("keyArn", key.arn());
     Ok(metadata(call, &key))
 }
 
 pub(super) async fn describe(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key =
-        parameters::key(call, Action::DescribeKey, fields.string("KeyId")?, NO_CONTEXT).await?;
+    let key = parameters::key(call, KmsAction::DescribeKey, fields).await?;
     Ok(metadata(call, &key))
 }
 
 pub(super) async fn public_key(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let name = fields.string("KeyId")?;
-    let key = parameters::key(call, Action::GetPublicKey, name, NO_CONTEXT).await?;
+    let key = parameters::key(call, KmsAction::GetPublicKey, fields).await?;
     key.material.check_enabled()?;
     let current = &key.material.key.current;
     if current.spki_sha256.is_none() {
@@ -54,9 +60,9 @@ pub(super) async fn public_key(call: &Call<'_>, fields: Fields<'_>) -> Result<Va
 }
 
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    call.authorize(Action::ListKeys)?;
+    call.authorize(KmsAction::ListKeys)?;
     let Page { limit, after } = Page::from_fields(fields)?;
-    let (records, next) = call.cluster.page(KeyRecord::in_group(""), after, limit).await?;
+    let (records, next) = call.cluster.page(KeyEntry::in_group(""), after, limit).await?;
     let mut entries = Vec::new();
     for stored in records {
         let key = call.cluster.key_from_record(Rc::new(stored), true).await?;
@@ -66,8 +72,8 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 }
 
 pub(super) async fn update_description(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    edit(call, Action::UpdateKeyDescription, fields, |record| {
-        record.description = description(fields.string("Description")?)?;
+    edit(call, KmsAction::UpdateKeyDescription, fields, |record| {
+        fields.string("Description")?.clone_into(&mut record.description);
         Ok(())
     })
     .await
@@ -76,12 +82,12 @@ pub(super) async fn update_description(call: &Call<'_>, fields: Fields<'_>) -> R
 /// Updates the record of a key that is not pending deletion.
 pub(super) async fn edit(
     call: &Call<'_>,
-    action: Action,
+    action: KmsAction,
     fields: Fields<'_>,
     edit: impl Fn(&mut KeyRecord) -> Result<()>,
 ) -> Result<Value> {
     let key = modifiable_key(call, action, fields).await?;
-    call.cluster.update(&key.stored, edit).await?;
+    call.cluster.update(&key.stored, |entry| edit(&mut entry.key)).await?;
     Ok(json!({}))
 }
 
@@ -90,16 +96,18 @@ pub(super) async fn set_enabled<const ENABLED: bool>(
     fields: Fields<'_>,
 ) -> Result<Value> {
     let (action, change) = match ENABLED {
-        true => (Action::EnableKey, StateChange::Enable),
-        false => (Action::DisableKey, StateChange::Disable),
+        true => (KmsAction::EnableKey, StateChange::Enable),
+        false => (KmsAction::DisableKey, StateChange::Disable),
     };
-    call.cluster.set_state(&modifiable_key(call, action, fields).await?, change).await?;
+    let key = managed_key(call, action, fields).await?;
+    key.material.check_not_pending()?;
+    call.cluster.set_state(&key, change).await?;
     Ok(json!({}))
 }
 
 pub(super) async fn schedule_deletion(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let days = fields.number("PendingWindowInDays", 7..=30)?.unwrap_or(30);
-    let key = modifiable_key(call, Action::ScheduleKeyDeletion, fields).await?;
+    let days = fields.integer("PendingWindowInDays")?.unwrap_or(DEFAULT_PENDING_DAYS);
+    let key = modifiable_key(call, KmsAction::ScheduleKeyDeletion, fields).await?;
     let change = StateChange::ScheduleDeletion { after_secs: days * DAY_SECS };
     let (state, date) = state_and_date(call.cluster.set_state(&key, change).await?);
     Ok(json!({
@@ -111,7 +119,7 @@ pub(super) async fn schedule_deletion(call: &Call<'_>, fields: Fields<'_>) -> Re
 }
 
 pub(super) async fn cancel_deletion(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = managed_key(call, Action::CancelKeyDeletion, fields.string("KeyId")?).await?;
+    let key = managed_key(call, KmsAction::CancelKeyDeletion, fields).await?;
     if key.material.check_not_pending_deletion().is_ok() {
         return Err(Kind::WrongState.error(format!("{} is not pending deletion.", key.arn())));
     }
@@ -119,14 +127,13 @@ pub(super) async fn cancel_deletion(call: &Call<'_>, fields: Fields<'_>) -> Resu
     Ok(json!({ "KeyId": key.arn() }))
 }
 
-async fn modifiable_key(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
-    let key = managed_key(call, action, fields.string("KeyId")?).await?;
+async fn modifiable_key(call: &Call<'_>, action: KmsAction, fields: Fields<'_>) -> Result<Key> {
+    let key = managed_key(call, action, fields).await?;
     key.material.check_not_pending_deletion()?;
     Ok(key)
 }
 
 fn spec_and_usage(fields: Fields<'_>) -> Result<(KeySpec, KeyUsage)> {
-    fields.choice("Origin", &[("AWS_KMS", ())])?;
     if fields.flag("MultiRegion")? {
         return Err(unsupported("MultiRegion"));
     }
@@ -151,31 +158,28 @@ fn spec_and_usage(fields: Fields<'_>) -> Result<(KeySpec, KeyUsage)> {
     Ok((spec, usage))
 }
 
-fn description(text: &str) -> Result<String> {
-    match text.chars().count() {
-        ..=8192 => Ok(text.to_owned()),
-        _ => Err(must_be("Description", "at most 8192 characters")),
-    }
-}
-
 fn metadata(call: &Call<'_>, key: &Key) -> Value {
     let material = &key.material.key;
-    let (state, deletion) = state_and_date(material.state);
-    let is_generated = material.current.attributes.has(Attribute::Local);
-    let metadata = json!({
+    let (state, deletion) = match state_and_date(material.state) {
+        (_, None) if key.material.is_missing => ("PendingImport", None),
+        other => other,
+    };
+    let has_material_id = key.spec.is_symmetric() && !key.material.is_missing;
+    let mut metadata = json!({
         "AWSAccountId": call.config().account,
         "KeyId": key.id(),
         "Arn": key.arn(),
         "CreationDate": seconds(key.record().created_at),
         "Description": key.record().description,
-        "Enabled": material.state == KeyState::Enabled,
+        "Enabled": state == "Enabled",
         "KeyState": state,
         "DeletionDate": deletion,
-        "Origin": if is_generated { "AWS_KMS" } else { "EXTERNAL" },
+        "Origin": key.properties().origin,
         "KeyManager": "CUSTOMER",
         "MultiRegion": false,
-        "CurrentKeyMaterialId": key.spec.is_symmetric().then(|| material_id(material.current.id)),
+        "CurrentKeyMaterialId": has_material_id.then(|| material_id(key, material.current.id)),
     });
+    import::add_expiration(key, &mut metadata);
     json!({ "KeyMetadata": with_key_spec(key, metadata) })
 }
 

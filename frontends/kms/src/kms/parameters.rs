@@ -2,35 +2,86 @@
 
 use core::str::FromStr;
 
-use hsm_kms_records::{Action, Alias, EncryptionContext, Uuid};
+use hsm_kms_records::{Alias, EncryptionContext, KmsAction, RequestKey, Uuid};
 use serde_json::{Value, json};
 
-use crate::call::{Call, NO_CONTEXT};
+use super::conditions::{self, KeyFields};
+use crate::call::{Access, Call};
 use crate::cluster::Key;
 use crate::error::{Error, Kind, Result};
-use crate::fields::{Fields, must_be};
+use crate::fields::Fields;
 
-/// Size limit of an encryption context in bytes. Each pair counts four extra bytes.
-const MAX_CONTEXT_LEN: usize = 8192;
+/// One action of a request, and the key that it is for.
+pub(super) struct KeyRequest<'a> {
+    action: KmsAction,
+    fields: Fields<'a>,
+    pub(super) id: Uuid,
+    pub(super) context: EncryptionContext<'a>,
+    /// For `ReEncrypt`: whether the source is also the destination.
+    pub(super) is_same_key: Option<bool>,
+}
 
-/// Finds a key by its id, an alias, or the ARN of either, and authorizes `action`.
-pub(super) async fn key(
-    call: &Call<'_>,
-    action: Action,
-    name: &str,
-    context: &EncryptionContext<'_>,
-) -> Result<Key> {
-    let id = resolve(call, name).await?;
-    call.authorized_key(action, id, context).await?.ok_or_else(|| key_not_found(call, id))
+impl<'a> KeyRequest<'a> {
+    /// Resolves the key that the request names by its id, an alias, or the ARN of either.
+    pub(super) async fn named(
+        call: &Call<'_>,
+        action: KmsAction,
+        fields: Fields<'a>,
+    ) -> Result<Self> {
+        let id = resolve(call, fields.string(KeyFields::new(action).key)?).await?;
+        Ok(Self::with_id(action, fields, id))
+    }
+
+    pub(super) fn with_id(action: KmsAction, fields: Fields<'a>, id: Uuid) -> Self {
+        let pairs = fields.value(KeyFields::new(action).context).and_then(Value::as_object);
+        let pairs = pairs.into_iter().flatten();
+        let context = pairs.filter_map(|(key, value)| Some((&**key, value.as_str()?))).collect();
+        Self { action, fields, id, context, is_same_key: None }
+    }
+
+    /// Looks up the key, and authorizes the action.
+    pub(super) async fn find(&self, call: &Call<'_>) -> Result<Option<Key>> {
+        let &Self { action, fields, id, ref context, is_same_key } = self;
+        let values = &|_| {
+            let mut values = conditions::values(action, fields)?;
+            if let Some(name) = fields.optional_string(KeyFields::new(action).key)?
+                && let Some(alias) = as_alias(call, name)?
+            {
+                values.push((RequestKey::RequestAlias, alias.to_owned()));
+            }
+            values
+                .extend(is_same_key.map(|same| (RequestKey::ReEncryptOnSameKey, same.to_string())));
+            Ok(values)
+        };
+        call.authorized_key(Access { action, context, values }, id).await
+    }
+
+    /// Like [`Self::find`], but the key must exist.
+    pub(super) async fn key(&self, call: &Call<'_>) -> Result<Key> {
+        self.find(call).await?.ok_or_else(|| key_not_found(call, self.id))
+    }
+}
+
+/// Finds the key that a request names, and authorizes `action`.
+pub(super) async fn key(call: &Call<'_>, action: KmsAction, fields: Fields<'_>) -> Result<Key> {
+    KeyRequest::named(call, action, fields).await?.key(call).await
 }
 
 /// Like [`key`], but rejects aliases, as AWS does for key management operations.
-pub(super) async fn managed_key(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
-    if resource(call, name)?.starts_with("alias/") {
-        let reason = format!("{} requires a key id or key ARN, not an alias.", action.name());
-        return Err(Kind::Invalid.error(reason));
+pub(super) async fn managed_key(
+    call: &Call<'_>,
+    action: KmsAction,
+    fields: Fields<'_>,
+) -> Result<Key> {
+    if as_alias(call, fields.string(KeyFields::new(action).key)?)?.is_some() {
+        let kind = match action {
+            KmsAction::CreateAlias | KmsAction::UpdateAlias => Kind::Invalid,
+            _ => Kind::InvalidArn,
+        };
+        let action = action.name();
+        return Err(kind.error(format!("{action} requires a key id or key ARN, not an alias.")));
     }
-    key(call, action, name, NO_CONTEXT).await
+    key(call, action, fields).await
 }
 
 pub(super) async fn resolve(call: &Call<'_>, name: &str) -> Result<Uuid> {
@@ -43,6 +94,11 @@ pub(super) async fn resolve(call: &Call<'_>, name: &str) -> Result<Uuid> {
     id.map_err(|reason| {
         Kind::NotFound.error(format!("Invalid keyId '{name}': {reason}, or alias/NAME"))
     })
+}
+
+/// Returns `alias/NAME` if `name` is an alias or its ARN.
+fn as_alias<'a>(call: &Call<'_>, name: &'a str) -> Result<Option<&'a str>> {
+    Ok(Some(resource(call, name)?).filter(|resource| resource.starts_with("alias/")))
 }
 
 fn resource<'a>(call: &Call<'_>, name: &'a str) -> Result<&'a str> {
@@ -64,21 +120,6 @@ pub(super) fn alias_not_found(call: &Call<'_>, name: &str) -> Error {
     Kind::NotFound.error(format!("Alias {} is not found.", call.config().arn(name)))
 }
 
-pub(super) fn context<'a>(fields: Fields<'a>, name: &str) -> Result<EncryptionContext<'a>> {
-    let mut context = EncryptionContext::new();
-    let mut size = 0;
-    let Some(pairs) = fields.value(name) else { return Ok(context) };
-    for (key, value) in Fields::from_value(name, pairs)?.0 {
-        let value = value.as_str().ok_or_else(|| must_be(name, "a map of strings"))?;
-        size += 4 + key.len() + value.len();
-        context.insert(key, value);
-    }
-    match size {
-        ..=MAX_CONTEXT_LEN => Ok(context),
-        _ => Err(must_be(name, format_args!("at most {MAX_CONTEXT_LEN} bytes"))),
-    }
-}
-
 /// Fails with [`Kind::DryRun`] if `DryRun` is set.
 pub(super) fn stop_if_dry_run(fields: Fields<'_>) -> Result<()> {
     match fields.flag("DryRun")? {
@@ -98,7 +139,7 @@ impl<Marker: FromStr + ToString + Ord> Page<Marker> {
     pub(super) fn from_fields(fields: Fields<'_>) -> Result<Self> {
         let invalid = |_| invalid_marker();
         Ok(Self {
-            limit: fields.number("Limit", 1..=1000)?.unwrap_or(100) as usize,
+            limit: fields.integer("Limit")?.unwrap_or(100) as usize,
             after: fields
                 .optional_string("Marker")?
                 .map(str::parse)

@@ -1,12 +1,12 @@
 //! Key policy operations.
 
-use hsm_kms_records::{Action, KeyRecord, Policy, Principal};
+use hsm_kms_records::{KmsAction, Policy, Principal};
 use keycore_wire::MAX_OBJECT;
 use serde_json::{Value, json};
 
 use super::parameters::{Page, managed_key};
-use crate::call::{Call, NO_CONTEXT};
-use crate::cluster::Key;
+use crate::call::Call;
+use crate::cluster::{Key, KeyProperties};
 use crate::error::{Kind, Result, ResultExt};
 use crate::fields::Fields;
 
@@ -14,7 +14,7 @@ use crate::fields::Fields;
 const POLICY_NAME: &str = "default";
 
 pub(super) async fn read(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let text = match &key(call, Action::GetKeyPolicy, fields).await?.record().policy {
+    let text = match &key(call, KmsAction::GetKeyPolicy, fields).await?.record().policy {
         Some(policy) => policy.to_string(),
         None => Policy::default_text(&call.config().account),
     };
@@ -22,17 +22,17 @@ pub(super) async fn read(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 }
 
 pub(super) async fn put(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = key(call, Action::PutKeyPolicy, fields).await?;
-    let policy = validate(call, key.record(), fields).await?;
-    let update = call.cluster.update(&key.stored, |record| {
-        record.policy.clone_from(&policy);
+    let key = key(call, KmsAction::PutKeyPolicy, fields).await?;
+    let policy = validate(call, key.properties(), fields).await?;
+    let update = call.cluster.update(&key.stored, |entry| {
+        entry.key.policy.clone_from(&policy);
         Ok(())
     });
     update.await.map(|()| json!({}))
 }
 
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    key(call, Action::ListKeyPolicies, fields).await?;
+    key(call, KmsAction::ListKeyPolicies, fields).await?;
     Ok(Page::from_fields(fields)?.paginate("PolicyNames", [(0_u8, POLICY_NAME.into())].into_iter()))
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 /// out.
 pub(super) async fn validate(
     call: &Call<'_>,
-    key: &KeyRecord,
+    key: KeyProperties<'_>,
     fields: Fields<'_>,
 ) -> Result<Option<Policy>> {
     let malformed = |reason: String| Kind::MalformedPolicy.error(reason);
@@ -51,7 +51,7 @@ pub(super) async fn validate(
         );
     }
     let policy = text.parse::<Policy>().map_err(|reason| malformed(reason.to_string()))?;
-    let arn = call.config().arn(format_args!("key/{}", key.id));
+    let arn = call.config().arn(format_args!("key/{}", key.entry.key.id));
     policy.check_resources(&arn).map_err(|reason| malformed(reason.to_string()))?;
     let own_account = &call.config().account;
     for (account, user) in policy.principals() {
@@ -66,8 +66,10 @@ pub(super) async fn validate(
             return Err(malformed(format!("The policy names the unknown principal {user}.")));
         }
     }
-    let changed = KeyRecord { policy: Some(policy), ..key.clone() };
-    let lockout_check = call.authorize_key(Action::PutKeyPolicy, &changed, NO_CONTEXT).await;
+    let mut changed = key.entry.clone();
+    changed.key.policy = Some(policy);
+    let key = KeyProperties { entry: &changed, ..key };
+    let lockout_check = call.authorize_key(KmsAction::PutKeyPolicy.into(), key).await;
     if lockout_check.none_if(Kind::AccessDenied)?.is_none()
         && !fields.flag("BypassPolicyLockoutSafetyCheck")?
     {
@@ -76,14 +78,14 @@ pub(super) async fn validate(
              kms:PutKeyPolicy, or set BypassPolicyLockoutSafetyCheck.",
         ));
     }
-    Ok(changed.policy)
+    Ok(changed.key.policy)
 }
 
-async fn key(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
+async fn key(call: &Call<'_>, action: KmsAction, fields: Fields<'_>) -> Result<Key> {
     if fields.optional_string("PolicyName")?.is_some_and(|name| name != POLICY_NAME) {
         return Err(
             Kind::NotFound.error(format!("A key has one policy, which is named {POLICY_NAME}."))
         );
     }
-    managed_key(call, action, fields.string("KeyId")?).await
+    managed_key(call, action, fields).await
 }

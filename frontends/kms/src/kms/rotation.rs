@@ -1,9 +1,11 @@
 //! Rotation of symmetric keys. Old versions are kept as long as the key.
 
-use hsm_kms_records::Action;
+use hsm_kms_records::KmsAction;
 use serde_json::{Value, json};
 
 use super::blob::material_id;
+use super::conditions::DEFAULT_ROTATION_DAYS;
+use super::import;
 use super::parameters::{Page, managed_key};
 use crate::call::Call;
 use crate::clock::{self, DAY_SECS, seconds};
@@ -12,16 +14,16 @@ use crate::error::Result;
 use crate::fields::{Fields, unsupported};
 
 pub(super) async fn enable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let days = fields.number("RotationPeriodInDays", 90..=2560)?.unwrap_or(365);
-    schedule(call, &rotatable(call, Action::EnableKeyRotation, fields).await?, days).await
+    let days = fields.integer("RotationPeriodInDays")?.unwrap_or(DEFAULT_ROTATION_DAYS);
+    schedule(call, &rotatable(call, KmsAction::EnableKeyRotation, fields).await?, days).await
 }
 
 pub(super) async fn disable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    schedule(call, &rotatable(call, Action::DisableKeyRotation, fields).await?, 0).await
+    schedule(call, &rotatable(call, KmsAction::DisableKeyRotation, fields).await?, 0).await
 }
 
 pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = managed_key(call, Action::GetKeyRotationStatus, fields.string("KeyId")?).await?;
+    let key = managed_key(call, KmsAction::GetKeyRotationStatus, fields).await?;
     let schedule =
         key.record().rotation.filter(|_| key.material.check_not_pending_deletion().is_ok());
     Ok(json!({
@@ -33,7 +35,7 @@ pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn on_demand(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = rotatable(call, Action::RotateKeyOnDemand, fields).await?;
+    let key = rotatable(call, KmsAction::RotateKeyOnDemand, fields).await?;
     call.cluster.rotate(&key).await?;
     Ok(json!({ "KeyId": key.arn() }))
 }
@@ -41,26 +43,37 @@ pub(super) async fn on_demand(call: &Call<'_>, fields: Fields<'_>) -> Result<Val
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let skipped = [("ROTATIONS_ONLY", 1), ("ALL_KEY_MATERIAL", 0)];
     let skipped = fields.choice("IncludeKeyMaterial", &skipped)?;
-    let key = managed_key(call, Action::ListKeyRotations, fields.string("KeyId")?).await?;
-    let entries = (1..).zip(&key.material.key.versions).skip(skipped).map(|(number, version)| {
+    let key = managed_key(call, KmsAction::ListKeyRotations, fields).await?;
+    let external = key.options().external.as_ref();
+    let never_imported = external.is_some_and(|external| external.fingerprint.is_none());
+    let versions = key.material.versions().skip(skipped).filter(|_| !never_imported);
+    let entries = versions.map(|(number, version)| {
         let is_automatic = key.record().automatic_versions.contains(&number);
         let rotation_type = if is_automatic { "AUTOMATIC" } else { "ON_DEMAND" };
         let state = if number == key.material.latest() { "CURRENT" } else { "NON_CURRENT" };
-        let entry = json!({
+        let mut entry = json!({
             "KeyId": key.arn(),
-            "KeyMaterialId": material_id(version.id),
+            "KeyMaterialId": material_id(&key, version.id),
             "KeyMaterialState": state,
             "RotationDate": (number > 1).then(|| seconds(version.created_at)),
             "RotationType": (number > 1).then_some(rotation_type),
         });
+        if let Some(external) = external {
+            let state = if key.material.is_missing { "PENDING_IMPORT" } else { "IMPORTED" };
+            entry["ImportState"] = state.into();
+            entry["KeyMaterialDescription"] = external.description.clone().into();
+            import::add_expiration(&key, &mut entry);
+        }
         (number, entry)
     });
     Ok(Page::from_fields(fields)?.paginate("Rotations", entries))
 }
 
-async fn rotatable(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
-    let key = managed_key(call, action, fields.string("KeyId")?).await?;
-    key.material.check_enabled()?;
+async fn rotatable(call: &Call<'_>, action: KmsAction, fields: Fields<'_>) -> Result<Key> {
+    let key = managed_key(call, action, fields).await?;
+    if key.options().external.is_none() {
+        key.material.check_enabled()?;
+    }
     if !key.spec.is_symmetric() {
         return Err(unsupported(format_args!("Rotation of {} keys", key.spec.name)));
     }
@@ -69,8 +82,8 @@ async fn rotatable(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Resul
 }
 
 async fn schedule(call: &Call<'_>, key: &Key, days: u32) -> Result<Value> {
-    let update = call.cluster.update(&key.stored, |record| {
-        record.rotate_every(days * DAY_SECS, clock::now());
+    let update = call.cluster.update(&key.stored, |entry| {
+        entry.key.rotate_every(days * DAY_SECS, clock::now());
         Ok(())
     });
     update.await.map(|()| json!({}))

@@ -1,30 +1,30 @@
 //! Signatures and MACs.
 
 use data_encoding::BASE64;
-use hsm_kms_records::{Action, KeyUsage};
+use hsm_kms_records::{KeyUsage, KmsAction};
 use keycore_wire::{Attribute, SignData, SignMechanism};
 use serde_json::{Value, json};
 
 use super::{algorithms, parameters};
-use crate::call::{Call, NO_CONTEXT};
+use crate::call::Call;
 use crate::cluster::Key;
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be};
 
 pub(super) async fn sign(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    SIGNATURE.generate(call, Action::Sign, fields).await
+    SIGNATURE.generate(call, KmsAction::Sign, fields).await
 }
 
 pub(super) async fn verify(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    SIGNATURE.check(call, Action::Verify, fields).await
+    SIGNATURE.check(call, KmsAction::Verify, fields).await
 }
 
 pub(super) async fn generate_mac(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    MAC.generate(call, Action::GenerateMac, fields).await
+    MAC.generate(call, KmsAction::GenerateMac, fields).await
 }
 
 pub(super) async fn verify_mac(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    MAC.check(call, Action::VerifyMac, fields).await
+    MAC.check(call, KmsAction::VerifyMac, fields).await
 }
 
 /// The differences between the signature and the MAC operations.
@@ -50,16 +50,21 @@ const MAC: Scheme = Scheme {
 };
 
 impl Scheme {
-    async fn generate(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
-        let message = fields.bytes("Message", 1..=4096)?;
+    async fn generate(
+        &self,
+        call: &Call<'_>,
+        action: KmsAction,
+        fields: Fields<'_>,
+    ) -> Result<Value> {
+        let message = fields.blob("Message")?;
         let (_, request, mut reply) = self.prepare(call, action, fields, &message).await?;
         reply[self.field] = BASE64.encode(&call.sign(request).await?).into();
         Ok(reply)
     }
 
-    async fn check(&self, call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Value> {
-        let message = fields.bytes("Message", 1..=4096)?;
-        let signature = fields.bytes(self.field, 1..=6144)?;
+    async fn check(&self, call: &Call<'_>, action: KmsAction, fields: Fields<'_>) -> Result<Value> {
+        let message = fields.blob("Message")?;
+        let signature = fields.blob(self.field)?;
         let (key, request, mut reply) = self.prepare(call, action, fields, &message).await?;
         // The Transit API and `hsm` can rotate these keys, and a KMS signature or MAC names no
         // version.
@@ -81,15 +86,15 @@ impl Scheme {
     async fn prepare<'a>(
         &self,
         call: &Call<'_>,
-        action: Action,
+        action: KmsAction,
         fields: Fields<'_>,
         data: &'a [u8],
     ) -> Result<(Key, SignData<'a>, Value)> {
         let prehashed = fields.choice("MessageType", &[("RAW", false), ("DIGEST", true)])?;
         let algorithm = fields.string(self.algorithm_field)?;
-        let key = parameters::key(call, action, fields.string("KeyId")?, NO_CONTEXT).await?;
+        let key = parameters::key(call, action, fields).await?;
         let version = match action {
-            Action::Sign | Action::GenerateMac => {
+            KmsAction::Sign | KmsAction::GenerateMac => {
                 key.usable_version(self.usage, Attribute::Sign)?
             }
             _ => key.usable_version(self.usage, Attribute::Verify)?,

@@ -1,27 +1,27 @@
 //! Key tag operations.
 
+use std::collections::BTreeSet;
+
 use data_encoding::HEXLOWER;
-use hsm_kms_records::{Action, KeyRecord};
+use hsm_kms_records::{KeyRecord, KmsAction};
 use serde_json::{Value, json};
 
 use super::keys::edit;
 use super::parameters::{Page, invalid_marker, managed_key};
 use crate::call::Call;
 use crate::error::{Kind, Result};
-use crate::fields::{Fields, missing, must_be};
+use crate::fields::Fields;
 
 const MAX_TAGS: usize = 50;
 
 pub(super) async fn add(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    fields.value("Tags").ok_or_else(|| missing("Tags"))?;
-    edit(call, Action::TagResource, fields, |record| merge(record, fields)).await
+    edit(call, KmsAction::TagResource, fields, |record| merge(record, fields)).await
 }
 
 pub(super) async fn remove(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    fields.value("TagKeys").ok_or_else(|| missing("TagKeys"))?;
-    edit(call, Action::UntagResource, fields, |record| {
-        for name in fields.list("TagKeys")? {
-            record.tags.remove(name.as_str().ok_or_else(|| must_be("TagKeys", "strings"))?);
+    edit(call, KmsAction::UntagResource, fields, |record| {
+        for name in fields.list("TagKeys")?.iter().filter_map(Value::as_str) {
+            record.tags.remove(name);
         }
         Ok(())
     })
@@ -29,7 +29,7 @@ pub(super) async fn remove(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let key = managed_key(call, Action::ListResourceTags, fields.string("KeyId")?).await?;
+    let key = managed_key(call, KmsAction::ListResourceTags, fields).await?;
     // Markers must be Latin-1, but tags need not be. Hex encoding preserves their order.
     let entries = key.record().tags.iter().map(|(name, value)| {
         (HEXLOWER.encode(name.as_bytes()), json!({ "TagKey": name, "TagValue": value }))
@@ -43,23 +43,20 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 
 /// Adds the tags of a request to a record.
 pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
+    let mut seen = BTreeSet::new();
     for tag in fields.list("Tags")? {
         let tag = Fields::from_value("A tag", tag)?;
-        tag.deny_unknown(&["TagKey", "TagValue"])?;
         let name = tag.string("TagKey")?;
-        let value = tag.string("TagValue")?;
-        let is_reserved = name.to_ascii_lowercase().starts_with("aws:");
-        if is_reserved || !(1..=128).contains(&name.chars().count()) || value.chars().count() > 256
-        {
-            return Err(Kind::InvalidTag.error(format!(
-                "A TagKey has 1 to 128 characters and does not begin with aws:, and a TagValue has \
-                 at most 256. Change the tag {name:?}."
-            )));
+        if name.to_ascii_lowercase().starts_with("aws:") {
+            return Err(Kind::InvalidTag.error(format!("The TagKey {name:?} begins with aws:.")));
         }
-        record.tags.insert(name.to_owned(), value.to_owned());
+        if !seen.insert(name) {
+            return Err(Kind::InvalidTag.error(format!("The TagKey {name:?} appears twice.")));
+        }
+        record.tags.insert(name.to_owned(), tag.string("TagValue")?.to_owned());
     }
     match record.tags.len() {
         ..=MAX_TAGS => Ok(()),
-        _ => Err(Kind::LimitReached.error(format!("A key can have at most {MAX_TAGS} tags."))),
+        _ => Err(Kind::InvalidTag.error(format!("A key can have at most {MAX_TAGS} tags."))),
     }
 }

@@ -3,26 +3,22 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::parameters;
+use super::reply::Reply;
 use crate::call::Call;
 use crate::error::Result;
 use crate::fields::{Fields, must_be};
 
 const MAX_BATCH_LEN: usize = 10_000;
 
-/// The status and the `data` object of a response.
-pub(super) struct Reply {
+/// How an operation reports an input that fails in a batch. Each follows its counterpart in Vault.
+pub(super) struct Failure {
+    /// The status of the response, unless `partial_failure_response_code` applies.
     pub(super) status: StatusCode,
-    pub(super) data: Value,
+    /// A field that the result has besides `error`.
+    pub(super) field: Option<(&'static str, Value)>,
 }
 
-impl From<Value> for Reply {
-    fn from(data: Value) -> Self {
-        Self { status: StatusCode::OK, data }
-    }
-}
-
-/// The inputs of a request, after unknown parameters have been rejected.
+/// The inputs of a request.
 pub(super) struct Batch<'a> {
     request: Fields<'a>,
     /// `None` if the request has no `batch_input`, and is itself the only input.
@@ -30,20 +26,15 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Parses a request. `per_input` lists the parameters of each input, `per_request` those of the
-    /// request as a whole.
-    pub(super) fn parse(
-        request: Fields<'a>,
-        per_input: &[&str],
-        per_request: &[&str],
-    ) -> Result<Self> {
+    /// Parses a request. As in Vault, the parameters of an input are ignored beside `batch_input`.
+    pub(super) fn parse(request: Fields<'a>) -> Result<Self> {
         if request.value("batch_input").is_none() {
-            parameters::deny_unknown(request, &[per_input, per_request])?;
             return Ok(Self { request, inputs: None });
         }
-        // Old versions of hvac require an input's first parameter even if `batch_input` is given.
-        let batch_parameters = ["batch_input", "partial_failure_response_code", per_input[0]];
-        parameters::deny_unknown(request, &[per_request, &batch_parameters])?;
+        // The client would believe that its ciphertexts are bound to this data.
+        if request.value("associated_data").is_some() {
+            return Err(must_be("associated_data", "in each entry of batch_input, not beside it"));
+        }
         let inputs = request.list("batch_input")?;
         if !(1..=MAX_BATCH_LEN).contains(&inputs.len()) {
             return Err(must_be(
@@ -53,10 +44,18 @@ impl<'a> Batch<'a> {
         }
         let checked = inputs.iter().map(|input| {
             let input = Fields::from_value("Each entry of batch_input", input)?;
-            input.optional_string("reference")?;
-            parameters::deny_unknown(input, &[per_input, &["reference"]]).map(|()| input)
+            input.optional_string("reference").map(|_| input)
         });
         Ok(Self { request, inputs: Some(checked.collect::<Result<_>>()?) })
+    }
+
+    /// Checks that either all inputs have the parameter, or none.
+    pub(super) fn check_uniform(&self, name: &str) -> Result<()> {
+        let expected = self.first().value(name).is_some();
+        match self.inputs.iter().flatten().all(|input| input.value(name).is_some() == expected) {
+            true => Ok(()),
+            false => Err(must_be(name, "in all entries of batch_input, or in none")),
+        }
     }
 
     /// Returns the first input.
@@ -69,6 +68,7 @@ impl<'a> Batch<'a> {
     pub(super) async fn run(
         &self,
         call: &Call<'_>,
+        failure: Failure,
         process: impl AsyncFn(Fields<'a>) -> Result<Value>,
     ) -> Result<Reply> {
         let Some(inputs) = &self.inputs else { return Ok(process(self.request).await?.into()) };
@@ -86,7 +86,11 @@ impl<'a> Batch<'a> {
                     failures += 1;
                     call.record_failed_input(error.kind);
                     call.audit_parameter("failedInputs", failures);
-                    json!({ "error": error.message })
+                    let mut result = json!({ "error": error.message });
+                    if let Some((name, value)) = &failure.field {
+                        result[name] = value.clone();
+                    }
+                    result
                 }
             };
             result["reference"] = input.value("reference").cloned().unwrap_or_else(|| "".into());
@@ -95,9 +99,9 @@ impl<'a> Batch<'a> {
         let status = match (failures, partial_failure_status) {
             (0, _) => 200,
             (_, Some(status)) if failures < inputs.len() => status as u16,
-            _ => 400,
+            _ => failure.status.as_u16(),
         };
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST);
-        Ok(Reply { status, data: json!({ "batch_results": results }) })
+        Ok(Reply::new(status, json!({ "batch_results": results })))
     }
 }

@@ -1,101 +1,163 @@
 //! encrypt, decrypt, rewrap and datakey.
 
 use data_encoding::BASE64;
-use hsm_kms_records::{Action, KeyUsage};
-use keycore_wire::{Attribute, CipherMechanism, Ciphertext, Decrypt, Hash, MAX_CRYPTO_INPUT};
+use hsm_kms_records::{KeySpec, KeyUsage, KmsAction, RequestKey};
+use http::StatusCode;
+use keycore_wire::{
+    Attribute, CipherMechanism, Ciphertext, Decrypt, Hash, MAX_CRYPTO_INPUT, Secret,
+};
 use serde_json::{Value, json};
 
-use super::batch::{Batch, Reply};
-use super::keys;
-use super::parameters::{self, Versioned, check_is_latest, requested_version};
-use crate::call::{Call, NO_CONTEXT};
+use super::batch::{Batch, Failure};
+use super::creation;
+use super::parameters::{KeyName, Versioned, check_is_latest, requested_version, usable_version};
+use super::reply::Reply;
+use crate::call::{Access, Call, ConditionValues};
 use crate::cluster::Key;
-use crate::error::{Kind, Result};
+use crate::error::{Error, Kind, Result};
 use crate::fields::{Fields, must_be, unsupported};
+use crate::kms;
 
 /// The domain separator at the start of the AAD. Without it, this API could decrypt KMS
 /// ciphertexts, and bypass policies that require an encryption context.
 const DOMAIN: &[u8] = b"\xff\xfftransit\0";
 
+/// The domain separator of an AAD that continues with the length and the bytes of a `context`.
+const DOMAIN_WITH_CONTEXT: &[u8] = b"\xff\xfftransit\x01";
+
+/// Size limit of `associated_data` and of `context`, in bytes.
+const MAX_AAD_LEN: usize = 8192;
+
 const NONCE_LEN: usize = 12;
 
-pub(super) async fn encrypt(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::parse(fields, &["plaintext", "associated_data", "key_version"], &["type"])?;
-    let key = match parameters::key(call, Action::Encrypt, name).await {
+pub(super) async fn encrypt(
+    call: &Call<'_>,
+    name: &KeyName<'_>,
+    fields: Fields<'_>,
+) -> Result<Reply> {
+    let batch = parse_batch(fields)?;
+    let key = match name.key(call, access(KmsAction::Encrypt)).await {
         // As in Vault, encrypting with an unknown name creates the key, if the client may do so.
-        Err(error)
-            if error.kind == Kind::NotFound && keys::authorize_creation(call, name).is_ok() =>
-        {
-            fields.choice("type", &[("aes256-gcm96", ())])?;
-            Box::pin(keys::create_if_absent(call, name, fields)).await?;
-            parameters::key(call, Action::Encrypt, name).await?
+        Err(error) if error.kind == Kind::NotFound && creation::authorize(call, name).is_ok() => {
+            Box::pin(creation::create_for_encryption(call, name, fields, batch.first())).await?;
+            name.key(call, access(KmsAction::Encrypt)).await?
         }
         found => found?,
     };
-    let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
+    let version = usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
     let process = async |input: Fields<'_>| {
-        check_is_latest(&key, requested_version(&key, input)?)?;
+        let binding = Binding::for_encryption(&key, input)?;
         input.string("plaintext")?;
         let plaintext = input.bytes("plaintext", 0..=MAX_CRYPTO_INPUT)?;
-        let aad = Aad::new(&key, input)?;
-        Ok(result(&key, &call.encrypt(version, aad.mechanism(), &plaintext).await?))
+        Ok(result(&key, &call.encrypt(version, binding.mechanism(), &plaintext).await?))
     };
-    batch.run(call, process).await
+    batch.run(call, Failure { status: StatusCode::BAD_REQUEST, field: None }, process).await
 }
 
-pub(super) async fn decrypt(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::parse(fields, &["ciphertext", "associated_data"], &[])?;
-    let key = parameters::key(call, Action::Decrypt, name).await?;
-    key.usable_version(KeyUsage::Encrypt, Attribute::Decrypt)?;
+pub(super) async fn decrypt(
+    call: &Call<'_>,
+    name: &KeyName<'_>,
+    fields: Fields<'_>,
+) -> Result<Reply> {
+    let batch = parse_batch(fields)?;
+    let key = name.key(call, access(KmsAction::Decrypt)).await?;
+    usable_version(&key, KeyUsage::Encrypt, Attribute::Decrypt)?;
     let process = async |input: Fields<'_>| {
         let encrypted = Versioned::parse(&key, input, "ciphertext", &BASE64)?;
-        let plaintext = call.decrypt(Aad::new(&key, input)?.decrypt_request(&encrypted)?).await?;
+        let binding = Binding::new(&key, encrypted.number, input)?;
+        let request = binding.decrypt_request(&encrypted)?;
+        let plaintext = match &binding.subkey_info {
+            Some(info) => Box::pin(call.decrypt_with_subkey(request, info)).await,
+            None => call.decrypt(request).await,
+        };
+        let plaintext = plaintext.map_err(explain_mismatch)?;
         Ok(json!({ "plaintext": BASE64.encode(plaintext.expose()) }))
     };
-    batch.run(call, process).await
+    let field = Some(("plaintext", "".into()));
+    batch.run(call, Failure { status: StatusCode::BAD_REQUEST, field }, process).await
 }
 
-pub(super) async fn rewrap(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    let batch = Batch::parse(fields, &["ciphertext", "associated_data", "key_version"], &[])?;
-    let key = parameters::key(call, Action::ReEncryptTo, name).await?;
-    call.authorize_key(Action::ReEncryptFrom, key.record(), NO_CONTEXT).await?;
-    let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
-    let process = async |input: Fields<'_>| {
-        check_is_latest(&key, requested_version(&key, input)?)?;
-        let encrypted = Versioned::parse(&key, input, "ciphertext", &BASE64)?;
-        let aad = Aad::new(&key, input)?;
-        Ok(result(
-            &key,
-            &call.re_encrypt(aad.decrypt_request(&encrypted)?, version, aad.mechanism()).await?,
-        ))
+pub(super) async fn rewrap(
+    call: &Call<'_>,
+    name: &KeyName<'_>,
+    fields: Fields<'_>,
+) -> Result<Reply> {
+    let batch = parse_batch(fields)?;
+    let values = &|spec| {
+        let mut values = algorithm(spec);
+        values.push((RequestKey::ReEncryptOnSameKey, true.to_string()));
+        Ok(values)
     };
-    batch.run(call, process).await
+    let key = name.key(call, Access { values, ..KmsAction::ReEncryptTo.into() }).await?;
+    name.authorize(call, Access { values, ..KmsAction::ReEncryptFrom.into() }, &key).await?;
+    let version = usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
+    let process = async |input: Fields<'_>| {
+        let to = Binding::for_encryption(&key, input)?;
+        let encrypted = Versioned::parse(&key, input, "ciphertext", &BASE64)?;
+        let from = Binding::new(&key, encrypted.number, input)?;
+        let request = from.decrypt_request(&encrypted)?;
+        let info = from.subkey_info.as_deref();
+        let rewrapped = call.re_encrypt(request, info, version, to.mechanism()).await;
+        Ok(result(&key, &rewrapped.map_err(explain_mismatch)?))
+    };
+    batch.run(call, Failure { status: StatusCode::BAD_REQUEST, field: None }, process).await
 }
 
 pub(super) async fn data_key(
     call: &Call<'_>,
-    name: &str,
+    name: &KeyName<'_>,
     fields: Fields<'_>,
     with_plaintext: bool,
 ) -> Result<Reply> {
-    parameters::deny_unknown(fields, &[&["bits", "associated_data", "key_version"]])?;
     let bits @ (128 | 256 | 512) = fields.number("bits", 128..=512)?.unwrap_or(256) else {
         return Err(must_be("bits", "128, 256 or 512"));
     };
+    let length = bits as u16 / 8;
     let action = match with_plaintext {
-        true => Action::GenerateDataKey,
-        false => Action::GenerateDataKeyWithoutPlaintext,
+        true => KmsAction::GenerateDataKey,
+        false => KmsAction::GenerateDataKeyWithoutPlaintext,
     };
-    let key = parameters::key(call, action, name).await?;
-    let version = key.usable_version(KeyUsage::Encrypt, Attribute::Encrypt)?;
-    check_is_latest(&key, requested_version(&key, fields)?)?;
-    let aad = Aad::new(&key, fields)?.0.ok_or_else(|| unsupported("datakey with an RSA key"))?;
-    let created = call.data_key(version, &aad, bits as u16 / 8, with_plaintext).await?;
-    let mut result = result(&key, &created.ciphertext);
-    if let Some(plaintext) = created.plaintext {
+    let key = name.key(call, access(action)).await?;
+    let version = usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
+    let binding = Binding::for_encryption(&key, fields)?;
+    let (encrypted, plaintext) = if let Some(aad) = &binding.aad {
+        let created = call.data_key(version, aad, length, with_plaintext).await?;
+        (created.ciphertext, created.plaintext)
+    } else {
+        // The engines generate data keys only under AES keys.
+        let plaintext = Secret::new(call.random(length.into()).await?);
+        let encrypted = call.encrypt(version, binding.mechanism(), plaintext.expose()).await?;
+        (encrypted, with_plaintext.then_some(plaintext))
+    };
+    let mut result = result(&key, &encrypted);
+    if let Some(plaintext) = plaintext {
         result["plaintext"] = BASE64.encode(plaintext.expose()).into();
     }
     Ok(result.into())
+}
+
+fn explain_mismatch(error: Error) -> Error {
+    match error.kind {
+        Kind::WrongCiphertext => error.with_message(
+            "message authentication failed: the key, context or associated_data differs from \
+             that of the encryption, or the ciphertext was modified.",
+        ),
+        _ => error,
+    }
+}
+
+fn parse_batch(fields: Fields<'_>) -> Result<Batch<'_>> {
+    let batch = Batch::parse(fields)?;
+    batch.check_uniform("context").map(|()| batch)
+}
+
+fn access(action: KmsAction) -> Access<'static> {
+    Access { values: &|spec| Ok(algorithm(spec)), ..action.into() }
+}
+
+fn algorithm(spec: KeySpec) -> ConditionValues {
+    let name = if spec.algorithm.is_rsa() { "RSAES_OAEP_SHA_256" } else { "SYMMETRIC_DEFAULT" };
+    vec![(RequestKey::EncryptionAlgorithm, name.to_owned())]
 }
 
 fn result(key: &Key, encrypted: &Ciphertext) -> Value {
@@ -104,28 +166,72 @@ fn result(key: &Key, encrypted: &Ciphertext) -> Value {
     json!({ "ciphertext": Versioned::encode(number, &bytes, &BASE64), "key_version": number })
 }
 
-/// The additional authenticated data for GCM; `None` for RSA.
-struct Aad(Option<Vec<u8>>);
+/// The way in which a ciphertext is bound to `associated_data` and `context`.
+struct Binding {
+    /// The additional authenticated data for GCM; `None` for RSA.
+    aad: Option<Vec<u8>>,
+    /// The context from which Vault derived the key of this ciphertext.
+    subkey_info: Option<Vec<u8>>,
+}
 
-impl Aad {
-    fn new(key: &Key, input: Fields<'_>) -> Result<Self> {
-        let client_aad = input.bytes("associated_data", 0..=8192)?;
-        match key.spec.is_symmetric() {
-            true => Ok(Self(Some([DOMAIN, &client_aad].concat()))),
-            false if client_aad.is_empty() => Ok(Self(None)),
-            false => Err(unsupported("associated_data with an RSA key")),
+impl Binding {
+    fn for_encryption(key: &Key, input: Fields<'_>) -> Result<Self> {
+        let number = requested_version(key, input)?;
+        check_is_latest(key, number)?;
+        let binding = Self::new(key, number, input)?;
+        // The import of a derived key adds a version for this reason.
+        match binding.subkey_info {
+            Some(_) => Err(Kind::WrongState.error("This version only decrypts; rotate the key.")),
+            None => Ok(binding),
+        }
+    }
+
+    fn new(key: &Key, version: u32, input: Fields<'_>) -> Result<Self> {
+        let client_aad = input.bytes("associated_data", 0..=MAX_AAD_LEN)?;
+        let context = input.bytes("context", 0..=MAX_AAD_LEN)?;
+        let with_aad = |aad| Ok(Self { aad: Some(aad), subkey_info: None });
+        if !key.spec.is_symmetric() {
+            return match client_aad.is_empty() {
+                true => Ok(Self { aad: None, subkey_info: None }),
+                false => Err(unsupported("associated_data with an RSA key")),
+            };
+        }
+        let is_derived = key.options().derived;
+        if is_derived && context.is_empty() {
+            return Err(
+                Kind::Invalid.error("missing 'context' for key derivation: the key is derived")
+            );
+        }
+        match key.options().vault_versions {
+            Some((_, last)) if version <= last => {
+                // Vault's format has no domain separator, so the other API's must be refused.
+                if client_aad.starts_with(kms::AAD_DOMAIN) {
+                    return Err(unsupported(
+                        "associated_data that begins like that of the KMS API",
+                    ));
+                }
+                Ok(Self { aad: Some(client_aad), subkey_info: is_derived.then_some(context) })
+            }
+            // Vault ignored the context of this key, so its clients may send it inconsistently.
+            Some(_) if !is_derived => with_aad([DOMAIN, &client_aad].concat()),
+            _ if context.is_empty() => with_aad([DOMAIN, &client_aad].concat()),
+            _ => {
+                let length = (context.len() as u32).to_be_bytes();
+                with_aad([DOMAIN_WITH_CONTEXT, &length, &context, &client_aad].concat())
+            }
         }
     }
 
     fn mechanism(&self) -> CipherMechanism<'_> {
-        match &self.0 {
+        match &self.aad {
             Some(aad) => CipherMechanism::AesGcm { aad },
             None => CipherMechanism::RsaOaep { hash: Hash::Sha256, label: &[] },
         }
     }
 
     fn decrypt_request<'a>(&'a self, encrypted: &'a Versioned) -> Result<Decrypt<'a>> {
-        let parts = encrypted.bytes.split_at_checked(if self.0.is_some() { NONCE_LEN } else { 0 });
+        let parts =
+            encrypted.bytes.split_at_checked(if self.aad.is_some() { NONCE_LEN } else { 0 });
         let (iv, data) = parts.ok_or_else(|| Kind::Invalid.error("ciphertext is too short."))?;
         Ok(Decrypt { key: encrypted.version, mechanism: self.mechanism(), iv, data })
     }

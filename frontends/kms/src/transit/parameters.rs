@@ -1,50 +1,109 @@
-//! Parameters shared by many operations: key names and versions.
+//! Parameters shared by many operations: key names, versions and the rotation period.
 
 use data_encoding::Encoding;
-use hsm_kms_records::{Action, Alias, AliasName};
-use keycore_wire::KeyId;
-use serde_json::Value;
+use hsm_kms_records::{Alias, AliasName, KeySpec, KeyUsage, KmsAction, RequestKey};
+use keycore_wire::{Attribute, KeyId};
 
-use crate::call::{Call, NO_CONTEXT};
+use crate::call::{Access, Call, ConditionValues};
+use crate::clock::DAY_SECS;
 use crate::cluster::Key;
-use crate::error::{Kind, Result};
-use crate::fields::{Fields, must_be, unsupported};
+use crate::config::Mount;
+use crate::error::{Error, Kind, Result};
+use crate::fields::{Fields, must_be};
 
-/// Rejects parameters that are in none of the lists. Empty and false values are ignored, because
-/// clients send them for features that they don't use.
-pub(super) fn deny_unknown(fields: Fields<'_>, lists: &[&[&str]]) -> Result<()> {
-    let is_off = |value: &Value| {
-        value.is_null() || value == false || value == "false" || value == "" || value == 0
-    };
-    let is_known = |name: &str| lists.iter().any(|list| list.contains(&name));
-    match fields.0.iter().find(|(name, value)| !is_off(value) && !is_known(name)) {
-        Some((other, _)) => {
-            Err(unsupported(format_args!("For this request, the parameter {other}")))
+pub(super) const ROTATION_PERIOD: &str = "auto_rotate_period";
+
+/// The name of a key in a mount.
+pub(super) struct KeyName<'a> {
+    pub(super) mount: &'a Mount,
+    pub(super) name: &'a str,
+    pub(super) alias: AliasName,
+}
+
+impl<'a> KeyName<'a> {
+    pub(super) fn new(mount: &'a Mount, name: &'a str) -> Result<Self> {
+        let alias = [&mount.alias_prefix, name].concat().parse().map_err(|_| {
+            let max = 256_usize.saturating_sub(mount.alias_prefix.len());
+            must_be("A key's name", format_args!("1 to {max} letters, digits or characters of _-."))
+        })?;
+        Ok(Self { mount, name, alias })
+    }
+
+    /// Finds the key, and authorizes `access`.
+    pub(super) async fn key(&self, call: &Call<'_>, access: Access<'_>) -> Result<Key> {
+        let values = &|spec| self.with_alias(access, spec);
+        if let Some(found) = call.cluster.record::<Alias>(self.alias.as_str()).await?
+            && let Some(key) =
+                call.authorized_key(Access { values, ..access }, found.record.key).await?
+        {
+            return Ok(key);
         }
-        None => Ok(()),
+        call.authorize_resource(access.action, self.alias.as_str())?;
+        Err(self.not_found())
+    }
+
+    /// Authorizes a further action on the key.
+    pub(super) async fn authorize(
+        &self,
+        call: &Call<'_>,
+        access: Access<'_>,
+        key: &Key,
+    ) -> Result<()> {
+        let values = &|spec| self.with_alias(access, spec);
+        call.authorize_key(Access { values, ..access }, key.properties()).await
+    }
+
+    pub(super) fn not_found(&self) -> Error {
+        Kind::NotFound.error(format!("encryption key not found: {}", self.name))
+    }
+
+    /// Adds `kms:RequestAlias` to the values of `access`. AWS sets it for no management action.
+    fn with_alias(&self, access: Access<'_>, spec: KeySpec) -> Result<ConditionValues> {
+        let mut values = (access.values)(spec)?;
+        if !matches!(
+            access.action,
+            KmsAction::PutKeyPolicy
+                | KmsAction::EnableKeyRotation
+                | KmsAction::DisableKeyRotation
+                | KmsAction::RotateKeyOnDemand
+                | KmsAction::ScheduleKeyDeletion
+        ) {
+            values.push((RequestKey::RequestAlias, self.alias.to_string()));
+        }
+        Ok(values)
     }
 }
 
-pub(super) fn alias(name: &str) -> Result<AliasName> {
-    let alias = format!("alias/{name}").parse();
-    alias.map_err(|_| must_be("A key's name", "1 to 250 letters, digits or characters of _-."))
+/// Returns the newest version if the key has this usage. Unlike in the KMS API, an RSA key may have
+/// both usages.
+pub(super) fn usable_version(key: &Key, usage: KeyUsage, attribute: Attribute) -> Result<KeyId> {
+    if !key.spec.algorithm.is_rsa() || key.usage == usage {
+        return key.usable_version(usage, attribute);
+    }
+    key.material.usable_version(attribute).map_err(|error| match error.kind {
+        Kind::WrongUsage => {
+            let wanted = if usage == KeyUsage::Sign { "sign" } else { "encrypt" };
+            error.with_message(&format!(
+                "{} is an RSA key that can't {wanted}. Create another with usage={wanted}, or set \
+                 rsa-usage for the mount in the configuration of hsm-kms.",
+                key.arn()
+            ))
+        }
+        _ => error,
+    })
 }
 
-/// Finds a key by its name, and authorizes `action`.
-pub(super) async fn key(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
-    let alias = alias(name)?;
-    if let Some(found) = call.cluster.record::<Alias>(alias.as_str()).await?
-        && let Some(key) = call.authorized_key(action, found.record.key, NO_CONTEXT).await?
-    {
-        return Ok(key);
+/// Returns `auto_rotate_period` in seconds. 0 disables automatic rotation.
+pub(super) fn rotation_period(fields: Fields<'_>) -> Result<Option<u32>> {
+    match fields.number(ROTATION_PERIOD, 0..=3650 * DAY_SECS) {
+        Ok(period @ (None | Some(0 | 3600..))) => Ok(period),
+        _ => Err(must_be(ROTATION_PERIOD, "0, or from 1h to 3650d")),
     }
-    call.authorize_resource(action, alias.as_str())?;
-    Err(Kind::NotFound.error(format!("encryption key not found: {name}")))
 }
 
 /// Returns the version to encrypt or sign with: `key_version`, or the newest by default.
 pub(super) fn requested_version(key: &Key, fields: Fields<'_>) -> Result<u32> {
-    match fields.number("key_version", 0..=u32::MAX)? {
+    match fields.integer("key_version")? {
         None | Some(0) => Ok(key.material.latest()),
         Some(number) => key.check_writable(number).map(|()| number),
     }

@@ -1,12 +1,15 @@
 //! The conditions of a statement.
 
-use std::borrow::Cow;
+use core::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
+use super::condition_key::{ConditionKey, ValueType, lowercase};
 use super::json::{object, one_or_many, strings};
-use super::{ARN_COMPONENTS, AccessRequest, Defects, MalformedPolicy, malformed, parse_all};
+use super::{ARN_COMPONENTS, Defects, MalformedPolicy, PolicyRequest, malformed, parse_all};
 use crate::pattern::Pattern;
 
 /// One operator with one condition key.
@@ -39,11 +42,13 @@ impl Condition {
                 if !seen.insert(lowercase(name).collect::<String>()) {
                     defects.report(format!("{operator} has {name:?} twice, ignoring case"));
                 }
+                let key = ConditionKey::parse(name, defects)?;
                 // The parser does not keep the spelling: 1.10 would be compared as "1.1".
-                if one_or_many(name, Some(values))?.iter().any(Value::is_f64) {
+                if !matches!(key.value_type(), ValueType::Number | ValueType::Time)
+                    && one_or_many(name, Some(values))?.iter().any(Value::is_f64)
+                {
                     defects.report(format!("put the number for {name:?} in quotes"));
                 }
-                let key = ConditionKey::parse(name, defects)?;
                 all.push(Self::parse(
                     operator,
                     key,
@@ -87,49 +92,55 @@ impl Condition {
                 Matcher::from_arns(&key, &values, defects)?
             }
             "Bool" => Matcher::from_booleans(&key, &values, defects),
-            _ => return Err(malformed(unknown())),
+            other => {
+                Matcher::comparing(other, &key, &values)?.ok_or_else(|| malformed(unknown()))?
+            }
         };
+        if matches!(key.value_type(), ValueType::Number | ValueType::Time)
+            && !matches!(matcher, Matcher::Compare(..))
+        {
+            return Err(malformed(format!(
+                "{operator} does not apply to a number or a time; use a Numeric or Date operator"
+            )));
+        }
         let is_negated = name.contains("Not");
-        let (match_all, if_absent) = match (set, &key) {
-            ("", ConditionKey::ContextKeys) => {
+        let (match_all, if_absent) = match (set, key.multivalued_name(), key.family_name()) {
+            ("", Some(key), _) => {
                 defects.report(format!(
-                    "kms:EncryptionContextKeys has several values; write ForAnyValue:{name} or \
+                    "{key} has several values; write ForAnyValue:{name} or \
                      ForAllValues:{name}"
                 ));
                 (!denies, is_negated || if_exists)
             }
-            ("", _) => (is_negated, is_negated || if_exists),
-            ("ForAllValues", ConditionKey::Context(_)) => {
+            ("", ..) => (is_negated, is_negated || if_exists),
+            ("ForAllValues", _, Some(key)) => {
                 defects.report(format!(
-                    "OverlyPermissiveCondition: {operator} with kms:EncryptionContext:NAME matches \
-                     every request without NAME; remove ForAllValues"
+                    "OverlyPermissiveCondition: {operator} with {key} matches every request \
+                     without NAME; remove ForAllValues"
                 ));
                 (true, denies || is_negated || if_exists)
             }
-            ("ForAllValues", _) => (true, true),
+            ("ForAllValues", ..) => (true, true),
             // For a missing key, AWS defines ForAnyValue as false and IfExists as true.
-            ("ForAnyValue", _) if if_exists => {
+            ("ForAnyValue", ..) if if_exists => {
                 defects.report(format!(
                     "{operator} is ambiguous for a request without the key; remove IfExists, and \
                      use Null in another statement for such requests"
                 ));
                 (false, denies)
             }
-            ("ForAnyValue", _) => (false, false),
+            ("ForAnyValue", ..) => (false, false),
             _ => return Err(malformed(unknown())),
         };
         Ok(Self { key, matcher, is_negated, match_all, if_absent })
     }
 
-    /// Returns the worst-case number of matching steps per byte of an encryption context.
+    /// Returns the worst-case number of matching steps per byte that the client sends.
     pub(super) fn cost(&self) -> usize {
-        let patterns = match (&self.key, &self.matcher) {
-            (ConditionKey::Context(_) | ConditionKey::ContextKeys, Matcher::Like(patterns)) => {
-                patterns.as_slice()
-            }
-            (ConditionKey::Context(_) | ConditionKey::ContextKeys, Matcher::ArnLike(parts)) => {
-                parts.as_flattened()
-            }
+        let patterns = match &self.matcher {
+            _ if !self.key.has_long_values() => return 0,
+            Matcher::Like(patterns) => patterns.as_slice(),
+            Matcher::ArnLike(parts) => parts.as_flattened(),
             _ => return 0,
         };
         patterns
@@ -138,13 +149,17 @@ impl Condition {
             .sum()
     }
 
-    /// Returns whether the context contains the condition's key in several spellings that differ
-    /// only in case. The condition could match one of them while the application reads another.
-    pub(super) fn is_ambiguous(&self, request: &AccessRequest<'_>) -> bool {
-        matches!(self.key, ConditionKey::Context(_)) && self.key.values(request).len() > 1
+    pub(super) fn needs_request_values(&self) -> bool {
+        matches!(self.key, ConditionKey::Request(_))
     }
 
-    pub(super) fn is_satisfied(&self, request: &AccessRequest<'_>) -> bool {
+    /// Returns whether the request contains the condition's key in several spellings that differ
+    /// only in case. The condition could match one of them while the application reads another.
+    pub(super) fn is_ambiguous(&self, request: &PolicyRequest<'_>) -> bool {
+        self.key.family_name().is_some() && self.key.values(request).len() > 1
+    }
+
+    pub(super) fn is_satisfied(&self, request: &PolicyRequest<'_>) -> bool {
         let values = self.key.values(request);
         let mut results = values.iter().map(|value| self.matcher.matches(value) != self.is_negated);
         match (values.is_empty(), self.match_all) {
@@ -163,6 +178,8 @@ enum Matcher {
     Like(Vec<Pattern>),
     /// Patterns for both parts of [`split_arn`].
     ArnLike(Vec<[Pattern; 2]>),
+    /// Numbers or times, and the accepted orderings of the request's value relative to one of them.
+    Compare(Vec<f64>, fn(Ordering) -> bool),
 }
 
 impl Matcher {
@@ -171,7 +188,7 @@ impl Matcher {
     }
 
     fn from_booleans(key: &ConditionKey, values: &[String], defects: &mut Defects) -> Self {
-        if !matches!(key, ConditionKey::GrantIsForResource) {
+        if key.value_type() != ValueType::Boolean {
             defects.report("Bool requires a Boolean condition key; use StringEquals");
         }
         if !values.iter().all(|value| matches!(&*value.to_ascii_lowercase(), "true" | "false")) {
@@ -185,21 +202,13 @@ impl Matcher {
         values: &[String],
         defects: &mut Defects,
     ) -> Result<Self, MalformedPolicy> {
-        if matches!(
-            key,
-            ConditionKey::Account
-                | ConditionKey::UserName
-                | ConditionKey::ViaService
-                | ConditionKey::GrantIsForResource
-        ) {
+        if !matches!(key.value_type(), ValueType::Arn | ValueType::FreeText) {
             defects.report("an Arn operator requires a condition key that is an ARN");
         }
         let Some(arns) = values.iter().map(|value| split_arn(value)).collect::<Option<Vec<_>>>()
         else {
             // `*` is unambiguous where every value of the key is an ARN.
-            if values != ["*"]
-                || !matches!(key, ConditionKey::PrincipalArn | ConditionKey::SourceArn)
-            {
+            if values != ["*"] || key.value_type() != ValueType::Arn {
                 defects.report(
                     "an Arn operator requires all six components, as in \
                      arn:aws:iam::*:user/NAME; StringLike matches any text",
@@ -214,6 +223,31 @@ impl Matcher {
         Ok(Self::ArnLike(patterns))
     }
 
+    /// Parses a `Numeric` or `Date` operator. Returns `None` for any other.
+    fn comparing(
+        operator: &str,
+        key: &ConditionKey,
+        values: &[String],
+    ) -> Result<Option<Self>, MalformedPolicy> {
+        let is_date = operator.starts_with("Date");
+        let accepts = match operator.strip_prefix(if is_date { "Date" } else { "Numeric" }) {
+            Some("Equals" | "NotEquals") => Ordering::is_eq,
+            Some("LessThan") => Ordering::is_lt,
+            Some("LessThanEquals") => Ordering::is_le,
+            Some("GreaterThan") => Ordering::is_gt,
+            Some("GreaterThanEquals") => Ordering::is_ge,
+            _ => return Ok(None),
+        };
+        let (parse, expected): (fn(&str) -> _, _) = match (is_date, key.value_type()) {
+            (true, ValueType::Time) => (parse_time, "a time such as 2030-01-31T23:59:59Z"),
+            (false, ValueType::Time | ValueType::Number) => (parse_number, "a number"),
+            _ => return Err(malformed(format!("{operator} does not apply to this condition key"))),
+        };
+        let limits = values.iter().map(|value| parse(value)).collect::<Option<_>>();
+        let limits = limits.ok_or_else(|| malformed(format!("{operator} requires {expected}")))?;
+        Ok(Some(Self::Compare(limits, accepts)))
+    }
+
     fn matches(&self, value: &str) -> bool {
         match self {
             Self::Exists => true,
@@ -223,62 +257,9 @@ impl Matcher {
             Self::ArnLike(patterns) => split_arn(value).is_some_and(|[prefix, resource]| {
                 patterns.iter().any(|[head, tail]| head.matches(prefix) && tail.matches(resource))
             }),
-        }
-    }
-}
-
-/// A condition key. Their names are case-insensitive.
-#[derive(Debug, Clone)]
-enum ConditionKey {
-    /// The name is in [`lowercase`].
-    Context(String),
-    ContextKeys,
-    Account,
-    PrincipalArn,
-    UserName,
-    // Only requests by AWS services have a value for the following keys.
-    ViaService,
-    GrantIsForResource,
-    SourceArn,
-    SourceAccount,
-}
-
-impl ConditionKey {
-    fn parse(name: &str, defects: &mut Defects) -> Result<Self, MalformedPolicy> {
-        let lower = name.to_ascii_lowercase();
-        if let Some(key) = lower.strip_prefix("kms:encryptioncontext:") {
-            if key.is_empty() || key.contains("${") {
-                defects.report(format!("{name:?} must end in a name, without policy variables"));
-            }
-            return Ok(Self::Context(lowercase(key).collect()));
-        }
-        match lower.as_str() {
-            "kms:encryptioncontextkeys" => Ok(Self::ContextKeys),
-            "kms:calleraccount" | "aws:principalaccount" => Ok(Self::Account),
-            "aws:principalarn" => Ok(Self::PrincipalArn),
-            "aws:username" => Ok(Self::UserName),
-            "kms:viaservice" => Ok(Self::ViaService),
-            "kms:grantisforawsresource" => Ok(Self::GrantIsForResource),
-            "aws:sourcearn" => Ok(Self::SourceArn),
-            "aws:sourceaccount" => Ok(Self::SourceAccount),
-            _ => Err(malformed(format!("the condition key {name:?} is not offered"))),
-        }
-    }
-
-    fn values<'a>(&self, request: &AccessRequest<'a>) -> Vec<Cow<'a, str>> {
-        let pairs = request.context.iter();
-        match self {
-            Self::Context(wanted) => pairs
-                .filter(|(key, _)| lowercase(key).eq(wanted.chars()))
-                .map(|(_, value)| Cow::from(*value))
-                .collect(),
-            Self::ContextKeys => pairs.map(|(key, _)| Cow::from(*key)).collect(),
-            Self::Account => vec![request.account.as_str().into()],
-            Self::PrincipalArn => vec![request.principal.arn(request.account).into()],
-            Self::UserName => vec![request.principal.as_str().into()],
-            Self::ViaService | Self::GrantIsForResource | Self::SourceArn | Self::SourceAccount => {
-                Vec::new()
-            }
+            Self::Compare(limits, accepts) => parse_number(value).is_some_and(|value| {
+                limits.iter().any(|limit| value.partial_cmp(limit).is_some_and(*accepts))
+            }),
         }
     }
 }
@@ -291,6 +272,18 @@ fn split_arn(arn: &str) -> Option<[&str; 2]> {
     Some([&arn[..index], &arn[index + 1..]])
 }
 
-fn lowercase(text: &str) -> impl Iterator<Item = char> {
-    text.chars().flat_map(char::to_lowercase)
+/// Parses a decimal number. `f64` would also accept `inf` and `NaN`.
+fn parse_number(text: &str) -> Option<f64> {
+    text.parse().ok().filter(|number: &f64| number.is_finite())
+}
+
+/// Parses a date, a time in RFC 3339, or seconds since the Unix epoch, to such seconds.
+fn parse_time(text: &str) -> Option<f64> {
+    let time = OffsetDateTime::parse(text, &Rfc3339)
+        .or_else(|_| OffsetDateTime::parse(&format!("{text}T00:00:00Z"), &Rfc3339));
+    match time {
+        Ok(time) => Some((time - OffsetDateTime::UNIX_EPOCH).as_seconds_f64()),
+        // Four digits could also be a year.
+        Err(_) => parse_number(text).filter(|_| text.len() != 4),
+    }
 }

@@ -333,3 +333,70 @@ fn a_stored_defect_narrows_an_allow_and_widens_a_deny() {
     }
     assert_eq!(applies(load, &json!({ "Action": "Decrypt" }), [&[]]), [[1], [1]]);
 }
+
+/// Returns whether a condition holds for a request with these values.
+fn holds_for(changes: &Value, values: &[(RequestKey, &str)]) -> bool {
+    let values: Vec<_> = values.iter().map(|(key, text)| (key.clone(), (*text).into())).collect();
+    let policy = parse(core::slice::from_ref(changes)).unwrap();
+    let account = Account::default();
+    let principal = "app".parse().unwrap();
+    let context = EncryptionContext::new();
+    let request = PolicyRequest::new(&account, &principal, KmsAction::Sign, "k", &context, &values);
+    policy.evaluate(&request) == Verdict::Allowed
+}
+
+#[test]
+fn numbers_and_times_are_compared_by_value() {
+    let window = "kms:ScheduleKeyDeletionPendingWindowInDays";
+    for (relation, holds) in [
+        ("Equals", [false, true, false, false]),
+        ("NotEquals", [true, false, true, true]),
+        ("LessThan", [true, false, false, false]),
+        ("LessThanEquals", [true, true, false, false]),
+        ("GreaterThan", [false, false, true, false]),
+        ("GreaterThanEqualsIfExists", [false, true, true, true]),
+    ] {
+        for (operator, name, key, limit) in [
+            ("Numeric", window, RequestKey::PendingWindowInDays, json!(86_400)),
+            ("Numeric", "kms:ValidTo", RequestKey::ValidTo, json!("86400.0")),
+            ("Date", "aws:CurrentTime", RequestKey::CurrentTime, json!("1970-01-02")),
+            ("Date", "aws:EpochTime", RequestKey::CurrentTime, json!("1970-01-02T01:00:00+01:00")),
+        ] {
+            let changes = condition(&format!("{operator}{relation}"), name, &limit);
+            let sent = [Some("9"), Some("86400"), Some("100000"), None];
+            let actual = sent
+                .map(|value| holds_for(&changes, value.map(|text| (key.clone(), text)).as_slice()));
+            assert_eq!(actual, holds, "{changes}");
+        }
+    }
+}
+
+#[test]
+fn tags_of_a_request_are_matched_like_its_context() {
+    let tag = |name: &str| RequestKey::RequestTag(name.to_owned());
+    let changes = condition("StringEquals", "aws:RequestTag/Team", &json!("a"));
+    assert!(holds_for(&changes, &[(tag("TEAM"), "a"), (tag("other"), "b")]));
+    assert!(!holds_for(&changes, &[(tag("team"), "b"), (tag("other"), "a")]));
+    assert!(!holds_for(&changes, &[(tag("team"), "b"), (tag("Team"), "a")]));
+    let negated = condition("StringNotEquals", "aws:RequestTag/Team", &json!("a"));
+    assert_eq!(decrypt_by_app(&parse(&[negated]).unwrap(), &[]), Verdict::Denied);
+}
+
+#[test]
+fn an_operator_must_fit_its_condition_key() {
+    for (operator, key, value, expected) in [
+        ("ForAllValues:StringEquals", "aws:RequestTag/a", "b", "OverlyPermissiveCondition"),
+        ("StringEquals", "aws:TagKeys", "a", "ForAnyValue:StringEquals"),
+        ("StringEquals", "kms:RotationPeriodInDays", "90", "Numeric or Date"),
+        ("NumericEquals", "kms:KeySpec", "1", "does not apply"),
+        ("DateEquals", "kms:RotationPeriodInDays", "90", "does not apply"),
+        ("NumericEquals", "kms:ValidTo", "NaN", "a number"),
+        ("DateLessThan", "aws:CurrentTime", "2030", "a time"),
+        ("Bool", "kms:KeySpec", "true", "Boolean condition key"),
+        ("ArnLike", "kms:RequestAlias", "arn:*:*:*:*:*", "is an ARN"),
+        ("ForAnyValue:StringLike", "kms:ResourceAliases", "alias/a", "only for IAM policies"),
+    ] {
+        let error = parse(&[condition(operator, key, &json!(value))]).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
