@@ -62,7 +62,8 @@ impl KmsStack {
         }
         let text = format!(
             "# Written by cargo xtask at every start.\n\
-             listen = {}\nregion = \"{REGION}\"\n[hsm]\nengines = {}\n",
+             listen = {}\nregion = \"{REGION}\"\n[hsm]\nengines = {}\n\
+             [transit-mounts.sops]\nrsa-usage = \"encrypt\"\nsubstitute-aes = true\n",
             json!([listen, format!("unix:{}", cluster.path(SOCKET).display())]),
             json!([cluster.path("run").to_string_lossy()]),
         );

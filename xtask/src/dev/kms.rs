@@ -24,7 +24,8 @@ fn banner(stack: &KmsStack, programs: &Path) -> Result<String, Error> {
     Ok(format!(
         "hsm-kms serves the key alias/dev, which Vault's clients call dev. In another terminal:
 
-  export AWS_ENDPOINT_URL_KMS={url} AWS_REGION={REGION} AWS_DEFAULT_REGION={REGION} \
+  export AWS_ENDPOINT_URL_KMS={url} AWS_ENDPOINT_URL_STS={url} \
+AWS_REGION={REGION} AWS_DEFAULT_REGION={REGION} \
 AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret} VAULT_ADDR={url} VAULT_TOKEN={token}
 
   try it      aws --endpoint-url {url} kms generate-data-key --key-id alias/dev --key-spec AES_256

@@ -33,8 +33,8 @@ enum Kind {
     Pypi,
     /// The Python environment `target/pypi-kms`.
     KmsClients,
-    /// This version of the conda-forge package with the requirement's name, in `target/NAME`.
-    Conda(&'static str),
+    /// Packages of conda-forge with their versions, in `target/NAME`.
+    Conda(&'static [(&'static str, &'static str)]),
     Root,
     /// Root that may create namespaces, unlike the root of most containers.
     Privileged,
@@ -57,7 +57,15 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "ptrace", kind: Kind::Ptrace },
     Requirement { name: "pypi", kind: Kind::Pypi },
     Requirement { name: "kms-clients", kind: Kind::KmsClients },
-    Requirement { name: "oauth2-proxy", kind: Kind::Conda("7.15.1") },
+    Requirement { name: "oauth2-proxy", kind: Kind::Conda(&[("oauth2-proxy", "7.15.1")]) },
+    Requirement {
+        name: "opentofu",
+        kind: Kind::Conda(&[
+            ("opentofu", "1.11.5"),
+            ("terraform-provider-aws", "6.46.0"),
+            ("terraform-provider-vault", "5.9.0"),
+        ]),
+    },
     modules("django", &["python3-django", "python3-gunicorn"], &["django", "gunicorn"]),
     modules("pykcs11", &["python3-pykcs11"], &["PyKCS11"]),
     modules("python-grpc", &["python3-grpcio"], &["grpc"]),
@@ -68,6 +76,11 @@ static SECOND_TIER: &[Requirement] = &[
     ),
     programs("389-ds", &["389-ds-base", "ldap-utils"], &["ns-slapd", "ldapadd"]),
     programs("age", &["age"], &["age", "age-keygen"]),
+    programs(
+        "ansible",
+        &["ansible", "python3-boto3"],
+        &["/usr/bin/ansible", "/usr/lib/python3/dist-packages/boto3/__init__.py"],
+    ),
     programs("apache2", &["apache2"], &["apache2"]),
     programs("aws-cli", &["awscli"], &["/usr/bin/aws"]),
     programs("chromium", &["chromium"], &["chromium"]),
@@ -159,7 +172,7 @@ impl Requirement {
             }
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
-            Kind::Conda(version) => conda::is_installed(workspace.target(), self.name, version),
+            Kind::Conda(packages) => conda::is_installed(workspace.target(), self.name, packages),
             Kind::Root => is_root(),
             Kind::Privileged => is_root() && namespaces::can_create(),
             Kind::Namespaces if namespaces::can_create() => true,
@@ -236,8 +249,8 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
         match need.kind {
             Kind::Pypi => report(pypi::ensure_installed(workspace.target())),
             Kind::KmsClients => report(pypi::kms::programs(workspace.target()).map(drop)),
-            Kind::Conda(version) if conda::is_available() => {
-                report(conda::install(workspace.target(), need.name, version));
+            Kind::Conda(packages) if conda::is_available() => {
+                report(conda::install(workspace.target(), need.name, packages));
             }
             _ => {}
         }

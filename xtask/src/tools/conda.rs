@@ -13,17 +13,19 @@ pub(crate) fn is_available() -> bool {
     find("micromamba").is_some()
 }
 
-/// Whether the environment has this version of the package, and its program.
-pub(crate) fn is_installed(target: &Path, name: &str, version: &str) -> bool {
+/// Whether the environment has these packages in these versions.
+pub(crate) fn is_installed(target: &Path, name: &str, packages: &[(&str, &str)]) -> bool {
     let environment = target.join(name);
-    let prefix = format!("{name}-{version}-");
-    let mut records = environment.join("conda-meta").read_dir().into_iter().flatten().flatten();
-    records.any(|record| record.file_name().to_string_lossy().starts_with(&prefix))
-        && environment.join("bin").join(name).exists()
+    let has = |(package, version): &(&str, &str)| {
+        let prefix = format!("{package}-{version}-");
+        let mut records = environment.join("conda-meta").read_dir().into_iter().flatten().flatten();
+        records.any(|record| record.file_name().to_string_lossy().starts_with(&prefix))
+    };
+    packages.iter().all(has) && environment.join("bin").is_dir()
 }
 
 /// Creates the environment, or replaces it.
-pub(crate) fn install(target: &Path, name: &str, version: &str) -> Result<(), Error> {
+pub(crate) fn install(target: &Path, name: &str, packages: &[(&str, &str)]) -> Result<(), Error> {
     let environment = target.join(name);
     println!("xtask: installing {name} in {}", environment.display());
     if environment.exists() {
@@ -31,6 +33,7 @@ pub(crate) fn install(target: &Path, name: &str, version: &str) -> Result<(), Er
     }
     let mut create = Command::new("micromamba");
     create.args(["create", "-qy", "--override-channels", "-c", "conda-forge"]);
-    create.arg(format!("{name}=={version}")).arg("--prefix").arg(environment);
+    create.args(packages.iter().map(|(package, version)| format!("{package}=={version}")));
+    create.arg("--prefix").arg(environment);
     run(create, "micromamba create")
 }

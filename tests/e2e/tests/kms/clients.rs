@@ -2,6 +2,7 @@
 
 mod dev;
 mod openbao;
+mod provisioning;
 mod s3;
 mod terminal;
 
@@ -48,6 +49,22 @@ fn sops_edits_files_via_both_apis_until_the_key_is_disabled() {
     for file in files {
         let refused = terminal.run(&format!("sops decrypt {file}"));
         assert!(refused.stdout.is_empty() && refused.stderr.contains("disabled"), "{refused:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs kms-clients"]
+fn sops_works_with_its_own_mount_and_the_key_types_of_its_guide() {
+    let terminal = Terminal::open();
+    let plaintext = format!("password: {SECRET}\n");
+    terminal.write("secrets.yaml", &plaintext);
+    terminal.run("bao secrets enable -path=sops transit").success();
+    for kind in ["rsa-4096", "rsa-2048", "chacha20-poly1305"] {
+        terminal.run(&format!("bao write sops/keys/{kind} type={kind}")).success();
+        let encrypt = format!("sops encrypt --hc-vault-transit $VAULT_ADDR/v1/sops/keys/{kind}");
+        terminal.run(&format!("{encrypt} secrets.yaml >sealed.yaml")).success();
+        assert!(!terminal.read("sealed.yaml").contains(SECRET));
+        assert_eq!(terminal.run("sops decrypt sealed.yaml").success(), plaintext);
     }
 }
 

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use hsm_e2e::{InstallationOptions, binary, run, tool};
+use hsm_e2e::{InstallationOptions, address, binary, run, tool};
 use rustix::process::Signal;
 
 use crate::fixture::{Cluster, script};
@@ -15,6 +15,8 @@ fn python() -> PathBuf {
 
 fn run_test_module_in(cluster: &Cluster, python: &Path, module: &str) {
     let mut command = cluster.command(python);
+    let [openbao] = address::free();
+    command.env("HSM_TEST_OPENBAO_ADDRESS", openbao.to_string());
     let output = run(command.env("PYTHONPATH", script("tables")).args(["-m", "unittest", module]));
     println!("{}{}", output.stdout, output.stderr);
     assert!(
@@ -67,8 +69,40 @@ fn permissions_and_policies_are_enforced() {
 
 #[test]
 #[ignore = "needs kms-clients"]
+fn condition_keys_hold_in_both_apis() {
+    run_test_module("conditions");
+}
+
+#[test]
+#[ignore = "needs kms-clients, faketime"]
+fn external_key_material_is_imported_and_expires() {
+    tool::require("faketime");
+    run_test_module("external");
+}
+
+#[test]
+#[ignore = "needs kms-clients, faketime"]
 fn transit_is_as_documented() {
+    tool::require("faketime");
     run_test_module("transit");
+}
+
+#[test]
+#[ignore = "needs kms-clients"]
+fn transit_serves_several_mounts_and_ceph() {
+    run_test_module("mounts");
+}
+
+#[test]
+#[ignore = "needs kms-clients"]
+fn transit_answers_generated_requests_like_openbao() {
+    run_test_module("differential");
+}
+
+#[test]
+#[ignore = "needs kms-clients"]
+fn keys_from_openbao_keep_their_data_readable() {
+    run_test_module("migration");
 }
 
 #[test]

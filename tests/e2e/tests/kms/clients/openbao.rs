@@ -17,6 +17,30 @@ fn the_command_line_rotates_and_rewraps() {
 
 #[test]
 #[ignore = "needs kms-clients"]
+fn the_command_line_logs_in_and_reports_the_status() {
+    let terminal = Terminal::open();
+    let bao = |arguments: &str| terminal.run(&format!("env -u VAULT_TOKEN bao {arguments}"));
+    assert_eq!(bao("status -format=json").json()["sealed"], false);
+    assert_ne!(bao("login wrong").code, Some(0));
+    bao("login $VAULT_TOKEN").success();
+    assert_eq!(terminal.read(".vault-token"), terminal.dev.exported["VAULT_TOKEN"]);
+    for (arguments, expected) in [
+        ("token lookup", "display_name"),
+        ("token renew", "token_accessor"),
+        ("secrets list", "sops/"),
+        ("write transit/keys/dev/config deletion_allowed=True", "deletion_allowed"),
+        ("write -f transit/random/32", "random_bytes"),
+        ("write transit/hash input=YQ==", "ca978112"),
+        ("write transit/keys/pair type=ed25519", "ed25519"),
+        ("write transit/sign/pair input=YQ==", "vault:v1:"),
+        ("read transit/export/public-key/pair", "keys"),
+    ] {
+        assert!(bao(arguments).success().contains(expected), "{arguments}");
+    }
+}
+
+#[test]
+#[ignore = "needs kms-clients"]
 fn auto_unseal_via_kms_works_unless_the_key_is_disabled() {
     check_auto_unseal("awskms");
 }

@@ -93,6 +93,9 @@ impl Terminal {
         shell.env("PATH", format!("{}:/usr/bin:/bin", self.clients.display()));
         shell.env("AWS_ENDPOINT_URL", &self.dev.exported["AWS_ENDPOINT_URL_KMS"]);
         shell.env("AWS_EC2_METADATA_DISABLED", "true").env("SOPS_DISABLE_VERSION_CHECK", "1");
+        // Older SDKs ignore `AWS_ENDPOINT_URL`. Ansible passes this variable to all its clients.
+        shell.env("AWS_URL", &self.dev.exported["AWS_ENDPOINT_URL_KMS"]);
+        shell.env("CHECKPOINT_DISABLE", "1").env("LANG", "C.UTF-8");
         // Disable retries, which would hide failures.
         shell.env("AWS_RETRY_MODE", "standard").env("AWS_MAX_ATTEMPTS", "1");
         shell

@@ -81,7 +81,9 @@ class Management(Table):
                     self.assertEqual(second.describe(ARN + name)["KeyId"], then)
                 else:
                     self.row("NotFound", second.describe, name)
-        for name in ["plain", "alias/", "alias/aws/s3", "alias/a b", "alias/" + "n" * 251]:
+        for name in ["plain", "alias/a b", "alias/" + "n" * 251]:
+            self.row("Validation", kms.CreateAlias, AliasName=name, TargetKeyId=key)
+        for name in ["alias/", "alias/aws/s3", "alias/a:b"]:
             self.row("InvalidAliasName", kms.CreateAlias, AliasName=name, TargetKeyId=key)
 
     def test_pages(self):
@@ -128,7 +130,7 @@ class TwoGateways(Table):
         key = kms.create()
         in_parallel(50, lambda client, n: client.TagResource(KeyId=key, Tags=tags([str(n)])))
         self.assertCountEqual(kms.ListResourceTags(KeyId=key)["Tags"], tags(map(str, range(50))))
-        self.row("LimitExceeded", kms.TagResource, KeyId=key, Tags=tags("a"))
+        self.row("Tag", kms.TagResource, KeyId=key, Tags=tags("a"))
 
     def test_alias_races_have_one_winner(self):
         keys, name = [kms.create() for _ in range(8)], f"alias/{unique()}"

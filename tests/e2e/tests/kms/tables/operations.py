@@ -50,6 +50,7 @@ def requests():
         (ALWAYS, "GetKeyRotationStatus", by_id),
         (ALWAYS, "ListKeyRotations", by_id),
         (ALWAYS, "ListResourceTags", by_id),
+        (ALWAYS, "ListGrants", by_id),
     ]
 
 
@@ -107,6 +108,7 @@ class Operations(Table):
         for action, parameters in rows.items():
             self.row("AccessDenied", outsider, operation(action), **parameters)
         rows |= {"CreateKey": {}, "ListKeys": {}, "ListAliases": {}}
+        rows |= {"ListRetirableGrants": {}, "DescribeCustomKeyStores": {}}
         rows |= {"GenerateRandom": {"NumberOfBytes": 1}}
         for action, parameters in rows.items():
             without = Kms(gateway, actions=",".join(set(rows) - {action}))

@@ -78,10 +78,16 @@ class Outages(Table):
         gateway = Gateway(ENGINES.replace("'run'", "'later'"))
         kms, xks, health = Kms(gateway), Xks(gateway), f"{gateway.url}/healthz"
         self.assertEqual(send(health)[0], 503)
+        system = Transit(gateway, {"secret": ""}).client.sys
+        self.assertEqual((system.read_health_status().status_code, system.is_sealed()), (503, True))
+        self.assertEqual(send(f"{gateway.url}/v1/sys/health?sealedcode=299")[0], 299)
         self.row("500 Internal", xks.seal, label)
         self.row("KMSInternal", kms.ListKeys)
         self.row("VaultDown", Transit(gateway).list_keys)
         gateway.await_log("can't be used.*later")
         Path("later").symlink_to("run")
         until(lambda: send(health)[0] == 200)
+        self.assertEqual(
+            (system.read_health_status().status_code, system.is_sealed()), (200, False)
+        )
         self.row("ok", xks.seal, label)

@@ -129,3 +129,12 @@ class Gateway:
     def kill(self):
         self.process.kill()
         self.process.wait()
+
+
+def run_maintenance(clock):
+    """Runs one round of maintenance at a later time, such as +2h."""
+    later = Gateway(clock=clock)
+    later.await_log("maintenance round finished")
+    later.kill()
+    assert "failed to" not in later.log(), later.log()
+    await_replicas()

@@ -3,7 +3,10 @@
 import json
 import uuid
 
-from apis import ARN, MODEL, Kms, Refused, Table, flipped, outcome, send, signed
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from apis import ARN, MODEL, SESSION, Kms, Refused, Table, flipped, outcome, send, signed
 from programs import Gateway, access_key
 
 gateway = Gateway()
@@ -11,6 +14,21 @@ kms = Kms(gateway)
 key = kms.create()
 TARGET = {"X-Amz-Target": "TrentService.DescribeKey"}
 BODY = json.dumps({"KeyId": key}).encode()
+NOT_OFFERED = {"Recipient", "DryRunModifiers", "CustomKeyStoreId", "XksKeyId", "ResourceOwners"}
+
+
+def sample(shape):
+    """A value that the model allows. As a key id, it names no key."""
+    values = {"string": "alias/none", "blob": b"x", "list": []}
+    return shape.metadata.get("enum", [values.get(shape.type_name)])[0]
+
+
+def violations(shape):
+    rules = shape.metadata
+    sizes = [rules["max"] + 1] if "max" in rules else []
+    sizes += [rules["min"] - 1] if rules.get("min") else []
+    unit = {"string": "a", "blob": b"a", "integer": 1, "list": ["a"]}.get(shape.type_name)
+    return [size * unit for size in sizes] + (["OTHER"] if "enum" in rules else [])
 
 
 def post(body=BODY, by=(), service="kms", fields=TARGET, then=(), sent=None, **options):
@@ -112,6 +130,15 @@ class Refusals(Table):
             ("InvalidMarker", "ListAliases", {"Marker": "nonsense"}),
             ("InvalidMarker", "ListResourceTags", {"Marker": "nonsense"}),
             ("Tag", "TagResource", {"Tags": [{"TagKey": "aws:x", "TagValue": ""}]}),
+            ("Tag", "TagResource", {"Tags": [{"TagKey": "a", "TagValue": ""}] * 2}),
+            (
+                "Tag",
+                "TagResource",
+                {"Tags": [{"TagKey": f"{n}", "TagValue": ""} for n in range(51)]},
+            ),
+            ("Validation", "TagResource", {"Tags": [{"TagKey": "a" * 129, "TagValue": ""}]}),
+            ("Validation", "TagResource", {"Tags": [{"TagKey": "a", "TagValue": "a" * 257}]}),
+            ("Validation", "UntagResource", {"TagKeys": [""]}),
             ("Validation", "TagResource", {}),
             ("Validation", "UntagResource", {}),
             ("LimitExceeded", "UpdateKeyDescription", {"Description": "€" * 8192}),
@@ -120,15 +147,72 @@ class Refusals(Table):
             self.row(expected, kms, operation, KeyId=key, **parameters)
         for expected, parameters in [
             ("UnsupportedOperation", {"MultiRegion": True}),
-            ("UnsupportedOperation", {"Origin": "EXTERNAL"}),
+            ("UnsupportedOperation", {"Origin": "AWS_CLOUDHSM"}),
             ("UnsupportedOperation", {"KeySpec": "ECC_NIST_P256", "KeyUsage": "KEY_AGREEMENT"}),
             ("Validation", {"KeySpec": "RSA_2048"}),
             ("Validation", {"KeyUsage": "SIGN_VERIFY"}),
         ]:
             self.row(expected, kms.create, **parameters)
+        self.row("InvalidArn", kms.DisableKey, KeyId=f"alias/{kms.name(key)}")
+        self.row("CustomKeyStoreNotFound", kms.DescribeCustomKeyStores, CustomKeyStoreName="a")
+
+    def test_each_constraint_of_the_model(self):
+        """A violation is reported before the key is looked up, and no listed value is one."""
+        checked = 0
+        for name in MODEL.operation_names:
+            if outcome(kms, name) == "UnsupportedOperation":
+                continue
+            shape = MODEL.operation_model(name).input_shape
+            valid = {member: sample(shape.members[member]) for member in shape.required_members}
+            if "CiphertextBlob" in shape.members:
+                valid["CiphertextBlob"] = b"x"
+            for member, rules in shape.members.items():
+                if member in NOT_OFFERED:
+                    continue
+                for value in violations(rules):
+                    pattern = f"ValidationException.*{member} must be"
+                    with self.subTest(f"{name} {member} {value!r:.20}"):
+                        self.assertRaisesRegex(
+                            Refused, pattern, kms, name, **valid | {member: value}
+                        )
+                    checked += 1
+                for value in rules.metadata.get("enum", []):
+                    # The unknown key or the invalid policy keeps these requests without effect.
+                    request = valid | {member: value}
+                    request |= {"Policy": "{"} if name == "CreateKey" else {}
+                    with self.assertRaises(Refused) as refusal:
+                        kms(name, **request)
+                    self.assertNotIn("must be one of", refusal.exception.args[1])
+            for member in shape.required_members:
+                rest = {other: value for other, value in valid.items() if other != member}
+                self.assertRaisesRegex(Refused, f"{member} is missing", kms, name, **rest)
+        self.assertGreater(checked, 150)
+
+    def test_sts_reports_the_caller_and_offers_nothing_else(self):
+        def sts(key):
+            return SESSION.create_client(
+                "sts",
+                "us-east-1",
+                endpoint_url=gateway.url,
+                aws_access_key_id=key["id"],
+                aws_secret_access_key=key["secret"],
+                config=Config(retries={"total_max_attempts": 1}),
+            )
+
+        weak = Kms(gateway, actions="Decrypt", keys="own")
+        identity = sts(weak.key).get_caller_identity()
+        self.assertEqual((identity["Arn"], identity["Account"]), (weak.arn, "0" * 12))
+        self.assertNotEqual(identity["UserId"], sts(kms.key).get_caller_identity()["UserId"])
+        for code, operation in [
+            ("InvalidAction", sts(weak.key).get_session_token),
+            ("SignatureDoesNotMatch", sts(weak.key | {"secret": "x"}).get_caller_identity),
+            ("InvalidClientTokenId", sts(access_key("xks")).get_caller_identity),
+        ]:
+            self.assertRaisesRegex(ClientError, code, operation)
 
     def test_all_of_the_model_is_offered_or_refused_by_name(self):
         empty = {"string": "", "blob": b"", "integer": 0, "boolean": False, "list": []}
+        empty["timestamp"] = 0
         offered, parameters = [], set()
         for name in MODEL.operation_names:
             result = outcome(kms, name)
@@ -143,6 +227,5 @@ class Refusals(Table):
                 except Refused as refusal:
                     if f"The parameter {parameter} is not offered" in refusal.args[1]:
                         parameters.add(parameter)
-        self.assertEqual(len(offered), 36, offered)
-        refused = {"Recipient", "DryRunModifiers", "CustomKeyStoreId", "XksKeyId", "ResourceOwners"}
-        self.assertEqual(parameters, refused)
+        self.assertEqual(len(offered), 42, offered)
+        self.assertEqual(parameters, NOT_OFFERED)

@@ -1,4 +1,4 @@
-"""The Transit API of docs/kms-api.md, by hvac."""
+"""The Transit API of docs/kms-transit.md, by hvac."""
 
 import base64
 import hashlib
@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, utils
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
-from apis import Kms, Table, Transit, b64, flipped, raw, send
-from programs import Gateway, await_replicas, hsm, imported_key, unique, until
+from apis import Kms, Table, Transit, b64, flipped, outcome, raw, send
+from programs import Gateway, await_replicas, hsm, imported_key, run, run_maintenance, unique, until
 
 gateway = Gateway()
 transit, kms = Transit(gateway), Kms(gateway)
@@ -46,6 +46,52 @@ class Encryption(Table):
         blob = raw(transit.seal(name)[9:])
         for version, data in [(0, blob), (2, blob), (1, flipped(blob)), (1, blob[:20]), (1, b"")]:
             self.row(BAD, transit.open, name, f"vault:v{version}:{b64(data)}")
+
+    def test_a_context_is_bound_to_the_ciphertext(self):
+        derived, implicit, plain = transit.create(derived=True), unique(), transit.create()
+        for name in [derived, implicit, plain]:
+            sealed = transit.seal(name, context=b64(b"ab"), associated_data=b64(b"c"))
+            for expected, context, aad in [
+                ("ok", b"ab", b"c"),
+                (BAD, b"a", b"bc"),
+                (BAD, b"", b"c"),
+            ]:
+                fields = {
+                    "ciphertext": sealed,
+                    "context": b64(context),
+                    "associated_data": b64(aad),
+                }
+                self.row(expected, transit, f"decrypt/{name}", **fields)
+                self.row(expected, transit, f"rewrap/{name}", **fields)
+            self.row("ok" if name == plain else BAD, transit.seal, name)
+        self.row(BAD, transit.create_key, plain, derived=True)
+
+    def test_a_trim_becomes_permanent_after_seven_days(self):
+        name = transit.create()
+        key, old = key_id(name), transit.seal(name)
+        first = hsm(f"key info kms/{key}")["id"]
+        transit.generate_hmac(name, TEXT)
+        transit.rotate_key(name)
+        new = transit.seal(name)
+
+        def trim():
+            transit(f"keys/{name}/config", min_decryption_version=2, min_encryption_version=2)
+            self.assertEqual(transit.trim_key(name, 2)["min_available_version"], 2)
+            self.row(BAD, configure, name, min_decryption_version=1)
+
+        trim()
+        run_maintenance("+6d")
+        hsm(f"kms key cancel-trim {key}")
+        await_replicas()
+        configure(name, min_decryption_version=1)
+        self.assertEqual(transit.open(name, old), b"text")
+        trim()
+        run_maintenance("+8d")
+        self.assertNotIn("decrypt", str(hsm(f"key info id:{first}")))
+        self.assertNotIn(f"{key}/hmac-1", str(hsm("key list")))
+        self.assertIn("no pending trim", run(f"hsm kms key cancel-trim {key}").stderr)
+        self.row(BAD, configure, name, min_decryption_version=1)
+        self.assertEqual(transit.open(name, new), b"text")
 
     def test_versions(self):
         name = transit.create()
@@ -189,8 +235,6 @@ class Signatures(Table):
             new = transit.generate_hmac(name, TEXT)["hmac"]
             valid = [is_valid(name, hmac=mac) for mac in [old, new, new[:9] + old[9:]]]
             self.assertEqual(valid, [True, True, False])
-        for unread in [{"prehashed": True}, {"key_version": 1}]:
-            self.row(BAD, transit, f"verify/{name}", input=TEXT, hmac=new, **unread)
 
 
 class Keys(Table):
@@ -211,6 +255,24 @@ class Keys(Table):
         kms.CancelKeyDeletion(KeyId=key)
         kms.EnableKey(KeyId=key)
         self.assertEqual(transit.open(kms.name(key), sealed), b"text")
+
+    def test_the_rights_to_a_name_restore_its_deleted_key(self):
+        app, same = Transit(gateway, keys="alias/p*"), Kms(gateway, keys="alias/p*")
+        sealed, key = app.seal("payments"), key_id("payments")
+        app.update_key_configuration("payments", deletion_allowed=True)
+        app.delete_key("payments")
+        await_replicas()
+        self.assertRegex(
+            run("hsm kms key list").stdout, "formerly alias/payments +pending-deletion"
+        )
+        self.row("AccessDenied", Kms(gateway, keys="alias/q*").CancelKeyDeletion, KeyId=key)
+        same.CancelKeyDeletion(KeyId=key)
+        await_replicas()
+        same.EnableKey(KeyId=key)
+        same.CreateAlias(AliasName="alias/payments", TargetKeyId=key)
+        self.assertEqual(app.open("payments", sealed), b"text")
+        kms.DeleteAlias(AliasName="alias/payments")
+        until(lambda: outcome(same.describe, key) == "AccessDenied")
 
     def test_a_key_with_other_names_is_not_deleted(self):
         for prefix in ["", "not/for/transit/"]:
@@ -242,14 +304,12 @@ class Keys(Table):
 
     def test_unsupported_features(self):
         name = transit.create()
-        for flag in ["derived", "exportable", "allow_plaintext_backup", "convergent_encryption"]:
+        for flag in ["exportable", "allow_plaintext_backup", "convergent_encryption"]:
             self.assertRaisesRegex(Exception, f"{flag} is not", transit, "keys/k", **{flag: True})
         self.row(BAD, transit.create, "chacha20-poly1305")
-        self.row(BAD, transit.seal, name, context=TEXT)
         self.row(BAD, transit.seal, name, nonce=TEXT)
         self.row("InvalidPath", transit.export_key, name, "encryption-key")
         self.row("InvalidPath", transit.backup_key, name)
-        self.row("InvalidPath", transit.trim_key, name, 1)
         self.row("InvalidPath", transit, f"keys/{name}/import")
         for field in ["X-Vault-Namespace", "X-Vault-Wrap-TTL"]:
             url = f"{gateway.url}/v1/transit/keys/{name}"
@@ -269,6 +329,7 @@ class Access(Table):
         name, pair = transit.create(), transit.create("ed25519")
         sealed, mac = transit.seal(name), transit.generate_hmac(name, TEXT)["hmac"]
         signature, config = transit.sign_data(pair, TEXT)["signature"], f"keys/{name}/config"
+        configure(pair, min_encryption_version=1)
         rotating = {"auto_rotate_period": "24h"}
         rows = {
             "Encrypt": lambda client: client.seal(name),
@@ -290,13 +351,17 @@ class Access(Table):
             "EnableKeyRotation": lambda client: client(config, auto_rotate_period="24h"),
             "DisableKeyRotation": lambda client: client(config, auto_rotate_period=0),
             "PutKeyPolicy": lambda client: client(config, deletion_allowed=True),
+            "GetPublicKey": lambda client: client.client.read(f"transit/export/public-key/{pair}"),
+            "GenerateRandom": lambda client: client.generate_random_bytes(1),
+            "ScheduleKeyDeletion,PutKeyPolicy": lambda client: client.trim_key(pair, 1),
             "ScheduleKeyDeletion,DeleteAlias": lambda client: client.delete_key(name),
         }
         every, outsider = set(",".join(rows).split(",")), Transit(gateway, keys="own,alias/other")
         without = {action: Transit(gateway, actions=",".join(every - {action})) for action in every}
         for actions, call in rows.items():
             with self.subTest(actions=actions):
-                self.row("ok" if actions == "ListAliases" else "Forbidden", call, outsider)
+                is_keyless = actions in ["ListAliases", "GenerateRandom"]
+                self.row("ok" if is_keyless else "Forbidden", call, outsider)
                 for action in actions.split(","):
                     self.row("Forbidden", call, without[action])
                 self.row("ok", call, Transit(gateway, actions=actions))

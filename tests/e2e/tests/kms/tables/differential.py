@@ -1,0 +1,407 @@
+"""Sends generated Transit requests to the gateway and to OpenBao, and compares the responses.
+
+The status, the shape of the body and all deterministic values must agree, unless a rule in
+`DIFFERENCES` applies. `HSM_TEST_SEED` selects other requests.
+"""
+
+import collections
+import hashlib
+import os
+import random
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import openbao
+from apis import Table, b64
+from programs import Gateway, access_key
+
+SEED = os.environ.get("HSM_TEST_SEED", "1")
+PAGE = (Path(__file__).parents[5] / "docs/kms-transit.md").read_text()
+
+rng = random.Random(SEED)
+ours, theirs = servers = [
+    openbao.Server(Gateway(log="info").url, access_key("transit")["secret"]),
+    openbao.start(),
+]
+
+TEXT, CONTEXT, OTHER = b64(b"text"), b64(b"tenant"), b64(b"other")
+HASHES = [f"sha{family}-{bits}" for family in (2, 3) for bits in (224, 256, 384, 512)]
+TRUE, FALSE = [True, "true", "True", "TRUE", "t", 1, "1"], [False, "false", "F", 0, "0", ""]
+FLAGS = TRUE + FALSE + ["yes", 2, None, []]
+PERIODS = [
+    0,
+    "0",
+    "",
+    3600,
+    "7200",
+    "24h",
+    "1h30m",
+    "1.5h",
+    "720h0m0s",
+    "30d",
+    "30m",
+    "1w",
+    -1,
+    "x",
+]
+VERSIONS = [0, "0", "", 2, "2", "0x2", None, False, 1, 3, -1, "two", 1.5, [2]]
+KEYS = {
+    "aes": {},
+    "derived": {"derived": True},
+    "ed25519": {"type": "ed25519"},
+    "ecdsa": {"type": "ecdsa-p256"},
+    "rsa-sign": {"type": "rsa-2048"},
+    "rsa-encrypt": {"type": "rsa-2048", "usage": "encrypt"},
+    "hmac": {"type": "hmac", "key_size": 32},
+}
+
+# Fields whose values are random, or name the server.
+VARYING = set(
+    "request_id ciphertext signature hmac random_bytes public_key creation_time error".split()
+)
+
+Response = collections.namedtuple("Response", "status shape reply")
+
+
+@dataclass
+class Request:
+    path: str
+    body: dict = None
+    method: str = "POST"
+    headers: dict = field(default_factory=dict)
+
+    def under(self, *prefixes):
+        return self.path.startswith(prefixes)
+
+
+def resolved(value, server):
+    """Replaces each function by its result: a ciphertext or a signature of that server."""
+    if isinstance(value, dict):
+        return {name: resolved(item, server) for name, item in value.items()}
+    if isinstance(value, list):
+        return [resolved(item, server) for item in value]
+    return value(server) if callable(value) else value
+
+
+def shape(value, name=""):
+    if name == "errors":
+        return True
+    if isinstance(value, dict):
+        return {key: shape(item, key) for key, item in value.items()}
+    if isinstance(value, list):
+        return [shape(item, name) for item in value]
+    return type(value).__name__ if name in VARYING or name.isdigit() else value
+
+
+def some(probability=0.25, **choices):
+    """Picks a value for some of the parameters."""
+    return {
+        name: rng.choice(values) for name, values in choices.items() if rng.random() < probability
+    }
+
+
+def single_or_batch(path, make_input, **shared):
+    body = some(**shared) | some(0.08, unknown=["x", 1, False])
+    if rng.random() < 0.7:
+        return Request(path, make_input() | body, rng.choice(["POST", "PUT"]))
+    inputs = [make_input() | some(reference=["r"], extra=[1]) for _ in range(rng.randint(0, 3))]
+    body |= some(0.2, partial_failure_response_code=[207, "200"])
+    if path.startswith(("encrypt", "decrypt", "rewrap")):
+        body |= some(0.15, key_version=[2, 7], context=[CONTEXT], associated_data=[OTHER])
+    return Request(path, body | {"batch_input": inputs})
+
+
+def cipher_request():
+    name = rng.choice(["aes"] * 4 + ["derived"] * 4 + ["rsa-encrypt", "ed25519", "rsa-sign"])
+    context = some(0.9 if name == "derived" else 0.3, context=[CONTEXT])
+    operation = rng.choice(["encrypt", "decrypt", "rewrap", "datakey/plaintext", "datakey/wrapped"])
+    if operation.startswith("datakey"):
+        more = some(bits=[128, "256", 512, 64, "", "x"], key_version=VERSIONS)
+        return Request(f"{operation}/{name}", context | more)
+
+    def plain():
+        texts = [TEXT] * 8 + ["", "dGV4\ndA==", "dGV4dA", "!", 1234, None]
+        return (
+            {"plaintext": rng.choice(texts)}
+            | context
+            | some(0.15, key_version=VERSIONS, associated_data=[OTHER, "", "!"])
+            | some(0.03, nonce=[b64(bytes(12)), ""], context=[OTHER, "", "!"])
+        )
+
+    def sealed():
+        source = name if name in ("derived", "rsa-encrypt") else "aes"
+        made_with = {"context": CONTEXT} if source == "derived" else context
+        if source != "rsa-encrypt" and operation == "decrypt":
+            made_with = made_with | some(associated_data=[OTHER])
+
+        def valid(server):
+            return server(f"encrypt/{source}", plaintext=TEXT, **made_with)["ciphertext"]
+
+        wrong = [
+            "",
+            "x",
+            "vault:v9:" + TEXT,
+            "vault:v1:" + b64(bytes(40)),
+            "vault:v1:!",
+            "vault:v1",
+        ]
+        return (
+            {"ciphertext": rng.choice([valid] * 18 + wrong)}
+            | made_with
+            | some(0.08, context=[OTHER, ""], key_version=VERSIONS)
+        )
+
+    return single_or_batch(f"{operation}/{name}", plain if operation == "encrypt" else sealed)
+
+
+def signature_request():
+    name = rng.choice(["ed25519", "ecdsa", "rsa-sign"] * 4 + ["aes", "rsa-encrypt", "missing"])
+    options = some(
+        hash_algorithm=HASHES + ["", "sha1", "md5"],
+        signature_algorithm=["pss", "pkcs1v15", ""],
+        marshaling_algorithm=["asn1", "jws"],
+        salt_length=["auto", "hash", "HASH", 0, "0", -1, "-1", 32, "32", 20, "1", 999, -2, "x"],
+    ) | some(0.1, algorithm=HASHES, prehashed=FLAGS, context=[CONTEXT])
+    data = TEXT
+    if options.get("prehashed") in TRUE:
+        function = options.get("hash_algorithm") or options.get("algorithm", "sha2-256")
+        data = b64(hashlib.new(function.replace("2-", "").replace("-", "_"), b"text").digest())
+
+    def signature(server):
+        status, reply = server.request("POST", f"transit/sign/{name}", options | {"input": data})
+        return reply["data"]["signature"] if status == 200 else "vault:v1:" + TEXT
+
+    def signed():
+        proof = rng.choice([signature] * 8 + ["vault:v9:" + TEXT, "x"])
+        return {"input": data, "signature": proof} | some(0.1, input=[OTHER, "!"])
+
+    if rng.random() < 0.5:
+        request = single_or_batch(f"verify/{name}", signed, key_version=[2])
+    else:
+        inputs = [{"input": data}] * 10 + [{"input": "!"}, {}]
+        request = single_or_batch(f"sign/{name}", lambda: rng.choice(inputs), key_version=VERSIONS)
+    request.body |= options
+    return request
+
+
+def hmac_request():
+    name = rng.choice(list(KEYS))
+    suffix = rng.choice([""] * 4 + ["/sha2-512", "/sha3-256", "/sha1", "/md5"])
+
+    def mac(server):
+        status, reply = server.request("POST", f"transit/hmac/{name}{suffix}", {"input": TEXT})
+        return reply["data"]["hmac"] if status == 200 else "vault:v1:" + TEXT
+
+    def authenticated():
+        return {
+            "input": rng.choice([TEXT, TEXT, OTHER, "!"]),
+            "hmac": rng.choice([mac] * 5 + ["x"]),
+        }
+
+    if rng.random() < 0.5:
+        return single_or_batch(f"verify/{name}{suffix}", authenticated, prehashed=[False, True])
+    inputs = [{"input": TEXT}] * 6 + [{"input": ""}, {"input": "!"}, {}]
+    path = f"hmac/{name}{suffix}"
+    return single_or_batch(path, lambda: rng.choice(inputs), algorithm=HASHES, key_version=VERSIONS)
+
+
+def keyless_request():
+    formats = ["hex", "base64", "binary"]
+    if rng.random() < 0.5:
+        suffix = rng.choice(
+            ["", "", "/16", "/0", "/platform", "/all/5000", "/131073", "/x", "/x/1"]
+        )
+        return Request("random" + suffix, some(0.4, bytes=[1, "64", 0, -1, "x"], format=formats))
+    suffix = rng.choice(["", "", "/sha2-512", "/sha3-224", "/sha1"])
+    body = some(0.9, input=[TEXT, TEXT, "", "!"]) | some(algorithm=HASHES + ["md5"], format=formats)
+    return Request("hash" + suffix, body)
+
+
+def read_request():
+    name = rng.choice([*KEYS, "missing"])
+    version = rng.choice(["", "/1", "/latest", "/v2", "/9", "?format=pem", "?format=der"])
+    listing = rng.choice(["True", "true", "1", "true&limit=2", "true&after=ecdsa&limit=2"])
+    namespace = some(**{"X-Vault-Namespace": ["root", "root/", "/", ""]})
+    return rng.choice(
+        [
+            Request(f"keys/{name}", None, "GET", namespace),
+            Request(f"export/public-key/{name}{version}", None, "GET"),
+            Request(f"keys?list={listing}", None, "GET"),
+            Request("keys/", None, "LIST"),
+            Request(f"encrypt/{name}", None, "GET"),
+            Request(f"nothing/{name}", {}),
+            Request(f"export/hmac-key/{name}", None, "GET"),
+        ]
+    )
+
+
+def life_of_a_key(name):
+    """Yields requests that change one new key."""
+    types = ["aes256-gcm96"] * 3 + ["ed25519", "ecdsa-p384", "chacha20-poly1305", "rot13"]
+    if rng.random() < 0.2:
+        yield Request(f"encrypt/{name}", {"plaintext": TEXT} | some(0.5, context=[CONTEXT]))
+    else:
+        body = some(0.4, type=types, derived=FLAGS, auto_rotate_period=PERIODS)
+        yield Request(f"keys/{name}", body | some(0.1, exportable=FLAGS, key_size=[0, 32]))
+    for _ in range(8):
+        numbers = [0, 1, 2, "2", 2, 3, "", -1, 9]
+        settings = some(
+            0.4,
+            deletion_allowed=FLAGS,
+            min_decryption_version=numbers,
+            min_encryption_version=numbers,
+        ) | some(0.2, auto_rotate_period=PERIODS)
+        yield rng.choice(
+            [Request(f"keys/{name}/rotate", some(0.1, unknown=[1]))] * 4
+            + [Request(f"keys/{name}/config", settings)] * 5
+            + [Request(f"keys/{name}/trim", some(0.9, min_available_version=[1, 2, "2", 9]))] * 2
+            + [
+                Request(f"keys/{name}", None, "DELETE"),
+                Request(f"keys/{name}", some(0.5, type=types)),
+            ]
+        )
+
+
+def we_say(*phrases):
+    """A rule for requests, or inputs of a batch, that the gateway refuses for one reason."""
+    return lambda request, our, their: any(phrase in str(our.reply) for phrase in phrases)
+
+
+def either(*rules):
+    return lambda *arguments: any(rule(*arguments) for rule in rules)
+
+
+def has_batch_error(response):
+    return "'error':" in str(response.reply)
+
+
+def verifies_own_sha1_signature(request, our, their):
+    """The gateway has made no signature for this request to verify."""
+    options = request.body or {}
+    is_sha1 = (options.get("hash_algorithm") or options.get("algorithm")) == "sha1"
+    return request.under("verify") and is_sha1 and our.status < 500
+
+
+def omits_the_context(request, our, their):
+    if not request.under("decrypt/aes", "rewrap/aes"):
+        return False
+    return "message authentication failed" in str(our.reply) and "context" in str(request.body)
+
+
+def is_batch_difference(request, our, their):
+    body = request.body or {}
+    if "batch_input" not in body or our.status >= 500:
+        return False
+    if their.status == 500:
+        return "failed to parse batch input" in str(their.reply)
+    if "errors" in our.reply:
+        results = (their.reply.get("data") or {}).get("batch_results", [{}])
+        is_version = "key_version must be" in str(our.reply)
+        return all("error" in item for item in results) or is_version
+    chose_status = str(our.status) == str(body.get("partial_failure_response_code"))
+    is_rewrap = request.under("rewrap") and our.status == 400
+    return our.shape == their.shape and has_batch_error(our) and (chose_status or is_rewrap)
+
+
+# Each name begins a row of "Differences from Vault" in docs/kms-transit.md.
+DIFFERENCES = {
+    "Invalid requests": lambda request, our, their: (our.status, their.status) == (400, 500),
+    "Weaker protection": either(
+        we_say("nonce is not", "exportable is not", "with sha1 is not", "with ed25519 is not"),
+        we_say("associated_data must be in each", "associated_data with an RSA key"),
+        verifies_own_sha1_signature,
+    ),
+    "Secret keys": lambda request, our, their: request.under("export/hmac") and our.status == 404,
+    "Context": either(omits_the_context, we_say("derived with")),
+    "RSA usage": we_say("is an RSA key that can't"),
+    "Old versions": we_say("that of the newest version"),
+    "Key types": we_say("chacha20-poly1305 is not offered"),
+    "Existing keys": we_say("or one with another type"),
+    "Missing input": we_say("input is missing", "plaintext is missing"),
+    "Batches": is_batch_difference,
+}
+
+
+def comparable(request, reply):
+    """Returns the shape of a body, without the fields that are documented to differ."""
+    body = shape(reply) or {}
+    data = body.get("data") or {}
+    if request.under("datakey") and "plaintext" in data:
+        data["plaintext"] = len(data["plaintext"])
+    if "errors" not in body:
+        ignored = str(reply and reply["warnings"]).partition("unrecognized parameters")[2]
+        has_failed = request.under("encrypt", "decrypt") and "'error':" in str(reply)
+        body["warnings"] = "unknown" in ignored and not has_failed
+    for item in data.get("batch_results", []) if request.under("verify") else []:
+        item.setdefault("valid", False)
+    # See "Context", "RSA usage" and "Key types".
+    data.pop("kdf", None)
+    differing = {
+        "ed25519": ["supports_derivation"],
+        "rsa-2048": ["supports_encryption", "supports_decryption", "supports_signing"],
+        "hmac": ["keys"],
+    }
+    for name in differing.get(data.get("type"), []):
+        data.pop(name, None)
+    return body
+
+
+class Differential(Table):
+    def compare(self, request):
+        """Returns whether both servers have answered alike."""
+        responses = []
+        for server in servers:
+            body = resolved(request.body, server)
+            path = f"transit/{request.path}"
+            status, reply = server.request(request.method, path, body, request.headers)
+            responses.append(Response(status, comparable(request, reply), reply or {}))
+        our, their = responses
+        if (our.status, our.shape) == (their.status, their.shape):
+            self.counts["agreed" if our.status < 300 else "refused by both"] += 1
+            return True
+        rule = next((name for name, rule in DIFFERENCES.items() if rule(request, our, their)), None)
+        self.counts[rule] += 1
+        if not rule:
+            self.unexplained.append(f"{request}\n  gateway {our[::2]}\n  OpenBao {their[::2]}")
+        return False
+
+    def test_generated_requests(self):
+        self.counts, self.unexplained = collections.Counter(), []
+        for server in servers:
+            for name, parameters in KEYS.items():
+                server(f"keys/{name}", **parameters)
+                server(f"keys/{name}/rotate")
+        kinds = [cipher_request, signature_request, hmac_request, keyless_request, read_request]
+        for _ in range(1200):
+            self.compare(rng.choices(kinds, [4, 3, 1, 1, 1])[0]())
+        for number in range(50):
+            # After a difference the two keys are no longer in the same state.
+            all(self.compare(request) for request in life_of_a_key(f"key-{number}"))
+        print(dict(self.counts))
+        self.assertFalse(self.unexplained[:1], f"seed {SEED}:\n" + "\n".join(self.unexplained))
+        self.assertGreater(self.counts["agreed"], 500)
+
+    def test_each_difference_is_documented(self):
+        for name in DIFFERENCES:
+            self.assertIn(f"\n| {name} |", PAGE)
+
+    def test_status_and_token_fields(self):
+        # These describe OpenBao's build.
+        absent = {"commit_date"}
+        _, child = theirs.request("POST", "auth/token/create", {"ttl": "1h"})
+        renewable = openbao.Server(theirs.url, child["auth"]["client_token"])
+        anonymous = [openbao.Server(server.url, "") for server in servers]
+        for pair, method, path, part in [
+            *[
+                (anonymous, "GET", f"sys/{name}", None)
+                for name in ["health", "seal-status", "init"]
+            ],
+            (anonymous, "GET", "sys/leader", None),
+            ([ours, renewable], "GET", "auth/token/lookup-self", "data"),
+            ([ours, renewable], "POST", "auth/token/renew-self", "auth"),
+        ]:
+            (status, our), (_, their) = [server.request(method, path) for server in pair]
+            our, their = (our[part], their[part]) if part else (our, their)
+            self.assertEqual((status, set(their) - absent - set(our)), (200, set()), path)
+            for name in set(their) - absent - {"expire_time"}:
+                self.assertIs(type(our[name]), type(their[name]), name)

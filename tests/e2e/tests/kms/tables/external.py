@@ -1,0 +1,206 @@
+"""Keys with Origin=EXTERNAL, whose material is wrapped as AWS's guide describes."""
+
+import hmac
+import json
+import os
+import time
+
+from cryptography.hazmat.primitives import hashes, keywrap, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+
+from apis import IAM, Kms, Table, Transit, outcome
+from programs import Gateway, await_replicas, hsm, run_maintenance, until
+
+gateway = Gateway()
+kms = Kms(gateway)
+FOREVER, PENDING = {"ExpirationModel": "KEY_MATERIAL_DOES_NOT_EXPIRE"}, "KMSInvalidState"
+SIGN = {"KeyUsage": "SIGN_VERIFY"}
+
+
+def create(**parameters):
+    return kms.create(Origin="EXTERNAL", **parameters)
+
+
+def wrapped(key, material, algorithm="RSAES_OAEP_SHA_256", client=kms):
+    """Returns the parameters of ImportKeyMaterial."""
+    given = client.GetParametersForImport(
+        KeyId=key, WrappingAlgorithm=algorithm, WrappingKeySpec="RSA_2048"
+    )
+    public = serialization.load_der_public_key(given["PublicKey"])
+    function = hashes.SHA1() if algorithm.endswith("_1") else hashes.SHA256()
+    oaep, tail = padding.OAEP(padding.MGF1(function), function, None), b""
+    if "AES_KEY_WRAP" in algorithm:
+        temporary = os.urandom(32)
+        material, tail = temporary, keywrap.aes_key_wrap_with_padding(temporary, material)
+    encrypted = public.encrypt(material, oaep) + tail
+    return {"KeyId": key, "ImportToken": given["ImportToken"], "EncryptedKeyMaterial": encrypted}
+
+
+def pkcs8(private):
+    formats = serialization.Encoding.DER, serialization.PrivateFormat.PKCS8
+    return private.private_bytes(*formats, serialization.NoEncryption())
+
+
+def state(key):
+    await_replicas()
+    return kms.describe(key)["KeyState"]
+
+
+def labels():
+    return [key["label"] for key in hsm("key list")["keys"]]
+
+
+class External(Table):
+    def test_a_symmetric_key_is_imported_deleted_and_imported_again(self):
+        key, material = create(), os.urandom(32)
+        described = kms.describe(key)
+        self.assertEqual((described["Origin"], described["Enabled"]), ("EXTERNAL", False))
+        name, request = kms.name(key), wrapped(key, material) | FOREVER
+        for operation in [kms.EnableKey, kms.DisableKey]:
+            self.row(PENDING, operation, KeyId=key)
+        self.row(PENDING, kms.seal, key)
+        self.row("InvalidRequest", Transit(gateway).generate_hmac, name, "")
+        self.row(
+            "IncorrectKeyMaterial", kms.ImportKeyMaterial, **wrapped(key, bytes(16)), **FOREVER
+        )
+        self.assertEqual(state(key), "PendingImport")
+
+        material_id = kms.ImportKeyMaterial(**request)["KeyMaterialId"]
+        self.assertEqual(state(key), "Enabled")
+        self.assertEqual(kms.describe(key)["CurrentKeyMaterialId"], material_id)
+        blob = kms.seal(key)
+        self.row("UnsupportedOperation", kms.RotateKeyOnDemand, KeyId=key)
+        self.row("UnsupportedOperation", kms.EnableKeyRotation, KeyId=key)
+        other = wrapped(key, os.urandom(32), "RSAES_OAEP_SHA_1") | FOREVER
+        self.row("IncorrectKeyMaterial", kms.ImportKeyMaterial, **other)
+        self.row(
+            "UnsupportedOperation", kms.ImportKeyMaterial, ImportType="NEW_KEY_MATERIAL", **other
+        )
+
+        kms.DeleteImportedKeyMaterial(KeyId=key)
+        self.assertEqual(state(key), "PendingImport")
+        self.assertNotIn(f"kms/{key}", labels())
+        self.row(PENDING, kms.open, blob)
+        self.row("IncorrectKeyMaterial", kms.ImportKeyMaterial, **other)
+        kms.ImportKeyMaterial(KeyMaterialId=material_id, KeyMaterialDescription="again", **request)
+        self.assertEqual((state(key), kms.open(blob)), ("Enabled", b"text"))
+        (entry,) = kms.ListKeyRotations(KeyId=key, IncludeKeyMaterial="ALL_KEY_MATERIAL")[
+            "Rotations"
+        ]
+        self.assertEqual(
+            (entry["ImportState"], entry["KeyMaterialDescription"]), ("IMPORTED", "again")
+        )
+
+    def test_the_key_uses_the_imported_material(self):
+        secret, key = os.urandom(32), create(KeySpec="HMAC_256", KeyUsage="GENERATE_VERIFY_MAC")
+        kms.ImportKeyMaterial(**wrapped(key, secret), **FOREVER)
+        await_replicas()
+        mac = kms.GenerateMac(KeyId=key, Message=b"m", MacAlgorithm="HMAC_SHA_256")["Mac"]
+        self.assertEqual(mac, hmac.digest(secret, b"m", "sha256"))
+        for spec, private, algorithm in [
+            ("ECC_NIST_P256", ec.generate_private_key(ec.SECP256R1()), "RSAES_OAEP_SHA_256"),
+            ("RSA_2048", rsa.generate_private_key(65537, 2048), "RSA_AES_KEY_WRAP_SHA_256"),
+        ]:
+            key = create(KeySpec=spec, **SIGN)
+            request = wrapped(key, pkcs8(private), algorithm) | FOREVER
+            for _ in range(2):
+                kms.ImportKeyMaterial(**request)
+                await_replicas()
+            public = serialization.load_der_public_key(kms.GetPublicKey(KeyId=key)["PublicKey"])
+            self.assertEqual(public, private.public_key())
+        self.row("Validation", wrapped, key, b"")
+
+    def test_refused_imports_leave_the_key_usable(self):
+        first, second = [pkcs8(ec.generate_private_key(ec.SECP256R1())) for _ in range(2)]
+        key, other = [create(KeySpec="ECC_NIST_P256", **SIGN) for _ in range(2)]
+        kms.ImportKeyMaterial(**wrapped(other, first), **FOREVER)
+        request, soon = wrapped(key, second), time.time() + 3600
+        for expected, changes in [
+            ("IncorrectKeyMaterial", wrapped(key, first) | FOREVER),
+            ("InvalidCiphertext", {"EncryptedKeyMaterial": bytes(256)} | FOREVER),
+            ("InvalidImportToken", {"KeyId": other} | FOREVER),
+            ("InvalidImportToken", {"ImportToken": request["ImportToken"][:-1]} | FOREVER),
+            ("UnsupportedOperation", {"KeyId": kms.create()} | FOREVER),
+            ("Validation", {}),
+            ("Validation", {"ValidTo": soon} | FOREVER),
+            ("Validation", {"ValidTo": soon - 7200}),
+            ("Validation", {"ValidTo": soon + 365 * 86400}),
+            ("ok", {"ValidTo": soon}),
+        ]:
+            self.row(expected, kms.ImportKeyMaterial, **request | changes)
+        self.row("UnsupportedOperation", wrapped, key, b"", "RSAES_PKCS1_V1_5")
+
+    def test_material_and_tokens_expire(self):
+        key, material = create(), os.urandom(32)
+        requests = [wrapped(key, material) for _ in range(9)]
+        self.row("InvalidImportToken", kms.ImportKeyMaterial, **requests[0], **FOREVER)
+        end = int(time.time()) + 7200
+        kms.ImportKeyMaterial(ValidTo=end, **requests[1])
+        self.assertEqual((state(key), kms.describe(key)["ValidTo"].timestamp()), ("Enabled", end))
+        blob = kms.seal(key)
+        run_maintenance("+1h")
+        self.row("ok", kms.open, blob)
+        run_maintenance("+3h")
+        self.assertEqual((state(key), f"kms/{key}" in labels()), ("PendingImport", False))
+
+        # No maintenance runs now, so the gateway itself must refuse the expired material.
+        until(
+            lambda: outcome(kms.ImportKeyMaterial, ValidTo=time.time() + 3, **requests[1]) == "ok"
+        )
+        until(lambda: outcome(kms.open, blob) == PENDING)
+        kms.ImportKeyMaterial(**requests[1], **FOREVER)
+        self.assertEqual((state(key), kms.open(blob)), ("Enabled", b"text"))
+        old = requests[1]["ImportToken"][:-8] + bytes(8)
+        self.row(
+            "ExpiredImportToken",
+            kms.ImportKeyMaterial,
+            **requests[1] | {"ImportToken": old},
+            **FOREVER,
+        )
+        run_maintenance("+25h")
+        self.assertNotIn("wrapping-key", str(labels()))
+
+    def test_deletion_covers_the_material_and_the_placeholder(self):
+        empty, key = create(), create()
+        request = wrapped(key, os.urandom(32)) | FOREVER
+        kms.ImportKeyMaterial(**request)
+
+        def states():
+            await_replicas()
+            listed = {entry["key_id"]: entry["state"] for entry in hsm("kms key list")["keys"]}
+            placeholder = hsm(f"key info kms/{key}/placeholder")["state"]
+            return [state(empty), listed[empty], state(key), placeholder]
+
+        await_replicas()
+        for each in [empty, key]:
+            kms.ScheduleKeyDeletion(KeyId=each)
+        self.assertEqual(states(), ["PendingDeletion", "pending-deletion"] * 2)
+        self.row(PENDING, kms.ImportKeyMaterial, **request)
+        for each in [empty, key]:
+            kms.CancelKeyDeletion(KeyId=each)
+        self.assertEqual(states(), ["PendingImport", "pending-import", "Disabled", "disabled"])
+
+    def test_permissions_and_conditions(self):
+        app, material = Kms(gateway), os.urandom(32)
+        common = {"Principal": {"AWS": f"{IAM}root"}, "Resource": "*"}
+        limits = [
+            ("GetParametersForImport", "StringNotLike", "kms:WrappingAlgorithm", "*_256"),
+            ("GetParametersForImport", "StringNotEquals", "kms:WrappingKeySpec", "RSA_2048"),
+            ("ImportKeyMaterial", "StringNotEquals", "kms:ExpirationModel", "KEY_MATERIAL_EXPIRES"),
+            ("ImportKeyMaterial", "NumericGreaterThan", "kms:ValidTo", time.time() + 7200),
+        ]
+        statements = [common | {"Effect": "Allow", "Action": "kms:*"}] + [
+            common
+            | {"Effect": "Deny", "Action": f"kms:{action}", "Condition": {test: {name: value}}}
+            for action, test, name, value in limits
+        ]
+        key = create(Policy=json.dumps({"Statement": statements}))
+        self.row("AccessDenied", wrapped, key, material, "RSAES_OAEP_SHA_1")
+        request = wrapped(key, material, client=app) | {"ValidTo": time.time() + 3600}
+        self.row("AccessDenied", app.ImportKeyMaterial, **wrapped(key, material), **FOREVER)
+        self.row("AccessDenied", app.ImportKeyMaterial, **request | {"ValidTo": time.time() + 9000})
+        for other in [Kms(gateway, actions="Encrypt,DescribeKey"), Kms(gateway, keys="own")]:
+            self.row("AccessDenied", wrapped, key, material, client=other)
+            self.row("AccessDenied", other.ImportKeyMaterial, **request)
+            self.row("AccessDenied", other.DeleteImportedKeyMaterial, KeyId=key)
+        self.row("ok", app.ImportKeyMaterial, **request)
