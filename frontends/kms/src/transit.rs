@@ -64,8 +64,8 @@ pub(crate) async fn handle(
     let mut body = call.audit_error(body).await?;
     // hvac repeats the name in the body. Vault uses the one in the path.
     body.fields.remove("name");
-    body.fields.extend(route.parameters.iter().map(|&(name, value)| (name.into(), value.into())));
-    let converted = conversion::convert(&mut body.fields, route.operation.parameters());
+    let accepted = route.operation.parameters();
+    let converted = conversion::convert_request(&mut body.fields, &route.parameters, accepted);
     let warning = call.audit_error(converted).await?;
     let operation = async || dispatch(call, request, &route, Fields(&body.fields)).await;
     let mut reply = call.run(route.operation.class(), operation).await?;

@@ -21,11 +21,22 @@ const REFUSED: [(&str, &str); 6] = [
 /// The limit of ignored parameters that a warning names.
 const MAX_REPORTED: usize = 16;
 
-/// Converts the `accepted` parameters. Removes the others, and returns the warning that names them.
-pub(super) fn convert(
-    fields: &mut Map<String, Value>,
+/// Converts a body, and adds the parameters of the URL. As in Vault, these override those of the
+/// body, which must be valid nonetheless.
+pub(super) fn convert_request(
+    body: &mut Map<String, Value>,
+    url_parameters: &[(&str, &str)],
     accepted: &[&str],
 ) -> Result<Option<String>> {
+    let mut overrides =
+        url_parameters.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+    let warning = convert(body, accepted)?.or(convert(&mut overrides, accepted)?);
+    body.extend(overrides);
+    Ok(warning)
+}
+
+/// Converts the `accepted` parameters. Removes the others, and returns the warning that names them.
+fn convert(fields: &mut Map<String, Value>, accepted: &[&str]) -> Result<Option<String>> {
     let mut ignored = Vec::new();
     for (name, value) in fields.iter_mut().filter(|(_, value)| !value.is_null()) {
         if let ("batch_input", Value::Array(inputs)) = (name.as_str(), &mut *value) {

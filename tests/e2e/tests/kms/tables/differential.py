@@ -288,6 +288,11 @@ def omits_the_context(request, our, their):
     return "message authentication failed" in str(our.reply) and "context" in str(request.body)
 
 
+def keeps_a_setting(request, our, their):
+    is_null = (request.body or {}).get("deletion_allowed", False) is None
+    return is_null and our.status == their.status == 200 and our.shape["data"]["deletion_allowed"]
+
+
 def is_batch_difference(request, our, their):
     body = request.body or {}
     if "batch_input" not in body or our.status >= 500:
@@ -299,8 +304,8 @@ def is_batch_difference(request, our, their):
         is_version = "key_version must be" in str(our.reply)
         return all("error" in item for item in results) or is_version
     chose_status = str(our.status) == str(body.get("partial_failure_response_code"))
-    is_rewrap = request.under("rewrap") and our.status == 400
-    return our.shape == their.shape and has_batch_error(our) and (chose_status or is_rewrap)
+    is_stricter = our.status == 400 and (request.under("rewrap") or "non-AEAD" in str(their.reply))
+    return our.shape == their.shape and has_batch_error(our) and (chose_status or is_stricter)
 
 
 # Each name begins a row of "Differences from Vault" in docs/kms-transit.md.
@@ -317,7 +322,7 @@ DIFFERENCES = {
     "Old versions": we_say("that of the newest version"),
     "Key types": we_say("chacha20-poly1305 is not offered"),
     "Existing keys": we_say("or one with another type"),
-    "Missing input": we_say("input is missing", "plaintext is missing"),
+    "Missing input": either(we_say("input is missing", "plaintext is missing"), keeps_a_setting),
     "Batches": is_batch_difference,
 }
 

@@ -60,6 +60,10 @@ class Mounts(Table):
         self.row("InvalidPath", system.enable_secrets_engine, "transit", "other")
         self.row("UnexpectedError", system.disable_secrets_engine, "team/a")
 
+    def test_the_path_overrides_a_valid_body(self):
+        self.assertEqual(len(transit("random/2", bytes=9, format="hex")["random_bytes"]), 4)
+        self.row(BAD, transit, "random/2", bytes="x")
+
     def test_rsa_keys_encrypt_by_request_or_by_mount(self):
         signing = transit.create("rsa-2048")
         self.assertRaisesRegex(Exception, "usage=encrypt.*rsa-usage", transit.seal, signing)
