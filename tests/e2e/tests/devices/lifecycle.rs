@@ -67,8 +67,9 @@ fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
     original.add_site(DEVICE_SITE);
     let created = original.engines.as_user("alice", "--output json backup create");
     assert!(created.stderr.contains("does NOT contain them"), "{created:?}");
-    assert_eq!(created.json()["data"]["refers_to_devices"], true);
-    let file = backups.join(created.json()["data"]["name"].as_str().unwrap());
+    let created = created.json();
+    assert_eq!(created["data"]["refers_to_devices"], true);
+    let file = backups.join(created["data"]["name"].as_str().unwrap());
 
     let mut restored = DeviceCluster::empty("");
     for name in ["root.pem".to_owned(), format!("{DEVICE_SITE}.pem")] {
