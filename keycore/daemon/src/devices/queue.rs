@@ -146,22 +146,30 @@ impl<J> Queue<J> {
         self.last_sample = sample;
     }
 
-    /// Removes the jobs that have waited half as long again as they should. That happens if the
-    /// device has become slower or hangs, or if other keys have taken turns in between.
+    /// Removes the jobs that will have waited half as long again as they should. That happens if
+    /// the device has become slower or hangs, or if other keys have taken turns in between.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<Entry<J>> {
         let limit = self.max_wait * 3 / 2;
-        self.remove(|entry| now.saturating_sub(entry.queued_at) > limit)
+        let interval = self.interval.unwrap_or_default();
+        self.remove(|entry, ahead| {
+            let remaining = interval.saturating_mul(u32::try_from(ahead).unwrap_or(u32::MAX));
+            now.saturating_sub(entry.queued_at).saturating_add(remaining) > limit
+        })
     }
 
-    /// Removes the waiting jobs that match.
-    pub(super) fn remove(&mut self, is_match: impl Fn(&Entry<J>) -> bool) -> Vec<Entry<J>> {
+    /// Removes the waiting jobs that match. `is_match` also gets the number of jobs for the same
+    /// key that remain ahead.
+    pub(super) fn remove(&mut self, is_match: impl Fn(&Entry<J>, usize) -> bool) -> Vec<Entry<J>> {
         let mut removed = Vec::new();
         self.users.retain_mut(|user| {
             user.keys.retain_mut(|(_, entries)| {
-                if entries.iter().any(&is_match) {
-                    let (matching, rest): (VecDeque<_>, _) = entries.drain(..).partition(&is_match);
-                    removed.extend(matching);
-                    *entries = rest;
+                if entries.iter().enumerate().any(|(ahead, entry)| is_match(entry, ahead)) {
+                    for entry in std::mem::take(entries) {
+                        match is_match(&entry, entries.len()) {
+                            true => removed.push(entry),
+                            false => entries.push_back(entry),
+                        }
+                    }
                 }
                 !entries.is_empty()
             });

@@ -124,7 +124,7 @@ impl DeviceWorkers {
     pub(crate) fn cancel(&self, connection: ConnectionId) {
         for (device, management) in self.shared.devices.devices.iter().zip(&self.management) {
             management.cancel(connection);
-            let cancelled = device.state().queue.remove(|entry| entry.connection == connection);
+            let cancelled = device.state().queue.remove(|entry, _| entry.connection == connection);
             // Dropping jobs wipes them, which takes time, so do it outside the lock.
             drop(cancelled);
         }
@@ -170,7 +170,7 @@ impl Shared {
                 state.refused += expired.len() as u64;
                 drop(state);
                 for Entry { connection, request, .. } in expired {
-                    let reason = "it is busy: the request has waited longer than max-wait";
+                    let reason = "it is busy: the request would wait longer than max-wait";
                     let refusal = Refusal::device_unavailable(&device.name, reason);
                     let result = Ok(JobOutcome::Expired(refusal));
                     self.complete(Completed { connection, request, result });

@@ -221,7 +221,7 @@ fn requests_behind_a_hung_call_are_refused_so_that_clients_fail_over() {
     }
     link.status.lock().unwrap().max_wait = Duration::from_millis(100);
     web.send(&sign(&key, &message)).unwrap();
-    assert_refused(&mut web, "has waited longer than max-wait");
+    assert_refused(&mut web, "would wait longer than max-wait");
 }
 
 #[test]

@@ -103,6 +103,17 @@ fn a_device_that_has_become_slow_is_noticed_after_two_signatures() {
 }
 
 #[test]
+fn jobs_that_were_admitted_at_a_higher_rate_are_refused_early() {
+    let mut queue = queue(1, millis(1));
+    assert!((0..30).all(|_| offer(&mut queue, WEB, 1, SECOND)));
+    for start in [1000, 1100] {
+        queue.pop(millis(start)).unwrap();
+        queue.on_finished(true, millis(start + 100));
+    }
+    assert_eq!((queue.expire(millis(1200)).len(), queue.load()), (14, 14));
+}
+
+#[test]
 fn jobs_behind_a_hung_call_expire() {
     let mut queue = queue(1, millis(1));
     for key in 1..=3 {
@@ -111,7 +122,7 @@ fn jobs_behind_a_hung_call_expire() {
     queue.pop(SECOND).unwrap();
     let expired: Vec<_> = queue.expire(4 * SECOND).iter().map(|entry| entry.job).collect();
     assert_eq!((expired, queue.load()), (vec![2], 2));
-    assert_eq!(queue.remove(|entry| entry.connection.slot == 3).len(), 1);
+    assert_eq!(queue.remove(|entry, _| entry.connection.slot == 3).len(), 1);
     assert_eq!((queue.load(), queue.users.len()), (1, 0));
 }
 
