@@ -412,7 +412,7 @@ impl Engine {
                 self.progressed_at = now;
             }
             Tag::Ping => self.is_ping_in_flight = false,
-            Tag::Machines | Tag::Store => {}
+            Tag::Machines | Tag::Store | Tag::Devices => {}
         }
     }
 
