@@ -13,8 +13,8 @@ mod signing;
 use std::cell::RefCell;
 
 use keycore_wire::{
-    Action, BackupEndBy, BackupRestore, Blame, DeviceList, Done, Effect, KeyOptions, MAX_AUDIT_CONTEXT,
-    Recorded, RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
+    Action, BackupEndBy, BackupRestore, Blame, DeviceList, Done, Effect, KeyOptions,
+    MAX_AUDIT_CONTEXT, Recorded, RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
 };
 
 use crate::approval::ApprovalQuery;
@@ -374,13 +374,13 @@ fn execute(
         }
 
         Request::GenerateKey(generate) => {
-            let generated = keys::generate(engine, permission, generate, &KeyOptions::default(), now);
+            let generated =
+                keys::generate(engine, permission, generate, &KeyOptions::default(), now);
             audit.note_device(engine, generated.as_ref().ok());
             audit.reply(generate, generated)
         }
-        Request::ImportKey(import) => {
-            audit.reply(import, keys::import(engine, permission, import, &KeyOptions::default(), now))
-        }
+        Request::ImportKey(import) => audit
+            .reply(import, keys::import(engine, permission, import, &KeyOptions::default(), now)),
         Request::ListKeys(list) => audit.reply(list, keys::list(engine, permission, *list)),
         Request::FindKey(find) => {
             let found = keys::public(engine, permission, &find.key);
@@ -421,7 +421,9 @@ fn execute(
             audit.reply(rotate, successor)
         }
         Request::AddKeyVersion(add) => {
-            audit.reply(add, rotation::rotate(engine, permission, &add.into(), query))
+            let successor = rotation::rotate(engine, permission, &add.into(), query);
+            audit.note_device(engine, successor.as_ref().ok());
+            audit.reply(add, successor)
         }
         Request::SetKeyState(set) => audit.reply(set, states::set(engine, permission, set, query)),
         Request::ListKeyVersions(list) => {
@@ -525,7 +527,9 @@ fn execute(
             extended::verify_uploaded(context, permission, verify, audit)
         }
         Request::CreateKey(create) => {
-            audit.reply(create, derived::create(context, permission, create))
+            let created = derived::create(context, permission, create);
+            audit.note_device(engine, created.as_ref().ok().map(|details| &details.key.info));
+            audit.reply(create, created)
         }
         Request::ChangeKey(change) => {
             audit.reply(change, details::change(engine, permission, change, query))

@@ -78,6 +78,8 @@ impl KeyName {
             Request::Sign(sign) => Some(Self::Id(sign.key)),
             Request::SignData(sign) => Some(Self::Id(sign.key)),
             Request::SignInContext(sign) => Some(Self::Id(sign.request.key)),
+            Request::SignExtended(sign) => Some(Self::Id(sign.key)),
+            Request::SignUploaded(sign) => Some(Self::Id(sign.key)),
             _ => None,
         }
     }

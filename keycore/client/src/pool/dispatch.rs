@@ -18,8 +18,8 @@ use slab::Slab;
 use tokio::time::Instant;
 
 use super::call::{Attempt, Call, CallKey};
-use super::engine::{Engine, MAX_BUSY_TIME, Tag};
 use super::device_refusals::{self, DeviceRefusals};
+use super::engine::{Engine, MAX_BUSY_TIME, Tag};
 use super::hedging::{HedgeBudget, LatencyHistogram};
 use super::options::{PoolEngine, PoolOptions};
 use super::status::PoolCounters;

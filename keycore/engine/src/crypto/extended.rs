@@ -1,12 +1,14 @@
 //! Signs and verifies with a [`SignAlgorithm`]. Those that aws-lc-rs lacks use `keycore-evp`.
 
+use std::borrow::Cow;
+
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use keycore_evp::Failed;
-use keycore_wire::{HashAlgorithm, KeyAlgorithm, SignAlgorithm, SignMechanism};
+use keycore_wire::{HashAlgorithm, KeyAlgorithm, MAX_CRYPTO_INPUT, SignAlgorithm, SignMechanism};
 
 use crate::crypto::material::Material;
 use crate::crypto::public_key::{PublicKey, PublicKeyKind};
-use crate::crypto::signature::{reject_prehashed, wrong_signature};
+use crate::crypto::signature::{digest_of, reject_prehashed, wrong_signature};
 use crate::crypto::{bad_input, mechanism, not_supported, unsupported_mechanism};
 use crate::denial::Denial;
 
@@ -55,6 +57,31 @@ pub(crate) fn sign(
             keycore_evp::rsa_sign(&private.to_pkcs8()?, algorithm, &digest).map_err(internal)
         }
         _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
+    }
+}
+
+/// Converts a request for a signature to one for a device: the mechanism, whether the data is a
+/// digest, and the data. A message that is too long for the link is hashed.
+pub(crate) fn for_device(
+    algorithm: SignAlgorithm,
+    prehashed: bool,
+    data: &[u8],
+) -> Result<(SignMechanism, bool, Cow<'_, [u8]>), Denial> {
+    match (algorithm.basic(), algorithm) {
+        (Some(basic), _) => match algorithm.prehash().and_then(HashAlgorithm::basic) {
+            Some(hash) if data.len() > MAX_CRYPTO_INPUT => {
+                Ok((basic, true, digest_of(hash, prehashed, data)?.as_ref().to_vec().into()))
+            }
+            _ => Ok((basic, prehashed, data.into())),
+        },
+        (None, SignAlgorithm::Ecdsa(hash, encoding)) => {
+            let basic = SignMechanism::Ecdsa(hash.with_same_len(), encoding);
+            Ok((basic, true, digest(hash, prehashed, data)?.into()))
+        }
+        (None, _) => Err(not_supported(format!(
+            "a key in a device has no {algorithm}: use SHA-256, SHA-384 or SHA-512, and a PSS \
+             salt that is as long as the hash"
+        ))),
     }
 }
 

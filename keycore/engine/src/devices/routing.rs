@@ -1,7 +1,7 @@
 //! Finds the device that a management request will wait for. A small device needs minutes to
 //! generate an RSA key, and logins must not queue behind that.
 
-use keycore_wire::{DeviceName, KeyId, Request};
+use keycore_wire::{CreateKey, DeviceName, KeyId, KeySource, Request};
 
 use crate::denial::Denial;
 use crate::keys::in_device;
@@ -23,13 +23,21 @@ pub(crate) fn device_for(
         Request::CheckDeviceKey(check) => engine.transact(|txn| {
             Ok(device_records::load(txn, check.key)?.map(|object| object.content.device))
         }),
-        Request::GenerateKey(generate) if has_devices() => engine.transact(|txn| {
-            let attributes = generate.template.attributes;
-            in_device::required_device(txn, permission.actor()?, generate.algorithm, attributes)
-        }),
+        Request::GenerateKey(generate)
+        | Request::CreateKey(CreateKey { source: KeySource::Generate(generate), .. })
+            if has_devices() =>
+        {
+            engine.transact(|txn| {
+                let attributes = generate.template.attributes;
+                in_device::required_device(txn, permission.actor()?, generate.algorithm, attributes)
+            })
+        }
         Request::RotateKey(rotate) if has_devices() => for_rotation(engine, permission, rotate.key),
         Request::RotateAndKeep(rotate) if has_devices() => {
             for_rotation(engine, permission, rotate.key)
+        }
+        Request::AddKeyVersion(add) if add.material.is_none() && has_devices() => {
+            for_rotation(engine, permission, add.key)
         }
         _ => return None,
     };

@@ -1,5 +1,7 @@
 //! Signs and verifies with a [`SignAlgorithm`], from the request or from an uploaded message.
 
+use std::sync::Arc;
+
 use keycore_wire::{
     Attribute, Done, KeyId, MAX_CRYPTO_INPUT, Reply, SignAlgorithm, SignExtended, SignUploaded,
     Signature, Signer, VerifyExtended, VerifyUploaded,
@@ -7,9 +9,10 @@ use keycore_wire::{
 
 use super::crypto::{check_length, replied, with_predecessor_hint};
 use super::record::AuditData;
-use super::{Context, OperationOutcome};
+use super::{Context, Executor, OperationOutcome};
 use crate::crypto::extended;
 use crate::denial::Denial;
+use crate::policy::key_cache::LoadedKey;
 use crate::policy::{Permission, attributes};
 use crate::session::job::Cost;
 
@@ -28,7 +31,10 @@ pub(super) fn sign(
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     check_length(data, MAX_CRYPTO_INPUT)?;
-    sign_input(context, permission, key, Input { algorithm, prehashed, data }, audit)
+    let Some(key) = signing_key(context, permission, key, algorithm, audit)? else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    sign_input(context, permission, &key, Input { algorithm, prehashed, data }, audit)
 }
 
 pub(super) fn sign_uploaded(
@@ -37,20 +43,20 @@ pub(super) fn sign_uploaded(
     &SignUploaded { key, algorithm, sha256 }: &SignUploaded,
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
-    // A proposal is checked before its message is uploaded.
-    let message = match context.query.is_dry_run {
+    let Some(key) = signing_key(context, permission, key, algorithm, audit)? else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    // A proposal is checked before its message is uploaded. A request that is about to be deferred
+    // to a device must leave the message for the device's thread.
+    let is_deferred = key.device().is_some() && !matches!(context.executor, Executor::Device);
+    let message = match context.query.is_dry_run || is_deferred {
         true => Vec::new().into(),
         false => {
             context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?
         }
     };
-    sign_input(
-        context,
-        permission,
-        key,
-        Input { algorithm, prehashed: false, data: &message },
-        audit,
-    )
+    let input = Input { algorithm, prehashed: false, data: &message };
+    sign_input(context, permission, &key, input, audit)
 }
 
 pub(super) fn verify(
@@ -82,24 +88,40 @@ pub(super) fn verify_uploaded(
     verify_input(context, permission, Signer::Key(key), input, signature, audit)
 }
 
-fn sign_input(
+/// Returns the key if it may sign with `algorithm`, or `None` if a worker has to load it.
+fn signing_key(
     context: &Context<'_>,
     permission: &Permission,
     key: KeyId,
-    Input { algorithm, prehashed, data }: Input<'_>,
+    algorithm: SignAlgorithm,
     audit: &mut AuditData,
-) -> Result<OperationOutcome, Denial> {
+) -> Result<Option<Arc<LoadedKey>>, Denial> {
     let Some(key) = context.key_with_usage(permission, key, Attribute::Sign, audit)? else {
-        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+        return Ok(None);
     };
     extended::check(key.info.algorithm, algorithm)?;
     if algorithm.is_rsa_with_sha1() {
         attributes::require(&key.info, Attribute::Sha1Sign)?;
     }
-    if context.must_defer(&key, key.is_slow(), data) {
+    Ok(Some(key))
+}
+
+fn sign_input(
+    context: &Context<'_>,
+    permission: &Permission,
+    key: &LoadedKey,
+    Input { algorithm, prehashed, data }: Input<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    if let Some(device) = key.device() {
+        let (mechanism, prehashed, data) = extended::for_device(algorithm, prehashed, data)?;
+        let input = (mechanism, prehashed, &*data);
+        return context.sign_in_device(permission, key, device, input, audit);
+    }
+    if context.must_defer(key, key.is_slow(), data) {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
-    let bytes = context.with_material(permission, &key, |material| {
+    let bytes = context.with_material(permission, key, |material| {
         extended::sign(material, algorithm, prehashed, data)
     })?;
     Ok(replied(Reply::Signature(Signature { bytes })))

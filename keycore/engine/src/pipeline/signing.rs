@@ -95,7 +95,9 @@ impl Context<'_> {
         let key = match (cached, self.executor) {
             (Some(key), _) => key,
             (None, Executor::EventLoop(..)) => return Ok(None),
-            (None, Executor::Worker | Executor::Device) => keys::load(self.engine, permission, selector)?,
+            (None, Executor::Worker | Executor::Device) => {
+                keys::load(self.engine, permission, selector)?
+            }
         };
         restrictions::check_mechanisms(self.query.request, &key)?;
         Ok(Some(key))

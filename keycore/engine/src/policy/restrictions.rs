@@ -58,6 +58,10 @@ fn mechanisms(request: &Request<'_>, key: KeyId) -> Vec<String> {
             let uses = uses.into_iter().filter(|(id, _)| *id == key);
             return uses.map(|(_, mechanism)| mechanism.to_string()).collect();
         }
+        // Only the destination: no mechanism's name allows decryption with a subkey.
+        Request::ReEncryptFromSubkey(subkey) if subkey.request.from.key != key => {
+            subkey.request.mechanism.to_string()
+        }
         Request::DeriveKey(derive) => derive.mechanism.to_string(),
         Request::AgreeSecret(agree) => agree.mechanism.to_string(),
         Request::WrapKey(wrap) if wrap.wrapping == key => wrap.mechanism.to_string(),

@@ -11,15 +11,17 @@ use keycore_backup::Identity;
 use keycore_engine::{BackupFile, BackupPlan, BackupStorage, OpenError, ResealOutcome};
 use keycore_store::Kind;
 use keycore_wire::{
-    Attributes, AuditAnchors, BackupChunk, BackupContent, BackupCreate, BackupEnd, BackupEndBy,
-    BackupInfo, BackupList, BackupRestore, BackupVerify, ClusterInfo, ClusterState, ClusterStatus,
-    InitializeCluster, KeyAlgorithm, KeyFilter, KeyPurpose, KeySelector, ObjectFilter, PublicKey,
-    QuorumApprove, QuorumService, QuorumSetValue, Refusal, RefusalCode, Resume, Role,
-    RotateClusterKey, Secret, SessionToken, SetGivenNames, Sign, SignatureScheme, StateChange,
-    UnsealCluster, UnsealMethod, UserChangePassword, UserList, ZeroizeCluster,
+    Attribute, Attributes, AuditAnchors, BackupChunk, BackupContent, BackupCreate, BackupEnd,
+    BackupEndBy, BackupInfo, BackupList, BackupRestore, BackupVerify, BindDevice, ClusterInfo,
+    ClusterState, ClusterStatus, CreateKey, InitializeCluster, KeyAlgorithm, KeyFilter, KeyOptions,
+    KeyPurpose, KeySelector, KeySource, ObjectFilter, PublicKey, QuorumApprove, QuorumService,
+    QuorumSetValue, Refusal, RefusalCode, Resume, Role, RotateClusterKey, Secret, SessionToken,
+    SetGivenNames, Sign, SignData, SignMechanism, SignatureScheme, StateChange, UnsealCluster,
+    UnsealMethod, UserChangePassword, UserList, ZeroizeCluster,
 };
 
-use crate::harness::{Client, PASSWORD, Replica, World, name};
+use crate::fake_device::FakeDevice;
+use crate::harness::{Client, PASSWORD, Replica, World, generate, name};
 use crate::key_states::{run_maintenance, set};
 use crate::key_versions::{DATA, aes, decrypt, encrypt, rotate_and_keep, versions};
 use crate::quorum::{PersonalKey, propose, register};
@@ -761,4 +763,29 @@ fn a_restored_key_has_its_versions_and_an_overdue_deletion_can_be_cancelled() {
     web.call(&set(key, StateChange::CancelDeletion)).unwrap();
     web.call(&set(key, StateChange::Enable)).unwrap();
     assert_eq!(web.call(&decrypt(first, &sealed)).unwrap().bytes.expose(), DATA);
+}
+
+#[test]
+fn a_restored_key_in_a_device_keeps_its_restrictions() {
+    let (_world, mut replica, backups) = active();
+    let device = FakeDevice::attach(&mut replica);
+    let usages = Attributes::of(&[Attribute::Sign]);
+    let bind = BindDevice { user: name("web"), device: "main".parse().ok(), usages };
+    replica.client_of("root").call(&bind).unwrap();
+    let [allowed, other] = [KeyAlgorithm::P256, KeyAlgorithm::P384].map(SignMechanism::best);
+    let mut options = KeyOptions::default();
+    options.restrictions.mechanisms = vec![allowed.to_string()];
+    let source = KeySource::Generate(generate(KeyAlgorithm::P256, Attributes::SIGN, "ca"));
+    let key = replica.client_of("web").call(&CreateKey { source, options }).unwrap().key.info.id;
+    let (_, file) = backup(&replica, &backups);
+
+    let (_world, mut restored) = uninitialized();
+    let new_device = FakeDevice::attach(&mut restored);
+    restore(&mut restored.client(), &file, 1).unwrap();
+    let mut web = restored.client_of("web");
+    let sign = |mechanism| SignData { key, mechanism, prehashed: false, data: b"x" };
+    assert!(web.call(&sign(allowed)).unwrap_err().is_device_unavailable());
+    new_device.state().keys = std::mem::take(&mut device.state().keys);
+    web.call(&sign(allowed)).unwrap();
+    assert_eq!(web.refused(&sign(other)), RefusalCode::MechanismNotOffered);
 }

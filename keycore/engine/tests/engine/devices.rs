@@ -1,5 +1,7 @@
 //! Keys in devices: policy, verification, bindings, adoption, rotation and pruning.
 
+mod key_operations;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,13 +2,17 @@
 
 use data_encoding::HEXLOWER;
 use keycore_wire::{
-    AddKeyVersion, Attribute, Attributes, AuditContext, CipherMechanism, Decrypt,
-    DecryptWithSubkey, ImportKey, KeyId, KeyTemplate, PlainKey, ReEncrypt, ReEncryptFromSubkey,
-    RefusalCode, Secret,
+    AddKeyVersion, Attribute, Attributes, AuditContext, CipherMechanism, CreateKey, Decrypt,
+    DecryptWithSubkey, ImportKey, KeyAlgorithm, KeyId, KeyOptions, KeySource, KeyTemplate,
+    PlainKey, ReEncrypt, ReEncryptFromSubkey, RefusalCode, Secret,
 };
 
-use crate::harness::{Client, World, random_key};
+use crate::harness::{Client, World, generate, random_key};
 use crate::key_versions::{DATA, GCM, aes, decrypt, encrypt, ids, rotate_and_keep};
+
+/// From Python's cryptography: `HKDF(SHA256(), 32, None, b"tenant")`, then `AESGCM`.
+const SUBKEY_CIPHERTEXT: &[u8] =
+    b"2472435d6df83b8840c339b001f248a77c41fbf169fb25b8b1290833af42b9a81c";
 
 fn material(byte: u8, length: usize) -> PlainKey {
     PlainKey::Aes(Secret::new(vec![byte; length]))
@@ -69,9 +73,7 @@ fn a_subkey_decrypts_only_with_its_info_and_only_with_gcm() {
     let mut web = replica.client_of("web");
     let key = import(&mut web, "k", 1);
     let to = aes(&mut web, "to");
-    // From Python's cryptography: HKDF(SHA256(), 32, None, b"tenant"), then AESGCM.
-    let data = b"2472435d6df83b8840c339b001f248a77c41fbf169fb25b8b1290833af42b9a81c";
-    let data = &HEXLOWER.decode(data).unwrap();
+    let data = &HEXLOWER.decode(SUBKEY_CIPHERTEXT).unwrap();
     let context = AuditContext::default();
     let from = Decrypt { key, mechanism: GCM, iv: &[0; 12], data };
     let with = |info, mechanism| DecryptWithSubkey {
@@ -87,4 +89,26 @@ fn a_subkey_decrypts_only_with_its_info_and_only_with_gcm() {
     let request = ReEncrypt { context, from: from.clone(), to, mechanism: GCM };
     let moved = web.call(&ReEncryptFromSubkey { request, info: b"tenant" }).unwrap();
     assert_eq!(web.call(&decrypt(to, &moved)).unwrap().bytes.expose(), DATA);
+}
+
+#[test]
+fn a_restricted_key_has_no_subkeys_but_can_be_the_destination() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let mut options = KeyOptions::default();
+    options.restrictions.mechanisms = vec![GCM.to_string()];
+    let source = KeySource::Generate(generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "to"));
+    let to = web.call(&CreateKey { source, options }).unwrap().key.info.id;
+    let data = &HEXLOWER.decode(SUBKEY_CIPHERTEXT).unwrap();
+    let context = AuditContext::default();
+    let from = |key| Decrypt { key, mechanism: GCM, iv: &[0; 12], data };
+    let re_encrypt = |key| ReEncryptFromSubkey {
+        request: ReEncrypt { context, from: from(key), to, mechanism: GCM },
+        info: b"tenant",
+    };
+    let unrestricted = import(&mut web, "k", 1);
+    web.call(&re_encrypt(unrestricted)).unwrap();
+    assert_eq!(web.refused(&re_encrypt(to)), RefusalCode::MechanismNotOffered);
+    let decrypt = DecryptWithSubkey { context, request: from(to), info: b"tenant" };
+    assert_eq!(web.refused(&decrypt), RefusalCode::MechanismNotOffered);
 }

@@ -12,7 +12,13 @@ use super::*;
 const MAX_WAIT: Duration = Duration::from_secs(9);
 
 fn limits(slots: usize, per_site: usize, waiting: usize) -> BudgetLimits {
-    BudgetLimits { slots, per_site, waiting, total_waiting: 10_000, start_by: Instant::now() + MAX_WAIT }
+    BudgetLimits {
+        slots,
+        per_site,
+        waiting,
+        total_waiting: 10_000,
+        start_by: Instant::now() + MAX_WAIT,
+    }
 }
 
 type Acquire<'a> = Pin<Box<dyn Future<Output = Result<Slot, QueueFull>> + 'a>>;

@@ -5,5 +5,6 @@
 mod cluster;
 mod lifecycle;
 mod monitoring;
+mod pkcs11;
 mod recovery;
 mod slow;
