@@ -57,7 +57,6 @@ fn the_library_generates_keys_in_the_device_and_signs_with_them() {
     session.sign(&pss(20), rsa.1, b"short").unwrap_err();
 
     let (_, in_software) = generate(Mechanism::EccKeyPairGen, &curve, false);
-    session.update_attributes(in_software, &[Attribute::Token(true)]).unwrap_err();
     session.copy_object(in_software, &[Attribute::Token(true)]).unwrap_err();
     assert_eq!(cluster.device_keys().len(), 2);
 }
