@@ -53,6 +53,11 @@ impl StandaloneProxy {
         wait::eventually("the proxy is ready", || self.page("/readyz").contains("\"up\":true"));
     }
 
+    /// Returns the process id of the started proxy.
+    pub fn pid(&self) -> i32 {
+        self.program.as_ref().expect("a started proxy").pid().as_raw_pid()
+    }
+
     /// Runs `hsm-proxy check`.
     pub fn check(&self) -> CommandOutput {
         run(&mut self.command("check"))

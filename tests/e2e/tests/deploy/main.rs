@@ -8,6 +8,7 @@
 mod aws;
 mod chart;
 mod compose;
+mod devices;
 mod json;
 mod kubernetes;
 mod operations_page;

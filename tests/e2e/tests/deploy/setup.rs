@@ -10,15 +10,15 @@ use serde_json::{Value, json};
 
 const PAGE: &str = include_str!("../../../../docs/setup.md");
 const BY_FILE: &str = "## Answers from a file";
-const ANSWERS: &str = "/etc/first-site.toml";
-const SETUP: &str = "hsm setup --timeout 100 --answers /etc/first-site.toml";
-const ENGINE: &str = "/etc/hsm-engine/engine.toml";
-const PROXY: &str = "/etc/hsm-proxy/hsm-proxy.toml";
+pub(crate) const ANSWERS: &str = "/etc/first-site.toml";
+pub(crate) const SETUP: &str = "hsm setup --timeout 100 --answers /etc/first-site.toml";
+pub(crate) const ENGINE: &str = "/etc/hsm-engine/engine.toml";
+pub(crate) const PROXY: &str = "/etc/hsm-proxy/hsm-proxy.toml";
 const OWN_CA: &str = "/etc/hsm-proxy/ca.pem";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Boots a machine with the binaries installed and a web server running.
-fn machine() -> Machine {
+pub(crate) fn machine() -> Machine {
     tool::require_all(["curl", "openssl", "python3"]);
     let machine = Machine::boot();
     machine.run("cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
@@ -28,13 +28,13 @@ fn machine() -> Machine {
 }
 
 /// Like [`machine`], but systemd is hidden and unreachable, as in a chroot or a container.
-fn machine_without_systemd() -> Machine {
+pub(crate) fn machine_without_systemd() -> Machine {
     let machine = machine();
     machine.run("mount -t tmpfs tmpfs /run/systemd").success();
     machine
 }
 
-fn serve(machine: &Machine, line: &str, port: u16) {
+pub(crate) fn serve(machine: &Machine, line: &str, port: u16) {
     machine.run(&format!("setsid {line} >>/run/services.log 2>&1 &")).success();
     wait::until(line, TIMEOUT, || listens(machine, port).then_some(()));
 }
@@ -43,16 +43,16 @@ fn listens(machine: &Machine, port: u16) -> bool {
     !machine.run(&format!("ss -Hltn 'sport = :{port}'")).success().is_empty()
 }
 
-fn documented_answers() -> String {
+pub(crate) fn documented_answers() -> String {
     let Step::File { text, .. } = page::steps(&[PAGE], BY_FILE).remove(0) else { panic!() };
     text
 }
 
-fn write(machine: &Machine, path: &str, text: &str) {
+pub(crate) fn write(machine: &Machine, path: &str, text: &str) {
     machine.write(Path::new(path), text);
 }
 
-fn read(machine: &Machine, path: &str) -> String {
+pub(crate) fn read(machine: &Machine, path: &str) -> String {
     machine.read(Path::new(path)).unwrap()
 }
 
@@ -66,7 +66,7 @@ fn set_up(machine: &Machine) -> Value {
 
 /// Returns the lines that the error asks to add, if there are any.
 #[track_caller]
-fn assert_fails(output: &CommandOutput, code: i32, message: &str) -> String {
+pub(crate) fn assert_fails(output: &CommandOutput, code: i32, message: &str) -> String {
     println!("{}", output.stderr);
     assert!(output.code == Some(code) && output.stderr.contains(message), "{output:?}");
     output.stderr.split_once("again:\n\n").unwrap_or_default().1.to_owned()

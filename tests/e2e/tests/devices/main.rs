@@ -6,4 +6,6 @@ mod cluster;
 mod lifecycle;
 mod monitoring;
 mod recovery;
+mod secrets;
 mod slow;
+mod unseal;

@@ -1,0 +1,379 @@
+//! From `hsm setup --device` to a page, with each kind of device; and `hsm setup --unseal`.
+
+use hsm_e2e::{Machine, tool, wait};
+use serde_json::{Value, json};
+
+use crate::setup::{
+    ANSWERS, ENGINE, PROXY, SETUP, assert_fails, documented_answers, machine,
+    machine_without_systemd, read, serve, write,
+};
+
+const PKCS11_PAGE: &str = include_str!("../../../../docs/device-pkcs11.md");
+const UNSEAL_PAGE: &str = include_str!("../../../../docs/auto-unseal.md");
+const USERS: &str = include_str!("../../../../deploy/packaging/hsm-engine/sysusers.conf");
+
+const ADMIN: &str = "hsm --user admin --password-file /root/hsm-admin.password";
+const WEB: &str = "runuser -u hsm-proxy -- hsm --user web --peer";
+const SOFTHSM: &str = "'pkcs11:token=prod?module-path=/usr/lib/softhsm/libsofthsm2.so'";
+const SOFTHSM_CONF: &str = "SOFTHSM2_CONF=/etc/hsm-softhsm.conf";
+const PIN: &str = "271828";
+const TPM: &str = "tabrmd:bus_type=session";
+const TPM_BUS: &str = "DBUS_SESSION_BUS_ADDRESS=unix:path=/run/tpm/bus";
+const RECOVERY: &str = "--recovery-dir /media/safe";
+
+/// Adds the link, the package's users, the answers and a PIN file to a machine.
+fn prepare(machine: Machine) -> Machine {
+    write(&machine, ANSWERS, &documented_answers());
+    write(&machine, "/etc/users.conf", USERS);
+    machine.run("install -t /usr/local/bin target/shipped/hsm-device-link").success();
+    let files = format!("mkdir /media/safe && umask 077 && echo {PIN} >/root/pin");
+    machine.run(&format!("systemd-sysusers /etc/users.conf && {files}")).success();
+    machine
+}
+
+/// Creates a SoftHSM token as its page describes.
+fn create_token(machine: &Machine) {
+    tool::require("softhsm2-util");
+    machine.run("install -d -o hsm-device-link -m 700 /var/lib/hsm-device-link").success();
+    machine.follow_doc_section(&[PKCS11_PAGE], "## SoftHSM", &[("hsm setup", ": ")]);
+}
+
+/// Starts a server in the background, and waits for its socket.
+fn listen(machine: &Machine, line: &str, socket: &str) {
+    machine.run(&format!("setsid {line} >>/run/device.log 2>&1 &")).success();
+    wait::eventually(line, || machine.run(&format!("test -S {socket}")).code == Some(0));
+}
+
+/// Starts swtpm, with tpm2-abrmd in place of the kernel's resource manager.
+fn start_tpm(machine: &Machine) {
+    tool::require_all(["swtpm", "libtpm2_pkcs11.so.1", "tpm2", "tpm2-abrmd", "dbus-daemon"]);
+    machine.run("mkdir /run/tpm").success();
+    let swtpm = "swtpm socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=/run/tpm \
+                 --server type=unixio,path=/run/tpm/socket \
+                 --ctrl type=unixio,path=/run/tpm/socket.ctrl";
+    listen(machine, swtpm, "/run/tpm/socket -a -S /run/tpm/socket.ctrl");
+    let bus = "<busconfig><listen>unix:path=/run/tpm/bus</listen><policy context='default'>\
+               <allow user='*'/><allow own='*'/><allow send_destination='*'/>\
+               <allow receive_sender='*'/></policy></busconfig>";
+    write(machine, "/etc/tpm-bus.conf", bus);
+    listen(machine, "dbus-daemon --nofork --config-file /etc/tpm-bus.conf", "/run/tpm/bus");
+    let manager = "tpm2-abrmd --session --allow-root --tcti swtpm:path=/run/tpm/socket";
+    machine.run(&format!("{TPM_BUS} setsid {manager} >>/run/device.log 2>&1 &")).success();
+    let probe = format!("{TPM_BUS} tpm2 getrandom --hex --tcti={TPM} 1");
+    wait::eventually("the TPM answers", || machine.run(&probe).code == Some(0));
+}
+
+/// Runs setup with further options, and returns its report.
+#[track_caller]
+fn set_up(machine: &Machine, options: &str) -> Value {
+    let output = machine.run(&format!("{SETUP} --output json {options}"));
+    println!("{}", output.stderr);
+    assert_eq!(output.code, Some(0), "{}\n{}", output.stdout, machine.log());
+    output.json()["data"].take()
+}
+
+/// Waits until curl gets the page, with a handshake that is signed by this type of signature.
+#[track_caller]
+fn await_page(machine: &Machine, signature: &str) {
+    let get = "curl -sS --cacert /etc/hsm-proxy/ca.pem --resolve www.example.org:443:127.0.0.1 \
+               https://www.example.org/";
+    let show = "openssl s_client -connect 127.0.0.1:443 -servername www.example.org </dev/null";
+    wait::eventually(&format!("a page with {signature}"), || {
+        machine.run(show).stdout.contains(&format!("Peer signature type: {signature}\n"))
+            && machine.run(get).stdout == "a page\n"
+    });
+}
+
+/// Checks that the site's key was generated in the device, and that the device signs for it.
+#[track_caller]
+fn assert_served_by_device(machine: &Machine, signature: &str) {
+    let signatures = || {
+        let engines = engines(machine);
+        engines
+            .iter()
+            .map(|engine| engine["devices"][0]["signatures"].as_u64().unwrap())
+            .sum::<u64>()
+    };
+    await_page(machine, signature);
+    let before = signatures();
+    await_page(machine, signature);
+    assert!(signatures() >= before + 2);
+    let key = machine.run(&format!("{WEB} --output json key info www.example.org")).json();
+    let place = &key["data"]["device"];
+    assert_eq!((&place["device"], &place["extractable"]), (&json!("main"), &json!(false)), "{key}");
+}
+
+/// Fetches the page with the P-256 key from setup, then replaces the key by an RSA key.
+#[track_caller]
+fn assert_both_key_types_serve(machine: &Machine) {
+    assert_served_by_device(machine, "ECDSA");
+    machine.run(&format!("{WEB} key set-attribute www.example.org --label old")).success();
+    let generate = "key generate-asymmetric-pair rsa --modulus-size-bits 2048 --usage tls-server";
+    machine.run(&format!("{WEB} --timeout 200 {generate} --label www.example.org")).success();
+    machine.run("rm /etc/hsm-proxy/www.example.org.pem").success();
+    assert_eq!(set_up(machine, "")["made"], json!(["/etc/hsm-proxy/www.example.org.pem"]));
+    assert_served_by_device(machine, "RSA-PSS");
+}
+
+fn engines(machine: &Machine) -> Vec<Value> {
+    let info: Value =
+        serde_json::from_str(&machine.run("hsm --output json cluster info").stdout).unwrap();
+    info["data"]["engines"].as_array().cloned().unwrap_or_default()
+}
+
+#[track_caller]
+fn await_engines(machine: &Machine, what: &str, is_met: impl Fn(&Value) -> bool) {
+    wait::eventually(what, || engines(machine).iter().filter(|engine| is_met(engine)).count() == 2);
+}
+
+#[track_caller]
+fn await_state(machine: &Machine, state: &str) {
+    await_engines(machine, state, |engine| engine["state"] == state);
+}
+
+/// Reloads the engines, and waits until both replicas are new and unsealed.
+#[track_caller]
+fn reload(machine: &Machine) {
+    let old: Vec<_> = engines(machine).iter().map(|engine| engine["pid"].clone()).collect();
+    machine.run("systemctl reload hsm-engine").success();
+    await_engines(machine, "new replicas", |engine| {
+        engine["state"] == "active" && !old.contains(&engine["pid"])
+    });
+}
+
+/// Checks that no file of the services contains a share, or the content of a recovery file.
+#[track_caller]
+fn assert_no_unseal_secret_on_disk(machine: &Machine) {
+    let search = |directories| {
+        let patterns = "cat /media/safe/* | grep -rlF -f - -e hsm-unseal-share-";
+        machine.run(&format!("{patterns} {directories}")).stdout
+    };
+    assert_ne!(search("/media/safe"), "");
+    assert_eq!(search("/etc/hsm-* /etc/systemd /var/lib /var/log /root /run/services.log"), "");
+    machine.run("test ! -e /etc/hsm-engine/unseal").success();
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, softhsm"]
+fn softhsm_serves_and_unseals_and_custodians_replace_it() {
+    let machine = prepare(machine());
+    create_token(&machine);
+    let options = format!("--device {SOFTHSM} --device-env {SOFTHSM_CONF} --unseal device");
+    let setup = format!("{SETUP} {options}");
+    assert_fails(&machine.run(&setup), 2, "give --recovery-dir");
+    assert_fails(&machine.run(&format!("{setup} {RECOVERY}")), 2, "give --pin-file");
+
+    // A wrong PIN is kept, so that repeating the command does not try it again.
+    machine.run("umask 077; echo 314159 >/root/wrong").success();
+    let wrong = format!("{setup} {RECOVERY} --pin-file /root/wrong");
+    assert_fails(&machine.run(&wrong), 1, "CKR_PIN_INCORRECT");
+    let again = machine.run(&wrong);
+    assert_fails(&again, 1, "remove /etc/hsm-device-link/main.pin");
+    assert!(!again.stderr.contains("CKR_PIN_INCORRECT"), "{again:?}");
+    assert_eq!(
+        machine.run("ls /etc/hsm-device-link /media/safe/* /etc/hsm-engine/*").stdout,
+        "/etc/hsm-device-link:\nmain.pin\n"
+    );
+    machine.run("rm /etc/hsm-device-link/main.pin").success();
+
+    let dialogue = [("PIN of device main", PIN), ("Once more", PIN)];
+    let transcript = machine.run_interactive(&setup, &dialogue).success();
+    println!("{transcript}");
+    assert!(transcript.contains("signatures a second"));
+    let shares: Vec<_> =
+        transcript.lines().filter(|line| line.starts_with("hsm-unseal-")).collect();
+    assert_eq!(shares.len(), 3);
+    for (index, share) in shares.iter().enumerate() {
+        machine.run(&format!("echo {share} >/media/safe/{index}")).success();
+    }
+    assert!(read(&machine, PROXY).contains("new-connections-per-ip"));
+    machine.run("systemctl is-enabled hsm-device-link@main").success();
+    let modes = machine.run("cd /etc/hsm-device-link; stat -c '%n %U %a' *").success();
+    assert_eq!(
+        modes,
+        "main.pin hsm-device-link 600\nmain.toml root 644\nmain.unseal hsm-device-link 600\n"
+    );
+    assert_both_key_types_serve(&machine);
+    assert_no_unseal_secret_on_disk(&machine);
+    assert_eq!(set_up(&machine, &format!("{options} {RECOVERY}"))["made"], json!([]));
+    assert_fails(&machine.run(&format!("{SETUP} --device tpm")), 73, "has another URI");
+    let other_method = format!("{SETUP} --unseal tpm {RECOVERY}");
+    assert_fails(&machine.run(&other_method), 1, "already have another unseal method");
+
+    machine.run("systemctl restart hsm-engine").success();
+    await_state(&machine, "active");
+
+    let lose_device = "systemctl stop hsm-device-link@main hsm-engine && \
+                       rm -r /var/lib/hsm-device-link/softhsm/* && \
+                       systemctl start hsm-device-link@main hsm-engine";
+    machine.run(lose_device).success();
+    await_engines(&machine, "the link reports its failure", |engine| {
+        engine["state"] == "sealed" && engine["devices"].to_string().contains("can't unseal")
+    });
+    machine.run("hsm cluster unseal --share-file /media/safe/0").success();
+    machine.run("hsm cluster unseal --share-file /media/safe/2").success();
+    await_state(&machine, "active");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, swtpm"]
+fn a_tpm_serves_and_unseals() {
+    let machine = prepare(machine());
+    start_tpm(&machine);
+    let options = format!("--device tpm --device-env TPM2_PKCS11_TCTI={TPM} --device-env {TPM_BUS} \
+         --unseal device");
+    let report = set_up(&machine, &format!("{options} {RECOVERY}"));
+    assert!(report["warnings"].to_string().contains("lost with this machine"), "{report}");
+    assert_both_key_types_serve(&machine);
+    assert_no_unseal_secret_on_disk(&machine);
+    machine.run("systemctl restart hsm-engine").success();
+    await_state(&machine, "active");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, swtpm"]
+fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
+    let machine = prepare(machine());
+    start_tpm(&machine);
+    let variable = format!("SYSTEMD_TPM2_DEVICE={TPM} {TPM_BUS}");
+    write(
+        &machine,
+        "/etc/systemd/system.conf",
+        &format!("[Manager]\nManagerEnvironment={variable}\n"),
+    );
+    machine.run("systemctl daemon-reload").success();
+    let setup = format!("{variable} {SETUP}");
+    let heading = "## With a TPM and systemd";
+    machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("hsm setup", &setup)]);
+    await_page(&machine, "ECDSA");
+    assert_no_unseal_secret_on_disk(&machine);
+    assert_eq!(set_up(&machine, "")["made"], json!([]));
+
+    machine.run("systemctl stop hsm-engine").success();
+    machine.run(&format!("{TPM_BUS} tpm2 pcrextend --tcti={TPM} 7:sha256={}", "00".repeat(32))).success();
+    machine.run("! systemctl start hsm-engine").success();
+    machine.run("systemctl stop hsm-engine && systemctl reset-failed").success();
+    let creds = format!("{variable} systemd-creds");
+    let heading = "### Encrypt the secret again";
+    machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("systemd-creds", &creds)]);
+    await_state(&machine, "active");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, softhsm, p11-kit"]
+fn without_systemd_a_network_token_serves_and_setup_restarts_its_link() {
+    tool::require_all(["p11-kit", "pkcs11/p11-kit-client.so"]);
+    let machine = prepare(machine_without_systemd());
+    create_token(&machine);
+    machine.run("install -d -o hsm-device-link /run/token").success();
+    let server = format!(
+        "runuser -u hsm-device-link -- env {SOFTHSM_CONF} p11-kit server --foreground --provider \
+         /usr/lib/softhsm/libsofthsm2.so --name /run/token/socket pkcs11:token=prod"
+    );
+    listen(&machine, &server, "/run/token/socket");
+    let options = "--device 'pkcs11:token=prod?module-name=p11-kit-client' --pin-file /root/pin \
+                   --device-env P11_KIT_SERVER_ADDRESS=unix:path=/run/token/socket";
+
+    let files = "certificate = 'files'\ncertificate-file = 'a'\nkey-file = 'b'\n";
+    write(&machine, ANSWERS, &format!("host = 'a.example'\nto = 'unix:/a'\n{files}"));
+    assert_fails(&machine.run(&format!("{SETUP} {options}")), 2, "can't be imported into a device");
+
+    // This run stops before the admin exists. The next one lacks --device, but still uses it.
+    write(&machine, ANSWERS, &documented_answers().replace("admin-password-file", "#"));
+    let first = machine.run(&format!("{SETUP} {options} --unseal device {RECOVERY}"));
+    assert_fails(&first, 77, "add `admin-password-file`");
+    write(&machine, ANSWERS, &documented_answers());
+    set_up(&machine, "");
+    assert_both_key_types_serve(&machine);
+
+    // As after a reboot.
+    let link = "$(grep -la 'hsm-device-link.run.--config' /proc/[0-9]*/cmdline | cut -d / -f 3)";
+    let stop = format!(
+        "for pid in $(cat /run/hsm-engine/supervisor.pid) {link}; do \
+         [ $pid = $$ ] || {{ kill $pid; tail -s 0.1 --pid $pid -f /dev/null; }}; done"
+    );
+    machine.run(&stop);
+    let made = set_up(&machine, "")["made"].to_string();
+    assert!(made.contains("service hsm-engine") && made.contains("service hsm-device-link@main"));
+    assert_served_by_device(&machine, "RSA-PSS");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn a_kms_serves_and_unseals() {
+    let machine = prepare(machine());
+    let engine = "state-dir = '/media/kms/state'\nsocket-dir = '/media/kms/run'\nreplicas = 1\n\
+                  unseal-file = '/media/kms/secret'\n";
+    write(&machine, "/etc/kms-engine.toml", engine);
+    let gateway = "listen = ['127.0.0.1:4599']\n[hsm]\nengines = ['/media/kms/run']\n";
+    write(&machine, "/etc/kms.toml", gateway);
+    machine.run("umask 077; mkdir /media/kms; openssl rand -hex 32 >/media/kms/secret").success();
+    listen(
+        &machine,
+        "hsm-engine run --config /etc/kms-engine.toml",
+        "/media/kms/run/engine-0.sock",
+    );
+    let hsm = |line: &str| machine.run(&format!("hsm --engine /media/kms/run {line}"));
+    hsm("cluster init").success();
+    hsm("cluster activate --new-password-file /media/kms/secret").success();
+    let admin = "--user admin --password-file /media/kms/secret";
+    hsm(&format!("{admin} user create kmsuser --role crypto-user --peer-uid 0")).success();
+    let create = "kms access-key create --name link --actions '*' --keys '*'";
+    let key = hsm(&format!("--user kmsuser --peer --output json {create}")).json();
+    let [id, secret] = ["id", "secret"].map(|field| key["data"][field].as_str().unwrap());
+    let credentials =
+        format!("[default]\naws_access_key_id={id}\naws_secret_access_key={secret}\n");
+    write(&machine, "/etc/aws", &credentials);
+    machine.run("chmod 600 /etc/aws").success();
+    serve(&machine, "target/shipped/hsm-kms run --config /etc/kms.toml", 4599);
+
+    // Both of the link's default addresses are replaced by loopback ones.
+    let options = "--device aws-kms:us-east-1 --device-env AWS_SHARED_CREDENTIALS_FILE=/etc/aws \
+                   --device-env AWS_ENDPOINT_URL_KMS=http://127.0.0.1:4599 \
+                   --device-env AWS_EC2_METADATA_SERVICE_ENDPOINT=http://127.0.0.1:4599";
+    set_up(&machine, &format!("{options} --unseal device {RECOVERY}"));
+    assert_both_key_types_serve(&machine);
+    assert_no_unseal_secret_on_disk(&machine);
+    machine.run("systemctl restart hsm-engine").success();
+    await_state(&machine, "active");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, softhsm"]
+fn a_device_is_added_to_a_running_cluster_and_takes_over_unsealing() {
+    let machine = prepare(machine());
+    create_token(&machine);
+    set_up(&machine, "");
+    assert_fails(&machine.run("hsm device check main"), 66, "hsm device add main");
+    let add = format!("hsm device add main {SOFTHSM} --env {SOFTHSM_CONF} --pin-file /root/pin");
+    assert_fails(&machine.run(&format!("runuser -u nobody -- {add}")), 77, "requires root");
+    assert_fails(&machine.run(&add.replace("=prod", "=other")), 1, "prod");
+    let added = machine.run(&format!("{add} --output json")).json();
+    let table = added["data"]["engine_settings"].as_str().unwrap();
+    write(&machine, ENGINE, &(read(&machine, ENGINE) + table));
+    reload(&machine);
+    await_engines(&machine, "the device is up", |engine| engine["devices"][0]["state"] == "up");
+    machine.run(&format!("{ADMIN} device bind main --owner web")).success();
+    machine.run(&format!("{WEB} key rotate www.example.org --grace 1h")).success();
+    machine.run("rm /etc/hsm-proxy/www.example.org.pem").success();
+    set_up(&machine, "");
+    machine.run("systemctl restart hsm-proxy").success();
+    assert_served_by_device(&machine, "ECDSA");
+
+    let check = machine.run("hsm device check main --seconds 1").success();
+    assert!(check.contains("rsa_pss_rsae_sha256") && check.contains("best setting"), "{check}");
+    let missing = machine.run("hsm --output json device check main --key pkcs11:object=none");
+    assert!(missing.code == Some(1) && missing.stdout.contains("\"ok\":false"), "{missing:?}");
+
+    let wrap = "hsm device wrap-unseal main";
+    assert_fails(&machine.run(&format!("{wrap} --share-file /root/pin")), 2, "give --secret-file");
+    let heading = "### In an existing cluster";
+    machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("hsm --user alice", ADMIN)]);
+    let share = "--share-file /media/safe/unseal-1.share";
+    assert_fails(&machine.run(&format!("{wrap} {share}")), 2, "exactly 2");
+    assert_fails(&machine.run(&format!("{wrap} {share} {share}")), 2, "2");
+    write(&machine, ENGINE, &format!("unseal = 'device'\n{}", read(&machine, ENGINE)));
+    machine.run("rm /etc/hsm-engine/unseal").success();
+    reload(&machine);
+    await_page(&machine, "ECDSA");
+}
