@@ -57,11 +57,16 @@ pub(super) fn ensure(
         ))
     })?;
     let settings: Settings = files::read_toml(path)?;
-    let missing = settings.missing_lines(requirements) + &settings.missing_table(requirements);
-    if !missing.is_empty() {
-        let lines = format!(
-            "# Insert above the first [table], and restart any running engines.\n{missing}"
-        );
+    let missing = [
+        ("Insert above the first [table]", settings.missing_lines(requirements)),
+        ("Append to the end", settings.missing_table(requirements)),
+    ];
+    let lines: String = missing
+        .iter()
+        .filter(|(_, lines)| !lines.is_empty())
+        .map(|(place, lines)| format!("# {place}, and restart any running engines.\n{lines}"))
+        .collect();
+    if !lines.is_empty() {
         return Err(files::missing_settings(path, "is missing settings", &lines));
     }
     let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());

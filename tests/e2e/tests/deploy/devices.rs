@@ -17,6 +17,7 @@ const WEB: &str = "runuser -u hsm-proxy -- hsm --user web --peer";
 const SOFTHSM: &str = "'pkcs11:token=prod?module-path=/usr/lib/softhsm/libsofthsm2.so'";
 const SOFTHSM_CONF: &str = "SOFTHSM2_CONF=/etc/hsm-softhsm.conf";
 const PIN: &str = "271828";
+const RAW_TPM: &str = "swtpm:path=/run/tpm/socket";
 const TPM: &str = "tabrmd:bus_type=session";
 const TPM_BUS: &str = "DBUS_SESSION_BUS_ADDRESS=unix:path=/run/tpm/bus";
 const RECOVERY: &str = "--recovery-dir /media/safe";
@@ -44,7 +45,6 @@ fn listen(machine: &Machine, line: &str, socket: &str) {
     wait::eventually(line, || machine.run(&format!("test -S {socket}")).code == Some(0));
 }
 
-/// Starts swtpm, with tpm2-abrmd in place of the kernel's resource manager.
 fn start_tpm(machine: &Machine) {
     tool::require_all(["swtpm", "libtpm2_pkcs11.so.1", "tpm2", "tpm2-abrmd", "dbus-daemon"]);
     machine.run("mkdir /run/tpm").success();
@@ -52,12 +52,16 @@ fn start_tpm(machine: &Machine) {
                  --server type=unixio,path=/run/tpm/socket \
                  --ctrl type=unixio,path=/run/tpm/socket.ctrl";
     listen(machine, swtpm, "/run/tpm/socket -a -S /run/tpm/socket.ctrl");
+}
+
+/// Starts tpm2-abrmd in place of the kernel's resource manager.
+fn start_resource_manager(machine: &Machine) {
     let bus = "<busconfig><listen>unix:path=/run/tpm/bus</listen><policy context='default'>\
                <allow user='*'/><allow own='*'/><allow send_destination='*'/>\
                <allow receive_sender='*'/></policy></busconfig>";
     write(machine, "/etc/tpm-bus.conf", bus);
     listen(machine, "dbus-daemon --nofork --config-file /etc/tpm-bus.conf", "/run/tpm/bus");
-    let manager = "tpm2-abrmd --session --allow-root --tcti swtpm:path=/run/tpm/socket";
+    let manager = format!("tpm2-abrmd --session --allow-root --tcti {RAW_TPM}");
     machine.run(&format!("{TPM_BUS} setsid {manager} >>/run/device.log 2>&1 &")).success();
     let probe = format!("{TPM_BUS} tpm2 getrandom --hex --tcti={TPM} 1");
     wait::eventually("the TPM answers", || machine.run(&probe).code == Some(0));
@@ -220,6 +224,7 @@ fn softhsm_serves_and_unseals_and_custodians_replace_it() {
 fn a_tpm_serves_and_unseals() {
     let machine = prepare(machine());
     start_tpm(&machine);
+    start_resource_manager(&machine);
     let options = format!("--device tpm --device-env TPM2_PKCS11_TCTI={TPM} --device-env {TPM_BUS} \
          --unseal device");
     let report = set_up(&machine, &format!("{options} {RECOVERY}"));
@@ -235,7 +240,7 @@ fn a_tpm_serves_and_unseals() {
 fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     let machine = prepare(machine());
     start_tpm(&machine);
-    let variable = format!("SYSTEMD_TPM2_DEVICE={TPM} {TPM_BUS}");
+    let variable = format!("SYSTEMD_TPM2_DEVICE={RAW_TPM}");
     write(
         &machine,
         "/etc/systemd/system.conf",
@@ -249,10 +254,17 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     assert_no_unseal_secret_on_disk(&machine);
     assert_eq!(set_up(&machine, "")["made"], json!([]));
 
-    machine.run("systemctl stop hsm-engine").success();
-    machine.run(&format!("{TPM_BUS} tpm2 pcrextend --tcti={TPM} 7:sha256={}", "00".repeat(32))).success();
+    // systemd leaves sessions behind, which only a resource manager would close.
+    let stop = format!(
+        "systemctl stop hsm-engine && systemctl reset-failed && \
+         for kind in -t -l -s; do tpm2 flushcontext --tcti={RAW_TPM} $kind; done"
+    );
+    let restart = format!("{stop} && systemctl start hsm-engine");
+    machine.run(&restart).success();
+    machine.run(&stop).success();
+    machine.run(&format!("tpm2 pcrextend --tcti={RAW_TPM} 7:sha256={}", "00".repeat(32))).success();
     machine.run("! systemctl start hsm-engine").success();
-    machine.run("systemctl stop hsm-engine && systemctl reset-failed").success();
+    machine.run(&stop).success();
     let creds = format!("{variable} systemd-creds");
     let heading = "### Encrypt the secret again";
     machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("systemd-creds", &creds)]);
