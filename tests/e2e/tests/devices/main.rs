@@ -7,4 +7,6 @@ mod lifecycle;
 mod monitoring;
 mod pkcs11;
 mod recovery;
+mod secrets;
 mod slow;
+mod unseal;
