@@ -82,13 +82,17 @@ async fn maintain_key(
     if has_expired {
         cluster.delete_expired(&key).await?;
     }
-    if let Some((number, _)) = trim {
-        cluster.complete_trim(&key, number).await?;
-        tracing::info!(key = %key.id(), "made a trim permanent");
+    if is_full_scan && key.options().external.is_some() {
+        cluster.schedule_with_placeholder(key.id()).await?;
     }
     if let Some(schedule) = rotation.filter(|_| key.material.key.state == KeyState::Enabled) {
         cluster.rotate_as_scheduled(&key, schedule).await?;
         tracing::info!(key = %key.id(), "rotated a key as scheduled");
+    }
+    // This comes last, because a trim can stay refused indefinitely.
+    if let Some((number, _)) = trim {
+        cluster.complete_trim(&key, number).await?;
+        tracing::info!(key = %key.id(), "made a trim permanent");
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Keys with options that [`KeyRecord`] has no fields for.
 
-use keycore_wire::{KeyInfo, KeyLabel, SpkiSha256, UnixMillis, WrapMechanism};
+use aws_lc_rs::digest::{SHA256, digest};
+use keycore_wire::{KeyLabel, SpkiSha256, UnixMillis, WrapMechanism};
 use serde::{Deserialize, Serialize};
 
 use crate::key::KeyRecord;
@@ -107,7 +108,8 @@ pub struct ExternalKey {
     usage: String,
     /// Identifies the material after the first import. Only the same can be imported again.
     pub fingerprint: Option<Fingerprint>,
-    /// The time at which the material expires.
+    /// The expiry that the last import set. It outlasts the material, because a concurrent import
+    /// may rely on it.
     pub valid_to: Option<UnixMillis>,
     /// `KeyMaterialDescription`.
     pub description: Option<String>,
@@ -142,15 +144,22 @@ impl ExternalKey {
 
 /// Recognizes key material without revealing it. Clients never see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Fingerprint {
-    check_value: [u8; 3],
-    spki_sha256: Option<SpkiSha256>,
+pub struct Fingerprint([u8; 32]);
+
+impl Fingerprint {
+    /// The message that [`Self::from_mac`] expects a MAC of. Stored fingerprints depend on it.
+    pub const MESSAGE: &[u8] = b"hsm-kms key material fingerprint";
+
+    /// Returns the fingerprint of a secret key. The MAC is hashed, so that the record holds no
+    /// valid one.
+    pub fn from_mac(mac: &[u8]) -> Self {
+        Self(digest(&SHA256, mac).as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
 }
 
-impl From<&KeyInfo> for Fingerprint {
-    fn from(key: &KeyInfo) -> Self {
-        Self { check_value: key.check_value, spki_sha256: key.spki_sha256 }
+impl From<SpkiSha256> for Fingerprint {
+    fn from(public_key: SpkiSha256) -> Self {
+        Self(public_key.0)
     }
 }
 

@@ -3,15 +3,17 @@
 //! Such a key can exist without material, so it also has a placeholder in the engines: a key
 //! without usages, which can be scheduled for deletion like any other.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use hsm_kms_records::{ExternalKey, Fingerprint, ImportToken, KeyEntry, KeySpec, Uuid};
 use keycore_wire::{
-    Attribute, Attributes, DeleteKey, IdempotencyKey, KeyAlgorithm, KeyForm, KeyInfo, KeyTemplate,
-    UnixMillis, UnwrapKey, WrapMechanism,
+    Attribute, Attributes, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId, KeyInfo,
+    KeyTemplate, SignData, SignInContext, SignMechanism, UnixMillis, UnwrapKey, WrapMechanism,
 };
 
-use super::{Cluster, Key, random};
+use super::lifecycle::REPLICATION_POLL_INTERVAL;
+use super::{Cluster, Key, internal_context, random};
 use crate::clock;
 use crate::error::{Error, Kind, Result, ResultExt};
 
@@ -61,15 +63,13 @@ impl Cluster<'_> {
     /// Imports material. If the key has it already, only the settings change.
     pub(crate) async fn import_material(self, key: &Key, import: &Import<'_>) -> Result<()> {
         let fingerprint = self.inspect(key, import).await?;
-        let has_expired = key.external()?.has_expired(clock::now());
-        if has_expired {
-            self.delete_labelled(&key.id().label()).await?;
-        }
+        let had_expired = Cell::new(false);
         // The expiry is recorded first, so that a crash leaves no material that never expires.
         let record = self.update_external(key, |external| {
             if *external.fingerprint.get_or_insert(fingerprint) != fingerprint {
                 return Err(incorrect("differs from the material that this key had before"));
             }
+            had_expired.set(had_expired.get() || external.has_expired(clock::now()));
             external.valid_to = import.valid_to;
             if let Some(description) = import.description {
                 external.description = Some(description.to_owned());
@@ -77,60 +77,66 @@ impl Cluster<'_> {
             Ok(())
         });
         record.await?;
+        // Maintenance may be about to delete the expired copy, so it is replaced.
+        if let Some(expired) = stored_material(key).filter(|_| had_expired.get()) {
+            self.delete_key(expired).await?;
+        }
         let label = key.id().label();
         let template = KeyTemplate::new(label.clone(), key.usage.attributes());
         let stored = self.unwrap_key(key.spec, import, template).await;
-        if stored.none_if(Kind::AlreadyExists)?.is_some() {
-            return self.await_label(&label).await;
+        // A secret key can conflict only with its label. A key pair also conflicts with its copies.
+        if stored.none_if(Kind::AlreadyExists)?.is_some() || mac_mechanism(key.spec).is_some() {
+            self.await_label(&label).await?;
+        } else if self.versions(&label, false).await?.is_none() {
+            if key.external()?.fingerprint.is_none() {
+                let forget = self.update_external(key, |external| {
+                    external.fingerprint = None;
+                    Ok(())
+                });
+                forget.await?;
+            }
+            return Err(incorrect("is a key pair that another key has already"));
         }
-        if self.versions(&label, false).await?.is_some() {
-            return Ok(());
-        }
-        if key.external()?.fingerprint.is_none() {
-            let forget = self.update_external(key, |external| {
-                external.fingerprint = None;
-                external.valid_to = None;
-                Ok(())
-            });
-            forget.await?;
-        }
-        Err(incorrect("is a key pair that another key has already"))
+        self.schedule_with_placeholder(key.id()).await
     }
 
     /// Deletes the material. The key stays, and accepts the same material again.
     pub(crate) async fn delete_material(self, key: &Key) -> Result<()> {
-        let valid_to = key.external()?.valid_to;
-        self.delete_labelled(&key.id().label()).await?;
-        let update = self.update_external(key, |external| {
-            // Another value belongs to a concurrent import.
-            external.valid_to.take_if(|end| Some(*end) == valid_to);
-            Ok(())
-        });
-        update.await
+        self.delete_labelled(&key.id().label()).await
     }
 
     /// Deletes the material and the import tokens of a key, as far as they have expired.
     pub(crate) async fn delete_expired(self, key: &Key) -> Result<()> {
         let external = key.external()?;
         let now = clock::now();
-        if external.has_expired(now) {
-            self.delete_material(key).await?;
-            tracing::info!(key = %key.id(), "deleted expired key material");
+        let material = stored_material(key).filter(|_| external.has_expired(now));
+        let mut tokens = external.tokens.clone();
+        tokens.retain(|token| token.valid_to <= now);
+        if material.is_none() && tokens.is_empty() {
+            return Ok(());
         }
-        let mut expired = external.tokens.clone();
-        expired.retain(|token| token.valid_to <= now);
-        self.delete_wrapping_keys(&expired).await?;
+        self.delete_wrapping_keys(&tokens).await?;
+        // The record may be outdated, and only a write reliably detects that. An import after this
+        // write stores the material under a new id.
+        let is_still_expired = Cell::new(false);
         let update = self.update_external(key, |external| {
-            external.tokens.retain(|token| !expired.contains(token));
+            is_still_expired.set(external.has_expired(now));
+            external.tokens.retain(|token| !tokens.contains(token));
             Ok(())
         });
-        update.await
+        update.await?;
+        if let Some(material) = material.filter(|_| is_still_expired.get()) {
+            self.delete_key(material).await?;
+            tracing::info!(key = %key.id(), "deleted expired key material");
+        }
+        Ok(())
     }
 
-    /// Unwraps the material as a session key without usages, to learn its type and fingerprint
-    /// before any client can use it.
+    /// Unwraps the material as a session key, to learn its type and fingerprint before any client
+    /// can use it.
     async fn inspect(self, key: &Key, import: &Import<'_>) -> Result<Fingerprint> {
-        let mut template = KeyTemplate::new(Uuid::from_random(random()?).label(), Attributes::NONE);
+        let usage = Attributes::NONE.set(Attribute::Sign, mac_mechanism(key.spec).is_some());
+        let mut template = KeyTemplate::new(Uuid::from_random(random()?).label(), usage);
         template.attributes = template.attributes.set(Attribute::Token, false);
         let probe = self.unwrap_key(key.spec, import, template).await.map_err(|error| {
             match error.kind {
@@ -143,11 +149,35 @@ impl Cluster<'_> {
                 _ => error,
             }
         })?;
-        self.send(&DeleteKey { key: probe.id }).await.none_if(Kind::NotFound)?;
-        if probe.algorithm != key.spec.algorithm {
-            return Err(incorrect(&format!("is {}, not {}", probe.algorithm, key.spec.name)));
+        let fingerprint = self.fingerprint(key.spec, &probe).await;
+        self.delete_key(&probe).await?;
+        fingerprint
+    }
+
+    async fn fingerprint(self, spec: KeySpec, probe: &KeyInfo) -> Result<Fingerprint> {
+        if probe.algorithm != spec.algorithm {
+            return Err(incorrect(&format!("is {}, not {}", probe.algorithm, spec.name)));
         }
-        Ok(Fingerprint::from(&probe))
+        match mac_mechanism(spec) {
+            // The engines' check value has 24 bits, so a client could find other material with it.
+            Some(mechanism) => self.mac_fingerprint(probe.id, mechanism).await,
+            None => probe
+                .spki_sha256
+                .map(Fingerprint::from)
+                .ok_or_else(|| Kind::Internal.error("The key pair has no public key.")),
+        }
+    }
+
+    async fn mac_fingerprint(self, key: KeyId, mechanism: SignMechanism) -> Result<Fingerprint> {
+        let request = SignData { key, mechanism, prehashed: false, data: Fingerprint::MESSAGE };
+        let request = SignInContext { context: internal_context("IdentifyKeyMaterial"), request };
+        // Another engine sees the key only after replication. The deadline ends this loop.
+        loop {
+            match self.send(&request).await.none_if(Kind::NotFound)? {
+                Some(mac) => return Ok(Fingerprint::from_mac(&mac.bytes)),
+                None => tokio::time::sleep(REPLICATION_POLL_INTERVAL).await,
+            }
+        }
     }
 
     async fn unwrap_key(
@@ -181,6 +211,20 @@ impl Cluster<'_> {
     ) -> Result<()> {
         let edit = |entry: &mut KeyEntry| entry.options.external.as_mut().map_or(Ok(()), &edit);
         self.update(&key.stored, edit).await
+    }
+}
+
+/// Returns the material that the engines had when `key` was looked up, even if it has expired.
+fn stored_material(key: &Key) -> Option<&KeyInfo> {
+    Some(&key.material.key.current).filter(|current| current.label == key.id().label())
+}
+
+/// Returns the MAC that identifies the material of a secret key; `None` for a key pair.
+fn mac_mechanism(spec: KeySpec) -> Option<SignMechanism> {
+    match spec.algorithm {
+        KeyAlgorithm::Aes256 => Some(SignMechanism::AesCmac),
+        KeyAlgorithm::GenericSecret(_) => Some(SignMechanism::Hmac(Hash::Sha256)),
+        _ => None,
     }
 }
 

@@ -135,8 +135,17 @@ impl Key {
         Err(Kind::Unsupported.error(format!("{} can't be rotated: {reason}.", self.arn())))
     }
 
+    /// Checks that the key can be trimmed. That destroys data, like the deletion of the key.
+    pub(crate) fn check_trimmable(&self) -> Result<()> {
+        if !self.material.key.current.attributes.has(Attribute::Destroyable) {
+            let reason = format!("{} can't be trimmed: it is not destroyable.", self.arn());
+            return Err(Kind::WrongState.error(reason));
+        }
+        self.check_modifiable("trimmed")
+    }
+
     /// Checks that the engines let the gateway change the key. `change` completes the message.
-    pub(crate) fn check_modifiable(&self, change: &str) -> Result<()> {
+    fn check_modifiable(&self, change: &str) -> Result<()> {
         let current = &self.material.key.current;
         let reason = if !current.attributes.has(Attribute::Modifiable) {
             "it is not modifiable"

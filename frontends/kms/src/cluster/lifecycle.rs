@@ -10,8 +10,8 @@ use hsm_kms_records::{
 use keycore_wire::{
     AddKeyVersion, Attribute, AttributeChange, Attributes, CipherMechanism, Decrypt,
     DecryptInContext, DeleteKey, Encrypt, EncryptInContext, FindKey, GenerateKey, IdempotencyKey,
-    KeyAlgorithm, KeyId, KeyLabel, KeySelector, KeyState, KeyTemplate, KeyVersions, PublicKey,
-    RotateAndKeep, SetAttribute, SetKeyState, StateChange,
+    KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyState, KeyTemplate, KeyVersions,
+    PublicKey, RotateAndKeep, SetAttribute, SetKeyState, StateChange,
 };
 
 use super::records::check_size;
@@ -23,7 +23,7 @@ use crate::error::{Kind, Result, ResultExt};
 /// replicated to this machine yet.
 const MIN_ORPHAN_AGE: Duration = Duration::from_hours(1);
 
-const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(25);
+pub(super) const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Cluster<'_> {
     pub(crate) async fn key(self, id: Uuid, allow_cached: bool) -> Result<Option<Key>> {
@@ -117,7 +117,28 @@ impl Cluster<'_> {
         if let (Some(placeholder), StateChange::ScheduleDeletion { .. }) = (&placeholder, change) {
             self.set_engine_state(placeholder, change).await?;
         }
+        if key.material.key.current.label == label {
+            self.schedule_with_placeholder(key.id()).await?;
+        }
         Ok(state)
+    }
+
+    /// Schedules the deletion of material that arrived while that of its placeholder was being
+    /// scheduled. Both operations call this last, so at least one sees the other. Maintenance
+    /// covers crashes and lagging replicas.
+    pub(crate) async fn schedule_with_placeholder(self, id: Uuid) -> Result<()> {
+        let Some(material) = self.versions(&id.label(), false).await? else { return Ok(()) };
+        let placeholder = self.versions(&id.placeholder_label(), false).await?;
+        // A later change of the material's state may be a cancellation, which must stay in effect.
+        if let Some(placeholder) = placeholder.filter(|found| material.revision < found.revision)
+            && let KeyState::PendingDeletion { at } = placeholder.state
+            && !matches!(material.state, KeyState::PendingDeletion { .. })
+        {
+            let remaining = at.0.saturating_sub(clock::now().0).div_ceil(1000);
+            let after_secs = remaining.try_into().unwrap_or(u32::MAX);
+            self.set_engine_state(&material, StateChange::ScheduleDeletion { after_secs }).await?;
+        }
+        Ok(())
     }
 
     async fn set_engine_state(self, key: &KeyVersions, change: StateChange) -> Result<KeyState> {
@@ -129,8 +150,20 @@ impl Cluster<'_> {
 
     /// Makes a trim permanent: the versions below `number` lose their usages and HMAC secrets.
     pub(crate) async fn complete_trim(self, key: &Key, number: u32) -> Result<()> {
-        let trimmed = key.options().min_available_version..number;
-        for (old, version) in key.material.versions().filter(|(old, _)| trimmed.contains(old)) {
+        key.check_trimmable()?;
+        let numbers = key.options().min_available_version..number;
+        let trimmed = || key.material.versions().filter(|(old, _)| numbers.contains(old));
+        for (old, version) in trimmed() {
+            // Lookups never show an old version as destroyable, but the reply to a change does.
+            // This change has no effect, because no KMS key unwraps.
+            let change = AttributeChange::Set(Attribute::Unwrap, false);
+            let info = self.send(&SetAttribute { key: version.id, change }).await?;
+            if !info.attributes.has(Attribute::Destroyable) {
+                let reason = format!("Version {old} can't be trimmed: it is not destroyable.");
+                return Err(Kind::WrongState.error(reason));
+            }
+        }
+        for (old, version) in trimmed() {
             for usage in [Attribute::Decrypt, Attribute::Verify] {
                 let change = AttributeChange::Set(usage, false);
                 self.send(&SetAttribute { key: version.id, change }).await?;
@@ -255,9 +288,14 @@ impl Cluster<'_> {
 
     pub(super) async fn delete_labelled(self, label: &KeyLabel) -> Result<()> {
         if let Some(key) = self.versions(label, false).await? {
-            self.send(&DeleteKey { key: key.current.id }).await.none_if(Kind::NotFound)?;
-            self.gateway.versions.remove(label);
+            self.delete_key(&key.current).await?;
         }
+        Ok(())
+    }
+
+    pub(super) async fn delete_key(self, key: &KeyInfo) -> Result<()> {
+        self.send(&DeleteKey { key: key.id }).await.none_if(Kind::NotFound)?;
+        self.gateway.versions.remove(&key.label);
         Ok(())
     }
 }

@@ -148,7 +148,12 @@ fn explain_mismatch(error: Error) -> Error {
 
 fn parse_batch(fields: Fields<'_>) -> Result<Batch<'_>> {
     let batch = Batch::parse(fields)?;
-    batch.check_uniform("context").map(|()| batch)
+    batch.check_uniform("context")?;
+    // The client would believe that its ciphertexts are bound to this context.
+    if fields.value("context").is_some() && batch.first().value("context").is_none() {
+        return Err(must_be("context", "in each entry of batch_input, not beside it"));
+    }
+    Ok(batch)
 }
 
 fn access(action: KmsAction) -> Access<'static> {

@@ -98,7 +98,7 @@ pub(super) async fn trim(call: &Call<'_>, name: &KeyName<'_>, fields: Fields<'_>
     let key = name.key(call, deletion()).await?;
     name.authorize(call, KmsAction::PutKeyPolicy.into(), &key).await?;
     key.material.check_not_pending()?;
-    key.check_modifiable("trimmed")?;
+    key.check_trimmable()?;
     let due_at = clock::now().plus(Duration::from_secs((RECOVERY_DAYS * DAY_SECS).into()));
     let update = call.cluster.update(&key.stored, |KeyEntry { key, options, .. }| {
         let settings = &key.transit;

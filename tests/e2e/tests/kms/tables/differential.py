@@ -314,6 +314,7 @@ DIFFERENCES = {
     "Weaker protection": either(
         we_say("nonce is not", "exportable is not", "with sha1 is not", "with ed25519 is not"),
         we_say("associated_data must be in each", "associated_data with an RSA key"),
+        we_say("context must be in each"),
         verifies_own_sha1_signature,
     ),
     "Secret keys": lambda request, our, their: request.under("export/hmac") and our.status == 404,

@@ -1,12 +1,15 @@
 """Keys with Origin=EXTERNAL, whose material is wrapped as AWS's guide describes."""
 
 import hmac
+import itertools
 import json
 import os
 import time
+from pathlib import Path
 
 from cryptography.hazmat.primitives import hashes, keywrap, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from apis import IAM, Kms, Table, Transit, outcome
 from programs import Gateway, await_replicas, hsm, run_maintenance, until
@@ -39,6 +42,15 @@ def wrapped(key, material, algorithm="RSAES_OAEP_SHA_256", client=kms):
 def pkcs8(private):
     formats = serialization.Encoding.DER, serialization.PrivateFormat.PKCS8
     return private.private_bytes(*formats, serialization.NoEncryption())
+
+
+def colliding(check_value):
+    """Returns two secrets whose check values, of three bytes, are equal."""
+    seen = {}
+    for number in itertools.count():
+        secret = number.to_bytes(32, "big")
+        if (other := seen.setdefault(check_value(secret)[:3], secret)) != secret:
+            return secret, other
 
 
 def state(key):
@@ -179,6 +191,46 @@ class External(Table):
         for each in [empty, key]:
             kms.CancelKeyDeletion(KeyId=each)
         self.assertEqual(states(), ["PendingImport", "pending-import", "Disabled", "disabled"])
+
+    def test_other_material_with_the_same_check_value_is_refused(self):
+        def check_value(secret):
+            return Cipher(algorithms.AES(secret), modes.ECB()).encryptor().update(bytes(16))
+
+        key, (first, second) = create(), colliding(check_value)
+        kms.ImportKeyMaterial(**wrapped(key, first), **FOREVER)
+        await_replicas()
+        self.assertIn(check_value(second)[:3].hex(), str(hsm(f"key info kms/{key}")).lower())
+        kms.DeleteImportedKeyMaterial(KeyId=key)
+        self.row("IncorrectKeyMaterial", kms.ImportKeyMaterial, **wrapped(key, second), **FOREVER)
+
+    def test_material_that_arrives_after_its_deletion_keeps_its_expiry(self):
+        key, material, end = create(), os.urandom(32), int(time.time()) + 7200
+        kms.ImportKeyMaterial(ValidTo=end, **wrapped(key, material))
+        await_replicas()
+        kms.DeleteImportedKeyMaterial(KeyId=key)
+        self.assertEqual((state(key), kms.describe(key).get("ValidTo")), ("PendingImport", None))
+        # The last step of an import that recorded its expiry before the deletion.
+        file = Path(key)
+        file.touch(0o600)
+        file.write_bytes(material)
+        hsm(f"key import --form aes --usage encrypt --label kms/{key} --file {file}")
+        self.assertEqual((state(key), kms.describe(key)["ValidTo"].timestamp()), ("Enabled", end))
+
+    def test_material_follows_a_deletion_that_saw_only_the_placeholder(self):
+        keys = imported, scanned, restored = create(), create(), create()
+        requests = [wrapped(key, os.urandom(32)) | FOREVER for key in keys]
+        for request in requests:
+            kms.ImportKeyMaterial(**request)
+        await_replicas()
+        for key in [imported, scanned]:
+            hsm(f"key schedule-deletion kms/{key}/placeholder --after 7d --yes --wait")
+        kms.ScheduleKeyDeletion(KeyId=restored)
+        await_replicas()
+        hsm(f"key cancel-deletion kms/{restored}")
+        kms.ImportKeyMaterial(**requests[0])
+        self.assertEqual(state(imported), "PendingDeletion")
+        run_maintenance("+1h")
+        self.assertEqual([state(scanned), state(restored)], ["PendingDeletion", "Disabled"])
 
     def test_permissions_and_conditions(self):
         app, material = Kms(gateway), os.urandom(32)

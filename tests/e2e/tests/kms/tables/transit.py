@@ -66,6 +66,48 @@ class Encryption(Table):
             self.row("ok" if name == plain else BAD, transit.seal, name)
         self.row(BAD, transit.create_key, plain, derived=True)
 
+    def test_a_context_beside_a_batch_is_not_dropped(self):
+        name, new, context = transit.create(), unique(), {"context": b64(b"c")}
+        plain, sealed = {"plaintext": TEXT}, {"ciphertext": transit.seal(name)}
+        for path, entry in [
+            (f"encrypt/{name}", plain),
+            (f"encrypt/{new}", plain),
+            (f"decrypt/{name}", sealed),
+            (f"rewrap/{name}", sealed),
+        ]:
+            with self.assertRaisesRegex(Exception, "context must be in each"):
+                transit(path, batch_input=[entry], **context)
+        self.row("ok", transit, f"encrypt/{name}", batch_input=[plain | context], **context)
+
+    def test_a_trim_spares_what_is_not_destroyable(self):
+        name = transit.create()
+        key, old = key_id(name), transit.seal(name)
+        first = "id:" + hsm(f"key info kms/{key}")["id"]
+        transit.rotate_key(name)
+        transit(f"keys/{name}/config", min_decryption_version=2, min_encryption_version=2)
+
+        def set_destroyable(version, switch):
+            hsm(f"key set-attribute {version} --{switch} destroyable")
+            await_replicas()
+
+        set_destroyable(f"kms/{key}", "off")
+        # A new gateway has not cached the key's attributes.
+        with self.assertRaisesRegex(Exception, "not destroyable"):
+            Transit(Gateway()).trim_key(name, 2)
+        set_destroyable(f"kms/{key}", "on")
+        transit.trim_key(name, 2)
+        for version in [f"kms/{key}", first]:
+            set_destroyable(version, "off")
+            later = Gateway(clock="+8d")
+            later.await_log("maintenance round finished")
+            later.kill()
+            self.assertIn("not destroyable", later.log())
+            set_destroyable(version, "on")
+        hsm(f"kms key cancel-trim {key}")
+        await_replicas()
+        until(lambda: outcome(configure, name, min_decryption_version=1) == "ok")
+        self.assertEqual(transit.open(name, old), b"text")
+
     def test_a_trim_becomes_permanent_after_seven_days(self):
         name = transit.create()
         key, old = key_id(name), transit.seal(name)
