@@ -53,10 +53,10 @@ impl Process {
     }
 
     /// Returns the resident memory in bytes.
-    pub(super) fn memory(&self) -> Option<u64> {
-        let statistics = std::fs::read_to_string(format!("/proc/{}/statm", self.id())).ok()?;
-        let pages: u64 = statistics.split(' ').nth(1)?.parse().ok()?;
-        Some(pages * rustix::param::page_size() as u64)
+    pub(super) fn memory(&self) -> io::Result<u64> {
+        let statistics = std::fs::read_to_string(format!("/proc/{}/statm", self.id()))?;
+        let pages = statistics.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok());
+        Ok(pages.ok_or(io::ErrorKind::InvalidData)? * rustix::param::page_size() as u64)
     }
 
     /// Waits for the process to exit, and kills it at `deadline`. Returns its status unless it had

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::process::ExitStatus;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use keycore_files::{FileStamp, duration_text};
@@ -141,7 +141,7 @@ impl Supervisor<'_> {
             let now = Instant::now();
             if now >= next_memory_check {
                 next_memory_check = now + MEMORY_CHECK_INTERVAL;
-                if process.memory().is_some_and(|bytes| bytes > self.config.max_memory) {
+                if exceeds_memory(&process, self.config.max_memory) {
                     break Some("the library uses more memory than max-memory-mib allows".into());
                 }
             }
@@ -231,6 +231,19 @@ impl Supervisor<'_> {
     fn record_stamp(&self) -> Option<FileStamp> {
         FileStamp::of(&self.config.child.pin_records.token)
     }
+}
+
+fn exceeds_memory(process: &Process, limit: u64) -> bool {
+    static WARNING: Once = Once::new();
+    let memory = process.memory().inspect_err(|error| {
+        WARNING.call_once(|| {
+            tracing::warn!(
+                "max-memory-mib is not enforced, because the child's entry in /proc is unreadable \
+                 ({error}): remove ProtectProc= from the unit, or hidepid= from the mount"
+            );
+        });
+    });
+    memory.is_ok_and(|bytes| bytes > limit)
 }
 
 fn exit_reason(status: Option<ExitStatus>) -> String {
