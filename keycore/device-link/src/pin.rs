@@ -74,7 +74,8 @@ impl PinRecords {
                 let file = open_locked(path)?;
                 let record = Record::read(&file);
                 had_failed |= !record.as_ref().is_ok_and(|record| record.failed.is_empty());
-                Record { failed: Vec::new(), ..record.or_else(|_| Record::new())? }.write(&file)
+                let record = record.or_else(|_| Record::new())?;
+                Record { failed: Vec::new(), is_doubtful: false, ..record }.write(&file)
             };
             reset().map_err(|error| PinError::Record(path.clone(), error))?;
         }
@@ -113,11 +114,17 @@ impl Attempt {
     pub(crate) fn finish(self, outcome: Outcome) -> Result<(), PinError> {
         match outcome {
             Outcome::Rejected => self.write(&self.as_failed()),
-            _ if self.is_proven() => Ok(()),
+            Outcome::Unexplained if self.is_proven() && !self.before.is_doubtful => {
+                self.write(&Record { is_doubtful: true, ..self.before.clone() })
+            }
+            Outcome::Unexplained => self.write(&self.as_failed()),
+            Outcome::NotChecked if self.is_proven() => Ok(()),
+            Outcome::Accepted if self.is_proven() && !self.before.is_doubtful => Ok(()),
             Outcome::NotChecked => self.write(&self.before),
             Outcome::Accepted => self.write(&Record {
                 accepted: Some(self.short_fingerprint()),
                 failed: Vec::new(),
+                is_doubtful: false,
                 ..self.before
             }),
         }
@@ -134,7 +141,7 @@ impl Attempt {
     fn as_failed(&self) -> Record {
         let earlier = self.before.failed.iter().copied().take(MAX_FAILED - 1);
         let failed = [self.fingerprint].into_iter().chain(earlier).collect();
-        Record { accepted: None, failed, ..self.before }
+        Record { accepted: None, failed, is_doubtful: false, ..self.before }
     }
 
     fn write(&self, record: &Record) -> Result<(), PinError> {
@@ -149,6 +156,8 @@ pub(crate) enum Outcome {
     Rejected,
     /// The device did not look at the PIN, for example because it is locked.
     NotChecked,
+    /// The error may stand for a wrong PIN. A proven PIN gets one more attempt.
+    Unexplained,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -173,19 +182,22 @@ pub(crate) enum PinError {
 ///
 /// PINs are short, so a full hash would reveal them. The fingerprints have 16 bits, and only 8 for
 /// the right PIN. A file's timestamp would not do: systemd recreates credentials at each start.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Record {
     salt: [u8; 16],
     accepted: Option<u8>,
     /// The latest comes first.
     failed: Vec<u16>,
+    /// Whether the last outcome for the accepted PIN was [`Outcome::Unexplained`].
+    #[serde(default)]
+    is_doubtful: bool,
 }
 
 impl Record {
     fn new() -> io::Result<Self> {
         let mut salt = [0; 16];
         aws_lc_rs::rand::fill(&mut salt).map_err(|_| io::Error::other("no random numbers"))?;
-        Ok(Self { salt, accepted: None, failed: Vec::new() })
+        Ok(Self { salt, accepted: None, failed: Vec::new(), is_doubtful: false })
     }
 
     fn read(file: &File) -> io::Result<Self> {
@@ -258,7 +270,7 @@ mod tests {
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
             let records = PinRecords::new(&directory.path().join("new"), &"main".parse().unwrap());
-            let record = Record { salt: [0; 16], accepted: None, failed: Vec::new() };
+            let record = Record { salt: [0; 16], ..Record::new().unwrap() };
             record.write(&open_locked(&records.token).unwrap()).unwrap();
             Self { records, _directory: directory }
         }
@@ -299,6 +311,17 @@ mod tests {
         assert!(fixture.attempt("old", Some(Outcome::Accepted)));
         assert!(fixture.attempt("old", Some(Outcome::Rejected)));
         assert!(!fixture.attempt("old", None));
+    }
+
+    #[test]
+    fn a_proven_pin_fails_after_two_unexplained_errors_in_a_row() {
+        use Outcome::{Accepted, NotChecked, Unexplained};
+        let fixture = Fixture::new();
+        for outcome in [Accepted, Unexplained, Accepted, Unexplained, NotChecked, Unexplained] {
+            assert!(fixture.attempt("a", Some(outcome)));
+        }
+        assert!(!fixture.attempt("a", None));
+        assert_eq!([(); 2].map(|()| fixture.attempt("new", Some(Unexplained))), [true, false]);
     }
 
     #[test]

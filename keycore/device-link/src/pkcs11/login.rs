@@ -5,13 +5,17 @@ use cryptoki::session::{Session, SessionState, UserType};
 use cryptoki::slot::TokenInfo;
 use cryptoki::types::RawAuthPin;
 
-use super::error::{describe, device_fault};
+use super::error::{describe, device_fault, is_session_lost};
 use crate::failure::Fault;
 use crate::pin::{Attempt, Outcome, Pin, PinError, PinRecords};
 use crate::protocol::Settings;
 
 const LOCKED: &str = "the device is locked after too many failed logins; on a TPM, power cuts also \
                       count. The link waits until it is unlocked";
+
+pub(super) const NO_USER_PIN: &str = "the token has no user PIN: set one with the vendor's tool. \
+                                      If its creation was interrupted, remove the token and start \
+                                      again; for a TPM, see docs/device-tpm.md";
 
 pub(super) struct Login {
     pin: Option<Pin>,
@@ -54,6 +58,9 @@ impl Login {
         match result {
             Ok(()) | Err(Error::Pkcs11(RvError::UserAlreadyLoggedIn, _)) => Ok(()),
             Err(Error::Pkcs11(RvError::PinLocked, _)) => Err(Fault::Login(LOCKED.into())),
+            Err(Error::Pkcs11(RvError::UserPinNotInitialized, _)) => {
+                Err(Fault::Login(NO_USER_PIN.into()))
+            }
             Err(error) if is_rejection(&error) => {
                 Err(Fault::Login(format!("{}: {}", describe(&error), pin.rejection())))
             }
@@ -88,7 +95,12 @@ impl Login {
         }
         // Some tokens fail this login, and sign anyway.
         let result = finish();
-        if let Some(outcome) = outcome(&login).or(result.is_ok().then_some(Outcome::NotChecked)) {
+        let outcome = match (&result, outcome(&login)) {
+            (Ok(_), _) => Some(Outcome::Accepted),
+            (Err(error), Some(Outcome::Unexplained)) if is_outage(error) => None,
+            (Err(_), outcome) => outcome,
+        };
+        if let Some(outcome) = outcome {
             attempt.finish(outcome).map_err(refused)?;
         }
         Ok(result)
@@ -104,7 +116,7 @@ fn send_pin(session: &Session, user: UserType, pin: &Pin) -> Result<(), Error> {
     session.login_with_raw(user, &RawAuthPin::new(Box::new(pin.expose().to_vec())))
 }
 
-/// Returns `None` if it is unknown whether the device counted a wrong PIN.
+/// Returns `None` if an outage has interrupted the login.
 fn outcome(result: &Result<(), Error>) -> Option<Outcome> {
     match result {
         Ok(()) => Some(Outcome::Accepted),
@@ -118,8 +130,13 @@ fn outcome(result: &Result<(), Error>) -> Option<Outcome> {
             | RvError::UserTypeInvalid,
             _,
         )) => Some(Outcome::NotChecked),
-        Err(_) => None,
+        Err(error) if is_outage(error) => None,
+        Err(_) => Some(Outcome::Unexplained),
     }
+}
+
+fn is_outage(error: &Error) -> bool {
+    is_session_lost(error) && !matches!(error, Error::Pkcs11(RvError::UserNotLoggedIn, _))
 }
 
 fn is_rejection(error: &Error) -> bool {

@@ -9,7 +9,7 @@ use cryptoki::types::AuthPin;
 use data_encoding::BASE64URL_NOPAD;
 
 use super::error::device_fault;
-use super::login::Login;
+use super::login::{Login, NO_USER_PIN};
 use crate::failure::Fault;
 use crate::uri::{Module, TokenFilter, escape};
 
@@ -89,8 +89,9 @@ pub(super) fn create_token(
         )
     };
     let has_label = |info: &TokenInfo| info.token_initialized() && unpadded(info.label()) == label;
-    if find(&has_label)?.is_some() {
-        return Ok(());
+    if let Some(slot) = find(&has_label)? {
+        let has_pin = context.get_token_info(slot).map_err(device_fault)?.user_pin_initialized();
+        return if has_pin { Ok(()) } else { Err(Fault::refused(NO_USER_PIN)) };
     }
     let unused = find(&|info| !info.token_initialized())?;
     let unused = unused.ok_or_else(|| Fault::refused("the device has no unused slot"))?;

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::process::Command;
 
-use hsm_hosts::device::{DeviceLink, TestDevice};
-use hsm_hosts::run;
+use hsm_hosts::device::{DeviceLink, TOKEN, TestDevice};
+use hsm_hosts::{run, tool};
 use serde_json::Value;
 
 use crate::fixture::check;
@@ -63,6 +64,21 @@ fn a_new_tpm_gets_a_token_and_signs() {
     // tpm2-pkcs11 1.9 can't use the P-521 keys that it generates.
     let schemes = working_schemes(&report).into_iter().filter(|scheme| !scheme.contains("521"));
     assert_eq!(schemes.count(), 8, "{report}");
+}
+
+#[test]
+#[ignore = "needs swtpm, opensc"]
+fn a_token_whose_creation_was_interrupted_is_reported() {
+    let device = TestDevice::blank_tpm();
+    let mut create = Command::new(tool::require("pkcs11-tool"));
+    create.envs(device.env()).arg("--module").arg(device.module());
+    create.args(["--slot-index", "0", "--init-token", "--label", TOKEN, "--so-pin", "lost-pin"]);
+    run(&mut create).success();
+    let config = configure(&device, "");
+    // Setup runs both commands.
+    let errors =
+        run(&mut DeviceLink::command("init-token", &config)).stderr + &check(&config, &[]).stderr;
+    assert!(errors.contains("the token has no user PIN"), "{errors}");
 }
 
 #[test]

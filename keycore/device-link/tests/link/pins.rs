@@ -165,6 +165,25 @@ fn a_token_may_fail_the_login_that_its_key_asks_for() {
     setup.engine.sign(&key).unwrap();
     setup.engine.sign(&key).unwrap();
     assert_eq!((setup.device.calls("C_Login:key"), setup.restarts()), (2, 0));
+
+    // A crash during a signature must not count as a wrong PIN.
+    setup.device.faults(&format!("{faults}\nC_Sign crash once"));
+    setup.engine.sign(&key).unwrap();
+    assert_eq!(setup.restarts(), 1);
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_changed_pin_is_tried_twice_if_the_library_reports_a_vendor_code() {
+    let mut setup = Setup::start("", "");
+    setup.engine.generate(1, P256);
+    setup.device.faults("C_Login fail 0x80000001");
+    setup.link.kill_child();
+    setup.engine.await_problem(NOT_REPEATED);
+    assert_eq!(setup.device.calls("C_Login"), 3);
+    setup.device.faults("");
+    retry_pin(&setup.link);
+    setup.engine.await_ready();
 }
 
 #[test]
