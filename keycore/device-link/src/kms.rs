@@ -1,5 +1,5 @@
-//! The AWS KMS back end. A generated key is found by an alias that is derived from its id, and an
-//! adopted key by its ARN.
+//! The AWS KMS back end. A generated key is found by an alias that is derived from its id, and any
+//! other key by its ARN.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -75,7 +75,7 @@ struct KmsSession {
 impl KmsSession {
     /// Returns the `KeyId` parameter for a key.
     fn key_id(&self, key: &KeyReference) -> String {
-        if key.id.starts_with(b"arn:aws") {
+        if is_arn(key) {
             return String::from_utf8_lossy(&key.id).into_owned();
         }
         self.resolve(alias(key))
@@ -119,7 +119,24 @@ impl KmsSession {
         self.client.call("ScheduleKeyDeletion", &parameters).map(drop)
     }
 
-    /// Describes a signing key, with its ARN as the reference.
+    /// Returns the reference under which a cluster has generated a key, if one has. The engines
+    /// need it to recognize a key that they may be about to destroy.
+    fn generated_reference(
+        &mut self,
+        arn: &str,
+        metadata: &Value,
+    ) -> Result<Option<KeyReference>, ApiError> {
+        let label = metadata["Description"].as_str().unwrap_or_default();
+        let id = label.strip_prefix("hsm-").and_then(|id| HEXLOWER.decode(id.as_bytes()).ok());
+        let Some(id) = id.filter(|id| !id.is_empty()) else { return Ok(None) };
+        let key = KeyReference { id, label: label.to_owned() };
+        match self.arn(&alias(&key)) {
+            Err(error) if error.is("NotFoundException") => Ok(None),
+            target => Ok((target? == arn).then_some(key)),
+        }
+    }
+
+    /// Describes a signing key. The reference is its ARN, unless a cluster has generated it.
     fn public_key(&mut self, key: &str) -> Result<KeyDescription, Fault> {
         let cant_sign =
             || Fault::refused("the key can't sign; a key that unseals can't be adopted");
@@ -132,10 +149,14 @@ impl KmsSession {
         }
         let arn = text(&public, "KeyId")?;
         // Imported key material may have a copy. The permission for this call is optional.
-        let metadata = self.metadata(&arn).unwrap_or_default();
+        let metadata = match self.metadata(&arn) {
+            Err(error) if error.is("AccessDeniedException") => Value::Null,
+            other => other?,
+        };
+        let generated = self.generated_reference(&arn, &metadata)?;
         let origin = metadata["Origin"].as_str();
         Ok(KeyDescription {
-            key: KeyReference { id: arn.into_bytes(), label: String::new() },
+            key: generated.unwrap_or(KeyReference { id: arn.into_bytes(), label: String::new() }),
             spki: Some(binary(&public, "PublicKey")?),
             extractable: origin.map(|origin| origin != "AWS_KMS"),
         })
@@ -187,6 +208,9 @@ impl Session for KmsSession {
     }
 
     fn destroy(&mut self, key: &KeyReference) -> Result<(), Fault> {
+        if is_arn(key) {
+            return Err(Fault::refused("the link destroys only keys of its own"));
+        }
         let alias = alias(key);
         let metadata = match self.metadata(&alias) {
             Err(error) if error.is("NotFoundException") => return Ok(()),
@@ -251,6 +275,10 @@ impl Session for KmsSession {
             Err(fault) => Err(fault),
         }
     }
+}
+
+fn is_arn(key: &KeyReference) -> bool {
+    key.id.starts_with(b"arn:aws")
 }
 
 fn alias(key: &KeyReference) -> String {

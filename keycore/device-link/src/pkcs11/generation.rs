@@ -53,10 +53,15 @@ pub(super) fn destroy(session: &TokenSession, key: &KeyReference) -> Result<(), 
             .map_err(fault)
     };
     destroy_all(search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), Some(&key.label))?)?;
-    if search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?.is_empty() {
-        destroy_all(search(session, ObjectClass::PUBLIC_KEY, Some(&key.id), None)?)?;
+    // Success would make the engines forget a key that still exists, and with it its fixed usage.
+    if !search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?.is_empty() {
+        return Err(Fault::refused(format!(
+            "a key with this id is not destroyed, because its label is not {}: restore the label \
+             or remove the key with the vendor's tool",
+            key.label
+        )));
     }
-    Ok(())
+    destroy_all(search(session, ObjectClass::PUBLIC_KEY, Some(&key.id), None)?)
 }
 
 fn find_or_generate(

@@ -33,7 +33,9 @@ fn a_generated_key_only_signs_and_is_generated_and_destroyed_once() {
     );
 
     let foreign = KeyReference { label: "another label".into(), ..reference(1) };
-    assert_eq!(setup.engine.call(Request::Destroy { key: foreign }), Ok(Answer::Done));
+    assert!(
+        refusal(setup.engine.call(Request::Destroy { key: foreign })).contains("not destroyed")
+    );
     let unlabeled = KeyReference { label: String::new(), ..reference(1) };
     refusal(setup.engine.call(Request::Destroy { key: unlabeled }));
     setup.engine.call(key.request("cached")).unwrap();

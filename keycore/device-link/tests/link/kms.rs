@@ -57,6 +57,14 @@ fn keys_are_generated_adopted_used_and_destroyed() {
     let report = check(link.config(), &["--key", &alias, "--key", &listed]).success();
     assert_eq!(report.matches(" ms\n").count(), 7, "{report}");
 
+    let by_arn = Request::Destroy { key: adopted.reference.clone() };
+    assert!(refusal(engine.call(by_arn)).contains("only keys of its own"));
+    // A key that is named as the engines name theirs keeps its reference when it is adopted.
+    let own = KeyReference { label: format!("hsm-{}", "ab".repeat(16)), ..reference(0xab) };
+    engine.call(Request::Generate { key: own.clone(), algorithm: P256 }).unwrap();
+    let described = engine.describe(&format!("alias/{}", own.label)).unwrap();
+    assert_eq!(Key::new(described, P256).reference, own);
+
     let foreign = KeyReference { label: "another description".into(), ..reference(1) };
     assert!(refusal(engine.call(Request::Destroy { key: foreign })).contains("is not deleted"));
     for _repeated in 0..2 {

@@ -45,6 +45,7 @@ pub(crate) fn adopt(
         owner,
         algorithm: key.algorithm(),
         usages,
+        has_quorum: false,
         is_generated: false,
         extractable,
         machine,
@@ -134,8 +135,8 @@ fn check_not_being_generated(
     }
 }
 
-/// Deletes the record of the same key, if that key was deleted and had the same usage. Returns
-/// whether the cluster once generated the key.
+/// Deletes the record of the same key, if that key was deleted and had the same usage and no
+/// quorum. Returns whether the cluster once generated the key, and can still destroy it.
 fn replace_earlier_record(txn: &mut Transaction<'_>, new: &DeviceObject) -> Result<bool, Denial> {
     let Some(fingerprint) = new.fingerprint else { return Ok(false) };
     let Some(earlier) = device_records::find_by_fingerprint(txn, fingerprint)? else {
@@ -158,8 +159,12 @@ fn replace_earlier_record(txn: &mut Transaction<'_>, new: &DeviceObject) -> Resu
             "the cluster has had this key as a {usages} key, and its usage is fixed"
         ));
     }
+    if earlier.content.has_quorum {
+        return exists("the cluster has had this key with a quorum, which it would lose".into());
+    }
     txn.delete::<DeviceObject>(earlier.id, earlier.version);
-    Ok(earlier.content.is_generated && earlier.content.device == new.device)
+    let old = earlier.content;
+    Ok(old.is_generated && old.device == new.device && old.reference.id == new.reference.id)
 }
 
 fn in_transition() -> Denial {

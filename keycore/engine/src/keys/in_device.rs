@@ -52,7 +52,7 @@ pub(crate) fn record_location(
     generated: Option<&GeneratedKey>,
 ) -> Result<(), Denial> {
     if let Some(generated) = generated {
-        return generated.store(txn);
+        return generated.store(txn, key);
     }
     match required_device(txn, key.owner, key.algorithm, key.attributes)? {
         None => Ok(()),
@@ -147,7 +147,7 @@ impl GeneratedKey {
         Ok((public, secret))
     }
 
-    fn store(&self, txn: &mut Transaction<'_>) -> Result<(), Denial> {
+    fn store(&self, txn: &mut Transaction<'_>, key: &KeyInfo) -> Result<(), Denial> {
         let found = device_records::load(txn, self.id)?;
         let Some(mut found) =
             found.filter(|found| matches!(found.content.state, ObjectState::Generating(_)))
@@ -161,6 +161,7 @@ impl GeneratedKey {
         }
         found.content.state = ObjectState::Stored;
         found.content.fingerprint = Some(self.fingerprint);
+        found.content.has_quorum = key.quorum_usage.max(key.quorum_management) > 1;
         found.content.extractable = self.extractable;
         device_records::put(txn, self.id, Some(found.version), &found.content)
     }
@@ -184,6 +185,7 @@ fn record_intent(
         owner,
         algorithm,
         usages: new.attributes.and(DEVICE_USAGES),
+        has_quorum: false,
         is_generated: true,
         extractable: None,
         machine,

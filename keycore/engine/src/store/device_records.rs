@@ -26,6 +26,8 @@ pub(crate) struct DeviceObject {
     pub(crate) owner: UserId,
     pub(crate) algorithm: KeyAlgorithm,
     pub(crate) usages: Attributes,
+    /// Whether using or managing the key needs approvals.
+    pub(crate) has_quorum: bool,
     /// Whether the cluster generated the key, rather than adopted it.
     pub(crate) is_generated: bool,
     /// Whether a copy may exist outside the device, if the device says.

@@ -396,6 +396,21 @@ fn a_key_with_a_quorum_reaches_the_device_only_once_it_is_approved() {
 }
 
 #[test]
+fn a_deleted_key_is_not_adopted_again_without_its_quorum() {
+    let mut setup = Setup::bound(Attributes::of(&[Attribute::Sign]));
+    approvers(&mut setup, Role::CryptoUser);
+    for (quorum, refusal) in [(0, None), (2, Some(RefusalCode::AlreadyExists))] {
+        let mut request = generate(P256, Attributes::SIGN, "ca");
+        request.template.share_with = vec![name("ann"), name("ben")];
+        request.template.quorum_usage = quorum;
+        let key = setup.web.call(&request).unwrap().id;
+        setup.web.call(&DeleteKey { key }).unwrap();
+        let adopted = setup.root.call(&adopt(&format!("hsm-{key}"), Attribute::Sign));
+        assert_eq!(adopted.err().map(|refusal| refusal.code), refusal);
+    }
+}
+
+#[test]
 fn adopting_and_pruning_have_no_effect_before_they_are_approved() {
     let mut setup = Setup::bound(Attributes::TLS_BOUND);
     let key = setup.web.generate(P256, Attributes::TLS_SERVER, "old").id;
