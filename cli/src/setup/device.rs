@@ -10,7 +10,7 @@ use toml::{Table, Value};
 use zeroize::Zeroizing;
 
 use super::files;
-use super::link::{Link, STATE_DIRECTORY, messages};
+use super::link::{CONFIGURATION_DIRECTORY, Link, STATE_DIRECTORY, messages};
 use super::program::{output_with_input, run};
 use super::report::Report;
 use super::trust::{Kind, Owners};
@@ -110,6 +110,9 @@ impl NewDevice {
             report.kept(path.display());
             return Ok(None);
         }
+        if self.kind == DeviceKind::Tpm {
+            check_tpm_is_unused(Path::new(CONFIGURATION_DIRECTORY))?;
+        }
         if self.kind == DeviceKind::Tpm && !self.environment.contains_key(TCTI_VARIABLE) {
             grant_tpm_access(link, report)?;
         }
@@ -133,12 +136,7 @@ impl NewDevice {
 
     /// Fails if an existing configuration is for another device.
     fn compare(&self, path: &Path) -> Result<(), CliError> {
-        #[derive(Deserialize)]
-        struct Existing {
-            uri: Option<String>,
-        }
-
-        if files::read_toml::<Existing>(path)?.uri.as_ref() == Some(&self.uri) {
+        if configured_uri(path)?.as_ref() == Some(&self.uri) {
             return Ok(());
         }
         Err(CliError::setup(
@@ -304,6 +302,33 @@ fn prompt_pin(link: &Link) -> Result<Zeroizing<Vec<u8>>, CliError> {
         )),
         Err(error) => Err(error),
     }
+}
+
+fn configured_uri(path: &Path) -> Result<Option<String>, CliError> {
+    #[derive(Deserialize)]
+    struct Existing {
+        uri: Option<String>,
+    }
+
+    Ok(files::read_toml::<Existing>(path)?.uri)
+}
+
+/// Fails if a device in `directory` has the TPM's token. A new device would get another random PIN,
+/// which the TPM would count as a wrong one.
+fn check_tpm_is_unused(directory: &Path) -> Result<(), CliError> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut paths = entries.map(|entry| entry.path());
+    let user = paths.find(|path| {
+        path.extension().is_some_and(|extension| extension == "toml")
+            && configured_uri(path).is_ok_and(|uri| uri.as_deref() == Some(TPM_URI))
+    });
+    user.map_or(Ok(()), |path| {
+        Err(CliError::setup(
+            CliError::REFUSED,
+            format!("the TPM is already a device on this machine: see {}", path.display()),
+            "use that device; several users can be bound to it",
+        ))
+    })
 }
 
 /// Adds the link's user to the group that may use the TPM, which is usually `tss`.

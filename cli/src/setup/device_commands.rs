@@ -53,7 +53,8 @@ impl AddDevice {
         let mut text = format!("device {name} is configured on this machine\n");
         if let Some(table) = &table {
             text += &format!(
-                "Append these lines to /etc/hsm-engine/engine.toml, and reload the engines:\n\n\
+                "Append these lines to /etc/hsm-engine/engine.toml, and reload the engines \
+                 (restart them if an older release started the service):\n\n\
                  {table}\n"
             );
         }
@@ -148,14 +149,26 @@ impl WrapUnseal {
             }
             (_, file) => vec![password::existing_unseal_secret(file.as_deref())?],
         };
-        link.save_unseal_file(&link.wrap_unseal(cluster, self.key.as_deref(), &parts)?)?;
+        let wrapped = link.wrap_unseal(cluster, self.key.as_deref(), &parts)?;
+        // Only a sealed replica can tell whether the parts are right.
+        let previous = link.keep_unseal_file()?;
+        link.save_unseal_file(&wrapped)?;
         let path = link.unseal_file();
-        let text = format!(
-            "wrote {}\nSet unseal = \"device\" in /etc/hsm-engine/engine.toml, and reload the \
-             engines to test it. Keep the shares or the secret off this machine: you need them if \
-             the device is lost.",
+        let mut text = format!(
+            "wrote {}\nIt is untested: with wrong shares or a wrong secret, the engines stay \
+             sealed at their next start. To test it now, set unseal = \"device\" in \
+             /etc/hsm-engine/engine.toml, and reload the engines. Keep the shares or the secret \
+             off this machine: you need them if the device is lost.",
             path.display()
         );
-        Ok(Output::new(text, json!({ "cluster": cluster.to_string(), "file": path })))
+        if let Some(previous) = &previous {
+            text += &format!(
+                "\nThe previous file is now {}. Move it back if the test fails, and delete it \
+                 otherwise.",
+                previous.display()
+            );
+        }
+        let data = json!({ "cluster": cluster.to_string(), "file": path, "previous": previous });
+        Ok(Output::new(text, data))
     }
 }

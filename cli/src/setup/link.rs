@@ -18,7 +18,7 @@ use crate::file;
 /// The name of the program, and of the user that all links run as.
 const PROGRAM: &str = "hsm-device-link";
 
-const CONFIGURATION_DIRECTORY: &str = "/etc/hsm-device-link";
+pub(super) const CONFIGURATION_DIRECTORY: &str = "/etc/hsm-device-link";
 pub(super) const STATE_DIRECTORY: &str = "/var/lib/hsm-device-link";
 
 /// The link of a device on this machine. It need not be configured yet.
@@ -140,6 +140,20 @@ impl Link {
             format!("device {} can't wrap the unseal secret:\n{}", self.name, messages(&output)),
             "see docs/auto-unseal.md for the keys that it can use",
         ))
+    }
+
+    /// Gives the unseal file, if there is one, a second name that survives its replacement.
+    /// Earlier copies are kept too, since only one of them may work.
+    pub(super) fn keep_unseal_file(&self) -> Result<Option<PathBuf>, CliError> {
+        let path = self.unseal_file();
+        if !files::exists(&path) {
+            return Ok(None);
+        }
+        self.account.owners().check(&path, Kind::File)?;
+        let mut names = (1..=u16::MAX).map(|number| self.file(&format!("unseal.old-{number}")));
+        let copy = names.find(|name| !files::exists(name)).unwrap_or_else(|| path.clone());
+        std::fs::hard_link(&path, &copy).map_err(files::unwritable(&copy))?;
+        Ok(Some(copy))
     }
 
     /// Saves the result of [`Self::wrap_unseal`]. A running link finds it by itself.

@@ -87,7 +87,12 @@ pub(super) fn ensure_tpm_credential(
         Ok(credential)
     })?;
     files::ensure(Path::new(DROP_IN), files::PUBLIC, report, || {
-        Ok(format!("[Service]\nLoadCredential=\nLoadCredentialEncrypted=unseal:{CREDENTIAL}\n"))
+        // Older versions of systemd apply `PrivateDevices=` to their own access to the TPM. The
+        // engines still don't see the device.
+        Ok(format!(
+            "[Service]\nLoadCredential=\nLoadCredentialEncrypted=unseal:{CREDENTIAL}\n\
+             DeviceAllow=/dev/tpmrm0 rw\n"
+        ))
     })?;
     run(command("systemctl").arg("daemon-reload"), "fix that, and run hsm setup again").map(drop)
 }

@@ -192,6 +192,10 @@ fn softhsm_serves_and_unseals_and_custodians_replace_it() {
     }
     assert!(read(&machine, PROXY).contains("new-connections-per-ip"));
     machine.run("systemctl is-enabled hsm-device-link@main").success();
+    // The link measures its child in /proc, where the unit must not hide untraceable processes.
+    let as_link = "nsenter -m -t $(systemctl show -P MainPID hsm-device-link@main) \
+                   -S $(id -u hsm-device-link) -G $(id -g hsm-device-link)";
+    machine.run(&format!("{as_link} cat /proc/1/statm")).success();
     let modes = machine.run("cd /etc/hsm-device-link; stat -c '%n %U %a' *").success();
     assert_eq!(
         modes,
@@ -225,10 +229,13 @@ fn a_tpm_serves_and_unseals() {
     let machine = prepare(machine());
     start_tpm(&machine);
     start_resource_manager(&machine);
-    let options = format!("--device tpm --device-env TPM2_PKCS11_TCTI={TPM} --device-env {TPM_BUS} \
-         --unseal device");
+    let options = format!(
+        "--device tpm --device-env TPM2_PKCS11_TCTI={TPM} --device-env {TPM_BUS} \
+         --unseal device"
+    );
     let report = set_up(&machine, &format!("{options} {RECOVERY}"));
     assert!(report["warnings"].to_string().contains("lost with this machine"), "{report}");
+    assert_fails(&machine.run("hsm device add other tpm"), 1, "already a device");
     assert_both_key_types_serve(&machine);
     assert_no_unseal_secret_on_disk(&machine);
     machine.run("systemctl restart hsm-engine").success();
@@ -250,6 +257,8 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     let setup = format!("{variable} {SETUP}");
     let heading = "## With a TPM and systemd";
     machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("hsm setup", &setup)]);
+    let allowed = machine.run("systemctl show -P DeviceAllow hsm-engine").success();
+    assert!(allowed.contains("/dev/tpmrm0 rw"), "{allowed}");
     await_page(&machine, "ECDSA");
     assert_no_unseal_secret_on_disk(&machine);
     assert_eq!(set_up(&machine, "")["made"], json!([]));
@@ -384,6 +393,13 @@ fn a_device_is_added_to_a_running_cluster_and_takes_over_unsealing() {
     let share = "--share-file /media/safe/unseal-1.share";
     assert_fails(&machine.run(&format!("{wrap} {share}")), 2, "exactly 2");
     assert_fails(&machine.run(&format!("{wrap} {share} {share}")), 2, "2");
+    // Replacing the file keeps the previous one, however often that happens.
+    let first = read(&machine, "/etc/hsm-device-link/main.unseal");
+    for _ in 0..2 {
+        let again = format!("{wrap} {share} --share-file /media/safe/unseal-3.share");
+        assert!(machine.run(&again).success().contains("The previous file is now"));
+    }
+    assert_eq!(read(&machine, "/etc/hsm-device-link/main.unseal.old-1"), first);
     write(&machine, ENGINE, &format!("unseal = 'device'\n{}", read(&machine, ENGINE)));
     machine.run("rm /etc/hsm-engine/unseal").success();
     reload(&machine);
