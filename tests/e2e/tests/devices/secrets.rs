@@ -33,7 +33,8 @@ fn the_key_and_the_pin_are_in_no_memory_or_file_of_proxy_or_engine() {
     let device = TestDevice::softhsm();
     let mut import = Command::new(softhsm);
     import.envs(device.env()).arg("--import").arg(&in_device.pem);
-    run(import.args(["--token", TOKEN, "--pin", PIN, "--label", "a.example", "--id", "01"])).success();
+    run(import.args(["--token", TOKEN, "--pin", PIN, "--label", "a.example", "--id", "01"]))
+        .success();
 
     let mut cluster = DeviceCluster::start(&device.settings(), "");
     let adopt = "device adopt main pkcs11:object=a.example --owner web --usage tls-server";

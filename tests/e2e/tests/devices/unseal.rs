@@ -19,7 +19,11 @@ const SECRET: &str = "5f0c1e7a9b3d48c2a6e4f8091b7d3c5e2a4f6b8d0c1e3a5f7b9d2c4e6a
 /// Starts engines with the device `main` and an unseal secret, but no cluster.
 fn engines() -> Installation {
     let configuration = "[[device]]\nname = 'main'\n";
-    Installation::start(InstallationOptions { unseal: Some(SECRET), configuration, ..Default::default() })
+    Installation::start(InstallationOptions {
+        unseal: Some(SECRET),
+        configuration,
+        ..Default::default()
+    })
 }
 
 /// Stops the engines, and removes their secret.
@@ -54,7 +58,8 @@ fn wrap(link: &DeviceLink, cluster: &str, secret: &str, options: &[&str]) -> Res
     if !output.status.success() {
         return Err(String::from_utf8(output.stderr).unwrap());
     }
-    let [draft, file] = ["draft", "unseal"].map(|extension| link.config().with_extension(extension));
+    let [draft, file] =
+        ["draft", "unseal"].map(|extension| link.config().with_extension(extension));
     fs::write(&draft, output.stdout).unwrap();
     fs::rename(draft, file).unwrap();
     Ok(())
@@ -145,7 +150,12 @@ fn a_released_unseal_file_opens_a_released_store() {
     let device = TestDevice::softhsm();
     let key = root.join("../../keycore/engine/src/self_test/known_keys/rsa-2048.pk8");
     let pem = device.path("key.pem");
-    run(Command::new(openssl).args(["pkey", "-inform", "DER", "-in"]).arg(key).arg("-out").arg(&pem)).success();
+    run(Command::new(openssl)
+        .args(["pkey", "-inform", "DER", "-in"])
+        .arg(key)
+        .arg("-out")
+        .arg(&pem))
+    .success();
     let mut import = Command::new(softhsm);
     import.envs(device.env()).arg("--import").arg(pem);
     run(import.args(["--token", TOKEN, "--pin", PIN, "--label", "unseal", "--id", "01"])).success();
@@ -158,6 +168,7 @@ fn a_released_unseal_file_opens_a_released_store() {
     run(unpack.arg("-C").arg(engines.path("")).arg("./state")).success();
     engines.start_engines();
     fs::copy(root.join("tests/released/version-1.unseal"), engines.path("main.unseal")).unwrap();
-    let _link = DeviceLink::start(&engines.path(""), "main", &engines.path("run"), &device.settings());
+    let _link =
+        DeviceLink::start(&engines.path(""), "main", &engines.path("run"), &device.settings());
     await_replicas(&engines, "active", "[]");
 }
