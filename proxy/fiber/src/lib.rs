@@ -18,7 +18,7 @@
 //! a span guard of `tracing`, a `RefCell` borrow, or a closure of a thread-local. This is never
 //! unsound, but another fiber of the thread may find it in use.
 
-#![allow(unsafe_code)] // one of the two crates that may use it; see the SAFETY comments
+#![allow(unsafe_code)] // switching stacks requires it; see the SAFETY comments
 
 mod fiber;
 mod stack;
