@@ -6,8 +6,8 @@ use clap::Subcommand;
 use hsm_certs::to_pem;
 use keycore_files::{shell_path, shell_quote};
 use keycore_wire::{
-    Attributes, DeleteKey, GenerateKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo, KeyPage, ListKeys,
-    ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
+    Attributes, DeleteKey, GenerateKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo, KeyPage,
+    KeySource, ListKeys, ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
 };
 use serde_json::json;
 
@@ -18,9 +18,10 @@ use crate::file::{OutputFile, is_standard_input};
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::Output;
-use crate::query::device_key;
+use crate::query::{device_key, usage_options};
 use crate::wait::Wait;
 
+mod flag;
 mod manage;
 mod names;
 mod new;
@@ -187,7 +188,9 @@ impl KeyCommand {
                 if let Some(place) = &place {
                     data["device"] = device_status::key_json(place);
                 }
-                let details = details_with_state(&key, state, place.as_ref());
+                let options = usage_options(engine, &key)?;
+                data["options"] = options.clone().into();
+                let details = details_with_state(&key, state, place.as_ref(), &options);
                 Ok(Output::new(details + &describe(&names), data))
             }),
             Self::Public { key, out } => {
@@ -248,7 +251,8 @@ fn generate(
     new: &NewKey,
 ) -> Result<Output, CliError> {
     let idempotency_key = idempotency_key()?;
-    let key = engine.call(&GenerateKey { idempotency_key, algorithm, template: new.template() })?;
+    let request = GenerateKey { idempotency_key, algorithm, template: new.template() };
+    let key = new.create(engine, KeySource::Generate(request))?;
     Ok(describe_new_key(&key))
 }
 
@@ -276,7 +280,8 @@ fn import(
     let KeyFile { key: plain, note, is_tsig } = form.read(file, &new.label)?;
     let key = connection.as_user(|engine| {
         let idempotency_key = idempotency_key()?;
-        engine.call(&ImportKey { idempotency_key, template: new.template(), key: plain })
+        let request = ImportKey { idempotency_key, template: new.template(), key: plain };
+        new.create(engine, KeySource::Import(request))
     })?;
     let mut output = describe_new_key(&key);
     if let Some(note) = note {

@@ -3,8 +3,9 @@
 use hsm_certs::ObjectStore;
 use keycore_client::Error;
 use keycore_wire::{
-    Attribute, DeviceKeyInfo, FindKey, KeyInfo, KeySelector, ListDeviceKeys, MAX_PAGE,
-    ObjectFilter, ObjectInfo, Operation, RefusalCode, SpkiSha256, UserInfo, UserList,
+    Attribute, DeviceKeyInfo, FindKey, KeyFilter, KeyInfo, KeySelector, ListDeviceKeys,
+    ListKeyDetails, ListNamedKeys, MAX_PAGE, ObjectFilter, ObjectInfo, Operation, RefusalCode,
+    SpkiSha256, UserInfo, UserList,
 };
 
 use crate::connection::UserClient;
@@ -76,5 +77,19 @@ pub(crate) fn device_key(
     match engine.call(&ListDeviceKeys::Key(key.id)) {
         Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(None),
         page => Ok(page?.keys.pop()),
+    }
+}
+
+/// Returns the names of a key's usage options. Keys on older engines have none.
+pub(crate) fn usage_options(
+    engine: &UserClient,
+    key: &KeyInfo,
+) -> Result<Vec<&'static str>, CliError> {
+    let list = ListNamedKeys { which: KeyFilter::One(key.id), after: None, limit: 1 };
+    match engine.call(&ListKeyDetails(list)) {
+        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(Vec::new()),
+        page => {
+            Ok(page?.keys.iter().flat_map(|key| &key.usage).map(|option| option.name()).collect())
+        }
     }
 }

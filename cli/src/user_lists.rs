@@ -45,7 +45,7 @@ fn parse_reader(text: &str) -> Result<PublicReader, &'static str> {
 }
 
 /// Formats a reader in the syntax of `--add` and `--remove`.
-fn format_reader(reader: &PublicReader) -> String {
+pub(crate) fn format_reader(reader: &PublicReader) -> String {
     match reader {
         PublicReader::Uid { machine: Some(machine), uid } => format!("uid:{uid}@{machine}"),
         PublicReader::Uid { machine: None, uid } => format!("uid:{uid}"),

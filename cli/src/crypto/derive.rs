@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use keycore_wire::{DeriveKey, DeriveMechanism, Hash, KeyAlgorithm, MAX_GENERIC_SECRET};
+use keycore_wire::{DeriveKey, DeriveMechanism, Hash, KeyAlgorithm, KeySource, MAX_GENERIC_SECRET};
 
 use crate::connection::UserClient;
 use crate::error::CliError;
@@ -101,14 +101,14 @@ impl Derivation {
             self.peer_key.as_deref().map(signer::read_public).transpose()?.unwrap_or_default();
         let mechanism = self.mechanism.mechanism(self.hash, &peer, &info, &salt);
         let key = engine.find(&self.key)?.id;
-        let derived = engine.call(&DeriveKey {
+        let request = DeriveKey {
             idempotency_key: idempotency_key()?,
             key,
             mechanism,
             algorithm: self.algorithm()?,
             template: self.new.template(),
-        })?;
-        Ok(describe_new_key(&derived))
+        };
+        Ok(describe_new_key(&self.new.create(engine, KeySource::Derive(request))?))
     }
 
     fn algorithm(&self) -> Result<KeyAlgorithm, CliError> {

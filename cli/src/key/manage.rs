@@ -6,11 +6,12 @@ use core::time::Duration;
 use clap::Args;
 use keycore_files::{InvalidDuration, duration};
 use keycore_wire::{
-    Attribute, AttributeChange, Attributes, KeyId, KeyLabel, KeySelector, ListShares, RotateKey,
-    SetAttribute, ShareKey, UnixMillis, UnshareKey, UserName, ZeroizeKeys,
+    Attribute, AttributeChange, Attributes, ChangeKey, KeyId, KeyLabel, KeySelector, ListShares,
+    RotateKey, SetAttribute, ShareKey, UnixMillis, UnshareKey, UserName, ZeroizeKeys,
 };
 use serde_json::json;
 
+use super::flag::Flag;
 use super::versions::{OlderVersions, fetch_versions};
 use super::view::{details, view};
 use crate::connection::UserClient;
@@ -31,7 +32,7 @@ pub(crate) struct Change {
     /// Turn this attribute off. Only destroyable and trusted can be turned on again; without
     /// decrypt or unwrap, everything that the key has encrypted or wrapped is lost
     #[arg(long, value_name = "ATTRIBUTE")]
-    off: Option<Attribute>,
+    off: Option<Flag>,
     /// New label
     #[arg(long)]
     label: Option<KeyLabel>,
@@ -41,7 +42,7 @@ impl Change {
     fn change(&self) -> Option<AttributeChange> {
         let set = |on| move |attribute: Attribute| AttributeChange::Set(attribute, on);
         let label = || self.label.clone().map(AttributeChange::Label);
-        self.on.map(set(true)).or_else(|| self.off.map(set(false))).or_else(label)
+        self.on.map(set(true)).or_else(|| self.off?.attribute().map(set(false))).or_else(label)
     }
 }
 
@@ -50,6 +51,16 @@ pub(super) fn set_attribute(
     key: &KeyArgument,
     change: &Change,
 ) -> Result<Output, CliError> {
+    const REPEAT: &str = "Repeat the command with id:ID for each of them.";
+    let report = |changed, advice| {
+        let output = Output::new(details(&changed), view(&changed));
+        Ok(OlderVersions::find(engine, &changed).report(output, "were not changed", advice))
+    };
+    if let Some(Flag::Option(option)) = change.off {
+        let request =
+            ChangeKey { revoke: vec![option], ..ChangeKey::new(resolve_id(engine, key)?) };
+        return report(engine.call(&request)?.key.info, REPEAT);
+    }
     let Some(change) = change.change() else {
         return Err(CliError::NotPerformed { problem: "no change was specified", advice: None });
     };
@@ -61,11 +72,9 @@ pub(super) fn set_attribute(
     };
     let advice = match change {
         AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
-        AttributeChange::Set(..) => "Repeat the command with id:ID for each of them.",
+        AttributeChange::Set(..) => REPEAT,
     };
-    let changed = engine.call(&SetAttribute { key, change })?;
-    let output = Output::new(details(&changed), view(&changed));
-    Ok(OlderVersions::find(engine, &changed).report(output, "were not changed", advice))
+    report(engine.call(&SetAttribute { key, change })?, advice)
 }
 
 pub(super) fn share(

@@ -5,10 +5,12 @@ use std::path::Path;
 use clap::{Args, Subcommand, ValueEnum};
 use keycore_files::shell_path;
 use keycore_wire::{
-    Attribute, AttributeTemplate, Attributes, Hash, KeyAlgorithm, KeyLabel, KeyTemplate,
-    MAX_GENERIC_SECRET, PlainKey, UserName,
+    Attribute, AttributeTemplate, Attributes, CreateKey, Hash, KeyAlgorithm, KeyInfo, KeyLabel,
+    KeyOptions, KeySource, KeyTemplate, MAX_GENERIC_SECRET, PlainKey, UserName,
 };
 
+use super::flag::Flag;
+use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::tsig_file::{self, TsigKey};
 use crate::{file, private_key};
@@ -156,7 +158,7 @@ pub(crate) struct NewKey {
     usage: Usage,
     /// Additional attributes: extractable, wrap-with-trusted, pkcs1-decrypt, …
     #[arg(long, value_name = "ATTRIBUTE", value_delimiter = ',')]
-    with: Vec<Attribute>,
+    with: Vec<Flag>,
     /// Attributes to remove: verify, decrypt, token, modifiable, destroyable, …
     #[arg(long, value_name = "ATTRIBUTE", value_delimiter = ',')]
     without: Vec<Attribute>,
@@ -382,9 +384,33 @@ impl Usage {
 }
 
 impl NewKey {
+    /// Whether the key needs `CreateKey`, which older engines lack.
+    pub(super) fn has_options(&self) -> bool {
+        self.with.iter().any(|flag| flag.option().is_some())
+    }
+
+    /// Creates the key with the oldest request that can express it.
+    pub(crate) fn create(
+        &self,
+        engine: &UserClient,
+        source: KeySource<'_>,
+    ) -> Result<KeyInfo, CliError> {
+        match &source {
+            KeySource::Generate(request) if !self.has_options() => engine.call(request),
+            KeySource::Import(request) if !self.has_options() => engine.call(request),
+            KeySource::Derive(request) if !self.has_options() => engine.call(request),
+            _ => {
+                let mut options = KeyOptions::default();
+                options.usage = self.with.iter().filter_map(|flag| flag.option()).collect();
+                Ok(engine.call(&CreateKey { source, options })?.key.info)
+            }
+        }
+    }
+
     pub(crate) fn template(&self) -> KeyTemplate {
         let mut template = KeyTemplate::new(self.label.clone(), self.usage.attributes());
-        let with = Attributes::of(&self.with);
+        let with: Vec<_> = self.with.iter().filter_map(|flag| flag.attribute()).collect();
+        let with = Attributes::of(&with);
         let without = Attributes::of(&self.without);
         template.attributes = template.attributes.with(with).without(without);
         template.quorum_management = self.quorum_management;

@@ -31,8 +31,10 @@ pub(super) fn details_with_state(
     key: &KeyInfo,
     state: KeyState,
     place: Option<&DeviceKeyInfo>,
+    options: &[&str],
 ) -> String {
     let mut rows = properties(key);
+    rows.extend((!options.is_empty()).then(|| ("options", options.join(","))));
     rows.extend(place.map(|place| ("device", format!("{}: {}", place.device, place.object()))));
     rows.push(("state", describe_state(state)));
     fields(&rows)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use data_encoding::BASE64;
 use keycore_wire::{
-    KeyForm, MAX_WRAPPED, UnwrapKey, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient,
+    KeyForm, KeySource, MAX_WRAPPED, UnwrapKey, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient,
 };
 use serde_json::json;
 
@@ -112,5 +112,9 @@ pub(super) fn unwrap(engine: &UserClient, wrapped: &Wrapped) -> Result<Output, C
         wrapped: &bytes,
         template: wrapped.new.template(),
     };
-    Ok(describe_new_key(&engine.call_with_key(&kek, &unwrap)?))
+    let key = match wrapped.new.has_options() {
+        true => wrapped.new.create(engine, KeySource::Unwrap(unwrap)),
+        false => engine.call_with_key(&kek, &unwrap),
+    };
+    Ok(describe_new_key(&key?))
 }

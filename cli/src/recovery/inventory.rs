@@ -11,16 +11,17 @@ use keycore_client::Error;
 use keycore_client::blocking::Client;
 use keycore_files::shell_quote;
 use keycore_wire::{
-    Attribute, Attributes, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions, ListKeyVersions,
-    ListShares, NEVER_EXPIRES, ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256, UnixMillis,
-    UserInfo,
+    Attribute, Attributes, ChangePublicReaders, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions,
+    ListKeyVersions, ListShares, NEVER_EXPIRES, ObjectFilter, ObjectInfo, PublicReaders,
+    RefusalCode, SpkiSha256, UnixMillis, UserInfo,
 };
 
 use crate::output::timestamp;
+use crate::user_lists::format_reader;
 
 /// One item for the operator to review.
 pub(super) struct Finding {
-    /// `key`, `share`, `object` or `approval-key`.
+    /// `key`, `share`, `public-reader`, `object` or `approval-key`.
     pub(super) kind: &'static str,
     pub(super) id: String,
     pub(super) label: String,
@@ -58,6 +59,8 @@ pub(super) fn collect(
             findings.extend(inventory.shares(&mut client, key)?);
         }
     }
+
+    findings.extend(inventory.public_readers(&mut client, user)?);
 
     let mut objects = Vec::new();
     RefCell::new(client).each_page(&ObjectFilter::All, &mut |page| objects.extend(page.objects))?;
@@ -206,6 +209,22 @@ impl Inventory<'_> {
             ..Finding::new("share", &key.id, key.label.as_str())
         };
         Ok(users.into_iter().map(finding).collect())
+    }
+
+    fn public_readers(&self, client: &mut Client, user: &UserInfo) -> Result<Vec<Finding>, Error> {
+        let (add, remove) = <(PublicReaders, PublicReaders)>::default();
+        let readers = match client.call(&ChangePublicReaders { add, remove }) {
+            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
+                Vec::new()
+            }
+            list => list?.readers,
+        };
+        let finding = |reader: String| Finding {
+            details: vec!["lists certificates and public keys without a login".to_owned()],
+            remove: vec![format!("{} user public-readers --remove {reader}", self.hsm)],
+            ..Finding::new("public-reader", &reader, user.name.as_str())
+        };
+        Ok(readers.iter().map(format_reader).map(finding).collect())
     }
 
     fn object(&self, object: &ObjectInfo, has_unique_label: bool) -> Finding {

@@ -9,13 +9,15 @@ use crate::error::CliError;
 use crate::output::{Output, printable, timestamp};
 
 /// The operations by which a crypto user changes or deletes existing keys and objects.
-const CHANGES: [&str; 10] = [
+const CHANGES: [&str; 12] = [
     "SetAttribute",
     "SetGivenNames",
     "SetKeyState",
     "ShareKey",
     "UnshareKey",
     "KeepKey",
+    "ChangeKey",
+    "ChangePublicReaders",
     "DeleteKey",
     "ReplaceObject",
     "DeleteObject",

@@ -85,7 +85,12 @@ impl KeyPair {
             .with_flag(CKA_DECRYPT, decrypts && kind == CKM_RSA_PKCS_KEY_PAIR_GEN);
         let mechanism = Mechanism { kind, parameter: Parameter::None };
         let generated = in_session(|session| {
-            let (_, private) = MODULE.generate_key_pair(session, &mechanism, &public, &private)?;
+            let (public, private) =
+                MODULE.generate_key_pair(session, &mechanism, &public, &private)?;
+            // An ephemeral public key would last as long as its session, which is never closed.
+            if name.is_none() {
+                MODULE.destroy_object(session, public)?;
+            }
             Self::read(session, private)
         })?;
         let mut generated = generated.ok_or_else(|| Error::new(NTE_FAIL, "the new key is gone"))?;

@@ -259,7 +259,7 @@ impl Engine {
     #[expect(clippy::needless_pass_by_value, reason = "the connection is closed")]
     pub fn disconnect(&self, connection: Connection, now: Now) {
         self.backups.uploads.disconnect(connection.number);
-        self.messages.remove(connection.number);
+        self.messages.abandon(connection.number);
         self.connection_counts.on_close(connection.session.is_some());
         let Some(unrecorded) = connection.throttle.unrecorded().checked_sub(1) else { return };
         if let Some(unrecorded) = self.audit.admit_refusal(now, unrecorded) {

@@ -214,7 +214,7 @@ pub(crate) fn load(
     let mut attempt = 0;
     loop {
         let epoch = locked(&engine.key_cache).epoch();
-        let (public, stored, restrictions, in_device) = engine.transact(|txn| {
+        let (public, stored, extension, in_device) = engine.transact(|txn| {
             let public = find(txn, permission, selector)?;
             if !public.content.info.attributes.has_any(Attributes::USAGES) {
                 states::check_enabled(
@@ -229,18 +229,17 @@ pub(crate) fn load(
                     "a key's public and secret records have different versions",
                 ));
             }
-            let restrictions = extension::load(txn, public.content.info.id)?.restrictions;
-            let stored = extension::untag_secret(secret.content.secret, &restrictions)?;
+            let extension = extension::load(txn, public.content.info.id)?;
+            let stored = extension::untag_secret(secret.content.secret, &extension.restrictions)?;
             let is_in_device = stored.expose().is_empty();
             let in_device = is_in_device.then(|| in_device::load(txn, &public.content));
-            Ok((public, stored, restrictions, in_device.transpose()?))
+            Ok((public, stored, extension, in_device.transpose()?))
         })?;
         let material = match in_device {
             Some(key) => Material::Device(Box::new(key)),
             None => Material::load(public.content.info.algorithm, stored)?,
         };
-        let key =
-            Arc::new(LoadedKey::new(public.content, material).with_restrictions(restrictions));
+        let key = Arc::new(LoadedKey::new(public.content, material).with_extension(extension));
         attempt += 1;
         if locked(&engine.key_cache).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS
         {
@@ -286,7 +285,7 @@ fn store_records(
     generated: Option<&GeneratedKey>,
 ) -> Result<KeyInfo, Denial> {
     let owner = new.permission.actor()?;
-    extension::check_expected(&new.options.expected, &public.info)?;
+    extension::check_new(new.options, &public.info)?;
     let session = new.session()?;
     let replayed = engine.transact(|txn| {
         if let Some(created) = find_created(txn, owner, new.created_by)? {

@@ -8,7 +8,7 @@ pub(crate) mod devices;
 pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
-mod messages;
+pub(crate) mod messages;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
 pub(crate) mod zeroized;

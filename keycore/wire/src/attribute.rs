@@ -53,10 +53,6 @@ attributes! {
     Pkcs1Decrypt = 8, "pkcs1-decrypt";
     /// Signs TLS client handshakes and its own certification request, nothing else.
     TlsClient = 9, "tls-client";
-    /// An RSA key that can also sign with SHA-1, for which collisions can be computed.
-    Sha1Sign = 12, "sha1-sign";
-    /// An EC key whose ECDH shared secrets can be read, and not only stored as keys.
-    ReadableSecrets = 13, "readable-secrets";
     /// Is never wrapped by a key that may be known outside of the engines, unless an admin trusts
     /// that key.
     Sensitive = 16, "sensitive";
@@ -149,9 +145,6 @@ impl Attributes {
         Attribute::Pkcs1Decrypt,
         Attribute::TlsClient,
     ]);
-
-    /// The attributes that extend a usage. They have no effect without it.
-    pub const USAGE_OPTIONS: Self = Self::of(&[Attribute::Sha1Sign, Attribute::ReadableSecrets]);
 
     /// A key that signs and verifies.
     pub const SIGN: Self = Self::of(&[Attribute::Sign, Attribute::Verify]);

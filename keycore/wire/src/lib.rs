@@ -25,6 +25,7 @@ mod restrictions;
 mod secret;
 mod session;
 mod sign_algorithm;
+mod usage_option;
 
 pub use algorithm::{KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, SignatureScheme, UnknownCode};
 pub use attribute::{Attribute, AttributeTemplate, Attributes, UnknownAttribute};
@@ -47,6 +48,7 @@ pub use restrictions::{KeyRestrictions, KeyType, MAX_ALLOWED_MECHANISMS};
 pub use secret::Secret;
 pub use session::{Role, UnixMillis};
 pub use sign_algorithm::{HashAlgorithm, SignAlgorithm};
+pub use usage_option::UsageOption;
 
 /// The former name of [`AuditDescription`].
 #[deprecated(note = "renamed to `AuditDescription`")]

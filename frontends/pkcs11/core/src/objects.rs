@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cryptoki_sys::{CK_MECHANISM_TYPE, CKA_ALLOWED_MECHANISMS, CKA_PRIVATE, CKA_TOKEN};
 use keycore_wire::{
     Attribute, Attributes, GivenId, GivenLabel, GivenNames, KeyClass, KeyDetails, KeyInfo,
-    KeyMetadata, NamedKey, ObjectClass, ObjectInfo,
+    KeyMetadata, NamedKey, ObjectClass, ObjectInfo, UsageOption,
 };
 use zeroize::Zeroizing;
 
@@ -66,6 +66,8 @@ pub(crate) struct Key {
     pub(crate) private: KeyMetadata,
     /// Those of the public key. Without them it reflects the private key.
     pub(crate) public: KeyMetadata,
+    /// The options that extend its usage.
+    pub(crate) usage: Vec<UsageOption>,
     /// The value of a readable ECDH secret, in the process that derived it.
     pub(crate) value: Option<Zeroizing<Vec<u8>>>,
 }
@@ -177,12 +179,20 @@ impl Object {
 
 impl From<KeyDetails> for Key {
     fn from(
-        KeyDetails { key: NamedKey { info, names, spki }, attributes, public }: KeyDetails,
+        KeyDetails { key: NamedKey { info, names, spki }, attributes, public, usage }: KeyDetails,
     ) -> Self {
         let mut private = KeyMetadata::default();
         (private.names, private.attributes) = (names, attributes);
-        let key =
-            Self { info, id: Vec::new(), label: String::new(), spki, private, public, value: None };
+        let key = Self {
+            info,
+            id: Vec::new(),
+            label: String::new(),
+            spki,
+            private,
+            public,
+            usage,
+            value: None,
+        };
         key.with_metadata(&KeyMetadata::default(), &KeyMetadata::default())
     }
 }

@@ -71,6 +71,9 @@ pub(crate) fn change(
         let mut extension = old_extension.clone();
         extension.attributes = private.attributes;
         extension.public.merge(&request.public);
+        extension.usage.retain(|option| !request.revoke.contains(option));
+        // A proposal is checked only up to the lookup of its approvals.
+        extension::check_limits(&extension)?;
         let session = version.key.content.session.filter(|_| request.keep_as.is_some());
         // A retry finds the key permanent, with this label.
         if session.is_none()
@@ -82,6 +85,7 @@ pub(crate) fn change(
         let changes_private = flags != old_flags
             || private.names != old_names
             || extension.attributes != old_extension.attributes
+            || extension.usage != old_extension.usage
             || session.is_some();
         if changes_private {
             attributes::check_modifiable(old_flags)?;
@@ -131,5 +135,5 @@ fn add_metadata(
 ) -> Result<KeyDetails, Denial> {
     let extension = extension::load(txn, key.info.id)?;
     let public = if key.info.owner == user { extension.public } else { KeyMetadata::default() };
-    Ok(KeyDetails { key, attributes: extension.attributes, public })
+    Ok(KeyDetails { key, attributes: extension.attributes, public, usage: extension.usage })
 }

@@ -1,8 +1,8 @@
 //! The stored metadata and restrictions of keys.
 
 use keycore_wire::{
-    ExpectedKey, GivenNames, KeyId, KeyInfo, KeyOptions, KeyRestrictions, MAX_OBJECT,
-    MAX_OBJECT_ATTRIBUTES, ObjectAttribute, RefusalCode, Secret, UserId,
+    GivenNames, KeyId, KeyInfo, KeyOptions, KeyRestrictions, MAX_OBJECT, MAX_OBJECT_ATTRIBUTES,
+    ObjectAttribute, RefusalCode, Secret, UserId,
 };
 
 use crate::crypto::private_key::sha256;
@@ -47,12 +47,17 @@ pub(crate) fn put_new(
     if options.private.names != GivenNames::default() {
         given_names::put(txn, key, &options.private.names)?;
     }
-    let extension = KeyExtension {
+    put(txn, key, &from_options(options))
+}
+
+/// Returns the extension of a new key.
+pub(crate) fn from_options(options: &KeyOptions) -> KeyExtension {
+    KeyExtension {
         attributes: options.private.attributes.clone(),
         public: options.public.clone(),
         restrictions: options.restrictions.clone(),
-    };
-    put(txn, key, &extension)
+        usage: options.usage.clone(),
+    }
 }
 
 /// In the transaction, copies the extension of a rotated key to its successor. The public key's
@@ -74,21 +79,18 @@ pub(crate) fn public_scope(owner: UserId) -> [u8; 16] {
     core::array::from_fn(|index| hash[index])
 }
 
-/// Checks that a new key is the one that the client expects.
-pub(crate) fn check_expected(expected: &ExpectedKey, key: &KeyInfo) -> Result<(), Denial> {
-    let difference = if expected.key_type.is_some_and(|kind| kind != key.algorithm.into()) {
-        "type"
-    } else if expected.algorithm.is_some_and(|algorithm| algorithm != key.algorithm) {
-        "size or curve"
-    } else if expected.check_value.is_some_and(|value| value != key.check_value) {
-        "check value"
-    } else if expected.spki_sha256.is_some_and(|hash| Some(hash) != key.spki_sha256) {
-        "public key"
-    } else {
-        return Ok(());
-    };
-    let detail = format!("the key's {difference} differs from that in the template");
-    Err(Denial::new(RefusalCode::InvalidKey, detail))
+/// Checks that a new key is the one that the client expects, and that its usage options apply.
+pub(crate) fn check_new(options: &KeyOptions, key: &KeyInfo) -> Result<(), Denial> {
+    if let Some(detail) = options.expected.mismatch(key) {
+        return Err(Denial::new(RefusalCode::InvalidKey, detail));
+    }
+    match options.usage.iter().find(|option| !option.supports_key(key.algorithm)) {
+        None => Ok(()),
+        Some(option) => {
+            let detail = format!("a key of type {} can't have {option}", key.algorithm);
+            Err(Denial::new(RefusalCode::InvalidAttributes, detail))
+        }
+    }
 }
 
 /// Returns the stored form of a key's secret.
@@ -114,7 +116,8 @@ pub(crate) fn untag_secret(
     Ok(Secret::new(secret.to_vec()))
 }
 
-fn check_limits(extension: &KeyExtension) -> Result<(), Denial> {
+/// Checks the size of the attributes, and the names of the mechanisms.
+pub(crate) fn check_limits(extension: &KeyExtension) -> Result<(), Denial> {
     let fits = |attributes: &[ObjectAttribute]| {
         attributes.len() <= MAX_OBJECT_ATTRIBUTES
             && attributes.iter().map(|attribute| attribute.value.len()).sum::<usize>() <= MAX_OBJECT

@@ -206,7 +206,7 @@ pub(crate) fn list_shared(
 
 /// Removes the metadata that a sharee may not see. The algorithm and the usages remain.
 pub(crate) fn for_sharee(info: KeyInfo) -> KeyInfo {
-    let public = Attributes::USAGES.with(Attributes::USAGE_OPTIONS).set(Attribute::Local, true);
+    let public = Attributes::USAGES.set(Attribute::Local, true);
     KeyInfo {
         attributes: info.attributes.and(public),
         check_value: [0; 3],

@@ -31,6 +31,7 @@ pub(super) fn create(
     CreateKey { source, options }: &CreateKey<'_>,
 ) -> Result<KeyDetails, Denial> {
     let &Context { engine, now, .. } = context;
+    keys::extension::check_limits(&keys::extension::from_options(options))?;
     let info = match source {
         KeySource::Generate(request) => keys::generate(engine, permission, request, options, now),
         KeySource::Import(request) => keys::import(engine, permission, request, options, now),

@@ -2,8 +2,8 @@
 
 use keycore_wire::{
     AgreeSecret, Attribute, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
-    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UserId, WrapKey, WrapKeyFor,
-    WrapMechanism, WrapRecipient, WrappedKey,
+    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UsageOption, UserId, WrapKey,
+    WrapKeyFor, WrapMechanism, WrapRecipient, WrappedKey,
 };
 
 use super::crypto::replied;
@@ -12,7 +12,7 @@ use super::{Context, OperationOutcome, derived};
 use crate::crypto::mechanism;
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
-use crate::policy::{Permission, attributes, wrapping};
+use crate::policy::{Permission, wrapping};
 use crate::session::job::Cost;
 use crate::state::Engine;
 use crate::store::{user_index, user_lists};
@@ -99,7 +99,7 @@ pub(super) fn agree(
     else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
-    attributes::require(&key.info, Attribute::ReadableSecrets)?;
+    key.require(UsageOption::ReadableSecrets)?;
     if context.must_defer(&key, true, &[]) {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }

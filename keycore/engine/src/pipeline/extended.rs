@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use keycore_wire::{
     Attribute, Done, KeyId, MAX_CRYPTO_INPUT, Reply, SignAlgorithm, SignExtended, SignUploaded,
-    Signature, Signer, VerifyExtended, VerifyUploaded,
+    Signature, Signer, UsageOption, VerifyExtended, VerifyUploaded,
 };
 
 use super::crypto::{check_length, replied, with_predecessor_hint};
 use super::record::AuditData;
 use super::{Context, Executor, OperationOutcome};
+use crate::approval::key::KeyApproval;
 use crate::crypto::extended;
 use crate::denial::Denial;
+use crate::policy::Permission;
 use crate::policy::key_cache::LoadedKey;
-use crate::policy::{Permission, attributes};
 use crate::session::job::Cost;
+use crate::state::messages::MessageBuffer;
 
 /// The data of a signature, and how to sign it.
 #[derive(Clone, Copy)]
@@ -50,8 +52,11 @@ pub(super) fn sign_uploaded(
     // to a device must leave the message for the device's thread.
     let is_deferred = key.device().is_some() && !matches!(context.executor, Executor::Device);
     let message = match context.query.is_dry_run || is_deferred {
-        true => Vec::new().into(),
+        true => MessageBuffer::default(),
         false => {
+            // A refused request may be repeated after the store has caught up, and needs the message.
+            KeyApproval::find(context.query, &key.info)?;
+
             context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?
         }
     };
@@ -82,6 +87,10 @@ pub(super) fn verify_uploaded(
     &VerifyUploaded { key, algorithm, sha256, signature }: &VerifyUploaded<'_>,
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
+    // As in `sign_uploaded`, a refusal because of the key must leave the message.
+    if context.key_with_usage(permission, key, Attribute::Verify, audit)?.is_none() {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    }
     let message =
         context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?;
     let input = Input { algorithm, prehashed: false, data: &message };
@@ -101,7 +110,7 @@ fn signing_key(
     };
     extended::check(key.info.algorithm, algorithm)?;
     if algorithm.is_rsa_with_sha1() {
-        attributes::require(&key.info, Attribute::Sha1Sign)?;
+        key.require(UsageOption::Sha1Sign)?;
     }
     Ok(Some(key))
 }

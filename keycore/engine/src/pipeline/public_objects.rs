@@ -20,6 +20,9 @@ use crate::store::{machine_uids, user_index, user_lists};
 const CKA_TOKEN: u64 = 1;
 const CKA_PRIVATE: u64 = 2;
 
+/// Maximum number of readers in one request, so that its audit record names them all.
+const MAX_CHANGES: usize = 6;
+
 /// Returns a page of public keys or of public objects.
 pub(super) fn list(
     engine: &Engine,
@@ -41,6 +44,10 @@ pub(super) fn change_readers(
     request: &ChangePublicReaders,
 ) -> Result<PublicReaders, Denial> {
     let user = permission.actor()?;
+    if request.add.readers.len() + request.remove.readers.len() > MAX_CHANGES {
+        let detail = format!("add or remove at most {MAX_CHANGES} readers at a time");
+        return Err(Denial::new(RefusalCode::LimitReached, detail));
+    }
     let resolve = |reader: &PublicReader| match *reader {
         PublicReader::Uid { machine: None, uid } => local_reader(engine, uid),
         other => other,
@@ -144,7 +151,12 @@ fn public_half(KeyDetails { key, public, .. }: KeyDetails) -> Option<KeyDetails>
     let storage = info.attributes.and(storage);
     let info = for_sharee(info);
     let info = KeyInfo { label, attributes: info.attributes.with(storage), ..info };
-    Some(KeyDetails { key: NamedKey { info, names, spki }, attributes: Vec::new(), public })
+    Some(KeyDetails {
+        key: NamedKey { info, names, spki },
+        attributes: Vec::new(),
+        public,
+        usage: Vec::new(),
+    })
 }
 
 fn list_objects(

@@ -74,8 +74,6 @@ attribute_rules! {
     TlsServer         yes     Never;
     Pkcs1Decrypt      yes     Off;
     TlsClient         yes     Never;
-    Sha1Sign          yes     Off;
-    ReadableSecrets   yes     Off;
     Sensitive         yes     On;
     AlwaysSensitive   no      Never;
     Extractable       yes     Off;
@@ -201,12 +199,6 @@ pub(crate) fn check_compatible(
     }
     if usage.has_any(PKCS1) && !usage.has_any(ENCRYPT.with(WRAP)) {
         return Err(invalid("pkcs1-decrypt requires decrypt or unwrap"));
-    }
-    if attributes.has(Attribute::Sha1Sign) && !algorithm.is_rsa() {
-        return Err(invalid("sha1-sign requires an RSA key"));
-    }
-    if attributes.has(Attribute::ReadableSecrets) && !algorithm.is_ec() {
-        return Err(invalid("readable-secrets requires an EC key"));
     }
     if attributes.has(Attribute::Extractable) && attributes.has_any(NEVER_WITH_EXTRACTABLE) {
         return Err(invalid(format!("a key with {usage} must not be extractable")));

@@ -4,14 +4,16 @@ use core::num::NonZeroUsize;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use keycore_wire::{DeviceName, KeyId, KeyInfo, KeyRestrictions, SpkiSha256, UserId};
+use keycore_wire::{
+    DeviceName, KeyId, KeyInfo, KeyRestrictions, RefusalCode, SpkiSha256, UsageOption, UserId,
+};
 use lru::LruCache;
 
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::policy::Permission;
-use crate::store::records::PublicKeyPart;
+use crate::store::records::{KeyExtension, PublicKeyPart};
 
 /// A decrypted key.
 pub(crate) struct LoadedKey {
@@ -19,6 +21,7 @@ pub(crate) struct LoadedKey {
     /// Empty for a secret key.
     pub(crate) spki: Vec<u8>,
     pub(crate) restrictions: KeyRestrictions,
+    usage: Vec<UsageOption>,
     /// The users with whom the key is shared.
     shares: Vec<UserId>,
     session: Option<[u8; 16]>,
@@ -28,11 +31,28 @@ pub(crate) struct LoadedKey {
 impl LoadedKey {
     pub(crate) fn new(public: PublicKeyPart, material: Material) -> Self {
         let PublicKeyPart { info, spki, shares, session, .. } = public;
-        Self { info, spki, restrictions: KeyRestrictions::default(), shares, session, material }
+        Self {
+            info,
+            spki,
+            restrictions: KeyRestrictions::default(),
+            usage: Vec::new(),
+            shares,
+            session,
+            material,
+        }
     }
 
-    pub(crate) fn with_restrictions(self, restrictions: KeyRestrictions) -> Self {
-        Self { restrictions, ..self }
+    pub(crate) fn with_extension(self, extension: KeyExtension) -> Self {
+        Self { restrictions: extension.restrictions, usage: extension.usage, ..self }
+    }
+
+    /// Checks that the key has a usage option.
+    pub(crate) fn require(&self, option: UsageOption) -> Result<(), Denial> {
+        if self.usage.contains(&option) {
+            return Ok(());
+        }
+        let detail = format!("the key does not have the attribute {option}");
+        Err(Denial::new(RefusalCode::KeyNotSuitable, detail))
     }
 
     /// Whether signing is too slow for a busy event loop.

@@ -1,11 +1,12 @@
 //! Messages that clients upload in parts, to be signed or verified. A connection has at most one.
 
 use std::collections::HashMap;
+use std::ops::Deref;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use keycore_wire::{MAX_UPLOADED_MESSAGE, RefusalCode, UploadMessage, UserId};
-use zeroize::Zeroizing;
+use zeroize::Zeroize;
 
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
@@ -29,8 +30,35 @@ struct Message {
     user: UserId,
     /// The announced length. It is allocated up front, because reallocation would leave copies.
     length: usize,
-    bytes: Zeroizing<Vec<u8>>,
-    updated_at: Duration,
+    bytes: MessageBuffer,
+    /// When it is discarded, in monotonic time.
+    expires_at: Duration,
+}
+
+/// The bytes of a message. Only those that were written are zeroized: wiping the whole capacity
+/// would let a tiny request cause 64 MiB of work.
+#[derive(Default)]
+pub(crate) struct MessageBuffer(Vec<u8>);
+
+impl MessageBuffer {
+    fn truncate(&mut self, length: usize) {
+        self.0[length..].zeroize();
+        self.0.truncate(length);
+    }
+}
+
+impl Deref for MessageBuffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for MessageBuffer {
+    fn drop(&mut self) {
+        self.truncate(0);
+    }
 }
 
 impl UploadedMessages {
@@ -51,7 +79,8 @@ impl UploadedMessages {
             )));
         }
         if offset == 0 {
-            self.remove(connection);
+            self.abandon(connection);
+            self.expire(now);
             self.begin(connection, user, length, now)?;
         }
         let mut messages = locked(&self.0);
@@ -60,8 +89,8 @@ impl UploadedMessages {
         });
         let message = message.ok_or_else(missing)?;
         message.bytes.truncate(offset);
-        message.bytes.extend_from_slice(request.part);
-        message.updated_at = now.mono;
+        message.bytes.0.extend_from_slice(request.part);
+        message.expires_at = now.mono + IDLE_TIMEOUT;
         Ok(())
     }
 
@@ -71,24 +100,24 @@ impl UploadedMessages {
         connection: u64,
         user: UserId,
         digest: [u8; 32],
-    ) -> Result<Zeroizing<Vec<u8>>, Denial> {
+    ) -> Result<MessageBuffer, Denial> {
         let message = locked(&self.0).remove(&connection);
         let message =
             message.filter(|message| message.user == user && sha256(&message.bytes) == digest);
         message.map(|message| message.bytes).ok_or_else(missing)
     }
 
-    /// Discards the message of a connection.
-    pub(crate) fn remove(&self, connection: u64) {
-        // Zeroize it after the lock is released.
-        let _message = locked(&self.0).remove(&connection);
+    /// Leaves the message of a connection to [`Self::expire`]. The event loop must not zeroize it.
+    pub(crate) fn abandon(&self, connection: u64) {
+        if let Some(message) = locked(&self.0).get_mut(&connection) {
+            message.expires_at = Duration::ZERO;
+        }
     }
 
     /// Discards the messages that their clients have abandoned.
     pub(crate) fn expire(&self, now: Now) {
-        let is_idle = |_: &u64, message: &mut Message| {
-            now.mono.saturating_sub(message.updated_at) >= IDLE_TIMEOUT
-        };
+        let is_idle = |_: &u64, message: &mut Message| message.expires_at <= now.mono;
+        // Zeroize them after the lock is released.
         let _expired: Vec<_> = locked(&self.0).extract_if(is_idle).collect();
     }
 
@@ -100,15 +129,18 @@ impl UploadedMessages {
             .filter(|message| message.user == user)
             .map(|message| message.length)
             .sum();
-        let mut bytes = Zeroizing::new(Vec::new());
+        let mut bytes = MessageBuffer::default();
         if total + length > MAX_TOTAL_LEN
             || own + length > MAX_USER_LEN
-            || bytes.try_reserve_exact(length).is_err()
+            || bytes.0.try_reserve_exact(length).is_err()
         {
             let detail = "the engine has no memory for another long message; try again later";
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
-        messages.insert(connection, Message { user, length, bytes, updated_at: now.mono });
+        messages.insert(
+            connection,
+            Message { user, length, bytes, expires_at: now.mono + IDLE_TIMEOUT },
+        );
         Ok(())
     }
 }
@@ -118,4 +150,47 @@ fn missing() -> Denial {
         RefusalCode::ChangedMeanwhile,
         "the engine lacks a part of the message: upload it again",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use keycore_wire::UnixMillis;
+
+    use super::*;
+
+    const NOW: Now = Now { wall: UnixMillis(0), mono: Duration::ZERO };
+
+    fn announce(messages: &UploadedMessages, connection: u64) -> Result<(), Denial> {
+        let request = UploadMessage { length: MAX_UPLOADED_MESSAGE as u32, offset: 0, part: b"x" };
+        messages.add(connection, UserId([1; 16]), &request, NOW)
+    }
+
+    #[test]
+    fn closing_a_connection_defers_the_wipe_but_frees_its_quota() {
+        let messages = UploadedMessages::default();
+        assert!(announce(&messages, 1).is_ok() && announce(&messages, 2).is_ok());
+        assert!(announce(&messages, 3).is_err());
+        messages.abandon(1);
+        assert_eq!(locked(&messages.0).len(), 2);
+        assert!(announce(&messages, 3).is_ok());
+        messages.abandon(2);
+        messages.expire(NOW);
+        assert_eq!(locked(&messages.0).keys().collect::<Vec<_>>(), [&3]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn reserved_memory_is_never_touched() {
+        let page_faults = || -> u64 {
+            let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
+            stat.rsplit_once(')').unwrap().1.split_whitespace().nth(7).unwrap().parse().unwrap()
+        };
+        let messages = UploadedMessages::default();
+        let before = page_faults();
+        for _ in 0..100 {
+            assert!(announce(&messages, 1).is_ok());
+        }
+        // Wiping would fault in at least 32 pages each time, even if they are huge pages.
+        assert!(page_faults() - before < 1600);
+    }
 }

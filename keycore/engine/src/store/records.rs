@@ -7,7 +7,8 @@ use keycore_store::{Kind, RecordId};
 use keycore_wire::{
     Attributes, BackupHealth, ClientProcess, GivenNames, IdempotencyKey, KeyId, KeyInfo,
     KeyMetadata, KeyRestrictions, KeyState, KeyVersion, ObjectAttribute, ObjectInfo, PublicReaders,
-    QuorumService, Role, Secret, SpkiSha256, TrustedPublicKeys, UnixMillis, UserId, UserName,
+    QuorumService, Role, Secret, SpkiSha256, TrustedPublicKeys, UnixMillis, UsageOption, UserId,
+    UserName,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -245,6 +246,7 @@ pub(crate) struct KeyExtension {
     pub(crate) attributes: Vec<ObjectAttribute>,
     pub(crate) public: KeyMetadata,
     pub(crate) restrictions: KeyRestrictions,
+    pub(crate) usage: Vec<UsageOption>,
 }
 
 impl Content for KeyExtension {

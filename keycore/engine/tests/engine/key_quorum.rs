@@ -2,15 +2,17 @@
 //! approvers always remain.
 
 use keycore_wire::{
-    Attribute, AttributeChange, Attributes, AuditContext, CipherMechanism, Decrypt,
-    DecryptInContext, DecryptWithSubkey, DeleteKey, DeriveKey, DeriveMechanism, Encrypt,
-    EncryptInContext, GenerateKey, GivenNames, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId,
-    KeyInfo, KeyPurpose, KeyTemplate, ListShares, Logout, Operation, QuorumApprove, QuorumDelete,
+    AgreeSecret, Attribute, AttributeChange, Attributes, AuditContext, ChangeKey, CipherMechanism,
+    CreateKey, Decrypt, DecryptInContext, DecryptWithSubkey, DeleteKey, DeriveKey, DeriveMechanism,
+    Encrypt, EncryptInContext, GenerateKey, GivenNames, Hash, HashAlgorithm, IdempotencyKey,
+    KeyAlgorithm, KeyDetails, KeyForm, KeyId, KeyInfo, KeyOptions, KeyPurpose, KeySource,
+    KeyTemplate, ListShares, Logout, MAX_OBJECT, Operation, QuorumApprove, QuorumDelete,
     QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt,
     ReEncryptFromSubkey, Refusal, RefusalCode, Role, RotateKey, SetAttribute, SetGivenNames,
-    ShareKey, Sign, SignData, SignInContext, SignMechanism, SignatureScheme, Signer, StateChange,
-    TlsSign, TlsSignTimed, UnshareKey, UnwrapKey, UserDelete, UserRemoveKey, VerifyData,
-    VerifyInContext, WrapKey, WrapMechanism, encode_request,
+    ShareKey, Sign, SignAlgorithm, SignData, SignExtended, SignInContext, SignMechanism,
+    SignUploaded, SignatureScheme, Signer, StateChange, TlsSign, TlsSignTimed, UnshareKey,
+    UnwrapKey, UploadMessage, UsageOption, UserDelete, UserRemoveKey, VerifyData, VerifyInContext,
+    WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient, encode_request,
 };
 
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
@@ -118,10 +120,23 @@ struct Keys {
     base: KeyInfo,
     wrapping: KeyInfo,
     without_quorum: KeyInfo,
+    agreement: KeyDetails,
 }
 
 impl Keys {
     fn new(web: &mut Client, management: u8, usage_threshold: u8) -> Self {
+        let mut request = shared_key_request(
+            KeyAlgorithm::P256,
+            Attributes::DERIVE,
+            "agreement",
+            management,
+            usage_threshold,
+        );
+        request.template.share_with.push(name("dan"));
+        let mut options = KeyOptions::default();
+        options.usage = vec![UsageOption::ReadableSecrets];
+        let agreement =
+            web.call(&CreateKey { source: KeySource::Generate(request), options }).unwrap();
         let mut generate_shared = |algorithm, usage: Attributes, label| {
             let mut request =
                 shared_key_request(algorithm, usage, label, management, usage_threshold);
@@ -137,6 +152,7 @@ impl Keys {
             base: generate_shared(KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base"),
             wrapping: generate_shared(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping"),
             without_quorum: web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "free"),
+            agreement,
         }
     }
 
@@ -249,6 +265,56 @@ impl Keys {
                 let request = VerifyData { signer, mechanism, prehashed, data, signature };
                 body(&VerifyInContext { context, request })
             }
+            other => self.pkcs11_request(other),
+        }
+    }
+
+    fn pkcs11_request(&self, row: &str) -> Vec<u8> {
+        let key = self.secret.id;
+        let algorithm = SignAlgorithm::Hmac(HashAlgorithm::Sha3_256);
+        let wrap =
+            |wrapping| body(&WrapKeyFor { key, recipient: WrapRecipient::AesPadded(wrapping) });
+        let create = |source| body(&CreateKey { source, options: KeyOptions::default() });
+        let template = KeyTemplate::new("created".parse().unwrap(), Attributes::SIGN);
+        let idempotency_key = random_key();
+        match row {
+            "SignExtended" => body(&SignExtended {
+                context: AuditContext::default(),
+                key,
+                algorithm,
+                prehashed: false,
+                data: b"x",
+            }),
+            "SignUploaded" => body(&SignUploaded { key, algorithm, sha256: [0; 32] }),
+            "AgreeSecret" => {
+                let mechanism = DeriveMechanism::Ecdh { peer: &self.agreement.key.spki };
+                body(&AgreeSecret { key: self.agreement.key.info.id, mechanism, length: 32 })
+            }
+            "ChangeKey" => {
+                let mut change = ChangeKey::new(key);
+                change.private.set(0x101, b"subject");
+                body(&change)
+            }
+            "WrapKeyFor, of the key that is wrapped" => wrap(self.without_quorum.id),
+            "WrapKeyFor, of the key that wraps" => wrap(self.wrapping.id),
+            "CreateKey, of the key that unwraps" => create(KeySource::Unwrap(UnwrapKey {
+                idempotency_key,
+                unwrapping: self.wrapping.id,
+                mechanism: WrapMechanism::AesKwp,
+                form: KeyForm::GenericSecret,
+                wrapped: &[7; 24],
+                template,
+            })),
+            "CreateKey, of the key that derives" => create(KeySource::Derive(DeriveKey {
+                idempotency_key,
+                key: self.base.id,
+                mechanism: DeriveMechanism::CounterKdf {
+                    hash: Hash::Sha256,
+                    fixed_input: b"other",
+                },
+                algorithm: KeyAlgorithm::GenericSecret(32),
+                template,
+            })),
             other => panic!("{other} is not a key operation"),
         }
     }
@@ -286,7 +352,7 @@ fn key_operations_need_approvals_as_documented() {
             );
         }
     }
-    assert_eq!(documented.len(), 29);
+    assert_eq!(documented.len(), 37);
 }
 
 #[test]
@@ -715,4 +781,40 @@ fn approval_to_disable_a_key_does_not_allow_deleting_it() {
         web.call(&set(key, StateChange::Disable)).unwrap();
     }
     assert_eq!(web.refused(&set(key, StateChange::Enable)), REQUIRED);
+}
+
+#[test]
+fn proposals_with_large_attributes_are_short_and_distinct() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
+    let key =
+        web.call(&shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0)).unwrap().id;
+    let change = |length: usize, last| {
+        let mut value = vec![0; length];
+        value[length - 1] = last;
+        let mut change = ChangeKey::new(key);
+        change.private.set(0x101, &value);
+        change.public.set(0x101, &value);
+        change
+    };
+    let refusal = propose(&mut web, &change(MAX_OBJECT + 1, 0)).unwrap_err();
+    assert_eq!(refusal.code, RefusalCode::LimitReached);
+    for last in 0..16 {
+        assert!(propose(&mut web, &change(MAX_OBJECT, last)).unwrap().text.len() < 2048);
+    }
+    assert_eq!(fixture.replica.client_of("ann").call(&QuorumList).unwrap().tokens.len(), 16);
+}
+
+#[test]
+fn missing_approvals_do_not_consume_the_uploaded_message() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
+    let request = shared_key_request(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2);
+    let key = web.call(&request).unwrap().id;
+    let sha256 = <sha2::Sha256 as sha2::Digest>::digest(b"ab").into();
+    let sign = SignUploaded { key, algorithm: SignAlgorithm::Hmac(HashAlgorithm::Sha256), sha256 };
+    web.call(&UploadMessage { length: 2, offset: 0, part: b"ab" }).unwrap();
+    assert_eq!(web.refused(&sign), REQUIRED);
+    fixture.get_approval(&mut web, &sign);
+    web.call(&sign).unwrap();
 }

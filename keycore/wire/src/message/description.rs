@@ -1,6 +1,7 @@
 //! Descriptions of operations for the audit log and for approvers.
 
 use core::fmt::{Display, Write};
+use std::borrow::Cow;
 
 use crate::hex::Hex;
 use crate::ids::{KeyId, SpkiSha256};
@@ -165,7 +166,7 @@ pub struct TextBuilder<'a>(Vec<Piece<'a>>);
 #[derive(Debug)]
 enum Piece<'a> {
     Text(String),
-    Sha256(&'a [u8]),
+    Sha256(Cow<'a, [u8]>),
 }
 
 impl<'a> TextBuilder<'a> {
@@ -184,7 +185,7 @@ impl<'a> TextBuilder<'a> {
     /// Adds the SHA-256 of `bytes`, as `sha256sum` prints it.
     #[must_use]
     pub fn sha256(mut self, bytes: &'a [u8]) -> Self {
-        self.0.push(Piece::Sha256(bytes));
+        self.0.push(Piece::Sha256(bytes.into()));
         self
     }
 
@@ -198,6 +199,21 @@ impl<'a> TextBuilder<'a> {
     #[must_use]
     pub fn line_sha256(self, name: &str, bytes: &'a [u8]) -> Self {
         self.text(format_args!("{name}-sha256: ")).sha256(bytes).text('\n')
+    }
+
+    /// Adds a line with a value, or with the hash of its text if that is long. The list of
+    /// proposals must fit in one reply.
+    #[must_use]
+    pub(crate) fn bounded_line(self, name: &str, value: impl Display) -> Self {
+        const MAX_LEN: usize = 512;
+        let value = value.to_string();
+        if value.len() <= MAX_LEN {
+            return self.line(name, value);
+        }
+        let start = &value[..value.floor_char_boundary(MAX_LEN)];
+        let mut builder = self.text(format_args!("{name}: {start}...\n{name}-sha256: "));
+        builder.0.push(Piece::Sha256(value.into_bytes().into()));
+        builder.text('\n')
     }
 
     /// Whether the text is empty.

@@ -293,7 +293,11 @@ fn key_options() -> KeyOptions {
 
 fn key_details() -> KeyDetails {
     let key = NamedKey { info: key(), names: given_names(), spki: vec![0x30, 0x00] };
-    KeyDetails { key, attributes: metadata().attributes, public: KeyMetadata::default() }
+    KeyDetails {
+        attributes: metadata().attributes,
+        usage: vec![UsageOption::ReadableSecrets],
+        ..key.into()
+    }
 }
 
 fn readers(machine: Option<u16>) -> PublicReaders {

@@ -44,6 +44,18 @@ impl Operation for WithRow {
     type Reply = Done;
 }
 
+/// `generate.py` does not see this enum, which a macro declares. Released programs also reject
+/// records and replies with any other bit.
+#[test]
+fn the_attributes_of_keys_are_fixed() {
+    let _ = || {
+        exhaustive!(keycore_wire::Attribute: Sign, Verify, Encrypt, Decrypt, Wrap, Unwrap,
+        Derive, TlsServer, Pkcs1Decrypt, TlsClient, Sensitive, AlwaysSensitive, Extractable,
+        NeverExtractable, Private, Token, Modifiable, Destroyable, Trusted, WrapWithTrusted, Local)
+    };
+    assert_eq!(u32::from(keycore_wire::Attributes::of(keycore_wire::Attribute::ALL)), 0x07ff_03ff);
+}
+
 #[test]
 fn an_operation_defines_its_row_or_its_constants() {
     let row = Consumer::ROW;

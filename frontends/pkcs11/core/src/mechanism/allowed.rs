@@ -99,3 +99,19 @@ fn engine_names(capability: Capability) -> Vec<String> {
     };
     vec![name]
 }
+
+#[cfg(test)]
+mod tests {
+    use cryptoki_sys::{CKM_AES_CBC_PAD, CKM_AES_CTR, CKM_AES_GCM};
+
+    use super::*;
+
+    /// These are the exceptions in docs/keys.md, "Restrictions".
+    #[test]
+    fn engines_also_allow_the_modes_that_the_library_builds_on() {
+        let only = |kind| AllowedMechanisms(vec![kind]);
+        assert_eq!(only(CKM_AES_GCM).engine_names(KeyAlgorithm::Aes256), ["aes-ctr", "aes-gcm"]);
+        assert_eq!(only(CKM_AES_CBC_PAD).engine_names(KeyAlgorithm::Aes256), ["aes-cbc"]);
+        assert!(only(CKM_AES_GCM).check(CKM_AES_CTR).is_err());
+    }
+}

@@ -35,7 +35,7 @@ use keycore_wire::HashAlgorithm::{
 use keycore_wire::SignAlgorithm::{self, Hmac, RsaPkcs1};
 use keycore_wire::{
     Attribute, Attributes, CipherMechanism, DeriveMechanism, EcdsaEncoding, Hash, KeyAlgorithm,
-    KeyClass, KeyInfo, MAX_GENERIC_SECRET, SignatureScheme, WrapMechanism,
+    KeyClass, KeyInfo, MAX_GENERIC_SECRET, SignatureScheme, UsageOption, WrapMechanism,
 };
 
 use self::Capability::{Derive, Digest, Encrypt, GenerateKey, GenerateKeyPair, Sign, Wrap};
@@ -285,9 +285,10 @@ pub(crate) fn capabilities(kind: CK_MECHANISM_TYPE) -> Result<&'static [Capabili
 }
 
 /// `CKA_ALLOWED_MECHANISMS`: all mechanisms that a key may be used with.
-pub(crate) fn allowed_mechanisms(key: &KeyInfo) -> Vec<CK_MECHANISM_TYPE> {
-    let is_allowed =
-        |row: &&Entry| row.capabilities.iter().any(|capability| capability.is_allowed(key));
+pub(crate) fn allowed_mechanisms(key: &KeyInfo, options: &[UsageOption]) -> Vec<CK_MECHANISM_TYPE> {
+    let is_allowed = |row: &&Entry| {
+        row.capabilities.iter().any(|capability| capability.is_allowed(key, options))
+    };
     TABLE.iter().filter(is_allowed).map(|row| row.kind).collect()
 }
 
@@ -378,7 +379,7 @@ impl Capability {
         }
     }
 
-    fn is_allowed(self, key: &KeyInfo) -> bool {
+    fn is_allowed(self, key: &KeyInfo, options: &[UsageOption]) -> bool {
         let attributes = key.attributes;
         let algorithm = key.algorithm;
         match self {
@@ -396,7 +397,7 @@ impl Capability {
             Self::Sign(mechanism, _) => {
                 attributes.has_any(Attributes::SIGN)
                     && mechanism.supports_key(algorithm)
-                    && (!mechanism.is_rsa_with_sha1() || attributes.has(Attribute::Sha1Sign))
+                    && (!mechanism.is_rsa_with_sha1() || options.contains(&UsageOption::Sha1Sign))
             }
             Self::Encrypt(mechanism) => {
                 attributes.has_any(Attributes::ENCRYPT)

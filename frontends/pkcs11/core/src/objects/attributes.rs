@@ -21,6 +21,7 @@ use cryptoki_sys::{
 };
 use keycore_wire::{
     Attribute, AttributeTemplate, Attributes, GivenId, KeyAlgorithm, ObjectClass, ObjectContent,
+    UsageOption,
 };
 
 use crate::mechanism::table::allowed_mechanisms;
@@ -101,8 +102,10 @@ const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_ENCAPSULATE,         PUBLIC,  Always(false)),
     (CKA_DECAPSULATE,         PRIVATE, Always(false)),
 
-    (CKA_HSM_SHA1_SIGN,       PRIVATE, has(Attribute::Sha1Sign)),
-    (CKA_HSM_READABLE_SECRETS, PRIVATE, has(Attribute::ReadableSecrets)),
+    (CKA_HSM_SHA1_SIGN,       PRIVATE, Computed(|key| flag(key.usage.contains(&UsageOption::Sha1Sign)))),
+    (CKA_HSM_READABLE_SECRETS, PRIVATE, Computed(|key| {
+        flag(key.usage.contains(&UsageOption::ReadableSecrets))
+    })),
     // The engine's `Sensitive` only restricts wrapping. Engines never reveal a key's value.
     (CKA_SENSITIVE,           NON_PUBLIC,  Computed(|key| {
         flag(key.value.is_none() || key.attributes().has(Attribute::Sensitive))
@@ -208,13 +211,6 @@ impl Object {
             Self::Stored(object) => match kind {
                 CKA_TOKEN => flag(true),
                 CKA_UNIQUE_ID => Some(UniqueId::Stored(object.id).to_string().into_bytes()),
-                // Engines list data before a login only if it is explicitly public.
-                CKA_PRIVATE
-                    if object.content.class == ObjectClass::Data
-                        && self.assigned(kind).is_none() =>
-                {
-                    flag(true)
-                }
                 _ => content_attribute(&object.content, kind),
             },
             Self::Session(object) => object.attributes.bytes(kind).map(<[u8]>::to_vec),
@@ -452,8 +448,12 @@ pub(crate) const TEMPLATE_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_TRUSTED, Attribute::Trusted),
     (CKA_WRAP_WITH_TRUSTED, Attribute::WrapWithTrusted),
     (CKA_LOCAL, Attribute::Local),
-    (CKA_HSM_SHA1_SIGN, Attribute::Sha1Sign),
-    (CKA_HSM_READABLE_SECRETS, Attribute::ReadableSecrets),
+];
+
+/// The boolean attributes that are usage options of the engine.
+pub(crate) const OPTION_ATTRIBUTES: [(CK_ATTRIBUTE_TYPE, UsageOption); 2] = [
+    (CKA_HSM_SHA1_SIGN, UsageOption::Sha1Sign),
+    (CKA_HSM_READABLE_SECRETS, UsageOption::ReadableSecrets),
 ];
 
 /// Encodes a wrapping key's constraints as a nested template.
@@ -470,7 +470,10 @@ fn nested(template: Option<AttributeTemplate>) -> Vec<u8> {
 
 /// Encodes `CKA_ALLOWED_MECHANISMS`.
 fn mechanisms(key: &Key) -> Vec<u8> {
-    allowed_mechanisms(&key.info).into_iter().flat_map(CK_MECHANISM_TYPE::to_ne_bytes).collect()
+    allowed_mechanisms(&key.info, &key.usage)
+        .into_iter()
+        .flat_map(CK_MECHANISM_TYPE::to_ne_bytes)
+        .collect()
 }
 
 /// Returns `CKA_KEY_TYPE`. A generic secret may have been created with an HMAC type.

@@ -10,12 +10,12 @@ use cryptoki_sys::{
     CKR_TEMPLATE_INCOMPLETE, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{
-    Attribute, Attributes, ExpectedKey, KeyLabel, KeyMetadata, KeyOptions, KeyTemplate,
+    Attribute, Attributes, ExpectedKey, KeyLabel, KeyMetadata, KeyOptions, KeyTemplate, UsageOption,
 };
 
 use crate::fault::{Fault, Result};
 use crate::mechanism::allowed::AllowedMechanisms;
-use crate::objects::attributes::{TEMPLATE_ATTRIBUTES, is_copyable};
+use crate::objects::attributes::{OPTION_ATTRIBUTES, TEMPLATE_ATTRIBUTES, is_copyable};
 use crate::objects::metadata::{self, code_of};
 use crate::objects::private_key::is_generic;
 use crate::objects::rules::{self, Call};
@@ -24,7 +24,6 @@ use crate::objects::usages::RequestedUsages;
 use crate::objects::wrap_template::WrapTemplate;
 use crate::objects::{algorithm, public_key};
 use crate::template::Template;
-use crate::vendor::{CKA_HSM_READABLE_SECRETS, CKA_HSM_SHA1_SIGN};
 
 /// Keys with one of these usages are sensitive and never extractable.
 const NEVER_EXTRACTABLE: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
@@ -145,6 +144,14 @@ impl KeyRequest {
         options.restrictions.wraps = wrap.types;
         options.restrictions.unwraps = unwrap.types;
         options.expected = self.expected()?;
+        let allowed = self.allowed();
+        let lists_sha1 = self.key_type == CKK_RSA
+            && (allowed.contains(CKM_SHA1_RSA_PKCS) || allowed.contains(CKM_SHA1_RSA_PKCS_PSS));
+        for (kind, option) in OPTION_ATTRIBUTES {
+            if self.flag_or(kind, option == UsageOption::Sha1Sign && lists_sha1) {
+                options.usage.push(option);
+            }
+        }
         Ok(options)
     }
 
@@ -216,8 +223,6 @@ impl KeyRequest {
         let allowed = self.allowed();
         let is_rsa = self.key_type == CKK_RSA;
         let decrypts = usage.has_any(Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap]));
-        let lists_sha1 = is_rsa
-            && (allowed.contains(CKM_SHA1_RSA_PKCS) || allowed.contains(CKM_SHA1_RSA_PKCS_PSS));
         usage
             .set(Attribute::Token, self.is_permanent())
             // Many applications clear CKA_SENSITIVE without needing to. It only matters for keys
@@ -228,8 +233,6 @@ impl KeyRequest {
             .set(Attribute::Destroyable, self.flag_or(CKA_DESTROYABLE, true))
             .set(Attribute::WrapWithTrusted, self.flag_or(CKA_WRAP_WITH_TRUSTED, false))
             .set(Attribute::Pkcs1Decrypt, is_rsa && decrypts && allowed.contains(CKM_RSA_PKCS))
-            .set(Attribute::Sha1Sign, self.flag_or(CKA_HSM_SHA1_SIGN, lists_sha1))
-            .set(Attribute::ReadableSecrets, self.flag_or(CKA_HSM_READABLE_SECRETS, false))
     }
 
     /// Returns the metadata of the private or secret key. A missing name is the public key's.

@@ -11,8 +11,8 @@ use cryptoki_sys::{
 use keycore_wire::der::{NotDer, ecdsa_to_fixed};
 use keycore_wire::{
     Attribute, Attributes, AuditContext, Hash, KeyAlgorithm, KeyId, KeyInfo, MAX_CRYPTO_INPUT,
-    MAX_UPLOADED_MESSAGE, SignAlgorithm, SignData, SignExtended, SignUploaded, Signer, VerifyData,
-    VerifyExtended, VerifyUploaded,
+    MAX_UPLOADED_MESSAGE, SignAlgorithm, SignData, SignExtended, SignUploaded, Signer, UsageOption,
+    VerifyData, VerifyExtended, VerifyUploaded,
 };
 
 use super::data::Data;
@@ -69,7 +69,7 @@ impl Signing {
         let info = &key.info;
         let scheme = Scheme::new(mechanism, info.algorithm, None)?;
         let signing = if info.attributes.has(Attribute::Sign) {
-            let allows_sha1 = info.attributes.has(Attribute::Sha1Sign);
+            let allows_sha1 = key.usage.contains(&UsageOption::Sha1Sign);
             check_sha1(scheme.algorithm, allows_sha1, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
             Self {
                 signer: SigningKey::General { id: info.id, allows_sha1 },

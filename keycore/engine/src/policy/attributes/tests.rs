@@ -27,8 +27,6 @@ const TABLE: &str = "
     tls-server        chosen  never
     tls-client        chosen  never
     pkcs1-decrypt     chosen  off
-    sha1-sign         chosen  off
-    readable-secrets  chosen  off
     sensitive         chosen  on
     always-sensitive  engine  never
     extractable       chosen  off

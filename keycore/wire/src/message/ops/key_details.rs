@@ -5,6 +5,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::KeyInfo;
 use crate::algorithm::KeyAlgorithm;
 use crate::attribute::Attributes;
 use crate::hex::Hex;
@@ -19,6 +20,7 @@ use crate::message::ops::import_key::ImportKey;
 use crate::message::ops::object::{ObjectAttribute, deserialize_attributes};
 use crate::names::{KeyLabel, UserName};
 use crate::restrictions::{KeyRestrictions, KeyType};
+use crate::usage_option::{self, UsageOption, deserialize_options};
 
 /// Creates a key with its names, metadata and restrictions. Otherwise it behaves like the request
 /// in `source`.
@@ -56,8 +58,12 @@ impl Described for CreateKey<'_> {
                 format!("{AES_KW_PKCS5} under key {}", unwrap.unwrapping)
             }
         };
+        let with = match &self.options.usage[..] {
+            [] => String::new(),
+            options => format!(" with {}", usage_option::join(options)),
+        };
         AuditDescription::new_key(&self.source.template().label)
-            .with_details(format_args!("{origin}; {}", self.options.private.names))
+            .with_details(format_args!("{origin}{with}; {}", self.options.private.names))
     }
 }
 
@@ -69,10 +75,15 @@ impl Approved for CreateKey<'_> {
             KeySource::Unwrap(unwrap) => unwrap.approval(builder),
             KeySource::UnwrapPadded(unwrap) => unwrap.approval(builder).line("padding", "PKCS#5"),
         };
-        builder
-            .line("new-metadata", &self.options.private)
-            .line("new-public-metadata", &self.options.public)
-            .line("new-restrictions", &self.options.restrictions)
+        let options = &self.options;
+        let builder = builder
+            .bounded_line("new-metadata", &options.private)
+            .bounded_line("new-public-metadata", &options.public)
+            .bounded_line("new-restrictions", &options.restrictions);
+        match options.usage.is_empty() {
+            true => builder,
+            false => builder.line("new-options", usage_option::join(&options.usage)),
+        }
     }
 }
 
@@ -119,6 +130,9 @@ pub struct KeyOptions {
     pub restrictions: KeyRestrictions,
     /// Conditions on the key material. If one is not met, the request is refused with `InvalidKey`.
     pub expected: ExpectedKey,
+    /// The options that extend its usage.
+    #[serde(deserialize_with = "deserialize_options")]
+    pub usage: Vec<UsageOption>,
 }
 
 /// Properties that a new key must have. `None` matches any key.
@@ -133,6 +147,24 @@ pub struct ExpectedKey {
     pub check_value: Option<[u8; 3]>,
     /// The public key.
     pub spki_sha256: Option<SpkiSha256>,
+}
+
+impl ExpectedKey {
+    /// Describes the first property in which a key differs.
+    pub fn mismatch(&self, key: &KeyInfo) -> Option<String> {
+        let difference = if self.key_type.is_some_and(|kind| kind != key.algorithm.into()) {
+            "type"
+        } else if self.algorithm.is_some_and(|algorithm| algorithm != key.algorithm) {
+            "size or curve"
+        } else if self.check_value.is_some_and(|value| value != key.check_value) {
+            "check value"
+        } else if self.spki_sha256.is_some_and(|hash| Some(hash) != key.spki_sha256) {
+            "public key"
+        } else {
+            return None;
+        };
+        Some(format!("the key's {difference} differs from that in the template"))
+    }
 }
 
 /// The names and attributes that an application has assigned to a secret key or to one half of a
@@ -206,6 +238,9 @@ pub struct ChangeKey {
     pub private: KeyMetadata,
     /// Changes to merge into the metadata of the public key.
     pub public: KeyMetadata,
+    /// The usage options to remove.
+    #[serde(deserialize_with = "deserialize_options")]
+    pub revoke: Vec<UsageOption>,
 }
 
 impl ChangeKey {
@@ -218,6 +253,7 @@ impl ChangeKey {
             keep_as: None,
             private: KeyMetadata::default(),
             public: KeyMetadata::default(),
+            revoke: Vec::new(),
         }
     }
 
@@ -229,6 +265,7 @@ impl ChangeKey {
         [
             ("on", flags(self.on)),
             ("off", flags(self.off)),
+            ("revoke", (!self.revoke.is_empty()).then(|| usage_option::join(&self.revoke))),
             ("keep-as", self.keep_as.as_ref().map(ToString::to_string)),
             ("metadata", metadata(&self.private)),
             ("public-metadata", metadata(&self.public)),
@@ -251,7 +288,7 @@ impl Described for ChangeKey {
 impl Approved for ChangeKey {
     fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let builder = builder.line("key", self.key);
-        self.changes().fold(builder, |builder, (name, value)| builder.line(name, value))
+        self.changes().fold(builder, |builder, (name, value)| builder.bounded_line(name, value))
     }
 }
 
@@ -271,11 +308,14 @@ pub struct KeyDetails {
     pub attributes: Vec<ObjectAttribute>,
     /// The metadata of the public key; empty for another user's key.
     pub public: KeyMetadata,
+    /// The options that extend its usage.
+    #[serde(deserialize_with = "deserialize_options")]
+    pub usage: Vec<UsageOption>,
 }
 
 impl From<NamedKey> for KeyDetails {
     fn from(key: NamedKey) -> Self {
-        Self { key, attributes: Vec::new(), public: KeyMetadata::default() }
+        Self { key, attributes: Vec::new(), public: KeyMetadata::default(), usage: Vec::new() }
     }
 }
 

@@ -40,6 +40,7 @@ cases!(
     everyday_calls,
     shared_secrets_are_readable_on_request,
     cloudhsm_mechanisms,
+    data_is_not_private_by_default,
     invalid_reserved_pointer
 );
 
@@ -113,4 +114,46 @@ fn random_calls_agree_with_softhsm() {
     command.args([SOFTHSM, Token::PIN, "differences.md", "a.der", &seed, "1000"]);
     let output = run(command.envs(environment).env("HSM_PKCS11_LOG", path("library.log")));
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn keys_are_created_and_changed_on_older_engines() {
+    let output = case(&Token::start(), "older_engines");
+    assert!(output.stderr.contains("ignores attributes such as CKA_SUBJECT"), "{output:?}");
+}
+
+#[test]
+fn usage_options_are_shown_and_can_be_removed() {
+    let token = Token::start();
+    let hsm = |command: &str| token.installation().as_user("web", command);
+    let options = || hsm("--output json key info dh").json()["data"]["options"].to_string();
+    let generate = "key generate-asymmetric-pair ec --curve p256";
+    hsm(&format!("{generate} --label dh --usage derive --with readable-secrets")).success();
+    assert_eq!(options(), r#"["readable-secrets"]"#);
+    hsm("key set-attribute dh --off readable-secrets").success();
+    assert_eq!(options(), "[]");
+}
+
+#[test]
+fn recovery_reports_public_readers() {
+    let token = Token::start();
+    let engines = token.installation();
+    engines.as_user("web", "user public-readers --add uid:4242").success();
+    hsm_e2e::write_private(&engines.path("new"), "another long password");
+    let report =
+        engines.as_user("alice", "user recover web --since 1d --new-password-file new").success();
+    for expected in [
+        "user public-readers --remove uid:4242@",
+        "--operation ChangeKey --operation ChangePublicReaders",
+    ] {
+        assert!(report.contains(expected), "{report}");
+    }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn long_multi_part_operations() {
+    let token = Token::with(TokenOptions { slot: "gcm-iv = \"caller\"", ..Default::default() });
+    case(&token, "long_multi_part_operations");
 }

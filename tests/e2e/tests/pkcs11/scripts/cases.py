@@ -1,8 +1,11 @@
 """Checks of templates and mechanisms. Usage: cases.py LIBRARY PIN CASE"""
 
 import hmac
+import os
+import socket
 import subprocess
 import sys
+import threading
 from ctypes import CDLL
 
 from binding import *
@@ -163,6 +166,8 @@ def shared_secrets_are_readable_on_request():
     assert agree(a[1], b[0]) == agree(b[1], a[0]) and len(agree(a[1], b[0])) == 32
     assert outcome(agree, c[1], a[0])[0] != "OK"
     refused("ATTRIBUTE_READ_ONLY", s.set, c[1], READABLE_SECRETS=True)
+    s.set(a[1], READABLE_SECRETS=False)
+    assert s.get(a[1], "READABLE_SECRETS") == OFF and outcome(agree, a[1], b[0])[0] != "OK"
 
 
 def cloudhsm_mechanisms():
@@ -184,6 +189,97 @@ def cloudhsm_mechanisms():
     assert s.run("Sign", 0x251, derived, b"x") == hmac.digest(expected, b"x", "sha256")
 
 
+def long_multi_part_operations():
+    def in_parts(name, kind, key, data):
+        s.call(name + "Init", mechanism(kind), key)
+        output = b""
+        for start in range(0, len(data), 30_001):
+            part = data[start:start + 30_001]
+            if name == "Sign":
+                s.call("SignUpdate", part, len(part))
+            else:
+                output += s.output(name + "Update", part, len(part), size=len(data) + 32)
+        return output + s.output(name + "Final", size=len(data) + 32)
+
+    data = bytes(range(256)) * 800
+    key = s.create(CLASS=SECRET, KEY_TYPE=GENERIC, VALUE=b"k" * 32, SIGN=True)
+    assert in_parts("Sign", 0x251, key, data) == hmac.digest(b"k" * 32, data, "sha256")
+    key = aes(SIGN=True)
+    assert in_parts("Sign", 0x108A, key, data) == s.run("Sign", 0x108A, key, data)
+    key, gcm = aes(ENCRYPT=True, DECRYPT=True), (0x1087, words(b"i" * 12, 12, 96, 0, 0, 128))
+    sealed = in_parts("Encrypt", gcm, key, data)
+    assert in_parts("Decrypt", gcm, key, sealed) == s.run("Decrypt", gcm, key, sealed) == data
+
+
+def data_is_not_private_by_default():
+    data = s.create(CLASS=DATA, VALUE=b"x", TOKEN=True)
+    assert s.get(data, "PRIVATE") == OFF and s.find(CLASS=DATA, PRIVATE=False) == [data]
+
+
+def emulate_older_engine():
+    """Connects the library through a relay that makes the opcodes 0xd0 to 0xdf unknown."""
+    def forward(source, target, are_requests):
+        with source.makefile("rb") as frames:
+            while header := frames.read(4):
+                frame = bytearray(frames.read(int.from_bytes(header, "big")))
+                if are_requests and frame[4] >> 4 == 0xD:
+                    frame[4] = 0xFE
+                target.sendall(header + frame)
+
+    def accept():
+        while True:
+            client, engine = listener.accept()[0], socket.socket(socket.AF_UNIX)
+            engine.connect("run/engine-0.sock")
+            for ends in (client, engine, True), (engine, client, False):
+                threading.Thread(target=forward, args=ends, daemon=True).start()
+
+    os.mkdir("old", 0o700)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind("old/engine-0.sock")
+    listener.listen()
+    threading.Thread(target=accept, daemon=True).start()
+    with open(os.environ["HSM_PKCS11_CONFIG"], "w") as settings:
+        settings.write(f'engines = ["{os.getcwd()}/old"]\n[[slot]]\nlabel = "web"\nuser = "web"\n')
+
+
+def older_engines():
+    for token in False, True:
+        names = dict(TOKEN=token, ID=b"id%d" % token, LABEL=b"two words")
+        public, private = s.pair(EC_GEN, dict(CURVE, **names),
+                                 dict(SIGN=True, EXTRACTABLE=True, SUBJECT=b"0\0", **names))
+        s.verify(ECDSA, public, bytes(32), s.run("Sign", ECDSA, private, bytes(32)))
+        assert s.find(CLASS=PRIVATE, **names) == [private]
+        s.set(public, ID=b"new")
+        s.set(private, ID=b"new", LABEL=b"renamed", EXTRACTABLE=False)
+        assert s.find(ID=b"new", LABEL=b"renamed", EXTRACTABLE=False) == [private]
+        s.destroy(public)
+        s.destroy(private)
+
+    key = s.create(CLASS=SECRET, KEY_TYPE=AES, VALUE=bytes(32), ENCRYPT=True, EXTRACTABLE=True)
+    wrapping = aes(WRAP=True, UNWRAP=True)
+    wrapped = s.wrap(KWP, wrapping, key)
+    copy = s.unwrap(KWP, wrapping, wrapped, CLASS=SECRET, KEY_TYPE=AES, ENCRYPT=True)
+    assert s.run("Encrypt", ECB, copy, bytes(16)) == s.run("Encrypt", ECB, key, bytes(16))
+    kept = s.copy(key, TOKEN=True, ID=b"kept", EXTRACTABLE=False)
+    s.set(kept, LABEL=b"final", MODIFIABLE=False)
+    assert s.find(TOKEN=True, ID=b"kept", LABEL=b"final", MODIFIABLE=False) == [kept]
+
+    public, private = s.pair(EC_GEN, CURVE, dict(DERIVE=True))
+    point = s.get(public, "EC_POINT")[2:]
+    s.derive((0x1050, words(1, 0, 0, len(point), point)), private, CLASS=SECRET, KEY_TYPE=AES)
+    public, private = s.pair(RSA_GEN, RSA_2048, dict(DECRYPT=True, ALLOWED_MECHANISMS=words(1)))
+    assert s.run("Decrypt", 1, private, s.run("Encrypt", 1, public, b"x")) == b"x"
+
+    before = sorted(s.find())
+    assert outcome(aes, WRAP=True, WRAP_TEMPLATE=dict(KEY_TYPE=AES))[0] != "OK"
+    assert outcome(aes, TOKEN=True, ID=b"ca", MODIFIABLE=False, DESTROYABLE=False)[0] != "OK"
+    refused("TEMPLATE_INCONSISTENT", s.unwrap, KWP, wrapping, wrapped, CLASS=SECRET, KEY_TYPE=AES,
+            TOKEN=True, VALUE_LEN=16)
+    assert sorted(s.find()) == before
+
+
+if case == "older_engines":
+    emulate_older_engine()
 if case == "invalid_reserved_pointer":
     assert CDLL(library).C_Initialize(words(0, 0, 0, 0, 0, 1)) == 7
 else:

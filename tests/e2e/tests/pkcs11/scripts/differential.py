@@ -25,6 +25,15 @@ READ = FLAGS + TEXTS + ("CLASS KEY_TYPE VALUE VALUE_LEN MODULUS EC_PARAMS CERTIF
 TEMPLATE_ERRORS = {"ATTRIBUTE_READ_ONLY", "ATTRIBUTE_TYPE_INVALID", "ATTRIBUTE_VALUE_INVALID",
                    "TEMPLATE_INCONSISTENT", "ACTION_PROHIBITED"}
 TRUE, FALSE = ("OK", b"\1"), ("OK", b"\0")
+PURPOSES = {"SIGN", "VERIFY"}, {"ENCRYPT", "DECRYPT"}, {"WRAP", "UNWRAP"}, {"DERIVE"}
+NEVER_EXTRACTABLE = {"WRAP", "UNWRAP", "DERIVE"}
+# Values that no set or copy may give to a secret or private key, whatever SoftHSM does.
+WEAKER = dict(dict.fromkeys(USAGES, True), EXTRACTABLE=True, SENSITIVE=False, PRIVATE=False,
+              WRAP_WITH_TRUSTED=False, MODIFIABLE=True, COPYABLE=True)
+# What this library may change although SoftHSM refuses.
+MORE_CHANGES = {"APPLICATION", "OBJECT_ID", "ID", "ISSUER", "SERIAL_NUMBER", "START_DATE",
+                "END_DATE", "SUBJECT", "DESTROYABLE"}
+MORE_VALUES = dict(MODIFIABLE=False, COPYABLE=False, PRIVATE=True)
 
 
 def differ(reason, summary, details):
@@ -83,11 +92,14 @@ def draw(kind, count):
 class Twin:
     """The same object on both tokens, and the attributes that templates assigned to it."""
 
-    def __init__(self, kind, handles, assigned, half=False):
+    def __init__(self, kind, handles, assigned, half=False, inherited=()):
         self.kind, self.handles, self.assigned, self.half = kind, handles, dict(assigned), half
         self.differing = set()
         # Only imported public keys are exempt. Their templates name a class.
         self.has_one_purpose = kind in KEYS or (kind == PUBLIC and "CLASS" not in assigned)
+        # The usages that were enabled at its creation, by a template or by default.
+        self.requested = {name for name in USAGES if assigned.get(name) is True
+                          or outcome(ours.get, handles[0], name) == TRUE} | set(inherited)
 
     def both(self, method, *arguments, **attributes):
         return [outcome(method, session, handle, *arguments, **attributes)
@@ -96,9 +108,14 @@ class Twin:
     def read(self):
         return {name: self.both(Session.get, name) for name in READ}
 
+    def changes(self, attributes):
+        """Returns the attributes that differ from this library's values at the last comparison."""
+        return {name: item for name, item in attributes.items()
+                if self.values[name][0] != ("OK", encode(item))}
+
     def compare(self):
-        self.differing = set()
-        for name, (a, b) in self.read().items():
+        self.differing, self.values = set(), self.read()
+        for name, (a, b) in self.values.items():
             counts["attributes"] += 1
             if a != b:
                 self.differing.add(name)
@@ -119,8 +136,9 @@ class Twin:
             is_default = name in FLAGS + TEXTS + ["NEVER_EXTRACTABLE"] and name != "LOCAL"
             return "defaults" if is_default else None
         if self.has_one_purpose and name in USAGES and (a, b) == (FALSE, TRUE):
-            return "one-purpose"
-        if is_key and name == "EXTRACTABLE" and a == FALSE:
+            others = set().union(*(purpose for purpose in PURPOSES if name not in purpose))
+            return "one-purpose" if self.requested & others else None
+        if is_key and name == "EXTRACTABLE" and a == FALSE and self.requested & NEVER_EXTRACTABLE:
             return "one-purpose"
         if is_key and name == "COPYABLE" and a == FALSE:
             return "key-copies"
@@ -133,6 +151,9 @@ def compare_codes(call, kind, attributes, results, twin=None):
     """Returns whether both calls succeeded."""
     a, b = (code for code, _ in results)
     counts[f"{call} {'succeeded' if a == b == 'OK' else 'failed'}"] += 1
+    if a == "OK" and twin and kind in KEYS:
+        changes = twin.changes(attributes)
+        assert not changes.items() & WEAKER.items(), (call, changes, twin.assigned)
     if a != b:
         reason = explain_codes(call, kind, attributes, a, b, twin)
         differ(reason, (call, kind, a, b), (attributes, twin and twin.assigned))
@@ -146,7 +167,9 @@ def explain_codes(call, kind, attributes, a, b, twin):
         return "error-codes"
     if twin and call == "copy" and (kind in KEYS or twin.half) and a in TEMPLATE_ERRORS:
         return "key-copies"
-    if twin and twin.differing & (names | {"MODIFIABLE"}):
+    if twin and "MODIFIABLE" in twin.differing and "ACTION_PROHIBITED" in (a, b):
+        return "defaults"
+    if twin and twin.differing & names and {a, b} <= TEMPLATE_ERRORS | {"OK"}:
         return "defaults"
     if a in TEMPLATE_ERRORS and b == "OK":
         if twin and twin.has_one_purpose and raised & USAGES:
@@ -159,7 +182,8 @@ def explain_codes(call, kind, attributes, a, b, twin):
         if b == "ATTRIBUTE_TYPE_INVALID" and "ID" in names and kind == DATA:
             return "more-attributes"
         if twin and b in ("ATTRIBUTE_READ_ONLY", "TEMPLATE_INCONSISTENT"):
-            return "more-changes"
+            others = twin.changes(attributes).items() - MORE_VALUES.items()
+            return "more-changes" if {name for name, _ in others} <= MORE_CHANGES else None
     return None
 
 
@@ -169,7 +193,8 @@ twins = []
 def admit(call, kind, attributes, results, source=None):
     if compare_codes(call, kind, attributes, results, source):
         assigned = {**(source.assigned if source else {}), **attributes}
-        twins.append(Twin(kind, [handle for _, handle in results], assigned))
+        handles = [handle for _, handle in results]
+        twins.append(Twin(kind, handles, assigned, inherited=source.requested if source else ()))
         twins[-1].compare()
 
 
@@ -197,7 +222,9 @@ def generate_pair():
     results = [outcome(s.pair, EC_GEN, public, private) for s in sessions]
     if compare_codes("pair", PRIVATE, {**public, **private}, results):
         for index, (kind, attributes) in enumerate([(PUBLIC, public), (PRIVATE, private)]):
-            twins.append(Twin(kind, [pair[index] for _, pair in results], attributes, True))
+            handles = [pair[index] for _, pair in results]
+            usages = {name for name in USAGES if outcome(ours.get, results[0][1][1], name) == TRUE}
+            twins.append(Twin(kind, handles, attributes, True, usages))
             twins[-1].compare()
 
 

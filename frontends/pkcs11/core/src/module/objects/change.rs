@@ -15,7 +15,7 @@ use keycore_wire::{
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::ResolvedObject;
-use crate::objects::attributes::TEMPLATE_ATTRIBUTES;
+use crate::objects::attributes::{OPTION_ATTRIBUTES, TEMPLATE_ATTRIBUTES};
 use crate::objects::metadata::{self, code_of};
 use crate::objects::rules::{self, Call};
 use crate::objects::unique_id::{KeyPart, UniqueId};
@@ -62,15 +62,16 @@ impl Module {
     /// Changes a key on the engines and in the cache.
     pub(super) fn change_key(&self, slot: CK_SLOT_ID, key: &Key, change: &ChangeKey) -> Result<()> {
         let changed = if key.attributes().has(Attribute::Token) || change.keep_as.is_some() {
-            Key::from(self.call(slot, change)?)
+            self.send_change(slot, key, change)?
         } else {
             // The metadata of a session key is kept only in this process.
             let mut changed = key.clone().with_metadata(&change.private, &change.public);
             metadata::check_size(&changed.private.attributes, 0)?;
-            if !change.on.with(change.off).is_empty() {
-                let flags =
-                    ChangeKey { on: change.on, off: change.off, ..ChangeKey::new(change.key) };
-                changed.info = self.call(slot, &flags)?.key.info;
+            if !change.on.with(change.off).is_empty() || !change.revoke.is_empty() {
+                let (private, public) = Default::default();
+                let flags = ChangeKey { private, public, ..change.clone() };
+                let Key { info, usage, .. } = self.send_change(slot, key, &flags)?;
+                (changed.info, changed.usage) = (info, usage);
             }
             changed
         };
@@ -78,6 +79,15 @@ impl Module {
             library.slot(slot)?.cache.keys.set(Arc::new(changed));
             Ok(())
         })
+    }
+
+    fn send_change(&self, slot: CK_SLOT_ID, key: &Key, change: &ChangeKey) -> Result<Key> {
+        match self.call(slot, change) {
+            Err(fault) if fault.refusal == Some(RefusalCode::UnknownOperation) => {
+                self.change_key_in_steps(slot, key, change, fault)
+            }
+            other => other.map(Key::from),
+        }
     }
 
     fn change_stored(
@@ -175,6 +185,11 @@ pub(super) fn private_change(key: &Key, changes: &Template) -> Result<ChangeKey>
             Some(true) => change.on = change.on.set(*attribute, true),
             Some(false) => change.off = change.off.set(*attribute, true),
             None => {}
+        }
+    }
+    for (kind, option) in OPTION_ATTRIBUTES {
+        if changes.flag(kind)? == Some(false) {
+            change.revoke.push(option);
         }
     }
     if change.off.has(Attribute::Sign) && key.info.attributes.has_any(Attributes::TLS_BOUND) {

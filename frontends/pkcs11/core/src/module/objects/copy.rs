@@ -1,7 +1,8 @@
 //! `C_CopyObject`. Copying a session key makes it permanent, which is how keytool stores keys.
 
 use cryptoki_sys::{
-    CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_COPYABLE, CKA_TOKEN, CKR_ACTION_PROHIBITED,
+    CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_CLASS, CKA_COPYABLE, CKA_PRIVATE, CKA_TOKEN, CKO_DATA,
+    CKR_ACTION_PROHIBITED,
 };
 use keycore_wire::{Attribute, RefusalCode};
 
@@ -40,8 +41,14 @@ impl Module {
         if !original.is(CKA_COPYABLE) {
             return Err(Fault::new(CKR_ACTION_PROHIBITED, "the object's CKA_COPYABLE is false"));
         }
-        let copy =
+        let mut copy =
             overwrite(original.to_template(), &check_changes(Call::Copy, original, template)?);
+        // Engines show data before a login only if it is explicitly public, so keep it implicit.
+        if original.assigned(CKA_PRIVATE).or(template.bytes(CKA_PRIVATE)).is_none()
+            && original.number(CKA_CLASS) == Some(CKO_DATA)
+        {
+            copy = copy.without(CKA_PRIVATE);
+        }
         self.add_object(session, &copy, content::from_template(&copy)?, original.pair().cloned())
     }
 

@@ -7,7 +7,7 @@ use cryptoki_sys::{
 };
 use keycore_wire::{
     AgreeSecret, Attribute, DeriveKey, DeriveMechanism, ImportKey, KeyAlgorithm, KeySource,
-    PlainKey,
+    PlainKey, UsageOption,
 };
 
 use crate::fault::{Fault, Result};
@@ -75,7 +75,7 @@ impl Module {
         template: &Template,
     ) -> Result<Key> {
         let refused = |reason| Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
-        if !base.info.attributes.has(Attribute::ReadableSecrets) {
+        if !base.usage.contains(&UsageOption::ReadableSecrets) {
             return refused(
                 "the application requested a readable derived key, which requires an EC key that \
                  was created with the attribute readable-secrets (hsm key … --with \
