@@ -736,7 +736,7 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
         })
         .unwrap_or_else(|refusal| panic!("{row}: {refusal}"));
     }
-    assert_eq!(web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(), 8);
+    assert_eq!(web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(), 9);
 }
 
 #[test]

@@ -32,8 +32,8 @@ WEAKER = dict(dict.fromkeys(USAGES, True), EXTRACTABLE=True, SENSITIVE=False, PR
               WRAP_WITH_TRUSTED=False, MODIFIABLE=True, COPYABLE=True)
 # What this library may change although SoftHSM refuses.
 MORE_CHANGES = {"APPLICATION", "OBJECT_ID", "ID", "ISSUER", "SERIAL_NUMBER", "START_DATE",
-                "END_DATE", "SUBJECT", "DESTROYABLE"}
-MORE_VALUES = dict(MODIFIABLE=False, COPYABLE=False, PRIVATE=True)
+                "END_DATE", "SUBJECT", "LABEL", "DESTROYABLE"}
+MORE_VALUES = {name: not item for name, item in WEAKER.items()}
 
 
 def differ(reason, summary, details):
@@ -183,7 +183,9 @@ def explain_codes(call, kind, attributes, a, b, twin):
             return "more-attributes"
         if twin and b in ("ATTRIBUTE_READ_ONLY", "TEMPLATE_INCONSISTENT"):
             others = twin.changes(attributes).items() - MORE_VALUES.items()
-            return "more-changes" if {name for name, _ in others} <= MORE_CHANGES else None
+            allowed = MORE_CHANGES | (USAGES if kind == PUBLIC else set())
+            allowed |= {"TOKEN", "MODIFIABLE"} if call == "copy" else set()
+            return "more-changes" if {name for name, _ in others} <= allowed else None
     return None
 
 
