@@ -12,7 +12,8 @@ const BUFFER_LEN: usize = 1024;
 
 thread_local! {
     /// The buffer, and the number of bytes at its start that are unused.
-    static BUFFER: RefCell<([u8; BUFFER_LEN], usize)> = const { RefCell::new(([0; BUFFER_LEN], 0)) };
+    static BUFFER: RefCell<([u8; BUFFER_LEN], usize)> =
+        const { RefCell::new(([0; BUFFER_LEN], 0)) };
 }
 
 /// AWS-LC's generator behind a buffer. A rustls server uses it for hello randoms, session ids and

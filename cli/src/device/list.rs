@@ -51,7 +51,10 @@ pub(super) fn run(engine: &UserClient, check: bool) -> Result<Output, CliError> 
         let rows: Vec<_> = keys.iter().map(ListedKey::row).collect();
         text.push_str(&format!("\n{}", table(headers, &rows)));
     }
-    let binding_json = |binding: &DeviceBindingInfo| json!({ "user": binding.user, "device": binding.device, "usages": names(binding.usages) });
+    let binding_json = |binding: &DeviceBindingInfo| {
+        let usages = names(binding.usages);
+        json!({ "user": binding.user, "device": binding.device, "usages": usages })
+    };
     let data = json!({
         "devices": device_status::json(&devices),
         "bindings": bindings.iter().map(binding_json).collect::<Value>(),

@@ -1,4 +1,4 @@
-//! What the command line calls an attribute: an attribute or a usage option of the engines.
+//! Attributes on the command line, which are attributes or usage options in the engines.
 
 use core::str::FromStr;
 

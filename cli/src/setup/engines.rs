@@ -27,7 +27,7 @@ const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
 const MIN_AUDIT_MIB: u64 = 256;
 const MAX_AUDIT_MIB: u64 = 10_240;
 
-/// What the engines' configuration must provide.
+/// Requirements for the engines' configuration.
 pub(super) struct Requirements<'a> {
     pub(super) proxy: &'a Account,
     /// The link of the device that setup configures.

@@ -82,14 +82,14 @@ name! {
     |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 name! {
-    /// Name of a device that holds keys: 1 to 31 ASCII letters, digits, `-` or `_`. A name means the
-    /// same keys on every machine.
+    /// Name of a device that holds keys: 1 to 31 ASCII letters, digits, `-` or `_`. A name means
+    /// the same keys on every machine.
     DeviceName, "device name", 31, "ASCII letters, digits, '-' or '_'",
     |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_')
 }
 name! {
-    /// Selects a key in a device: a PKCS#11 URI (RFC 7512), or the id, ARN or alias of a KMS key. It
-    /// has no query, because the library and the PIN are in the link's configuration.
+    /// Selects a key in a device: a PKCS#11 URI (RFC 7512), or the id, ARN or alias of a KMS key.
+    /// It has no query, because the library and the PIN are in the link's configuration.
     DeviceKeyUri, "key URI", 1024, "printable ASCII characters without spaces or '?'",
     |c| c.is_ascii_graphic() && c != '?'
 }

@@ -44,7 +44,8 @@ impl StandaloneProxy {
         let text = format!(
             "[proxy]\nlisten = ['{tls}']\nredirect-listen = []\nadmin-listen = '{admin}'\n\
              workers = 1\n[hsm]\nengines = {engines:?}\nuser = 'web'\n\
-             password-file = {password_file:?}\n[timeouts]\nsign = '50s'\nhandshake = '60s'\n{tables}"
+             password-file = {password_file:?}\n\
+             [timeouts]\nsign = '50s'\nhandshake = '60s'\n{tables}"
         );
         fs::write(self.directory.join("proxy.toml"), text).expect("a writable directory");
         let log = File::create(self.directory.join("proxy.log")).expect("a writable directory");

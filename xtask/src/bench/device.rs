@@ -43,7 +43,7 @@ struct Results {
     rows: Vec<Row>,
 }
 
-/// What all measurements share.
+/// Settings that all measurements share.
 struct Context<'a> {
     bench: &'a Bench,
     programs: &'a Path,

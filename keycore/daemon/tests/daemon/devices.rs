@@ -145,8 +145,8 @@ fn assert_refused(peer: &mut Peer, reason: &str) {
     assert!(refusal.is_device_unavailable() && refusal.detail.contains(reason), "{refusal}");
 }
 
-/// Binds the user of `web` to the device, and generates a key in it. Checks that a login, which is a
-/// heavy job too, does not wait for that.
+/// Binds the user of `web` to the device, and generates a key in it. Checks that a login, which is
+/// a heavy job too, does not wait for that.
 fn generate_in_device(daemon: &Daemon, web: &mut Peer, link: &mut Link) -> KeyInfo {
     let device = Some("main".parse().unwrap());
     let bind = BindDevice { user: "web".parse().unwrap(), device, usages: Attributes::TLS_BOUND };

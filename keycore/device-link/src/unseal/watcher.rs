@@ -153,7 +153,8 @@ impl Watcher {
     fn record_failure(&mut self, socket: PathBuf, replica: u16, error: &UnsealError) {
         let is_rejected = matches!(
             error,
-            UnsealError::Engine(Error::Refused(refusal)) if refusal.code == RefusalCode::WrongUnsealPart
+            UnsealError::Engine(Error::Refused(refusal))
+                if refusal.code == RefusalCode::WrongUnsealPart
         );
         let previous = self.failures.get(&socket);
         let delay = previous.map_or(POLL_INTERVAL, |previous| 2 * previous.delay);

@@ -54,7 +54,7 @@ pub(super) fn sign_uploaded(
     let message = match context.query.is_dry_run || is_deferred {
         true => MessageBuffer::default(),
         false => {
-            // A refused request may be repeated after the store has caught up, and needs the message.
+            // A refused request may be repeated once the store is current, and needs the message.
             KeyApproval::find(context.query, &key.info)?;
 
             context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?

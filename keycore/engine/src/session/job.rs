@@ -84,8 +84,8 @@ impl Job {
         self.cost
     }
 
-    /// The device that the job needs, if any. Such a job blocks until the device answers, so it must
-    /// not share a thread with other work.
+    /// The device that the job needs, if any. Such a job blocks until the device answers, so it
+    /// must not share a thread with other work.
     pub fn device(&self) -> Option<&DeviceRoute> {
         self.device.as_ref()
     }

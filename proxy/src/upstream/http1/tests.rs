@@ -115,7 +115,8 @@ fn responses() -> impl Strategy<Value = Vec<u8>> {
         6 => Just("HTTP/1.1 200 OK"),
         3 => select(&[
             "HTTP/1.0 200 OK", "HTTP/1.1 204 No Content", "HTTP/1.1 304 Same", "HTTP/1.1 404",
-            "HTTP/1.1 999 \u{e9}", "HTTP/1.1 099 Low", "HTTP/1.1 101 Switching", "HTTP/2 200", "SSH",
+            "HTTP/1.1 999 \u{e9}", "HTTP/1.1 099 Low", "HTTP/1.1 101 Switching", "HTTP/2 200",
+            "SSH",
         ][..]),
     ];
     let header = select(

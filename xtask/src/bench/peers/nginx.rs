@@ -44,8 +44,8 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
     let (connections, keepalive) =
         if settings.many_idle_connections { (19_000, "keepalive_timeout 1h;") } else { (4096, "") };
     let mut text = format!(
-        "daemon off; worker_processes {workers}; {user} {environment} pid nginx.pid; error_log stderr \
-         error;\n\
+        "daemon off; worker_processes {workers}; {user} {environment} pid nginx.pid; \
+         error_log stderr error;\n\
          events {{ worker_connections {connections}; }}\n\
          http {{\n  access_log access.log combined; {keepalive}\n\
          client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
