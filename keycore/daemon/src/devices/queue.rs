@@ -146,11 +146,14 @@ impl<J> Queue<J> {
         self.last_sample = sample;
     }
 
-    /// Removes the jobs that will have waited half as long again as they should. That happens if
-    /// the device has become slower or hangs, or if other keys have taken turns in between.
+    /// Removes the jobs that will have waited far longer than they should. That happens if the
+    /// device has become slower or hangs, or if other keys have taken turns in between.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<Entry<J>> {
-        let limit = self.max_wait * 3 / 2;
         let interval = self.interval.unwrap_or_default();
+        let is_stalled = now.saturating_sub(self.progress_at) > interval * 2 + self.max_wait / 2;
+        // The rate halves when another replica starts to use the device. A late signature is then
+        // better than a late refusal. If the device hangs, clients need time for another machine.
+        let limit = if is_stalled { self.max_wait * 3 / 2 } else { self.max_wait * 3 };
         self.remove(|entry, ahead| {
             let remaining = interval.saturating_mul(u32::try_from(ahead).unwrap_or(u32::MAX));
             now.saturating_sub(entry.queued_at).saturating_add(remaining) > limit

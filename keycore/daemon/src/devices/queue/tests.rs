@@ -105,12 +105,23 @@ fn a_device_that_has_become_slow_is_noticed_after_two_signatures() {
 #[test]
 fn jobs_that_were_admitted_at_a_higher_rate_are_refused_early() {
     let mut queue = queue(1, millis(1));
-    assert!((0..30).all(|_| offer(&mut queue, WEB, 1, SECOND)));
+    assert!((0..50).all(|_| offer(&mut queue, WEB, 1, SECOND)));
     for start in [1000, 1100] {
         queue.pop(millis(start)).unwrap();
         queue.on_finished(true, millis(start + 100));
     }
-    assert_eq!((queue.expire(millis(1200)).len(), queue.load()), (14, 14));
+    assert_eq!((queue.expire(millis(1200)).len(), queue.load()), (19, 29));
+}
+
+#[test]
+fn admitted_jobs_are_served_when_another_replica_takes_half_of_the_device() {
+    let mut queue = queue(1, millis(100));
+    assert!((0..11).all(|_| offer(&mut queue, WEB, 1, SECOND)));
+    for start in (0..11).map(|turn| SECOND + millis(200) * turn) {
+        queue.pop(start).unwrap();
+        assert!(queue.expire(start + millis(199)).is_empty());
+        queue.on_finished(true, start + millis(200));
+    }
 }
 
 #[test]
