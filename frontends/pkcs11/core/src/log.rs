@@ -53,8 +53,11 @@ impl Log {
         Self { destination, level, recent: Vec::new(), window: None }
     }
 
+    /// A new destination has seen no lines, so nothing is suppressed there.
     pub(crate) fn configure(&mut self, destination: &Destination, level: Level) {
-        self.destination = destination.clone();
+        if *destination != self.destination {
+            *self = Self { destination: destination.clone(), ..Self::new() };
+        }
         self.level = level;
     }
 
@@ -176,6 +179,16 @@ mod tests {
         assert_eq!(lines(Level::Warn, now + WINDOW / 2).len(), 0);
         assert_eq!(lines(Level::Warn, now + WINDOW).len(), MAX_LINES as usize);
         assert_eq!(lines(Level::Debug, now + 2 * WINDOW).len(), 1000);
+    }
+
+    #[test]
+    fn only_a_new_destination_gets_a_message_again() {
+        let mut log = Log::new();
+        let admitted = ["/a", "/a", "/b"].map(|path| {
+            log.configure(&Destination::File(path.into()), Level::Warn);
+            log.admit(Level::Warn, "text".to_owned(), Instant::now()).is_some()
+        });
+        assert_eq!(admitted, [true, false, true]);
     }
 
     #[test]

@@ -2,9 +2,12 @@
 
 use std::fs;
 use std::io::{self, Read, Write};
+use std::mem::ManuallyDrop;
+use std::os::fd::{FromRawFd, RawFd};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier, Mutex};
@@ -116,7 +119,10 @@ fn later_logins_need_the_new_pin() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    let [old, new] = [Token::PIN, "another password"].map(|pin| AuthPin::new(pin.into()));
+    let [initial, old, new] =
+        [Token::PIN, "an old password", "another password"].map(|pin| AuthPin::new(pin.into()));
+    // The process remembers refused PINs, and other tests in it need the initial one.
+    session.set_pin(&initial, &old).unwrap();
     session.set_pin(&old, &new).unwrap();
     call_engine(&session).unwrap();
     session.logout().unwrap();
@@ -167,6 +173,21 @@ fn a_child_continues_its_parents_session() {
     call_engine(&parent_session.lock().unwrap()).unwrap();
 }
 
+/// Counts this process's connections to the sockets in `directory`. Other tests in the process have
+/// connections to their own engines.
+fn count_connections(directory: &Path) -> usize {
+    let files = fs::read_dir("/proc/self/fd").unwrap();
+    let descriptors = files.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok());
+    let is_connection = |descriptor: &RawFd| {
+        #[expect(unsafe_code, reason = "the library owns the descriptors")]
+        // SAFETY: the descriptor is not closed here, and `getpeername` fails if it is no socket.
+        let socket = ManuallyDrop::new(unsafe { UnixStream::from_raw_fd(*descriptor) });
+        let peer = socket.peer_addr();
+        peer.is_ok_and(|peer| peer.as_pathname().is_some_and(|path| path.starts_with(directory)))
+    };
+    descriptors.filter(is_connection).count()
+}
+
 /// Over many forks, the other threads hold each of the library's locks at some point.
 #[test]
 fn forks_while_other_threads_work() {
@@ -202,19 +223,17 @@ fn forks_while_other_threads_work() {
             });
         }
         connected.wait();
+        let sockets = token.installation().path("run");
+        assert_ne!(count_connections(&sockets), 0);
         let session = Arc::new(Mutex::new(session));
         let mut children_with_connections = 0;
         for _ in 0..50 {
             let (mut from_child, to_parent) = io::pipe().unwrap();
             let before = calls.load(Ordering::Relaxed);
             let session = Arc::clone(&session);
+            let sockets = sockets.clone();
             run_in_child(move || {
-                let files = fs::read_dir("/proc/self/fd")
-                    .unwrap()
-                    .filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-                let sockets = files.filter(|file| file.to_string_lossy().starts_with("socket:"));
-                // `Command` opens one socket itself. The parent has five connections.
-                (&to_parent).write_all(&[u8::from(sockets.count() > 1)]).unwrap();
+                (&to_parent).write_all(&[u8::from(count_connections(&sockets) > 0)]).unwrap();
                 call_engine(&session.lock().unwrap())
             });
             let mut has_connections = [0];
