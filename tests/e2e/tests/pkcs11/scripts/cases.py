@@ -267,10 +267,12 @@ def older_engines():
     public, private = s.pair(EC_GEN, CURVE, dict(DERIVE=True))
     point = s.get(public, "EC_POINT")[2:]
     s.derive((0x1050, words(1, 0, 0, len(point), point)), private, CLASS=SECRET, KEY_TYPE=AES)
-    public, private = s.pair(RSA_GEN, RSA_2048, dict(DECRYPT=True, ALLOWED_MECHANISMS=words(1)))
-    assert s.run("Decrypt", 1, private, s.run("Encrypt", 1, public, b"x")) == b"x"
+    public, private = s.pair(RSA_GEN, RSA_2048, dict(DECRYPT=True))
+    assert s.run("Decrypt", OAEP, private, s.run("Encrypt", OAEP, public, b"x")) == b"x"
 
     before = sorted(s.find())
+    assert outcome(aes, ENCRYPT=True, ALLOWED_MECHANISMS=words(ECB))[0] != "OK"
+    assert outcome(s.pair, RSA_GEN, RSA_2048, dict(SIGN=True, SHA1_SIGN=True))[0] != "OK"
     assert outcome(aes, WRAP=True, WRAP_TEMPLATE=dict(KEY_TYPE=AES))[0] != "OK"
     assert outcome(aes, TOKEN=True, ID=b"ca", MODIFIABLE=False, DESTROYABLE=False)[0] != "OK"
     refused("TEMPLATE_INCONSISTENT", s.unwrap, KWP, wrapping, wrapped, CLASS=SECRET, KEY_TYPE=AES,

@@ -54,7 +54,7 @@ impl Module {
             let create = CreateKey { source, options: stored };
             let created = match self.call(slot, &create) {
                 Err(fault) if fault.refusal == Some(RefusalCode::UnknownOperation) => {
-                    self.create_key_in_steps(slot, &create, strict, fault)
+                    self.create_key_in_steps(slot, &create, fault)
                 }
                 other => other,
             };

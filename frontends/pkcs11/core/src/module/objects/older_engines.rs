@@ -1,13 +1,14 @@
 //! Creates and changes keys on engines that predate `CreateKey` and `ChangeKey`.
 //!
 //! They need several requests, and store only a key's attributes and one id and label. Applications
-//! that worked with them must keep working, so the rest of a template is ignored with a warning.
+//! that worked with them must keep working, so descriptive attributes are ignored with a warning.
+//! Restrictions are refused, because the key would lack them permanently.
 
 use cryptoki_sys::{CK_SLOT_ID, CKR_TEMPLATE_INCONSISTENT};
 use keycore_wire::{
     Attribute, AttributeChange, ChangeKey, CreateKey, DeleteKey, GivenNames, KeepKey, KeyClass,
     KeyDetails, KeyInfo, KeyMetadata, KeyOptions, KeySelector, KeySource, NamedKey, PublicKey,
-    SetAttribute, SetGivenNames, UsageOption,
+    SetAttribute, SetGivenNames,
 };
 
 use crate::fault::{Fault, Result};
@@ -23,15 +24,12 @@ impl Module {
         &self,
         slot: CK_SLOT_ID,
         CreateKey { source, options }: &CreateKey<'_>,
-        strict: bool,
         unsupported: Fault,
     ) -> Result<KeyDetails> {
         let KeyOptions { private, public, restrictions, usage, .. } = options;
         let is_named = private.names != GivenNames::default();
-        if !restrictions.wraps.is_empty()
-            || !restrictions.unwraps.is_empty()
-            || strict && !restrictions.mechanisms.is_empty()
-            || usage.contains(&UsageOption::ReadableSecrets)
+        if !restrictions.is_empty()
+            || !usage.is_empty()
             || is_named && !source.template().attributes.has(Attribute::Modifiable)
         {
             return Err(unsupported);
@@ -48,11 +46,7 @@ impl Module {
             // The caller gets no handle, so the key would be orphaned.
             let _ = self.call(slot, &DeleteKey { key });
         })?;
-        if !(private.attributes.is_empty()
-            && public.is_empty()
-            && restrictions.is_empty()
-            && usage.is_empty())
-        {
+        if !(private.attributes.is_empty() && public.is_empty()) {
             self.warn_of_older_engine();
         }
         Ok(completed.into())
@@ -119,8 +113,7 @@ impl Module {
 
     fn warn_of_older_engine(&self) {
         let text = "this engine gives both halves of a key pair the same names and flags, and \
-                    ignores attributes such as CKA_SUBJECT and CKA_ALLOWED_MECHANISMS: upgrade \
-                    hsm-engine";
+                    ignores attributes such as CKA_SUBJECT: upgrade hsm-engine";
         self.log_message(Level::Warn, text);
     }
 }
