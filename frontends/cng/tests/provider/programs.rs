@@ -178,6 +178,7 @@ fn certreq_gets_a_non_exportable_signing_key_regardless_of_its_template() {
     assert_signs(&cluster, key.finalize().unwrap());
     assert_eq!(key.get("Key Usage", 0), Ok(number(NCRYPT_ALLOW_SIGNING_FLAG)));
     assert_eq!(key.get("Export Policy", 0), Ok(number(0)));
+    assert!(cluster.log().contains("can't be exported through CNG"), "{}", cluster.log());
     let shown = cluster.hsm(&format!("key info {name}"));
     assert!(shown.contains("never-extractable"), "{shown}");
 }

@@ -48,7 +48,9 @@ cases!(
 #[ignore = "needs python3"]
 fn private_template_selects_the_purpose_and_dropped_usages_are_logged() {
     let output = case(&Token::start(), "private_template_selects_the_purpose");
-    assert!(output.stderr.contains("CKA_WRAP"), "{output:?}");
+    for expected in ["CKA_WRAP = false", "CKA_DECRYPT = false", "--usage-decrypt"] {
+        assert!(output.stderr.contains(expected), "{output:?}");
+    }
 }
 
 #[test]

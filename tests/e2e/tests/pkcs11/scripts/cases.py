@@ -1,6 +1,7 @@
 """Checks of templates and mechanisms. Usage: cases.py LIBRARY PIN CASE"""
 
 import hmac
+import itertools
 import os
 import socket
 import subprocess
@@ -52,6 +53,18 @@ def templates_are_kept_or_refused():
     # A backup can be tested while the original exists.
     restored = s.unwrap(KWP, wrapping, wrapped, CLASS=PRIVATE, KEY_TYPE=EC, SIGN=True)
     s.run("Sign", ECDSA, restored, bytes(32))
+    public, key = s.pair(EC_GEN, CURVE, dict(SIGN=True, EXTRACTABLE=True, TOKEN=True))
+    restored = s.unwrap(KWP, wrapping, s.wrap(KWP, wrapping, key), CLASS=PRIVATE, KEY_TYPE=EC,
+                        SIGN=True, LABEL=b"trial")
+    s.verify(ECDSA, public, bytes(32), s.run("Sign", ECDSA, restored, bytes(32)))
+    s.destroy(restored)
+    s.set(key, SUBJECT=b"1\0")
+    assert s.find(CLASS=PRIVATE, SUBJECT=b"1\0") == [key]
+    s.verify(ECDSA, public, bytes(32), s.run("Sign", ECDSA, key, bytes(32)))
+    imported = dict(CLASS=PRIVATE, KEY_TYPE=EC, VALUE=b"k" * 32, SIGN=True, **CURVE)
+    for label, token in (b"first", True), (b"second", False):
+        key = s.create(LABEL=label, TOKEN=token, **imported)
+        assert s.find(CLASS=PRIVATE, LABEL=label) == [key]
 
     key = s.create(CLASS=SECRET, KEY_TYPE=0x2B, VALUE=bytes(32), LABEL=b"mac", SIGN=True)
     assert s.find(LABEL=b"mac", KEY_TYPE=0x2B) == [key]
@@ -89,6 +102,22 @@ def private_template_selects_the_purpose():
         _, private = s.pair(EC_GEN, dict(CURVE, VERIFY=True), dict(DERIVE=True, **unset))
         assert (s.get(private, "DERIVE"), s.get(private, "SIGN")) == (ON, OFF)
     assert s.get(aes(ENCRYPT=True, WRAP=True), "WRAP") == OFF
+    _, private = s.pair(RSA_GEN, RSA_2048, dict(SIGN=True, DECRYPT=True))
+    assert (s.get(private, "SIGN"), s.get(private, "DECRYPT")) == (ON, OFF)
+
+    def choices(*names):
+        for values in itertools.product((None, False, True), repeat=len(names)):
+            yield {name: value for name, value in zip(names, values) if value is not None}
+
+    for halves in itertools.product(choices("VERIFY", "DERIVE"), choices("SIGN", "DERIVE")):
+        public, private = halves
+        requested = {name for name in private if private[name]}
+        code, pair = outcome(s.pair, EC_GEN, dict(CURVE, **public), private)
+        if pair:
+            [usage] = [name for name in ("SIGN", "DERIVE") if s.get(pair[1], name) == ON]
+            assert usage in requested if requested else usage not in private, halves
+        else:
+            assert code == "TEMPLATE_INCONSISTENT" and not requested, halves
 
 
 def halves_are_separate_objects():
