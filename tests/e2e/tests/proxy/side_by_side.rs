@@ -15,11 +15,16 @@ use client::Client;
 use recorder::Recorder;
 
 /// How a proxy has handled a request: the status codes for the client, and the requests that
-/// reached the upstream.
-fn outcomes(client: &Client, recorder: &Recorder, cases: &[Case]) -> Vec<String> {
+/// reached the upstream. `may_wait` tells for which cases silence is a possible result.
+fn outcomes(
+    client: &Client,
+    recorder: &Recorder,
+    cases: &[Case],
+    may_wait: impl Fn(usize) -> bool,
+) -> Vec<String> {
     let mut outcomes = Vec::new();
-    for case in cases {
-        let statuses = client.send(&case.bytes());
+    for (index, case) in cases.iter().enumerate() {
+        let statuses = client.send(&case.bytes(), may_wait(index));
         let seen = recorder.take();
         let response = if statuses.is_empty() { "closed".to_owned() } else { statuses.join(", ") };
         let seen = if seen.is_empty() { String::new() } else { format!(": {}", seen.join("; ")) };
@@ -34,14 +39,14 @@ fn the_documented_table_matches_the_observed_behaviour() {
     assert!(cases.len() >= 60, "{}", cases.len());
     let recorder = Recorder::start();
     let proxy = fronts::hsm_proxy(&recorder);
-    let ours = outcomes(&proxy.client, &recorder, &cases);
-
     let table = table::read();
     assert_eq!(
         table.len(),
         cases.len(),
         "the table is out of date; to update it: cargo xtask test --manual write_the_table"
     );
+    let may_wait = |index: usize| table[index].ours.contains("waits");
+    let ours = outcomes(&proxy.client, &recorder, &cases, may_wait);
     for ((case, seen), row) in cases.iter().zip(&ours).zip(&table) {
         assert_eq!(
             (case.name, seen.as_str()),
@@ -59,6 +64,6 @@ fn write_the_table() {
     let recorder = Recorder::start();
     let [ours, nginx, haproxy] = [fronts::hsm_proxy, fronts::nginx, fronts::haproxy]
         .map(|start| start(&recorder))
-        .map(|proxy| outcomes(&proxy.client, &recorder, &cases));
+        .map(|proxy| outcomes(&proxy.client, &recorder, &cases, |_| true));
     table::write(&cases, &ours, &nginx, &haproxy);
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
+use std::path::Path;
 
 use hsm_e2e::{CommandOutput, Token, run, tool};
 
@@ -13,7 +14,7 @@ tool() { pkcs11-tool --module "$PKCS11_MODULE_PATH" --login --pin "$PIN" "$@"; }
 uri() { echo "pkcs11:token=web;object=$1;type=private;pin-value=$PIN"; }
 "#;
     let script = format!("{prelude}{commands}");
-    let mut command = token.command(&tool::require("sh"), &["-ec", &script]);
+    let mut command = token.command(Path::new("sh"), &["-ec", &script]);
     run(command.env("PKCS11_MODULE_PATH", Token::library()).env("PIN", Token::PIN))
 }
 

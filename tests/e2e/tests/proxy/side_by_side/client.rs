@@ -10,7 +10,10 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 /// If a proxy is silent for this long, it is waiting for more of the request.
-const TIMEOUT: Duration = Duration::from_millis(1500);
+const SILENCE: Duration = Duration::from_millis(1500);
+
+/// The limit for a proxy that is expected to answer, even on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends raw bytes over TLS. There is no ALPN, so this is HTTP/1.
 pub(crate) struct Client {
@@ -28,7 +31,7 @@ impl Client {
     }
 
     /// The status codes of all responses until the proxy closes the connection or is silent.
-    pub(crate) fn send(&self, bytes: &[u8]) -> Vec<String> {
+    pub(crate) fn send(&self, bytes: &[u8], may_wait: bool) -> Vec<String> {
         let socket = TcpStream::connect(self.address).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let name = "localhost".try_into().unwrap();
@@ -36,6 +39,9 @@ impl Client {
         let mut stream = rustls::StreamOwned::new(connection, socket);
         // A proxy that refuses a request may close the connection before it has read everything.
         let _closed = stream.write_all(bytes).and_then(|()| stream.flush());
+        if may_wait {
+            stream.sock.set_read_timeout(Some(SILENCE)).unwrap();
+        }
         let mut response = Vec::new();
         let mut buffer = [0; 16 * 1024];
         let timed_out = loop {
