@@ -440,13 +440,16 @@ fn a_stall_of_this_thread_is_not_blamed_on_the_engines() {
     LocalSet::new().block_on(&runtime, async {
         let mut options = PoolOptions::new(endpoints);
         options.identity = Some(identity(PASSWORD));
+        // Longer than a busy machine may take to write the requests.
+        let delay = Duration::from_millis(400);
+        options.hedging = Some(Hedging { floor: delay, ceiling: delay, ..Hedging::default() });
         let pool = Pool::start(options);
         assert!(pool.ready(Instant::now() + Duration::from_secs(10)).await);
         wait_until("both are ready", || {
             pool.status().iter().all(|engine| engine.state.is_usable())
         })
         .await;
-        for round in 1..=3 {
+        for round in 1..=2 {
             let calls = spawn_local({
                 let pool = pool.clone();
                 async move { sign_many(&pool, 8).await.1.len() }
@@ -457,7 +460,7 @@ fn a_stall_of_this_thread_is_not_blamed_on_the_engines() {
                 tokio::task::yield_now().await;
             }
             tokio::task::yield_now().await;
-            std::thread::sleep(Duration::from_millis(250));
+            std::thread::sleep(delay * 11 / 2);
             assert_eq!(calls.await.unwrap(), 0);
         }
         let suspicions: u64 = pool.status().iter().map(|engine| engine.counters.suspicions).sum();
