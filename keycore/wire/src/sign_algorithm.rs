@@ -1,4 +1,4 @@
-//! Supersets of [`Hash`] and [`SignMechanism`], which are released and can't gain variants.
+//! Supersets of [`enum@Hash`] and [`SignMechanism`], which are released and can't gain variants.
 
 use core::fmt;
 
@@ -37,12 +37,12 @@ impl HashAlgorithm {
         Self::Sha3_512,
     ];
 
-    /// Returns the same function as a [`Hash`], or `None` for SHA-3.
+    /// Returns the same function as a [`enum@Hash`], or `None` for SHA-3.
     pub fn basic(self) -> Option<Hash> {
         Some(self.with_same_len()).filter(|hash| Self::from(*hash) == self)
     }
 
-    /// Returns the [`Hash`] whose digests have the same length.
+    /// Returns the [`enum@Hash`] whose digests have the same length.
     pub fn with_same_len(self) -> Hash {
         match self {
             Self::Sha1 => Hash::Sha1,
