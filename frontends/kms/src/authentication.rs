@@ -35,9 +35,8 @@ impl Caller {
         let access_key = find_access_key(cluster, signature.access_key).await?;
         let credential = &access_key.record.credential;
         let secret = credential.secret().ok_or_else(|| wrong_api(credential))?;
-        signature.verify(
-            &cluster.date_key(secret, signature.day).await?.ok_or_else(invalid_credentials)?,
-        )?;
+        let date_key = cluster.date_key(secret, signature.day).await?;
+        signature.verify(date_key.as_deref().ok_or_else(invalid_credentials)?)?;
         match (credential, api) {
             (Credential::Kms { .. }, SignedApi::Kms | SignedApi::Sts) => {}
             (Credential::Xks { prefix, .. }, SignedApi::Xks { prefix: requested })

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::Config;
 use crate::error::Result;
+use crate::sigv4::DateKey;
 
 mod engines;
 mod external;
@@ -24,13 +25,9 @@ pub(crate) use engines::EnginesError;
 pub(crate) use external::Import;
 pub(crate) use key::{Key, KeyProperties, Material};
 
-/// The first key in SigV4's derivation chain (`DateKey`). `None` if the secret is deleted or
-/// disabled.
-type DateKey = Option<Rc<[u8]>>;
-
 /// A cached date key and the time of its derivation. The lock is held while deriving, so concurrent
 /// requests share one call to the engines.
-type DateKeySlot = Rc<Mutex<Option<(DateKey, Instant)>>>;
+type DateKeySlot = Rc<Mutex<Option<(Option<Rc<DateKey>>, Instant)>>>;
 
 /// State shared by all requests.
 pub(crate) struct Gateway {
@@ -86,9 +83,9 @@ impl Cluster<'_> {
         Ok(self.gateway.pool.call(operation, self.deadline).await?)
     }
 
-    /// Returns the date key of a secret. An engine derives it, so the secret access key never
-    /// enters this process.
-    pub(crate) async fn date_key(self, secret: KeyId, day: &str) -> Result<DateKey> {
+    /// Returns the date key of a secret, or `None` if that is deleted or disabled. An engine
+    /// derives it, so the secret access key never enters this process.
+    pub(crate) async fn date_key(self, secret: KeyId, day: &str) -> Result<Option<Rc<DateKey>>> {
         let name = (secret, day.to_owned());
         let slot = Rc::clone(self.gateway.date_keys.borrow_mut().entry(name).or_default());
         let mut cached = self.lock(&slot).await?;
@@ -105,7 +102,7 @@ impl Cluster<'_> {
             .send(&SignInContext { context: internal_context("DeriveDayKey"), request })
             .await
         {
-            Ok(signature) => Some(signature.bytes.into()),
+            Ok(signature) => Some(Rc::new(DateKey::new(signature.bytes))),
             Err(error) if error.is_key_state_mismatch() => None,
             Err(error) => return Err(error),
         };

@@ -19,16 +19,16 @@ mod sts;
 mod transit;
 mod xks;
 
-use std::alloc::System;
 use std::process::ExitCode;
 
 use clap::Parser;
+use mimalloc::MiMalloc;
 use zeroizing_alloc::ZeroAlloc;
 
 /// Plaintext passes through buffers of hyper and serde_json, which wipe nothing. So all memory is
 /// wiped when it is freed.
 #[global_allocator]
-static ALLOCATOR: ZeroAlloc<System> = ZeroAlloc(System);
+static ALLOCATOR: ZeroAlloc<MiMalloc> = ZeroAlloc(MiMalloc);
 
 fn main() -> ExitCode {
     match commands::Command::parse().run() {

@@ -167,6 +167,7 @@ impl Shared {
         let started_at = Instant::now();
         let (head, body) = request.into_parts();
         let request = &Request { id: Uuid::from_random(random().unwrap_or_default()), head };
+        // The handlers are boxed, because this future is copied and wiped for every request.
         let (api, outcome, error_response): (_, _, fn(&_, &_) -> _) =
             match (purpose, request.head.uri.path()) {
                 (_, "/healthz") => return self.health(),
@@ -178,13 +179,18 @@ impl Shared {
                     let outcome = Box::pin(sts::handle(gateway, request, body)).await;
                     ("sts", outcome, sts::error_response)
                 }
-                (_, "/") => ("kms", kms::handle(gateway, request, body).await, kms::error_response),
-                (_, path) if path.starts_with("/v1/") && !path.contains(xks::ROOT) => (
-                    "transit",
-                    transit::handle(gateway, request, body).await,
-                    transit::error_response,
-                ),
-                _ => ("xks", xks::handle(gateway, request, body).await, xks::error_response),
+                (_, "/") => {
+                    let outcome = Box::pin(kms::handle(gateway, request, body)).await;
+                    ("kms", outcome, kms::error_response)
+                }
+                (_, path) if path.starts_with("/v1/") && !path.contains(xks::ROOT) => {
+                    let outcome = Box::pin(transit::handle(gateway, request, body)).await;
+                    ("transit", outcome, transit::error_response)
+                }
+                _ => {
+                    let outcome = Box::pin(xks::handle(gateway, request, body)).await;
+                    ("xks", outcome, xks::error_response)
+                }
             };
         self.telemetry.observe(api, request, &outcome, started_at.elapsed());
         outcome.unwrap_or_else(|error| error_response(request, &error))

@@ -1,5 +1,7 @@
 //! Verifies AWS Signature Version 4, for requests without a query string.
 
+use std::cell::RefCell;
+
 use aws_lc_rs::digest::{Context, SHA256, digest};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use data_encoding::HEXLOWER;
@@ -67,15 +69,25 @@ impl<'a> Signature<'a> {
         })
     }
 
-    /// Verifies the signature. `date_key` is the HMAC of the day, keyed with `AWS4` and the secret.
-    pub(crate) fn verify(&self, date_key: &[u8]) -> Result<()> {
-        let sign =
-            |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), text.as_bytes());
-        let [region, service, terminator] = self.scope;
-        let steps = [service, terminator, &self.string_to_sign].into_iter();
-        let expected = steps.fold(sign(date_key, region), |key, text| sign(key.as_ref(), text));
-        let sent = HEXLOWER.decode(self.value.as_bytes()).unwrap_or_default();
-        if expected.as_ref().ct_eq(&sent).into() {
+    pub(crate) fn verify(&self, date_key: &DateKey) -> Result<()> {
+        let [region, service, _] = self.scope;
+        let mut cached = date_key.signing_key.borrow_mut();
+        let is_valid = match &*cached {
+            Some(key) if key.region == region && key.service == service => self.matches(&key.key),
+            _ => {
+                let first = hmac::Key::new(HMAC_SHA256, &date_key.bytes);
+                let key = self.scope.iter().fold(first, |key, text| {
+                    hmac::Key::new(HMAC_SHA256, hmac::sign(&key, text.as_bytes()).as_ref())
+                });
+                let is_valid = self.matches(&key);
+                if is_valid {
+                    *cached =
+                        Some(SigningKey { region: region.into(), service: service.into(), key });
+                }
+                is_valid
+            }
+        };
+        if is_valid {
             return Ok(());
         }
         Err(invalid_signature(
@@ -83,6 +95,30 @@ impl<'a> Signature<'a> {
              proxy changes Host or another signed header.",
         ))
     }
+
+    fn matches(&self, signing_key: &hmac::Key) -> bool {
+        let sent = HEXLOWER.decode(self.value.as_bytes()).unwrap_or_default();
+        hmac::sign(signing_key, self.string_to_sign.as_bytes()).as_ref().ct_eq(&sent).into()
+    }
+}
+
+/// The first key in the derivation chain: the HMAC of the day, keyed with `AWS4` and the secret.
+pub(crate) struct DateKey {
+    bytes: Vec<u8>,
+    /// The end of the chain for the last valid signature. A client rarely changes its scope.
+    signing_key: RefCell<Option<SigningKey>>,
+}
+
+impl DateKey {
+    pub(crate) fn new(bytes: Vec<u8>) -> Self {
+        Self { bytes, signing_key: RefCell::default() }
+    }
+}
+
+struct SigningKey {
+    region: String,
+    service: String,
+    key: hmac::Key,
 }
 
 fn parameters(request: &Request) -> Result<[&str; 3]> {
@@ -159,6 +195,32 @@ mod tests {
     use time::macros::datetime;
 
     use super::*;
+
+    #[test]
+    fn a_signing_key_is_reused_only_for_its_scope() {
+        let date_key = DateKey::new(vec![7; 32]);
+        let verifies = |signed_for: [&str; 2], [region, service]: [&str; 2]| {
+            let texts = signed_for.into_iter().chain(["aws4_request", "request"]);
+            let value = texts.fold(vec![7; 32], |key, text| {
+                hmac::sign(&hmac::Key::new(HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
+            });
+            let signature = Signature {
+                access_key: "",
+                day: "",
+                scope: [region, service, "aws4_request"],
+                string_to_sign: "request".to_owned(),
+                value: &HEXLOWER.encode(&value),
+            };
+            signature.verify(&date_key).is_ok()
+        };
+        let scopes = [["a", "kms"], ["a", "sts"], ["b", "kms"]];
+        for signed_for in scopes {
+            for claimed in scopes {
+                assert!(verifies(signed_for, signed_for));
+                assert_eq!(verifies(signed_for, claimed), signed_for == claimed);
+            }
+        }
+    }
 
     #[test]
     fn clock_skew_of_five_minutes_is_allowed() {

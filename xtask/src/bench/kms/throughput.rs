@@ -73,7 +73,7 @@ pub(super) fn measure(settings: &Settings<'_>, bao: &Path) -> Result<Vec<Through
     stack.check()?;
     println!(
         "\n32 bytes a request, plain HTTP/1.1, medians of the rounds\n\n\
-         | operation | server | per CPU-second | to OpenBao (goal 2) | to OpenBao with audit |\n\
+         | operation | server | per CPU-second | to OpenBao (goal 4) | to OpenBao with audit |\n\
          |---|---|---|---|---|"
     );
     for per_server @ [.., unaudited, audited] in &results {
