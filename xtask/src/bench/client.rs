@@ -38,11 +38,17 @@ const WRK_SUMMARY: &str = r#"done = function(s, l, r)
 end
 "#;
 
+/// wrk has no option for the key exchange, and counts its own handshakes as latency. With the
+/// system's settings it may offer a slow group, which some servers accept and others don't.
+const WRK_OPENSSL_CONFIG: &str = "openssl_conf = init\n[init]\nssl_conf = ssl\n\
+    [ssl]\nsystem_default = client\n[client]\nGroups = X25519:P-256\n";
+
 /// The load generators. They run on the client core.
 pub(crate) struct Client<'a> {
     loadtest: PathBuf,
     clients: PathBuf,
     wrk_script: PathBuf,
+    wrk_config: PathBuf,
     concurrency: u16,
     cores: &'a Cores,
 }
@@ -67,9 +73,11 @@ impl<'a> Client<'a> {
     ) -> Result<Self, Error> {
         let wrk_script = scratch.join("summary.lua");
         std::fs::write(&wrk_script, WRK_SUMMARY).map_err(Error::file(&wrk_script))?;
+        let wrk_config = scratch.join("wrk-openssl.cnf");
+        std::fs::write(&wrk_config, WRK_OPENSSL_CONFIG).map_err(Error::file(&wrk_config))?;
         let [loadtest, clients] =
             ["hsm-loadtest", "hsm-bench-clients"].map(|name| programs.join(name));
-        Ok(Self { loadtest, clients, wrk_script, concurrency, cores })
+        Ok(Self { loadtest, clients, wrk_script, wrk_config, concurrency, cores })
     }
 
     pub(crate) fn warm_up(&self, scenario: &Scenario, peer: &mut Peer) -> Result<(), Error> {
@@ -223,6 +231,7 @@ impl<'a> Client<'a> {
             "-s",
         ]);
         command.arg(&self.wrk_script).arg(url(scenario, peer, path));
+        command.env("OPENSSL_CONF", &self.wrk_config);
         let text = self.output(command)?;
         let line = text.lines().find(|line| line.starts_with('{')).unwrap_or_default();
         let report: Value = serde_json::from_str(line)
