@@ -120,6 +120,11 @@ impl InProgress {
         }
     }
 
+    /// Whether the handshake has requested its only signature.
+    pub(crate) fn is_signature_requested(&self) -> bool {
+        self.admission.signature_requested.get()
+    }
+
     /// Whether the handshake had to wait for the slot that it holds.
     pub(crate) fn was_queued(&self) -> bool {
         self.admission.slot.borrow().as_ref().is_some_and(|slot| slot.was_queued)

@@ -37,6 +37,7 @@ use offered_tickets::{offered_tickets, session_matches_name};
 use reject::reject_client;
 
 use super::{Tls, TransportKind};
+use crate::boxed;
 use crate::capacity::Capacity;
 use crate::metrics::Metrics;
 use crate::next_poll::next_poll;
@@ -72,7 +73,7 @@ pub(crate) struct HandshakeInfo {
 
 /// A connection whose ClientHello has been read but not yet answered.
 pub(crate) struct Hello<IO> {
-    start: StartHandshake<HandshakeIo<IO>>,
+    start: Box<StartHandshake<HandshakeIo<IO>>>,
     signing_failed: Arc<AtomicBool>,
     /// The SNI name in lower case.
     name: Option<String>,
@@ -117,14 +118,15 @@ impl Handshaker {
         let signing_failed = Arc::new(AtomicBool::new(false));
         let handshake_io = HandshakeIo::new(io, Arc::clone(&signing_failed));
         // This runs without a fiber, so that an idle client costs no stack.
-        let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), handshake_io);
-        let mut start = match (&mut acceptor).await {
+        let mut acceptor =
+            boxed::new_with(|| LazyConfigAcceptor::new(Acceptor::default(), handshake_io));
+        let mut start = match boxed_output(&mut *acceptor).await {
             Ok(start) => start,
             Err(error) => {
                 let error = HandshakeError::from_io(error);
                 return Err(match acceptor.take_io() {
                     Some(handshake_io) if matches!(error, HandshakeError::Tls(_)) => {
-                        reject_client(handshake_io, error).await
+                        Box::pin(reject_client(handshake_io, error)).await
                     }
                     _ => error,
                 });
@@ -160,16 +162,19 @@ impl Handshaker {
         }
         let Selection { site, config, .. } = selection;
         // `into_stream` already requests the signature, so it must be called inside the future,
-        // which runs in a fiber. The stream is boxed at once, because it is large and is moved many
-        // times.
-        let handshake =
-            Box::pin(async move { start.into_stream(config).into_fallible().await.map(Box::new) });
+        // which runs in a fiber.
+        let handshake = Box::pin(async move {
+            let mut accept = boxed::new_with(|| start.into_stream(config).into_fallible());
+            boxed_output(&mut *accept).await
+        });
         match self.in_fibers(handshake, &progress).await? {
             Ok(stream) => {
                 let client_auth = site.policy.client_certificates.as_ref();
                 establish(stream, info.sni, client_auth, progress.take_signer()).await
             }
-            Err((error, handshake_io)) => Err(abort(error, handshake_io, &progress, site).await),
+            Err((error, handshake_io)) => {
+                Err(Box::pin(abort(error, handshake_io, &progress, site)).await)
+            }
         }
     }
 
@@ -200,7 +205,7 @@ impl Handshaker {
         )))
     }
 
-    /// Runs each step of the handshake in a fiber. The handshake holds a stack while it computes or
+    /// Runs each step that may sign in a fiber. The handshake holds a stack while it computes or
     /// waits for a signature, but not while it waits for the client. So stalled clients use up no
     /// fibers.
     async fn in_fibers<F: Future + 'static>(
@@ -208,10 +213,9 @@ impl Handshaker {
         mut handshake: Pin<Box<F>>,
         progress: &Rc<InProgress>,
     ) -> Result<F::Output, HandshakeError> {
-        loop {
+        while !progress.is_signature_requested() {
             let queued = Instant::now();
-            // Returns immediately in the first step and after the signature. It waits only after a
-            // HelloRetryRequest.
+            // This waits only after a HelloRetryRequest.
             progress.acquire_slot().await;
             // The semaphore is never closed.
             let permit = self.fibers.acquire().await;
@@ -232,6 +236,7 @@ impl Handshaker {
             handshake = unfinished;
             next_poll().await;
         }
+        Ok(handshake.await)
     }
 }
 
@@ -286,6 +291,14 @@ impl<'a> Selection<'a> {
             }
         }
     }
+}
+
+/// Awaits a future of tokio-rustls, and boxes its result before anything else moves it. The states
+/// of a TLS connection take more than a kilobyte each.
+fn boxed_output<T, E>(
+    future: &mut (impl Future<Output = Result<T, E>> + Unpin),
+) -> impl Future<Output = Result<Box<T>, E>> {
+    poll_fn(|cx| Pin::new(&mut *future).poll(cx).map_ok(Box::new))
 }
 
 /// Returns the SNI name in lower case, as sent and without a trailing dot.

@@ -68,14 +68,18 @@ impl HmacKey {
 
     /// Computes the HMAC of the concatenated parts.
     pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
-        let mut hmac = self.0.clone();
-        parts.into_iter().for_each(|part| hmac.update(part));
-        hmac.finalize()
+        self.clone().sign_once(parts)
+    }
+
+    /// Like [`Self::sign`], without a second state to copy and zeroize.
+    fn sign_once<'a>(mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
+        parts.into_iter().for_each(|part| self.0.update(part));
+        self.0.finalize()
     }
 }
 
 fn extract(salt: Option<&[u8]>, secret: &[u8]) -> HmacKey {
-    HmacKey::new(HmacKey::new(salt.unwrap_or(&[0; HASH_LEN])).sign([secret]).as_bytes())
+    HmacKey::new(HmacKey::new(salt.unwrap_or(&[0; HASH_LEN])).sign_once([secret]).as_bytes())
 }
 
 struct Provider;
@@ -95,7 +99,7 @@ impl Hkdf for Provider {
     }
 
     fn hmac_sign(&self, key: &OkmBlock, message: &[u8]) -> Tag {
-        Tag::new(HmacKey::new(key.as_ref()).sign([message]).as_bytes())
+        Tag::new(HmacKey::new(key.as_ref()).sign_once([message]).as_bytes())
     }
 }
 

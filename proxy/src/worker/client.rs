@@ -3,6 +3,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::passthrough::PassthroughConnection;
 use super::{Worker, WorkerGeneration};
+use crate::boxed;
 use crate::config::ListenerKind;
 use crate::forward::Role;
 use crate::generation::Generation;
@@ -97,10 +99,11 @@ impl Worker {
         let worker = Rc::clone(self);
         let drain_guard = drain_guard.clone();
         let kind = listener_info.kind;
-        tokio::task::spawn_local(async move {
+        // Spawning would copy the future several times.
+        tokio::task::spawn_local(boxed::pin_with(|| async move {
             worker.client(stream, endpoints, admission, kind, serving, permit).await;
             drop(drain_guard);
-        });
+        }));
     }
 
     /// Checks whether this client may have another connection. If not, the connection is closed
@@ -167,7 +170,7 @@ impl Worker {
         // The future is boxed, and dropped before requests are served. A handshake's state is
         // large, and there are many idle connections.
         let Some(established) =
-            Box::pin(self.establish(stream, endpoints, accepted, &serving)).await
+            boxed::pin_with(|| self.establish(stream, endpoints, accepted, &serving)).await
         else {
             return;
         };
@@ -194,8 +197,10 @@ impl Worker {
         let generation = &*serving.generation;
         let deadline = accepted + generation.timeouts.handshake;
         let mut info = HandshakeInfo::default();
-        let handshake = self.handshake(stream, generation, accepted, &mut info);
-        let handshake = timeout_at(deadline, handshake).await;
+        let handshake = {
+            let handshake = pin!(self.handshake(stream, generation, accepted, &mut info));
+            timeout_at(deadline, handshake).await
+        };
         let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
             Ok(AfterHello::Accepted(Accepted::Client(established))) => *established,
             Ok(AfterHello::Accepted(Accepted::AcmeValidation)) => return None,
@@ -272,6 +277,8 @@ impl Worker {
         accepted: Instant,
         info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
+        // rustls's buffers are allocated only once there is data for them.
+        stream.readable().await.map_err(HandshakeError::Disconnected)?;
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
         *info = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };

@@ -13,6 +13,7 @@ use http::{Method, Request};
 use hyper::body::{Body, Frame, SizeHint};
 use tracing::debug;
 
+use crate::boxed;
 use crate::forward::activity::InFlight;
 use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, content_length, split};
@@ -22,15 +23,12 @@ use crate::http::headers;
 
 /// Answers a request in its own task.
 pub(super) fn spawn(client: Rc<Client>, request: Request<RecvStream>, reply: SendResponse<Bytes>) {
-    // The future is large. It is boxed because spawning would copy it several times, and allocated
-    // first so that it can be constructed in place.
-    let memory = Box::new_uninit();
-    let task = Box::write(memory, async move {
+    // The future is large, and spawning would copy it several times.
+    tokio::task::spawn_local(boxed::pin_with(|| async move {
         if let Err(reason) = serve(client, request, reply).await {
             debug!(%reason, "stream ended early");
         }
-    });
-    tokio::task::spawn_local(Box::into_pin(task));
+    }));
 }
 
 async fn serve(
