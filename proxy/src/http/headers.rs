@@ -357,6 +357,8 @@ fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> boo
         // A client must not remove the headers that frame or route the message.
         removed.extend(
             tokens(headers, CONNECTION)
+                // The usual token names a header that all callers remove anyway.
+                .filter(|token| !token.eq_ignore_ascii_case("keep-alive"))
                 .filter_map(|token| HeaderName::from_bytes(token.as_bytes()).ok())
                 .filter(|name| *name != HOST && *name != CONTENT_LENGTH),
         );

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, spawn_local};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, Sleep, timeout};
 use tracing::debug;
 
 use super::Settings;
@@ -42,6 +43,8 @@ const MAX_STREAMS: u32 = 100;
 pub(super) struct Connection {
     sender: Sender,
     inner: Rc<Inner>,
+    /// The timer of the last response. Postponing a timer is cheaper than registering another.
+    pub(super) response_timer: Option<Pin<Box<Sleep>>>,
 }
 
 /// The handle for sending requests.
@@ -134,7 +137,7 @@ impl Connection {
             is_retired: Cell::new(false),
             _permit: permit,
         };
-        Ok(Self { sender, inner: Rc::new(inner) })
+        Ok(Self { sender, inner: Rc::new(inner), response_timer: None })
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -210,7 +213,8 @@ impl Connection {
         match &self.sender {
             Sender::Http1(..) => None,
             Sender::Http2(sender) => {
-                Some(Self { sender: Sender::Http2(sender.clone()), inner: Rc::clone(&self.inner) })
+                let sender = Sender::Http2(sender.clone());
+                Some(Self { sender, inner: Rc::clone(&self.inner), response_timer: None })
             }
         }
     }

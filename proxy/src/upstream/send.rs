@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::header::{CONTENT_TYPE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use hyper::body::Body;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::connect::Connection;
 use super::lease::{BodyEnd, Lease};
@@ -122,10 +122,13 @@ pub(super) async fn send(
             });
         }
         let response_timeout = timeout.unwrap_or(settings.response);
+        let timer = lease.connection().response_timer.take();
+        let mut timer = timer.unwrap_or_else(|| Box::pin(sleep(response_timeout)));
         let sent = {
             let response = pin!(lease.connection().send(request));
-            await_response(response_timeout, progress.as_deref(), response).await
+            await_response(timer.as_mut(), response_timeout, progress.as_deref(), response).await
         };
+        lease.connection().response_timer = Some(timer);
         let error = match sent {
             Ok(Ok(response)) => {
                 if let Some(continue_gate) = &continue_gate {
@@ -204,11 +207,12 @@ fn copy_for_retry(request: &Request<RequestBody>) -> Option<Box<Request<RequestB
 /// Waits for the response head. The timeout restarts whenever the request body makes progress, and
 /// does not apply while the proxy is waiting for the client.
 async fn await_response<F: Future>(
+    mut timer: Pin<&mut Sleep>,
     limit: Duration,
     progress: Option<&Progress>,
     mut response: Pin<&mut F>,
 ) -> Result<F::Output, ForwardError> {
-    let mut timer = pin!(sleep(limit));
+    timer.as_mut().reset(Instant::now() + limit);
     loop {
         tokio::select! {
             biased;

@@ -1,6 +1,6 @@
 //! An exchange without a request body, whose I/O is done by the calling task.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io;
 use std::mem::MaybeUninit;
@@ -25,12 +25,18 @@ use crate::upstream::body::UpstreamBody;
 /// The size of a read for the head, and the smallest read for a body.
 const MIN_READ_SIZE: usize = 8 * 1024;
 
+thread_local! {
+    /// The buffer of the last request head that was sent. Unlike a new one, it is in the cache.
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
 /// Sends a request, and reads the head of its final response.
 pub(super) async fn exchange(
     shared: &Rc<RefCell<Shared>>,
     request: &Request<RequestBody>,
 ) -> Result<Response<UpstreamBody>, UpstreamError> {
-    let mut unsent = head::encode(request);
+    let mut unsent = SPARE_BUFFER.take();
+    head::encode(request, &mut unsent);
     let mut is_sent = false;
     let mut reader = HeadReader::new(request.method());
     let closes = headers::closes_connection(request.headers());
@@ -77,9 +83,10 @@ fn poll_send(
     while !unsent.is_empty() {
         match ready!(stream.as_mut().poll_write(cx, unsent))? {
             0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            written => *unsent = unsent[written..].to_vec(),
+            written => drop(unsent.drain(..written)),
         }
     }
+    SPARE_BUFFER.set(std::mem::take(unsent));
     stream.poll_flush(cx)
 }
 

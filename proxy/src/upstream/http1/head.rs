@@ -18,11 +18,10 @@ const MAX_INTERIM_RESPONSES: u16 = 1000;
 
 pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
 
-/// Encodes the head of a request without a body, whose target is in origin or asterisk form. The
+/// Appends the head of a request without a body, whose target is in origin or asterisk form. The
 /// types of the `http` crate can't contain line breaks.
-pub(super) fn encode<B>(request: &Request<B>) -> Vec<u8> {
+pub(super) fn encode<B>(request: &Request<B>, head: &mut Vec<u8>) {
     let uri = request.uri();
-    let mut head = Vec::with_capacity(512);
     head.extend_from_slice(request.method().as_str().as_bytes());
     head.push(b' ');
     head.extend_from_slice(uri.path().as_bytes());
@@ -38,7 +37,6 @@ pub(super) fn encode<B>(request: &Request<B>) -> Vec<u8> {
         head.extend_from_slice(b"\r\n");
     }
     head.extend_from_slice(b"\r\n");
-    head
 }
 
 /// The head of a final response.
