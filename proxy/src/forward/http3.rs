@@ -13,6 +13,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use quinn_proto::ConnectionError;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::drive::{ConnectionTimeouts, Controls, drive};
 use super::{Client, NewConnection};
+use crate::boxed;
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
@@ -71,7 +73,14 @@ impl NewConnection {
         let closing = Notify::new();
         let activity = &shared.client.activity;
         let mut requests = Box::pin(accept(&shared, &closing));
+        let mut is_first_poll = true;
         let http = Box::pin(poll_fn(|cx| {
+            // This queues the settings for the first packet.
+            if std::mem::take(&mut is_first_poll)
+                && let Poll::Ready(result) = requests.as_mut().poll(cx)
+            {
+                return Poll::Ready(result);
+            }
             let _ = shared.quic.poll_packets(cx);
             // Each stream has its own timers, so the connection never counts as stalled.
             activity.record_transfer(false);
@@ -127,7 +136,8 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
                 if matches!(phase, Phase::Open | Phase::FirstGoaway) {
                     next_stream = send.id() + 4;
                     shared.guard.borrow_mut().opened();
-                    requests.spawn_local(Box::pin(request::serve(Rc::clone(shared), send, recv)));
+                    let serve = boxed::pin_with(|| request::serve(Rc::clone(shared), send, recv));
+                    requests.spawn_local(serve);
                 } else {
                     send.set_reset_code(Code::RequestRejected as u32);
                     recv.set_stop_code(Code::RequestRejected as u32);

@@ -115,7 +115,7 @@ pub(super) struct Registration {
     inbox: Rc<Inbox>,
     /// The client's initial id. It stays registered, so that late copies of the first packets don't
     /// start a new connection.
-    initial_id: ConnectionId,
+    initial_id: Option<ConnectionId>,
     generator: IdGenerator,
     ids: VecDeque<ConnectionId>,
 }
@@ -133,7 +133,20 @@ impl Registration {
             task: Cell::new(None),
         });
         socket.inboxes.borrow_mut().insert(initial_id, Rc::clone(&inbox));
+        let initial_id = Some(initial_id);
         Self { socket: Rc::clone(socket), inbox, initial_id, generator, ids: VecDeque::new() }
+    }
+
+    /// Moves the ids to a new registration, which absorbs their datagrams.
+    pub(super) fn take_ids(&mut self) -> Self {
+        self.inbox.capacity.set(MAX_QUEUED_IN_HANDSHAKE);
+        Self {
+            socket: Rc::clone(&self.socket),
+            inbox: Rc::clone(&self.inbox),
+            initial_id: self.initial_id.take(),
+            generator: self.generator.clone(),
+            ids: std::mem::take(&mut self.ids),
+        }
     }
 
     pub(super) fn on_connected(&self) {
@@ -183,7 +196,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut inboxes = self.socket.inboxes.borrow_mut();
-        for id in self.ids.iter().chain([&self.initial_id]) {
+        for id in self.ids.iter().chain(&self.initial_id) {
             inboxes.remove(id);
         }
     }

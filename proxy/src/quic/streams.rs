@@ -1,12 +1,14 @@
 //! An established connection and its streams, for the tasks of one worker.
 
 use std::cell::RefCell;
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
+use tokio::time::sleep_until;
 
 use super::transport::{NO_ERROR, Transport, WakeEvent};
 use super::window::STREAM_WINDOW;
@@ -45,6 +47,17 @@ impl Connection {
             }
         }
         if transport.connection.is_drained() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Waits until late packets of a closed connection are no longer expected (RFC 9000, section
+    /// 10.2). If the client has closed it, they need no answer, so only the ids are kept.
+    pub(crate) async fn linger(self) {
+        let draining = self.0.borrow_mut().take_ids_if_draining();
+        let Some((_registration, until)) = draining else {
+            return poll_fn(|cx| self.poll_packets(cx)).await;
+        };
+        drop(self);
+        sleep_until(until.into()).await;
     }
 
     /// Accepts the next bidirectional stream.

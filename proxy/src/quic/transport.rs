@@ -19,6 +19,7 @@ use tokio::time::{Sleep, sleep};
 use super::ids;
 use super::socket::{Datagram, Registration};
 use super::window::ReceiveWindow;
+use crate::boxed;
 use crate::metrics::QuicEvent;
 
 /// The maximum number of datagrams per system call with GSO. Their total size must be below 64 KiB.
@@ -75,7 +76,7 @@ impl Transport {
         connection: Connection,
         registration: Registration,
     ) -> Box<Self> {
-        Box::new(Self {
+        boxed::new_with(|| Self {
             endpoint,
             handle,
             remote: connection.remote_address(),
@@ -144,9 +145,14 @@ impl Transport {
         }
         self.registration.add_new_ids(|id| ids::is_retired(&mut self.endpoint, self.remote, id));
         self.announce_free_streams();
-        self.transmit(now);
-        while let Some(event) = self.connection.poll() {
-            self.handle_event(event);
+        let was_connected = self.is_connected;
+        self.handle_events();
+        if was_connected == self.is_connected {
+            self.transmit(now);
+            self.handle_events();
+        } else {
+            // The handshake's last packet waits for the HTTP/3 settings, which saves a datagram.
+            self.registration.wake();
         }
         let remote = self.connection.remote_address();
         if std::mem::replace(&mut self.remote, remote) != remote {
@@ -205,7 +211,22 @@ impl Transport {
         }
     }
 
+    /// If the client has closed the connection, returns its ids and the end of its draining period.
+    pub(super) fn take_ids_if_draining(&mut self) -> Option<(Registration, Instant)> {
+        let until = self.connection.poll_timeout().filter(|_| self.is_closed_by_client())?;
+        Some((self.registration.take_ids(), until))
+    }
+
+    fn is_closed_by_client(&self) -> bool {
+        use ConnectionError::{ApplicationClosed, ConnectionClosed};
+        matches!(self.close_reason, Some(ApplicationClosed(_) | ConnectionClosed(_)))
+    }
+
     fn transmit(&mut self, now: Instant) {
+        // A client's `CONNECTION_CLOSE` needs no answer (RFC 9000, section 10.2.2).
+        if self.is_closed_by_client() {
+            return;
+        }
         let socket = &self.registration.socket;
         self.unsent.take_if(|unsent| socket.send(&unsent.0, &unsent.1));
         if self.unsent.is_some() {
@@ -224,6 +245,12 @@ impl Transport {
             }
         }
         self.registration.wake();
+    }
+
+    fn handle_events(&mut self) {
+        while let Some(event) = self.connection.poll() {
+            self.handle_event(event);
+        }
     }
 
     fn handle_event(&mut self, event: Event) {

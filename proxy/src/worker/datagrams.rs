@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::client::OpenConnection;
 use super::{Worker, WorkerGeneration};
+use crate::boxed;
 use crate::forward::{NewConnection, Role};
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Protocol};
@@ -112,10 +113,10 @@ impl Worker {
                 let Some(admitted) = self.admit_quic(attempt, tls, serving) else { return };
                 let worker = Rc::clone(&self);
                 let stop = stop.clone();
-                spawn_local(async move {
-                    Box::pin(worker.quic_client(admitted, stop)).await;
+                spawn_local(boxed::pin_with(|| async move {
+                    worker.quic_client(admitted, stop).await;
                     drop(drain_guard);
-                });
+                }));
             })
         };
         loop {
@@ -175,7 +176,7 @@ impl Worker {
         let Admitted { attempt, tls, serving, permit, guard } = admitted;
         let handshaking = Handshaking(&self.quic);
         let _open = OpenConnection::new(&self.shared.metrics, permit);
-        let established = Box::pin(self.establish_quic(attempt, tls, &serving)).await;
+        let established = boxed::pin_with(|| self.establish_quic(attempt, tls, &serving)).await;
         drop(handshaking);
         let Some((quic, connection)) = established else {
             if guard.is_none() && self.quic.failures.admit().is_none() {
@@ -193,7 +194,7 @@ impl Worker {
         drop(serving);
         new.serve_http3(quic.clone()).await;
         // The client controls QUIC's closing period and could make it unbounded.
-        let _ = timeout(CLOSE_TIMEOUT, poll_fn(|cx| quic.poll_packets(cx))).await;
+        let _ = timeout(CLOSE_TIMEOUT, quic.linger()).await;
         drop(guard);
     }
 
@@ -210,8 +211,10 @@ impl Worker {
         let mut info = HandshakeInfo::default();
         let limits = BudgetLimits::for_quic(&generation.limits, &generation.timeouts, accepted);
         let settings = (&*generation.tls, limits);
-        let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut info);
-        let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;
+        let handshake = {
+            let handshake = pin!(self.handshaker.accept_quic(attempt, tls, settings, &mut info));
+            timeout_at(accepted + generation.timeouts.handshake, handshake).await
+        };
         let EstablishedQuic { transport, handshake, identity } = handshake
             .unwrap_or(Err(HandshakeError::TimedOut))
             .inspect_err(|error| self.record_failed(serving, &info, accepted, endpoints, error))

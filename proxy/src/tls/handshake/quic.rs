@@ -1,5 +1,6 @@
 //! QUIC handshakes (RFC 9001). They share sites, tickets and the signing budget with TCP.
 
+mod keys;
 mod padding;
 mod session;
 

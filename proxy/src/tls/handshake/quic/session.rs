@@ -15,7 +15,7 @@ use rustls::server::{Accepted, Acceptor};
 use rustls::{AlertDescription, InvalidMessage, ServerConfig};
 use tokio::sync::oneshot;
 
-use super::padding::Unpadded;
+use super::keys::{InitialKeys, Padding, packet_keys};
 use crate::peers::connection::Handshake;
 use crate::tls::handshake::established::handshake_details;
 
@@ -27,7 +27,7 @@ const MAX_RECORD_LEN: usize = 16 * 1024;
 
 /// A session's request for its configuration. Its fiber is suspended until the reply.
 pub(super) struct ConfigRequest {
-    pub(super) accepted: Accepted,
+    pub(super) accepted: Box<Accepted>,
     /// The ClientHello wrapped in TLS records, as it would arrive over TCP.
     pub(super) records: Vec<u8>,
     pub(super) reply: oneshot::Sender<Result<Arc<ServerConfig>, AlertDescription>>,
@@ -43,6 +43,8 @@ pub(super) struct HandshakeData {
 pub(super) struct SessionFactory {
     /// Derives the Initial keys from the connection ID. They don't depend on the site.
     initial: Arc<QuicServerConfig>,
+    /// quinn asks for them twice: for the first packet, and for the connection.
+    initial_keys: Mutex<Option<(ConnectionId, InitialKeys)>>,
     requests: Mutex<Option<oneshot::Sender<ConfigRequest>>>,
     failure: Mutex<Option<rustls::Error>>,
 }
@@ -55,6 +57,7 @@ impl SessionFactory {
         (
             Arc::new(Self {
                 initial,
+                initial_keys: Mutex::default(),
                 requests: Mutex::new(Some(requests)),
                 failure: Mutex::default(),
             }),
@@ -77,18 +80,14 @@ fn alert_error(alert: AlertDescription) -> TransportError {
     TransportErrorCode::crypto(alert.into()).into()
 }
 
-fn packet_keys(
-    local: Box<dyn PacketKey>,
-    remote: Box<dyn PacketKey>,
-) -> KeyPair<Box<dyn PacketKey>> {
-    KeyPair { local, remote: Box::new(Unpadded(remote)) }
-}
-
 impl crypto::ServerConfig for SessionFactory {
     fn initial_keys(&self, version: u32, id: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
-        // These keys decrypt the first packet, whose padding must stay: quinn derives the
-        // amplification limit (RFC 9000, section 8.1) from its decrypted length.
-        self.initial.initial_keys(version, id)
+        let keys = InitialKeys::new(self.initial.initial_keys(version, id)?);
+        // quinn derives the amplification limit (RFC 9000, section 8.1) from the decrypted length
+        // of the first packet, so its padding must stay.
+        let first = keys.share(Padding::Widen);
+        *self.initial_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some((*id, keys));
+        Ok(first)
     }
 
     fn retry_tag(&self, version: u32, id: &ConnectionId, packet: &[u8]) -> [u8; 16] {
@@ -156,11 +155,11 @@ impl Session {
     }
 }
 
-fn parse_hello(mut records: &[u8]) -> Result<Accepted, rustls::Error> {
+fn parse_hello(mut records: &[u8]) -> Result<Box<Accepted>, rustls::Error> {
     let mut acceptor = Acceptor::default();
     while acceptor.read_tls(&mut records).is_ok_and(|read| read > 0) {
         if let Some(accepted) = acceptor.accept().map_err(|(error, _)| error)? {
-            return Ok(accepted);
+            return Ok(Box::new(accepted));
         }
     }
     Err(InvalidMessage::MessageTooShort.into())
@@ -198,19 +197,25 @@ impl crypto::Session for Session {
         let remote = keys.remote;
         Some(Keys {
             header: KeyPair { local: Box::new(local.header), remote: Box::new(remote.header) },
-            packet: packet_keys(Box::new(local.packet), Box::new(remote.packet)),
+            packet: packet_keys(local.packet, remote.packet),
         })
     }
 
     fn next_1rtt_keys(&mut self) -> Option<KeyPair<Box<dyn PacketKey>>> {
         let keys = self.next_secrets.as_mut()?.next_packet_keys();
-        Some(packet_keys(Box::new(keys.local), Box::new(keys.remote)))
+        Some(packet_keys(keys.local, keys.remote))
     }
 
     fn initial_keys(&self, id: &ConnectionId, _: Side) -> Keys {
-        let Keys { header, packet } = crypto::ServerConfig::initial_keys(&*self.factory, 1, id)
-            .expect("quinn-proto has version 1");
-        Keys { header, packet: packet_keys(packet.local, packet.remote) }
+        let SessionFactory { initial, initial_keys, .. } = &*self.factory;
+        let keys = match initial_keys.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            Some((first, keys)) if first == *id => keys,
+            _ => InitialKeys::new(
+                crypto::ServerConfig::initial_keys(&**initial, 1, id)
+                    .expect("quinn-proto has version 1"),
+            ),
+        };
+        keys.share(Padding::Remove)
     }
 
     fn is_handshaking(&self) -> bool {
