@@ -3,6 +3,7 @@
 //! another key.
 
 use core::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
 
 use data_encoding::HEXLOWER;
 use keycore_link::device::{Answer, Failure, KeyReference, Request};
@@ -13,9 +14,10 @@ use keycore_wire::{
 
 use crate::crypto::private_key::rsa_public_algorithm;
 use crate::crypto::public_key::{Curve, PublicKey, PublicKeyKind};
-use crate::crypto::signature::{digest_info, digest_of, verify, verify_strictly};
+use crate::crypto::signature::{StrictVerifier, digest_info, digest_of, verify};
 use crate::crypto::{not_supported, unsupported_mechanism};
 use crate::denial::Denial;
+use crate::lock::locked;
 use crate::options::devices::Devices;
 
 /// The number of consecutive wrong signatures of a key that restart the device's library. Further
@@ -28,6 +30,8 @@ pub(crate) struct DeviceKey {
     reference: KeyReference,
     algorithm: KeyAlgorithm,
     spki: Vec<u8>,
+    /// The parsed public key for the mechanism that was used last.
+    verifier: Mutex<Option<(SignMechanism, Arc<StrictVerifier>)>>,
     /// The number of wrong signatures since the last correct one, up to [`MAX_RESTARTS`].
     wrong_signatures: AtomicU8,
 }
@@ -61,7 +65,15 @@ impl DeviceKey {
             let detail = "the public key is not an uncompressed point";
             return Err(Denial::new(RefusalCode::InvalidKey, detail));
         }
-        Ok(Self { device, reference, algorithm, spki, wrong_signatures: AtomicU8::new(0) })
+        let verifier = Mutex::default();
+        Ok(Self {
+            device,
+            reference,
+            algorithm,
+            spki,
+            verifier,
+            wrong_signatures: AtomicU8::new(0),
+        })
     }
 
     /// The message for an unsupported algorithm.
@@ -165,16 +177,26 @@ impl DeviceKey {
             // Even a missing key is worth a retry: another machine's device may have it.
             Err(failure) => return Err(Denial::device(device, failure)),
         };
-        let public = self.public()?;
-        if verify_strictly(&public, mechanism, prehashed, data, &signature).is_ok() {
+        let verifier = self.verifier(mechanism);
+        if verifier.and_then(|verifier| verifier.verify(prehashed, data, &signature)).is_ok() {
             return Ok(Some(signature));
         }
         // Some devices always use the longest salt. That is no fault which a restart would fix.
-        if verify(&public, mechanism, prehashed, data, &signature).is_ok() {
+        if verify(&self.public()?, mechanism, prehashed, data, &signature).is_ok() {
             let detail = format!("device {device}: its PSS salt is not as long as the hash");
             return Err(not_supported(detail));
         }
         Ok(None)
+    }
+
+    fn verifier(&self, mechanism: SignMechanism) -> Result<Arc<StrictVerifier>, Denial> {
+        let mut last = locked(&self.verifier);
+        if let Some((_, verifier)) = last.as_ref().filter(|(used, _)| *used == mechanism) {
+            return Ok(Arc::clone(verifier));
+        }
+        let verifier = Arc::new(StrictVerifier::new(&self.public()?, mechanism)?);
+        *last = Some((mechanism, Arc::clone(&verifier)));
+        Ok(verifier)
     }
 
     /// Converts a verified signature to the encoding that the client requested.

@@ -1,7 +1,7 @@
 //! Verifies signatures by public keys, and prepares the digests that are signed and verified.
 
 use aws_lc_rs::digest::Digest;
-use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
+use aws_lc_rs::signature::{self, ParsedPublicKey, UnparsedPublicKey, VerificationAlgorithm};
 use keycore_wire::der::{NULL, NotDer, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE};
 use keycore_wire::{EcdsaEncoding, Hash, RefusalCode, SignMechanism};
 
@@ -67,21 +67,40 @@ pub(crate) fn verify(
     verified.map_err(|_| wrong_signature())
 }
 
-/// Like [`verify`], but accepts only a PSS salt that is as long as the hash, as TLS requires (RFC
-/// 8446, section 4.2.3).
-pub(crate) fn verify_strictly(
-    public: &PublicKey<'_>,
-    mechanism: SignMechanism,
-    prehashed: bool,
-    data: &[u8],
-    signature: &[u8],
-) -> Result<(), Denial> {
-    let (PublicKeyKind::Rsa, SignMechanism::RsaPss(hash)) = (public.kind, mechanism) else {
-        return verify(public, mechanism, prehashed, data, signature);
-    };
-    UnparsedPublicKey::new(pss(hash)?, public.bits)
-        .verify_digest(&digest_of(hash, prehashed, data)?, signature)
-        .map_err(|_| wrong_signature())
+/// A parsed RSA or ECDSA public key, for many signatures of one mechanism. Unlike [`verify`], it
+/// accepts only a PSS salt that is as long as the hash, as TLS requires (RFC 8446, section 4.2.3).
+pub(crate) struct StrictVerifier {
+    key: ParsedPublicKey,
+    hash: Hash,
+    curve: Option<Curve>,
+}
+
+impl StrictVerifier {
+    pub(crate) fn new(public: &PublicKey<'_>, mechanism: SignMechanism) -> Result<Self, Denial> {
+        let (algorithm, hash, curve) = match (public.kind, mechanism) {
+            (PublicKeyKind::Rsa, SignMechanism::RsaPkcs1(hash)) => (pkcs1(hash)?, hash, None),
+            (PublicKeyKind::Rsa, SignMechanism::RsaPss(hash)) => (pss(hash)?, hash, None),
+            (PublicKeyKind::Ec(curve), SignMechanism::Ecdsa(hash, encoding)) => {
+                (ecdsa(curve, encoding), hash, Some(curve))
+            }
+            _ => return Err(not_supported(format!("this key has no {mechanism}"))),
+        };
+        let key = ParsedPublicKey::new(algorithm, public.bits).map_err(|_| wrong_signature())?;
+        Ok(Self { key, hash, curve })
+    }
+
+    pub(crate) fn verify(
+        &self,
+        prehashed: bool,
+        data: &[u8],
+        signature: &[u8],
+    ) -> Result<(), Denial> {
+        let mut digest = digest_of(self.hash, prehashed, data)?;
+        if let Some(curve) = self.curve {
+            digest = curve_digest(curve, digest.as_ref())?;
+        }
+        self.key.verify_digest_sig(&digest, signature).map_err(|_| wrong_signature())
+    }
 }
 
 #[cfg(not(feature = "fips"))]
