@@ -65,9 +65,9 @@ use drive::{ConnectionTimeouts, Controls, ServeError, drive};
 use http1::Http1;
 use http1::inspect::Inspector;
 use http1::refusal::Refusal;
-use http2::Http2;
 use http2::flood::FloodGuard;
 use http2::inspect::Http2Inspector;
+use http2::{Http2, StreamPacer};
 use metered::{Inspection, Metered, RefusalReporter};
 use recorder::Recorder;
 use reload::{ReloadStatus, ReloadTracker, Settings, SettingsSource};
@@ -84,6 +84,7 @@ const HTTP1_BUFFER_SIZE: usize = 128 * 1024;
 pub(crate) struct Forwarder {
     http1: Http1Builder,
     http2: h2::server::Builder,
+    streams: StreamPacer,
     /// How long a stream waits for the client's flow control window.
     stream_stall: Duration,
     upstreams: Upstreams,
@@ -249,6 +250,7 @@ impl Forwarder {
         Self {
             http1,
             http2: http2::builder(limits),
+            streams: StreamPacer::default(),
             // Longer than all per-request timers, so that those fire first and report a more
             // specific reason.
             stream_stall: timeouts.stall.max(timeouts.upstream_response) + drive::GRACE_PERIOD,

@@ -8,6 +8,7 @@ pub(super) mod flood;
 mod frames;
 pub(super) mod hpack;
 pub(super) mod inspect;
+mod pacer;
 pub(super) mod raw_paths;
 mod replay;
 mod request;
@@ -33,7 +34,11 @@ use super::client_stream::ClientStream;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use crate::config::Limits;
+use request::NewStream;
 use shared_io::SharedIo;
+
+/// Starts the streams of all connections of a worker.
+pub(super) type StreamPacer = pacer::Pacer<NewStream>;
 
 /// How many request body bytes a client may send before the upstream has consumed them.
 const STREAM_WINDOW: u32 = 1 << 20;
@@ -150,7 +155,8 @@ impl<IO: ClientStream + 'static> Future for Http2<IO> {
                     }
                     while let Some(accepted) = ready!(connection.poll_accept(cx)) {
                         let (request, reply) = accepted?;
-                        request::spawn(Rc::clone(&this.client), request, reply);
+                        let client = Rc::clone(&this.client);
+                        this.client.forwarder.streams.spawn(NewStream { client, request, reply });
                     }
                     return Poll::Ready(Ok(()));
                 }

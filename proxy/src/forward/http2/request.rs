@@ -11,9 +11,8 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use http::{Method, Request};
 use hyper::body::{Body, Frame, SizeHint};
-use tracing::debug;
 
-use crate::boxed;
+use super::pacer::Start;
 use crate::forward::activity::InFlight;
 use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, content_length, split};
@@ -21,14 +20,17 @@ use crate::forward::{Client, exchange};
 use crate::http::body::{BodyError, ClientBody, StallTimer};
 use crate::http::headers;
 
-/// Answers a request in its own task.
-pub(super) fn spawn(client: Rc<Client>, request: Request<RecvStream>, reply: SendResponse<Bytes>) {
-    // The future is large, and spawning would copy it several times.
-    tokio::task::spawn_local(boxed::pin_with(|| async move {
-        if let Err(reason) = serve(client, request, reply).await {
-            debug!(%reason, "stream ended early");
-        }
-    }));
+/// A stream that h2 has accepted.
+pub(in crate::forward) struct NewStream {
+    pub(super) client: Rc<Client>,
+    pub(super) request: Request<RecvStream>,
+    pub(super) reply: SendResponse<Bytes>,
+}
+
+impl Start for NewStream {
+    fn run(self) -> impl Future<Output = Result<(), h2::Error>> {
+        serve(self.client, self.request, self.reply)
+    }
 }
 
 async fn serve(
