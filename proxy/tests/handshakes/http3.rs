@@ -9,6 +9,7 @@ use std::time::Duration;
 use hsm_bench_clients::http3;
 use hsm_proxy::{ClientAuth, Config};
 use rustls::pki_types::CertificateDer;
+use tokio::net::UdpSocket;
 use tokio::task::JoinHandle;
 
 use crate::access_log::lines;
@@ -249,6 +250,57 @@ fn idle_timeout_and_shutdown_close_connections_gracefully() {
             assert_eq!(bad_clients::closed_with(&connection.quic).await, 0x100, "H3_NO_ERROR");
         });
     }
+}
+
+#[test]
+fn late_packets_of_a_closed_connection_cause_a_reset_only_after_it_has_drained() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
+    with_clients(async {
+        let outer = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let inner = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        inner.connect(proxy.address()).await.unwrap();
+        let client = Client::new(&proxy).at(outer.local_addr().unwrap()).over_quic();
+        let mut last = Vec::new();
+        let relay = async {
+            let (mut up, mut down, mut peer) = ([0; 1500], [0; 1500], None);
+            loop {
+                tokio::select! {
+                    Ok((length, from)) = outer.recv_from(&mut up) => {
+                        peer = Some(from);
+                        last = up[..length].to_vec();
+                        inner.send(&last).await.unwrap();
+                    }
+                    Ok(length) = inner.recv(&mut down) => {
+                        outer.send_to(&down[..length], peer.unwrap()).await.unwrap();
+                    }
+                }
+            }
+        };
+        let exchange = async {
+            let connection = client.connect(A).await.unwrap();
+            connection.get("/").await.unwrap();
+            connection.quic.close(0x100_u32.into(), b"");
+            // The packets are counted when the connection's state is freed.
+            while proxy.metrics().contains("hsm_proxy_quic_sent_packets_total 0\n") {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            () = exchange => {}
+            () = relay => {}
+        }
+        // A reset is shorter than the packet that causes it.
+        last.resize(100, 0);
+        loop {
+            inner.send(&last).await.unwrap();
+            if !proxy.metrics().contains(&event("stateless-reset", 0)) {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        // A connection counts as open until it has drained.
+        assert!(proxy.metrics().contains("hsm_proxy_connections 0\n"));
+    });
 }
 
 #[test]

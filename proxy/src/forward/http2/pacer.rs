@@ -83,3 +83,49 @@ fn spawn(request: impl Start, unpolled: &Rc<Cell<usize>>) {
         }
     }));
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    /// A request that records its start, and never ends.
+    struct Numbered(usize, Rc<RefCell<Vec<usize>>>);
+
+    impl Start for Numbered {
+        async fn run(self) -> Result<(), h2::Error> {
+            self.1.borrow_mut().push(self.0);
+            std::future::pending().await
+        }
+    }
+
+    /// Submits a burst of requests, and returns the sizes of the batches that start. The clock
+    /// advances by `delay` after each turn of the executor.
+    async fn batches(pacer: &Pacer<Numbered>, count: usize, delay: Duration) -> Vec<usize> {
+        let started = Rc::new(RefCell::new(Vec::new()));
+        (0..count).for_each(|number| pacer.spawn(Numbered(number, Rc::clone(&started))));
+        let mut batches = Vec::new();
+        while started.borrow().len() < count {
+            let before = started.borrow().len();
+            // This also yields.
+            tokio::time::advance(delay).await;
+            batches.extend(Some(started.borrow().len() - before).filter(|&size| size > 0));
+        }
+        assert!(started.borrow().iter().copied().eq(0..count));
+        batches
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_starts_in_order_and_in_batches_unless_it_is_overdue() {
+        let test = async {
+            let pacer = Pacer::default();
+            for _ in 0..2 {
+                assert_eq!(batches(&pacer, 3, Duration::ZERO).await, [3]);
+                assert_eq!(batches(&pacer, 50, Duration::ZERO).await, [16, 16, 16, 2]);
+                assert_eq!(batches(&pacer, 500, MAX_DELAY).await, [16, 484]);
+            }
+        };
+        LocalSet::new().run_until(test).await;
+    }
+}

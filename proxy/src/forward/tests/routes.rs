@@ -129,6 +129,32 @@ fn a_route_has_its_own_limits() {
 }
 
 #[test]
+fn a_reused_connection_has_the_timeout_of_each_request() {
+    on_worker(async {
+        // Answers two requests on each connection.
+        let upstream = upstream_with(|mut stream| async move {
+            for _ in 0..2 {
+                read_request(&mut stream).await;
+                stream.write_all(OK.as_bytes()).await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        })
+        .await;
+        let proxy = Proxy::from_config(&format!(
+            "to = 'http://{upstream}'
+            [[route]]
+            path = '/short'
+            upstream-response = '50ms'"
+        ));
+        // The default timeout is longer than the test may take.
+        for (request, status) in [("GET /", 200), ("GET /", 200), ("GET /short", 504)] {
+            let response = send(&proxy, request).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {response}");
+        }
+    });
+}
+
+#[test]
 fn fixed_responses_escape_variables_for_their_media_type() {
     on_worker(async {
         let proxy = Proxy::from_config(
