@@ -41,8 +41,8 @@ pub type Cut = TornTail;
 const MAX_SEGMENT_LEN: u64 = 256 << 20;
 
 /// Length at which the next checkpoint starts a new segment. Rotating at checkpoints means that
-/// pruned records always end at a signature.
-const ROTATE_AT: u64 = 64 << 20;
+/// pruned records always end at a signature. A replica verifies its last segment when it starts.
+const ROTATE_AT: u64 = 16 << 20;
 
 /// Age at which the next checkpoint starts a new segment.
 const ROTATE_AFTER: Duration = Duration::from_hours(24);

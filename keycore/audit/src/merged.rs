@@ -48,7 +48,7 @@ impl Merged {
         Self::latest(dir, replicas, follows, usize::MAX)
     }
 
-    /// As [`Merged::new`], but reads only the last `segments` segments (about 64 MiB each) of each
+    /// As [`Merged::new`], but reads only the last `segments` segments (about 16 MiB each) of each
     /// log, or a few more. Earlier records are not verified.
     ///
     /// # Errors
