@@ -262,7 +262,9 @@ fn late_packets_of_a_closed_connection_cause_a_reset_only_after_it_has_drained()
         let client = Client::new(&proxy).at(outer.local_addr().unwrap()).over_quic();
         let mut last = Vec::new();
         let relay = async {
-            let (mut up, mut down, mut peer) = ([0; 1500], [0; 1500], None);
+            let mut up = [0; 1500];
+            let mut down = [0; 1500];
+            let mut peer = None;
             loop {
                 tokio::select! {
                     Ok((length, from)) = outer.recv_from(&mut up) => {

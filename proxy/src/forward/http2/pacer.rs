@@ -123,7 +123,7 @@ mod tests {
             for _ in 0..2 {
                 assert_eq!(batches(&pacer, 3, Duration::ZERO).await, [3]);
                 assert_eq!(batches(&pacer, 50, Duration::ZERO).await, [16, 16, 16, 2]);
-                assert_eq!(batches(&pacer, 500, MAX_DELAY).await, [16, 484]);
+                assert_eq!(batches(&pacer, 50, MAX_DELAY).await, [16, 34]);
             }
         };
         LocalSet::new().run_until(test).await;

@@ -8,7 +8,7 @@ use quinn_proto::crypto::{CryptoError, HeaderKey, KeyPair, Keys, PacketKey};
 
 use super::padding;
 
-/// What happens to the trailing padding of a decrypted packet.
+/// The treatment of a decrypted packet's trailing padding.
 #[derive(Clone, Copy)]
 pub(super) enum Padding {
     /// See [`padding::remove`].
