@@ -1,9 +1,10 @@
 //! A client connection: its socket, buffers and requests.
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use keycore_engine::{Answer, Cost, Engine, Job, LoopLoad, Now, Step};
+use keycore_engine::{Answer, Cost, Engine, LoopLoad, Now, Step};
 use keycore_wire::frame::{FrameError, MAX_HELLO_FRAME};
 use keycore_wire::{Refusal, RefusalCode, Reply};
 use mio::event::Source;
@@ -15,6 +16,7 @@ use crate::devices::DeviceWorkers;
 use crate::timed_job::{JobOutcome, RequestTiming, TimedJob};
 use crate::worker_pool::{Panicked, Task, WorkerPool};
 
+mod backlog;
 mod buffer;
 mod deadlines;
 mod stream;
@@ -40,10 +42,19 @@ pub(crate) struct TurnContext<'a> {
     pub(crate) draining: bool,
     /// Whether this is the only connection with pending work.
     pub(crate) is_only_ready_connection: bool,
+    /// Whether the process can use only one CPU, so that workers add no capacity.
+    pub(crate) has_one_cpu: bool,
     /// Measures requests whose reply reports their duration.
     pub(crate) clock: Clock,
     /// When the event loop last woke up. Used as the arrival time of requests read in this turn.
     pub(crate) woken_at: Duration,
+}
+
+impl TurnContext<'_> {
+    /// Whether no other connection or job needs the CPU.
+    fn is_idle(&self) -> bool {
+        self.is_only_ready_connection && self.pool.is_idle()
+    }
 }
 
 /// The outcome of a connection's turn.
@@ -111,8 +122,10 @@ pub(crate) struct Connection {
     deadlines: Deadlines,
     /// The socket may have more to read. Edge-triggered: only a short read clears this.
     readable: bool,
-    /// The number of this connection's jobs in the worker pool.
+    /// The number of this connection's unanswered jobs, including the backlog.
     in_flight: usize,
+    /// Jobs that the event loop may run itself, with their request ids.
+    backlog: VecDeque<(u32, TimedJob)>,
     /// The current frame length limit, which is small until the hello is answered.
     frame_limit: usize,
     /// The client has shut down its write side; data sent earlier may still be unread.
@@ -150,6 +163,7 @@ impl Connection {
             deadlines: Deadlines::new(now),
             readable: true,
             in_flight: 0,
+            backlog: VecDeque::new(),
             frame_limit: MAX_HELLO_FRAME,
             read_closed: false,
             eof: false,
@@ -202,10 +216,15 @@ impl Connection {
         max_frames: usize,
         now: Now,
     ) -> TurnOutcome {
-        let outcome = match self.read_requests(context, max_frames, now) {
+        let mut outcome = match self.read_requests(context, max_frames, now) {
             Ok(outcome) => outcome,
             Err(reason) => return TurnOutcome::Close(reason),
         };
+        if !self.backlog.is_empty() {
+            self.run_backlog(context);
+            // Even if the backlog is empty now: no event would resume reading after backpressure.
+            outcome = TurnOutcome::Yield;
+        }
         match self.stream.send(&mut self.outbox) {
             Ok(progress) => self.deadlines.on_write(progress, self.unsent(), now.mono),
             Err(error) => return TurnOutcome::Close(error.into()),
@@ -368,10 +387,7 @@ impl Connection {
             return Ok(true);
         }
         let is_last = self.inbox.unread().len() == frame_len;
-        let is_idle = context.is_only_ready_connection
-            && is_last
-            && self.in_flight == 0
-            && context.pool.is_idle();
+        let is_idle = is_last && self.in_flight == 0 && context.is_idle();
         let load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
         let step = context.engine.begin(&mut self.session, now, frame.body, load);
         self.inbox.consume(frame_len);
@@ -391,16 +407,22 @@ impl Connection {
                 }
                 self.answer(request, &answer, now.mono);
             }
-            Step::Job(job) => self.submit(context, request, job, now),
+            Step::Job(job) => {
+                let job = TimedJob { job, arrived_at: self.arrived_at };
+                if backlog::accepts(context, &job) {
+                    self.push_backlog(request, job);
+                } else {
+                    self.submit(context, request, job, now);
+                }
+            }
         }
         Ok(true)
     }
 
-    fn submit(&mut self, context: &TurnContext<'_>, request: u32, job: Job, now: Now) {
-        let heavy = job.cost() == Cost::Heavy;
-        let is_short = job.cost() == Cost::Signature;
+    fn submit(&mut self, context: &TurnContext<'_>, request: u32, job: TimedJob, now: Now) {
+        let heavy = job.job.cost() == Cost::Heavy;
+        let is_short = job.job.cost() == Cost::Signature;
         let group = self.group();
-        let job = TimedJob { job, arrived_at: self.arrived_at };
         if job.job.device().is_some() {
             return self.submit_to_device(context.engine, context.devices, request, job, now);
         }

@@ -55,6 +55,8 @@ pub(crate) struct Limits {
     pub(crate) max_in_flight: usize,
     /// Maximum frame length after the hello, in bytes.
     pub(crate) max_frame: usize,
+    /// Whether the process can use only one CPU.
+    pub(crate) has_one_cpu: bool,
     /// The users whose processes may connect.
     pub(crate) peers: PeerFilter,
 }
@@ -357,6 +359,7 @@ impl EventLoop {
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
             is_only_ready_connection: self.ready.len() == 1,
+            has_one_cpu: self.limits.has_one_cpu,
             clock: self.clock,
             woken_at: self.woken_at,
         };

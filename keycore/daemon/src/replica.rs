@@ -49,6 +49,8 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     lock_down(index, config.max_connections.get());
     directory::all(config).try_for_each(|directory| directory.prepare())?;
     let overflow_uid = peer::overflow_uid();
+    // This reads the cgroup's CPU quota, which the sandbox hides.
+    let has_one_cpu = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1);
     sandbox::confine_files(config, index)?;
     let clock = Clock;
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
@@ -95,6 +97,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
         max_connections: config.max_connections.get(),
         max_in_flight: usize::from(config.max_in_flight),
         max_frame: keycore_wire::frame::MAX_FRAME,
+        has_one_cpu,
         peers: PeerFilter::new(rustix::process::geteuid().as_raw(), &allowed_uids, overflow_uid),
     };
     let event_loop =

@@ -165,6 +165,20 @@ impl Engine {
         }
     }
 
+    /// Runs a job on the event loop, if [`Self::begin`] would answer its request with
+    /// [`LoopLoad::Idle`]. Otherwise returns the job.
+    pub fn run_inline(&self, connection: &mut Connection, now: Now, job: Job) -> Step {
+        let executor = Executor::EventLoop(&mut connection.throttle, LoopLoad::Idle);
+        let outcome = Request::decode(&job.body)
+            .map(|request| pipeline::serve(self, &request, &job.caller, now, executor));
+        match outcome {
+            Ok(PipelineOutcome::Finished(finished)) => {
+                Step::Answer(self.finish(connection, finished))
+            }
+            _ => Step::Job(job),
+        }
+    }
+
     /// Runs a job on a worker thread. May take seconds, and may block on a device.
     pub fn run(&self, job: Job, now: Now) -> Finished {
         match self.run_or_defer(job, now) {

@@ -196,7 +196,13 @@ mod tests {
             let peers = PeerFilter::new(990, &[33], None);
             connection_limit(
                 uid,
-                &Limits { max_connections, max_in_flight: 1, max_frame: 512, peers },
+                &Limits {
+                    max_connections,
+                    max_in_flight: 1,
+                    max_frame: 512,
+                    has_one_cpu: false,
+                    peers,
+                },
             )
         };
         assert_eq!([0, 990, 33].map(|uid| limit(uid, 1024)), [1024, 1024, 1016]);

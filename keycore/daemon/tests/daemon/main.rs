@@ -11,6 +11,7 @@ mod fixture;
 mod hostile_peers;
 mod log_page;
 mod new_program;
+mod one_cpu;
 mod peer;
 mod remote;
 mod same_user;

@@ -43,22 +43,29 @@ pub(crate) fn connect_crypto_user(daemon: &Daemon) -> Peer {
     client
 }
 
-/// Sends all requests for signatures at once. Returns the times that the engine reports, in the
-/// order of the requests, and the total time measured here.
-fn sign(
+/// Generates a key, and returns a request to sign `message` with it.
+pub(crate) fn sign_request<'a>(
     client: &mut Peer,
     algorithm: KeyAlgorithm,
-    label: &str,
-) -> (Vec<TimedSignature>, Duration) {
+    message: &'a [u8],
+) -> TlsSignTimed<'a> {
+    let label = algorithm.to_string();
     let template = KeyTemplate::new(label.parse().unwrap(), Attributes::TLS_SERVER);
-    let idempotency_key = IdempotencyKey([label.as_bytes()[0]; 16]);
+    let idempotency_key = IdempotencyKey([label.bytes().fold(0, u8::wrapping_add); 16]);
     let key = client.call(&GenerateKey { idempotency_key, algorithm, template }).unwrap();
-    let message = handshake();
     let key = key.spki_sha256.unwrap();
     let scheme = algorithm.schemes()[0];
-    let sign = TlsSignTimed(TlsSign { key, scheme, site: "www.example.org", message: &message });
+    let sign = TlsSignTimed(TlsSign { key, scheme, site: "www.example.org", message });
     // This request loads the key.
     client.call(&sign).unwrap();
+    sign
+}
+
+/// Sends all requests for signatures at once. Returns the times that the engine reports, in the
+/// order of the requests, and the total time measured here.
+fn sign(client: &mut Peer, algorithm: KeyAlgorithm) -> (Vec<TimedSignature>, Duration) {
+    let message = handshake();
+    let sign = sign_request(client, algorithm, &message);
     let first = 1_000_000;
     let bytes: Vec<u8> = (first..first + COUNT).flat_map(|id| request(id, &sign)).collect();
     let start = Instant::now();
@@ -81,7 +88,7 @@ fn a_timed_signature_reports_queueing_and_computing_time() {
     let mut client = connect_crypto_user(&daemon);
     for algorithm in [KeyAlgorithm::P256, KeyAlgorithm::Rsa2048] {
         assert!(algorithm.schemes()[0] != SignatureScheme::Ed25519);
-        let (signatures, elapsed) = sign(&mut client, algorithm, &algorithm.to_string());
+        let (signatures, elapsed) = sign(&mut client, algorithm);
         let computing: Duration = signatures.iter().map(|timed| micros(timed.computing_us)).sum();
         for timed in &signatures {
             assert!(timed.computing_us > 0, "{timed:?}");
