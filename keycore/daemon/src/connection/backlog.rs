@@ -10,8 +10,8 @@ use keycore_engine::{Cost, Step};
 use super::{Connection, TurnContext};
 use crate::timed_job::{RequestTiming, TimedJob};
 
-/// Jobs in one turn. Other requests wait for at most this many signatures.
-const JOBS_PER_TURN: usize = 8;
+/// Other requests wait for at most this many signatures.
+const MAX_JOBS_PER_TURN: usize = 8;
 
 /// Whether a new job belongs in its connection's backlog.
 pub(super) fn accepts(context: &TurnContext<'_>, timed: &TimedJob) -> bool {
@@ -28,9 +28,16 @@ impl Connection {
     }
 
     /// Runs the oldest jobs of the backlog, or hands all of them to the pool.
+    ///
+    /// Replies are sent at the end of the turn, so it ends after a quarter of the time that its
+    /// first job has waited. A client that is used to quick replies would take a longer silence
+    /// for a stall, and repeat its requests at another engine.
     pub(super) fn run_backlog(&mut self, context: &TurnContext<'_>) {
+        let Some((_, oldest)) = self.backlog.front() else { return };
+        let start = context.clock.mono();
+        let deadline = start + start.saturating_sub(oldest.arrived_at) / 4;
         let mut answered = 0;
-        while answered < JOBS_PER_TURN
+        while answered < MAX_JOBS_PER_TURN
             && let Some((request, TimedJob { job, arrived_at })) = self.backlog.pop_front()
         {
             self.in_flight -= 1;
@@ -46,6 +53,9 @@ impl Connection {
                     RequestTiming::new(arrived_at, now.mono, end).write_to(&mut answer, end);
                     self.answer(request, &answer, end);
                     answered += 1;
+                    if end >= deadline {
+                        return;
+                    }
                 }
                 Step::Job(job) => self.submit(context, request, TimedJob { job, arrived_at }, now),
             }
