@@ -1,6 +1,5 @@
 //! A client connection: its socket, buffers and requests.
 
-use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
@@ -13,10 +12,10 @@ use crate::client_group::ClientGroup;
 use crate::clock::Clock;
 use crate::connection_id::ConnectionId;
 use crate::devices::DeviceWorkers;
+use crate::inline_queue::InlineQueue;
 use crate::timed_job::{JobOutcome, RequestTiming, TimedJob};
 use crate::worker_pool::{Panicked, Task, WorkerPool};
 
-mod backlog;
 mod buffer;
 mod deadlines;
 mod stream;
@@ -32,6 +31,8 @@ pub(crate) struct TurnContext<'a> {
     pub(crate) engine: &'a Engine,
     /// Runs slow jobs.
     pub(crate) pool: &'a WorkerPool<TimedJob, JobOutcome>,
+    /// Holds signatures for the event loop, if the process has only one CPU.
+    pub(crate) inline: Option<&'a InlineQueue>,
     /// Runs the jobs that block on a device.
     pub(crate) devices: &'a DeviceWorkers,
     /// Jobs that one connection may have in the pool.
@@ -42,19 +43,10 @@ pub(crate) struct TurnContext<'a> {
     pub(crate) draining: bool,
     /// Whether this is the only connection with pending work.
     pub(crate) is_only_ready_connection: bool,
-    /// Whether the process can use only one CPU, so that workers add no capacity.
-    pub(crate) has_one_cpu: bool,
     /// Measures requests whose reply reports their duration.
     pub(crate) clock: Clock,
     /// When the event loop last woke up. Used as the arrival time of requests read in this turn.
     pub(crate) woken_at: Duration,
-}
-
-impl TurnContext<'_> {
-    /// Whether no other connection or job needs the CPU.
-    fn is_idle(&self) -> bool {
-        self.is_only_ready_connection && self.pool.is_idle()
-    }
 }
 
 /// The outcome of a connection's turn.
@@ -122,10 +114,8 @@ pub(crate) struct Connection {
     deadlines: Deadlines,
     /// The socket may have more to read. Edge-triggered: only a short read clears this.
     readable: bool,
-    /// The number of this connection's unanswered jobs, including the backlog.
+    /// The number of this connection's jobs that are queued or running.
     in_flight: usize,
-    /// Jobs that the event loop may run itself, with their request ids.
-    backlog: VecDeque<(u32, TimedJob)>,
     /// The current frame length limit, which is small until the hello is answered.
     frame_limit: usize,
     /// The client has shut down its write side; data sent earlier may still be unread.
@@ -163,7 +153,6 @@ impl Connection {
             deadlines: Deadlines::new(now),
             readable: true,
             in_flight: 0,
-            backlog: VecDeque::new(),
             frame_limit: MAX_HELLO_FRAME,
             read_closed: false,
             eof: false,
@@ -216,15 +205,10 @@ impl Connection {
         max_frames: usize,
         now: Now,
     ) -> TurnOutcome {
-        let mut outcome = match self.read_requests(context, max_frames, now) {
+        let outcome = match self.read_requests(context, max_frames, now) {
             Ok(outcome) => outcome,
             Err(reason) => return TurnOutcome::Close(reason),
         };
-        if !self.backlog.is_empty() {
-            self.run_backlog(context);
-            // Even if the backlog is empty now: no event would resume reading after backpressure.
-            outcome = TurnOutcome::Yield;
-        }
         match self.stream.send(&mut self.outbox) {
             Ok(progress) => self.deadlines.on_write(progress, self.unsent(), now.mono),
             Err(error) => return TurnOutcome::Close(error.into()),
@@ -241,6 +225,24 @@ impl Connection {
             }
         }
         outcome
+    }
+
+    /// Runs a job of the [`InlineQueue`], or passes it to the workers if it is too slow for the event
+    /// loop.
+    pub(crate) fn run_inline(&mut self, context: &TurnContext<'_>, request: u32, job: TimedJob) {
+        self.in_flight -= 1;
+        let TimedJob { job, arrived_at } = job;
+        let now = context.clock.now();
+        match context.engine.run_inline(&mut self.session, now, job) {
+            Step::Answer(mut answer) => {
+                let end = context.clock.mono();
+                RequestTiming::new(arrived_at, now.mono, end).write_to(&mut answer, end);
+                self.answer(request, &answer, end);
+            }
+            Step::Job(job) => {
+                self.submit(context, None, request, TimedJob { job, arrived_at }, now)
+            }
+        }
     }
 
     /// Queues the reply for a job that a worker has completed.
@@ -387,7 +389,11 @@ impl Connection {
             return Ok(true);
         }
         let is_last = self.inbox.unread().len() == frame_len;
-        let is_idle = is_last && self.in_flight == 0 && context.is_idle();
+        let is_idle = context.is_only_ready_connection
+            && is_last
+            && self.in_flight == 0
+            && context.inline.is_none_or(InlineQueue::is_empty)
+            && context.pool.is_idle();
         let load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
         let step = context.engine.begin(&mut self.session, now, frame.body, load);
         self.inbox.consume(frame_len);
@@ -409,41 +415,39 @@ impl Connection {
             }
             Step::Job(job) => {
                 let job = TimedJob { job, arrived_at: self.arrived_at };
-                if backlog::accepts(context, &job) {
-                    self.push_backlog(request, job);
-                } else {
-                    self.submit(context, request, job, now);
-                }
+                self.submit(context, context.inline, request, job, now);
             }
         }
         Ok(true)
     }
 
-    fn submit(&mut self, context: &TurnContext<'_>, request: u32, job: TimedJob, now: Now) {
-        let heavy = job.job.cost() == Cost::Heavy;
-        let is_short = job.job.cost() == Cost::Signature;
-        let group = self.group();
+    /// Queues a job for its device or the worker pool. A signature goes to `inline`, if that is set.
+    fn submit(
+        &mut self,
+        context: &TurnContext<'_>,
+        inline: Option<&InlineQueue>,
+        request: u32,
+        job: TimedJob,
+        now: Now,
+    ) {
         if job.job.device().is_some() {
             return self.submit_to_device(context.engine, context.devices, request, job, now);
         }
-        match context.pool.submit(Task {
-            connection: self.id,
-            group,
-            request,
-            heavy,
-            is_short,
-            job,
-        }) {
-            Ok(()) => self.in_flight += 1,
-            Err(_full) => {
-                let refusal = Refusal::new(
-                    RefusalCode::Overloaded,
-                    "too many slow requests are waiting; try again",
-                );
-                let answer = context.engine.refuse(&mut self.session, now, refusal);
-                self.answer(request, &answer, now.mono);
-            }
+        let heavy = job.job.cost() == Cost::Heavy;
+        let is_short = job.job.cost() == Cost::Signature;
+        let task = Task { connection: self.id, group: self.group(), request, heavy, is_short, job };
+        let is_queued = match inline {
+            Some(inline) if is_short => inline.push(task),
+            _ => context.pool.submit(task).is_ok(),
+        };
+        if is_queued {
+            self.in_flight += 1;
+            return;
         }
+        let refusal =
+            Refusal::new(RefusalCode::Overloaded, "too many slow requests are waiting; try again");
+        let answer = context.engine.refuse(&mut self.session, now, refusal);
+        self.answer(request, &answer, now.mono);
     }
 
     fn submit_to_device(

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::clock::Clock;
 use crate::connection::{CloseReason, Connection, Stream, TurnContext, TurnOutcome};
 use crate::connection_id::ConnectionId;
 use crate::devices::DeviceWorkers;
+use crate::inline_queue::InlineQueue;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
 use crate::shutdown::{self, Shutdown};
@@ -55,8 +57,8 @@ pub(crate) struct Limits {
     pub(crate) max_in_flight: usize,
     /// Maximum frame length after the hello, in bytes.
     pub(crate) max_frame: usize,
-    /// Whether the process can use only one CPU.
-    pub(crate) has_one_cpu: bool,
+    /// Capacity of the [`InlineQueue`]; `None` if workers compute all slow signatures.
+    pub(crate) inline_queue: Option<NonZeroUsize>,
     /// The users whose processes may connect.
     pub(crate) peers: PeerFilter,
 }
@@ -70,6 +72,7 @@ pub(crate) struct EventLoop {
     handshakes: Option<Handshakes>,
     engine: Arc<Engine>,
     pool: WorkerPool<TimedJob, JobOutcome>,
+    inline: Option<InlineQueue>,
     devices: DeviceWorkers,
     limits: Limits,
     clients: Slab<Client>,
@@ -132,6 +135,7 @@ impl EventLoop {
             handshakes,
             engine,
             pool,
+            inline: limits.inline_queue.map(InlineQueue::new),
             devices,
             limits,
             clients: Slab::new(),
@@ -181,7 +185,10 @@ impl EventLoop {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        if !self.ready.is_empty() || self.handshakes.as_ref().is_some_and(Handshakes::is_ready) {
+        if !self.ready.is_empty()
+            || self.inline.as_ref().is_some_and(|inline| !inline.is_empty())
+            || self.handshakes.as_ref().is_some_and(Handshakes::is_ready)
+        {
             return Some(Duration::ZERO);
         }
         let accept_at = self.acceptor.as_ref().and_then(Acceptor::next_attempt);
@@ -346,7 +353,7 @@ impl EventLoop {
     }
 
     /// Gives each connection that was ready when the round began one turn, within the quota of its
-    /// group.
+    /// group. Then runs a batch of the inline queue.
     fn serve_round(&mut self) {
         let Self { ready, clients, quotas, .. } = self;
         quotas
@@ -354,12 +361,12 @@ impl EventLoop {
         let context = TurnContext {
             engine: &self.engine,
             pool: &self.pool,
+            inline: self.inline.as_ref(),
             devices: &self.devices,
             max_in_flight: self.limits.max_in_flight,
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
             is_only_ready_connection: self.ready.len() == 1,
-            has_one_cpu: self.limits.has_one_cpu,
             clock: self.clock,
             woken_at: self.woken_at,
         };
@@ -390,6 +397,17 @@ impl EventLoop {
                 }
                 TurnOutcome::Close(reason) => to_close.push((slot, reason)),
             }
+        }
+        if let Some(inline) = context.inline {
+            inline.run_batch(self.clock, |task| {
+                // A slot is not reused before `close` has cancelled its tasks.
+                let slot = task.connection.slot;
+                let Some(client) = self.clients.get_mut(slot) else { return };
+                client.connection.run_inline(&context, task.request, task.job);
+                if !std::mem::replace(&mut client.queued, true) {
+                    self.requeue.push(slot);
+                }
+            });
         }
         self.ready.extend(self.requeue.drain(..));
         for (slot, reason) in to_close {
@@ -434,6 +452,9 @@ impl EventLoop {
         let now = self.clock.now();
         self.log_throttle.closed(client.peer, reason, now.mono);
         self.pool.cancel(client.connection.id());
+        if let Some(inline) = &self.inline {
+            inline.cancel(client.connection.id());
+        }
         self.devices.cancel(client.connection.id());
         // Fails if the socket was never registered. Closing it removes it from the kernel's event
         // queue in any case.

@@ -39,6 +39,7 @@ mod devices;
 mod directory;
 mod event_loop;
 mod exit;
+mod inline_queue;
 mod link;
 mod link_stream;
 mod listener;

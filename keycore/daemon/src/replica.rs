@@ -97,7 +97,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
         max_connections: config.max_connections.get(),
         max_in_flight: usize::from(config.max_in_flight),
         max_frame: keycore_wire::frame::MAX_FRAME,
-        has_one_cpu,
+        inline_queue: has_one_cpu.then_some(config.max_queue),
         peers: PeerFilter::new(rustix::process::geteuid().as_raw(), &allowed_uids, overflow_uid),
     };
     let event_loop =

@@ -19,7 +19,7 @@ use std::sync::{Arc, Barrier, Condvar, Mutex, MutexGuard, PoisonError};
 mod fair_queue;
 mod schedule;
 
-use schedule::Schedule;
+pub(crate) use schedule::Schedule;
 
 use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;

@@ -200,7 +200,7 @@ mod tests {
                     max_connections,
                     max_in_flight: 1,
                     max_frame: 512,
-                    has_one_cpu: false,
+                    inline_queue: None,
                     peers,
                 },
             )

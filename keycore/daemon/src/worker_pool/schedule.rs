@@ -14,7 +14,7 @@ use crate::connection_id::ConnectionId;
 /// jobs queued than there are free slots. One group thus fills at most half of the queue, two fill
 /// two thirds, and there is always a slot for another group.
 #[derive(Debug)]
-pub(super) struct Schedule<J> {
+pub(crate) struct Schedule<J> {
     light: FairQueue<J>,
     heavy: FairQueue<J>,
     heavy_running: usize,
@@ -25,7 +25,7 @@ pub(super) struct Schedule<J> {
 
 impl<J> Schedule<J> {
     /// A schedule for `threads` threads and at most `capacity` waiting jobs.
-    pub(super) fn new(threads: NonZeroUsize, capacity: NonZeroUsize) -> Self {
+    pub(crate) fn new(threads: NonZeroUsize, capacity: NonZeroUsize) -> Self {
         Self {
             light: FairQueue::new(),
             heavy: FairQueue::new(),
@@ -37,7 +37,7 @@ impl<J> Schedule<J> {
     }
 
     /// Returns the task as an error if its group may not queue more.
-    pub(super) fn push(&mut self, task: Task<J>) -> Result<(), Task<J>> {
+    pub(crate) fn push(&mut self, task: Task<J>) -> Result<(), Task<J>> {
         let free = self.capacity - self.len();
         let queued = self.light.group_len(task.group) + self.heavy.group_len(task.group);
         if queued >= free {
@@ -52,7 +52,7 @@ impl<J> Schedule<J> {
     }
 
     /// Returns the next task for a free thread, which must then call [`Self::on_finished`].
-    pub(super) fn pop(&mut self) -> Option<Task<J>> {
+    pub(crate) fn pop(&mut self) -> Option<Task<J>> {
         let heavy_allowed = self.heavy_running < self.heavy_limit && self.heavy.len() > 0;
         let take_heavy = heavy_allowed && (self.heavy_next || self.light.len() == 0);
         let task = if take_heavy { self.heavy.pop() } else { self.light.pop() }?;
@@ -62,7 +62,7 @@ impl<J> Schedule<J> {
     }
 
     /// Number of waiting tasks.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.light.len() + self.heavy.len()
     }
 
@@ -72,7 +72,7 @@ impl<J> Schedule<J> {
     }
 
     /// Removes all tasks of one connection.
-    pub(super) fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
+    pub(crate) fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
         self.light.remove(connection).into_iter().chain(self.heavy.remove(connection)).collect()
     }
 

@@ -11,17 +11,22 @@ use crate::peer::{Peer, request};
 use crate::timed_signatures::{connect_crypto_user, handshake, sign_request};
 
 const BURST: usize = 24;
+const FIRST_ID: u32 = 1_000_000;
 
 fn start(config: &str) -> Daemon {
     let cpu = sched_getcpu().to_string();
     Daemon::start_under(&["taskset", "--cpu-list", &cpu], &format!("replicas = 1\n{config}"))
 }
 
-/// Sends the requests in one write. Returns their indexes in the order of the signatures.
-fn reply_order(client: &mut Peer, requests: &[&TlsSignTimed<'_>]) -> Vec<usize> {
-    const FIRST_ID: u32 = 1_000_000;
+/// Sends the requests in one write.
+fn send_all(client: &mut Peer, requests: &[&TlsSignTimed<'_>]) {
     let frames = (FIRST_ID..).zip(requests).flat_map(|(id, sign)| request(id, *sign));
     client.stream.write_all(&frames.collect::<Vec<_>>()).unwrap();
+}
+
+/// Sends the requests, and returns their indexes in the order of the signatures.
+fn reply_order(client: &mut Peer, requests: &[&TlsSignTimed<'_>]) -> Vec<usize> {
+    send_all(client, requests);
     let receive = |_| {
         let (id, body) = client.receive().unwrap().unwrap();
         assert!(decode_reply::<TlsSignTimed<'_>>(&body).unwrap().computing_us > 0);
@@ -78,6 +83,21 @@ fn a_burst_beyond_the_limit_of_requests_in_flight_is_answered() {
     let rsa = sign_request(&mut client, KeyAlgorithm::Rsa2048, &message);
     let order = inline_reply_order(&daemon, &mut client, &[&rsa; BURST]);
     assert_eq!(order, Vec::from_iter(0..BURST));
+}
+
+#[test]
+fn queued_signatures_of_a_closed_connection_are_not_sent_to_its_successor() {
+    let daemon = start("");
+    let mut client = connect_crypto_user(&daemon);
+    let message = handshake();
+    let rsa = sign_request(&mut client, KeyAlgorithm::Rsa2048, &message);
+    send_all(&mut client, &[&rsa; 4 * BURST]);
+    client.receive().unwrap().unwrap();
+    drop(client);
+    // Each of these checks the id of its reply.
+    for _ in 0..BURST {
+        daemon.connect(0).greet().ping();
+    }
 }
 
 #[test]
