@@ -420,10 +420,10 @@ fn export_is_retried_only_after_temporary_errors() {
     proxy.reload(&changed).unwrap();
     send_get(&proxy, "/", "");
     assert!(collector.next().0.contains("Bearer another"));
-    write_private(&headers, "fine: yes\nhush hush\n");
+    write_private(&headers, "fine: yes\ntop-secret\n");
     let error = proxy.reload(&changed).unwrap_err().to_string();
     assert!(
-        error.starts_with("[traces] headers-file: line 2 of ") && !error.contains("hush"),
+        error.starts_with("[traces] headers-file: line 2 of ") && !error.contains("top-secret"),
         "{error}"
     );
 }

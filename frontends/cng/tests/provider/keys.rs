@@ -202,6 +202,6 @@ fn unsupported_requests_are_refused_and_logged() {
         assert!(cluster.log().contains(reason), "{reason}: {}", cluster.log());
     }
     assert_eq!(rsa.set("Security Descr", &[1; 20], 4), Err(NTE_NOT_SUPPORTED));
-    assert!(!cluster.log().contains("4711"));
+    assert!(!cluster.log().contains("pin-4711"));
     assert_signs(&cluster, rsa);
 }

@@ -70,12 +70,13 @@ mod tests {
         let values: Vec<_> = headers.get_all("x-key").iter().collect();
         assert_eq!(values, ["a:b", "c"]);
         assert!(values.iter().all(|value| value.is_sensitive()));
-        for (text, line) in
-            [("a: b\nhush\n", "line 2"), ("hu sh: x", "line 1"), ("a: \u{1}", "line 1")]
-        {
+        for (text, line) in [("a: b\nhush\n", 2), ("hu sh: x", 1), ("a: \u{1}", 1)] {
             write_private(&path, text);
-            let error = read(&path).unwrap_err().to_string();
-            assert!(error.contains(line) && !error.contains("hu"), "{error}");
+            let expected = format!(
+                "headers-file: line {line} of {} is not of the form `Name: value`",
+                path.display()
+            );
+            assert_eq!(read(&path).unwrap_err().to_string(), expected);
         }
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(read(&path).unwrap_err().to_string().contains("chmod o="));
