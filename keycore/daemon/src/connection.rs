@@ -240,7 +240,7 @@ impl Connection {
                 self.answer(request, &answer, end);
             }
             Step::Job(job) => {
-                self.submit(context, None, request, TimedJob { job, arrived_at }, now)
+                self.submit(context, None, request, TimedJob { job, arrived_at }, now);
             }
         }
     }
