@@ -1,11 +1,11 @@
 //! Health tests of the random generator (NIST SP 800-90B, section 4.4), applied to its output.
 //!
-//! aws-lc tests its noise source itself, where it has one (CPU jitter, in the FIPS build). These
-//! tests check the output of the generator, which keys are made of. They find errors that have
-//! happened in practice: a generator that is stuck, or that was never seeded and repeats itself.
-//! The output should have 8 bits of entropy per byte. For noise sources the standard proposes a
-//! probability of false alarms from 2^-20 to 2^-40 per sample. Here it is 2^-64, because a false
-//! alarm stops the engine, and the engine draws many bytes.
+//! aws-lc tests its noise source, CPU jitter, itself. These tests check the output of the
+//! generator, which keys are made of. They find errors that have happened in practice: a generator
+//! that is stuck, or that was never seeded and repeats itself. The output should have 8 bits of
+//! entropy per byte. For noise sources the standard proposes a probability of false alarms from
+//! 2^-20 to 2^-40 per sample. Here it is 2^-64, because a false alarm stops the engine, and the
+//! engine draws many bytes.
 
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::rand;
