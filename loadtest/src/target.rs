@@ -1,5 +1,6 @@
 //! The server under test: its address, trusted certificates and TLS settings.
 
+mod base_point;
 pub(crate) mod names;
 
 use std::io;
@@ -17,6 +18,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{self, PemObject};
 use tokio_rustls::TlsConnector;
 
+use crate::target::base_point::BasePoint;
 use crate::target::names::{Numbers, ServerNames};
 use crate::trust::Verifier;
 
@@ -106,9 +108,21 @@ impl Target {
     ///
     /// Returns a [`TargetError`] that names the offending option.
     pub fn new(options: &TargetOptions) -> Result<Self, TargetError> {
+        Self::with_group(options, options.key_exchange.map(KeyExchange::group))
+    }
+
+    /// Like [`Self::new`], but offers only X25519, with a key share that needs no computation.
+    pub(crate) fn with_insecure_key_share(options: &TargetOptions) -> Result<Self, TargetError> {
+        Self::with_group(options, Some(&BasePoint))
+    }
+
+    fn with_group(
+        options: &TargetOptions,
+        group: Option<&'static dyn SupportedKxGroup>,
+    ) -> Result<Self, TargetError> {
         let server_names =
             ServerNames::new(&options.server_name, options.numbers.as_ref(), options.skip)?;
-        let provider = Arc::new(provider(options.key_exchange));
+        let provider = Arc::new(provider(group));
         let verifier = load_verifier(&options.ca, &provider, options.verify_one_in)?;
         let config =
             client_config(provider, verifier, options.version).map_err(TargetError::Tls)?;
@@ -199,10 +213,10 @@ fn load_verifier(
         .map_err(|source| TargetError::Certificate { path: ca.to_owned(), source })
 }
 
-fn provider(key_exchange: Option<KeyExchange>) -> CryptoProvider {
+fn provider(group: Option<&'static dyn SupportedKxGroup>) -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
-    if let Some(group) = key_exchange {
-        provider.kx_groups = vec![group.group()];
+    if let Some(group) = group {
+        provider.kx_groups = vec![group];
     }
     provider
 }

@@ -159,6 +159,10 @@ pub(super) struct LoadArgs {
     /// Offer only this key exchange group.
     #[arg(long, value_name = "GROUP")]
     key_exchange: Option<KeyExchange>,
+    /// Offer only X25519, with a key share that costs the client nothing and the server as much as
+    /// usual. Anyone who sees the traffic can decrypt it.
+    #[arg(long, conflicts_with = "key_exchange")]
+    insecure_key_share: bool,
     /// Resume sessions: each client makes one full handshake, and then resumes with the ticket of
     /// the previous one.
     #[arg(long)]
@@ -177,7 +181,9 @@ pub(super) struct LoadArgs {
 
 impl LoadArgs {
     pub(super) fn load(&self, connect: &str, ca: &Path) -> Result<Load, TargetError> {
-        let target = Target::new(&TargetOptions {
+        let new_target =
+            if self.insecure_key_share { Target::with_insecure_key_share } else { Target::new };
+        let target = new_target(&TargetOptions {
             connect: connect.to_owned(),
             ca: ca.to_owned(),
             server_name: self.server_name.clone(),

@@ -160,6 +160,19 @@ fn wrong_signatures_are_detected_when_verified() {
 }
 
 #[test]
+fn the_insecure_key_share_completes_handshakes_and_requests() {
+    let server = TestServer::start(Behaviour::Normal(200));
+    for version in [TlsVersion::V12, TlsVersion::V13] {
+        let options =
+            crate::TargetOptions { request: true, version: Some(version), ..server.options() };
+        let mut load = load(&options, LoadLimit::Count(3));
+        load.target = crate::Target::with_insecure_key_share(&options).unwrap();
+        let tally = run(load);
+        assert_eq!((tally.handshakes(), categories(&tally)), (3, vec![]), "{version:?}");
+    }
+}
+
+#[test]
 fn unexpected_resumption_is_a_failure() {
     let server = TestServer::start(Behaviour::Normal(200));
     let mut load = server.load(LoadLimit::Count(5));

@@ -199,11 +199,16 @@ impl<'a> Client<'a> {
         };
         let mut command = Command::new(&self.loadtest);
         command
-            .args(["handshakes", "--key-exchange", group, "--json", "-", "--tls", tls])
+            .args(["handshakes", "--json", "-", "--tls", tls])
             .args(["--connect", &peer.address().to_string(), "--server-name", scenario.site.host()])
             .args(["--verify-one-in", &VERIFY_ONE_IN.to_string()])
             .args(["--duration", &format!("{seconds}s"), "--ca"])
             .arg(peer.ca());
+        // A client that computed the key exchange would be slower than the fastest server.
+        match group {
+            "x25519" => command.arg("--insecure-key-share"),
+            _ => command.args(["--key-exchange", group]),
+        };
         if resume {
             command.arg("--resume");
         }
