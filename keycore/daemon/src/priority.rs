@@ -2,7 +2,7 @@
 //! it never needs it back.
 
 /// Lowers the priority of the calling thread, and of threads that it starts, by `nice`. Against one
-/// busy thread of normal priority, it gets a quarter of a CPU with 5 and a tenth with 10.
+/// busy thread of normal priority, it gets a tenth of a CPU with 10.
 ///
 /// This applies within one scheduling group (sched(7), "The autogroup feature"). Each systemd
 /// service and each container is its own group, so there an engine yields only to other engines,

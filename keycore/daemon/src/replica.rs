@@ -32,9 +32,9 @@ use crate::timed_job::{JobOutcome, TimedJob};
 use crate::unseal;
 use crate::worker_pool::WorkerPool;
 
-/// The nice value during startup. It limits the replica to a quarter of a busy CPU, because the
+/// The nice value during startup. It limits the replica to a tenth of a busy CPU, because the
 /// other replicas, and a proxy on the same machine, are carrying its load in the meantime.
-const NICE: i32 = 5;
+const NICE: i32 = 10;
 
 /// Serves as replica `index` until a signal or EOF on standard input. With `low_priority`, startup
 /// runs at a lower priority than the replicas that are serving.
