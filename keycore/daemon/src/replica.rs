@@ -32,10 +32,6 @@ use crate::timed_job::{JobOutcome, TimedJob};
 use crate::unseal;
 use crate::worker_pool::WorkerPool;
 
-/// The nice value during startup. It limits the replica to a tenth of a busy CPU, because the
-/// other replicas, and a proxy on the same machine, are carrying its load in the meantime.
-const NICE: i32 = 10;
-
 /// Serves as replica `index` until a signal or EOF on standard input. With `low_priority`, startup
 /// runs at a lower priority than the replicas that are serving.
 ///
@@ -125,13 +121,14 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
 
 /// Runs `work` on a temporary thread with a lower priority, because a thread can't raise its
 /// priority again. The work is the expensive part of startup: the self-tests, seeding the random
-/// generator and reading the end of the audit log.
+/// generator and reading the end of the audit log. Meanwhile the other replicas need the CPU,
+/// because they carry this one's load.
 fn at_low_priority<T: Send>(
     work: impl FnOnce() -> Result<T, StartError> + Send,
 ) -> Result<T, StartError> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("start".into()).spawn_scoped(scope, || {
-            priority::lower(NICE);
+            priority::lower();
             work()
         });
         let thread = thread.map_err(StartError::system("can't start a thread"))?;
@@ -314,7 +311,7 @@ mod tests {
     fn only_the_startup_work_runs_at_a_lower_priority() {
         let initial_priority = getpriority_process(None).unwrap();
         let lowered = at_low_priority(|| Ok(getpriority_process(None).unwrap())).unwrap();
-        assert_eq!(lowered, (initial_priority + NICE).min(19));
+        assert_eq!(lowered, (initial_priority + priority::NICE).min(19));
         assert_eq!(getpriority_process(None), Ok(initial_priority));
     }
 }

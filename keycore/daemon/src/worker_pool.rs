@@ -25,10 +25,6 @@ use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 use crate::priority;
 
-/// The workers' nice value. On a busy CPU, a worker gets a ninth of the event loop's share. A value
-/// of 15 does not speed up handshakes during a flood of RSA-4096 requests.
-const NICE: i32 = 10;
-
 /// A job and the destination of its result.
 #[derive(Debug)]
 pub(crate) struct Task<J> {
@@ -129,7 +125,7 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
                 // The event loop signs with P-256, and slow jobs must not delay that. Workers get
                 // the remaining CPU time. That is most of it, since all of their work comes through
                 // the event loop.
-                priority::lower(NICE);
+                priority::lower();
                 ready.wait();
                 shared.work(&*run, &*notify);
             })?;

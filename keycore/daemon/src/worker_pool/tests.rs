@@ -78,7 +78,7 @@ fn workers_have_a_lower_priority_than_the_event_loop() {
     )
     .unwrap();
     pool.submit(task(0, 0, ())).unwrap();
-    assert_eq!(priority.recv_timeout(TIMEOUT), Ok((initial_priority + NICE).min(19)));
+    assert_eq!(priority.recv_timeout(TIMEOUT), Ok((initial_priority + priority::NICE).min(19)));
     assert_eq!(rustix::process::getpriority_process(None), Ok(initial_priority));
 }
 
