@@ -211,12 +211,16 @@ impl Drop for RequestRecord {
         let handshake = &log_data.connection.handshake;
         let upstream = self.upstream.as_ref().and_then(|upstream| upstream.server());
         let site = log_data.site.as_deref().map_or("", Site::name);
+        let host = self
+            .trace
+            .as_ref()
+            .and_then(|_| log_data.uri.host().or(log_data.connection.sni.as_deref()));
         let entry = Entry {
             received: log_data.received,
             duration,
             client: log_data.connection.remote.ip(),
             site,
-            host: log_data.uri.host().or(log_data.connection.sni.as_deref()).unwrap_or(site),
+            host: host.unwrap_or(site),
             user: log_data.user.get().map(|name| &**name),
             method: &log_data.method,
             target,

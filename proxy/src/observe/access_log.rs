@@ -1,11 +1,11 @@
 //! The access log. A dedicated thread writes it, so that workers never block on the disk.
 
+mod field;
 mod format;
 mod local_time;
 mod writer;
 
 use std::cell::RefCell;
-use std::fmt::{Display, Write};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
@@ -124,7 +124,7 @@ impl AccessLog {
 /// Lines that are written together.
 #[derive(Default)]
 struct Batch {
-    text: String,
+    text: Vec<u8>,
     lines: u64,
 }
 
@@ -164,11 +164,11 @@ impl WorkerLog {
     }
 
     fn write_formatted(&self, entry: &Entry<'_>) {
-        match self.log.settings.format {
-            LogFormat::Json => self.line(entry.json()),
-            LogFormat::Common => self.line(entry.common()),
-            LogFormat::Combined => self.line(entry.combined()),
-        }
+        self.line(|line| match self.log.settings.format {
+            LogFormat::Json => entry.json(line),
+            LogFormat::Common => entry.common(line),
+            LogFormat::Combined => entry.combined(line),
+        });
     }
 
     /// Logs a passthrough connection.
@@ -176,19 +176,22 @@ impl WorkerLog {
         let received =
             self.log.zone.as_ref().map_or(entry.received, |zone| zone.convert(entry.received));
         let entry = PassthroughEntry { received, ..*entry };
-        match self.log.settings.format {
-            LogFormat::Json => self.line(entry.json()),
-            LogFormat::Common => self.line(entry.common()),
-            LogFormat::Combined => self.line(format_args!("{} \"-\" \"-\"", entry.common())),
-        }
+        self.line(|line| match self.log.settings.format {
+            LogFormat::Json => entry.json(line),
+            LogFormat::Common => entry.common(line),
+            LogFormat::Combined => entry.combined(line),
+        });
     }
 
-    fn line(&self, line: impl Display) {
+    fn line(&self, append: impl FnOnce(&mut Vec<u8>)) {
         let mut batch = self.batch.borrow_mut();
         let is_first = batch.text.is_empty();
-        // Writing to a `String` does not fail.
-        let _ = write!(batch.text, "{line}");
-        batch.text.push('\n');
+        if is_first {
+            // The last line exceeds the size, and growing would copy the batch.
+            batch.text.reserve(BATCH_SIZE + BATCH_SIZE / 16);
+        }
+        append(&mut batch.text);
+        batch.text.push(b'\n');
         batch.lines += 1;
         if batch.text.len() >= BATCH_SIZE {
             let full = std::mem::take(&mut *batch);

@@ -38,11 +38,17 @@ fn entry<'a>(
     }
 }
 
+fn line<'a>(entry: &Entry<'a>, format: fn(&Entry<'a>, &mut Vec<u8>)) -> String {
+    let mut line = Vec::new();
+    format(entry, &mut line);
+    String::from_utf8(line).unwrap()
+}
+
 #[test]
 fn the_user_is_escaped() {
     let entry = Entry { user: Some(b"a \"b"), ..entry("/", None, None) };
-    assert!(entry.common().to_string().starts_with(r"2001:db8::1 - a\x20\x22b ["));
-    assert!(entry.json().to_string().contains(r#","user":"a \"b","#));
+    assert!(line(&entry, Entry::common).starts_with(r"2001:db8::1 - a\x20\x22b ["));
+    assert!(line(&entry, Entry::json).contains(r#","user":"a \"b","#));
 }
 
 #[test]
@@ -51,7 +57,7 @@ fn json_common_and_combined_formats() {
     let agent = HeaderValue::from_static("curl/8");
     let entry = entry("/a", Some(&referer), Some(&agent));
     assert_eq!(
-        entry.json().to_string(),
+        line(&entry, Entry::json),
         "{\"time\":\"2026-11-25T16:03:09.500Z\",\"client\":\"2001:db8::1\",\
          \"site\":\"www.example.org\",\"method\":\"GET\",\
          \"target\":\"/a\",\"protocol\":\"HTTP/2.0\",\"status\":200,\"bytes\":1234,\
@@ -61,8 +67,11 @@ fn json_common_and_combined_formats() {
          \"engine\":\"/run/hsm-engine/engine-0.sock\"}"
     );
     let common = "2001:db8::1 - - [25/Nov/2026:16:03:09 +0000] \"GET /a HTTP/2.0\" 200 1234";
-    assert_eq!(entry.common().to_string(), common);
-    assert_eq!(entry.combined().to_string(), format!("{common} \"https://a.example/\" \"curl/8\""));
+    assert_eq!(line(&entry, Entry::common), common);
+    assert_eq!(
+        line(&entry, Entry::combined),
+        format!("{common} \"https://a.example/\" \"curl/8\"")
+    );
 }
 
 #[test]
@@ -73,7 +82,7 @@ fn the_upstream_and_its_timings_are_logged() {
     record.answered(http::StatusCode::NOT_FOUND);
     let answered = record.server().unwrap().clone();
     let json =
-        |upstream| Entry { upstream: Some(upstream), ..entry("/", None, None) }.json().to_string();
+        |upstream| line(&Entry { upstream: Some(upstream), ..entry("/", None, None) }, Entry::json);
     let text = json(&unanswered);
     assert!(
         text.ends_with(",\"upstream\":\"http://127.0.0.1:3000\",\"upstream-seconds\":0.000000}"),
@@ -87,9 +96,9 @@ fn the_upstream_and_its_timings_are_logged() {
 fn local_times_include_the_offset() {
     let entry =
         Entry { received: datetime!(2026-11-25 16:03:09.5 -3:30), ..entry("/", None, None) };
-    let common = entry.common().to_string();
+    let common = line(&entry, Entry::common);
     assert!(common.contains("[25/Nov/2026:16:03:09 -0330]"), "{common}");
-    let json = entry.json().to_string();
+    let json = line(&entry, Entry::json);
     assert!(json.contains("\"2026-11-25T16:03:09.500-03:30\""), "{json}");
 }
 
@@ -97,10 +106,10 @@ fn local_times_include_the_offset() {
 fn client_supplied_text_is_escaped() {
     let agent = HeaderValue::from_bytes(b"a\t\"b\" \\ \xff\xc2\x85").unwrap();
     let entry = entry("/\"\\", None, Some(&agent));
-    let combined = entry.combined().to_string();
+    let combined = line(&entry, Entry::combined);
     assert!(combined.ends_with(r#"200 1234 "-" "a\x09\x22b\x22 \x5C \xFF\xC2\x85""#), "{combined}");
     assert!(combined.contains(r#""GET /\x22\x5C HTTP/2.0""#), "{combined}");
-    let json = entry.json().to_string();
+    let json = line(&entry, Entry::json);
     assert!(json.contains("\"user-agent\":\"a\\u0009\\\"b\\\" \\\\ \u{fffd}\\u0085\""), "{json}");
     assert!(json.contains(r#""target":"/\"\\""#), "{json}");
 }
@@ -161,7 +170,7 @@ async fn lines_are_flushed_after_a_delay_and_overflow_is_counted() {
             lines.write(&entry("/", None, None));
             assert!(messages.try_recv().is_err(), "the lines are still buffered");
             let Some(Message::Lines(batch)) = messages.recv().await else { panic!("no batch") };
-            assert_eq!((batch.lines, batch.text.lines().count()), (2, 2));
+            assert_eq!((batch.lines, io::BufRead::lines(&batch.text[..]).count()), (2, 2));
 
             let long = "/".repeat(BATCH_SIZE);
             for _ in 0..3 {

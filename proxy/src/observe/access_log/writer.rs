@@ -95,7 +95,7 @@ impl Writer {
         if self.destination.was_moved() {
             self.reopen();
         }
-        match self.destination.write(batch.text.as_bytes()) {
+        match self.destination.write(&batch.text) {
             Ok(()) => self.counts.add(LogLine::Written, batch.lines),
             Err(error) => {
                 if let Some(suppressed) = self.log_throttle.admit() {
