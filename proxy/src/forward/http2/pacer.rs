@@ -16,7 +16,7 @@ use tracing::debug;
 use crate::boxed;
 
 /// The number of requests that start between two polls for I/O.
-const BATCH_SIZE: usize = 16;
+const BATCH_SIZE: usize = 32;
 
 /// Requests that have waited this long start with the next batch. On a worker that is busy with
 /// other work, the backlog would otherwise grow.
@@ -122,8 +122,8 @@ mod tests {
             let pacer = Pacer::default();
             for _ in 0..2 {
                 assert_eq!(batches(&pacer, 3, Duration::ZERO).await, [3]);
-                assert_eq!(batches(&pacer, 50, Duration::ZERO).await, [16, 16, 16, 2]);
-                assert_eq!(batches(&pacer, 50, MAX_DELAY).await, [16, 34]);
+                assert_eq!(batches(&pacer, 100, Duration::ZERO).await, [32, 32, 32, 4]);
+                assert_eq!(batches(&pacer, 100, MAX_DELAY).await, [32, 68]);
             }
         };
         LocalSet::new().run_until(test).await;
