@@ -209,8 +209,9 @@ impl Sites {
         if self.find_passthrough(host).is_some() {
             return None;
         }
-        let named = sni.and_then(|name| self.find(name));
-        match (self.find(host), named.or(self.default.as_ref())) {
+        let requested = self.find(host);
+        let named = sni.and_then(|name| if name == host { requested } else { self.find(name) });
+        match (requested, named.or(self.default.as_ref())) {
             (Some(site), Some(connected)) => {
                 let shared = if let Some(lookup) = site.certificates.lookup() {
                     // Each name may have its own certificate.

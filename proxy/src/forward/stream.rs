@@ -123,9 +123,9 @@ pub(super) fn split(
     {
         date.insert(now);
     }
-    let body = Some(body).filter(|body| !body.is_end_stream());
-    if let Some(length) = body.as_ref().and_then(|body| body.size_hint().exact()) {
+    let is_empty = body.is_end_stream();
+    if !is_empty && let Some(length) = body.size_hint().exact() {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
-    (Response::from_parts(head, ()), body.filter(|_| !is_head))
+    (Response::from_parts(head, ()), if is_empty || is_head { None } else { Some(body) })
 }

@@ -131,7 +131,7 @@ fn take_trailers(buffer: &mut BytesMut) -> Result<Option<Frame<Bytes>>, Upstream
     else {
         return Err(invalid());
     };
-    let trailers = header_map(headers).filter(|_| bytes[..length].ends_with(b"\r\n\r\n"));
+    let trailers = header_map(headers.iter()).filter(|_| bytes[..length].ends_with(b"\r\n\r\n"));
     let trailers = trailers.ok_or_else(invalid)?;
     buffer.advance(length);
     Ok(Some(Frame::trailers(trailers)))

@@ -140,10 +140,16 @@ fn parse(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
     let status = StatusCode::from_u16(parsed.code.unwrap_or(0)).map_err(|_| invalid())?;
     let mut response = Response::new(());
     *response.status_mut() = status;
-    if parsed.version != Some(1) {
+    let is_http11 = parsed.version == Some(1);
+    if !is_http11 {
         *response.version_mut() = Version::HTTP_10;
     }
-    *response.headers_mut() = header_map(parsed.headers).ok_or_else(invalid)?;
+    // Many servers send this header, which has no effect in HTTP/1.1 and is never forwarded.
+    let is_redundant = |header: &httparse::Header<'_>| {
+        is_http11 && header.value == b"keep-alive" && header.name.eq_ignore_ascii_case("connection")
+    };
+    let headers = parsed.headers.iter().filter(|header| !is_redundant(header));
+    *response.headers_mut() = header_map(headers).ok_or_else(invalid)?;
     if parsed.reason != status.canonical_reason()
         && let Ok(reason) = ReasonPhrase::try_from(parsed.reason.unwrap_or_default().as_bytes())
     {
@@ -153,8 +159,10 @@ fn parse(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
 }
 
 /// Copies parsed headers. Returns `None` if one is invalid.
-pub(super) fn header_map(parsed: &[httparse::Header<'_>]) -> Option<HeaderMap> {
-    let mut headers = HeaderMap::with_capacity(parsed.len());
+pub(super) fn header_map<'a>(
+    parsed: impl Iterator<Item = &'a httparse::Header<'a>>,
+) -> Option<HeaderMap> {
+    let mut headers = HeaderMap::with_capacity(parsed.size_hint().1.unwrap_or_default());
     for httparse::Header { name, value } in parsed {
         let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
         headers.append(name, HeaderValue::from_bytes(value).ok()?);

@@ -92,7 +92,10 @@ async fn outcome(
             let (mut head, body) = response.into_parts();
             outcome.length = hyper::body::Body::size_hint(&body).exact();
             outcome.reason = head.extensions.remove();
-            outcome.head = Some((head.status, head.version, head.headers));
+            // Only hyper keeps a redundant `Connection: keep-alive`.
+            let headers = head.headers.iter().filter(|(_, value)| *value != "keep-alive");
+            let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
+            outcome.head = Some((head.status, head.version, headers));
             outcome.body = body.collect().await.ok().map(|body| {
                 let trailers = body.trailers().cloned();
                 (body.to_bytes().into(), trailers)
@@ -135,6 +138,7 @@ fn responses() -> impl Strategy<Value = Vec<u8>> {
             "Transfer-Encoding: chunked, gzip",
             "Transfer-Encoding: identity",
             "Connection: close",
+            "Connection: keep-alive",
             "Connection: a, Keep-Alive",
             "Set-Cookie: a",
             "set-cookie:  b ",
