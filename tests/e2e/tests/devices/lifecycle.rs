@@ -52,6 +52,50 @@ fn an_adopted_key_is_served_rotated_and_never_pruned() {
 
 #[test]
 #[ignore = "needs softhsm, opensc"]
+fn a_key_without_a_public_object_is_adopted_only_with_its_own_certificate() {
+    let device = TestDevice::softhsm();
+    for line in [
+        "ecparam -name prime256v1 -genkey -noout -out key.pem",
+        "req -x509 -key key.pem -subj /CN=test -out old.pem",
+    ] {
+        run(Command::new("openssl").args(line.split(' ')).current_dir(device.path(""))).success();
+    }
+    let key = device.path("key.pem").display().to_string();
+    let import = ["--write-object", &key, "--type", "privkey", "--usage-sign", "--id", "01"];
+    device.tool(&[&import[..], &["--label", DEVICE_SITE]].concat()).success();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    let adopt = |options: &str| {
+        let line = "device adopt main pkcs11:id=%01 --owner web --usage tls-server --label";
+        cluster.engines.as_user("alice", &*format!("{line} {DEVICE_SITE}{options}"))
+    };
+    let without = adopt("");
+    assert!(without.code != Some(0) && without.stderr.contains("certificate"), "{without:?}");
+    let foreign = adopt(" --cert root.pem");
+    assert!(foreign.code != Some(0) && cluster.device_keys().is_empty(), "{foreign:?}");
+
+    adopt(&format!(" --cert {}", device.path("old.pem").display())).success();
+    cluster.certify(DEVICE_SITE);
+    cluster.start_proxy(&cluster.proxy.site(DEVICE_SITE));
+    cluster.connect(DEVICE_SITE).unwrap();
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn after_unbinding_only_successors_are_generated_in_the_device() {
+    let device = TestDevice::softhsm();
+    let cluster = DeviceCluster::serving(&device, "");
+    cluster.engines.as_user("alice", "device unbind --owner web").success();
+    assert_eq!(cluster.engines.json("alice", "device list")["bindings"], serde_json::json!([]));
+    cluster.add_site("new.example");
+    assert_eq!(private_keys(&device), 1);
+    cluster.connect(DEVICE_SITE).unwrap();
+
+    let successor = cluster.engines.json("web", &*format!("key rotate {DEVICE_SITE}"));
+    assert_eq!((&successor["origin"], private_keys(&device)), (&"device".into(), 2));
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
 fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
     let device = TestDevice::softhsm();
     let safe = tempfile::tempdir().unwrap();
