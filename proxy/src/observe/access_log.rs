@@ -187,7 +187,7 @@ impl WorkerLog {
         let mut batch = self.batch.borrow_mut();
         let is_first = batch.text.is_empty();
         if is_first {
-            // The last line exceeds the size, and growing would copy the batch.
+            // The last line takes the batch past `BATCH_SIZE`, and growing would copy it.
             batch.text.reserve(BATCH_SIZE + BATCH_SIZE / 16);
         }
         append(&mut batch.text);

@@ -97,10 +97,11 @@ fn a_request_that_is_cancelled_resets_its_upstream_connection() {
     let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
     let mut client = RawClient::connect(&proxy, &[]);
-    client.send(&(0..20).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
-    upstream.wait_for(|connections| connections.started == 20);
-    client.send(&(0..20).flat_map(|n| reset(2 * n + 1)).collect::<Vec<_>>()).unwrap();
-    upstream.wait_for(|connections| connections.reset == 20);
+    // More than the proxy starts in one batch.
+    client.send(&(0..40).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
+    upstream.wait_for(|connections| connections.started == 40);
+    client.send(&(0..40).flat_map(|n| reset(2 * n + 1)).collect::<Vec<_>>()).unwrap();
+    upstream.wait_for(|connections| connections.reset == 40);
 }
 
 /// h2 counts resets only for requests that it has not delivered yet, so this waits for delivery.

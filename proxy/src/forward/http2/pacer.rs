@@ -123,7 +123,8 @@ mod tests {
             for _ in 0..2 {
                 assert_eq!(batches(&pacer, 3, Duration::ZERO).await, [3]);
                 assert_eq!(batches(&pacer, 100, Duration::ZERO).await, [32, 32, 32, 4]);
-                assert_eq!(batches(&pacer, 100, MAX_DELAY).await, [32, 68]);
+                // A `LocalSet` polls at most 61 tasks per turn.
+                assert_eq!(batches(&pacer, 80, MAX_DELAY).await, [32, 48]);
             }
         };
         LocalSet::new().run_until(test).await;

@@ -21,7 +21,7 @@ pub(crate) struct Entry<'a> {
     pub(crate) client: IpAddr,
     /// The site's name; empty if the request belongs to no site.
     pub(crate) site: &'a str,
-    /// The requested host if known, otherwise the site's name. Used in traces, not in the log.
+    /// For traces only: the requested host if the request is traced, otherwise the site's name.
     pub(crate) host: &'a str,
     /// The user whose password `basic-auth` verified.
     pub(crate) user: Option<&'a [u8]>,
