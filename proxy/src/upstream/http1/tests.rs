@@ -93,7 +93,7 @@ async fn outcome(
             outcome.length = hyper::body::Body::size_hint(&body).exact();
             outcome.reason = head.extensions.remove();
             // Only hyper keeps a redundant `Connection: keep-alive`.
-            let has_redundant = uses_hyper && head.version == http::Version::HTTP_11;
+            let has_redundant = uses_hyper && head.version == Version::HTTP_11;
             let headers =
                 head.headers.iter().filter(|(_, value)| !has_redundant || *value != "keep-alive");
             let headers = headers.map(|(name, value)| (name.clone(), value.clone())).collect();
