@@ -15,7 +15,7 @@ use crate::timed_job::TimedJob;
 use crate::worker_pool::{Schedule, Task};
 
 /// Other requests wait for at most this many signatures.
-const MAX_BATCH: usize = 8;
+const MAX_BATCH: usize = 16;
 
 /// A bounded queue that is fair between client groups, like that of the worker pool.
 pub(crate) struct InlineQueue(RefCell<Schedule<TimedJob>>);
@@ -41,16 +41,16 @@ impl InlineQueue {
 
     /// Passes the next tasks to `run`.
     ///
-    /// Replies are sent after the batch, so it ends after a quarter of the time that its first task
-    /// has waited. A client that is used to quick replies would take a longer silence for a stall,
-    /// and repeat its requests at another engine.
+    /// Replies are sent after the batch, which saves the client wake-ups and cache misses. It ends
+    /// after half the time that its first task has waited: a client that is used to quick replies
+    /// would treat a longer silence as a stall, and repeat its requests at another engine.
     pub(crate) fn run_batch(&self, clock: Clock, mut run: impl FnMut(Task<TimedJob>)) {
         let mut deadline: Option<Duration> = None;
         for _ in 0..MAX_BATCH {
             let Some(task) = self.0.borrow_mut().pop() else { return };
             let deadline = *deadline.get_or_insert_with(|| {
                 let now = clock.mono();
-                now + now.saturating_sub(task.job.arrived_at) / 4
+                now + now.saturating_sub(task.job.arrived_at) / 2
             });
             run(task);
             if clock.mono() >= deadline {
