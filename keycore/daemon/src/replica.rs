@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use keycore_engine::{CheckpointError, Engine, LifecycleEvent, OpenError, Options, UnsealSecret};
 use keycore_link::replica_number;
@@ -31,6 +32,11 @@ use crate::shutdown::{self, Shutdown};
 use crate::timed_job::{JobOutcome, TimedJob};
 use crate::unseal;
 use crate::worker_pool::WorkerPool;
+
+/// How often the main thread wakes up during a low-priority startup. Each wake-up lets the kernel
+/// preempt the startup thread. Otherwise that thread keeps a busy CPU until the next scheduler
+/// tick, which delays handshakes by 4 ms at the usual 250 Hz.
+const PREEMPTION_INTERVAL: Duration = Duration::from_micros(750);
 
 /// Serves as replica `index` until a signal or EOF on standard input. With `low_priority`, startup
 /// runs at a lower priority than the replicas that are serving.
@@ -132,6 +138,9 @@ fn at_low_priority<T: Send>(
             work()
         });
         let thread = thread.map_err(StartError::system("can't start a thread"))?;
+        while !thread.is_finished() {
+            std::thread::sleep(PREEMPTION_INTERVAL);
+        }
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
