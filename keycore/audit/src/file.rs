@@ -186,6 +186,8 @@ struct OpenSegment {
     /// Whether the last fdatasync failed. If so, the kernel may have dropped data that it could not
     /// write.
     sync_failed: bool,
+    /// Released by the first lookup.
+    recovered: Option<recover::RecoveredHeads>,
 }
 
 impl Sink for FileSink {
@@ -242,6 +244,10 @@ impl Sink for FileSink {
     }
 
     fn head_at(&mut self, sequence: u64) -> io::Result<HeadLookup> {
+        let recovered = self.current.as_mut().and_then(|current| current.recovered.take());
+        if let Some(head) = recovered.and_then(|heads| heads.get(sequence)) {
+            return Ok(HeadLookup::Was(head));
+        }
         let segments = list(&self.directory)?;
         let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
         let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
@@ -309,6 +315,7 @@ impl FileSink {
             opened_at: Instant::now(),
             synced: (HEADER_LEN, self.head),
             sync_failed: false,
+            recovered: None,
         })
     }
 }

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::chain::{self, Chain, ChainError};
+use crate::chain::{self, Chain, ChainError, Head};
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::file::{OpenError, OpenSegment, Recovery, TornTail, private_file_options, read_segment};
 
@@ -48,9 +48,13 @@ pub(super) fn recover(
         }
         let mut chain = header.chain();
         let mut end = HEADER_LEN as usize;
+        let mut heads = Vec::new();
         while end < bytes.len() {
             match chain.verify_next(&bytes[end..]) {
-                Ok((_, length)) => end += length,
+                Ok((_, length)) => {
+                    heads.push(chain.head);
+                    end += length;
+                }
                 Err(error) if is_torn(error, &bytes[end..]) => break,
                 Err(error) => {
                     return damaged(end as u64, format!("record {}: {error}", chain.next));
@@ -76,10 +80,25 @@ pub(super) fn recover(
             opened_at: Instant::now(),
             synced: (end, chain.head),
             sync_failed: false,
+            recovered: Some(RecoveredHeads { first, heads }),
         };
         return Ok((chain, Some(current), recovery));
     }
     Ok((Chain::new(replica), None, recovery))
+}
+
+/// The head after each record that recovery has verified. A starting engine compares one of them
+/// with its anchor, and would otherwise verify the segment a second time.
+pub(super) struct RecoveredHeads {
+    /// Sequence number of the first record.
+    first: u64,
+    heads: Vec<Head>,
+}
+
+impl RecoveredHeads {
+    pub(super) fn get(&self, sequence: u64) -> Option<Head> {
+        self.heads.get(usize::try_from(sequence.checked_sub(self.first)?).ok()?).copied()
+    }
 }
 
 /// Whether `rest`, which does not start with the next record, can be a torn write. In a torn write,

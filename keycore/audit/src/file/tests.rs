@@ -47,6 +47,26 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+fn heads_from_recovery_match_those_on_disk() {
+    let dir = write_log(20);
+    assert!(segments(dir.path()).len() > 1);
+    for sequence in 0..22 {
+        let (mut log, _) = open_small(dir.path());
+        let first_lookup = log.head_at(sequence).unwrap();
+        assert_eq!(first_lookup, log.head_at(sequence).unwrap(), "{sequence}");
+    }
+}
+
+#[test]
+fn only_the_first_lookup_skips_reading_the_recovered_segment() {
+    let dir = write_log(3);
+    let (mut log, _) = open_small(dir.path());
+    fs::write(&segments(dir.path())[0], "damaged").unwrap();
+    assert!(matches!(log.head_at(2), Ok(HeadLookup::Was(_))));
+    assert!(log.head_at(2).is_err());
+}
+
+#[test]
 fn log_continues_across_segments_and_reopening() {
     let dir = write_log(30);
     assert!(segments(dir.path()).len() > 2);
