@@ -1,4 +1,4 @@
-//! Encodes the fields of access log lines. `write!` would take several times as long.
+//! Encodes the fields of access log lines. `write!` would take twice as long.
 
 use std::fmt::Display;
 use std::io::Write;
