@@ -1,10 +1,16 @@
-//! Vectored writes with a fast path for a single slice.
+//! Vectored writes, in the form that is cheapest for a socket or for rustls.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
+
+/// The longest copy for which glibc's `memcpy` never uses `rep movsb`.
+const MAX_PIECE_LEN: usize = 2048;
+
+/// Enough for twice the 64 KiB that rustls accepts in one write.
+const MAX_PIECES: usize = 64;
 
 /// Like `poll_write_vectored`, but writes a single slice, the common case, with `send`, which is
 /// cheaper than `writev`.
@@ -17,6 +23,29 @@ pub(crate) fn poll_write_slices<IO: AsyncWrite>(
         [only] => io.poll_write(cx, only),
         _ => io.poll_write_vectored(cx, slices),
     }
+}
+
+/// Like [`poll_write_slices`], for a TLS stream. Long slices are passed in pieces, which rustls
+/// joins into the same records.
+///
+/// rustls copies plaintext to just behind a record's header, and large buffers are page-aligned.
+/// On AMD Zen 3, `rep movsb` is slower than the encryption if the destination's page offset is a
+/// few bytes ahead of the source's.
+pub(crate) fn poll_write_plaintext<IO: AsyncWrite>(
+    io: Pin<&mut IO>,
+    cx: &mut Context<'_>,
+    slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    if slices.iter().all(|slice| slice.len() <= MAX_PIECE_LEN) {
+        return poll_write_slices(io, cx, slices);
+    }
+    let mut pieces = [IoSlice::new(&[]); MAX_PIECES];
+    let mut count = 0;
+    for piece in slices.iter().flat_map(|slice| slice.chunks(MAX_PIECE_LEN)).take(MAX_PIECES) {
+        pieces[count] = IoSlice::new(piece);
+        count += 1;
+    }
+    io.poll_write_vectored(cx, &pieces[..count])
 }
 
 #[cfg(test)]
@@ -68,5 +97,27 @@ mod tests {
             ));
         }
         assert_eq!((counts.0, counts.1), (1, 2));
+    }
+
+    #[test]
+    fn plaintext_is_written_in_order_up_to_the_limit_of_pieces() {
+        const MAX_LEN: usize = MAX_PIECES * MAX_PIECE_LEN;
+        let cx = &mut Context::from_waker(std::task::Waker::noop());
+        let bytes: Vec<u8> = (0..2 * MAX_LEN).map(|index| (index % 251) as u8).collect();
+        for (lengths, expected) in [
+            (&[][..], 0),
+            (&[MAX_PIECE_LEN], MAX_PIECE_LEN),
+            (&[0, 9, MAX_PIECE_LEN + 1, 0, 2], MAX_PIECE_LEN + 12),
+            (&[MAX_LEN + 1], MAX_LEN),
+            (&[9, MAX_LEN, 2], 9 + MAX_LEN - MAX_PIECE_LEN),
+        ] {
+            let mut rest = &bytes[..];
+            let slices: Vec<_> =
+                lengths.iter().map(|&len| IoSlice::new(rest.split_off(..len).unwrap())).collect();
+            let mut output = Vec::new();
+            let written = poll_write_plaintext(Pin::new(&mut output), cx, &slices);
+            assert_eq!(written.map(Result::unwrap), Poll::Ready(expected), "{lengths:?}");
+            assert!(output == bytes[..expected], "{lengths:?}");
+        }
     }
 }

@@ -23,7 +23,7 @@ use super::http2::inspect::{Http2Inspector, Received, Refused};
 use super::raw_target::percent_encode;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
-use crate::slices::poll_write_slices;
+use crate::slices::poll_write_plaintext;
 
 /// How long to keep reading and discarding input after the last byte was sent (lingering close).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -385,7 +385,7 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
                 return self.record_written(written, &[io::IoSlice::new(first)]);
             }
         }
-        let written = poll_write_slices(Pin::new(&mut self.io), cx, slices);
+        let written = poll_write_plaintext(Pin::new(&mut self.io), cx, slices);
         self.record_written(written, slices)
     }
 

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
-use crate::slices::poll_write_slices;
+use crate::slices::{poll_write_plaintext, poll_write_slices};
 
 /// The idle time after which TCP keepalive probes an HTTP/2 connection.
 const KEEP_ALIVE_TIME: Duration = Duration::from_secs(30);
@@ -92,7 +92,11 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        dispatch!(self.get_mut(), io => poll_write_slices(Pin::new(io), cx, slices))
+        match self.get_mut() {
+            Self::Tcp(io) => poll_write_slices(Pin::new(io), cx, slices),
+            Self::Unix(io) => poll_write_slices(Pin::new(io), cx, slices),
+            Self::Tls(io) => poll_write_plaintext(Pin::new(io), cx, slices),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {
