@@ -29,6 +29,7 @@ mod routes;
 mod scale;
 mod scenario;
 mod sites;
+mod steal;
 mod tail;
 mod upstream;
 
@@ -45,6 +46,7 @@ use peers::{Peer, Settings, Testbed};
 use results::{Comparison, Results};
 
 use scenario::{FILES, HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
+use steal::CpuTimes;
 use tail::Tail;
 
 /// The same default as hsm-loadtest's. It is high enough that no server waits for a client.
@@ -307,7 +309,8 @@ impl Bench {
             || rotation::run(self, self.keys.unwrap_or(100_000), &programs, root, &cores);
         let abuse = || abuse::run(self, &programs, root, &cores);
         let idle = || idle::run(self, self.connections, &programs, root, &cores);
-        match self.benchmark {
+        let start = CpuTimes::now();
+        let result = match self.benchmark {
             Benchmark::Overload => overload::run(self, &programs, root, &cores),
             Benchmark::Engine => engine(),
             Benchmark::Pkcs11 => pkcs11::run(self, &programs, root, &cores),
@@ -334,7 +337,12 @@ impl Bench {
                 idle()
             }
             _ => self.compare(root, &programs, &cores),
+        };
+        let is_timed = !matches!(self.benchmark, Benchmark::Instructions | Benchmark::Routes);
+        if is_timed && let Some((start, end)) = start.zip(CpuTimes::now()) {
+            println!("{}", end.describe_since(start));
         }
+        result
     }
 
     /// Compares the servers.

@@ -8,6 +8,7 @@ use rustix::process::{Signal, kill_process};
 use serde::Serialize;
 
 use super::client::{Client, LoadResult};
+use super::interval::Interval;
 use super::peers::{Cluster, Kind, Peer, Settings};
 use super::results::{median, round};
 use super::scenario::{HANDSHAKES, Scenario};
@@ -54,6 +55,7 @@ pub(crate) struct TailRatio {
     pub(crate) description: &'static str,
     pub(crate) goal: f64,
     pub(crate) median: f64,
+    pub(crate) interval: Interval,
     pub(crate) min: f64,
     pub(crate) max: f64,
 }
@@ -156,6 +158,7 @@ impl Tail {
             TailRatio {
                 description,
                 goal,
+                interval: Interval::of_median(per_round.clone()),
                 median: round(median(per_round), 3),
                 min: round(min, 3),
                 max: round(max, 3),
@@ -184,11 +187,10 @@ impl Tail {
     /// Formats a table for the terminal.
     pub(crate) fn table(&self) -> String {
         let line = |ratio: TailRatio| {
-            let TailRatio { description, goal, median, min, max } = ratio;
+            let TailRatio { description, goal, median, interval, .. } = ratio;
             let verdict = if median <= goal { "is met" } else { "is NOT met" };
             format!(
-                "{median:.2} {description} ({min:.2} to {max:.2}): the goal of at most {goal:.2} \
-                 {verdict}\n"
+                "{median:.2} {description} ({interval}): the goal of at most {goal:.2} {verdict}\n"
             )
         };
         self.ratios().into_iter().map(line).collect()
