@@ -186,7 +186,8 @@ struct OpenSegment {
     /// Whether the last fdatasync failed. If so, the kernel may have dropped data that it could not
     /// write.
     sync_failed: bool,
-    /// Released by the first lookup.
+    /// Dropped at the first write, which records the engine's start. An engine that is unsealed
+    /// later must read the file again, because it may have been replaced.
     recovered: Option<recover::RecoveredHeads>,
 }
 
@@ -208,6 +209,7 @@ impl Sink for FileSink {
         }
         let head = last_head(bytes)?;
         let Some(current) = &mut self.current else { unreachable!("the segment was opened above") };
+        current.recovered = None;
         current.file.write_all_at(bytes, current.end)?;
         current.end += bytes.len() as u64;
         self.head = head;
@@ -244,7 +246,7 @@ impl Sink for FileSink {
     }
 
     fn head_at(&mut self, sequence: u64) -> io::Result<HeadLookup> {
-        let recovered = self.current.as_mut().and_then(|current| current.recovered.take());
+        let recovered = self.current.as_ref().and_then(|current| current.recovered.as_ref());
         if let Some(head) = recovered.and_then(|heads| heads.get(sequence)) {
             return Ok(HeadLookup::Was(head));
         }

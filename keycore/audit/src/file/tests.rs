@@ -50,19 +50,20 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 fn heads_from_recovery_match_those_on_disk() {
     let dir = write_log(20);
     assert!(segments(dir.path()).len() > 1);
-    for sequence in 0..22 {
-        let (mut log, _) = open_small(dir.path());
-        let first_lookup = log.head_at(sequence).unwrap();
-        assert_eq!(first_lookup, log.head_at(sequence).unwrap(), "{sequence}");
-    }
+    let (mut log, _) = open_small(dir.path());
+    let recovered: Vec<_> = (0..=20).map(|sequence| log.head_at(sequence).unwrap()).collect();
+    log.append(&entry("started")).unwrap();
+    let on_disk: Vec<_> = (0..=20).map(|sequence| log.head_at(sequence).unwrap()).collect();
+    assert_eq!(recovered, on_disk);
 }
 
 #[test]
-fn only_the_first_lookup_skips_reading_the_recovered_segment() {
+fn lookups_read_the_recovered_segment_again_after_the_first_record() {
     let dir = write_log(3);
     let (mut log, _) = open_small(dir.path());
     fs::write(&segments(dir.path())[0], "damaged").unwrap();
     assert!(matches!(log.head_at(2), Ok(HeadLookup::Was(_))));
+    log.append(&entry("started")).unwrap();
     assert!(log.head_at(2).is_err());
 }
 
