@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
 
-/// The longest copy for which glibc's `memcpy` never uses `rep movsb`.
+/// The longest copy for which glibc's `memcpy` avoids `rep movsb` by default.
 const MAX_PIECE_LEN: usize = 2048;
 
 /// Enough for twice the 64 KiB that rustls accepts in one write.
