@@ -82,7 +82,7 @@ impl PeriodicTasks {
                 delete_expired(&cleanup_engine, clock, stopped);
             })?,
             PeriodicTask::start("recorder", move |stopped| {
-                write_audit_log(&audit_engine, stopped);
+                write_audit_log(&audit_engine, clock, stopped);
             })?,
             PeriodicTask::start("notary", move |stopped| {
                 write_checkpoints(&checkpoint_engine, checkpoint_link.as_ref(), clock, stopped);
@@ -123,12 +123,20 @@ impl PeriodicTask {
     }
 }
 
+/// Returns the time until the next multiple of [`PeriodicTasks::PERIOD`]. The tasks of all replicas
+/// then wake together, and interrupt a busy CPU once per period instead of once each.
+fn rest_of_period(now: Duration) -> Duration {
+    let period = PeriodicTasks::PERIOD.as_nanos();
+    Duration::from_nanos_u128(period - now.as_nanos() % period)
+}
+
 fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {
     let mut failures = FailureLog::new("the store can't be followed");
     let mut pause = 0;
     let mut next_pause = 1;
     let mut has_logged_halt = false;
-    while stopped.recv_timeout(PeriodicTasks::PERIOD) != Err(RecvTimeoutError::Disconnected) {
+    while stopped.recv_timeout(rest_of_period(clock.mono())) != Err(RecvTimeoutError::Disconnected)
+    {
         if let Some(reason) = link.and_then(StoreLink::restart_reason) {
             exit_for_restart(engine, stopped, reason);
         }
@@ -192,12 +200,12 @@ fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, reason: &str)
     std::process::exit(i32::from(exit::RESTART));
 }
 
-fn write_audit_log(engine: &Engine, stopped: &mpsc::Receiver<()>) {
+fn write_audit_log(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
     let mut failures = FailureLog::new("audit records wait in memory");
     let mut periods = 0;
     let mut failed_test = None;
     let mut warnings = Vec::new();
-    while stopped.recv_timeout(PeriodicTasks::PERIOD) == Err(RecvTimeoutError::Timeout) {
+    while stopped.recv_timeout(rest_of_period(clock.mono())) == Err(RecvTimeoutError::Timeout) {
         if periods == 0 {
             warnings = check_audit_space(engine, &warnings);
         }

@@ -134,3 +134,11 @@ fn the_audit_log_is_written_while_the_store_is_blocked() {
     drop(release);
     periodic_tasks.stop();
 }
+
+#[test]
+fn periods_end_together_wherever_they_begin() {
+    for (now, end) in [(1000, 1025), (1001, 1025), (1024, 1025), (1025, 1050)] {
+        let now = Duration::from_millis(now);
+        assert_eq!(now + rest_of_period(now), Duration::from_millis(end));
+    }
+}
