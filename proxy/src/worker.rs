@@ -434,7 +434,7 @@ impl Worker {
                 () = stop.requested() => {
                     return self.accept_queued(listener, &listener_info, &drain_guard);
                 }
-                accepted = listener.accept() => accepted,
+                accepted = listener::accept(&listener) => accepted,
             };
             match accepted {
                 Ok((stream, remote)) => {

@@ -4,6 +4,8 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use tokio::io::Interest;
+use tokio::net::TcpStream;
 
 /// How many connections the kernel completes before the proxy accepts them.
 pub(crate) const BACKLOG: i32 = 4096;
@@ -97,6 +99,20 @@ pub(crate) fn fixed_local_addr(listener: &tokio::net::TcpListener) -> Option<Soc
     (!address.ip().is_unspecified() && !is_transparent).then_some(address)
 }
 
+/// Accepts a connection, which becomes readable once the client has sent something.
+///
+/// tokio assumes that a new connection is readable. For a client that has sent nothing yet, that
+/// would cost a failed read and the buffers of a handshake.
+pub(super) async fn accept(
+    listener: &tokio::net::TcpListener,
+) -> io::Result<(TcpStream, SocketAddr)> {
+    let (stream, remote) = listener.accept().await?;
+    // No event is lost: the runtime has one thread, so it has not polled this socket yet.
+    let _cleared =
+        stream.try_io::<()>(Interest::READABLE, || Err(io::ErrorKind::WouldBlock.into()));
+    Ok((stream, remote))
+}
+
 fn socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
@@ -108,6 +124,9 @@ fn socket(address: SocketAddr) -> io::Result<Socket> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+    use std::task::{Context, Waker};
+
     use super::*;
 
     #[test]
@@ -154,6 +173,22 @@ mod tests {
         if let Ok(loopback) = listening("[::1]:0") {
             assert_eq!(fixed_local_addr(&loopback), loopback.local_addr().ok());
         }
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_readable_only_if_it_has_data() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connect = || std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut late_client = connect();
+        let (late, _) = accept(&listener).await.unwrap();
+        let mut early_client = connect();
+        early_client.write_all(b"hello").unwrap();
+        let (early, _) = accept(&listener).await.unwrap();
+
+        early.readable().await.unwrap();
+        assert!(late.poll_read_ready(&mut Context::from_waker(Waker::noop())).is_pending());
+        late_client.write_all(b"hello").unwrap();
+        late.readable().await.unwrap();
     }
 
     #[test]
