@@ -33,7 +33,9 @@ pub(super) fn fastest_suite() -> SupportedCipherSuite {
     let has_sha_instructions = std::arch::is_aarch64_feature_detected!("sha2");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let has_sha_instructions = false;
-    SupportedCipherSuite::Tls13(if has_sha_instructions { &SHA2_SUITE } else { &AWS_LC_SUITE })
+    // This variable disables processor features in AWS-LC. `sha2` would use them regardless.
+    let use_sha2 = has_sha_instructions && std::env::var_os("OPENSSL_ia32cap").is_none();
+    SupportedCipherSuite::Tls13(if use_sha2 { &SHA2_SUITE } else { &AWS_LC_SUITE })
 }
 
 /// An implementation of SHA-256.

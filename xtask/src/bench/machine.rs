@@ -27,6 +27,10 @@ pub(crate) fn describe(root: &Path) -> Machine {
             Some(line.strip_prefix("model name")?.split_once(':')?.1.trim().to_owned())
         })
         .unwrap_or_else(|| "unknown".to_owned());
+    let processor = match std::env::var("OPENSSL_ia32cap") {
+        Ok(mask) => format!("{processor}, OPENSSL_ia32cap={mask}"),
+        Err(_) => processor,
+    };
     let commit = Command::new("git")
         .args(["describe", "--always", "--dirty", "--abbrev=12"])
         .current_dir(root)
