@@ -26,16 +26,17 @@ static SHA2_SUITE: Tls13CipherSuite = SHA2_PROVIDER.suite();
 static AWS_LC_SUITE: Tls13CipherSuite = AWS_LC_PROVIDER.suite();
 
 /// Returns the implementation of `TLS13_AES_128_GCM_SHA256` that is faster on this processor.
+///
+/// If `OPENSSL_ia32cap` is set, returns AWS-LC's: `sha2` would use features that it disables.
 pub(super) fn fastest_suite() -> SupportedCipherSuite {
     #[cfg(target_arch = "x86_64")]
-    let has_sha_instructions = is_x86_feature_detected!("sha");
+    let has_sha_instructions =
+        is_x86_feature_detected!("sha") && std::env::var_os("OPENSSL_ia32cap").is_none();
     #[cfg(target_arch = "aarch64")]
     let has_sha_instructions = std::arch::is_aarch64_feature_detected!("sha2");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let has_sha_instructions = false;
-    // This variable disables processor features in AWS-LC. `sha2` would use them regardless.
-    let use_sha2 = has_sha_instructions && std::env::var_os("OPENSSL_ia32cap").is_none();
-    SupportedCipherSuite::Tls13(if use_sha2 { &SHA2_SUITE } else { &AWS_LC_SUITE })
+    SupportedCipherSuite::Tls13(if has_sha_instructions { &SHA2_SUITE } else { &AWS_LC_SUITE })
 }
 
 /// An implementation of SHA-256.

@@ -102,12 +102,15 @@ pub(crate) fn fixed_local_addr(listener: &tokio::net::TcpListener) -> Option<Soc
 /// Accepts a connection, which becomes readable once the client has sent something.
 ///
 /// tokio assumes that a new connection is readable. For a client that has sent nothing yet, that
-/// would cost a failed read and the buffers of a handshake.
+/// would cost a failed read and the buffers of a handshake. In exchange, bytes that have already
+/// arrived wait for the runtime's next poll.
+///
+/// The runtime must have a single thread. Another one could receive the socket's first event before
+/// its readiness is cleared here, and that event would be lost.
 pub(super) async fn accept(
     listener: &tokio::net::TcpListener,
 ) -> io::Result<(TcpStream, SocketAddr)> {
     let (stream, remote) = listener.accept().await?;
-    // No event is lost: the runtime has one thread, so it has not polled this socket yet.
     let _cleared =
         stream.try_io::<()>(Interest::READABLE, || Err(io::ErrorKind::WouldBlock.into()));
     Ok((stream, remote))
@@ -176,7 +179,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_readable_only_if_it_has_data() {
+    async fn a_new_connection_is_readable_only_if_it_has_data() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connect = || std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let mut late_client = connect();

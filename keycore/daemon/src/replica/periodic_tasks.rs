@@ -123,8 +123,8 @@ impl PeriodicTask {
     }
 }
 
-/// Returns the time until the next multiple of [`PeriodicTasks::PERIOD`]. The tasks of all replicas
-/// then wake together, and interrupt a busy CPU once per period instead of once each.
+/// Returns the time until the next multiple of [`PeriodicTasks::PERIOD`]. The followers and audit
+/// writers of all replicas then wake together, and interrupt a busy CPU only once per period.
 fn rest_of_period(now: Duration) -> Duration {
     let period = PeriodicTasks::PERIOD.as_nanos();
     Duration::from_nanos_u128(period - now.as_nanos() % period)
