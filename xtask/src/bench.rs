@@ -42,7 +42,7 @@ use crate::error::Error;
 use crate::tools;
 use client::Client;
 use cores::Cores;
-use peers::{Peer, Settings, Testbed};
+use peers::{Kind, Peer, Settings, Testbed};
 use results::{Comparison, Results};
 
 use scenario::{FILES, HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
@@ -106,6 +106,12 @@ pub(crate) struct Bench {
     /// Compare with this HAProxy, too: the fastest peer is version 3, built with AWS-LC.
     #[arg(long, value_name = "PROGRAM")]
     haproxy: Option<PathBuf>,
+    /// Leave the other servers out of the comparisons of throughput.
+    #[arg(long, requires = "haproxy")]
+    haproxy_only: bool,
+    /// Run only this comparison of throughput, such as `handshakes-rsa`.
+    #[arg(long, value_name = "NAME")]
+    scenario: Option<String>,
     /// Where the report goes [default: loadtest/results]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -199,6 +205,18 @@ impl Benchmark {
         }
     }
 
+    /// Returns the scenario with this name, or all scenarios.
+    fn select_scenarios(self, name: Option<&str>) -> Result<Vec<&'static Scenario>, Error> {
+        let scenarios = self.scenarios();
+        let Some(name) = name else { return Ok(scenarios) };
+        if let Some(scenario) = scenarios.iter().find(|scenario| scenario.name == name) {
+            return Ok(vec![scenario]);
+        }
+        let names: Vec<_> = scenarios.iter().map(|scenario| scenario.name).collect();
+        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        Err(Error::UnknownScenario { name: name.to_owned(), known })
+    }
+
     /// The programs that are measured, and the tools that measure them.
     fn packages(self) -> &'static [&'static str] {
         match self {
@@ -281,6 +299,7 @@ impl Bench {
         &self,
         build_shipped: impl FnOnce(&Workspace, &[&'static str], &Path) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        let scenarios = self.benchmark.select_scenarios(self.scenario.as_deref())?;
         let cores = Cores::choose()?;
         if self.benchmark == Benchmark::Machines {
             tools::require_host_tools()?;
@@ -327,7 +346,7 @@ impl Bench {
             Benchmark::Kms => kms::run(self, &programs, &workspace, &cores),
             Benchmark::Device => device::run(self, &programs, root, &cores),
             Benchmark::All => {
-                self.compare(root, &programs, &cores)?;
+                self.compare(&scenarios, root, &programs, &cores)?;
                 engine()?;
                 pkcs11::run(self, &programs, root, &cores)?;
                 scale()?;
@@ -336,7 +355,7 @@ impl Bench {
                 abuse()?;
                 idle()
             }
-            _ => self.compare(root, &programs, &cores),
+            _ => self.compare(&scenarios, root, &programs, &cores),
         };
         let is_timed = !matches!(self.benchmark, Benchmark::Instructions | Benchmark::Routes);
         if is_timed && let Some((start, end)) = start.zip(CpuTimes::now()) {
@@ -346,7 +365,13 @@ impl Bench {
     }
 
     /// Compares the servers.
-    fn compare(&self, root: &Path, programs: &Path, cores: &Cores) -> Result<(), Error> {
+    fn compare(
+        &self,
+        scenarios: &[&Scenario],
+        root: &Path,
+        programs: &Path,
+        cores: &Cores,
+    ) -> Result<(), Error> {
         let testbed = Testbed::new(programs, cores)?;
         let serves_files = self.benchmark == Benchmark::Files;
         let files = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
@@ -368,7 +393,7 @@ impl Bench {
             comparisons: Vec::new(),
             tail: None,
         };
-        for scenario in self.benchmark.scenarios() {
+        for scenario in scenarios {
             println!("{}", scenario.title);
             let comparison = self.comparison(scenario, &client, &mut peers)?;
             println!("\n{}", comparison.table());
@@ -400,6 +425,10 @@ impl Bench {
     ) -> Result<Comparison, Error> {
         let mut participants: Vec<&mut Peer> =
             peers.iter_mut().filter(|peer| scenario.includes(peer.kind())).collect();
+        // `files` does not start HAProxy.
+        if self.haproxy_only && self.benchmark != Benchmark::Files {
+            participants.retain(|peer| matches!(peer.kind(), Kind::Ours | Kind::GivenHaproxy));
+        }
         for peer in &mut participants {
             client.warm_up(scenario, peer)?;
         }
@@ -426,5 +455,24 @@ impl Bench {
 
     fn concurrency_or_default(&self) -> u16 {
         self.concurrency.unwrap_or(DEFAULT_CONCURRENCY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scenario_is_selected_by_its_exact_name() {
+        let select = |name| {
+            let scenarios = Benchmark::Requests.select_scenarios(name)?;
+            Ok::<Vec<_>, Error>(scenarios.iter().map(|scenario| scenario.name).collect())
+        };
+        assert_eq!(select(None).unwrap(), ["requests", "requests-http2"]);
+        assert_eq!(select(Some("requests")).unwrap(), ["requests"]);
+        assert_eq!(
+            select(Some("resumed")).unwrap_err().to_string(),
+            "--scenario resumed: the scenarios of this benchmark are: requests, requests-http2"
+        );
     }
 }
