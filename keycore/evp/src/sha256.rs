@@ -1,35 +1,42 @@
-//! SHA-256 without a heap allocation.
+//! The compression function of SHA-256.
 
-use core::mem::{MaybeUninit, size_of};
+use core::mem::MaybeUninit;
 
 use aws_lc_sys as sys;
+use zeroize::Zeroize;
 
-/// An incremental SHA-256 computation whose state is stored inline, so it is cheap to clone. The
-/// state is zeroized on drop.
+/// The chaining value of a SHA-256 computation. It is cheaper to clone and to zeroize than AWS-LC's
+/// context, because the caller buffers and pads the input. It is zeroized on drop.
 #[derive(Clone)]
-pub struct Sha256(sys::SHA256_CTX);
+pub struct Sha256State([u32; 8]);
 
-impl Sha256 {
-    /// Adds data.
+impl Sha256State {
+    /// Processes whole blocks.
     #[inline]
-    pub fn update(&mut self, data: &[u8]) {
-        // SAFETY: the context is initialized, and the length is that of the slice.
-        let status =
-            unsafe { sys::SHA256_Update(&raw mut self.0, data.as_ptr().cast(), data.len()) };
-        assert_eq!(status, 1, "SHA256_Update can't fail");
+    pub fn compress(&mut self, blocks: &[[u8; 64]]) {
+        if !blocks.is_empty() {
+            // SAFETY: the state has eight words, and the count is that of the slice. The assembly
+            // requires at least one block.
+            unsafe {
+                sys::SHA256_TransformBlocks(
+                    self.0.as_mut_ptr(),
+                    blocks.as_ptr().cast(),
+                    blocks.len(),
+                );
+            }
+        }
     }
 
-    /// Writes the digest. The state must not be used afterwards; it is borrowed because a move
-    /// would leave a copy that is not zeroized.
+    /// Writes the state, which is the digest once the padding has been processed.
     #[inline]
-    pub fn finish(&mut self, digest: &mut [u8; 32]) {
-        // SAFETY: the context is initialized, and the buffer has the length of its digest.
-        let status = unsafe { sys::SHA256_Final(digest.as_mut_ptr(), &raw mut self.0) };
-        assert_eq!(status, 1, "SHA256_Final can't fail");
+    pub fn write_to(&self, digest: &mut [u8; 32]) {
+        for (bytes, word) in digest.as_chunks_mut().0.iter_mut().zip(&self.0) {
+            *bytes = word.to_be_bytes();
+        }
     }
 }
 
-impl Default for Sha256 {
+impl Default for Sha256State {
     #[inline]
     fn default() -> Self {
         sys::init();
@@ -37,15 +44,14 @@ impl Default for Sha256 {
         // SAFETY: the function writes the whole context, and can't fail.
         Self(unsafe {
             sys::SHA256_Init(context.as_mut_ptr());
-            context.assume_init()
+            context.assume_init().h
         })
     }
 }
 
-impl Drop for Sha256 {
+impl Drop for Sha256State {
     #[inline]
     fn drop(&mut self) {
-        // SAFETY: the length is that of the context, which contains only integers.
-        unsafe { sys::OPENSSL_cleanse((&raw mut self.0).cast(), size_of::<sys::SHA256_CTX>()) }
+        self.0.zeroize();
     }
 }

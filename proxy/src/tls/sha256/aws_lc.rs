@@ -1,5 +1,7 @@
 //! Adapts AWS-LC's SHA-256 to the traits that `hmac` needs.
 
+use std::slice;
+
 use hmac::digest::array::Array;
 use hmac::digest::block_api::{
     Block, BlockSizeUser, Buffer, BufferKindUser, Eager, FixedOutputCore, OutputSizeUser,
@@ -7,6 +9,7 @@ use hmac::digest::block_api::{
 };
 use hmac::digest::consts::{U32, U64};
 use hmac::digest::{HashMarker, Output, buffer_fixed};
+use keycore_evp::Sha256State;
 
 buffer_fixed!(
     /// AWS-LC's SHA-256.
@@ -15,7 +18,11 @@ buffer_fixed!(
 );
 
 #[derive(Clone, Default)]
-pub(in crate::tls) struct Core(keycore_evp::Sha256);
+pub(in crate::tls) struct Core {
+    state: Sha256State,
+    /// The number of bytes in `state`.
+    len: u64,
+}
 
 impl HashMarker for Core {}
 
@@ -33,13 +40,15 @@ impl BufferKindUser for Core {
 
 impl UpdateCore for Core {
     fn update_blocks(&mut self, blocks: &[Block<Self>]) {
-        self.0.update(Array::slice_as_flattened(blocks));
+        self.state.compress(Array::cast_slice_to_core(blocks));
+        self.len += size_of_val(blocks) as u64;
     }
 }
 
 impl FixedOutputCore for Core {
     fn finalize_fixed_core(&mut self, buffer: &mut Buffer<Self>, out: &mut Output<Self>) {
-        self.0.update(buffer.get_data());
-        self.0.finish(out.as_mut());
+        let bits = 8 * (self.len + buffer.get_pos() as u64);
+        buffer.len64_padding_be(bits, |block| self.state.compress(slice::from_ref(&block.0)));
+        self.state.write_to(out.as_mut());
     }
 }
