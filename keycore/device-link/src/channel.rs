@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use keycore_link::device::MAX_MESSAGE;
 use serde::Serialize;
@@ -45,8 +45,16 @@ impl Receiver {
         }
     }
 
+    /// Like [`Self::receive`], but returns all messages that have been read.
+    pub(crate) fn receive_all<T: DeserializeOwned>(&mut self) -> io::Result<Vec<T>> {
+        let Some(first) = self.receive()? else { return Ok(Vec::new()) };
+        std::iter::once(Ok(first))
+            .chain(std::iter::from_fn(|| self.buffered().transpose()))
+            .collect()
+    }
+
     /// Returns a message that has already been read, or makes room for the rest of it.
-    pub(crate) fn buffered<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
+    fn buffered<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         let invalid = || io::Error::new(ErrorKind::InvalidData, "malformed message");
         let Some(prefix) = self.buffer[..self.len].first_chunk() else { return Ok(None) };
         let length = keycore_link::frame_length(*prefix).ok().filter(|&len| len <= MAX_MESSAGE);
@@ -72,9 +80,12 @@ pub(crate) struct Sender {
 impl Sender {
     /// Sends a message. An error closes this half, because a part may have been written.
     pub(crate) fn send(&self, message: &impl Serialize) -> io::Result<()> {
-        let frame = keycore_link::frame(message).map_err(io::Error::other)?;
+        self.write(&keycore_link::frame(message).map_err(io::Error::other)?)
+    }
+
+    fn write(&self, frames: &[u8]) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        (&self.stream).write_all(&frame).inspect_err(|_| self.close())
+        (&self.stream).write_all(frames).inspect_err(|_| self.close())
     }
 
     /// Signals the end of the stream to the peer, which can still send.
@@ -87,9 +98,55 @@ impl Sender {
     }
 }
 
+/// Messages that are sent with one write for each connection.
+#[derive(Default)]
+pub(crate) struct Batch(Vec<(Arc<Sender>, Vec<u8>)>);
+
+impl Batch {
+    /// Adds a message. One that is too long closes its connection, whose peer would wait for it.
+    pub(crate) fn push(&mut self, sender: &Arc<Sender>, message: &impl Serialize) {
+        let Ok(frame) = keycore_link::frame(message) else { return sender.close() };
+        match self.0.iter_mut().find(|(other, _)| Arc::ptr_eq(other, sender)) {
+            Some((_, frames)) => frames.extend(frame),
+            None => self.0.push((Arc::clone(sender), frame)),
+        }
+    }
+
+    /// Sends the messages. The thread that reads from a connection notices if it is broken.
+    pub(crate) fn send(self) {
+        for (sender, frames) in self.0 {
+            let _ = sender.write(&frames);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_batch_keeps_the_order_of_each_connection_and_survives_a_broken_one() {
+        let [(broken, to_broken), (mut first, to_first), (mut second, to_second)] =
+            std::array::from_fn(|_| {
+                let (ours, theirs) = UnixStream::pair().unwrap();
+                theirs.set_nonblocking(true).unwrap();
+                (split(theirs).unwrap().0, Arc::new(split(ours).unwrap().1))
+            });
+        drop(broken);
+        let mut batch = Batch::default();
+        for (sender, number) in
+            [(&to_broken, 0_u8), (&to_first, 1), (&to_second, 2), (&to_first, 3)]
+        {
+            batch.push(sender, &number);
+        }
+        assert_eq!(first.receive::<u8>().unwrap(), None);
+        batch.send();
+        let received = |from: &mut Receiver| -> Vec<u8> {
+            std::iter::from_fn(|| from.receive().unwrap()).collect()
+        };
+        assert_eq!(received(&mut first), [1, 3]);
+        assert_eq!(received(&mut second), [2]);
+    }
 
     #[test]
     fn messages_survive_fragmentation_and_are_wiped() {

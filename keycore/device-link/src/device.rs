@@ -19,6 +19,7 @@ mod shared;
 mod signature_cache;
 mod supervisor;
 
+pub(crate) use dispatcher::Responder;
 use shared::Shared;
 
 /// A device. Every call returns within the configured timeouts, whatever the library does.
@@ -77,13 +78,11 @@ impl Device {
         *lock(&self.warnings) = warnings;
     }
 
-    /// Queues a call. `respond` runs exactly once, on any thread, and must not block for long.
-    pub(crate) fn submit(
-        &self,
-        call: Call,
-        respond: impl FnOnce(Result<Reply, Failure>) + Send + 'static,
-    ) {
-        self.shared.update(|dispatcher, now| dispatcher.submit(call, Box::new(respond), now));
+    /// Queues calls. Those that can start at once reach the child together.
+    pub(crate) fn submit(&self, calls: impl IntoIterator<Item = (Call, Responder)>) {
+        self.shared.update(|dispatcher, now| {
+            calls.into_iter().for_each(|(call, respond)| dispatcher.submit(call, respond, now));
+        });
     }
 
     /// Discards cached signatures, and has later calls served by a new child.
@@ -154,7 +153,8 @@ impl Device {
 
     fn call(&self, call: Call) -> Result<Reply, Failure> {
         let (sender, receiver) = mpsc::sync_channel(1);
-        self.submit(call, move |result| drop(sender.send(result)));
+        let respond: Responder = Box::new(move |result, _| drop(sender.send(result)));
+        self.submit([(call, respond)]);
         receiver.recv().unwrap_or_else(|_| Err(unexpected_reply()))
     }
 }

@@ -20,7 +20,7 @@ use nix::sys::socket::sockopt::PeerCredentials;
 
 use crate::channel::{self, Sender};
 use crate::config::Config;
-use crate::device::Device;
+use crate::device::{Device, Responder};
 use crate::failure::{Failure, printable};
 use crate::protocol::{Call, KeyDescription, Reply, SignRequest};
 
@@ -121,12 +121,7 @@ impl Link {
         let mut sent_at = Instant::now();
         let mut checked_at = sent_at;
         loop {
-            match receiver.receive()? {
-                Some(FromEngine::Request { id, request }) => self.submit(id, request, &sender),
-                Some(FromEngine::WrongSignature(key)) => self.device.report_wrong_signature(key),
-                Some(_) => return Err(denied("the engine sent an unexpected message".into())),
-                None => {}
-            }
+            self.handle(receiver.receive_all()?, &sender)?;
             let now = Instant::now();
             if now >= checked_at + POLL_INTERVAL / 2 {
                 checked_at = now;
@@ -156,22 +151,20 @@ impl Link {
         Ok(())
     }
 
-    fn submit(&self, id: u64, request: Request, sender: &Arc<Sender>) {
-        let sender = Arc::clone(sender);
-        let respond = move |result: Result<Reply, Failure>| {
-            // The connection's own thread notices an error.
-            let _ = sender.send(&FromLink::Answer { id, result: result.and_then(answer) });
-        };
-        let call = match request {
-            Request::Sign { key, algorithm, mechanism, prehashed, data } => {
-                Call::Sign(SignRequest { key, algorithm, mechanism, prehashed, data })
+    fn handle(&self, messages: Vec<FromEngine>, sender: &Arc<Sender>) -> io::Result<()> {
+        let mut calls = Vec::new();
+        for message in messages {
+            match message {
+                FromEngine::Request { id, request } => match call(request) {
+                    Ok(call) => calls.push((call, responder(id, Arc::clone(sender)))),
+                    Err(failure) => sender.send(&FromLink::Answer { id, result: Err(failure) })?,
+                },
+                FromEngine::WrongSignature(key) => self.device.report_wrong_signature(key),
+                _ => return Err(denied("the engine sent an unexpected message".into())),
             }
-            Request::Generate { key, algorithm } => Call::Generate { key, algorithm },
-            Request::Describe { uri } => Call::Describe { key: uri },
-            Request::Destroy { key } => Call::Destroy { key },
-            _ => return respond(Err(Failure::Refused("the link lacks this operation".into()))),
-        };
-        self.device.submit(call, respond);
+        }
+        self.device.submit(calls);
+        Ok(())
     }
 
     fn warn(&self, path: &Path, error: &io::Error) {
@@ -179,6 +172,24 @@ impl Link {
             tracing::warn!("{}: {error}", path.display());
         }
     }
+}
+
+fn call(request: Request) -> Result<Call, Failure> {
+    Ok(match request {
+        Request::Sign { key, algorithm, mechanism, prehashed, data } => {
+            Call::Sign(SignRequest { key, algorithm, mechanism, prehashed, data })
+        }
+        Request::Generate { key, algorithm } => Call::Generate { key, algorithm },
+        Request::Describe { uri } => Call::Describe { key: uri },
+        Request::Destroy { key } => Call::Destroy { key },
+        _ => return Err(Failure::Refused("the link lacks this operation".into())),
+    })
+}
+
+fn responder(id: u64, engine: Arc<Sender>) -> Responder {
+    Box::new(move |result, batch| {
+        batch.push(&engine, &FromLink::Answer { id, result: result.and_then(answer) });
+    })
 }
 
 fn answer(reply: Reply) -> Result<Answer, Failure> {

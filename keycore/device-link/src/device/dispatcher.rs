@@ -11,6 +11,7 @@ use keycore_link::device::{KeyReference, Status};
 
 use super::pacing::Pacing;
 use super::signature_cache::{Fingerprint, SignatureCache};
+use crate::channel::Batch;
 use crate::config::Timeouts;
 use crate::failure::{Failure, Fault, printable};
 use crate::protocol::{Call, DeviceInfo, Reply};
@@ -36,7 +37,8 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 const MAX_KEY_RESTARTS: usize = 3;
 const KEY_RESTART_PERIOD: Duration = Duration::from_mins(1);
 
-pub(super) type Responder = Box<dyn FnOnce(Result<Reply, Failure>) + Send>;
+/// Receives the result of a call. It runs exactly once, on any thread, and must not block.
+pub(crate) type Responder = Box<dyn FnOnce(Result<Reply, Failure>, &mut Batch) + Send>;
 
 pub(super) struct Dispatcher {
     timeouts: Timeouts,
@@ -194,7 +196,7 @@ impl Dispatcher {
         let is_idle =
             self.jobs.is_empty() && now >= self.last_activity + self.timeouts.probe_interval;
         if is_up && is_idle {
-            self.submit(Call::Probe, Box::new(drop), now);
+            self.submit(Call::Probe, Box::new(|_, _| {}), now);
         }
         self.dispatch(now);
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::dispatcher::Dispatcher;
-use crate::channel::Sender;
+use crate::channel::{Batch, Sender};
 use crate::config::Config;
 use crate::failure::Failure;
 use crate::lock::lock;
@@ -39,15 +39,15 @@ impl Shared {
         let output = state.dispatcher.take_output();
         let child = state.child.clone();
         drop(state);
+        let mut batch = Batch::default();
         if let Some(child) = child {
-            for (id, call) in output.calls {
-                // The supervisor notices a broken connection, and has the call repeated.
-                let _ = child.send(&(id, &*call));
-            }
+            // If the connection is broken, the supervisor has the calls repeated.
+            output.calls.iter().for_each(|(id, call)| batch.push(&child, &(id, &**call)));
         }
         for (respond, result) in output.answers {
-            respond(result);
+            respond(result, &mut batch);
         }
+        batch.send();
         result
     }
 

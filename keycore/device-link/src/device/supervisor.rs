@@ -176,15 +176,16 @@ impl Supervisor<'_> {
 
     /// Handles all messages of one read, so that a reply that has arrived never counts as late.
     fn receive(&self, process: &mut Process) -> io::Result<()> {
-        let mut next = process.receiver.receive()?;
-        while let Some(message) = next {
-            self.shared.update(|dispatcher, now| match message {
-                FromChild::Finished(id, result) => dispatcher.finished(id, result, now),
-                FromChild::Sessions(count) => dispatcher.set_sessions(count, now),
-                FromChild::Started(_) => {}
-            });
-            next = process.receiver.buffered()?;
-        }
+        let messages = process.receiver.receive_all()?;
+        self.shared.update(|dispatcher, now| {
+            for message in messages {
+                match message {
+                    FromChild::Finished(id, result) => dispatcher.finished(id, result, now),
+                    FromChild::Sessions(count) => dispatcher.set_sessions(count, now),
+                    FromChild::Started(_) => {}
+                }
+            }
+        });
         Ok(())
     }
 

@@ -39,7 +39,10 @@ impl Simulation {
         change(&mut self.dispatcher, self.now);
         let output = self.dispatcher.take_output();
         self.sent.extend(output.calls);
-        output.answers.into_iter().for_each(|(respond, result)| respond(result));
+        output
+            .answers
+            .into_iter()
+            .for_each(|(respond, result)| respond(result, &mut Batch::default()));
     }
 
     fn start_child(&mut self) {
@@ -59,7 +62,7 @@ impl Simulation {
 
     fn submit(&mut self, call: Call) -> Pending {
         let (sender, receiver) = mpsc::channel();
-        let respond = Box::new(move |result| drop(sender.send(result)));
+        let respond: Responder = Box::new(move |result, _| drop(sender.send(result)));
         self.update(|dispatcher, now| dispatcher.submit(call, respond, now));
         receiver
     }
