@@ -15,6 +15,8 @@ pub(crate) enum ClientGroup {
     Local(u32),
     /// Not logged in: the clients of one network.
     Remote(IpAddr),
+    /// Jobs that must finish although their connection has closed.
+    Disconnected,
 }
 
 impl ClientGroup {

@@ -24,17 +24,25 @@ use buffer::{Inbox, Outbox};
 use deadlines::Deadlines;
 pub(crate) use stream::Stream;
 
-/// The resources that a connection uses during one turn, that is, one call of
-/// [`Connection::drive`].
-pub(crate) struct TurnContext<'a> {
+/// The engine, and the threads that run its jobs.
+#[derive(Clone, Copy)]
+pub(crate) struct Executors<'a> {
     /// The engine that handles requests.
     pub(crate) engine: &'a Engine,
     /// Runs slow jobs.
     pub(crate) pool: &'a WorkerPool<TimedJob, JobOutcome>,
+    /// Queues the jobs that need a device.
+    pub(crate) devices: &'a DeviceWorkers,
+    /// Measures requests whose reply reports their duration.
+    pub(crate) clock: Clock,
+}
+
+/// The resources that a connection uses during one turn, that is, one call of
+/// [`Connection::drive`].
+pub(crate) struct TurnContext<'a> {
+    pub(crate) executors: Executors<'a>,
     /// Holds signatures for the event loop, if the process has only one CPU.
     pub(crate) inline: Option<&'a InlineQueue>,
-    /// Runs the jobs that block on a device.
-    pub(crate) devices: &'a DeviceWorkers,
     /// Jobs that one connection may have in the pool.
     pub(crate) max_in_flight: usize,
     /// Maximum frame length after the hello, in bytes.
@@ -43,8 +51,6 @@ pub(crate) struct TurnContext<'a> {
     pub(crate) draining: bool,
     /// Whether this is the only connection with pending work.
     pub(crate) is_only_ready_connection: bool,
-    /// Measures requests whose reply reports their duration.
-    pub(crate) clock: Clock,
     /// When the event loop last woke up. Used as the arrival time of requests read in this turn.
     pub(crate) woken_at: Duration,
 }
@@ -227,37 +233,39 @@ impl Connection {
         outcome
     }
 
-    /// Runs a job of the [`InlineQueue`], or passes it to the workers if it is too slow for the event
-    /// loop.
-    pub(crate) fn run_inline(&mut self, context: &TurnContext<'_>, request: u32, job: TimedJob) {
+    /// Runs a job on the event loop, or passes it on if it is too slow for that or needs a device.
+    pub(crate) fn run_inline(&mut self, executors: Executors<'_>, request: u32, job: TimedJob) {
         self.in_flight -= 1;
-        let TimedJob { job, arrived_at } = job;
-        let now = context.clock.now();
-        match context.engine.run_inline(&mut self.session, now, job) {
+        let TimedJob { job, arrived_at, device_time } = job;
+        let now = executors.clock.now();
+        match executors.engine.run_inline(&mut self.session, now, job) {
             Step::Answer(mut answer) => {
-                let end = context.clock.mono();
-                RequestTiming::new(arrived_at, now.mono, end).write_to(&mut answer, end);
+                let end = executors.clock.mono();
+                let started_at = now.mono.saturating_sub(device_time);
+                RequestTiming::new(arrived_at, started_at, end).write_to(&mut answer, end);
                 self.answer(request, &answer, end);
             }
             Step::Job(job) => {
-                self.submit(context, None, request, TimedJob { job, arrived_at }, now);
+                let job = TimedJob { job, arrived_at, device_time };
+                self.submit(executors, None, request, job, now);
             }
         }
     }
 
-    /// Queues the reply for a job that a worker has completed.
+    /// Queues the reply for a job that a worker or a device has completed, or its next step.
     pub(crate) fn on_job_completed(
         &mut self,
-        engine: &Engine,
-        devices: &DeviceWorkers,
+        executors: Executors<'_>,
         request: u32,
         result: Result<JobOutcome, Panicked>,
-        now: Now,
     ) {
-        self.in_flight -= 1;
+        let engine = executors.engine;
+        let now = executors.clock.now();
         let answer = match result {
+            Ok(JobOutcome::Answered(job)) => return self.run_inline(executors, request, job),
             Ok(JobOutcome::Deferred(job)) => {
-                return self.submit_to_device(engine, devices, request, job, now);
+                self.in_flight -= 1;
+                return self.submit(executors, None, request, job, now);
             }
             Ok(JobOutcome::Expired(refusal)) => engine.refuse(&mut self.session, now, refusal),
             Ok(JobOutcome::Finished(result)) => {
@@ -274,6 +282,7 @@ impl Connection {
                 engine.refuse(&mut self.session, now, refusal)
             }
         };
+        self.in_flight -= 1;
         self.answer(request, &answer, now.mono);
     }
 
@@ -393,9 +402,9 @@ impl Connection {
             && is_last
             && self.in_flight == 0
             && context.inline.is_none_or(InlineQueue::is_empty)
-            && context.pool.is_idle();
+            && context.executors.pool.is_idle();
         let load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
-        let step = context.engine.begin(&mut self.session, now, frame.body, load);
+        let step = context.executors.engine.begin(&mut self.session, now, frame.body, load);
         self.inbox.consume(frame_len);
         match step {
             Step::Answer(mut answer) => {
@@ -406,7 +415,7 @@ impl Connection {
                 if answer.is_timed() {
                     // The clock is read once for each request: the end of one is the beginning of
                     // the next.
-                    let end = context.clock.mono();
+                    let end = context.executors.clock.mono();
                     RequestTiming::new(self.arrived_at, *started_at, end)
                         .write_to(&mut answer, end);
                     *started_at = end;
@@ -414,8 +423,8 @@ impl Connection {
                 self.answer(request, &answer, now.mono);
             }
             Step::Job(job) => {
-                let job = TimedJob { job, arrived_at: self.arrived_at };
-                self.submit(context, context.inline, request, job, now);
+                let job = TimedJob::new(job, self.arrived_at);
+                self.submit(context.executors, context.inline, request, job, now);
             }
         }
         Ok(true)
@@ -424,21 +433,21 @@ impl Connection {
     /// Queues a job for its device or the worker pool. A signature goes to `inline`, if that is set.
     fn submit(
         &mut self,
-        context: &TurnContext<'_>,
+        executors: Executors<'_>,
         inline: Option<&InlineQueue>,
         request: u32,
         job: TimedJob,
         now: Now,
     ) {
         if job.job.device().is_some() {
-            return self.submit_to_device(context.engine, context.devices, request, job, now);
+            return self.submit_to_device(executors, request, job, now);
         }
         let heavy = job.job.cost() == Cost::Heavy;
         let is_short = job.job.cost() == Cost::Signature;
         let task = Task { connection: self.id, group: self.group(), request, heavy, is_short, job };
         let is_queued = match inline {
             Some(inline) if is_short => inline.push(task),
-            _ => context.pool.submit(task).is_ok(),
+            _ => executors.pool.submit(task).is_ok(),
         };
         if is_queued {
             self.in_flight += 1;
@@ -446,14 +455,13 @@ impl Connection {
         }
         let refusal =
             Refusal::new(RefusalCode::Overloaded, "too many slow requests are waiting; try again");
-        let answer = context.engine.refuse(&mut self.session, now, refusal);
+        let answer = executors.engine.refuse(&mut self.session, now, refusal);
         self.answer(request, &answer, now.mono);
     }
 
     fn submit_to_device(
         &mut self,
-        engine: &Engine,
-        devices: &DeviceWorkers,
+        Executors { engine, devices, .. }: Executors<'_>,
         request: u32,
         job: TimedJob,
         now: Now,

@@ -1,11 +1,12 @@
 //! The devices that hold keys, as one replica sees them.
 //!
 //! ```text
-//! event loop ─ queue ─ the device's threads ─ connection ─ hsm-device-link ─ device
+//! event loop ─ queue ─ sending thread ─ connection ─ hsm-device-link ─ device
 //! ```
 //!
 //! Each device has its own queue and threads, so a slow one delays neither software keys nor other
-//! devices. The link connects to the replica, because the sandbox forbids the reverse.
+//! devices. No thread waits for a signature: the event loop verifies it when it arrives. The link
+//! connects to the replica, because the sandbox forbids the reverse.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,6 +18,7 @@ mod connection;
 mod device;
 mod listener;
 mod queue;
+mod signatures;
 mod workers;
 
 use device::Device;

@@ -19,8 +19,9 @@ use mio::event::Event;
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
+use crate::client_group::ClientGroup;
 use crate::clock::Clock;
-use crate::connection::{CloseReason, Connection, Stream, TurnContext, TurnOutcome};
+use crate::connection::{CloseReason, Connection, Executors, Stream, TurnContext, TurnOutcome};
 use crate::connection_id::ConnectionId;
 use crate::devices::DeviceWorkers;
 use crate::inline_queue::InlineQueue;
@@ -29,7 +30,7 @@ use crate::peer::PeerFilter;
 use crate::shutdown::{self, Shutdown};
 use crate::timed_job::{JobOutcome, TimedJob};
 use crate::tls::NetworkIdentity;
-use crate::worker_pool::WorkerPool;
+use crate::worker_pool::{Task, WorkerPool};
 
 mod accept;
 mod handshakes;
@@ -173,6 +174,7 @@ impl EventLoop {
             self.accept_remote();
             self.collect_results();
             self.serve_round();
+            self.devices.flush();
             self.sweep();
             if self
                 .drain_until
@@ -335,20 +337,36 @@ impl EventLoop {
     fn collect_results(&mut self) {
         let mut results = self.pool.collect();
         self.devices.collect_into(&mut results);
+        // The devices continue while their signatures are verified.
+        self.devices.flush();
         for completed in results {
             let slot = completed.connection.slot;
-            let Some(client) = self.clients.get_mut(slot) else { continue };
-            if client.connection.id() != completed.connection {
-                continue; // The client has disconnected, and its slot was reused.
-            }
-            client.connection.on_job_completed(
-                &self.engine,
-                &self.devices,
-                completed.request,
-                completed.result,
-                self.clock.now(),
-            );
+            // The client may have disconnected, and its slot may have been reused.
+            let client = self.clients.get_mut(slot);
+            let Some(client) = client.filter(|it| it.connection.id() == completed.connection)
+            else {
+                if let Ok(JobOutcome::Answered(job)) = completed.result {
+                    self.audit_abandoned(completed.connection, completed.request, job);
+                }
+                continue;
+            };
+            let executors = Executors {
+                engine: &self.engine,
+                pool: &self.pool,
+                devices: &self.devices,
+                clock: self.clock,
+            };
+            client.connection.on_job_completed(executors, completed.request, completed.result);
             self.enqueue(slot);
+        }
+    }
+
+    /// Has a worker verify and record a device's signature for a client that has disconnected.
+    fn audit_abandoned(&self, connection: ConnectionId, request: u32, job: TimedJob) {
+        let group = ClientGroup::Disconnected;
+        let task = Task { connection, group, request, heavy: false, is_short: true, job };
+        if self.pool.submit(task).is_err() {
+            tracing::warn!("a device's unused signature was not audited: the queue is full");
         }
     }
 
@@ -359,15 +377,17 @@ impl EventLoop {
         quotas
             .allocate(ready.iter().filter_map(|&slot| Some(clients.get(slot)?.connection.group())));
         let context = TurnContext {
-            engine: &self.engine,
-            pool: &self.pool,
+            executors: Executors {
+                engine: &self.engine,
+                pool: &self.pool,
+                devices: &self.devices,
+                clock: self.clock,
+            },
             inline: self.inline.as_ref(),
-            devices: &self.devices,
             max_in_flight: self.limits.max_in_flight,
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
             is_only_ready_connection: self.ready.len() == 1,
-            clock: self.clock,
             woken_at: self.woken_at,
         };
         let mut to_close = Vec::new();
@@ -403,7 +423,7 @@ impl EventLoop {
                 // A slot is not reused before `close` has cancelled its tasks.
                 let slot = task.connection.slot;
                 let Some(client) = self.clients.get_mut(slot) else { return };
-                client.connection.run_inline(&context, task.request, task.job);
+                client.connection.run_inline(context.executors, task.request, task.job);
                 if !std::mem::replace(&mut client.queued, true) {
                     self.requeue.push(slot);
                 }
@@ -451,7 +471,11 @@ impl EventLoop {
         self.rejected -= usize::from(client.connection.is_rejected());
         let now = self.clock.now();
         self.log_throttle.closed(client.peer, reason, now.mono);
-        self.pool.cancel(client.connection.id());
+        for task in self.pool.cancel(client.connection.id()) {
+            if task.job.job.has_device_result() {
+                self.audit_abandoned(task.connection, task.request, task.job);
+            }
+        }
         if let Some(inline) = &self.inline {
             inline.cancel(client.connection.id());
         }

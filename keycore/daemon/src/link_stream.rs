@@ -42,6 +42,15 @@ impl Writer {
         }
     }
 
+    /// Sends the messages in one write. If that fails, the connection is closed.
+    pub(crate) fn send_all<T: Serialize>(&self, messages: &[T]) {
+        let Ok(frames) = messages.iter().map(frame).collect::<Result<Vec<_>, _>>() else {
+            return self.close();
+        };
+        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        self.write(&mut stream, &frames.concat());
+    }
+
     /// Calls `message` while holding the write lock and sends the result, so that an older message
     /// never follows a newer one.
     pub(crate) fn send_latest<T: Serialize>(&self, message: impl FnOnce() -> Option<T>) {
@@ -86,6 +95,13 @@ impl Reader {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         decode(&bytes).ok_or_else(|| invalid("a message type unknown to this version".into()))
+    }
+
+    /// Whether [`Self::next`] would return a message without reading from the socket.
+    pub(crate) fn has_message(&self) -> bool {
+        self.0.buffer().split_first_chunk().is_some_and(|(length, rest)| {
+            frame_length(*length).is_ok_and(|length| length <= rest.len())
+        })
     }
 
     /// The socket, for its timeouts.

@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use keycore_engine::{Answer, Engine, Finished, Job};
+use keycore_link::device::{self, Failure};
 use keycore_wire::Refusal;
 
 use crate::clock::Clock;
@@ -13,14 +14,18 @@ pub(crate) struct TimedJob {
     pub(crate) job: Job,
     /// On the monotonic clock.
     pub(crate) arrived_at: Duration,
+    /// How long a device has worked on it, which counts as computing.
+    pub(crate) device_time: Duration,
 }
 
 /// The outcome of a job.
 pub(crate) enum JobOutcome {
     /// The job has run.
     Finished(TimedResult),
-    /// The job needs a device, whose threads have to run it.
+    /// The job needs a device.
     Deferred(TimedJob),
+    /// The device has answered, and the job has to run again.
+    Answered(TimedJob),
     /// The job has waited too long for its device, and has not run.
     Expired(Refusal),
 }
@@ -33,16 +38,32 @@ pub(crate) struct TimedResult {
 }
 
 impl TimedJob {
+    pub(crate) fn new(job: Job, arrived_at: Duration) -> Self {
+        Self { job, arrived_at, device_time: Duration::ZERO }
+    }
+
+    /// Supplies the result that a device has returned after `elapsed`.
+    pub(crate) fn set_device_result(
+        &mut self,
+        result: Result<device::Answer, Failure>,
+        elapsed: Duration,
+    ) {
+        self.job.set_device_result(result);
+        self.device_time += elapsed;
+    }
+
     /// Runs the job, on a worker.
     pub(crate) fn run(self, engine: &Engine, clock: Clock) -> JobOutcome {
-        let Self { job, arrived_at } = self;
+        let Self { job, arrived_at, device_time } = self;
         let now = clock.now();
         match engine.run_or_defer(job, now) {
             ControlFlow::Break(finished) => {
-                let computing = clock.mono().saturating_sub(now.mono);
+                let computing = clock.mono().saturating_sub(now.mono) + device_time;
                 JobOutcome::Finished(TimedResult { finished, arrived_at, computing })
             }
-            ControlFlow::Continue(job) => JobOutcome::Deferred(Self { job, arrived_at }),
+            ControlFlow::Continue(job) => {
+                JobOutcome::Deferred(Self { job, arrived_at, device_time })
+            }
         }
     }
 }

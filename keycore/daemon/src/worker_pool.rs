@@ -157,12 +157,10 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         queue.idle == self.threads && queue.waiting.len() == 0
     }
 
-    /// Drops the queued jobs of `connection`. A running job completes and still delivers its
-    /// result.
-    pub(crate) fn cancel(&self, connection: ConnectionId) {
-        let cancelled = lock(&self.shared.queue).waiting.remove(connection);
-        // Dropping jobs wipes them, which takes time, so do it outside the lock.
-        drop(cancelled);
+    /// Removes and returns the queued jobs of `connection`. A running job completes and still
+    /// delivers its result.
+    pub(crate) fn cancel(&self, connection: ConnectionId) -> Vec<Task<J>> {
+        lock(&self.shared.queue).waiting.remove(connection)
     }
 
     /// Takes the results that are ready.

@@ -6,7 +6,6 @@ use core::ops::ControlFlow;
 use keycore_audit::{AuditError, Log, Peer};
 use keycore_store::Store;
 use keycore_wire::{ClusterState, MAX_UNSEAL_PART, Refusal, RefusalCode, Request};
-use zeroize::Zeroizing;
 
 use crate::cluster::identity;
 use crate::denial::Denial;
@@ -16,7 +15,7 @@ use crate::pipeline::{self, Executor, PipelineOutcome};
 use crate::self_test;
 use crate::session::audit_writer;
 use crate::session::connection::Connection;
-use crate::session::job::{Answer, Cost, Finished, Job, LoopLoad, Step};
+use crate::session::job::{Answer, Cost, DeviceRoute, Finished, Job, LoopLoad, Step};
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Session, SessionChange};
 use crate::state::Engine;
@@ -110,6 +109,7 @@ impl Engine {
             self,
             &request,
             &caller,
+            None,
             now,
             Executor::EventLoop(&mut connection.throttle, load),
         ) {
@@ -131,14 +131,11 @@ impl Engine {
                 // signatures need.
                 let cost =
                     if cost == Cost::Change && self.is_shared() { Cost::Heavy } else { cost };
-                Step::Job(Job { body: Zeroizing::new(body.to_vec()), caller, cost, device: None })
+                Step::Job(Job::new(body, caller, cost))
             }
-            PipelineOutcome::DeferredToDevice(route) => Step::Job(Job {
-                body: Zeroizing::new(body.to_vec()),
-                caller,
-                cost: Cost::Signature,
-                device: Some(route),
-            }),
+            PipelineOutcome::DeferredToDevice(route) => {
+                Step::Job(Job::new(body, caller, Cost::Signature).with_device(route))
+            }
             PipelineOutcome::Finished(finished) => {
                 let answer = self.finish(connection, finished);
                 if is_hello {
@@ -166,15 +163,15 @@ impl Engine {
     }
 
     /// Runs a job on the event loop, if [`Self::begin`] would answer its request with
-    /// [`LoopLoad::Idle`]. Otherwise returns the job.
+    /// [`LoopLoad::Idle`], or if it only has to verify a device's signature cheaply. Otherwise
+    /// returns the job.
     pub fn run_inline(&self, connection: &mut Connection, now: Now, job: Job) -> Step {
         let executor = Executor::EventLoop(&mut connection.throttle, LoopLoad::Idle);
-        let outcome = Request::decode(&job.body)
-            .map(|request| pipeline::serve(self, &request, &job.caller, now, executor));
-        match outcome {
+        match self.serve_job(&job, now, executor) {
             Ok(PipelineOutcome::Finished(finished)) => {
                 Step::Answer(self.finish(connection, finished))
             }
+            Ok(PipelineOutcome::DeferredToDevice(route)) => Step::Job(job.with_device(route)),
             _ => Step::Job(job),
         }
     }
@@ -188,24 +185,35 @@ impl Engine {
     }
 
     /// Like [`Self::run`], but returns the job if it turns out to need a device. It then has
-    /// a [`Job::device`], and is not returned again.
-    pub fn run_or_defer(&self, job: Job, now: Now) -> ControlFlow<Finished, Job> {
+    /// a [`Job::device`]. It is returned once more if the device's signature is wrong.
+    pub fn run_or_defer(&self, mut job: Job, now: Now) -> ControlFlow<Finished, Job> {
         if self.sealing_keys.get().is_none() {
             // Another replica may have initialized the cluster a moment ago. If following fails,
             // the request finds the cluster uninitialized.
             let _best_effort = self.follow(now);
         }
+        if let Some(DeviceRoute { device, signature: Some(request) }) = &job.device {
+            job.set_device_result(self.devices.call(device, request.message.clone()));
+        }
         let executor = if job.device.is_some() { Executor::Device } else { Executor::Worker };
-        let outcome = Request::decode(&job.body)
-            .map(|request| pipeline::serve(self, &request, &job.caller, now, executor));
-        ControlFlow::Break(match outcome {
+        ControlFlow::Break(match self.serve_job(&job, now, executor) {
             Ok(PipelineOutcome::Finished(finished)) => finished,
             Ok(PipelineOutcome::DeferredToDevice(route)) if job.device.is_none() => {
-                return ControlFlow::Continue(Job { device: Some(route), ..job });
+                return ControlFlow::Continue(job.with_device(route));
             }
             Ok(_) => Finished::refused(Denial::internal("a job was deferred").refusal),
             Err(refusal) => Finished::refused(refusal),
         })
+    }
+
+    fn serve_job(
+        &self,
+        job: &Job,
+        now: Now,
+        executor: Executor<'_>,
+    ) -> Result<PipelineOutcome, Refusal> {
+        let request = Request::decode(&job.body)?;
+        Ok(pipeline::serve(self, &request, &job.caller, job.device_reply.as_deref(), now, executor))
     }
 
     /// Updates the connection after a job, and returns the answer.

@@ -106,7 +106,9 @@ pub use options::{Now, Options, PasswordCost};
 pub use session::connection::Connection;
 #[expect(deprecated, reason = "a released name")]
 pub use session::job::Leisure;
-pub use session::job::{Answer, Cost, DeviceRoute, Finished, Job, LoopLoad, Step};
+pub use session::job::{
+    Answer, Cost, DeviceRoute, DeviceSignRequest, Finished, Job, LoopLoad, Step,
+};
 pub use state::Engine;
 pub use state::checkpoints::{CheckpointError, LifecycleEvent};
 pub use state::identity::{ClusterIdentity, IdentityFailed};

@@ -34,7 +34,7 @@ pub(crate) use crate::pipeline::record::throttled_detail;
 use crate::policy::{self, Permission, Requester};
 use crate::quorum;
 use crate::self_test;
-use crate::session::job::{Cost, DeviceRoute, Finished, LoopLoad};
+use crate::session::job::{Cost, DeviceReply, DeviceRoute, Finished, LoopLoad};
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Session, SessionChange};
 use crate::state::{Engine, checkpoints};
@@ -47,7 +47,7 @@ pub(crate) enum Executor<'a> {
     EventLoop(&'a mut ConnectionThrottle, LoopLoad),
     /// A worker thread.
     Worker,
-    /// A thread that may block on a device.
+    /// A thread that may block on a device, to manage its keys.
     Device,
 }
 
@@ -58,7 +58,8 @@ pub(crate) enum PipelineOutcome {
     Finished(Finished),
     /// Nothing was done yet. A worker has to serve the request again.
     Deferred(Cost),
-    /// Nothing was done yet. A thread of this device has to serve the request again.
+    /// The request has to be served again: with this device's signature, or on its management
+    /// thread.
     DeferredToDevice(DeviceRoute),
 }
 
@@ -67,6 +68,7 @@ pub(crate) fn serve(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
+    device_reply: Option<&DeviceReply>,
     now: Now,
     executor: Executor<'_>,
 ) -> PipelineOutcome {
@@ -74,11 +76,11 @@ pub(crate) fn serve(
         // Asking for timings does not affect permissions, approvals or the audit log.
         Request::TlsSignTimed(TlsSignTimed(sign)) => {
             let sign = Request::TlsSign(*sign);
-            let mut served = serve_untimed(engine, &sign, caller, now, executor);
+            let mut served = serve_untimed(engine, &sign, caller, device_reply, now, executor);
             served.add_timing_fields();
             served
         }
-        _ => serve_untimed(engine, request, caller, now, executor),
+        _ => serve_untimed(engine, request, caller, device_reply, now, executor),
     }
 }
 
@@ -87,17 +89,18 @@ fn serve_untimed(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
+    device_reply: Option<&DeviceReply>,
     now: Now,
     mut executor: Executor<'_>,
 ) -> PipelineOutcome {
     let mut audit = AuditData::default();
-    let mut result = authorize_and_execute(engine, request, caller, now, &executor, &mut audit);
+    let mut attempt =
+        || authorize_and_execute(engine, request, caller, device_reply, now, &executor, &mut audit);
+    let mut result = attempt();
     if let (Err(denial), Executor::Worker | Executor::Device) = (&result, &executor)
         && may_be_due_to_lag(engine, request, denial)
     {
-        result = engine.fetch_updates_after_miss(now).and_then(|()| {
-            authorize_and_execute(engine, request, caller, now, &executor, &mut audit)
-        });
+        result = engine.fetch_updates_after_miss(now).and_then(|()| attempt());
     }
     let result = match result {
         Ok(OperationOutcome::Deferred(cost)) => return PipelineOutcome::Deferred(cost),
@@ -148,6 +151,7 @@ fn authorize_and_execute(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
+    device_reply: Option<&DeviceReply>,
     now: Now,
     executor: &Executor<'_>,
     audit: &mut AuditData,
@@ -193,11 +197,11 @@ fn authorize_and_execute(
     if matches!(executor, Executor::Worker)
         && let Some(device) = routing::device_for(engine, &permission, request)
     {
-        return Ok(OperationOutcome::DeferredToDevice(DeviceRoute { device, key: None }));
+        return Ok(OperationOutcome::DeferredToDevice(DeviceRoute { device, signature: None }));
     }
     // Record a change before making it, so that the log has it even if this process is killed.
     record::record_intent(engine, request, caller, now, executor, &permission, audit)?;
-    let context = Context { engine, caller, now, executor, query: &query };
+    let context = Context { engine, caller, device_reply, now, executor, query: &query };
     let executed = execute(&context, &permission, action, request, audit);
     if let Some(approvers) = query.approved.take() {
         let separator = if audit.note.is_empty() { "" } else { "; " };
@@ -210,6 +214,8 @@ fn authorize_and_execute(
 struct Context<'a> {
     engine: &'a Engine,
     caller: &'a Caller,
+    /// Set if the request was deferred for a device's signature, and the device has answered.
+    device_reply: Option<&'a DeviceReply>,
     now: Now,
     executor: &'a Executor<'a>,
     /// Used to look up a key's approvals, which is possible only once the key is found.
@@ -232,7 +238,7 @@ fn execute(
     request: &Request<'_>,
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
-    let &Context { engine, caller, now, executor, query } = context;
+    let &Context { engine, caller, now, executor, query, .. } = context;
     let &Caller { peer, connection, .. } = caller;
     if request.row().effect == Effect::Login {
         engine.login_throttle.admit(peer, now)?;
@@ -630,7 +636,14 @@ fn dry_run(
         is_dry_run: true,
     };
     let permission = policy::authorize(action, requester)?.approve(&query)?;
-    let context = Context { engine, caller, now, executor: &Executor::Worker, query: &query };
+    let context = Context {
+        engine,
+        caller,
+        device_reply: None,
+        now,
+        executor: &Executor::Worker,
+        query: &query,
+    };
     let audit = &mut AuditData::default();
     match transaction::dry_run(|| execute(&context, &permission, action, operation, audit)) {
         Err(denial)

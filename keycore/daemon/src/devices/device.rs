@@ -1,17 +1,18 @@
 //! The state of one device: its link, its queue and its counters.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use keycore_link::device::{
-    Answer, Failure, FromEngine, KeyReference, MANAGEMENT_TIMEOUT, MAX_SESSIONS, Request, Status,
+    Answer, Failure, KeyReference, MANAGEMENT_TIMEOUT, MAX_SESSIONS, Request, Status,
 };
 use keycore_wire::{DeviceName, DeviceStatus};
 
-use super::connection::{Connection, one_line};
+use super::connection::{Connection, disconnected, one_line};
 use super::lock;
-use super::queue::Queue;
+use super::queue::{Entry, Queue};
+use super::signatures::Signatures;
 use crate::clock::Clock;
 use crate::logging::RateLimit;
 use crate::peer::PeerFilter;
@@ -28,20 +29,25 @@ pub(super) struct Device {
     pub(super) name: DeviceName,
     /// The users as whom its link may run.
     pub(super) peers: PeerFilter,
-    /// Signalled when a job can start.
+    /// Signalled when there is something to send.
     pub(super) work: Condvar,
+    /// Wakes the event loop. It is set before the first job is queued.
+    pub(super) notify: OnceLock<Box<dyn Fn() + Send + Sync>>,
     state: Mutex<State>,
     clock: Clock,
 }
 
 pub(super) struct State {
     pub(super) queue: Queue<TimedJob>,
-    /// The number of threads that serve the queue.
-    pub(super) threads: usize,
+    pub(super) started: Signatures<TimedJob>,
+    /// The jobs that have waited too long in the queue, until the event loop collects them.
+    pub(super) expired: Vec<Entry<TimedJob>>,
+    /// The keys whose wrong signatures have to be reported to the link, before any further request.
+    pub(super) unreported: Vec<KeyReference>,
     pub(super) refused: u64,
     /// The link's last report; `None` while it is not connected.
     status: Option<Status>,
-    connection: Option<Arc<Connection>>,
+    pub(super) connection: Option<Arc<Connection>>,
     signatures: u64,
     wrong_signatures: u64,
     restarts: u64,
@@ -58,6 +64,34 @@ impl State {
             None => Some("its hsm-device-link is not connected"),
         }
     }
+
+    /// Returns the connection, and the timeout of a request, if the device is usable.
+    pub(super) fn link(&self, is_signature: bool) -> Result<(Arc<Connection>, Duration), Failure> {
+        match (&self.connection, &self.status, self.problem()) {
+            (Some(connection), Some(status), None) => {
+                let timeout = if is_signature { status.sign_timeout } else { MANAGEMENT_TIMEOUT };
+                Ok((Arc::clone(connection), timeout.min(MANAGEMENT_TIMEOUT) + TIMEOUT_MARGIN))
+            }
+            (_, _, problem) => Err(Failure::Unavailable(problem.unwrap_or_default().to_owned())),
+        }
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        self.queue.can_start() || !self.unreported.is_empty()
+    }
+
+    /// Updates the counters with the result of a request for a signature.
+    pub(super) fn count_signature(&mut self, result: &Result<Answer, Failure>, elapsed: Duration) {
+        match result {
+            Ok(_) => {
+                let previous = if self.signatures == 0 { elapsed } else { self.latency };
+                self.latency = (previous * 7 + elapsed) / 8;
+                self.signatures += 1;
+            }
+            Err(Failure::Refused(_)) => {}
+            Err(_) => self.refused += 1,
+        }
+    }
 }
 
 impl Device {
@@ -65,7 +99,9 @@ impl Device {
     pub(super) fn new(name: DeviceName, peers: PeerFilter, capacity: usize, clock: Clock) -> Self {
         let state = State {
             queue: Queue::new(capacity),
-            threads: 0,
+            started: Signatures::new(),
+            expired: Vec::new(),
+            unreported: Vec::new(),
             refused: 0,
             status: None,
             connection: None,
@@ -75,7 +111,14 @@ impl Device {
             latency: Duration::ZERO,
             wrong_signature_log: RateLimit::default(),
         };
-        Self { name, peers, work: Condvar::new(), state: Mutex::new(state), clock }
+        Self {
+            name,
+            peers,
+            work: Condvar::new(),
+            notify: OnceLock::new(),
+            state: Mutex::new(state),
+            clock,
+        }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -100,7 +143,9 @@ impl Device {
         let mut state = self.state();
         state.status = None;
         let connection = state.connection.take();
+        state.started.fail_all(&disconnected());
         drop(state);
+        self.notify_of_results();
         if let Some(connection) = connection {
             connection.close();
         }
@@ -119,7 +164,7 @@ impl Device {
         let previous = state.status.replace(status.clone());
         drop(state);
         if previous.as_ref().is_none_or(|previous| previous.sessions < status.sessions) {
-            self.work.notify_all();
+            self.work.notify_one();
         }
         if previous.is_none_or(|previous| previous.problem != status.problem) {
             let device = &self.name;
@@ -130,46 +175,49 @@ impl Device {
         }
     }
 
+    /// Passes an answer to its job or thread. Call [`Self::notify_of_results`] afterwards.
+    pub(super) fn on_answer(
+        &self,
+        connection: &Connection,
+        id: u64,
+        result: Result<Answer, Failure>,
+    ) {
+        let unclaimed = self.state().started.on_answer(id, result, self.clock.mono());
+        if let Some(result) = unclaimed {
+            connection.deliver(id, result);
+        }
+    }
+
+    /// Wakes the event loop if it has results to collect.
+    pub(super) fn notify_of_results(&self) {
+        let state = self.state();
+        let has_results = state.started.has_answered() || !state.expired.is_empty();
+        drop(state);
+        if let Some(notify) = self.notify.get().filter(|_| has_results) {
+            notify();
+        }
+    }
+
     /// Sends a request to the link, and waits for the answer.
     pub(super) fn call(&self, request: Request) -> Result<Answer, Failure> {
         let is_signature = matches!(request, Request::Sign { .. });
         let started_at = self.clock.mono();
-        let result = self.link().and_then(|(connection, sign_timeout)| {
-            let timeout = if is_signature { sign_timeout } else { MANAGEMENT_TIMEOUT };
-            connection.call(request, timeout.min(MANAGEMENT_TIMEOUT) + TIMEOUT_MARGIN)
-        });
+        let link = self.state().link(is_signature);
+        let result = link.and_then(|(connection, timeout)| connection.call(request, timeout));
         if is_signature {
-            let elapsed = self.clock.mono().saturating_sub(started_at);
-            let mut state = self.state();
-            match &result {
-                Ok(_) => {
-                    let previous = if state.signatures == 0 { elapsed } else { state.latency };
-                    state.latency = (previous * 7 + elapsed) / 8;
-                    state.signatures += 1;
-                }
-                Err(Failure::Refused(_)) => {}
-                Err(_) => state.refused += 1,
-            }
+            self.state().count_signature(&result, self.clock.mono().saturating_sub(started_at));
         }
         result
-    }
-
-    /// Returns the connection and its timeout for signatures, if the device is usable.
-    fn link(&self) -> Result<(Arc<Connection>, Duration), Failure> {
-        let state = self.state();
-        match (&state.connection, &state.status, state.problem()) {
-            (Some(connection), Some(status), None) => {
-                Ok((Arc::clone(connection), status.sign_timeout))
-            }
-            (_, _, problem) => Err(Failure::Unavailable(problem.unwrap_or_default().to_owned())),
-        }
     }
 
     pub(super) fn report_wrong_signature(&self, key: &KeyReference, restart: bool) {
         let mut state = self.state();
         state.wrong_signatures += 1;
         let suppressed = state.wrong_signature_log.admit(self.clock.mono());
-        let connection = state.connection.clone();
+        if restart {
+            state.unreported.push(key.clone());
+            self.work.notify_one();
+        }
         drop(state);
         if let Some(more) = suppressed {
             tracing::error!(
@@ -178,9 +226,6 @@ impl Device {
                 more,
                 "the device returned a wrong signature, which was discarded"
             );
-        }
-        if let Some(connection) = connection.filter(|_| restart) {
-            connection.send(&FromEngine::WrongSignature(key.clone()));
         }
     }
 

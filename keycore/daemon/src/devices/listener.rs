@@ -8,7 +8,7 @@ use std::time::Duration;
 use keycore_link::device::{FromEngine, FromLink, STATUS_INTERVAL, VERSION};
 
 use super::DeviceSet;
-use super::connection::Connection;
+use super::connection::{Connection, sanitize};
 use super::device::Device;
 use crate::link_stream::{Reader, Writer};
 use crate::logging::RateLimit;
@@ -98,9 +98,15 @@ fn identify<'a>(
 /// Handles messages until the connection fails, and returns the cause.
 fn read_messages(reader: &mut Reader, connection: &Connection, device: &Device) -> io::Error {
     loop {
+        // The event loop is woken once for all answers of a read.
+        if !reader.has_message() {
+            device.notify_of_results();
+        }
         match reader.next() {
             Ok(FromLink::Status(status)) => device.on_status(status),
-            Ok(FromLink::Answer { id, result }) => connection.deliver(id, result),
+            Ok(FromLink::Answer { id, result }) => {
+                device.on_answer(connection, id, result.map_err(sanitize));
+            }
             Ok(_) => return io::Error::other("it sent an unexpected message"),
             Err(error) => {
                 return match error.kind() {

@@ -72,9 +72,9 @@ impl<J> Queue<J> {
         self.waiting + self.running
     }
 
-    /// Returns the number of threads that the jobs can keep busy.
-    pub(super) fn demand(&self) -> usize {
-        self.load().min(self.sessions)
+    /// Whether [`Self::pop`] would return a job.
+    pub(super) fn can_start(&self) -> bool {
+        self.waiting > 0 && self.running < self.sessions
     }
 
     /// Whether a job for this user and key would start in time.
@@ -108,7 +108,7 @@ impl<J> Queue<J> {
 
     /// Returns the next job, if a session is free. The caller must call [`Self::on_finished`].
     pub(super) fn pop(&mut self, now: Duration) -> Option<Entry<J>> {
-        if self.running >= self.sessions {
+        if !self.can_start() {
             return None;
         }
         let mut user = self.users.pop_front()?;
@@ -128,17 +128,17 @@ impl<J> Queue<J> {
         Some(entry)
     }
 
-    /// Records the end of a job. Only one that `has_signed` says something about the device's rate.
-    pub(super) fn on_finished(&mut self, has_signed: bool, now: Duration) {
-        self.running -= 1;
-        if !has_signed {
-            return;
-        }
-        let sample = now.saturating_sub(self.progress_at);
+    /// Records the end of some jobs. Only those that have `signed` indicate the device's rate.
+    pub(super) fn on_finished(&mut self, finished: usize, signed: usize, now: Duration) {
+        self.running -= finished;
+        let Ok(signed @ 1..) = u32::try_from(signed) else { return };
+        let sample = now.saturating_sub(self.progress_at) / signed;
         self.progress_at = now;
         let mean = self.interval.map_or(sample, |mean| {
             // The limit keeps one pause, such as a restart, from making a fast device look slow.
-            (mean * 15 + sample.min(mean * 8 + Duration::from_millis(10))) / 16
+            let sample = sample.min(mean * 8 + Duration::from_millis(10) / signed);
+            let weight = signed.min(16);
+            (mean * (16 - weight) + sample * weight) / 16
         });
         // Two long samples in a row count at once. A slow device yields few samples, so the average
         // alone would admit too much for many seconds.

@@ -1,22 +1,25 @@
-//! The threads that block on devices. For signatures, a device gets them on demand, at most one for
-//! each session. One more thread generates, adopts and destroys its keys.
+//! The threads of the devices. Each device has one that sends its requests for signatures, and one
+//! that generates, adopts and destroys its keys.
 
 use std::io;
 use std::num::NonZeroUsize;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
+use std::thread;
 use std::time::Duration;
 
-use keycore_engine::DeviceRoute;
+use keycore_engine::{DeviceRoute, DeviceSignRequest};
+use keycore_link::device::{Failure, FromEngine};
 use keycore_wire::{Refusal, RefusalCode};
 
-use super::device::Device;
+use super::device::{Device, State};
 use super::queue::Entry;
-use super::{DeviceSet, NOT_CONFIGURED, lock};
+use super::signatures::Answered;
+use super::{DeviceSet, NOT_CONFIGURED};
 use crate::client_group::ClientGroup;
+use crate::clock::Clock;
 use crate::connection_id::ConnectionId;
 use crate::timed_job::{JobOutcome, TimedJob};
-use crate::worker_pool::{Completed, Panicked, Task, WorkerPool};
+use crate::worker_pool::{Completed, Task, WorkerPool};
 
 /// How often the queues are searched for jobs that have waited too long.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,20 +29,13 @@ const MAX_MANAGEMENT_JOBS: NonZeroUsize = NonZeroUsize::MIN.saturating_add(255);
 
 /// The event loop's handle for jobs that need a device. The threads run until the process exits.
 pub(crate) struct DeviceWorkers {
-    shared: Arc<Shared>,
+    devices: Arc<DeviceSet>,
     /// One pool for each device, in the order of the devices.
     management: Vec<WorkerPool<TimedJob, JobOutcome>>,
 }
 
-struct Shared {
-    devices: Arc<DeviceSet>,
-    run: Box<dyn Fn(TimedJob) -> JobOutcome + Send + Sync>,
-    notify: Box<dyn Fn() + Send + Sync>,
-    results: Mutex<Vec<Completed<JobOutcome>>>,
-}
-
 impl DeviceWorkers {
-    /// Prepares to `run` jobs. A thread calls `notify` when there are new results.
+    /// Prepares to `run` management jobs. A thread calls `notify` when there are new results.
     pub(crate) fn start(
         devices: Arc<DeviceSet>,
         run: impl Fn(TimedJob) -> JobOutcome + Clone + Send + Sync + 'static,
@@ -49,21 +45,22 @@ impl DeviceWorkers {
             WorkerPool::start(NonZeroUsize::MIN, MAX_MANAGEMENT_JOBS, run.clone(), notify.clone())
         };
         let management = devices.devices.iter().map(start_pool).collect::<io::Result<_>>()?;
-        let shared = Arc::new(Shared {
-            devices,
-            run: Box::new(run),
-            notify: Box::new(notify),
-            results: Mutex::default(),
-        });
-        if !shared.devices.devices.is_empty() {
-            let shared = Arc::clone(&shared);
-            let thread = std::thread::Builder::new().name("device-expiry".into());
-            thread.spawn(move || shared.expire_jobs())?;
+        for device in &devices.devices {
+            device.notify.get_or_init(|| Box::new(notify.clone()));
+            let device = Arc::clone(device);
+            let clock = devices.clock;
+            let sender = thread::Builder::new().name("device-send".into());
+            sender.spawn(move || send_requests(&device, clock))?;
         }
-        Ok(Self { shared, management })
+        if !devices.devices.is_empty() {
+            let devices = Arc::clone(&devices);
+            let expiry = thread::Builder::new().name("device-expiry".into());
+            expiry.spawn(move || expire_jobs(&devices))?;
+        }
+        Ok(Self { devices, management })
     }
 
-    /// Queues a job for its device.
+    /// Queues a job for its device. A signature is requested only after [`Self::flush`].
     ///
     /// # Errors
     ///
@@ -76,21 +73,22 @@ impl DeviceWorkers {
         job: TimedJob,
         now: Duration,
     ) -> Result<(), Refusal> {
-        let Some(DeviceRoute { device: name, key, .. }) = job.job.device() else {
+        let Some(DeviceRoute { device: name, signature, .. }) = job.job.device() else {
             return Err(Refusal::new(RefusalCode::Internal, "a job has no device"));
         };
-        let mut devices = self.shared.devices.devices.iter().zip(&self.management);
+        let mut devices = self.devices.devices.iter().zip(&self.management);
         let Some((device, management)) = devices.find(|(device, _)| device.name == *name) else {
             return Err(Refusal::device_unavailable(name, NOT_CONFIGURED));
         };
-        let Some(key) = *key else {
+        let Some(&DeviceSignRequest { key, is_repeat, .. }) = signature.as_deref() else {
             let task = Task { connection, group, request, heavy: true, is_short: false, job };
             return management.submit(task).map_err(|_| {
                 Refusal::device_unavailable(&device.name, "it is busy: too many keys are requested")
             });
         };
         let mut state = device.state();
-        let is_busy = || !state.queue.admits(group, key, now);
+        // A request that is repeated after a wrong signature has already been admitted.
+        let is_busy = || !is_repeat && !state.queue.admits(group, key, now);
         let busy = "it is busy: more signatures are waiting than it can make within max-wait";
         if let Some(reason) = state.problem().or_else(|| is_busy().then_some(busy)) {
             let refusal = Refusal::device_unavailable(name, reason);
@@ -98,31 +96,22 @@ impl DeviceWorkers {
             return Err(refusal);
         }
         state.queue.push(group, key, Entry { connection, request, queued_at: now, job });
-        let needs_thread = state.threads < state.queue.demand();
-        state.threads += usize::from(needs_thread);
-        drop(state);
-        if needs_thread {
-            self.add_thread(device);
-        } else {
-            device.work.notify_one();
-        }
         Ok(())
     }
 
-    /// Starts a thread. If that fails, the job waits for another thread, or expires.
-    fn add_thread(&self, device: &Arc<Device>) {
-        let shared = Arc::clone(&self.shared);
-        let served = Arc::clone(device);
-        let thread = std::thread::Builder::new().name("device-worker".into());
-        if let Err(error) = thread.spawn(move || shared.work(&served)) {
-            device.state().threads -= 1;
-            tracing::debug!(device = %device.name, "can't start a thread: {error}");
+    /// Has the queued requests sent, as far as sessions are free. Those of one device share a write.
+    pub(crate) fn flush(&self) {
+        for device in &self.devices.devices {
+            let has_unsent = device.state().has_unsent();
+            if has_unsent {
+                device.work.notify_one();
+            }
         }
     }
 
     /// Drops the waiting jobs of `connection`.
     pub(crate) fn cancel(&self, connection: ConnectionId) {
-        for (device, management) in self.shared.devices.devices.iter().zip(&self.management) {
+        for (device, management) in self.devices.devices.iter().zip(&self.management) {
             management.cancel(connection);
             let cancelled = device.state().queue.remove(|entry, _| entry.connection == connection);
             // Dropping jobs wipes them, which takes time, so do it outside the lock.
@@ -130,62 +119,85 @@ impl DeviceWorkers {
         }
     }
 
-    /// Appends the results that are ready.
+    /// Appends the results that are ready. Call [`Self::flush`] afterwards.
+    ///
+    /// A signature occupies its session until it is collected. So the event loop never has more to
+    /// verify at once than the devices have sessions.
     pub(crate) fn collect_into(&self, results: &mut Vec<Completed<JobOutcome>>) {
-        if !self.management.is_empty() {
-            results.append(&mut lock(&self.shared.results));
-            results.extend(self.management.iter().flat_map(WorkerPool::collect));
+        for (device, management) in self.devices.devices.iter().zip(&self.management) {
+            let mut state = device.state();
+            let answered = state.started.take_answered();
+            let signed = answered.iter().filter(|answered| answered.result.is_ok()).count();
+            state.queue.on_finished(answered.len(), signed, self.devices.clock.mono());
+            for Answered { entry, result, elapsed } in answered {
+                state.count_signature(&result, elapsed);
+                let Entry { connection, request, mut job, .. } = entry;
+                job.set_device_result(result, elapsed);
+                let result = Ok(JobOutcome::Answered(job));
+                results.push(Completed { connection, request, result });
+            }
+            let expired = std::mem::take(&mut state.expired);
+            drop(state);
+            results.extend(expired.into_iter().map(|Entry { connection, request, .. }| {
+                let reason = "it is busy: the request would wait longer than max-wait";
+                let refusal = Refusal::device_unavailable(&device.name, reason);
+                Completed { connection, request, result: Ok(JobOutcome::Expired(refusal)) }
+            }));
+            results.extend(management.collect());
         }
     }
 }
 
-impl Shared {
-    fn work(&self, device: &Device) {
-        let clock = self.devices.clock;
-        let mut state = device.state();
-        loop {
-            let Some(Entry { connection, request, job, .. }) = state.queue.pop(clock.mono()) else {
-                state = device.work.wait(state).unwrap_or_else(PoisonError::into_inner);
-                continue;
-            };
-            drop(state);
-            let result = catch_unwind(AssertUnwindSafe(|| (self.run)(job)))
-                .map_err(|_logged_by_the_hook| Panicked);
-            let has_signed =
-                matches!(&result, Ok(JobOutcome::Finished(result)) if result.finished.is_ok());
-            // The session is freed first, or the client's next request could be refused for it.
-            device.state().queue.on_finished(has_signed, clock.mono());
-            self.complete(Completed { connection, request, result });
-            state = device.state();
+/// Sends a device's requests. This needs a thread, because a write blocks if the link is frozen.
+fn send_requests(device: &Device, clock: Clock) {
+    loop {
+        let state = device.work.wait_while(device.state(), |state| !state.has_unsent());
+        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        let messages = start_jobs(&mut state, clock.mono());
+        let connection = state.connection.clone();
+        let has_results = state.started.has_answered();
+        drop(state);
+        if has_results {
+            device.notify_of_results();
+        }
+        if let Some(connection) = connection {
+            connection.send_all(&messages);
         }
     }
+}
 
-    /// Refuses jobs that have waited too long, so that their clients can try another machine.
-    fn expire_jobs(&self) {
-        loop {
-            std::thread::sleep(EXPIRY_INTERVAL);
-            for device in &self.devices.devices {
-                let mut state = device.state();
-                let expired = state.queue.expire(self.devices.clock.mono());
-                state.refused += expired.len() as u64;
-                drop(state);
-                for Entry { connection, request, .. } in expired {
-                    let reason = "it is busy: the request would wait longer than max-wait";
-                    let refusal = Refusal::device_unavailable(&device.name, reason);
-                    let result = Ok(JobOutcome::Expired(refusal));
-                    self.complete(Completed { connection, request, result });
-                }
+/// Starts a job for each free session, and returns the messages for the link.
+fn start_jobs(state: &mut State, now: Duration) -> Vec<FromEngine> {
+    let mut messages: Vec<_> = state.unreported.drain(..).map(FromEngine::WrongSignature).collect();
+    let link = state.link(true);
+    while let Some(entry) = state.queue.pop(now) {
+        let request = entry.job.job.device().and_then(|route| route.signature.as_ref());
+        match (&link, request) {
+            (Ok((connection, timeout)), Some(request)) => {
+                let id = connection.next_id();
+                messages.push(FromEngine::Request { id, request: request.message.clone() });
+                state.started.on_sent(id, entry, *timeout, now);
             }
+            (Err(failure), _) => state.started.fail(entry, failure.clone()),
+            (_, None) => state.started.fail(entry, Failure::Refused("nothing to sign".into())),
         }
     }
+    messages
+}
 
-    fn complete(&self, completed: Completed<JobOutcome>) {
-        let mut results = lock(&self.results);
-        results.push(completed);
-        let is_first = results.len() == 1;
-        drop(results);
-        if is_first {
-            (self.notify)();
+/// Fails jobs that have waited too long, so that their clients can try another machine.
+fn expire_jobs(devices: &DeviceSet) {
+    loop {
+        thread::sleep(EXPIRY_INTERVAL);
+        for device in &devices.devices {
+            let now = devices.clock.mono();
+            let mut state = device.state();
+            let expired = state.queue.expire(now);
+            state.refused += expired.len() as u64;
+            state.expired.extend(expired);
+            state.started.expire(now);
+            drop(state);
+            device.notify_of_results();
         }
     }
 }

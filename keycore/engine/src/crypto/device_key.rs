@@ -36,13 +36,6 @@ pub(crate) struct DeviceKey {
     wrong_signatures: AtomicU8,
 }
 
-/// A verified signature of a device.
-pub(crate) struct DeviceSignature {
-    pub(crate) bytes: Vec<u8>,
-    /// Whether the device's first signature was wrong.
-    pub(crate) was_repeated: bool,
-}
-
 impl DeviceKey {
     /// # Errors
     ///
@@ -102,27 +95,52 @@ impl DeviceKey {
         PublicKey::from_spki(&self.spki)
     }
 
-    /// Has the device sign `data`, or its digest if it is `prehashed`. Blocks. A wrong signature is
-    /// discarded, and requested once more.
-    pub(crate) fn sign(
+    /// Whether verifying takes at most a tenth of a millisecond, so that the event loop may do it.
+    pub(crate) fn verifies_inline(algorithm: KeyAlgorithm) -> bool {
+        algorithm.is_rsa() || algorithm == KeyAlgorithm::P256
+    }
+
+    /// Returns the link's request for a signature of `data`, which is a digest if `prehashed`.
+    pub(crate) fn sign_request(
         &self,
-        devices: &dyn Devices,
         mechanism: SignMechanism,
         prehashed: bool,
         data: &[u8],
-    ) -> Result<DeviceSignature, Denial> {
-        let input = SignInput::new(self.algorithm, mechanism, prehashed, data)?;
-        for was_repeated in [false, true] {
-            if let Some(bytes) = self.request_signature(devices, input)? {
-                self.wrong_signatures.store(0, Ordering::Relaxed);
-                return Ok(DeviceSignature { bytes: self.encode(mechanism, bytes)?, was_repeated });
-            }
-            let increment = |count| (count < MAX_RESTARTS).then_some(count + 1);
-            let counted =
-                self.wrong_signatures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
-            devices.report_wrong_signature(&self.device, &self.reference, counted.is_ok());
+    ) -> Result<Request, Denial> {
+        let SignInput { mechanism, prehashed, data } =
+            SignInput::new(self.algorithm, mechanism, prehashed, data)?;
+        Ok(Request::Sign {
+            key: self.reference.clone(),
+            algorithm: self.algorithm,
+            mechanism,
+            prehashed,
+            data: data.to_vec(),
+        })
+    }
+
+    /// Whether `request` asks for a signature by this key.
+    pub(crate) fn is_signer_of(&self, request: &Request) -> bool {
+        matches!(request, Request::Sign { key, .. } if *key == self.reference)
+    }
+
+    /// Returns the signature in `result`, in the encoding of `mechanism`. If it does not verify,
+    /// reports that to the device and returns `None`.
+    pub(crate) fn accept_signature(
+        &self,
+        devices: &dyn Devices,
+        mechanism: SignMechanism,
+        request: &Request,
+        result: Result<Answer, Failure>,
+    ) -> Result<Option<Vec<u8>>, Denial> {
+        if let Some(signature) = self.verify_result(request, result)? {
+            self.wrong_signatures.store(0, Ordering::Relaxed);
+            return self.encode(mechanism, signature).map(Some);
         }
-        Err(Denial::device(&self.device, "it returned wrong signatures, which were discarded"))
+        let increment = |count| (count < MAX_RESTARTS).then_some(count + 1);
+        let counted =
+            self.wrong_signatures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
+        devices.report_wrong_signature(&self.device, &self.reference, counted.is_ok());
+        Ok(None)
     }
 
     /// Proves with a test signature that the device has this key, and can sign as `usages` require.
@@ -132,8 +150,9 @@ impl DeviceKey {
         aws_lc_rs::rand::fill(&mut nonce)?;
         let message = format!("keycore device key test {}", HEXLOWER.encode(&nonce));
         let test = |mechanism| {
-            let input = SignInput::new(self.algorithm, mechanism, false, message.as_bytes())?;
-            self.request_signature(devices, input)?.map(drop).ok_or_else(|| {
+            let request = self.sign_request(mechanism, false, message.as_bytes())?;
+            let result = devices.call(&self.device, request.clone());
+            self.verify_result(&request, result)?.map(drop).ok_or_else(|| {
                 let detail = "the device's test signature does not match the public key";
                 Denial::new(RefusalCode::InvalidKey, detail)
             })
@@ -154,21 +173,17 @@ impl DeviceKey {
         }
     }
 
-    /// Requests one signature. Returns `None` if it does not verify.
-    fn request_signature(
+    /// Returns the signature in the device's `result`, or `None` if it does not verify.
+    fn verify_result(
         &self,
-        devices: &dyn Devices,
-        SignInput { mechanism, prehashed, data }: SignInput<'_>,
+        request: &Request,
+        result: Result<Answer, Failure>,
     ) -> Result<Option<Vec<u8>>, Denial> {
-        let request = Request::Sign {
-            key: self.reference.clone(),
-            algorithm: self.algorithm,
-            mechanism,
-            prehashed,
-            data: data.to_vec(),
+        let &Request::Sign { mechanism, prehashed, ref data, .. } = request else {
+            return Err(Denial::internal("a signature was not requested"));
         };
         let device = &self.device;
-        let signature = match devices.call(device, request) {
+        let signature = match result {
             Ok(Answer::Signature(signature)) => signature,
             Ok(_) => return Err(unexpected_answer(device)),
             Err(Failure::Refused(reason)) => {

@@ -14,7 +14,7 @@ pub trait Devices: Send + Sync {
     fn call(&self, device: &DeviceName, request: Request) -> Result<Answer, Failure>;
 
     /// Reports that a signature by `key` did not verify. With `restart`, the device's library is
-    /// restarted before it serves later requests.
+    /// restarted before it serves later requests. Must not block.
     fn report_wrong_signature(&self, device: &DeviceName, key: &KeyReference, restart: bool);
 
     /// Returns the state of each configured device. Must not block.

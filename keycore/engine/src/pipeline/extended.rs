@@ -9,14 +9,13 @@ use keycore_wire::{
 
 use super::crypto::{check_length, replied, with_predecessor_hint};
 use super::record::AuditData;
-use super::{Context, Executor, OperationOutcome};
+use super::{Context, OperationOutcome};
 use crate::approval::key::KeyApproval;
 use crate::crypto::extended;
 use crate::denial::Denial;
 use crate::policy::Permission;
 use crate::policy::key_cache::LoadedKey;
 use crate::session::job::Cost;
-use crate::state::messages::MessageBuffer;
 
 /// The data of a signature, and how to sign it.
 #[derive(Clone, Copy)]
@@ -48,20 +47,28 @@ pub(super) fn sign_uploaded(
     let Some(key) = signing_key(context, permission, key, algorithm, audit)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
-    // A proposal is checked before its message is uploaded. A request that is about to be deferred
-    // to a device must leave the message for the device's thread.
-    let is_deferred = key.device().is_some() && !matches!(context.executor, Executor::Device);
-    let message = match context.query.is_dry_run || is_deferred {
-        true => MessageBuffer::default(),
-        false => {
-            // A refused request may be repeated once the store is current, and needs the message.
-            KeyApproval::find(context.query, &key.info)?;
-
-            context.engine.messages.take(context.caller.connection, permission.actor()?, sha256)?
-        }
+    let mut sign = |data: &[u8]| {
+        sign_input(context, permission, &key, Input { algorithm, prehashed: false, data }, audit)
     };
-    let input = Input { algorithm, prehashed: false, data: &message };
-    sign_input(context, permission, &key, input, audit)
+    // A proposal is checked before its message is uploaded.
+    if context.query.is_dry_run {
+        return sign(&[]);
+    }
+    // A refused request may be repeated once the store is current, and needs the message.
+    KeyApproval::find(context.query, &key.info)?;
+    let messages = &context.engine.messages;
+    let connection = context.caller.connection;
+    let user = permission.actor()?;
+    match (key.device(), context.device_reply) {
+        (None, _) => sign(&messages.take(connection, user, sha256)?),
+        // So does a request that the device's queue refuses.
+        (Some(_), None) => messages.read(connection, user, sha256, sign)?,
+        // A device's signature is verified against the request for it, which has the digest.
+        (Some(_), Some(_)) => {
+            let _discarded = messages.take(connection, user, sha256);
+            sign(&[])
+        }
+    }
 }
 
 pub(super) fn verify(

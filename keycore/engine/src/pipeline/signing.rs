@@ -10,7 +10,7 @@ use keycore_wire::{
 use super::record::AuditData;
 use super::{Context, Executor, OperationOutcome, PipelineOutcome};
 use crate::approval::key::{KeyApproval, needs_approval};
-use crate::crypto::device_key::DeviceSignature;
+use crate::crypto::device_key::DeviceKey;
 use crate::crypto::material::Material;
 use crate::crypto::mechanism::check_sign;
 use crate::denial::Denial;
@@ -19,7 +19,7 @@ use crate::policy::key_cache::LoadedKey;
 use crate::policy::signable::Signable;
 use crate::policy::{Permission, restrictions};
 use crate::session::SessionChange;
-use crate::session::job::{Cost, DeviceRoute, Finished, LoopLoad};
+use crate::session::job::{Cost, DeviceReply, DeviceRoute, DeviceSignRequest, Finished, LoopLoad};
 
 /// Maximum length in bytes of a message that is hashed on the event loop. Beyond that, hashing
 /// takes longer than signing.
@@ -127,8 +127,8 @@ impl Context<'_> {
         Ok(OperationOutcome::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
     }
 
-    /// Has the key's device sign, or defers the request to one of that device's threads. The input
-    /// is the mechanism, whether the data is a digest, and the data.
+    /// Defers the request until the key's device has signed, and then verifies that signature. The
+    /// input is the mechanism, whether the data is a digest, and the data.
     #[cold]
     pub(super) fn sign_in_device(
         &self,
@@ -140,22 +140,43 @@ impl Context<'_> {
     ) -> Result<OperationOutcome, Denial> {
         if self.query.is_dry_run {
             check_sign(key.info.algorithm, mechanism)?;
-            KeyApproval::find(self.query, &key.info)?;
         }
-        if !matches!(self.executor, Executor::Device) {
-            let route = DeviceRoute { device: device.clone(), key: Some(key.info.id) };
-            return Ok(OperationOutcome::DeferredToDevice(route));
+        let is_slow =
+            self.device_reply.is_some() && !DeviceKey::verifies_inline(key.info.algorithm);
+        if self.must_defer(key, is_slow, data) {
+            return Ok(OperationOutcome::Deferred(Cost::Signature));
         }
-        let signed = self.with_material(permission, key, |material| match material {
-            Material::Device(key) => key.sign(&*self.engine.devices, mechanism, prehashed, data),
-            Material::Private(_) | Material::Secret(_) => {
-                Err(Denial::internal("a software key was sent to a device"))
+        let approval = KeyApproval::find(self.query, &key.info)?;
+        let Material::Device(device_key) = key.material(permission, &approval)? else {
+            return Err(Denial::internal("a software key was sent to a device"));
+        };
+        let defer = |message, is_repeat| {
+            let request = DeviceSignRequest { key: key.info.id, message, is_repeat };
+            let route = DeviceRoute { device: device.clone(), signature: Some(Box::new(request)) };
+            Ok(OperationOutcome::DeferredToDevice(route))
+        };
+        let Some(DeviceReply { device: signer, request, result }) = self.device_reply else {
+            return defer(device_key.sign_request(mechanism, prehashed, data)?, false);
+        };
+        // Otherwise a correct signature would count as wrong, and restart the device's library.
+        if signer != device || !device_key.is_signer_of(&request.message) {
+            return Err(Denial::device(device, "the key has changed while it was signing"));
+        }
+        let devices = &*self.engine.devices;
+        match device_key.accept_signature(devices, mechanism, &request.message, result.clone())? {
+            Some(bytes) => {
+                approval.consume_now(self.query)?;
+                let incident =
+                    if request.is_repeat { "; its first signature was wrong" } else { "" };
+                audit.note = format!("device {device}{incident}");
+                let reply = Reply::Signature(Signature { bytes });
+                Ok(OperationOutcome::Replied(reply, SessionChange::Keep))
             }
-        })?;
-        let DeviceSignature { bytes, was_repeated } = signed;
-        let incident = if was_repeated { "; its first signature was wrong" } else { "" };
-        audit.note = format!("device {device}{incident}");
-        Ok(OperationOutcome::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
+            None if request.is_repeat => {
+                Err(Denial::device(device, "it returned wrong signatures, which were discarded"))
+            }
+            None => defer(request.message.clone(), true),
+        }
     }
 
     fn is_loop_idle(&self) -> bool {

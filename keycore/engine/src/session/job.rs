@@ -2,6 +2,7 @@
 
 use core::time::Duration;
 
+use keycore_link::device::{self, Failure};
 pub use keycore_wire::Cost;
 use keycore_wire::{DeviceName, KeyId, Refusal, Reply};
 use zeroize::Zeroizing;
@@ -76,18 +77,45 @@ pub struct Job {
     pub(crate) caller: Caller,
     pub(crate) cost: Cost,
     pub(crate) device: Option<DeviceRoute>,
+    pub(crate) device_reply: Option<Box<DeviceReply>>,
 }
 
 impl Job {
+    pub(crate) fn new(body: &[u8], caller: Caller, cost: Cost) -> Self {
+        Self { body: Zeroizing::new(body.to_vec()), caller, cost, device: None, device_reply: None }
+    }
+
+    pub(crate) fn with_device(self, route: DeviceRoute) -> Self {
+        Self { device: Some(route), device_reply: None, ..self }
+    }
+
     /// The kind of slow work that the job requires.
     pub fn cost(&self) -> Cost {
         self.cost
     }
 
-    /// The device that the job needs, if any. Such a job blocks until the device answers, so it
-    /// must not share a thread with other work.
+    /// The device that the job needs, if any. Running such a job blocks until the device answers,
+    /// so it must not share a thread with other work.
     pub fn device(&self) -> Option<&DeviceRoute> {
         self.device.as_ref()
+    }
+
+    /// Whether a device has worked on the job. It must then be run even if its client has gone, so
+    /// that the use of the key is audited.
+    pub fn has_device_result(&self) -> bool {
+        self.device_reply.is_some()
+    }
+
+    /// Supplies the device's result for the job's [`DeviceSignRequest`], if it has one. The job
+    /// then no longer needs the device. Running it checks the permissions again, and verifies the
+    /// signature.
+    pub fn set_device_result(&mut self, result: Result<device::Answer, Failure>) {
+        if let Some(DeviceRoute { device, signature: Some(request) }) =
+            self.device.take_if(|route| route.signature.is_some())
+        {
+            self.cost = Cost::Signature;
+            self.device_reply = Some(Box::new(DeviceReply { device, request, result }));
+        }
     }
 }
 
@@ -97,8 +125,28 @@ impl Job {
 pub struct DeviceRoute {
     /// The device.
     pub device: DeviceName,
-    /// The key that signs; `None` for management, such as generating a key, which may take minutes.
-    pub key: Option<KeyId>,
+    /// `None` for management, such as generating a key, which may take minutes.
+    pub signature: Option<Box<DeviceSignRequest>>,
+}
+
+/// An authorized request for a signature. To avoid blocking, send it to the device and call
+/// [`Job::set_device_result`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeviceSignRequest {
+    /// The key that signs.
+    pub key: KeyId,
+    /// The message for the device's link.
+    pub message: device::Request,
+    /// Whether the device has already returned a wrong signature for it.
+    pub is_repeat: bool,
+}
+
+/// A device's unverified result, and its request.
+pub(crate) struct DeviceReply {
+    pub(crate) device: DeviceName,
+    pub(crate) request: Box<DeviceSignRequest>,
+    pub(crate) result: Result<device::Answer, Failure>,
 }
 
 /// The result of a job, for [`Engine::finish`](crate::Engine::finish).

@@ -1,6 +1,7 @@
 //! Messages that clients upload in parts, to be signed or verified. A connection has at most one.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::ops::Deref;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -101,10 +102,31 @@ impl UploadedMessages {
         user: UserId,
         digest: [u8; 32],
     ) -> Result<MessageBuffer, Denial> {
+        self.remove(connection, user, digest).map(|message| message.bytes)
+    }
+
+    /// Passes the connection's message to `work`, if it has this digest, and keeps it.
+    pub(crate) fn read<T>(
+        &self,
+        connection: u64,
+        user: UserId,
+        digest: [u8; 32],
+        work: impl FnOnce(&[u8]) -> T,
+    ) -> Result<T, Denial> {
+        // It is removed meanwhile, because the lock must not be held while it is hashed.
+        let message = self.remove(connection, user, digest)?;
+        let output = work(&message.bytes);
+        if let Entry::Vacant(entry) = locked(&self.0).entry(connection) {
+            entry.insert(message);
+        }
+        Ok(output)
+    }
+
+    fn remove(&self, connection: u64, user: UserId, digest: [u8; 32]) -> Result<Message, Denial> {
         let message = locked(&self.0).remove(&connection);
-        let message =
-            message.filter(|message| message.user == user && sha256(&message.bytes) == digest);
-        message.map(|message| message.bytes).ok_or_else(missing)
+        message
+            .filter(|message| message.user == user && sha256(&message.bytes) == digest)
+            .ok_or_else(missing)
     }
 
     /// Leaves the message of a connection to [`Self::expire`]. The event loop must not zeroize it.

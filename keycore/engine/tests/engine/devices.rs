@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_engine::{LoopLoad, Step};
+use keycore_engine::{Devices, LoopLoad, Step};
 use keycore_wire::KeyAlgorithm::{P256, Rsa2048};
 use keycore_wire::{
     AdoptDeviceKey, Attribute, Attributes, BindDevice, CheckDeviceKey, DeleteKey, DeviceKeyInfo,
@@ -128,9 +128,43 @@ fn a_common_worker_never_blocks_on_a_device_even_after_a_cache_miss() {
     let ControlFlow::Continue(cold) = engine.run_or_defer(cold, now) else { panic!("it has run") };
     assert_eq!(setup.device.state().signatures, before);
     for job in [cold, begin()] {
-        assert_eq!(job.device().unwrap().key, Some(key.id));
+        assert_eq!(job.device().unwrap().signature.as_ref().unwrap().key, key.id);
         assert!(engine.run_or_defer(job, now).break_value().unwrap().is_ok());
     }
+}
+
+#[test]
+fn the_event_loop_verifies_a_supplied_signature_and_authorizes_it_again() {
+    let mut setup = Setup::bound(Attributes::TLS_BOUND);
+    let key = setup.web.generate(P256, Attributes::TLS_SERVER, "www");
+    let message = handshake();
+    let request = tls_sign(&key, &message);
+    setup.web.call(&request).unwrap();
+    let mut body = Vec::new();
+    encode_request(&request, &mut body).unwrap();
+    let engine = &setup.replica.engine;
+    let now = setup.replica.now();
+    let sign = |step| {
+        let Step::Job(mut job) = step else { panic!("it is answered without the device") };
+        let route = job.device().unwrap();
+        let request = route.signature.as_ref().unwrap().message.clone();
+        job.set_device_result(setup.device.call(&route.device, request));
+        job
+    };
+    let connection = &mut setup.web.connection;
+
+    setup.device.state().faults.push_back(Fault::FlippedBit);
+    let wrong = sign(engine.begin(connection, now, &body, LoopLoad::Busy));
+    let repeated = sign(engine.run_inline(connection, now, wrong));
+    let Step::Answer(answer) = engine.run_inline(connection, now, repeated) else {
+        panic!("it is left to a worker");
+    };
+    assert!(answer.result.is_ok());
+    assert_eq!(setup.device.state().reports, [true]);
+
+    let signed = sign(engine.begin(connection, now, &body, LoopLoad::Busy));
+    setup.web.call(&DeleteKey { key: key.id }).unwrap();
+    assert!(!engine.run(signed, now).is_ok());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use hsm_e2e::wait;
+use hsm_e2e::{Program, wait};
 use hsm_hosts::device::TestDevice;
 
 use crate::cluster::{DEVICE_SITE, DeviceCluster, SOFTWARE_SITE};
@@ -56,4 +56,31 @@ fn a_blocked_device_holds_up_neither_open_connections_nor_software_keys() {
             client.join().unwrap().unwrap();
         }
     });
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_signature_is_audited_even_if_its_client_has_disconnected() {
+    let device = TestDevice::test_token();
+    let cluster = DeviceCluster::start(&device.settings_with(""), "");
+    let engines = &cluster.engines;
+    engines.as_user("alice", "device bind main --owner web --usage sign").success();
+    let generate = "key generate-asymmetric-pair ec --curve p256 --usage sign --label signer";
+    engines.as_user("web", generate).success();
+    let records = || {
+        let log = engines.hsm("audit export --dir state/audit --format jsonl").success();
+        log.matches("device main").count()
+    };
+    let recorded = records();
+    let calls = device.calls("C_Sign");
+
+    device.faults("C_Sign hold");
+    let sign = "--user web --password-file web crypto sign --key signer --data-file root.pem";
+    let mut client = Program::start(&mut engines.hsm_at(&[0], sign));
+    wait::eventually("the device is signing", || device.calls("C_Sign") > calls);
+    client.kill();
+    // The engine has handled the disconnect before it answers a later client.
+    hsm_e2e::run(&mut engines.hsm_at(&[0], "cluster info")).success();
+    device.faults("");
+    wait::eventually("the signature is in the audit log", || records() > recorded);
 }

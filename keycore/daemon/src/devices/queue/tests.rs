@@ -16,7 +16,7 @@ fn queue(sessions: usize, time: Duration) -> Queue<u8> {
     queue.set_limits(sessions, SECOND);
     assert!(offer(&mut queue, WEB, 0, Duration::ZERO));
     queue.pop(Duration::ZERO).unwrap();
-    queue.on_finished(true, time);
+    queue.on_finished(1, 1, time);
     queue
 }
 
@@ -41,7 +41,7 @@ fn overload(time: Duration, period: u64) -> (u32, Duration) {
     for tick in 0..=24_000 {
         let now = time + millis(tick);
         if busy_until.take_if(|until| now >= *until).is_some() {
-            queue.on_finished(true, now);
+            queue.on_finished(1, 1, now);
             signatures += 1;
         }
         if tick % period == 0 {
@@ -66,6 +66,24 @@ fn an_overloaded_device_keeps_its_full_rate_and_a_bounded_wait() {
 }
 
 #[test]
+fn results_that_arrive_together_give_the_true_rate() {
+    for sessions in [4, 16, 32] {
+        let mut queue = queue(sessions, millis(1));
+        let mut now = SECOND;
+        for _ in 0..40 {
+            for _ in 0..sessions {
+                assert!(offer(&mut queue, WEB, 1, now));
+                queue.pop(now).unwrap();
+            }
+            now += millis(100);
+            queue.on_finished(sessions, sessions, now);
+        }
+        let admitted = (0..2000).filter(|_| offer(&mut queue, WEB, 1, now)).count();
+        assert_eq!(admitted, 10 * sessions + 1, "a second of work for {sessions} sessions");
+    }
+}
+
+#[test]
 fn a_flood_for_one_key_leaves_room_for_other_keys_and_users() {
     let mut queue = queue(1, millis(100));
     let flood = (0..100).filter(|_| offer(&mut queue, WEB, 1, SECOND)).count();
@@ -76,7 +94,7 @@ fn a_flood_for_one_key_leaves_room_for_other_keys_and_users() {
     let order = [(); 5].map(|()| {
         let entry = queue.pop(SECOND).unwrap();
         assert!(queue.pop(SECOND).is_none(), "the only session is in use");
-        queue.on_finished(false, SECOND);
+        queue.on_finished(1, 0, SECOND);
         entry.job
     });
     assert_eq!(order, [1, 3, 2, 3, 1]);
@@ -87,7 +105,7 @@ fn one_pause_does_not_make_a_fast_device_refuse_a_burst() {
     let mut queue = queue(8, millis(1));
     assert!(offer(&mut queue, WEB, 1, SECOND));
     queue.pop(SECOND).unwrap();
-    queue.on_finished(true, 4 * SECOND);
+    queue.on_finished(1, 1, 4 * SECOND);
     assert!((0..400).all(|_| offer(&mut queue, WEB, 1, 4 * SECOND)));
 }
 
@@ -97,7 +115,7 @@ fn a_device_that_has_become_slow_is_noticed_after_two_signatures() {
     for start in [SECOND, 2 * SECOND] {
         assert!(offer(&mut queue, WEB, 1, start));
         queue.pop(start).unwrap();
-        queue.on_finished(true, start + SECOND);
+        queue.on_finished(1, 1, start + SECOND);
     }
     assert_eq!((0..10).filter(|_| offer(&mut queue, WEB, 1, 3 * SECOND)).count(), 2);
 }
@@ -108,7 +126,7 @@ fn jobs_that_were_admitted_at_a_higher_rate_are_refused_early() {
     assert!((0..50).all(|_| offer(&mut queue, WEB, 1, SECOND)));
     for start in [1000, 1100] {
         queue.pop(millis(start)).unwrap();
-        queue.on_finished(true, millis(start + 100));
+        queue.on_finished(1, 1, millis(start + 100));
     }
     assert_eq!((queue.expire(millis(1200)).len(), queue.load()), (19, 29));
 }
@@ -120,7 +138,7 @@ fn admitted_jobs_are_served_when_another_replica_takes_half_of_the_device() {
     for start in (0..11).map(|turn| SECOND + millis(200) * turn) {
         queue.pop(start).unwrap();
         assert!(queue.expire(start + millis(199)).is_empty());
-        queue.on_finished(true, start + millis(200));
+        queue.on_finished(1, 1, start + millis(200));
     }
 }
 

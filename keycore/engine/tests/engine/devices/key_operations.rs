@@ -160,6 +160,17 @@ fn an_added_version_never_moves_a_key_out_of_its_device() {
 }
 
 #[test]
+fn an_uploaded_message_is_kept_until_the_device_has_signed_it() {
+    let mut setup = Setup::bound(SIGN);
+    let key = setup.web.call(&create_signer(P256)).unwrap().key.info.id;
+    let request = SignUploaded { key, algorithm: ECDSA, sha256: upload(&mut setup.web, b"text") };
+    // The job is dropped, as when the device's queue is full.
+    assert_deferred_to_device(&mut setup, &request);
+    setup.web.call(&request).unwrap();
+    assert_eq!(setup.web.refused(&request), RefusalCode::ChangedMeanwhile);
+}
+
+#[test]
 fn a_device_signs_extended_requests_and_uploaded_messages() {
     let mut setup = Setup::bound(SIGN);
     let [ec, rsa] =
