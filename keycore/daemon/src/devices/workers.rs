@@ -99,7 +99,7 @@ impl DeviceWorkers {
         Ok(())
     }
 
-    /// Has the queued requests sent, as far as sessions are free. Those of one device share a write.
+    /// Wakes the sending thread of each device that has queued requests and free sessions.
     pub(crate) fn flush(&self) {
         for device in &self.devices.devices {
             let has_unsent = device.state().has_unsent();
