@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn random_bytes_are_a_key_and_text_is_a_passphrase() {
-        let mut random = [0; 32];
-        aws_lc_rs::rand::fill(&mut random).unwrap();
+        // Fixed bytes, because random ones may begin with UTF-16's byte order mark.
+        let mut random: [u8; 32] = core::array::from_fn(|index| 7 * index as u8);
         random[0] = 0xff; // never UTF-8
         for key in [
             random.to_vec(),
