@@ -155,7 +155,7 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
     let results = query_all(&endpoints, |endpoint| {
         let mut engine = Client::connect(slice::from_ref(endpoint), timeout)?;
         let status = engine.call(&ClusterInfo)?;
-        let problems = health::fetch(&mut engine);
+        let problems = health::Health::fetch(&mut engine);
         // Older engines have no devices.
         Ok((status, problems, engine.call(&ListDevices).unwrap_or_default().devices))
     });
@@ -163,7 +163,7 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
         .into_iter()
         .map(|reply| match reply {
             Ok((status, problems, devices)) => (Ok(status), problems, devices),
-            Err(error) => (Err(error), Vec::new(), Vec::new()),
+            Err(error) => (Err(error), health::Health::default(), Vec::new()),
         })
         .collect();
     let rows: Vec<_> =
@@ -178,7 +178,7 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
                 Err(error) => json!({ "error": error_reason(error) }),
             };
             if reply.is_ok() {
-                engine["troubles"] = health::json(problems);
+                problems.add_to(&mut engine);
                 engine["devices"] = device_status::json(devices);
             }
             engine["engine"] = endpoint.to_string().into();
@@ -207,7 +207,7 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
         }
     }
     for (endpoint, problems) in endpoints.iter().zip(&problems) {
-        text.push_str(&health::lines(&endpoint.to_string(), problems));
+        text.push_str(&problems.lines(&endpoint.to_string()));
     }
     for (endpoint, devices) in endpoints.iter().zip(&devices) {
         text.push_str(&device_status::lines(&endpoint.to_string(), devices));

@@ -1,16 +1,41 @@
-//! The part of `hsm cluster info` about engines that refuse requests.
+//! The part of `hsm cluster info` about the problems and warnings of engines.
 
 use keycore_client::blocking::Client;
-use keycore_wire::{EngineHealth, Refusal, RefusalCode};
+use keycore_wire::{EngineHealth, EngineReport, Refusal, RefusalCode};
 use serde_json::{Value, json};
 
-/// Fetches the reasons why an engine currently refuses requests. Older engines report none.
-pub(super) fn fetch(client: &mut Client) -> Vec<Refusal> {
-    client.call(&EngineHealth).map(|health| health.troubles).unwrap_or_default()
+/// An engine's problems and warnings.
+#[derive(Default)]
+pub(super) struct Health {
+    /// The reasons why it currently refuses requests.
+    problems: Vec<Refusal>,
+    warnings: Vec<String>,
+}
+
+impl Health {
+    /// Queries an engine. Older engines report nothing.
+    pub(super) fn fetch(client: &mut Client) -> Self {
+        Self {
+            problems: client.call(&EngineHealth).map(|health| health.troubles).unwrap_or_default(),
+            warnings: client.call(&EngineReport).unwrap_or_default().warnings,
+        }
+    }
+
+    /// Formats the problems and warnings as text.
+    pub(super) fn lines(&self, engine: &str) -> String {
+        let warnings = self.warnings.iter().map(|text| format!("\nwarning: {engine}: {text}"));
+        lines(engine, &self.problems) + &warnings.collect::<String>()
+    }
+
+    /// Adds the problems and warnings to the engine's JSON object.
+    pub(super) fn add_to(&self, engine: &mut Value) {
+        engine["troubles"] = json(&self.problems);
+        engine["warnings"] = json!(self.warnings);
+    }
 }
 
 /// Formats the problems as text, omitting those that the table of engines already shows.
-pub(super) fn lines(engine: &str, problems: &[Refusal]) -> String {
+fn lines(engine: &str, problems: &[Refusal]) -> String {
     problems
         .iter()
         .filter(|problem| {
@@ -24,7 +49,7 @@ pub(super) fn lines(engine: &str, problems: &[Refusal]) -> String {
 }
 
 /// Formats the problems as a JSON array.
-pub(super) fn json(problems: &[Refusal]) -> Value {
+fn json(problems: &[Refusal]) -> Value {
     problems
         .iter()
         .map(|problem| {

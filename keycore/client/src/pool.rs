@@ -111,6 +111,12 @@ impl Pool {
         self.inner.dispatch.borrow_mut().device_statuses(Instant::now())
     }
 
+    /// Returns each healthy engine's last report on its warnings and backups, and requests new
+    /// reports that are due. Does not wait.
+    pub fn reports(&self) -> Vec<(Endpoint, keycore_wire::MonitoringReport)> {
+        self.inner.dispatch.borrow_mut().reports(Instant::now())
+    }
+
     /// Returns how often engines have ended this pool's session, through a logout or expiry.
     pub fn ended_sessions(&self) -> u64 {
         self.inner.dispatch.borrow().engines().iter().map(|engine| engine.ended_sessions).sum()

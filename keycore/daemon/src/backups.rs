@@ -1,171 +1,186 @@
-//! Stores the engine's backups in a directory that all replicas share.
+//! Stores the engine's backups in a directory that all replicas share. The directory may be
+//! missing, full or hung at any time, so it is accessed only through a helper process.
 
-use std::fs::{self, File, OpenOptions};
+mod files;
+pub(crate) mod helper;
+
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::time::Duration;
 
 use keycore_engine::{BackupFile, BackupPlan, BackupStorage};
-use keycore_files::{open_regular, rename_to_new};
-use rustix::io::Errno;
 
 use crate::config::Config;
+use crate::directory::Directory;
+use helper::{Helper, MAX_CHUNK, Reply, Request};
 
-/// Returns the backup plan of replica `index`, or `None` if no backup directory is configured.
-pub(crate) fn plan(config: &Config, index: u16) -> Option<BackupPlan> {
-    let backup = &config.backup;
-    let directory = backup.directory.clone()?;
-    Some(BackupPlan {
-        place: Box::new(BackupDirectory { directory, replica: index }),
-        recipients: backup.recipients.clone(),
-        every: backup.every,
-        keep: backup.keep.get(),
-    })
-}
+/// Timeout for checking the directory.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A directory that the replicas share.
-struct BackupDirectory {
-    directory: PathBuf,
-    replica: u16,
-}
+/// Timeout for any other operation. The slowest one is the sync of a whole backup.
+const IO_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// A backup that is still being written. Each replica uses one fixed temporary name, so a new
-/// process removes the file that a killed process left behind.
-struct PartialBackup {
-    file: File,
+/// A replica's handle to the backup directory.
+#[derive(Clone)]
+pub(crate) struct BackupDirectory {
     path: PathBuf,
-    published: bool,
+    helper: Arc<io::Result<Mutex<Helper>>>,
+}
+
+impl BackupDirectory {
+    /// Starts the helper of replica `index`, if a backup directory is configured. Must be called on
+    /// the main thread, before the replica is confined. A failure is reported by each operation.
+    pub(crate) fn open(config: &Config, index: u16) -> Option<Self> {
+        let path = config.backup.directory.clone()?;
+        let helper = Arc::new(Helper::start(&path, index, config.sandbox).map(Mutex::new));
+        Some(Self { path, helper })
+    }
+
+    /// Returns the plan for backups into this directory.
+    pub(crate) fn plan(&self, config: &Config) -> BackupPlan {
+        BackupPlan {
+            place: Box::new(self.clone()),
+            recipients: config.backup.recipients.clone(),
+            every: config.backup.every,
+            keep: config.backup.keep.get(),
+        }
+    }
+
+    /// Returns a warning if a backup could not be written now.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.call(&Request::Check).err().map(|error| warning(&self.path, &error))
+    }
+
+    fn call(&self, request: &Request) -> io::Result<Reply> {
+        let helper = (*self.helper)
+            .as_ref()
+            .map_err(|error| io::Error::other(format!("can't start a helper process: {error}")))?;
+        let timeout = if matches!(request, Request::Check) { CHECK_TIMEOUT } else { IO_TIMEOUT };
+        helper.lock().unwrap_or_else(PoisonError::into_inner).call(request, timeout)
+    }
+
+    /// Like [`Self::call`], but fails early if the directory hangs. For the first call of a task.
+    fn call_if_responsive(&self, request: &Request) -> io::Result<Reply> {
+        match self.call(&Request::Check) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
+            _ => self.call(request),
+        }
+    }
 }
 
 impl BackupStorage for BackupDirectory {
     fn create(&self) -> io::Result<Box<dyn BackupFile>> {
-        let path = self.directory.join(format!(".unfinished-{}", self.replica));
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let file =
-            OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        Ok(Box::new(PartialBackup { file, path, published: false }))
+        self.call_if_responsive(&Request::Create)?;
+        Ok(Box::new(OpenBackup { directory: self.clone(), name: None, position: 0 }))
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        let entries = fs::read_dir(&self.directory)?;
-        entries
-            .filter_map(|entry| entry.map(|entry| entry.file_name().into_string().ok()).transpose())
-            .collect()
+        Ok(self.call_if_responsive(&Request::Names)?.names)
     }
 
     fn open(&self, name: &str) -> io::Result<(Box<dyn Read>, u64)> {
-        let file =
-            open_regular(self.directory.join(checked_name(name)?), File::options().read(true))?;
-        let size = file.metadata()?.len();
-        Ok((Box::new(file), size))
+        let size = self.call(&Request::Size(Some(name.to_owned())))?.size;
+        let file = OpenBackup { directory: self.clone(), name: Some(name.to_owned()), position: 0 };
+        Ok((Box::new(io::BufReader::new(file)), size))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.directory.join(checked_name(name)?))?;
-        sync_directory(&self.directory)
+        self.call(&Request::Remove(name.to_owned())).map(drop)
     }
 }
 
-impl BackupFile for PartialBackup {
+/// A backup in the directory.
+struct OpenBackup {
+    directory: BackupDirectory,
+    /// `None` while it is being written.
+    name: Option<String>,
+    position: u64,
+}
+
+impl BackupFile for OpenBackup {
     fn sync(&mut self) -> io::Result<()> {
-        self.file.sync_all()
+        self.directory.call(&Request::Sync).map(drop)
     }
 
     fn publish(mut self: Box<Self>, name: &str) -> io::Result<()> {
-        let target = self.path.with_file_name(checked_name(name)?);
-        rename_to_new(&self.path, &target)?;
-        self.published = true;
-        target.parent().map_or(Ok(()), sync_directory)
+        self.directory.call(&Request::Publish(name.to_owned()))?;
+        self.name = Some(name.to_owned());
+        Ok(())
     }
 }
 
-impl Drop for PartialBackup {
+impl Drop for OpenBackup {
     fn drop(&mut self) {
-        if !self.published {
+        if self.name.is_none() {
             // If this fails, the next backup removes the file.
-            let _best_effort = fs::remove_file(&self.path);
+            let _best_effort = self.directory.call(&Request::Discard);
         }
     }
 }
 
-impl Read for PartialBackup {
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.file.read(bytes)
+impl Read for OpenBackup {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let request = Request::Read(self.name.clone(), self.position, buffer.len());
+        let count = self.directory.call(&request)?.bytes.as_slice().read(buffer)?;
+        self.position += count as u64;
+        Ok(count)
     }
 }
 
-impl Write for PartialBackup {
+impl Write for OpenBackup {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
+        let count = bytes.len().min(MAX_CHUNK);
+        self.directory.call(&Request::Write(self.position, bytes[..count].to_vec()))?;
+        self.position += count as u64;
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        Ok(())
     }
 }
 
-impl Seek for PartialBackup {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.file.seek(position)
+impl Seek for OpenBackup {
+    fn seek(&mut self, target: SeekFrom) -> io::Result<u64> {
+        let position = match target {
+            SeekFrom::Start(position) => Some(position),
+            SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
+            SeekFrom::End(offset) => self
+                .directory
+                .call(&Request::Size(self.name.clone()))?
+                .size
+                .checked_add_signed(offset),
+        };
+        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
     }
 }
 
-/// Rejects a name that would escape the directory.
-fn checked_name(name: &str) -> io::Result<&str> {
-    if name.contains('/') { Err(io::ErrorKind::InvalidFilename.into()) } else { Ok(name) }
+/// Returns the warning that a replica would give about the backup directory. Changes nothing.
+pub(crate) fn check(config: &Config) -> Option<String> {
+    let path = config.backup.directory.as_ref()?;
+    let directory = path.clone();
+    let inspect = move || {
+        if Directory::private(&directory).check().map_err(io::Error::other)? {
+            return files::check_writable(&directory);
+        }
+        let parent = directory.ancestors().find(|parent| parent.exists());
+        files::check_writable(parent.unwrap_or(Path::new(".")))
+            .map_err(|error| io::Error::other(format!("it can't be created: {error}")))
+    };
+    let (sender, result) = mpsc::channel();
+    // The thread is abandoned if the file system hangs.
+    let result = std::thread::Builder::new()
+        .spawn(move || sender.send(inspect()))
+        .and_then(|_| result.recv_timeout(CHECK_TIMEOUT).map_err(|_| not_responding())?);
+    result.err().map(|error| warning(path, &error))
 }
 
-/// Makes the directory's entries durable, if the file system supports that.
-fn sync_directory(directory: &Path) -> io::Result<()> {
-    match File::open(directory)?.sync_all() {
-        // SMB file systems return `EINVAL` for directories. There is no workaround.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => Ok(()),
-        synced => synced,
-    }
+fn warning(directory: &Path, error: &io::Error) -> String {
+    format!("backups can't be written to {}: {error}", directory.display())
 }
 
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
-    use super::*;
-
-    #[test]
-    fn a_fifo_in_place_of_a_backup_is_an_error() {
-        let root = tempfile::tempdir().unwrap();
-        let backups = BackupDirectory { directory: root.path().to_owned(), replica: 0 };
-        rustix::fs::mkfifoat(rustix::fs::CWD, root.path().join("hsm-1.age"), 0o600.into()).unwrap();
-        let error = backups.open("hsm-1.age").err().unwrap();
-        assert_eq!(error.to_string(), "it is not a regular file");
-    }
-
-    #[test]
-    fn a_backup_gets_its_name_only_when_complete() {
-        let root = tempfile::tempdir().unwrap();
-        let backups = BackupDirectory { directory: root.path().to_owned(), replica: 3 };
-        let mut file = backups.create().unwrap();
-        file.write_all(b"half").unwrap();
-        drop(file);
-        assert_eq!(backups.names().unwrap(), [""; 0]);
-        // A killed engine leaves such an incomplete file.
-        fs::write(root.path().join(".unfinished-3"), b"much longer than what comes").unwrap();
-        let mut file = backups.create().unwrap();
-        file.write_all(b"whole").unwrap();
-        file.sync().unwrap();
-        file.publish("hsm-1.age").unwrap();
-        assert_eq!(backups.names().unwrap(), ["hsm-1.age"]);
-        let path = root.path().join("hsm-1.age");
-        assert_eq!(fs::read(&path).unwrap(), b"whole");
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-
-        let error = backups.create().unwrap().publish("hsm-1.age").unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
-        assert!(backups.create().unwrap().publish("../hsm-2.age").is_err());
-        assert_eq!(backups.names().unwrap(), ["hsm-1.age"]);
-        backups.remove("hsm-1.age").unwrap();
-        assert!(backups.remove("../../etc/passwd").is_err());
-    }
+fn not_responding() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "the file system is not responding")
 }

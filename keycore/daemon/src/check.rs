@@ -15,7 +15,7 @@ use rustix::fs::Access;
 
 use crate::config::{Config, Unseal};
 use crate::exit::StartError;
-use crate::{directory, peer, replica, sandbox, unseal};
+use crate::{backups, directory, peer, replica, sandbox, unseal};
 
 /// Checks a configuration. If an engine would start with it, returns notes for the operator.
 ///
@@ -28,6 +28,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
     let _gaps = keycore_secmem::lockdown::lock_down_process();
     let mut problems = Vec::new();
     let mut notes = notes(config);
+    notes.extend(backups::check(config));
     for directory in directory::all(config) {
         match directory.check() {
             Ok(true) => {}

@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 use crate::config::Config;
 use crate::exit::StartError;
 use crate::store_command::StoreCommand;
-use crate::{check, replica, supervisor};
+use crate::{backups, check, replica, supervisor};
 
 /// The HSM engine: stores private keys and uses them on behalf of authorized clients.
 ///
@@ -62,6 +62,15 @@ enum Command {
         #[arg(long = "give-way")]
         low_priority: bool,
     },
+    /// Access the backup directory for a replica, which starts this process.
+    #[command(hide = true)]
+    BackupHelper {
+        #[arg(long, value_name = "N")]
+        index: u16,
+        #[arg(long)]
+        unconfined: bool,
+        directory: PathBuf,
+    },
 }
 
 /// Runs the command to completion. Errors are logged, or printed if logging is not set up yet.
@@ -85,6 +94,9 @@ pub fn run(cli: &Cli) -> ExitCode {
             Some(status) => return status,
             None => with_config(command.config(), |loaded| command.run(&loaded)),
         },
+        Command::BackupHelper { index, unconfined, directory } => {
+            backups::helper::run(directory.clone(), *index, *unconfined)
+        }
         Command::Manual(manual) => return manual.run::<Cli>(),
         Command::Replica { config, index, low_priority } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);

@@ -21,9 +21,8 @@ pub(crate) struct Directory<'a> {
     max_mode: u32,
 }
 
-/// All directories of an engine.
+/// Returns the directories without which an engine can't start.
 pub(crate) fn all(config: &Config) -> impl Iterator<Item = Directory<'_>> {
-    let private = |path| Directory { path, mode: 0o700, max_mode: 0o700 };
     // systemd creates this directory with a fixed mode (`RuntimeDirectoryMode=`) regardless of
     // `socket-access`, so group access is always accepted. The group can only list names, because
     // each socket has its own permissions.
@@ -34,11 +33,15 @@ pub(crate) fn all(config: &Config) -> impl Iterator<Item = Directory<'_>> {
         mode,
         max_mode: SocketAccess::Group.directory_mode(),
     };
-    let backups = config.backup.directory.as_deref().map(private);
-    [private(&config.state_dir), sockets].into_iter().chain(backups)
+    [Directory::private(&config.state_dir), sockets].into_iter()
 }
 
-impl Directory<'_> {
+impl<'a> Directory<'a> {
+    /// Describes a directory that only its owner may access.
+    pub(crate) fn private(path: &'a Path) -> Self {
+        Self { path, mode: 0o700, max_mode: 0o700 }
+    }
+
     /// Creates the directory and its parents if they are missing, and validates it with
     /// [`Directory::check`].
     pub(crate) fn prepare(&self) -> Result<(), StartError> {

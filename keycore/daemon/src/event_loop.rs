@@ -19,6 +19,7 @@ use mio::event::Event;
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
+use crate::client_certificates::ClientCertificates;
 use crate::client_group::ClientGroup;
 use crate::clock::Clock;
 use crate::connection::{CloseReason, Connection, Executors, Stream, TurnContext, TurnOutcome};
@@ -150,6 +151,11 @@ impl EventLoop {
             log_throttle: LogThrottle::default(),
             woken_at: Duration::ZERO,
         })
+    }
+
+    /// Returns the certificates of remote clients; `None` without a TCP listener.
+    pub(crate) fn client_certificates(&self) -> Option<Arc<ClientCertificates>> {
+        self.handshakes.as_ref().map(|handshakes| Arc::clone(&handshakes.client_certificates))
     }
 
     /// Serves until a shutdown request, and then until the queued requests are answered or

@@ -30,6 +30,7 @@
 mod backups;
 mod check;
 mod cli;
+mod client_certificates;
 mod client_group;
 mod clock;
 mod config;

@@ -12,10 +12,11 @@ use rustix::process::Signal;
 
 mod periodic_tasks;
 mod readiness;
+mod warnings;
 
 use periodic_tasks::PeriodicTasks;
 
-use crate::backups;
+use crate::backups::BackupDirectory;
 use crate::clock::Clock;
 use crate::config::{Config, SocketAccess};
 use crate::devices::{DeviceSet, DeviceWorkers};
@@ -48,6 +49,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     if index >= config.replicas {
         return Err(StartError::NoSuchReplica { index, replicas: config.replicas });
     }
+    let backups = BackupDirectory::open(config, index);
     lock_down(index, config.max_connections.get());
     directory::all(config).try_for_each(|directory| directory.prepare())?;
     let overflow_uid = peer::overflow_uid();
@@ -68,7 +70,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let lock_path = config.socket_dir.join(format!("engine-{index}.lock"));
     let _lock = Lock::acquire(&lock_path, &format!("replica {index}"))?;
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
-    let open = || open_engine(config, index, link.as_ref(), clock);
+    let open = || open_engine(config, index, link.as_ref(), backups.as_ref(), clock);
     let open = || if low_priority { at_low_priority(open) } else { open() };
     let mut engine = match &link {
         Some(link) => open_with_updates(open, &link.link, clock)?,
@@ -83,7 +85,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     engine.record_lifecycle_event(LifecycleEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
     let periodic_tasks =
-        PeriodicTasks::start(&engine, store, link.as_ref().map(|link| &link.link), clock)
+        PeriodicTasks::start(&engine, store, link.as_ref().map(|link| &link.link), backups, clock)
             .map_err(StartError::system("can't start a thread"))?;
     // A link that unseals as another user needs group access. Its uid is checked on accept.
     let access =
@@ -105,6 +107,8 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let event_loop =
         EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), workers, limits)
             .map_err(StartError::system("can't watch the socket"))?;
+    warnings::start(Arc::downgrade(&engine), event_loop.client_certificates())
+        .map_err(StartError::system("can't start a thread"))?;
     let pid_file = PidFile::write(config.pid_path(index))?;
     sandbox::confine_system_calls(config)?;
     readiness::report(config, &engine, &devices)
@@ -224,6 +228,7 @@ fn open_engine(
     config: &Config,
     index: u16,
     link: Option<&Replication>,
+    backups: Option<&BackupDirectory>,
     clock: Clock,
 ) -> Result<Engine, StartError> {
     let unseal = unseal::read(config)?;
@@ -268,7 +273,7 @@ fn open_engine(
         Some(link) => Box::new(SharedStore::open(&path, Arc::clone(&link.sharing))?),
         None => Box::new(SqliteStore::open(&path)?),
     };
-    engine.enable_backups(archive, backups::plan(config, index));
+    engine.enable_backups(archive, backups.map(|directory| directory.plan(config)));
     Ok(engine)
 }
 

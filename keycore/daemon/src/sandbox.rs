@@ -2,7 +2,7 @@
 //! not need to use keys and answer clients.
 //!
 //! - **Landlock** is applied before the first thread starts and the first secret is read. It allows
-//!   files below the configured directories, and listening on the port of `listen-tcp`. It denies
+//!   files below `state-dir` and `socket-dir`, and listening on the port of `listen-tcp`. It denies
 //!   all other TCP, and signals and abstract sockets to other processes.
 //! - **seccomp** is applied once everything is open, before `ready`. It allows the system calls in
 //!   [`syscalls`]: no new sockets, connections or programs, and no other process's memory.
@@ -39,11 +39,7 @@ impl Policy {
         let credentials = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
         let read = [config.unseal_file.clone(), credentials].into_iter().flatten();
         Self {
-            write: [&config.state_dir, &config.socket_dir]
-                .into_iter()
-                .chain(&config.backup.directory)
-                .cloned()
-                .collect(),
+            write: vec![config.state_dir.clone(), config.socket_dir.clone()],
             read: read.chain(RANDOMNESS_FILES.map(PathBuf::from)).collect(),
             port: config.tcp_address(index).map(|address| address.port()),
         }
@@ -95,6 +91,12 @@ pub(crate) fn confine_system_calls(config: &Config) -> Result<(), SandboxError> 
         Sandbox::Off => Ok(()),
         level => enforce_level(level, "seccomp", syscalls::confine()),
     }
+}
+
+/// Restricts the backup helper to the system calls of a replica.
+pub(crate) fn confine_helper() {
+    // The replica applies the same filters, and reports a failure.
+    let _best_effort = syscalls::confine();
 }
 
 fn enforce_level(

@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 
 use keycore_engine::{CertificateSha256, ClusterIdentity};
+use keycore_service::expiry::Expiry;
 use mio::net::TcpStream;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -20,6 +21,8 @@ use rustls::{
     ServerConfig, ServerConnection, SignatureAlgorithm, SignatureScheme,
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::client_certificates::ClientCertificates;
 
 /// The cluster's certificate, and access to its key.
 pub(crate) trait NetworkIdentity: Send + Sync {
@@ -195,6 +198,8 @@ impl fmt::Debug for IdentityKey {
 pub(crate) struct TlsStream {
     socket: TcpStream,
     tls: ServerConnection,
+    /// Keeps the client's certificates tracked while the connection is open.
+    tracked: Vec<Arc<Expiry>>,
 }
 
 impl TlsStream {
@@ -203,7 +208,7 @@ impl TlsStream {
     const MAX_READS: usize = 8;
 
     pub(crate) fn new(socket: TcpStream, config: Arc<ServerConfig>) -> Result<Self, rustls::Error> {
-        Ok(Self { socket, tls: ServerConnection::new(config)? })
+        Ok(Self { socket, tls: ServerConnection::new(config)?, tracked: Vec::new() })
     }
 
     /// The socket, for registration with an event loop.
@@ -234,6 +239,14 @@ impl TlsStream {
         let der = self.tls.peer_certificates()?.first()?;
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, der);
         digest.as_ref().try_into().ok().map(CertificateSha256)
+    }
+
+    /// Tracks the expiry of the client's certificate and its issuer, after the handshake.
+    pub(crate) fn track_expiry(&mut self, clients: &ClientCertificates) {
+        let chain = self.tls.peer_certificates().unwrap_or_default().iter().take(2);
+        let expiries =
+            chain.filter_map(|der| Expiry::from_certificate("a client's certificate", der));
+        self.tracked.extend(expiries.filter_map(|expiry| clients.track(expiry)));
     }
 
     /// Whether encrypted bytes are waiting for the socket to become writable.

@@ -259,6 +259,9 @@ fn execute(
         Request::EngineHealth(probe) => {
             audit.reply(probe, Ok(health::list(engine, permission, now)))
         }
+        Request::EngineReport(report) => {
+            audit.reply(report, Ok(health::report(engine, permission)))
+        }
         Request::SelfTest(test) => {
             let tests = &engine.self_tests;
             audit.reply(

@@ -11,9 +11,10 @@ pub(crate) mod left_behind;
 pub(crate) mod messages;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
+mod warnings;
 pub(crate) mod zeroized;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
@@ -94,6 +95,8 @@ pub struct Engine {
     pub(crate) self_tests: SelfTests,
     pub(crate) checkpoints: CheckpointState,
     pub(crate) backups: Backups,
+    /// The current warnings, by topic.
+    warnings: Mutex<BTreeMap<&'static str, String>>,
     pub(crate) devices: Arc<dyn Devices>,
     /// The cluster's certificate and key for the network; `None` until a certificate is set.
     pub(crate) identity: RwLock<Option<Arc<ClusterIdentity>>>,
@@ -178,6 +181,7 @@ impl Engine {
             self_tests: SelfTests::default(),
             checkpoints: CheckpointState::default(),
             backups: Backups::default(),
+            warnings: Mutex::default(),
             devices: Arc::new(NoDevices),
             identity: RwLock::default(),
             login_locks: [const { Mutex::new(()) }; LOGIN_LOCKS],

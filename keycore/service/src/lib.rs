@@ -5,6 +5,7 @@
 //! * [`lockdown`]: protection of a process's memory, and the system calls that sandboxes forbid
 //! * [`notify`]: messages to the service manager
 //! * [`remove_stale_socket`]: clean-up before binding a Unix socket
+//! * [`expiry`]: warnings before certificates expire
 //! * [`metrics`]: the Prometheus text format
 //! * [`manual`]: man pages, shell completions and `--version`
 //!
@@ -13,6 +14,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod expiry;
 pub mod lockdown;
 pub mod log;
 pub mod manual;

@@ -11,8 +11,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use keycore_wire::{
-    DeviceStatus, ListDevices, ListMachines, MachineList, Ping, Refusal, ReplyError, StoreHealth,
-    StoreStatus, decode_reply,
+    DeviceStatus, EngineReport, ListDevices, ListMachines, MachineList, MonitoringReport, Ping,
+    Refusal, ReplyError, StoreHealth, StoreStatus, decode_reply,
 };
 use slab::Slab;
 use tokio::time::Instant;
@@ -156,6 +156,11 @@ impl Dispatch {
         self.engines.iter_mut().flat_map(statuses).collect()
     }
 
+    pub(super) fn reports(&mut self, now: Instant) -> Vec<(Endpoint, MonitoringReport)> {
+        let report = |engine: &mut Engine| Some((engine.endpoint().clone(), engine.report(now)?));
+        self.engines.iter_mut().filter_map(report).collect()
+    }
+
     /// Returns whether the engine was removed, so that its connection task can exit.
     pub(super) fn finish_removal(&mut self, index: usize) -> bool {
         self.engines[index].finish_removal()
@@ -270,6 +275,11 @@ impl Dispatch {
                         Tag::Devices => {
                             let reply = decode_reply::<ListDevices>(body);
                             self.engines[index].on_device_list(reply, now);
+                            None
+                        }
+                        Tag::Report => {
+                            let reply = decode_reply::<EngineReport>(body);
+                            self.engines[index].on_report(reply, now);
                             None
                         }
                         Tag::Machines => {

@@ -23,11 +23,13 @@ use crate::session::{SendError, Session};
 mod devices;
 mod login;
 mod machines;
+mod report;
 mod store_health;
 
 use devices::DevicePoll;
 use login::Login;
 use machines::MachinePoll;
+use report::ReportPoll;
 use store_health::StorePoll;
 
 /// How long a connection must be usable before the reconnect backoff is reset.
@@ -55,6 +57,8 @@ pub(super) enum Tag {
     Store,
     /// A poll of the engine's devices.
     Devices,
+    /// A poll of the engine's report.
+    Report,
 }
 
 impl Tag {
@@ -62,7 +66,7 @@ impl Tag {
         match self {
             Self::Call { quick, .. } => quick,
             Self::Ping => true,
-            Self::Machines | Self::Store | Self::Devices => false,
+            Self::Machines | Self::Store | Self::Devices | Self::Report => false,
         }
     }
 }
@@ -75,6 +79,7 @@ pub(super) struct Engine {
     machine_poll: MachinePoll,
     store_poll: StorePoll,
     device_poll: DevicePoll,
+    report_poll: ReportPoll,
     /// How often the engine has ended this pool's session.
     pub(super) ended_sessions: u64,
     membership: Membership,
@@ -146,6 +151,7 @@ impl Engine {
             machine_poll: MachinePoll::Due(now),
             store_poll: StorePoll::default(),
             device_poll: DevicePoll::default(),
+            report_poll: ReportPoll::default(),
             ended_sessions: 0,
             membership: Membership::Member,
             latency: LatencyHistogram::new(),
@@ -352,6 +358,7 @@ impl Engine {
         self.machine_poll = MachinePoll::Due(now);
         self.store_poll.due = Some(now);
         self.device_poll = DevicePoll::new(now);
+        self.report_poll.due = Some(now);
         self.login = Login::Idle { refresh_at: None };
         self.close_cause = None;
         self.quick_in_flight = 0;
@@ -412,7 +419,7 @@ impl Engine {
                 self.progressed_at = now;
             }
             Tag::Ping => self.is_ping_in_flight = false,
-            Tag::Machines | Tag::Store | Tag::Devices => {}
+            Tag::Machines | Tag::Store | Tag::Devices | Tag::Report => {}
         }
     }
 

@@ -16,6 +16,7 @@ use slab::Slab;
 
 use super::accept::{Acceptor, Rejection};
 use super::log_throttle::LogThrottle;
+use crate::client_certificates::ClientCertificates;
 use crate::tls::{NetworkIdentity, ServerConfigCache, TlsStream};
 
 /// The listening TCP socket.
@@ -28,6 +29,7 @@ const FIRST_TOKEN: usize = usize::MAX / 2;
 pub(super) struct Handshakes {
     acceptor: Acceptor<TcpListener>,
     server_config: ServerConfigCache,
+    pub(super) client_certificates: Arc<ClientCertificates>,
     pending: Slab<PendingHandshake>,
     ready: VecDeque<usize>,
     /// How many of `pending` come from each network.
@@ -60,6 +62,7 @@ impl Handshakes {
         Ok(Self {
             acceptor: Acceptor::new(listener, LISTENER, registry)?,
             server_config: ServerConfigCache::default(),
+            client_certificates: Arc::default(),
             pending: Slab::new(),
             ready: VecDeque::new(),
             networks: HashMap::new(),
@@ -219,6 +222,7 @@ impl Handshakes {
         let mut pending = self.remove(slot)?;
         // The verifier requires a certificate, so there is one.
         let certificate = pending.stream.certificate()?;
+        pending.stream.track_expiry(&self.client_certificates);
         registry.deregister(pending.stream.source()).ok()?;
         Some((Box::new(pending.stream), Peer::Remote { address: pending.address, certificate }))
     }

@@ -11,6 +11,7 @@ use keycore_audit::SpaceWarning;
 use keycore_engine::{Engine, LeftBehind, ResealOutcome};
 use keycore_store::Store;
 
+use crate::backups::BackupDirectory;
 use crate::clock::Clock;
 use crate::exit::{self, ExitOnPanic};
 use crate::link::StoreLink;
@@ -35,14 +36,16 @@ impl PeriodicTasks {
     const RESTART_GRACE_PERIOD: Duration = Duration::from_millis(500);
     /// How often expired keys and the keys of ended sessions are deleted.
     const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+    /// How long a shutdown waits for the threads. One may be blocked on the backup directory.
+    const STOP_TIMEOUT: Duration = Duration::from_secs(4);
     /// How often the log is signed and anchored, if it has new records.
     const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
     /// The signing interval for a shared store. It is longer, because anchors would otherwise make
     /// up most commits.
     const SHARED_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 
-    /// How often to check whether a backup is due.
-    const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+    /// How often to check the backup directory, and whether a backup is due.
+    const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
     /// How often to check whether the cluster key is being rotated.
     const ROTATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,6 +63,7 @@ impl PeriodicTasks {
         engine: &Arc<Engine>,
         store: Box<dyn Store>,
         link: Option<&StoreLink>,
+        backups: Option<BackupDirectory>,
         clock: Clock,
     ) -> io::Result<Self> {
         let follower_engine = Arc::clone(engine);
@@ -87,17 +91,25 @@ impl PeriodicTasks {
             PeriodicTask::start("notary", move |stopped| {
                 write_checkpoints(&checkpoint_engine, checkpoint_link.as_ref(), clock, stopped);
             })?,
-            PeriodicTask::start("backups", move |stopped| back_up(&backup_engine, clock, stopped))?,
+            PeriodicTask::start("backups", move |stopped| {
+                if let Some(directory) = backups {
+                    back_up(&backup_engine, &directory, clock, stopped);
+                }
+            })?,
             PeriodicTask::start("resealer", move |stopped| reseal(&reseal_engine, clock, stopped))?,
             PeriodicTask::start("purger", move |stopped| purge(store, stopped))?,
         ]))
     }
 
-    /// Stops the threads and joins them.
+    /// Stops the threads, and waits until they have exited or [`Self::STOP_TIMEOUT`] has passed.
     pub(super) fn stop(self) {
-        for PeriodicTask { stop, thread } in self.0 {
+        let deadline = Instant::now() + Self::STOP_TIMEOUT;
+        let threads = self.0.map(|PeriodicTask { stop, thread }| {
             drop(stop);
-            let _panic_is_logged = thread.join();
+            thread
+        });
+        while !threads.iter().all(JoinHandle::is_finished) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
@@ -253,12 +265,30 @@ fn write_checkpoints(
     }
 }
 
-/// Makes the backups that are due, without a time limit.
-fn back_up(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
+/// Makes the backups that are due, and warns if that is impossible. No attempt is made while the
+/// directory is unusable, so another machine can make the backup, or this one right after a repair.
+fn back_up(
+    engine: &Engine,
+    directory: &BackupDirectory,
+    clock: Clock,
+    stopped: &mpsc::Receiver<()>,
+) {
     let mut last_error = None;
+    let is_usable = || {
+        let warning = directory.warning();
+        let is_usable = warning.is_none();
+        let failure =
+            || Some(format!("the last backup failed: {}", engine.backup_failure(clock.now())?));
+        engine.set_warning("backups", warning.or_else(failure));
+        is_usable
+    };
+    is_usable();
     while stopped.recv_timeout(PeriodicTasks::BACKUP_CHECK_INTERVAL)
         == Err(RecvTimeoutError::Timeout)
     {
+        if !is_usable() {
+            continue;
+        }
         match engine.backup_if_due(clock.now()) {
             Ok(None) => {}
             Ok(Some(backup)) => {

@@ -23,7 +23,6 @@ type StartupProblem = (&'static str, &'static str, fn(&TestEnv));
 const STARTUP_PROBLEMS: &[StartupProblem] = &[
     ("", "chmod 0700", |env| create_dir(&env.path("state"), 0o755)),
     ("", "chmod 0700", |env| create_dir(&env.path("run"), 0o755)),
-    ("", "chmod 0700", |env| create_dir(&env.path("backups"), 0o755)),
     ("", "can't read the unseal secret", |env| fs::remove_file(env.path("unseal")).unwrap()),
     ("", "chmod 0600", |env| chmod(&env.path("unseal"), 0o644)),
     ("", "it must have 16 to", |env| env.write_unseal("too short")),
@@ -49,13 +48,6 @@ fn chmod(path: &Path, mode: u32) {
 fn check_finds_every_startup_problem() {
     for (config, advice, set_up) in STARTUP_PROBLEMS {
         let env = TestEnv::new(&format!("replicas = 1\n{config}"));
-        let backups = format!(
-            "[backup]\ndirectory = {:?}\nrecipients = \
-             ['age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj']\n",
-            env.path("backups")
-        );
-        let text = fs::read_to_string(env.config()).unwrap() + &backups;
-        fs::write(env.config(), text).unwrap();
         set_up(&env);
         for command in ["check", "run"] {
             fs::write(env.path("log"), "").unwrap();

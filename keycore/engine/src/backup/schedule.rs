@@ -58,6 +58,14 @@ impl Engine {
         info.map(Some).map_err(|denial| denial.refusal)
     }
 
+    /// Returns the reason if a scheduled backup is due and the last attempt of any replica failed.
+    pub fn backup_failure(&self, now: Now) -> Option<String> {
+        let every = self.backups.plan.as_ref()?.every?;
+        let state = self.backup_state()?;
+        let is_overdue = state.made_at.is_none_or(|made_at| now.has_passed(made_at, every));
+        (is_overdue && state.failures > 0).then_some(state.failure)
+    }
+
     fn audit_scheduled(&self, now: Now, result: &Result<BackupInfo, Denial>) -> Result<(), Denial> {
         let (outcome, detail) = match result {
             Ok(info) => (Outcome::Done, format!("scheduled: {}", info.summary())),

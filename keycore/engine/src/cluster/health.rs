@@ -1,6 +1,6 @@
-//! Reports the problems that keep this engine from serving requests, for health checks.
+//! Reports this engine's problems and warnings, for health checks.
 
-use keycore_wire::EngineProblems;
+use keycore_wire::{EngineProblems, MonitoringReport};
 
 use crate::denial::Denial;
 use crate::lock::locked;
@@ -22,4 +22,17 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Engin
     ];
     let denials = denials.into_iter().flatten().map(|denial| denial.refusal);
     EngineProblems { troubles: denials.chain(locked(&engine.store_problem).clone()).collect() }
+}
+
+/// Returns the warnings and the state of the backups. A sealed engine, or one that can't read its
+/// store, reports no backups.
+pub(crate) fn report(engine: &Engine, _permission: &Permission) -> MonitoringReport {
+    let mut report = MonitoringReport::default();
+    report.warnings = engine.all_warnings();
+    if let Some(state) = engine.backup_state() {
+        let every = engine.backups.plan.as_ref().and_then(|plan| plan.every);
+        report.backup_interval_secs = every.and_then(|every| u32::try_from(every.as_secs()).ok());
+        report.last_backup = state.made_at;
+    }
+    report
 }

@@ -8,6 +8,7 @@ use crate::restore::import::StoreArchive;
 use crate::restore::unavailable;
 use crate::restore::upload::Uploads;
 use crate::state::Engine;
+use crate::store::records::{BackupState, SINGLETON_ID};
 
 /// The store handle, settings and uploads used by backups and restores.
 #[derive(Default)]
@@ -36,5 +37,14 @@ impl Engine {
     pub fn enable_backups(&mut self, archive: Box<dyn Archive>, plan: Option<BackupPlan>) {
         self.backups.archive = StoreArchive::new(archive);
         self.backups.plan = plan;
+    }
+
+    /// Returns the state of the cluster's backups; `None` if the store can't be read or trusted.
+    pub(crate) fn backup_state(&self) -> Option<BackupState> {
+        if self.failed_self_test().is_some() || self.left_behind().is_some() {
+            return None;
+        }
+        let found = self.transact(|txn| txn.load::<BackupState>(SINGLETON_ID)).ok()?;
+        Some(found.map(|found| found.content).unwrap_or_default())
     }
 }

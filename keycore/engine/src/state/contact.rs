@@ -192,9 +192,8 @@ impl Engine {
     /// Reports how long this engine can still use keys without the shared store, and any problem.
     pub(crate) fn store_status(&self, now: Now) -> StoreStatus {
         let mut status = StoreStatus::default();
-        let mut warnings = self.audit.space_alerts();
+        let warnings: Vec<_> = self.local_failures().chain(self.all_warnings()).collect();
         let sharing = self.sharing.as_ref().filter(|_| self.is_shared());
-        warnings.extend(sharing.and_then(|sharing| sharing.link().warning()));
         status.warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         let Some(age) = sharing.and(self.freshness.age(now)) else { return status };
         let remaining_secs = self.options.stale_for.saturating_sub(age).as_secs();

@@ -42,6 +42,7 @@ operations! {
     0x0c ClusterCsr            safe   -      -     change  twice  -      heavy  - P A - - -;
     0x0d SetClusterCertificate unsafe -      -     change  twice  -      heavy  - P A - - cluster;
     0x0e EngineHealth          safe   -      quick read    -      behind lookup N P A C U -;
+    0x0f EngineReport          safe   -      quick read    -      behind lookup N P A C U -;
 
     0x10 Login                 safe   secret -     login   synced -      heavy  N P A C U -;
     0x11 Resume                safe   secret -     session soon   -      now    N P A C U -;

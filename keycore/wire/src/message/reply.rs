@@ -2,6 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
+use crate::message::ops::cluster::MonitoringReport;
 use crate::message::ops::device::{DeviceBindingPage, DeviceKeyPage, DeviceList, Pruned};
 use crate::message::request::{Done, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
@@ -64,6 +65,7 @@ replies! {
     Hello(HelloReply);
     ClusterStatus(ClusterStatus);
     EngineTroubles(EngineProblems);
+    MonitoringReport(MonitoringReport);
     NewUnseal(NewUnseal);
     PreparedCustodians(PreparedCustodians);
     CertificationRequest(CertificationRequest);

@@ -92,6 +92,7 @@ operations! {
     Ping (Ping) => Done (Done);
     ClusterInfo (ClusterInfo) => ClusterStatus (status(ClusterState::Active));
     EngineHealth (EngineHealth) => EngineTroubles (EngineProblems { troubles: vec![Refusal::new(RefusalCode::AuditUnavailable, "the disk is full")] });
+    EngineReport (EngineReport) => MonitoringReport (monitoring_report());
     InitializeCluster (InitializeCluster) => ClusterStatus (status(ClusterState::Initialized));
     ActivateCluster (ActivateCluster { admin: "admin".parse().unwrap(), password: secret() }) => ClusterStatus (status(ClusterState::Active));
     InitializeBy (InitializeBy { method: UnsealMethod::Custodians { needed: 2, of: 3 } }) => NewUnseal (NewUnseal { status: Box::new(status(ClusterState::Initialized)), shares: vec![secret()] });
@@ -389,6 +390,13 @@ fn status(state: ClusterState) -> ClusterStatus {
             trust_anchor_sha256: [0xc2; 32],
         })),
     }
+}
+
+fn monitoring_report() -> MonitoringReport {
+    let mut report = MonitoringReport::default();
+    report.warnings = vec!["no space".to_owned()];
+    report.backup_interval_secs = Some(60);
+    report
 }
 
 fn store_status() -> StoreStatus {

@@ -11,9 +11,9 @@ use crate::operation::requires_login;
 /// The polling interval for an engine with a shared store.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The polling interval for other engines, to detect a switch to a shared store or an expired
-/// session.
-const SLOW_INTERVAL: Duration = Duration::from_secs(10);
+/// The polling interval for other engines, to detect warnings, a switch to a shared store or an
+/// expired session.
+const SLOW_INTERVAL: Duration = Duration::from_millis(1_500);
 
 #[derive(Default)]
 pub(super) struct StorePoll {

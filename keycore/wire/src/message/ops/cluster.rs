@@ -117,6 +117,22 @@ pub struct EngineProblems {
     pub troubles: Vec<Refusal>,
 }
 
+/// Requests the answering engine's warnings and the state of its backups. Requires no login.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct EngineReport;
+
+/// An engine's data for monitoring.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MonitoringReport {
+    /// Problems that need attention although requests are still served, one line each.
+    pub warnings: Vec<String>,
+    /// The interval between scheduled backups; `None` if this engine schedules none.
+    pub backup_interval_secs: Option<u32>,
+    /// When any engine of the cluster last made a backup.
+    pub last_backup: Option<UnixMillis>,
+}
+
 /// Generates the cluster key, and seals it with the secret in the engine's configuration. Requires
 /// the state `Uninitialized`. Anyone who can open the socket may call it, once.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -143,5 +159,6 @@ impl Described for ActivateCluster {
 describe_without_details! {
     ClusterInfo => ClusterStatus;
     EngineHealth => EngineProblems;
+    EngineReport => MonitoringReport;
     InitializeCluster => ClusterStatus;
 }
