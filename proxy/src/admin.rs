@@ -2,6 +2,7 @@
 //! plain HTTP/1.1, without authentication.
 
 pub(crate) mod engine_status;
+mod readiness;
 pub(crate) mod status;
 
 use std::convert::Infallible;
@@ -35,6 +36,7 @@ use crate::config::HostPattern;
 use crate::generation::Generation;
 use crate::metrics::{Collector, Metrics, Page, quoted};
 use crate::shutdown::Shutdown;
+use crate::signing::keys::KeySource;
 
 /// Maximum concurrent connections. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
@@ -53,6 +55,7 @@ pub(crate) struct Sources {
     pub(crate) generation: watch::Receiver<Arc<Generation>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) engine_status: Arc<StatusCollector>,
+    pub(crate) keys: Arc<dyn KeySource>,
 }
 
 /// The admin listener.
@@ -62,7 +65,7 @@ pub(crate) struct Admin {
     status: Rc<Status>,
 }
 
-/// The status page's sampling task, aborted on drop.
+/// The task that takes the status page's samples and makes readiness probes, aborted on drop.
 struct SamplerTask(JoinHandle<()>);
 
 impl Drop for SamplerTask {
@@ -80,8 +83,9 @@ impl Admin {
     /// Serves requests until the worker exits. While the proxy drains, `/readyz` returns 503.
     pub(crate) async fn serve(self, shutdown: Shutdown) {
         let status = Rc::clone(&self.status);
-        let _sampler =
-            SamplerTask(tokio::task::spawn_local(async move { status.run_sampler().await }));
+        let _sampler = SamplerTask(tokio::task::spawn_local(async move {
+            tokio::join!(status.run_sampler(), status.readiness.run_probes());
+        }));
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
@@ -154,22 +158,30 @@ async fn handle_request(
         "/readyz" => {
             let engine_status = sources.engine_status.all().await;
             let draining = shutdown.is_requested();
+            let verdict = status.readiness.verdict(&engine_status, draining).await;
             let generation = Arc::clone(&sources.generation.borrow());
-            // One failing site must not take the proxy out of rotation for all the others.
-            let ready = engine_status.ready && generation.has_working_site() && !draining;
-            let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+            let status =
+                if verdict.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             // `/readyz` accepts any `Host`, because probes send arbitrary ones. That exposes it to
             // DNS rebinding, so untrusted hosts get only the number of problems.
             let max_problems =
                 if is_trusted_host(request, &generation.admin_hosts) { MAX_PROBLEMS } else { 0 };
-            let text =
-                readiness(ready, draining, &engine_status, &generation.health(), max_problems);
+            let text = readiness(
+                verdict.err().as_deref(),
+                draining,
+                &engine_status,
+                &generation.health(),
+                max_problems,
+            );
             respond(status, "application/json", text)
         }
         "/metrics" => {
             let engine_status = sources.engine_status.all().await;
+            let verdict = status.readiness.verdict(&engine_status, shutdown.is_requested()).await;
             let generation = Arc::clone(&sources.generation.borrow());
             let mut page = Page::default();
+            page.gauge("hsm_proxy_ready", "Whether a new handshake works on at least one site.")
+                .value(u8::from(verdict.is_ok()));
             sources.metrics.write(&mut page);
             engine_status.write(&mut page);
             generation.health().write(&mut page);
@@ -240,8 +252,9 @@ fn since(uri: &Uri) -> u64 {
         .unwrap_or(0)
 }
 
+/// Returns the body of `/readyz`. `failure` is the reason why the proxy is not ready.
 fn readiness(
-    ready: bool,
+    failure: Option<&str>,
     draining: bool,
     engine_status: &EngineStatus,
     health: &Health,
@@ -277,9 +290,12 @@ fn readiness(
         .take(max_problems)
         .chain(engine_problems.take(max_problems))
         .collect();
+    let ready = failure.is_none();
+    let reason = failure.filter(|_| max_problems > 0);
+    let reason = reason.map(|text| format!("\"reason\":{},", quoted(text))).unwrap_or_default();
     format!(
-        "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\
-         \"failing-sites\":{},\
+        "{{\"ready\":{ready},{reason}\"draining\":{draining},\"silent-workers\":{},\
+         \"engines\":[{}],\"failing-sites\":{},\
          \"stale-certificates\":{},\"problems\":[{}]}}\n",
         engine_status.unresponsive_workers,
         engines.join(","),
@@ -306,13 +322,13 @@ mod tests {
         let problems = vec![SiteProblem { site, problem: Problem::Key(reason), expires_at: None }];
         let health = Health { problems, failing: 1, ..Health::default() };
         assert_eq!(
-            readiness(true, false, &engine_status, &health, 1),
+            readiness(None, false, &engine_status, &health, 1),
             "{\"ready\":true,\"draining\":false,\"silent-workers\":0,\
              \"engines\":[{\"engine\":\"/run/e.sock\",\"up\":true,\
              \"state\":\"a \\\"b\\\" \"}],\"failing-sites\":1,\"stale-certificates\":0,\
              \"problems\":[{\"site\":\"a.example\",\
              \"problem\":\"no-key\",\"text\":\"\\\"no\\\" key\"}]}\n"
         );
-        assert!(readiness(true, false, &engine_status, &health, 0).ends_with("\"problems\":[]}\n"));
+        assert!(readiness(None, false, &engine_status, &health, 0).ends_with("\"problems\":[]}\n"));
     }
 }

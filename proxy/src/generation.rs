@@ -4,7 +4,7 @@ mod certificates;
 mod shared_resources;
 mod start_error;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub use start_error::StartError;
 use crate::acme::AcmePlan;
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::CertificateFiles;
-use crate::certs::health::{CurrentHealth, Expiry, Health, KnownKeys};
+use crate::certs::health::{CurrentHealth, Dependency, Expiry, Health, KnownKeys};
 use crate::certs::ocsp::Staple;
 use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
@@ -63,6 +63,10 @@ pub(crate) struct Generation {
     /// The sites whose certificates are looked up on demand. Directories and their caches are
     /// reused across reloads.
     directories: Vec<SiteDirectory>,
+    /// The CAs and certificates for the proxy's own connections, each with the name of its table.
+    dependencies: Vec<(Box<str>, Dependency)>,
+    /// The state of the certificates' keys, shared by all generations.
+    pub(crate) known_keys: Arc<KnownKeys>,
     health: CurrentHealth,
     /// The stapled OCSP responses.
     pub(crate) staples: Vec<Staple>,
@@ -107,7 +111,19 @@ impl Generation {
 
     /// Re-evaluates the health of the certificates.
     pub(crate) fn update_health(&self, keys: &KnownKeys, now: OffsetDateTime) {
-        self.health.set(Health::new(self.all_certificates(), keys, now));
+        let mut seen = HashSet::new();
+        let sites = self.sites.iter().filter(|site| site.policy.client_certificates.is_some());
+        let client_auth = sites.filter(|site| seen.insert(Arc::as_ptr(site))).flat_map(|site| {
+            let clients = site.policy.client_certificates.iter();
+            clients.flat_map(move |it| it.problems(now)).map(move |problem| (site.name(), problem))
+        });
+        let directories = self.directories().flat_map(|(site, directory)| {
+            directory.expiry_warnings(now).into_iter().map(move |problem| (site, problem))
+        });
+        let outgoing = self.dependencies.iter();
+        let outgoing = outgoing.filter_map(|(table, it)| Some((&**table, it.problem(now)?)));
+        let other = client_auth.chain(directories).chain(outgoing);
+        self.health.set(Health::new(self.all_certificates(), other, keys, now));
     }
 
     /// Returns the previous certificates that are still served because the ones on disk are held
@@ -128,12 +144,9 @@ impl Generation {
             || self.staples.iter().any(|staple| staple.needs_recheck(now, clock_was_set))
     }
 
-    /// Whether the proxy can serve any client: a site may have a working key, or there is a
-    /// passthrough.
-    pub(crate) fn has_working_site(&self) -> bool {
-        !self.health().all_keys_unusable
-            || !self.directories.is_empty()
-            || self.sites.has_passthroughs()
+    /// Returns the sites whose certificates are looked up on demand, by name.
+    pub(crate) fn directories(&self) -> impl Iterator<Item = (&str, &CertificateDirectory)> {
+        self.directories.iter().map(|(site, directory)| (&**site, &**directory))
     }
 }
 

@@ -411,6 +411,7 @@ impl Worker {
             generation: self.shared.generation.clone(),
             metrics: Arc::clone(&self.shared.metrics),
             engine_status: Arc::clone(&self.shared.engine_status),
+            keys: Arc::clone(&self.shared.keys),
         };
         let admin = Admin::new(TcpListener::from_std(listener)?, Arc::new(sources));
         Ok((copy, tokio::task::spawn_local(admin.serve(self.shutdown.clone()))))

@@ -5,7 +5,7 @@ mod metrics;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_wire::{DeviceStatus, StoreStatus};
+use keycore_wire::{DeviceStatus, MonitoringReport, StoreStatus};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -29,6 +29,7 @@ struct WorkerReply {
     counts: SigningCounts,
     stores: Vec<(String, StoreStatus)>,
     devices: Vec<(String, DeviceStatus)>,
+    reports: Vec<(String, MonitoringReport)>,
 }
 
 /// A worker's queue of status queries.
@@ -37,7 +38,7 @@ pub(crate) struct StatusQueries(mpsc::UnboundedReceiver<Query>);
 /// The combined replies of all workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct EngineStatus {
-    /// Whether every worker can get signatures for new handshakes.
+    /// Whether every worker is connected to an engine.
     pub(crate) ready: bool,
     /// The number of workers that did not reply in time.
     pub(crate) unresponsive_workers: usize,
@@ -49,6 +50,8 @@ pub(crate) struct EngineStatus {
     pub(crate) stores: Vec<(String, StoreStatus)>,
     /// Each engine's report on each of its devices, by the engine's name.
     pub(crate) devices: Vec<(String, DeviceStatus)>,
+    /// Each engine's report on its backups, by the engine's name.
+    pub(crate) reports: Vec<(String, MonitoringReport)>,
 }
 
 /// A problem of an engine that does not stop all its handshakes.
@@ -90,7 +93,8 @@ impl StatusCollector {
         let mut all = EngineStatus { ready: true, ..EngineStatus::default() };
         for reply in pending {
             match timeout_at(deadline, reply).await {
-                Ok(Ok(WorkerReply { signers, counts, stores, devices })) => {
+                Ok(Ok(WorkerReply { signers, counts, stores, devices, reports })) => {
+                    all.reports = reports;
                     all.devices = devices;
                     all.stores = stores;
                     all.add(signers);
@@ -117,6 +121,7 @@ impl StatusQueries {
                 counts: keys.counts(),
                 stores: keys.stores(),
                 devices: keys.devices(),
+                reports: keys.reports(),
             });
         }
     }
@@ -172,7 +177,7 @@ impl EngineStatus {
     }
 }
 
-/// Whether a new handshake can be signed, which needs only one engine to be up.
+/// Whether an engine is up, or none is needed.
 pub(crate) fn is_ready(signers: &[SignerStatus]) -> bool {
     signers.is_empty() || signers.iter().any(|signer| signer.up)
 }

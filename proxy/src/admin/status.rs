@@ -15,6 +15,7 @@ use std::time::Duration;
 use time::OffsetDateTime;
 
 use crate::admin::Sources;
+use crate::admin::readiness::Readiness;
 use crate::shutdown::Shutdown;
 use history::History;
 pub(crate) use page::PAGE;
@@ -29,6 +30,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The state behind the status page, owned by the worker that serves the admin listener.
 pub(crate) struct Status {
     sources: Arc<Sources>,
+    pub(super) readiness: Readiness,
     started: OffsetDateTime,
     history: RefCell<History>,
 }
@@ -37,6 +39,7 @@ impl Status {
     pub(crate) fn new(sources: Arc<Sources>) -> Self {
         let capacity = usize::try_from(WINDOW.as_secs() / INTERVAL.as_secs()).unwrap_or(usize::MAX);
         Self {
+            readiness: Readiness::new(Arc::clone(&sources)),
             sources,
             started: OffsetDateTime::now_utc(),
             history: RefCell::new(History::new(capacity)),
@@ -51,6 +54,7 @@ impl Status {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
+            self.readiness.sample_handshakes();
             let engine_status = self.sources.engine_status.all().await;
             let generation = Arc::clone(&self.sources.generation.borrow());
             let now = OffsetDateTime::now_utc();
@@ -68,6 +72,7 @@ impl Status {
     /// `since` (Unix time in milliseconds).
     pub(crate) async fn json(&self, shutdown: &Shutdown, since: u64) -> String {
         let engine_status = self.sources.engine_status.all().await;
+        let failure = self.readiness.verdict(&engine_status, shutdown.is_requested()).await.err();
         let generation = Arc::clone(&self.sources.generation.borrow());
         let now = OffsetDateTime::now_utc();
         let history = self.history.borrow();
@@ -77,6 +82,7 @@ impl Status {
                 engine_status: &engine_status,
                 generation: &generation,
                 history: &history,
+                failure: failure.as_deref(),
                 workers: self.sources.engine_status.workers(),
             },
             report::Times { started: self.started, now, since, draining: shutdown.is_requested() },

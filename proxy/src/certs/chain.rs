@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use keycore_files::{
     FileFormat, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
 };
+use keycore_service::expiry::Expiry;
 use keycore_wire::SpkiSha256;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::certs::health::Validity;
+use crate::certs::health::{Dependency, Validity};
 use crate::config::HostPattern;
 use crate::signing::keys::spki_sha256;
 
@@ -24,6 +25,7 @@ pub struct Chain {
     not_before: OffsetDateTime,
     not_after: OffsetDateTime,
     names: Vec<Box<str>>,
+    expiring_issuers: Vec<Dependency>,
 }
 
 /// A file that holds no usable certificate chain.
@@ -98,8 +100,9 @@ impl Chain {
             reason,
         };
         let leaf = &certificates[0]; // `parse_pem` finds at least one
+        let mut issuers = Vec::new();
         for (index, certificate) in certificates.iter().enumerate().skip(1) {
-            parse(certificate).map_err(|reason| malformed(index, reason))?;
+            issuers.push(parse(certificate).map_err(|reason| malformed(index, reason))?);
         }
         let parsed = parse(leaf).map_err(|reason| malformed(0, reason))?;
         let spki = SubjectPublicKeyInfoDer::from(parsed.public_key().raw.to_vec());
@@ -107,7 +110,8 @@ impl Chain {
         let not_before = validity.not_before.to_datetime();
         let not_after = validity.not_after.to_datetime();
         let names = names(&parsed);
-        Ok(Self { spki, not_before, not_after, names, certificates })
+        let expiring_issuers = expiring_issuers(&parsed, &issuers);
+        Ok(Self { spki, not_before, not_after, names, expiring_issuers, certificates })
     }
 
     /// The certificates, in the file's order.
@@ -144,6 +148,11 @@ impl Chain {
         Validity { not_before: self.not_before, not_after: self.not_after }
     }
 
+    /// Returns the intermediate certificates that expire before the leaf.
+    pub(crate) fn expiring_issuers(&self) -> &[Dependency] {
+        &self.expiring_issuers
+    }
+
     /// The leaf's alternative names: DNS names in lower case, and IP addresses as text.
     pub fn names(&self) -> &[Box<str>] {
         &self.names
@@ -153,6 +162,32 @@ impl Chain {
     pub fn covers(&self, host: &HostPattern) -> bool {
         names_cover(&self.names, host)
     }
+}
+
+/// Returns the intermediates that expire before the leaf, and have no later version in the chain.
+/// Only the leaf's issuer is required, because clients may have another path above it.
+fn expiring_issuers(
+    leaf: &X509Certificate<'_>,
+    issuers: &[X509Certificate<'_>],
+) -> Vec<Dependency> {
+    let not_after =
+        |certificate: &X509Certificate<'_>| certificate.validity().not_after.timestamp();
+    let expiring = issuers.iter().filter(|issuer| {
+        let name = issuer.subject().as_raw();
+        let is_superseded = issuers
+            .iter()
+            .any(|other| other.subject().as_raw() == name && not_after(other) > not_after(issuer));
+        not_after(issuer) < not_after(leaf) && issuer.issuer().as_raw() != name && !is_superseded
+    });
+    let dependencies = expiring.map(|issuer| {
+        let subject = format!("the intermediate certificate ({})", issuer.subject());
+        let valid_from = Some(issuer.validity().not_before.timestamp());
+        Dependency {
+            expiry: Expiry::new(subject, valid_from, not_after(issuer)),
+            is_required: issuer.subject().as_raw() == leaf.issuer().as_raw(),
+        }
+    });
+    dependencies.collect()
 }
 
 /// Extracts the certificates from a PEM file. The result is never empty.

@@ -9,16 +9,19 @@ use std::sync::Arc;
 
 use ::aws_lc_rs::digest::{Context, SHA256};
 use keycore_files::{Kind, pem_of_kind};
+use keycore_service::expiry::Expiry;
 use rustls::RootCertStore;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
+use time::OffsetDateTime;
 use webpki::BorrowedCertRevocationList;
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use zeroize::Zeroizing;
 
 use crate::certs::chain::parse;
+use crate::certs::health::{Dependency, Problem};
 use crate::certs::pinned::PinnedCertificates;
 use crate::config::ClientAuth;
 use verifier::Verifier;
@@ -30,6 +33,8 @@ pub struct ClientCertificates {
     /// The SHA-256 of all settings and files that were used. Two values with the same digest accept
     /// the same clients.
     digest: [u8; 32],
+    /// The CAs, and the revocation lists, which are the required ones.
+    dependencies: Arc<[Dependency]>,
 }
 
 /// An error in a site's client certificate settings.
@@ -71,9 +76,12 @@ impl ClientCertificates {
         });
         let mut roots = RootCertStore::empty();
         let mut pinned_anchors = Vec::new();
+        let mut dependencies = Vec::new();
+        let role = format!("the client CA in {}", anchors.display());
         for anchor in read(anchors, Kind::Certificate)? {
             let anchor = CertificateDer::from(anchor.to_vec());
             hash_field(&mut digest, &anchor);
+            dependencies.extend(Expiry::from_certificate(&role, &anchor).map(Dependency::optional));
             pinned_anchors.push(anchor.clone());
             let added = roots.add(anchor);
             added.map_err(|error| ClientAuthError::File {
@@ -86,11 +94,10 @@ impl ClientCertificates {
         for path in lists {
             for list in read(path, Kind::Crl)? {
                 hash_field(&mut digest, &list);
-                let entries = revoked_by(&list);
-                revoked_ids.extend(
-                    entries
-                        .map_err(|reason| ClientAuthError::File { path: path.clone(), reason })?,
-                );
+                let (revoked, expiry) = parse_crl(&list, path)
+                    .map_err(|reason| ClientAuthError::File { path: path.clone(), reason })?;
+                revoked_ids.extend(revoked);
+                dependencies.push(Dependency { expiry, is_required: true });
                 crls.push(CertificateRevocationListDer::from(list.to_vec()));
             }
         }
@@ -112,7 +119,7 @@ impl ClientCertificates {
             Arc::new(Verifier::new(verifier, PinnedCertificates::new(&pinned_anchors), names));
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
-        Ok(Self { verifier, digest: bytes })
+        Ok(Self { verifier, digest: bytes, dependencies: dependencies.into() })
     }
 
     pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
@@ -128,6 +135,19 @@ impl ClientCertificates {
                 self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
             }
         }
+    }
+
+    /// Returns a problem for each CA and revocation list that expires soon or has expired.
+    pub(crate) fn problems(&self, now: OffsetDateTime) -> impl Iterator<Item = Problem> {
+        self.dependencies.iter().filter_map(move |dependency| dependency.problem(now))
+    }
+
+    /// Whether a certificate is mandatory, and all revocation lists have expired.
+    pub(crate) fn rejects_all(&self, now: OffsetDateTime) -> bool {
+        let mut lists = self.dependencies.iter().filter(|it| it.is_required).peekable();
+        self.verifier.client_auth_mandatory()
+            && lists.peek().is_some()
+            && lists.all(|list| list.expiry.has_expired(now.unix_timestamp()))
     }
 
     pub(crate) fn digest(&self) -> [u8; 32] {
@@ -154,8 +174,8 @@ fn issuer_and_serial(certificate: &CertificateDer<'_>) -> Option<IssuerAndSerial
     Some((parsed.issuer().as_raw().to_vec(), parsed.raw_serial().to_vec()))
 }
 
-/// Returns the certificates that a CRL revokes, or why the CRL is unusable.
-fn revoked_by(list: &[u8]) -> Result<Vec<IssuerAndSerial>, String> {
+/// Returns the certificates that a CRL revokes and its expiry, or why the CRL is unusable.
+fn parse_crl(list: &[u8], path: &Path) -> Result<(Vec<IssuerAndSerial>, Expiry), String> {
     let unusable = |error: &dyn fmt::Display| format!("the revocation list can't be used: {error}");
     let (_, parsed) =
         CertificateRevocationList::from_der(list).map_err(|error| unusable(&error))?;
@@ -169,7 +189,10 @@ fn revoked_by(list: &[u8]) -> Result<Vec<IssuerAndSerial>, String> {
     BorrowedCertRevocationList::from_der(list).map_err(|error| unusable(&error))?;
     let issuer = parsed.issuer().as_raw();
     let revoked = parsed.iter_revoked_certificates();
-    Ok(revoked.map(|revoked| (issuer.to_vec(), revoked.raw_serial().to_vec())).collect())
+    let revoked = revoked.map(|revoked| (issuer.to_vec(), revoked.raw_serial().to_vec())).collect();
+    let subject = format!("the revocation list in {} ({})", path.display(), parsed.issuer());
+    let next_update = parsed.next_update().map_or(i64::MAX, |time| time.timestamp());
+    Ok((revoked, Expiry::new(subject, Some(parsed.last_update().timestamp()), next_update)))
 }
 
 fn hash_field(digest: &mut Context, der: &[u8]) {

@@ -1,6 +1,7 @@
 //! On-demand certificate lookup by SNI name, in a directory of PEM files or in the cluster.
 
 mod cluster;
+mod sample;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -101,6 +102,8 @@ pub(crate) struct CertificateDirectory {
     log_throttle: Throttle,
     /// The cached result of [`Self::earliest_expiry`], and when it becomes stale.
     earliest_expiry: Mutex<Option<(OffsetDateTime, Duration)>>,
+    /// Held while files are read for [`Self::sample`].
+    sampling: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// One shard of the caches.
@@ -161,6 +164,7 @@ impl CertificateDirectory {
             lookups,
             log_throttle: Throttle::with_burst(LOG_BURST, Duration::from_secs(1)),
             earliest_expiry: Mutex::default(),
+            sampling: Arc::default(),
         }
     }
 

@@ -11,7 +11,7 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
-use crate::certs::health::{KeyState, KnownKeys, Validity};
+use crate::certs::health::{Dependency, KeyState, KnownKeys, Problem, Validity};
 use crate::certs::retained::RetainedChain;
 use crate::config::HostPattern;
 use crate::signing::keys::{KeyError, KeySource};
@@ -28,6 +28,7 @@ pub(crate) struct LoadedCertificate {
     pub(crate) certified_key: Arc<CertifiedKey>,
     /// The validity period of the leaf certificate.
     pub(crate) validity: Validity,
+    expiring_issuers: Box<[Dependency]>,
     /// The certificate's names. Empty for a certificate from a directory, which is only used for
     /// the name that it was looked up for.
     pub(crate) names: Box<[Box<str>]>,
@@ -206,6 +207,16 @@ impl LoadedCertificate {
         Some(SubjectPublicKeyInfoDer::from(parsed.public_key().raw.to_vec()))
     }
 
+    /// Returns the current and upcoming problems of the key and of the chain's dates.
+    pub(crate) fn problems(
+        &self,
+        keys: &KnownKeys,
+        now: OffsetDateTime,
+    ) -> impl Iterator<Item = Problem> + use<'_> {
+        let issuers = self.expiring_issuers.iter().filter_map(move |issuer| issuer.problem(now));
+        self.validity.problems(&self.key_state(keys), now).chain(issuers)
+    }
+
     /// Returns when the certificate expires or its key is deleted, whichever is earlier.
     pub(crate) fn usable_until(&self, keys: &KnownKeys) -> OffsetDateTime {
         self.validity.usable_until(&self.key_state(keys))
@@ -240,6 +251,7 @@ impl LoadedCertificate {
         Ok(Self {
             certified_key: Arc::new(certified_key),
             validity: chain.validity(),
+            expiring_issuers: chain.expiring_issuers().into(),
             names: chain.names().into(),
             key: chain.spki_sha256(),
             stamp,

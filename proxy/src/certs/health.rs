@@ -1,6 +1,7 @@
 //! Certificate health, as reported by the log, `/readyz`, the metrics, the status page and
 //! `hsm-proxy check`.
 
+mod dependency;
 mod known_keys;
 mod summary;
 
@@ -13,6 +14,7 @@ use time::{Duration, OffsetDateTime};
 use crate::certs::chain::{abbreviate_names, names_cover};
 use crate::config::{HostPattern, SiteSettings};
 
+pub(crate) use dependency::Dependency;
 pub(crate) use known_keys::{KeyState, KnownKeys};
 pub(crate) use summary::{CurrentHealth, Expiry, Health, LoggedProblems, SiteProblem};
 
@@ -40,6 +42,10 @@ pub(crate) enum Problem {
     /// The key was rotated, and will be deleted before the certificate expires.
     KeyExpires(OffsetDateTime),
     ExpiresSoon(OffsetDateTime),
+    /// A [`Dependency`] has expired, so handshakes fail.
+    DependencyExpired(Arc<str>),
+    /// A [`Dependency`] expires soon, or has expired without failing the site's handshakes.
+    DependencyExpires(Arc<str>),
 }
 
 /// A certificate's validity period.
@@ -53,7 +59,7 @@ impl Problem {
     /// Whether clients are refused, or get an older certificate than the one in the file. Otherwise
     /// it is a warning.
     pub(crate) fn is_error(&self) -> bool {
-        !matches!(self, Self::KeyExpires(_) | Self::ExpiresSoon(_))
+        !matches!(self, Self::KeyExpires(_) | Self::ExpiresSoon(_) | Self::DependencyExpires(_))
     }
 
     /// The impact on clients; 0 if they notice nothing.
@@ -61,9 +67,12 @@ impl Problem {
         match self {
             Self::Key(_) | Self::Pending(_) => 3,
             // Users can click through a browser warning, and some programs verify nothing.
-            Self::Expired(_) | Self::NotYetValid(_) => 2,
+            Self::Expired(_) | Self::NotYetValid(_) | Self::DependencyExpired(_) => 2,
             Self::NameMismatch(..) => 1,
-            Self::Stale { .. } | Self::KeyExpires(_) | Self::ExpiresSoon(_) => 0,
+            Self::Stale { .. }
+            | Self::KeyExpires(_)
+            | Self::ExpiresSoon(_)
+            | Self::DependencyExpires(_) => 0,
         }
     }
 
@@ -71,22 +80,25 @@ impl Problem {
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Key(_) => "no-key",
-            Self::Expired(_) => "expired",
+            Self::Expired(_) | Self::DependencyExpired(_) => "expired",
             Self::NotYetValid(_) => "not-yet-valid",
             Self::NameMismatch(..) => "other-name",
             Self::Pending(_) => "no-certificate",
             Self::Stale { .. } => "stale",
             Self::KeyExpires(_) => "key-ends",
-            Self::ExpiresSoon(_) => "expires-soon",
+            Self::ExpiresSoon(_) | Self::DependencyExpires(_) => "expires-soon",
         }
     }
 
     /// The key for deduplicating a site's log lines: the kind of problem and, for a stale
-    /// certificate, the cause.
-    fn log_key(&self) -> (&'static str, &'static str) {
+    /// certificate or a dependency, the cause.
+    fn log_key(&self) -> (&'static str, Arc<str>) {
         match self {
-            Self::Stale { kind, .. } => (self.kind(), kind),
-            problem => (problem.kind(), ""),
+            Self::Stale { kind, .. } => (self.kind(), (*kind).into()),
+            Self::DependencyExpired(text) | Self::DependencyExpires(text) => {
+                (self.kind(), Arc::clone(text))
+            }
+            problem => (problem.kind(), Arc::default()),
         }
     }
 }
@@ -94,7 +106,9 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Key(reason) => f.write_str(reason),
+            Self::Key(reason)
+            | Self::DependencyExpired(reason)
+            | Self::DependencyExpires(reason) => f.write_str(reason),
             Self::Expired(time) => write!(f, "the certificate expired on {}", time.date()),
             Self::NotYetValid(from) => {
                 write!(f, "the certificate is not valid before {}", format_time(*from))

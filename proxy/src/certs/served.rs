@@ -66,8 +66,7 @@ impl SiteCertificates {
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
         let problems_of = move |served: &ServedCertificate| {
-            let validity_problems =
-                served.certificate.validity.problems(&served.certificate.key_state(keys), now);
+            let validity_problems = served.certificate.problems(keys, now);
             let rejected = served.rejected.iter().map(|rejected| rejected.problem.clone());
             validity_problems
                 .chain(served.name_problems.iter().cloned())
@@ -174,8 +173,7 @@ impl Candidate {
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
-        let validity_problems =
-            self.certificate.validity.problems(&self.certificate.key_state(keys), now);
+        let validity_problems = self.certificate.problems(keys, now);
         validity_problems.chain(self.name_problems.iter().cloned())
     }
 }

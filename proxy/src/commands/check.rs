@@ -4,6 +4,7 @@ mod certificate;
 mod devices;
 mod directory;
 mod environment;
+mod expiry;
 mod start;
 
 use std::fmt;
@@ -81,6 +82,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
     });
     let mut sites: Vec<SiteReport> =
         sites.chain(directories).chain(client_certs).chain(devices).chain(traces).collect();
+    sites.extend(expiry::reports(config, now));
     let (mut start_errors, start_warnings) = start::check(config, file, keys);
     // Skip errors that a site's report already contains.
     start_errors.retain(|start_error| {
@@ -98,6 +100,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
+        .chain(keys.query_warnings())
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config))
         .chain(files::root_warnings(config))

@@ -11,7 +11,7 @@ use super::{Generation, StartError};
 use crate::access::{PasswordFiles, PasswordLoader};
 use crate::acme::AcmePlan;
 use crate::certs::files::LoadedCertificate;
-use crate::certs::health::{CurrentHealth, KnownKeys, LoggedProblems};
+use crate::certs::health::{CurrentHealth, Dependency, KnownKeys, LoggedProblems};
 use crate::certs::ocsp::Staple;
 use crate::challenges::Challenges;
 use crate::config::{Config, LogSettings, SiteSettings};
@@ -42,7 +42,7 @@ pub(crate) struct SharedResources {
     /// Shared, because an ACME order may be in progress during a reload.
     pub(crate) challenges: Arc<Challenges>,
     pub(crate) password_files: PasswordFiles,
-    pub(crate) known_keys: KnownKeys,
+    pub(crate) known_keys: Arc<KnownKeys>,
     pub(crate) logged_problems: LoggedProblems,
     /// The certificates that the previous process served instead of those on disk, by path.
     pub(crate) inherited: HashMap<PathBuf, Arc<LoadedCertificate>>,
@@ -64,7 +64,7 @@ impl SharedResources {
             exporters: Arc::new(Exporters::new(&metrics.spans)),
             metrics,
             password_files: PasswordFiles::default(),
-            known_keys: KnownKeys::default(),
+            known_keys: Arc::default(),
             logged_problems: LoggedProblems::default(),
             inherited: HashMap::new(),
         })
@@ -128,6 +128,8 @@ impl SharedResources {
             site_certificates,
             client_certs,
             directories,
+            dependencies: Dependency::of_outgoing_connections(config),
+            known_keys: Arc::clone(&self.known_keys),
             health: CurrentHealth::default(),
             staples,
         };

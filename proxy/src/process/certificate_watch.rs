@@ -26,6 +26,9 @@ const NORMAL_INTERVAL: Duration = Duration::from_mins(1);
 /// The check interval while a certificate has a problem.
 const PROBLEM_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How many times per check interval the dates are evaluated, which needs no engine.
+const EVALUATIONS_PER_INTERVAL: u32 = 12;
+
 /// The interval grows by its base value for every this many keys, because each request adds a
 /// record to the engines' audit log.
 const KEYS_PER_INTERVAL: usize = 1_000;
@@ -66,6 +69,7 @@ struct Checker {
     /// The number of signatures that the engines had refused at the last check.
     refusals: u64,
     last_check: Instant,
+    last_evaluation: Instant,
     interval: Duration,
     clock: (Instant, SystemTime),
     /// The last logged reload error, to avoid repeating it.
@@ -80,6 +84,7 @@ impl Checker {
             number: 0,
             refusals: 0,
             last_check: now,
+            last_evaluation: now,
             interval: NORMAL_INTERVAL,
             clock,
             last_error: String::new(),
@@ -98,14 +103,17 @@ impl Checker {
             && !has_new_refusals
             && since < self.interval
         {
+            let interval = (self.interval / EVALUATIONS_PER_INTERVAL).max(PROBLEM_INTERVAL);
+            if self.last_evaluation.elapsed() >= interval {
+                self.evaluate(resources, &generation, OffsetDateTime::now_utc());
+            }
             return;
         }
         (self.number, self.refusals) = (generation.number, refusals);
         let (keys, all_known) = check_keys(resources, &generation);
         let now = OffsetDateTime::now_utc();
-        generation.update_health(&resources.known_keys, now);
+        self.evaluate(resources, &generation, now);
         let health = generation.health();
-        resources.logged_problems.log_changes(&health);
         if generation.needs_reload(&resources.known_keys, now, clock_stepped) {
             match reloader.reload_files().map_err(|error| error.to_string()) {
                 Ok(()) => {
@@ -125,6 +133,17 @@ impl Checker {
         self.interval = if is_healthy { NORMAL_INTERVAL } else { PROBLEM_INTERVAL }
             * u32::try_from(1 + keys / KEYS_PER_INTERVAL).unwrap_or(u32::MAX);
         self.last_check = Instant::now();
+    }
+
+    fn evaluate(
+        &mut self,
+        resources: &SharedResources,
+        generation: &Generation,
+        now: OffsetDateTime,
+    ) {
+        generation.update_health(&resources.known_keys, now);
+        resources.logged_problems.log_changes(&generation.health());
+        self.last_evaluation = Instant::now();
     }
 
     /// Whether the clock was stepped since the last call, which may change the validity of

@@ -5,6 +5,7 @@ mod certificate_keys;
 mod engines;
 mod members;
 mod objects;
+mod probes;
 mod proofs;
 mod scheme;
 mod settings;
@@ -15,7 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::{Endpoint, Error, Identity};
-use keycore_wire::{DeviceStatus, KeyAlgorithm, MAX_SITE, SpkiSha256, StoreStatus, TlsSign};
+use keycore_wire::{
+    DeviceStatus, EngineReport, KeyAlgorithm, ListDevices, MAX_SITE, MonitoringReport, SpkiSha256,
+    StoreStatus, TlsSign,
+};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
@@ -28,8 +32,8 @@ use certificate_keys::EngineCertificateKeys;
 use engines::{Engines, Location};
 
 use crate::signing::keys::{
-    KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketFuture,
-    TicketSecret, spki_sha256,
+    KeyError, KeyFate, KeySource, LoginState, ProbeFuture, SignerStatus, SigningCounts,
+    TicketFuture, TicketSecret, spki_sha256,
 };
 use crate::signing::upstream_handshake::current_server;
 use crate::signing::{CertificateKeys, ProofError, SharedObjects, Side, in_progress};
@@ -46,7 +50,19 @@ pub struct EngineKeys {
 impl EngineKeys {
     /// Asks each engine about its devices. Blocks.
     pub(crate) fn query_devices(&self) -> Vec<(String, DeviceStatus)> {
-        self.engines.query_devices()
+        let lists = self.engines.query_each(&ListDevices).into_iter();
+        lists
+            .flat_map(|(engine, list)| list.devices.into_iter().map(move |it| (engine.clone(), it)))
+            .collect()
+    }
+
+    /// Asks each engine for its warnings. Blocks.
+    pub(crate) fn query_warnings(&self) -> Vec<String> {
+        let reports = self.engines.query_each(&EngineReport).into_iter();
+        let warnings = reports.flat_map(|(engine, report)| {
+            report.warnings.into_iter().map(move |warning| format!("{engine}: {warning}"))
+        });
+        warnings.collect()
     }
 
     /// Creates a key source for the user `identity` on these engines, without connecting yet.
@@ -122,6 +138,14 @@ impl KeySource for EngineKeys {
         proofs::prove(&self.engines, side, spki, site)
     }
 
+    fn probe_key<'a>(&'a self, spki: &'a SubjectPublicKeyInfoDer<'_>) -> ProbeFuture<'a> {
+        Box::pin(probes::key(&self.engines, spki))
+    }
+
+    fn probe_engines(&self) -> ProbeFuture<'_> {
+        Box::pin(probes::any_engine(&self.engines))
+    }
+
     fn fates(&self, keys: &[SpkiSha256]) -> Vec<KeyFate> {
         proofs::fates(&self.engines, keys)
     }
@@ -144,6 +168,10 @@ impl KeySource for EngineKeys {
 
     fn devices(&self) -> Vec<(String, DeviceStatus)> {
         self.engines.devices()
+    }
+
+    fn reports(&self) -> Vec<(String, MonitoringReport)> {
+        self.engines.reports()
     }
 }
 

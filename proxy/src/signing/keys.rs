@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_wire::{DeviceStatus, SpkiSha256, StoreStatus};
+use keycore_wire::{DeviceStatus, MonitoringReport, SpkiSha256, StoreStatus};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::SigningKey;
 use time::OffsetDateTime;
@@ -85,6 +85,17 @@ pub trait KeySource: Send + Sync {
         Ok(())
     }
 
+    /// Checks that a site's key signs now, for `/readyz`. Called like
+    /// [`KeySource::ticket_secret`].
+    fn probe_key<'a>(&'a self, _spki: &'a SubjectPublicKeyInfoDer<'_>) -> ProbeFuture<'a> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Like [`KeySource::probe_key`], but only detects failures that affect all keys.
+    fn probe_engines(&self) -> ProbeFuture<'_> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns whether keys that have signed still exist, in the order of `keys`. Blocks like
     /// [`KeySource::prove`]. Returns nothing if keys never change, which is the default, or if no
     /// engine was reachable.
@@ -116,6 +127,11 @@ pub trait KeySource: Send + Sync {
 
     /// Returns each engine's last report on each of its devices, with the engine's name.
     fn devices(&self) -> Vec<(String, DeviceStatus)> {
+        Vec::new()
+    }
+
+    /// Returns each engine's last report on its backups, with the engine's name.
+    fn reports(&self) -> Vec<(String, MonitoringReport)> {
         Vec::new()
     }
 }
@@ -173,6 +189,9 @@ pub struct LoginState {
 
 /// The future of a ticket secret request, which runs on a worker thread.
 pub type TicketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, TicketSecretError>> + 'a>>;
+
+/// The future of a readiness probe, which runs on a worker thread.
+pub(crate) type ProbeFuture<'a> = Pin<Box<dyn Future<Output = Result<(), ProofError>> + 'a>>;
 
 /// The former name of [`TicketFuture`].
 #[deprecated(note = "renamed to `TicketFuture`")]

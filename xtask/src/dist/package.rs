@@ -31,7 +31,11 @@ pub(super) const ALL: &[Package] = &[
         crates: &["hsm-proxy"],
         units: &["hsm-proxy.socket", "hsm-proxy.service"],
         configuration: &["hsm-proxy"],
-        samples: &["docs/samples/hsm-proxy.toml", "docs/samples/hsm-proxy-complete.toml"],
+        samples: &[
+            "docs/samples/hsm-proxy.toml",
+            "docs/samples/hsm-proxy-complete.toml",
+            "docs/prometheus/alerts.yml",
+        ],
         recommends: &["hsm-engine", "hsm-tools", "ca-certificates", "logrotate"],
     },
     Package {
@@ -80,7 +84,7 @@ pub(super) const ALL: &[Package] = &[
         crates: &["hsm-kms"],
         units: &["hsm-kms.service"],
         configuration: &["hsm-kms"],
-        samples: &["frontends/kms/hsm-kms.sample.toml"],
+        samples: &["frontends/kms/hsm-kms.sample.toml", "docs/prometheus/alerts.yml"],
         recommends: &["hsm-tools"],
     },
 ];

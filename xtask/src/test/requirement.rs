@@ -118,6 +118,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("pkcs11-provider", &["pkcs11-provider"], &["ossl-modules/pkcs11.so"]),
     programs("postgresql", &["postgresql"], &["pg_createcluster"]),
     programs("procps", &["procps"], &["ps", "pgrep"]),
+    programs("promtool", &["prometheus"], &["promtool"]),
     programs("python3", &["python3"], &["python3"]),
     programs(
         "ruby-s3",

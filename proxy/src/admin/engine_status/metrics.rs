@@ -1,6 +1,6 @@
 //! Engine metrics, aggregated over all workers.
 
-use keycore_wire::{DeviceStatus, StoreStatus};
+use keycore_wire::{DeviceStatus, MonitoringReport, StoreStatus};
 
 use super::EngineStatus;
 use crate::metrics::{Collector, Page};
@@ -60,7 +60,7 @@ impl EngineStatus {
 
     fn write_stores(&self, page: &mut Page) {
         type Value = fn(&StoreStatus) -> Option<u32>;
-        let gauges: [(&str, &str, Value); 3] = [
+        let gauges: [(&str, &str, Value); 2] = [
             (
                 "hsm_proxy_engine_signs_for_seconds",
                 "Time until the engine stops signing unless it hears from the shared store.",
@@ -71,16 +71,47 @@ impl EngineStatus {
                 "Whether the engine can read from and write to the shared store.",
                 |status| status.signs_for_secs.map(|_| status.problem.is_none().into()),
             ),
-            (
-                "hsm_proxy_engine_warning",
-                "Whether the engine warns of a future outage; /readyz has the text.",
-                |status| Some(status.warning.is_some().into()),
-            ),
         ];
         for (name, help, value) in gauges {
             let mut family = page.gauge(name, help);
             for (engine, status) in &self.stores {
                 if let Some(value) = value(status) {
+                    family.series(&[("engine", engine)], value);
+                }
+            }
+        }
+        let mut warnings = page.gauge(
+            "hsm_proxy_engine_warning",
+            "Whether the engine or one of its devices has a warning; /readyz has the text.",
+        );
+        for (engine, status) in &self.stores {
+            let mut devices = self.devices.iter().filter(|(name, _)| name == engine);
+            let warns = status.warning.is_some() || devices.any(|(_, it)| !it.warnings.is_empty());
+            warnings.series(&[("engine", engine)], u8::from(warns));
+        }
+    }
+
+    fn write_backups(&self, page: &mut Page) {
+        type Value = fn(&MonitoringReport) -> Option<u64>;
+        let gauges: [(&str, &str, Value); 2] = [
+            (
+                "hsm_proxy_engine_last_backup_timestamp_seconds",
+                "Unix time of the cluster's last successful backup; 0 if none was made yet.",
+                |report| match report.last_backup {
+                    Some(time) => Some(time.0 / 1000),
+                    None => report.backup_interval_secs.map(|_| 0),
+                },
+            ),
+            (
+                "hsm_proxy_engine_backup_interval_seconds",
+                "The interval between scheduled backups.",
+                |report| report.backup_interval_secs.map(u64::from),
+            ),
+        ];
+        for (name, help, value) in gauges {
+            let mut family = page.gauge(name, help);
+            for (engine, report) in &self.reports {
+                if let Some(value) = value(report) {
                     family.series(&[("engine", engine)], value);
                 }
             }
@@ -154,6 +185,7 @@ impl Collector for EngineStatus {
             times.series(&[("engine", &signer.name)], signer.answer_time.as_secs_f64());
         }
         self.write_stores(page);
+        self.write_backups(page);
         self.write_devices(page);
     }
 }

@@ -31,6 +31,8 @@ pub(super) struct Sources<'a> {
     pub(super) engine_status: &'a EngineStatus,
     pub(super) generation: &'a Generation,
     pub(super) history: &'a History,
+    /// The reason why the proxy is not ready.
+    pub(super) failure: Option<&'a str>,
     pub(super) workers: usize,
 }
 
@@ -53,6 +55,8 @@ pub(super) struct Report<'a> {
     started: u64,
     now: u64,
     ready: bool,
+    /// The reason why the proxy is not ready.
+    reason: Option<&'a str>,
     draining: bool,
     workers: usize,
     /// Workers that did not reply to the status query in time.
@@ -67,6 +71,8 @@ pub(super) struct Report<'a> {
     totals: Totals,
     engines: Vec<Engine<'a>>,
     engine_problems: Vec<EngineProblem<'a>>,
+    /// Warnings about intermediates, CAs and revocation lists.
+    expiring: Vec<String>,
     devices: Vec<Device<'a>>,
     /// The total number of sites. `sites` may be truncated.
     site_count: usize,
@@ -161,7 +167,7 @@ struct Server<'a> {
 
 impl<'a> Report<'a> {
     pub(super) fn new(sources: &Sources<'a>, times: Times) -> Self {
-        let &Sources { metrics, engine_status, generation, history, workers } = sources;
+        let &Sources { metrics, engine_status, generation, history, failure, workers } = sources;
         let Times { started, now, since, draining } = times;
         let (server_count, servers) = servers(generation);
         let health = generation.health();
@@ -170,7 +176,8 @@ impl<'a> Report<'a> {
             pid: std::process::id(),
             started: millis(started),
             now: millis(now),
-            ready: engine_status.ready && generation.has_working_site() && !draining,
+            ready: failure.is_none(),
+            reason: failure,
             draining,
             workers,
             silent_workers: engine_status.unresponsive_workers,
@@ -182,6 +189,7 @@ impl<'a> Report<'a> {
             totals: Totals::new(metrics, engine_status),
             engines: engine_status.signers.iter().map(Engine::new).collect(),
             engine_problems: engine_status.engine_problems(),
+            expiring: expiring(&health),
             devices: engine_status.devices.iter().map(Device::new).collect(),
             site_count: generation.site_count(),
             sites: sites(generation, &health, now),
@@ -245,6 +253,15 @@ impl<'a> Device<'a> {
             latency_us: device.latency_us,
         }
     }
+}
+
+fn expiring(health: &Health) -> Vec<String> {
+    const MAX_LISTED: usize = 10;
+    let warnings = health.problems.iter().filter_map(|entry| match &entry.problem {
+        Problem::DependencyExpires(text) => Some(format!("{}: {text}", entry.site)),
+        _ => None,
+    });
+    warnings.take(MAX_LISTED).collect()
 }
 
 /// Returns the sites with errors, followed by those whose certificates expire soonest.

@@ -7,7 +7,6 @@ use time::OffsetDateTime;
 
 use super::{KnownKeys, Problem};
 use crate::certs::served::SiteCertificates;
-use crate::signing::Side;
 
 /// Maximum number of problems and of expiries in a summary. There may be a million sites.
 const MAX_LISTED: usize = 1_000;
@@ -26,8 +25,6 @@ pub(crate) struct Health {
     pub(crate) stale: usize,
     /// The certificates that expire first; at most [`MAX_LISTED`].
     pub(crate) earliest: Vec<Expiry>,
-    /// There are sites, and none of them has a key that signs.
-    pub(crate) all_keys_unusable: bool,
 }
 
 /// A problem with a site's certificate.
@@ -49,40 +46,33 @@ pub(crate) struct Expiry {
 }
 
 impl Health {
+    /// Evaluates the certificates of `sites`, and adds the `other` problems.
     pub(crate) fn new<'a>(
         sites: impl Iterator<Item = (&'a Box<str>, &'a SiteCertificates)>,
+        other: impl Iterator<Item = (&'a str, Problem)>,
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> Self {
         let mut health = Self::default();
-        let mut count = 0_usize;
-        let mut without_key = 0;
         for (site, certificates) in sites {
-            let before = health.problems.len();
             let expires_at = certificates.usable_until(keys);
             let problems = certificates.problems(keys, now);
             let problems =
                 problems.map(|problem| SiteProblem { site: site.clone(), problem, expires_at });
             health.problems.extend(problems);
-            let problems = &health.problems[before..];
-            let count_matching = |predicate: fn(&Problem) -> bool| {
-                problems.iter().filter(|entry| predicate(&entry.problem)).count()
-            };
-            let is_site = certificates.side == Side::Server;
-            count += usize::from(is_site);
-            without_key += usize::from(
-                is_site
-                    && !certificates.served.is_empty()
-                    && count_matching(|problem| matches!(problem, Problem::Key(_)))
-                        == certificates.served.len(),
-            );
-            health.failing += usize::from(count_matching(|problem| problem.severity() > 0) > 0);
-            health.stale += count_matching(|problem| matches!(problem, Problem::Stale { .. }));
             health
                 .earliest
                 .extend(expires_at.map(|not_after| Expiry { site: site.clone(), not_after }));
         }
-        health.all_keys_unusable = count > 0 && without_key == count;
+        health.problems.extend(other.map(|(site, problem)| SiteProblem {
+            site: site.into(),
+            problem,
+            expires_at: None,
+        }));
+        let failing = health.problems.iter().filter(|entry| entry.problem.severity() > 0);
+        health.failing = failing.map(|entry| &entry.site).collect::<HashSet<_>>().len();
+        let is_stale = |entry: &&SiteProblem| matches!(entry.problem, Problem::Stale { .. });
+        health.stale = health.problems.iter().filter(is_stale).count();
         health.earliest.sort_by_key(|expiry| expiry.not_after);
         health.earliest.truncate(MAX_LISTED);
         health
@@ -103,7 +93,7 @@ impl Health {
 pub(crate) struct LoggedProblems(Mutex<HashSet<(Box<str>, LogKey)>>);
 
 /// See [`Problem::log_key`].
-type LogKey = (&'static str, &'static str);
+type LogKey = (&'static str, Arc<str>);
 
 impl LoggedProblems {
     /// Logs new problems, and sites that have recovered.
@@ -123,6 +113,12 @@ impl LoggedProblems {
                         site, %reason,
                         "no certificate yet: clients are refused until one is available"
                     );
+                }
+                Problem::DependencyExpired(reason) => {
+                    tracing::error!(site, %reason, "handshakes fail until it is renewed");
+                }
+                Problem::DependencyExpires(reason) => {
+                    tracing::warn!(site, %reason, "a certificate or revocation list needs renewal");
                 }
                 problem if problem.is_error() => {
                     tracing::error!(

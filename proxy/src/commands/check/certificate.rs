@@ -20,6 +20,10 @@ pub(super) fn inspect(
         let messages = if problem.is_error() { &mut report.errors } else { &mut report.warnings };
         messages.push(problem.to_string());
     }
+    // `check_path` reports those that have expired.
+    let now_secs = now.unix_timestamp();
+    let issuers = chain.expiring_issuers().iter().filter(|it| !it.expiry.has_expired(now_secs));
+    report.warnings.extend(issuers.filter_map(|issuer| issuer.expiry.warning(now_secs)));
     let mut parsed: Vec<Numbered<'_>> = Vec::new();
     for (number, der) in (1..).zip(chain.certificates()) {
         let duplicate =

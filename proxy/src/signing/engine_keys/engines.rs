@@ -13,13 +13,14 @@ use keycore_client::{
     Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine, PoolOptions, sockets_in,
 };
 use keycore_wire::{
-    DeviceStatus, ListDevices, Operation, RefusalCode, Signature, SpkiSha256, StoreStatus, TlsSign,
-    TlsSignTimed,
+    DeviceStatus, MonitoringReport, Operation, RefusalCode, Signature, SpkiSha256, StoreStatus,
+    TlsSign, TlsSignTimed,
 };
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
 use super::members::Membership;
+use super::probes::LastSignature;
 use super::settings;
 use crate::signing::keys::{SignerStatus, SigningCounts, TicketSecretError};
 use crate::signing::{EngineTime, in_progress};
@@ -53,6 +54,9 @@ pub(super) struct Engines {
     stores: Mutex<Vec<(String, StoreStatus)>>,
     /// Each engine's last report on each of its devices.
     devices: Mutex<Vec<(String, DeviceStatus)>>,
+    /// Each engine's last report on its backups.
+    reports: Mutex<Vec<(String, MonitoringReport)>>,
+    pub(super) last_probe: LastSignature,
     /// Whether the last test signature was refused because of a device.
     device_has_failed: AtomicBool,
     /// Held by the worker that collects the reports.
@@ -90,6 +94,8 @@ impl Engines {
             refusals: AtomicU64::new(0),
             stores: Mutex::default(),
             devices: Mutex::default(),
+            reports: Mutex::default(),
+            last_probe: LastSignature::default(),
             device_has_failed: AtomicBool::new(false),
             store_watcher: tokio::sync::Mutex::default(),
         }
@@ -142,16 +148,27 @@ impl Engines {
         self.devices.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Asks each engine about its devices, and blocks until the replies. Skips engines that fail.
-    pub(super) fn query_devices(&self) -> Vec<(String, DeviceStatus)> {
-        let mut devices = Vec::new();
-        for PoolEngine { endpoint, .. } in self.with_members(&self.location.endpoints()) {
-            let client = Client::connect(std::slice::from_ref(&endpoint), self.timeout);
-            let list = client.and_then(|mut client| client.call_without_backoff(&ListDevices));
-            let list = list.unwrap_or_default().devices;
-            devices.extend(list.into_iter().map(|device| (endpoint.to_string(), device)));
-        }
-        devices
+    /// Returns each engine's last report on its backups.
+    pub(super) fn reports(&self) -> Vec<(String, MonitoringReport)> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Sends a request to each engine without a login, and blocks until the replies. Skips engines
+    /// that fail.
+    pub(super) fn query_each<T: Operation>(&self, request: &T) -> Vec<(String, T::Reply)> {
+        let query = |PoolEngine { endpoint, .. }| {
+            let mut client = Client::connect(std::slice::from_ref(&endpoint), self.timeout).ok()?;
+            Some((endpoint.to_string(), client.call_without_backoff(request).ok()?))
+        };
+        self.with_members(&self.location.endpoints()).into_iter().filter_map(query).collect()
+    }
+
+    /// Sends a request on the calling worker's connections, with the timeout of a signature.
+    pub(super) async fn call<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
+        let no_engine =
+            || Error::NoEngine { engines: self.location.missing().into_iter().collect() };
+        let pool = worker().ok_or_else(no_engine)?.pool;
+        pool.call(request, Instant::now() + self.timeout).await
     }
 
     /// Collects the reports on stores and devices. Only one worker at a time does this.
@@ -165,6 +182,9 @@ impl Engines {
             let reports = worker().map(|worker| worker.pool.device_statuses()).unwrap_or_default();
             *self.devices.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
+            let reports = worker().map(|worker| worker.pool.reports()).unwrap_or_default();
+            *self.reports.lock().unwrap_or_else(PoisonError::into_inner) =
+                reports.into_iter().map(|(engine, report)| (engine.to_string(), report)).collect();
         }
     }
 
@@ -265,6 +285,11 @@ impl Engines {
         self.refusals.load(Relaxed)
     }
 
+    /// Counts a refused signature, which makes the proxy check the keys of all certificates.
+    pub(super) fn count_refusal(&self) {
+        self.refusals.fetch_add(1, Relaxed);
+    }
+
     /// Connects to an engine for blocking calls, each of which may take `timeout` at most.
     pub(super) fn connect_blocking(&self, timeout: Duration) -> Result<Client, Error> {
         let engines = self.with_members(&self.location.endpoints());
@@ -280,7 +305,7 @@ impl Engines {
     /// Counts a failed handshake signature, and logs it at most once per second.
     pub(super) fn report_failure(&self, site: &str, key: SpkiSha256, error: &Error) {
         if let Error::Refused(_) = error {
-            self.refusals.fetch_add(1, Relaxed);
+            self.count_refusal();
             if let Some(worker) = worker() {
                 worker.refused.update(|count| count + 1);
             }

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use keycore_client::Error;
 use keycore_wire::{
-    Attributes, FindKey, KeyInfo, KeySelector, ListKeys, MAX_PAGE, RefusalCode, SpkiSha256,
-    TlsSign, UnixMillis,
+    Attributes, FindKey, KeyInfo, KeySelector, ListKeys, MAX_PAGE, RefusalCode, SignatureScheme,
+    SpkiSha256, TlsSign, UnixMillis,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use time::OffsetDateTime;
@@ -29,10 +29,7 @@ pub(super) fn prove(
     spki: &SubjectPublicKeyInfoDer<'_>,
     site: &str,
 ) -> Result<(), ProofError> {
-    let unusable = |error: &dyn std::fmt::Display| ProofError::Refused(error.to_string().into());
-    let algorithm = algorithm::from_spki(spki).map_err(|error| unusable(&error))?;
-    let &scheme =
-        algorithm.schemes().first().ok_or_else(|| unusable(&"it has no signature scheme"))?;
+    let scheme = test_scheme(spki)?;
     let message = certificate_verify(side)?;
     let request =
         TlsSign { key: spki_sha256(spki), scheme, site: truncate_site(site), message: &message };
@@ -40,6 +37,15 @@ pub(super) fn prove(
         .sign_proof(&request)
         .map_err(|error| ProofError::from_client_error(side, &error))?;
     verify(spki, scheme, &message, &signature.bytes)
+}
+
+/// Returns the scheme of a key's test signatures.
+pub(super) fn test_scheme(
+    spki: &SubjectPublicKeyInfoDer<'_>,
+) -> Result<SignatureScheme, ProofError> {
+    let unusable = |error: &dyn std::fmt::Display| ProofError::Refused(error.to_string().into());
+    let algorithm = algorithm::from_spki(spki).map_err(|error| unusable(&error))?;
+    algorithm.schemes().first().copied().ok_or_else(|| unusable(&"it has no signature scheme"))
 }
 
 /// Returns whether each of these keys still exists. Empty if no engine was reachable.

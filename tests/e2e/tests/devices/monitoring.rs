@@ -83,6 +83,38 @@ fn a_dead_device_does_not_keep_other_keys_unproven() {
 }
 
 #[test]
+#[ignore = "needs softhsm"]
+fn readiness_follows_the_device_of_all_keys_and_rarely_uses_it() {
+    let device = TestDevice::softhsm();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    cluster.bind();
+    cluster.add_site(DEVICE_SITE);
+    cluster.start_proxy(&cluster.proxy.site(DEVICE_SITE));
+    let await_ready = |cluster: &DeviceCluster, ready: bool| {
+        let text = format!("\"ready\":{ready}");
+        wait::eventually(&text, || cluster.proxy.page("/readyz").contains(&text));
+    };
+    await_metric(&cluster, "up", |sum| sum >= 2.0);
+    // Returns the number of the proxy's requests, and of the device's signatures.
+    let counts = || {
+        let status: Value = serde_json::from_str(&cluster.proxy.page("/status.json")).unwrap();
+        let info = cluster.engines.hsm("--output json cluster info").json();
+        let signatures = |index: usize| &info["data"]["engines"][index]["devices"][0]["signatures"];
+        let signatures = signatures(0).as_u64().unwrap() + signatures(1).as_u64().unwrap();
+        (status["totals"]["signatures"].as_u64().unwrap(), signatures)
+    };
+    let before = counts();
+    wait::eventually("three more probes", || counts().0 >= before.0 + 3);
+    assert!(counts().1 <= before.1 + 1);
+
+    cluster.link = None;
+    await_ready(&cluster, false);
+    assert!(cluster.proxy.page("/readyz").contains("in a device that can't sign now"));
+    cluster.start_link(&device.settings());
+    await_ready(&cluster, true);
+}
+
+#[test]
 #[ignore = "needs softhsm, chromium"]
 fn the_status_page_has_a_card_for_devices() {
     let device = TestDevice::softhsm();

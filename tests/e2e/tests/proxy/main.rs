@@ -13,6 +13,7 @@ mod foreign_clients;
 mod from_nginx;
 mod http3;
 mod main_job;
+mod monitoring;
 mod ocsp;
 mod operator_drill;
 mod passthrough;

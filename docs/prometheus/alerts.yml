@@ -1,0 +1,111 @@
+# Alerting rules for Prometheus. Scrape the proxies as the job hsm-proxy, and the gateways as
+# hsm-kms. See metrics.md.
+groups:
+  - name: hsm-proxy
+    rules:
+      - alert: ProxyDown
+        expr: up{job="hsm-proxy"} == 0
+        labels: {severity: critical}
+        annotations: {summary: The proxy can't be scraped.}
+      - alert: ProxyNotReady
+        expr: hsm_proxy_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: No site completes a handshake. /readyz has the reason.}
+      - alert: SiteFailing
+        expr: hsm_proxy_failing_sites > 0
+        labels: {severity: critical}
+        annotations: {summary: Clients can't use a site. /readyz has the reason.}
+      - alert: SignaturesFailing
+        expr: rate(hsm_proxy_signature_failures_total[5m]) > 0
+        labels: {severity: critical}
+        annotations: {summary: Signatures time out or are refused. See the proxy's log.}
+      - alert: CertificateLookupsFailing
+        expr: rate(hsm_proxy_certificate_lookups_total{result="unusable"}[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: A certificate in a directory or the cluster is unusable.}
+      - alert: UpstreamDown
+        expr: hsm_proxy_upstream_up == 0
+        labels: {severity: critical}
+        annotations: {summary: An upstream server receives no requests.}
+      - alert: UpstreamResponsesBroken
+        expr: rate(hsm_proxy_upstream_broken_responses_total[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: An upstream server sends incomplete responses.}
+      - alert: ReloadFailed
+        expr: hsm_proxy_config_behind + hsm_proxy_stale_certificates > 0
+        labels: {severity: warning}
+        annotations: {summary: A changed file is not in use. Run hsm-proxy check.}
+      # The proxy scales the warning period to the lifetime. The delay leaves time for a renewal.
+      - alert: CertificateExpiring
+        expr: hsm_proxy_site_problem{problem=~"expires-soon|key-ends"} == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "A certificate, CA or CRL expires soon. Run hsm-proxy check."}
+      - alert: AcmeFailed
+        expr: hsm_proxy_acme_last_attempt_success == 0
+        labels: {severity: warning}
+        annotations: {summary: The last ACME order failed. See the proxy's log.}
+      - alert: OcspExpiring
+        expr: hsm_proxy_ocsp_expiry_timestamp_seconds - time() < 86400
+        labels: {severity: warning}
+        annotations: {summary: An OCSP response is missing or expires within a day.}
+      - alert: AccessLogLinesDropped
+        expr: rate(hsm_proxy_access_log_lines_total{result="dropped"}[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: The access log can't be written.}
+      - alert: SpansLost
+        expr: rate(hsm_proxy_spans_total{result=~"dropped|failed"}[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: Traces can't be exported.}
+
+  - name: hsm-engine
+    rules:
+      - alert: EngineDown
+        expr: hsm_proxy_engine_up == 0
+        labels: {severity: warning}
+        annotations: {summary: The proxy can't use an engine. /readyz has the reason.}
+      - alert: EngineWarning
+        expr: hsm_proxy_engine_warning == 1
+        labels: {severity: warning}
+        annotations: {summary: An engine needs attention. /readyz has the reason.}
+      - alert: BackupOverdue
+        expr: >-
+          time() - hsm_proxy_engine_last_backup_timestamp_seconds
+          > hsm_proxy_engine_backup_interval_seconds
+        for: 2h
+        labels: {severity: warning}
+        annotations: {summary: A scheduled backup was not made. Run hsm cluster info.}
+      - alert: SharedStoreDown
+        expr: hsm_proxy_engine_store_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: An engine can't use the shared store. Run hsm-engine store status.}
+      - alert: SigningStopsSoon
+        expr: max by (instance) (hsm_proxy_engine_signs_for_seconds) < 1800
+        labels: {severity: critical}
+        annotations: {summary: Signing stops unless an engine reaches the shared store.}
+      - alert: DeviceDown
+        expr: hsm_proxy_device_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: An engine can't use a device. /readyz has the reason.}
+      - alert: DeviceSignsWrongly
+        expr: increase(hsm_proxy_device_wrong_signatures_total[1h]) > 0
+        labels: {severity: critical}
+        annotations: {summary: A device returned a signature that did not verify.}
+
+  - name: hsm-kms
+    rules:
+      - alert: KmsDown
+        expr: up{job="hsm-kms"} == 0
+        labels: {severity: critical}
+        annotations: {summary: The gateway can't be scraped.}
+      - alert: KmsWithoutEngines
+        expr: hsm_kms_usable_engines == 0
+        labels: {severity: critical}
+        annotations: {summary: The gateway can't use any engine. Run hsm-kms check.}
+      - alert: KmsRequestsFailing
+        expr: rate(hsm_kms_request_seconds_count{outcome="failed"}[5m]) > 0
+        labels: {severity: critical}
+        annotations: {summary: Requests fail because of the cluster. See the gateway's log.}

@@ -1,0 +1,93 @@
+//! Samples of a directory's certificates, for monitoring.
+
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use time::OffsetDateTime;
+
+use super::{CertificateDirectory, MAX_FILE_SIZE, host_from_file_name};
+use crate::certs::files::LoadedCertificate;
+use crate::certs::health::{KnownKeys, Problem};
+use crate::config::HostPattern;
+use crate::signing::keys::KeySource;
+
+/// Maximum number of certificates in a sample.
+const MAX_CERTIFICATES: usize = 8;
+
+/// Maximum number of directory entries that are examined for a sample.
+const MAX_ENTRIES: usize = 64;
+
+/// A certificate is in use until this long after its cache entry has expired.
+const IN_USE_PERIOD: Duration = Duration::from_hours(1);
+
+/// Certificates that clients accept.
+#[derive(Default)]
+pub(crate) struct Sample {
+    pub(crate) certificates: Vec<Arc<LoadedCertificate>>,
+    /// Whether there are no others.
+    pub(crate) is_complete: bool,
+}
+
+impl CertificateDirectory {
+    /// Returns some valid certificates: the first files, or the cluster's cached sites.
+    pub(crate) async fn sample(&self, now: OffsetDateTime) -> Sample {
+        let Some(path) = self.path().map(Path::to_owned) else {
+            let valid = |_: &HostPattern, it: &Arc<LoadedCertificate>| {
+                is_valid(it, now).then(|| Arc::clone(it))
+            };
+            return Sample { certificates: self.find_in_use(valid), is_complete: false };
+        };
+        // The thread keeps the lock, so a directory that hangs blocks only one.
+        let guard = Arc::clone(&self.sampling).lock_owned().await;
+        let keys = Arc::clone(&self.keys);
+        let read = tokio::task::spawn_blocking(move || {
+            let _guard = guard;
+            read_sample(&path, &*keys, now)
+        });
+        read.await.unwrap_or_default()
+    }
+
+    /// Returns warnings for some certificates in use that expire soon or have expired.
+    pub(crate) fn expiry_warnings(&self, now: OffsetDateTime) -> Vec<Problem> {
+        let keys = KnownKeys::default();
+        self.find_in_use(|host, certificate| {
+            let problem = certificate.problems(&keys, now).next()?;
+            Some(Problem::DependencyExpires(format!("{host}: {problem}").into()))
+        })
+    }
+
+    fn find_in_use<T>(
+        &self,
+        select: impl Fn(&HostPattern, &Arc<LoadedCertificate>) -> Option<T>,
+    ) -> Vec<T> {
+        let elapsed = self.start.elapsed();
+        let mut found = Vec::new();
+        for shard in &self.shards {
+            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let in_use = shard.cached.iter().filter(|(_, entry)| {
+                // An invalidated entry may belong to a site that was removed.
+                !entry.expires.is_zero() && elapsed < entry.expires + IN_USE_PERIOD
+            });
+            let selected = in_use.filter_map(|(host, entry)| select(host, &entry.certificate));
+            found.extend(selected.take(MAX_CERTIFICATES - found.len()));
+        }
+        found
+    }
+}
+
+fn read_sample(directory: &Path, keys: &dyn KeySource, now: OffsetDateTime) -> Sample {
+    let mut entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let valid = entries.by_ref().take(MAX_ENTRIES).filter_map(|entry| {
+        let host = host_from_file_name(entry.file_name().to_str()?)?;
+        let loaded =
+            LoadedCertificate::load_for_host(&entry.path(), &host, keys, None, MAX_FILE_SIZE);
+        loaded.ok().flatten().filter(|certificate| is_valid(certificate, now))
+    });
+    let certificates = valid.take(MAX_CERTIFICATES).collect();
+    Sample { certificates, is_complete: entries.next().is_none() }
+}
+
+fn is_valid(certificate: &LoadedCertificate, now: OffsetDateTime) -> bool {
+    !certificate.problems(&KnownKeys::default(), now).any(|problem| problem.is_error())
+}

@@ -1,0 +1,49 @@
+//! Inputs other than a site's own certificate that have an expiry date.
+
+use keycore_service::expiry::Expiry;
+use time::OffsetDateTime;
+
+use super::Problem;
+use crate::config::Config;
+
+/// An intermediate certificate, a CA or a revocation list.
+#[derive(Debug, Clone)]
+pub(crate) struct Dependency {
+    pub(crate) expiry: Expiry,
+    /// Whether handshakes fail once it has expired. The dates of trust anchors are not verified.
+    pub(crate) is_required: bool,
+}
+
+impl Dependency {
+    pub(crate) fn optional(expiry: Expiry) -> Self {
+        Self { expiry, is_required: false }
+    }
+
+    /// Reads the files for the proxy's own connections. Returns each dependency with the name of
+    /// its table.
+    pub(crate) fn of_outgoing_connections(config: &Config) -> Vec<(Box<str>, Self)> {
+        let upstreams = config.upstreams.iter().filter(|upstream| upstream.tls_ca.is_some());
+        let upstreams = upstreams
+            .map(|upstream| (format!("upstream {}", upstream.name), &upstream.tls_ca, None));
+        let others = [
+            ("[hsm]".to_owned(), &config.hsm.tls_ca, config.hsm.tls_certificate.as_deref()),
+            ("[acme]".to_owned(), &config.acme.ca, None),
+            ("[traces]".to_owned(), &config.traces.ca, None),
+        ];
+        let read = upstreams.chain(others).flat_map(|(table, ca, certificate)| {
+            let expiries = Expiry::from_client_files(ca.as_deref(), certificate).into_iter();
+            expiries.map(move |expiry| (table.as_str().into(), Self::optional(expiry)))
+        });
+        read.collect()
+    }
+
+    pub(crate) fn problem(&self, now: OffsetDateTime) -> Option<Problem> {
+        let now = now.unix_timestamp();
+        let text = self.expiry.warning(now)?.into();
+        Some(if self.is_required && self.expiry.has_expired(now) {
+            Problem::DependencyExpired(text)
+        } else {
+            Problem::DependencyExpires(text)
+        })
+    }
+}

@@ -1,0 +1,30 @@
+//! Reports the CAs, revocation lists and other inputs that expire soon or have expired.
+
+use time::OffsetDateTime;
+
+use super::{SiteReport, hosts};
+use crate::certs::health::{Dependency, Problem};
+use crate::config::Config;
+use crate::sites::policy::TlsPolicy;
+
+/// Returns one report per problem.
+pub(super) fn reports(config: &Config, now: OffsetDateTime) -> Vec<SiteReport> {
+    let mut reports = Vec::new();
+    for site in &config.sites {
+        // Unusable files are reported with the site.
+        let policy = TlsPolicy::from_settings(&config.tls, site).unwrap_or_default();
+        let problems = policy.client_certificates.iter().flat_map(|clients| clients.problems(now));
+        reports.extend(problems.map(|problem| report(hosts(site), &problem)));
+    }
+    for (table, dependency) in Dependency::of_outgoing_connections(config) {
+        reports.extend(dependency.problem(now).map(|problem| report(table.into(), &problem)));
+    }
+    reports
+}
+
+fn report(hosts: String, problem: &Problem) -> SiteReport {
+    let mut report = SiteReport { hosts, ..SiteReport::default() };
+    let messages = if problem.is_error() { &mut report.errors } else { &mut report.warnings };
+    messages.push(problem.to_string());
+    report
+}
