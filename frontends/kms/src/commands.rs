@@ -42,6 +42,7 @@ impl Command {
             Self::Run(file) => {
                 let config = Config::load(&file.config)?;
                 keycore_service::log::init(&config.log, config.log_format);
+                keycore_service::log::start_writer();
                 with_gateway(config, serve)
             }
             Self::Check(file) => with_gateway(Config::load(&file.config)?, check),

@@ -31,10 +31,12 @@ use zeroizing_alloc::ZeroAlloc;
 static ALLOCATOR: ZeroAlloc<MiMalloc> = ZeroAlloc(MiMalloc);
 
 fn main() -> ExitCode {
-    match commands::Command::parse().run() {
+    let outcome = commands::Command::parse().run();
+    keycore_service::log::flush();
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("hsm-kms: {error}");
+            keycore_service::log::print_error(format_args!("hsm-kms: {error}"));
             ExitCode::from(error.exit_code())
         }
     }

@@ -78,6 +78,7 @@ pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
         Command::Run { config, exit_with_stdin } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);
+            keycore_service::log::start_writer();
             supervisor::run(&loaded, config, *exit_with_stdin)
         }),
         Command::Check { config } => match check::rerun_as_owner(config) {
@@ -100,10 +101,11 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Manual(manual) => return manual.run::<Cli>(),
         Command::Replica { config, index, low_priority } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);
+            keycore_service::log::start_queueing();
             replica::run(&loaded, *index, *low_priority)
         }),
     };
-    match outcome {
+    let code = match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // If the log filter hides errors, standard error is the only place to report the
@@ -111,11 +113,13 @@ pub fn run(cli: &Cli) -> ExitCode {
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!("{error}");
             } else {
-                eprintln!("hsm-engine: {error}");
+                keycore_service::log::print_error(format_args!("hsm-engine: {error}"));
             }
             ExitCode::from(error.exit_code())
         }
-    }
+    };
+    keycore_service::log::flush();
+    code
 }
 
 fn with_config(

@@ -56,6 +56,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     // This reads the cgroup's CPU quota, which the sandbox hides.
     let has_one_cpu = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1);
     sandbox::confine_files(config, index)?;
+    keycore_service::log::start_writer();
     let clock = Clock;
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
     shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;

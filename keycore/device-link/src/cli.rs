@@ -127,8 +127,9 @@ pub(crate) fn run(cli: &Cli) -> ExitCode {
         Command::Child => child::run().map_err(Error::from),
         Command::Manual(manual) => return manual.run::<Cli>(),
     };
+    keycore_service::log::flush();
     let Err(error) = result else { return ExitCode::SUCCESS };
-    eprintln!("hsm-device-link: {error}");
+    keycore_service::log::print_error(format_args!("hsm-device-link: {error}"));
     let is_config = matches!(error, Error::Config(_) | Error::NoTokens);
     ExitCode::from(if is_config { INVALID_CONFIG } else { FAILED })
 }
@@ -136,6 +137,7 @@ pub(crate) fn run(cli: &Cli) -> ExitCode {
 fn serve(file: &ConfigFile) -> Result<(), Error> {
     let config = file.load()?;
     keycore_service::log::init(&config.log, config.log_format);
+    keycore_service::log::start_writer();
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
     let device = Device::start(&config);
     thread::spawn({

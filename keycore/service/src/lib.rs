@@ -1,6 +1,6 @@
 //! Start-up code shared by `hsm-proxy`, `hsm-engine`, `hsm-store-link` and `hsm-kms`. Linux only.
 //!
-//! * [`log`]: logging to standard error, with a panic hook that withholds formatted messages
+//! * [`log`]: non-blocking logging, with a panic hook that withholds formatted messages
 //! * [`Throttle`]: a rate limit for log lines
 //! * [`lockdown`]: protection of a process's memory, and the system calls that sandboxes forbid
 //! * [`notify`]: messages to the service manager
@@ -20,7 +20,6 @@ pub mod log;
 pub mod manual;
 pub mod metrics;
 pub mod notify;
-mod panic;
 mod stale_socket;
 mod throttle;
 

@@ -17,6 +17,9 @@ pub const WATCHDOG_PID: &str = "WATCHDOG_PID";
 /// The state that reports the end of start-up.
 pub const READY: &str = "READY=1";
 
+/// How long a message waits for a service manager whose queue is full.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Sends `state`, such as [`READY`], to the service manager. Does nothing if there is none.
 ///
 /// # Errors
@@ -50,6 +53,7 @@ impl Notifier {
         };
         let socket = UnixDatagram::unbound()?;
         socket.connect_addr(&address)?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         Ok(Self(Some(socket)))
     }
 
@@ -57,7 +61,7 @@ impl Notifier {
     ///
     /// # Errors
     ///
-    /// If the service manager has closed its socket.
+    /// If the service manager has closed its socket, or doesn't read from it.
     pub fn send(&self, state: &str) -> io::Result<()> {
         self.0.as_ref().map_or(Ok(()), |socket| socket.send(state.as_bytes()).map(drop))
     }

@@ -82,7 +82,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         AnyCommand::WithConfig(command) => command,
         AnyCommand::Manual(manual) => return manual.run::<Cli>(),
     };
-    match execute(command) {
+    let code = match execute(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // If the log filter hides errors, standard error is the only place to report the
@@ -90,11 +90,13 @@ pub fn run(cli: &Cli) -> ExitCode {
             if tracing::dispatcher::has_been_set() && tracing::enabled!(tracing::Level::ERROR) {
                 tracing::error!("{error}");
             } else {
-                eprintln!("hsm-store-link: {error}");
+                keycore_service::log::print_error(format_args!("hsm-store-link: {error}"));
             }
             ExitCode::from(error.exit_code())
         }
-    }
+    };
+    keycore_service::log::flush();
+    code
 }
 
 /// Reads the configuration and the files that it names, and runs the command with its shared store.
@@ -104,7 +106,10 @@ fn execute(command: &Command) -> Result<(), StartError> {
     | Command::Remove { config: path, .. }) = command;
     let mut config = Config::load(path)?;
     match command {
-        Command::Run { .. } => keycore_service::log::init(&config.log, config.log_format),
+        Command::Run { .. } => {
+            keycore_service::log::init(&config.log, config.log_format);
+            keycore_service::log::start_queueing();
+        }
         Command::Check { .. } => {}
         Command::Remove { cluster, .. } => config.cluster = cluster.clone(),
     }
@@ -159,6 +164,7 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
     let notifier = Notifier::from_env();
     // Before the first thread, so that all are confined.
     sandbox::confine(config);
+    keycore_service::log::start_writer();
     LocalSet::new().block_on(&runtime()?, async {
         let signal =
             |kind| signal(kind).map_err(StartError::system("can't install signal handlers"));

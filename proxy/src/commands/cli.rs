@@ -160,7 +160,12 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
-        Command::Run(file) => run(&file.config),
+        Command::Run(file) => {
+            keycore_service::log::start_writer();
+            let code = run(&file.config);
+            keycore_service::log::flush();
+            code
+        }
         Command::Check(check) => check.run(),
         Command::Drill(options) => run_drill(&options),
         Command::Manual(manual) => manual.run::<Arguments>(),
@@ -275,7 +280,7 @@ fn load(file: &Path) -> Result<(Config, EngineKeys), ExitCode> {
 }
 
 fn fail(error: &dyn std::error::Error, code: u8) -> ExitCode {
-    eprintln!("hsm-proxy: {error}");
+    keycore_service::log::print_error(format_args!("hsm-proxy: {error}"));
     ExitCode::from(code)
 }
 

@@ -67,6 +67,11 @@ impl Telemetry {
         let usable = pool.status().iter().filter(|engine| engine.state.is_usable()).count();
         let mut page = Page::default();
         page.gauge("hsm_kms_usable_engines", "Engines that accept requests.").value(usable);
+        page.counter(
+            "hsm_kms_log_lines_dropped_total",
+            "Log lines that were dropped because standard error failed or was too slow.",
+        )
+        .value(keycore_service::log::dropped_lines());
         let mut durations = page
             .histogram("hsm_kms_request_seconds", "Time from a request's headers to its response.");
         for (&(api, outcome), series) in &*self.0.borrow() {

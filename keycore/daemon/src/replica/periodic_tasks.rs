@@ -209,6 +209,7 @@ fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, reason: &str)
     if let Err(error) = engine.sync_audit() {
         tracing::error!("the audit log's last records may be lost: {error}");
     }
+    keycore_service::log::flush();
     std::process::exit(i32::from(exit::RESTART));
 }
 

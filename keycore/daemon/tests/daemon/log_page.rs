@@ -6,8 +6,11 @@ use std::path::Path;
 
 const PAGE: &str = include_str!("../../../../docs/engine-log.md");
 
-/// The only source file outside this crate that logs.
-const PANIC_HOOK: &str = include_str!("../../../service/src/panic.rs");
+/// The source files outside this crate that log.
+const SHARED_SOURCES: [&str; 2] = [
+    include_str!("../../../service/src/log.rs"),
+    include_str!("../../../service/src/log/panic.rs"),
+];
 
 /// The argument of `FailureLog::new` is logged with an error appended.
 const FAILURE_LOG: &str = "FailureLog::new(";
@@ -49,7 +52,7 @@ fn message(arguments: &str) -> String {
 
 /// Returns level and message of each line that the program can log.
 fn logged() -> BTreeSet<(String, String)> {
-    let mut files = vec![PANIC_HOOK.to_owned()];
+    let mut files = SHARED_SOURCES.map(str::to_owned).to_vec();
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
     let mut logged = BTreeSet::new();
     for file in &files {

@@ -213,6 +213,7 @@ impl MainThread {
         if let Some(successors) = successors
             && let Ok(Ok(code @ 1..)) = successors.await
         {
+            keycore_service::log::flush();
             std::process::exit(code);
         }
         outcome
@@ -246,15 +247,16 @@ impl MainThread {
     async fn drain(&mut self, exited: &mut mpsc::UnboundedReceiver<()>, workers: &Workers) {
         self.handle.request();
         tokio::select! {
-            () = drained(exited) => {}
-            () = self.signals.next() => {
-                tracing::warn!("received a second signal: closing all connections");
-                if let Some(file) = &workers.pid_file {
-                    file.remove();
+                    () = drained(exited) => {}
+                    () = self.signals.next() => {
+                        tracing::warn!("received a second signal: closing all connections");
+                        if let Some(file) = &workers.pid_file {
+                            file.remove();
+                        }
+                        keycore_service::log::flush();
+        std::process::exit(130);
+                    }
                 }
-                std::process::exit(130);
-            }
-        }
     }
 }
 

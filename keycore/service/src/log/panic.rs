@@ -1,10 +1,9 @@
 //! A panic hook that keeps secrets and request data out of the log.
 
-use std::io::{self, Write};
 use std::panic::PanicHookInfo;
 
 #[expect(clippy::disallowed_methods, reason = "the one place that sets the hook")]
-pub(crate) fn set_hook() {
+pub(super) fn set_hook() {
     std::panic::set_hook(Box::new(log_panic));
 }
 
@@ -17,8 +16,10 @@ fn log_panic(info: &PanicHookInfo<'_>) {
     let at = info.location().map(ToString::to_string).unwrap_or_default();
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!(thread, at, "panic: {message}");
+        // The process may be about to exit.
+        super::flush();
     } else {
         // A filter such as `hsm_proxy=debug` excludes this crate, but must not hide a panic.
-        let _ = writeln!(io::stderr(), "panic: {message} thread={thread:?} at={at:?}");
+        super::print_error(format_args!("panic: {message} thread={thread:?} at={at:?}"));
     }
 }
