@@ -63,12 +63,12 @@ pub(crate) struct AccessLog {
 }
 
 impl AccessLog {
-    /// Opens the log, if one is configured, and starts its writer thread. The thread exits when the
-    /// last reference is dropped.
+    /// Starts the writer thread, if a log is configured. The thread opens the file, and drops lines
+    /// for as long as it can't. It exits when the last reference is dropped.
     ///
     /// # Errors
     ///
-    /// Fails if the file can't be opened or the thread can't be started.
+    /// Fails if the time zone is unknown or the thread can't be started.
     pub(crate) fn open(
         settings: &LogSettings,
         counts: &Arc<LogLines>,
@@ -77,17 +77,15 @@ impl AccessLog {
         let destination = match path.to_str() {
             Some("stdout") => Destination::Stdout,
             Some("stderr") => Destination::Stderr,
-            _ => Destination::open(path)?,
+            _ => Destination::File { path: path.clone(), file: None },
         };
         let zone = zone(settings)?;
         let (to_writer, messages) = mpsc::channel(QUEUE_CAPACITY);
         Writer::new(destination, Arc::clone(counts)).start(messages)?;
-        Ok(Some(Arc::new(Self {
-            settings: settings.clone(),
-            zone,
-            to_writer,
-            counts: Arc::clone(counts),
-        })))
+        let log = Self { settings: settings.clone(), zone, to_writer, counts: Arc::clone(counts) };
+        // The file normally exists by the time that the proxy reports readiness.
+        log.finish();
+        Ok(Some(Arc::new(log)))
     }
 
     /// Whether the log was opened with these settings.

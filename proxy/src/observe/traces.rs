@@ -4,7 +4,9 @@
 //! queue is full, spans are dropped and counted.
 
 mod context;
+mod credentials;
 mod encode;
+mod error;
 mod exporter;
 mod headers_file;
 mod ids;
@@ -32,7 +34,7 @@ use crate::peers::connection::{Handshake, Protocol};
 use crate::signing::SignatureTime;
 use crate::trace_ids::{SpanId, SpanRef, TraceId};
 
-pub use exporter::TracesError;
+pub use error::TracesError;
 pub(crate) use exporter::{Exporter, Exporters};
 
 use context::Parent;

@@ -396,7 +396,7 @@ fn export_is_retried_only_after_temporary_errors() {
     write_private(&headers, "# for the collector\n\nAuthorization: Bearer hush\n");
     let traces =
         TraceSettings { headers_file: Some(headers.clone()), ..tracing_to(&collector, 1.0) };
-    let config = Config { traces: traces.clone(), ..config(&[&[A]]) };
+    let config = Config { traces, ..config(&[&[A]]) };
     let proxy = TestProxy::start(config.clone(), Signing::Immediate);
     send_get(&proxy, "/", "");
     let sent = [collector.next(), collector.next(), collector.next()];
@@ -412,18 +412,18 @@ fn export_is_retried_only_after_temporary_errors() {
     collector.next();
     proxy.wait_for_metric("hsm_proxy_spans_total{result=\"exported\"} 6\n");
 
-    // The reload uses the new token. For an invalid line, it reports the line's number but not its
-    // content.
-    write_private(&headers, "Authorization: Bearer another\n");
-    let mut changed = proxy.config();
-    changed.traces = traces;
-    proxy.reload(&changed).unwrap();
+    // A new token is used at once, and stays in use while the file is invalid.
+    for text in ["Authorization: Bearer another\n", "fine: yes\ntop-secret\n"] {
+        write_private(&headers, text);
+        send_get(&proxy, "/", "");
+        assert!(collector.next().0.contains("Bearer another"));
+    }
+
+    // Without a usable version the proxy starts, and spans fail until the file is repaired.
+    let proxy = TestProxy::start(config, Signing::Immediate);
     send_get(&proxy, "/", "");
-    assert!(collector.next().0.contains("Bearer another"));
-    write_private(&headers, "fine: yes\ntop-secret\n");
-    let error = proxy.reload(&changed).unwrap_err().to_string();
-    assert!(
-        error.starts_with("[traces] headers-file: line 2 of ") && !error.contains("top-secret"),
-        "{error}"
-    );
+    proxy.wait_for_metric("hsm_proxy_spans_total{result=\"failed\"} 3\n");
+    write_private(&headers, "Authorization: Bearer third\n");
+    send_get(&proxy, "/", "");
+    assert!(collector.next().0.contains("Bearer third"));
 }

@@ -180,3 +180,20 @@ async fn lines_are_flushed_after_a_delay_and_overflow_is_counted() {
         })
         .await;
 }
+
+#[tokio::test]
+async fn lines_are_dropped_while_the_directory_is_missing() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::remove_dir(&directory).unwrap();
+    let (log, counts) = open(&directory);
+    let write = || {
+        log.enqueue(Batch { text: b"line\n".to_vec(), lines: 1 });
+        log.finish();
+        counts.all()
+    };
+    assert_eq!(write(), [0, 1]);
+    std::fs::create_dir(&directory).unwrap();
+    assert_eq!(write(), [1, 1]);
+    std::fs::remove_dir_all(&directory).unwrap();
+    assert_eq!(write(), [1, 2], "the open file is deleted");
+}

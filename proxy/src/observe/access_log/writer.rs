@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 
@@ -26,27 +26,30 @@ pub(super) enum Message {
 pub(super) enum Destination {
     Stdout,
     Stderr,
-    File { path: PathBuf, file: File },
+    /// `file` is `None` until it has been opened.
+    File {
+        path: PathBuf,
+        file: Option<File>,
+    },
 }
 
 impl Destination {
-    /// Opens a file for appending, creating it with mode 0640 if necessary.
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().append(true).create(true).mode(0o640).open(path)?;
-        Ok(Self::File { path: path.to_owned(), file })
-    }
-
-    /// Reopens the file, if this is one. On failure the old file stays open.
+    /// Opens the file, if this is one, and creates it with mode 0640 if necessary. On failure the
+    /// old file stays open.
     fn reopen(&mut self) -> io::Result<()> {
-        if let Self::File { path, .. } = self {
-            *self = Self::open(path)?;
+        if let Self::File { path, file } = self {
+            let opened = OpenOptions::new().append(true).create(true).mode(0o640).open(&*path);
+            *file = Some(opened.map_err(|error| {
+                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+            })?);
         }
         Ok(())
     }
 
-    /// Whether the open file has been renamed or deleted.
-    fn was_moved(&self) -> bool {
+    /// Whether the file is not open yet, or has been renamed or deleted.
+    fn needs_reopening(&self) -> bool {
         let Self::File { path, file } = self else { return false };
+        let Some(file) = file else { return true };
         let (Ok(open), on_disk) = (file.metadata(), std::fs::metadata(path)) else { return false };
         on_disk.map_or(true, |on_disk| (on_disk.dev(), on_disk.ino()) != (open.dev(), open.ino()))
     }
@@ -59,7 +62,9 @@ impl Destination {
                 stdout.flush()
             }
             Self::Stderr => io::stderr().lock().write_all(text),
-            Self::File { file, .. } => file.write_all(text),
+            // Lines in a deleted file are lost.
+            Self::File { file: Some(file), .. } if !is_deleted(file) => file.write_all(text),
+            Self::File { .. } => Err(io::ErrorKind::NotFound.into()),
         }
     }
 }
@@ -78,6 +83,7 @@ impl Writer {
 
     pub(super) fn start(mut self, mut messages: mpsc::Receiver<Message>) -> io::Result<()> {
         thread::Builder::new().name("access-log".to_owned()).spawn(move || {
+            self.reopen();
             while let Some(message) = messages.blocking_recv() {
                 match message {
                     Message::Lines(batch) => self.write(&batch),
@@ -92,7 +98,7 @@ impl Writer {
 
     fn write(&mut self, batch: &Batch) {
         // Checking once per batch lets logs be rotated without a signal.
-        if self.destination.was_moved() {
+        if self.destination.needs_reopening() {
             self.reopen();
         }
         match self.destination.write(&batch.text) {
@@ -112,8 +118,12 @@ impl Writer {
         {
             tracing::error!(
                 %error, held_back = suppressed,
-                "can't reopen the access log: still writing to the old file"
+                "can't open the access log: lines go to the old file, or are dropped without one"
             );
         }
     }
+}
+
+fn is_deleted(file: &File) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.nlink() == 0)
 }

@@ -1,25 +1,20 @@
 //! The span queue and the lifecycle of its sender thread.
 
 use std::convert::Infallible;
-use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::mpsc::TryRecvError;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use http::HeaderMap;
-use rustls::ClientConfig;
 use tokio::sync::{mpsc, watch};
 
-use super::headers_file;
+use super::credentials::Credentials;
+use super::error::TracesError;
 use super::sender::Sender;
 use super::span::Span;
-use crate::config::{CollectorUrl, TraceSettings};
+use crate::config::TraceSettings;
 use crate::http::authority::without_brackets;
 use crate::metrics::{SpanResult, Spans};
-use crate::outgoing::http_client;
-use crate::outgoing::trust::TrustError;
 
 /// Queue capacity in batches: about 4,000 spans, or at most 20 MiB. Further batches are dropped and
 /// counted.
@@ -31,8 +26,6 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Sends spans to the configured collector.
 pub(crate) struct Exporter {
     settings: TraceSettings,
-    /// Extra request headers. If their file changes, a reload creates a new exporter.
-    headers: HeaderMap,
     queue: mpsc::Sender<Vec<Span>>,
     counts: Arc<Spans>,
 }
@@ -79,70 +72,34 @@ impl Exporters {
     }
 }
 
-/// An error setting up trace export.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TracesError {
-    /// The headers file can't be read.
-    #[error("headers-file: can't read {}: {source}", .path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A line in the headers file is not a header. Its text is omitted, since it may be secret.
-    #[error("headers-file: line {line} of {} is not of the form `Name: value`", .path.display())]
-    NoField {
-        /// The file.
-        path: PathBuf,
-        /// The line's number, from 1.
-        line: usize,
-    },
-    /// The trust anchors for the collector can't be loaded.
-    #[error("ca: {0}")]
-    Trust(#[from] TrustError),
-    /// The thread that sends spans can't be started.
-    #[error("can't start its thread: {0}")]
-    Thread(io::Error),
-}
-
 impl Exporter {
-    /// Reads the configured files and starts the sender thread, which exits when the last reference
-    /// is dropped. Reuses `previous` if its settings and files are unchanged.
+    /// Starts the sender thread, which exits when the last reference is dropped. Reuses `previous`
+    /// if its settings are unchanged.
     ///
     /// # Errors
     ///
-    /// Returns a [`TracesError`]. An unreachable collector is not an error.
+    /// If the thread can't be started. That thread reads the files and reports their problems.
     pub(crate) fn open(
         settings: &TraceSettings,
         exporters: &Exporters,
         previous: Option<&Arc<Self>>,
     ) -> Result<Option<Arc<Self>>, TracesError> {
-        let Some(endpoint) = &settings.endpoint else { return Ok(None) };
-        let headers = load_headers(settings)?;
-        // As for upstreams, every reload rereads the trust anchors.
-        let reads_anchors = endpoint.is_secure() && settings.ca.is_some();
-        let reusable = previous.filter(|previous| !reads_anchors && previous.settings == *settings);
-        if let Some(reusable) = reusable.filter(|previous| previous.headers == headers) {
+        if settings.endpoint.is_none() {
+            return Ok(None);
+        }
+        if let Some(reusable) = previous.filter(|previous| previous.settings == *settings) {
             return Ok(Some(Arc::clone(reusable)));
         }
-        let tls = tls_config(settings, endpoint)?;
         let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
         let (stop, stopped) = watch::channel(false);
         let counts = &exporters.counts;
-        let sender = Sender::new(settings, &headers, tls, counts, stopped);
+        let sender = Sender::new(settings, counts, stopped);
         if let Some(warning) = Self::warning(settings) {
             tracing::warn!("{warning}");
         }
         let exited = sender.start(spans).map_err(TracesError::Thread)?;
         exporters.register(SenderThread { stop, exited });
-        Ok(Some(Arc::new(Self {
-            settings: settings.clone(),
-            headers,
-            queue,
-            counts: Arc::clone(counts),
-        })))
+        Ok(Some(Arc::new(Self { settings: settings.clone(), queue, counts: Arc::clone(counts) })))
     }
 
     /// Returns a warning if the headers would be sent unencrypted to another machine.
@@ -164,11 +121,9 @@ impl Exporter {
     ///
     /// # Errors
     ///
-    /// The same as [`Self::open`].
+    /// If a file is unusable.
     pub(crate) fn check(settings: &TraceSettings) -> Result<(), TracesError> {
-        let Some(endpoint) = &settings.endpoint else { return Ok(()) };
-        load_headers(settings)?;
-        tls_config(settings, endpoint).map(drop)
+        Credentials::load(settings).map(drop)
     }
 
     pub(crate) fn settings(&self) -> &TraceSettings {
@@ -182,18 +137,6 @@ impl Exporter {
             self.counts.add(SpanResult::Dropped, count);
         }
     }
-}
-
-fn load_headers(settings: &TraceSettings) -> Result<HeaderMap, TracesError> {
-    settings.headers_file.as_deref().map_or_else(|| Ok(HeaderMap::new()), headers_file::read)
-}
-
-fn tls_config(
-    settings: &TraceSettings,
-    endpoint: &CollectorUrl,
-) -> Result<Option<Arc<ClientConfig>>, TracesError> {
-    let tls = endpoint.is_secure().then(|| http_client::tls_config(settings.ca.as_deref()));
-    Ok(tls.transpose()?)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::path::Path;
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};
 
-use super::exporter::TracesError;
+use super::error::TracesError;
 
 /// Maximum file size in bytes.
 const MAX_FILE_LEN: usize = 64 * 1024;

@@ -1,6 +1,6 @@
 //! The thread that sends spans to the collector (OTLP specification, "OTLP/HTTP").
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
-use http::{HeaderMap, Method, Request, StatusCode};
+use http::{Method, Request, StatusCode};
 use http_body_util::Full;
-use rustls::ClientConfig;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
+use super::credentials::{Credentials, CredentialsCache};
 use super::encode;
+use super::error::TracesError;
 use super::span::Span;
 use crate::config::{CollectorUrl, TraceSettings};
 use crate::metrics::{SpanResult, Spans};
@@ -43,8 +44,7 @@ const MAX_RESPONSE_LEN: usize = 64 * 1024;
 /// The state of the sender thread.
 pub(super) struct Sender {
     settings: TraceSettings,
-    headers: HeaderMap,
-    tls: Option<Arc<ClientConfig>>,
+    credentials: RefCell<CredentialsCache>,
     counts: Arc<Spans>,
     /// Whether the collector accepts spans at the configured path rather than at `/v1/traces` below
     /// it.
@@ -59,6 +59,8 @@ pub(super) struct Sender {
 /// The reason why an export request failed.
 #[derive(Debug, thiserror::Error)]
 enum ExportError {
+    #[error("[traces] {0}")]
+    Files(TracesError),
     #[error("the request failed: {0}")]
     Unreachable(io::Error),
     #[error("it did not answer within {REQUEST_TIMEOUT:?}")]
@@ -72,6 +74,7 @@ impl ExportError {
     /// `None` if the error is not retryable (OTLP specification, "Failures").
     fn delay(&self, backoff: Duration) -> Option<Duration> {
         match *self {
+            Self::Files(_) => None,
             Self::Unreachable(_) | Self::TimedOut => Some(backoff),
             Self::Status { status, retry_after } => {
                 let is_retryable = matches!(
@@ -93,15 +96,12 @@ impl ExportError {
 impl Sender {
     pub(super) fn new(
         settings: &TraceSettings,
-        headers: &HeaderMap,
-        tls: Option<Arc<ClientConfig>>,
         counts: &Arc<Spans>,
         stopped: watch::Receiver<bool>,
     ) -> Self {
         Self {
             settings: settings.clone(),
-            headers: headers.clone(),
-            tls,
+            credentials: RefCell::default(),
             counts: Arc::clone(counts),
             uses_configured_path: Cell::new(false),
             is_failing: Cell::new(false),
@@ -235,6 +235,8 @@ impl Sender {
         path: &str,
         body: Bytes,
     ) -> Result<u64, ExportError> {
+        let credentials = self.credentials.borrow_mut().get(&self.settings);
+        let Credentials { headers, tls } = credentials.map_err(ExportError::Files)?;
         let invalid = |error: http::Error| ExportError::Unreachable(io::Error::other(error));
         let mut request = Request::builder()
             .method(Method::POST)
@@ -244,14 +246,9 @@ impl Sender {
             .header(USER_AGENT, http_client::AGENT)
             .body(Full::new(body))
             .map_err(invalid)?;
-        request.headers_mut().extend(self.headers.clone());
-        let pending = exchange(
-            self.tls.as_ref(),
-            endpoint.host(),
-            endpoint.port(),
-            request,
-            MAX_RESPONSE_LEN,
-        );
+        request.headers_mut().extend(headers);
+        let pending =
+            exchange(tls.as_ref(), endpoint.host(), endpoint.port(), request, MAX_RESPONSE_LEN);
         let response =
             timeout(REQUEST_TIMEOUT, pending).await.map_err(|_| ExportError::TimedOut)?;
         let response = response.map_err(ExportError::Unreachable)?;
