@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
-use keycore_audit::{Changes, ReplicaReport, Trust};
+use keycore_audit::{ADMIN_RESET, Changes, Outcome, ReplicaReport, Trust};
 use serde_json::json;
 
 use super::anchors::TrustedAnchors;
@@ -11,10 +11,19 @@ use super::record::{FormattedRecord, HEADERS, format_micros, format_record};
 use crate::error::CliError;
 use crate::output::{Output, table};
 
+/// Maximum number of admin resets that are listed. A forged log may have any number.
+const MAX_RESETS: usize = 1000;
+
 pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, CliError> {
     let local = trusted.logs.engines();
     let trust = Trust { key: trusted.key, anchors: &trusted.anchors };
-    let report = keycore_audit::verify_own(dir, trust, &local)?;
+    let mut resets = Vec::new();
+    let report = keycore_audit::verify_own_with(dir, trust, &local, &mut |record| {
+        let is_reset = record.entry.operation == ADMIN_RESET;
+        if is_reset && record.entry.outcome == Outcome::Done && resets.len() < MAX_RESETS {
+            resets.push(format_record(record));
+        }
+    })?;
     let others: Vec<u16> = report
         .replicas
         .iter()
@@ -76,10 +85,11 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         _ => "each log agrees with its anchor",
     };
     let text = format!(
-        "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}",
+        "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}{}",
         table(headers, &rows),
         report.records(),
         describe_other_logs(&others),
+        describe_resets(&resets),
         describe_changes(&report.replicas)
     );
     let data = json!({
@@ -88,6 +98,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         "anchors_checked":
             trusted.anchors.iter().filter(|anchor| local.contains(&anchor.replica)).count(),
         "chain_only": others,
+        "admin_resets": resets.iter().map(|reset| &reset.json).collect::<Vec<_>>(),
         "replicas": json_values,
     });
     Ok(Output::new(text, data))
@@ -103,6 +114,17 @@ fn describe_other_logs(others: &[u16]) -> String {
              those from before it joined the cluster: {}.\n",
             numbers.join(", ")
         ),
+    }
+}
+
+/// Lists the admin resets, if there are any, because no user or quorum has authorized them.
+fn describe_resets(resets: &[FormattedRecord]) -> String {
+    let rows: Vec<_> = resets.iter().map(|reset| reset.row.clone()).collect();
+    match &rows[..] {
+        [] => String::new(),
+        _ => {
+            format!("Passwords that were reset with the unseal secret:\n{}", table(HEADERS, &rows))
+        }
     }
 }
 

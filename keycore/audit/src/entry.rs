@@ -13,6 +13,9 @@ use crate::peer::{self, Peer};
 /// Maximum length of a detail, in bytes. Longer ones are truncated.
 pub const MAX_DETAIL: usize = 512;
 
+/// The operation of the records about a password that was reset with the unseal secret.
+pub const ADMIN_RESET: &str = "AdminReset";
+
 /// Maximum length of the other text fields, in bytes: that of a DNS name.
 const MAX_TEXT: usize = 253;
 

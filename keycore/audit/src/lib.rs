@@ -29,7 +29,7 @@ mod verify;
 pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
-pub use entry::{Command, Entry, MAX_DETAIL, Outcome, Subject, User};
+pub use entry::{ADMIN_RESET, Command, Entry, MAX_DETAIL, Outcome, Subject, User};
 pub use log::{AuditError, HeadLookup, Log, Sink};
 pub use merged::Merged;
 pub use pairing::{Changes, UnfinishedChange};
@@ -39,7 +39,7 @@ pub use record::{OwnedRecord, Record};
 pub use report::{ReplicaReport, Report, VerifyError, Violation};
 pub use retention::{ExpiredSegments, Retention};
 pub use space::{DiskSpace, SpaceWarning};
-pub use verify::{read, replicas_in, verify, verify_own};
+pub use verify::{read, replicas_in, verify, verify_own, verify_own_with};
 
 /// The former name of [`ExpiredSegments`].
 #[deprecated(note = "renamed to `ExpiredSegments`")]

@@ -37,7 +37,21 @@ pub fn verify_own(
     trust: Trust<'_>,
     local_replicas: &RangeInclusive<u16>,
 ) -> Result<Report, VerifyError> {
-    walk(dir, None, trust, local_replicas, &mut |_| {})
+    verify_own_with(dir, trust, local_replicas, &mut |_| {})
+}
+
+/// Like [`verify_own`], and calls `on_record` with every record, one replica after the other.
+///
+/// # Errors
+///
+/// [`VerifyError`] for the first violation.
+pub fn verify_own_with(
+    dir: &Path,
+    trust: Trust<'_>,
+    local_replicas: &RangeInclusive<u16>,
+    on_record: &mut dyn FnMut(&Record<'_>),
+) -> Result<Report, VerifyError> {
+    walk(dir, None, trust, local_replicas, on_record)
 }
 
 /// Calls `on_record` with every record from the sequence number `from` on, of one replica or of

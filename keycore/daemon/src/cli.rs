@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use crate::admin_reset::ResetAdmin;
 use crate::config::Config;
 use crate::exit::StartError;
 use crate::store_command::StoreCommand;
@@ -49,6 +50,12 @@ enum Command {
     /// switches to the owner of state-dir.
     #[command(subcommand)]
     Store(StoreCommand),
+    /// Set an admin's forgotten password, with the unseal secret or the custodians' shares.
+    ///
+    /// This also unlocks the account and ends its sessions. The engines must be running and
+    /// unsealed, because they carry out the command and record it in the audit log. When run as
+    /// root, it switches to the owner of state-dir.
+    ResetAdmin(ResetAdmin),
     #[command(flatten)]
     Manual(keycore_service::manual::Manual),
     /// Run one replica. The supervisor starts it, and it exits when its standard input is closed.
@@ -98,6 +105,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::BackupHelper { index, unconfined, directory } => {
             backups::helper::run(directory.clone(), *index, *unconfined)
         }
+        Command::ResetAdmin(command) => with_config(&command.config, |loaded| command.run(&loaded)),
         Command::Manual(manual) => return manual.run::<Cli>(),
         Command::Replica { config, index, low_priority } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);

@@ -15,6 +15,7 @@
 //! * [`Cli`], [`run`]: the command line
 //! * [`Config`], [`ConfigError`]: the configuration file
 //! * `check`: whether an engine would start with a configuration
+//! * `admin_reset`: sets a forgotten password, through a replica (`admin_reset_files`)
 //! * `supervisor`: starts the replicas and restarts those that die
 //! * `replica`: startup and shutdown of one replica
 //! * `sandbox`: restricts a replica's files and system calls
@@ -27,6 +28,8 @@
 //! * `worker_pool`: threads for slow operations, fair between client groups (`client_group`);
 //!   `timed_job` measures where their time goes
 
+mod admin_reset;
+mod admin_reset_files;
 mod backups;
 mod check;
 mod cli;

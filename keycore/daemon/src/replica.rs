@@ -85,9 +85,15 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let workers = start_workers(config, &engine, &devices, clock, &poll)?;
     engine.record_lifecycle_event(LifecycleEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
-    let periodic_tasks =
-        PeriodicTasks::start(&engine, store, link.as_ref().map(|link| &link.link), backups, clock)
-            .map_err(StartError::system("can't start a thread"))?;
+    let periodic_tasks = PeriodicTasks::start(
+        &engine,
+        store,
+        link.as_ref().map(|link| &link.link),
+        backups,
+        config.state_dir.clone(),
+        clock,
+    )
+    .map_err(StartError::system("can't start a thread"))?;
     // A link that unseals as another user needs group access. Its uid is checked on accept.
     let access =
         config.unsealing_uids().next().map_or(config.socket_access, |_| SocketAccess::Group);

@@ -1,6 +1,6 @@
 //! The command line, and the exit statuses.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread;
@@ -76,6 +76,10 @@ enum Command {
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
     },
+    /// Decrypt the unseal file, and write the secret or shares to a pipe.
+    ///
+    /// This is the input for `hsm-engine reset-admin --unseal-file -`.
+    UnwrapUnseal(ConfigFile),
     /// The process that loads the library. The other commands start it.
     #[command(hide = true)]
     Child,
@@ -104,6 +108,8 @@ enum Error {
     Config(#[from] LoadError<ConfigError>),
     #[error("only PKCS#11 devices have tokens")]
     NoTokens,
+    #[error("the output is secret: pipe it into hsm-engine reset-admin --unseal-file -")]
+    Terminal,
     #[error(transparent)]
     Device(#[from] Failure),
     #[error(transparent)]
@@ -124,6 +130,7 @@ pub(crate) fn run(cli: &Cli) -> ExitCode {
         Command::InitToken(file) => init_token(file),
         Command::RetryPin(file) => retry_pin(file),
         Command::WrapUnseal { file, cluster, key } => wrap_unseal(file, *cluster, key.as_deref()),
+        Command::UnwrapUnseal(file) => unwrap_unseal(file),
         Command::Child => child::run().map_err(Error::from),
         Command::Manual(manual) => return manual.run::<Cli>(),
     };
@@ -190,6 +197,18 @@ fn wrap_unseal(file: &ConfigFile, cluster: ClusterId, key: Option<&str>) -> Resu
     let text = unseal::wrap(&KeySource::new(&config, device.clone()), cluster, key, io::stdin());
     device.stop();
     Ok(io::stdout().write_all(text?.as_bytes())?)
+}
+
+fn unwrap_unseal(file: &ConfigFile) -> Result<(), Error> {
+    if io::stdout().is_terminal() {
+        return Err(Error::Terminal);
+    }
+    let mut config = file.load()?;
+    config.child.sessions = 1;
+    let device = Device::start(&config);
+    let lines = unseal::unwrap(&KeySource::new(&config, device.clone()), &config.unseal_file);
+    device.stop();
+    Ok(io::stdout().write_all(&lines?)?)
 }
 
 fn retry_pin(file: &ConfigFile) -> Result<(), Error> {

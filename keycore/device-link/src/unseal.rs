@@ -4,9 +4,10 @@
 //! same request as `hsm cluster unseal`. It keeps them only for the duration of that exchange.
 
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
+use keycore_files::MAX_STATE_FILE;
 use keycore_wire::{ClusterId, MAX_UNSEAL_PART, Secret};
 use zeroize::Zeroizing;
 
@@ -39,6 +40,20 @@ pub(crate) fn wrap(
     let file = UnsealFile::parse(text.as_bytes())?;
     file.open(&source.recover(cluster, file.wrapping())?)?;
     Ok(text)
+}
+
+/// Decrypts an unseal file, and returns the secret or the shares, each followed by a newline.
+pub(crate) fn unwrap(source: &KeySource, path: &Path) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+    let file = read_file(path)?;
+    let parts = file.open(&source.recover(file.cluster(), file.wrapping())?)?;
+    let lines: Vec<&[u8]> = parts.iter().flat_map(|part| [part.expose(), b"\n"]).collect();
+    Ok(Zeroizing::new(lines.concat()))
+}
+
+fn read_file(path: &Path) -> Result<UnsealFile, UnsealError> {
+    let content = keycore_files::read(path, MAX_STATE_FILE);
+    let content = content.map_err(|source| UnsealError::Read { path: path.to_owned(), source })?;
+    Ok(UnsealFile::parse(&content)?)
 }
 
 fn read_parts(input: impl Read) -> Result<Vec<Secret>, UnsealError> {

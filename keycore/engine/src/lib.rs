@@ -69,6 +69,9 @@
 //! new password. Existing sessions continue, so nobody can stop a logged-in proxy by guessing
 //! its password. An admin's own account accepts one more attempt after a pause, which doubles from
 //! a quarter of an hour up to a day, so that guessing can't lock a cluster forever.
+//!
+//! **Admin reset.** One change bypasses the pipeline and the quorum: with the unseal secret, an
+//! operator can set an admin's password (`users/admin_reset.rs`). It is recorded like any other.
 
 mod approval;
 mod backup;
@@ -114,6 +117,7 @@ pub use state::checkpoints::{CheckpointError, LifecycleEvent};
 pub use state::identity::{ClusterIdentity, IdentityFailed};
 pub use store::unseal_secret::{UnsealSecret, UnsealTooShort};
 pub use store::wrapped_ring::{commit_key, try_secret};
+pub use users::admin_reset::{AdminReset, AdminResetError};
 
 /// The former name of [`LifecycleEvent`].
 #[deprecated(note = "renamed to `LifecycleEvent`")]

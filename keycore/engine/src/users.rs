@@ -1,5 +1,6 @@
 //! Creating, listing, changing and deleting users.
 
+pub(crate) mod admin_reset;
 pub(crate) mod login;
 pub(crate) mod registered_keys;
 pub(crate) mod second_factor;

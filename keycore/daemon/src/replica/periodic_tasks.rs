@@ -2,6 +2,7 @@
 //! backups and finish the rotation of the cluster key.
 
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -11,6 +12,7 @@ use keycore_audit::SpaceWarning;
 use keycore_engine::{Engine, LeftBehind, ResealOutcome};
 use keycore_store::Store;
 
+use crate::admin_reset_files;
 use crate::backups::BackupDirectory;
 use crate::clock::Clock;
 use crate::exit::{self, ExitOnPanic};
@@ -20,7 +22,7 @@ use crate::link::StoreLink;
 /// has a thread of its own: if the store is locked, perhaps by another replica that was stopped,
 /// records must still be written.
 #[derive(Debug)]
-pub(super) struct PeriodicTasks([PeriodicTask; 7]);
+pub(super) struct PeriodicTasks([PeriodicTask; 8]);
 
 impl PeriodicTasks {
     /// How often the store is polled for changes and audit records are written. A deleted key stops
@@ -52,6 +54,9 @@ impl PeriodicTasks {
     /// Pause between two batches of records, so that others can use the store.
     const BATCH_DELAY: Duration = Duration::from_millis(10);
 
+    /// How often to check for a request of `hsm-engine reset-admin`.
+    const RESET_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
     /// How often deleted records are removed from the store's files.
     const PURGE_INTERVAL: Duration = Duration::from_secs(30);
     /// How long a purge may wait for readers. Commits are blocked meanwhile.
@@ -64,6 +69,7 @@ impl PeriodicTasks {
         store: Box<dyn Store>,
         link: Option<&StoreLink>,
         backups: Option<BackupDirectory>,
+        state_dir: PathBuf,
         clock: Clock,
     ) -> io::Result<Self> {
         let follower_engine = Arc::clone(engine);
@@ -72,6 +78,7 @@ impl PeriodicTasks {
         let checkpoint_engine = Arc::clone(engine);
         let backup_engine = Arc::clone(engine);
         let reseal_engine = Arc::clone(engine);
+        let reset_engine = Arc::clone(engine);
         let follower_link = link.cloned();
         let checkpoint_link = link.cloned();
         let follower = PeriodicTask::start("follower", move |stopped| {
@@ -97,6 +104,9 @@ impl PeriodicTasks {
                 }
             })?,
             PeriodicTask::start("resealer", move |stopped| reseal(&reseal_engine, clock, stopped))?,
+            PeriodicTask::start("admin-reset", move |stopped| {
+                reset_admins(&reset_engine, &state_dir, clock, stopped);
+            })?,
             PeriodicTask::start("purger", move |stopped| purge(store, stopped))?,
         ]))
     }
@@ -320,6 +330,14 @@ fn reseal(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
             }
             Ok(ResealOutcome::Idle) | Err(_) => PeriodicTasks::ROTATION_CHECK_INTERVAL,
         };
+    }
+}
+
+/// Executes the requests of `hsm-engine reset-admin`.
+fn reset_admins(engine: &Engine, state_dir: &Path, clock: Clock, stopped: &mpsc::Receiver<()>) {
+    let interval = PeriodicTasks::RESET_CHECK_INTERVAL;
+    while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+        admin_reset_files::serve(state_dir, engine, clock.now());
     }
 }
 

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use keycore_link::{FromEngine, FromLink, VERSION};
+use keycore_wire::{ActivateCluster, InitializeCluster, Login, Secret};
 
 use crate::fixture::{Daemon, TestEnv, await_some};
 
@@ -149,6 +150,42 @@ fn a_hung_link_is_unreachable_until_it_resumes() {
     assert!(machine.refused(&["publish"]).contains("hsm-store-link does not answer"));
     link.freeze(false);
     machine.store(&["publish"]);
+}
+
+#[test]
+fn an_admin_reset_reaches_the_other_machines_or_fails() {
+    let store = SimulatedStore::default();
+    let one = Machine::start(&store);
+    let other = Machine::start(&store);
+    let admin = || "admin".parse().unwrap();
+    let password = |text: &str| Secret::new(text.into());
+    let mut client = one.daemon.connect(0).greet();
+    client.call(&InitializeCluster).unwrap();
+    client.call(&ActivateCluster { admin: admin(), password: password("forgotten") }).unwrap();
+    one.store(&["publish"]);
+    let before = other.daemon.replica_pid(0);
+    other.store(&["join"]);
+    other.daemon.await_replica(0, before);
+
+    let env = other.daemon.env();
+    let file = env.path("password");
+    let reset = |text: &str| {
+        fs::write(&file, text).unwrap();
+        fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
+        env.run(&["reset-admin", "admin", "--new-password-file", file.to_str().unwrap()])
+    };
+    let (code, output) = reset("a new password");
+    assert_eq!(code, Some(0), "{output}");
+    other.link.as_ref().unwrap().freeze(true);
+    let (code, output) = reset("a third password");
+    assert_eq!(code, Some(70), "{output}");
+    client.call(&Login { user: admin(), password: password("a new password") }).unwrap();
+
+    // No command holds the lock, so nobody waits for this request.
+    let request = one.daemon.env().path("state/admin-reset");
+    fs::write(&request, "interrupted").unwrap();
+    await_some("the request to be dropped", || (!request.exists()).then_some(()));
+    assert!(!one.daemon.env().log().contains("admin's password"));
 }
 
 #[test]

@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, sockets_in};
-use keycore_files::{FileStamp, MAX_STATE_FILE};
+use keycore_files::FileStamp;
 use keycore_wire::{ClusterState, RefusalCode, UnsealCluster};
 
-use super::file::UnsealFile;
-use super::{KeySource, UnsealError};
+use super::{KeySource, UnsealError, read_file};
 use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -109,10 +108,7 @@ impl Watcher {
     }
 
     fn unseal(&self, socket: &Path, engine: &mut Client) -> Result<(), UnsealError> {
-        let content = keycore_files::read(&self.path, MAX_STATE_FILE);
-        let content =
-            content.map_err(|source| UnsealError::Read { path: self.path.clone(), source })?;
-        let file = UnsealFile::parse(&content)?;
+        let file = read_file(&self.path)?;
         if engine.hello().cluster != Some(file.cluster()) {
             return Err(UnsealError::OtherCluster(file.cluster()));
         }

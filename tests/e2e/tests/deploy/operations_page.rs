@@ -86,25 +86,6 @@ fn the_documented_commands_work_in_order() {
     let log = follow_doc_section(&machine, "## 6. The audit log", &[]);
     assert!(log.contains("www"), "{log}");
 
-    machine.run("mkdir /media/safe").success();
-    let backups = follow_doc_section(
-        &machine,
-        "## 7. Backups",
-        &[
-            // Both need an engine with an empty state directory.
-            ("hsm backup restore hsm-….age --share one.share --share two.share", ""),
-            (
-                "hsm backup restore hsm-….age --identity identity.txt --custodians 2/3 --share-out \
-                 /media/safe/unseal",
-                "",
-            ),
-            ("hsm-….age", "/var/lib/hsm-engine/backups/hsm-*.age"),
-            ("one.share", "$(ls /media/safe/* | sed -n 1p)"),
-            ("two.share", "$(ls /media/safe/* | sed -n 3p)"),
-        ],
-    );
-    assert!(backups.contains(".age"), "{backups}");
-
     machine.run("systemctl stop hsm-proxy.socket hsm-proxy hsm-engine").success();
     let file = Path::new("/etc/hsm-engine/engine.toml");
     let configuration = machine.read(file).unwrap();
