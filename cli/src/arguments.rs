@@ -124,6 +124,7 @@ mod tests {
     fn documented_command_lines_parse() {
         for line in [
             "hsm setup --device tpm --unseal tpm",
+            "hsm setup --restore b --saved c --share 1 --share 2 --recovery-dir /x",
             "hsm setup --device pkcs11: --device-env A=b --pin-file p --unseal device \
              --recovery-dir /x",
             "hsm device add main aws-kms:eu-west-1 --env AWS_PROFILE=a",
@@ -251,6 +252,9 @@ mod tests {
             "hsm --tls-name hsm.example.org:2223 cluster info",
             "hsm --password secret login",
             "hsm setup --unseal device",
+            "hsm setup --restore b",
+            "hsm setup --identity i",
+            "hsm setup --recovery-dir /x",
             "hsm setup --device-env A=b",
             "hsm device wrap-unseal main --share-file /1 --secret-file /2",
             "hsm user create web --role root",

@@ -64,11 +64,11 @@ pub(crate) enum BackupCommand {
 pub(crate) struct IdentityFiles {
     /// File with the identity: AGE-SECRET-KEY-1…
     #[arg(long, value_name = "FILE")]
-    identity: Option<PathBuf>,
+    pub(crate) identity: Option<PathBuf>,
 
     /// File with a custodian's share of the identity; once for each share
     #[arg(long = "share", value_name = "FILE")]
-    shares: Vec<PathBuf>,
+    pub(crate) shares: Vec<PathBuf>,
 }
 
 impl BackupCommand {
@@ -96,7 +96,7 @@ impl BackupCommand {
 }
 
 impl IdentityFiles {
-    fn read(&self) -> Result<Identity, CliError> {
+    pub(crate) fn read(&self) -> Result<Identity, CliError> {
         let invalid = |path: &Path, problem: String| CliError::Content {
             path: path.to_owned(),
             problem,
@@ -151,17 +151,7 @@ fn restore(
 ) -> Result<Output, CliError> {
     let files = unseal.reserve_files()?;
     let mut client = connection.connect()?;
-    client.call(&BackupRestore { identity: secret(identity), rehearse: false }).map_err(
-        |error| match error {
-            ClientError::Refused(refusal) if refusal.code == RefusalCode::WrongClusterState => {
-                CliError::Advised {
-                    error: ClientError::Refused(refusal),
-                    advice: EXISTING_CLUSTER_ADVICE.into(),
-                }
-            }
-            other => CliError::Engine(other),
-        },
-    )?;
+    begin_restore(&mut client, identity)?;
     let Some(method) = unseal.method() else {
         let (content, uses_devices) = send_backup(&mut client, file)?;
         let text = format!(
@@ -185,6 +175,18 @@ fn restore(
         format!("restored {}\nEarlier sessions have ended: run hsm login.", file.display());
     let output = unseal.deliver_shares(header, &created, files, LOST_OUTPUT_ADVICE);
     Ok(with_peer_logins(with_device_note(output, uses_devices), client))
+}
+
+/// Prepares an uninitialized engine for the upload of a backup.
+pub(crate) fn begin_restore(client: &mut Client, identity: &Identity) -> Result<(), CliError> {
+    match client.call(&BackupRestore { identity: secret(identity), rehearse: false }) {
+        Ok(_) => Ok(()),
+        Err(ClientError::Refused(refusal)) if refusal.code == RefusalCode::WrongClusterState => {
+            let error = ClientError::Refused(refusal);
+            Err(CliError::Advised { error, advice: EXISTING_CLUSTER_ADVICE.into() })
+        }
+        Err(other) => Err(CliError::Engine(other)),
+    }
 }
 
 /// Says what a backup does not contain, if it refers to keys in devices.
@@ -262,13 +264,16 @@ fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<O
 }
 
 /// Uploads a backup. Returns the engine's summary of it, and whether it refers to keys in devices.
-fn send_backup(client: &mut Client, path: &Path) -> Result<(BackupContent, bool), CliError> {
+pub(crate) fn send_backup(
+    client: &mut Client,
+    path: &Path,
+) -> Result<(BackupContent, bool), CliError> {
     let uses_devices = send_chunks(client, path)?;
     Ok((client.call(&BackupEnd).map_err(|error| with_path(path, error))?, uses_devices))
 }
 
 /// Uploads a backup in chunks. Returns whether its manifest lists keys in devices.
-fn send_chunks(client: &mut Client, path: &Path) -> Result<bool, CliError> {
+pub(crate) fn send_chunks(client: &mut Client, path: &Path) -> Result<bool, CliError> {
     /// The record kind of a key in a device (docs/store-format.md).
     const DEVICE_KEY_KIND: u8 = 60;
     // The file may be a pipe, so its start is kept rather than read again.
@@ -297,7 +302,7 @@ fn send_chunks(client: &mut Client, path: &Path) -> Result<bool, CliError> {
 }
 
 /// Adds the path to an error about the file's content.
-fn with_path(path: &Path, error: ClientError) -> CliError {
+pub(crate) fn with_path(path: &Path, error: ClientError) -> CliError {
     match error {
         ClientError::Refused(refusal)
             if matches!(refusal.code, RefusalCode::BadBackup | RefusalCode::WrongIdentity) =>

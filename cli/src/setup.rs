@@ -6,9 +6,10 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use keycore_wire::DeviceName;
 
+use crate::backup::IdentityFiles;
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
@@ -32,6 +33,8 @@ mod program;
 mod proxy;
 mod recovery;
 mod report;
+mod restore;
+mod saved;
 mod service;
 mod trust;
 mod unseal;
@@ -46,6 +49,7 @@ use engines::{Requirements, Settings};
 use link::Link;
 use proxy::Proxy;
 use report::Report;
+use restore::Restore;
 use service::{PROXY_CONFIGURATION, Service};
 use trust::Owners;
 use unseal::AutoUnseal;
@@ -56,6 +60,8 @@ const LOCK: &str = "/run/hsm-setup.lock";
 const DEVICE_NAME: &str = "main";
 
 #[derive(Args)]
+#[command(group = ArgGroup::new("new_unseal").args(["unseal", "restore"]).multiple(true))]
+#[command(group = ArgGroup::new("backup_key").args(["identity", "shares"]).requires("restore"))]
 pub(crate) struct Setup {
     /// File with the answers, in TOML; see docs/setup.md [default: /etc/hsm-proxy/setup.toml; if
     /// there is none, hsm prompts for them]
@@ -81,12 +87,32 @@ pub(crate) struct Setup {
 
     /// Directory, such as on removable media, for the secret or shares that unseal the engines
     /// without the TPM or device; if omitted, they are shown on the terminal
-    #[arg(long, value_name = "DIR", requires = "unseal")]
+    #[arg(long, value_name = "DIR", requires = "new_unseal")]
     recovery_dir: Option<PathBuf>,
+
+    /// Restore this backup instead of creating a cluster, and start all sites; see docs/backup.md
+    #[arg(long, value_name = "FILE", requires = "backup_key",
+          conflicts_with_all = ["answers", "device"])]
+    restore: Option<PathBuf>,
+
+    /// Tar archive with the saved configuration; files that this machine has are kept
+    #[arg(long, value_name = "ARCHIVE", requires = "restore")]
+    saved: Option<PathBuf>,
+
+    /// File with the identity that decrypts the backup: AGE-SECRET-KEY-1…
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+
+    /// File with a custodian's share of that identity; once for each share
+    #[arg(long = "share", value_name = "FILE")]
+    shares: Vec<PathBuf>,
 }
 
 impl Setup {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+        if let Some(backup) = &self.restore {
+            return self.restore(backup, connection);
+        }
         reject_connection_options(connection)?;
         let new_device = self.device.as_deref();
         let new_device = new_device
@@ -148,6 +174,29 @@ impl Setup {
             import.report_remaining_steps(proxy.listen(), &report);
         }
         Ok(report.finish(&url))
+    }
+
+    fn restore(&self, backup: &Path, connection: &Connection) -> Result<Output, CliError> {
+        if connection.has_engine_option() || connection.uses_peer_login() {
+            let problem = "hsm setup accepts no --engine or --peer: it sets up this machine";
+            return Err(CliError::Usage(problem.to_owned()));
+        }
+        if self.unseal == Some(AutoUnseal::Device) {
+            let problem = "omit --unseal device: a restore unseals as the saved engine.toml says";
+            return Err(CliError::Usage(problem.to_owned()));
+        }
+        let _lock = begin("hsm setup")?;
+        let restore = Restore {
+            backup,
+            saved: self.saved.as_deref(),
+            identity: &IdentityFiles {
+                identity: self.identity.clone(),
+                shares: self.shares.clone(),
+            },
+            unseal: self.unseal,
+            recovery_dir: self.recovery_dir.as_deref(),
+        };
+        restore.run(connection)
     }
 
     /// Returns the device for the sites' keys, if there is one.

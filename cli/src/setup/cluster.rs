@@ -8,11 +8,11 @@ use keycore_client::blocking::Client;
 use keycore_client::{Error, Identity};
 use keycore_wire::{
     ActivateCluster, Attributes, BindDevice, ClusterState, ListDeviceKeys, ListDevices, Logout,
-    RefusalCode, Role, Secret, UserCreate, UserInfo, UserName,
+    RefusalCode, Role, Secret, UserCreate, UserInfo, UserName, UserSetPeerUid,
 };
 
 use super::account::Account;
-use super::answers::{Answers, CA_USER, Source};
+use super::answers::{Answers, CA_USER, DEFAULT_ADMIN, Source};
 use super::link::Link;
 use super::report::Report;
 use super::trust::Kind;
@@ -66,6 +66,79 @@ impl Cluster<'_> {
         })
     }
 
+    /// Lets the proxy of a restored cluster log in with its uid on this machine. If the uid has
+    /// changed, this needs an admin, by default the only one or `admin`.
+    pub(super) fn restore_proxy_login(
+        &self,
+        admin: Option<&UserName>,
+        password: Option<Secret>,
+    ) -> Result<(), CliError> {
+        let name = self.proxy_user;
+        let uid = self.proxy_account.uid;
+        let users = list(&RefCell::new(self.connect()?))?;
+        let refused = |problem: String, advice: String| {
+            CliError::setup(
+                CliError::REFUSED,
+                problem,
+                format!("{advice}, then this command again"),
+            )
+        };
+        for user in users.iter().filter(|user| user.name != *name) {
+            let other = &user.name;
+            let change = format!("hsm --user ADMIN user set-peer-uid {other} --peer-uid UID");
+            match user.peer_uid {
+                Some(taken) if taken == uid => {
+                    let problem = format!("the proxy's uid {uid} would log in as {other}");
+                    return Err(refused(problem, format!("run {change} or --none")));
+                }
+                Some(uid) => self.report.warn(format_args!(
+                    "uid {uid} logs in as {other} without a password; if that is another program \
+                     here: {change}"
+                )),
+                None => {}
+            }
+        }
+        let user = users.iter().find(|user| user.name == *name).ok_or_else(|| {
+            let problem = format!("the backup has no user {name}, as whom the proxy logs in");
+            refused(problem, "correct `user` in [hsm] of the proxy's configuration".to_owned())
+        })?;
+        if user.peer_uid.map_or(user.password, |saved| saved == uid) {
+            self.report.kept(format_args!("login of {name}"));
+            return Ok(());
+        }
+        let admins = users.iter().filter(|user| user.role == Role::Admin).map(|user| &user.name);
+        let admins: Vec<_> = admins.collect();
+        let default =
+            admins.iter().find(|name| admins.len() == 1 || name.as_str() == DEFAULT_ADMIN);
+        let Some(admin) = admin.or(default.copied()) else {
+            let problem = "the proxy's uid has changed, which an admin must confirm";
+            return Err(CliError::setup(CliError::USAGE, problem, "add --user ADMIN"));
+        };
+        let set_uid = || {
+            let password = password.map_or_else(
+                || password::prompt(&format!("The proxy's uid has changed. Password of {admin}: ")),
+                Ok,
+            )?;
+            let mut client = self.connect()?;
+            client.login(&Identity::with_password(admin.clone(), password))?;
+            let request = UserSetPeerUid { name: name.clone(), peer_uid: Some(uid) };
+            with_session(client, |session| Ok(session.borrow_mut().call(&request)?))
+        };
+        set_uid().map_err(|error| {
+            let problem = format!(
+                "the keys are restored, but no site works until {name} has uid {uid}: {error}"
+            );
+            let advice = format!(
+                "run this command again with the password of {admin} (--password-file); if it is \
+                 lost, first run hsm-engine reset-admin {admin}. With a second factor or a quorum, \
+                 first run hsm --user {admin} user set-peer-uid {name} --peer-uid {uid}"
+            );
+            CliError::setup(error.exit_code(), problem, advice)
+        })?;
+        self.report.created(format_args!("login of {name} by uid {uid}"));
+        Ok(())
+    }
+
     /// Runs `work` as the proxy's crypto user, without root's file permissions.
     pub(super) fn as_proxy<T: Send>(
         &self,
@@ -102,7 +175,7 @@ impl Cluster<'_> {
                 Err(error @ Error::Login(_)) => {
                     let advice = format!(
                         "this step needs the password of {name} (`{setting}`); or do it by hand, \
-                         as in docs/operations.md"
+                         as in docs/operations.md, which also covers a forgotten password"
                     );
                     return Err(CliError::Advised { error, advice: advice.into() });
                 }
@@ -122,6 +195,11 @@ impl Cluster<'_> {
         let outcome = self.connect()?.call(&request);
         let what = format!("user {} (role: admin)", admin.name);
         self.report.record_creation(RefusalCode::WrongClusterState, outcome, what)?;
+        self.report.note(format_args!(
+            "if you forget this password, set a new one with the unseal secret: hsm-engine \
+             reset-admin {}",
+            admin.name
+        ));
         Ok(password)
     }
 

@@ -222,7 +222,7 @@ impl NewDevice {
         }
         let rate = result.rate.filter(|rate| *rate > 0.0);
         if let Some(rate) = rate {
-            report.measured(format_args!(
+            report.note(format_args!(
                 "device {} makes {rate:.0} signatures a second; each full handshake needs one",
                 link.name
             ));

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
-use keycore_wire::{ClusterState, DeviceName, InitializeCluster, RefusalCode};
+use keycore_wire::{ClusterState, DeviceName, InitializeBy, InitializeCluster, RefusalCode};
 use serde::Deserialize;
 
 use super::account::Account;
 use super::files;
-use super::link::Link;
-use super::program::{command, has_credentials, query, run};
+use super::link::{self, Link};
+use super::program::{command, has_credentials, has_systemd, query, run};
 use super::report::Report;
 use super::service::{ENGINE_CONFIGURATION, Service};
 use super::trust::Kind;
@@ -36,6 +36,16 @@ pub(super) struct Requirements<'a> {
     pub(super) recovery_dir: Option<&'a Path>,
 }
 
+/// The running engines of this machine.
+pub(super) struct Engines {
+    pub(super) client: Client,
+    /// The socket directory.
+    pub(super) sockets: PathBuf,
+    pub(super) settings: Settings,
+    /// The links that are configured in the usual place.
+    pub(super) links: Vec<Link>,
+}
+
 /// Ensures that the engines and the links of their devices are running, and that the engines have
 /// a cluster key. Returns their socket directory.
 pub(super) fn ensure(
@@ -44,6 +54,33 @@ pub(super) fn ensure(
     timeout: Duration,
     report: &Report,
 ) -> Result<PathBuf, CliError> {
+    let Engines { mut client, sockets, settings, links } =
+        start(service, requirements, timeout, report)?;
+    if settings.has_device_unseal() && settings.cluster.is_none() && !links.is_empty() {
+        if client.hello().state == ClusterState::Uninitialized {
+            let link = requirements.link.unwrap_or(&links[0]);
+            unseal::initialize(link, requirements.recovery_dir, report, |method| {
+                let created = client.call(&InitializeBy { method })?;
+                report.created("the cluster key");
+                Ok(created)
+            })?;
+        } else {
+            report.kept("the cluster key");
+        }
+        unseal::await_unsealed(&links, &sockets, timeout)?;
+    } else {
+        settings.ensure_cluster_key(&mut client, report)?;
+    }
+    Ok(sockets)
+}
+
+/// Ensures that the engines and the links of their devices are running.
+pub(super) fn start(
+    service: &Service<'_>,
+    requirements: &Requirements<'_>,
+    timeout: Duration,
+    report: &Report,
+) -> Result<Engines, CliError> {
     let path = &service.configuration;
     files::ensure(path, files::PUBLIC, report, || {
         let lines = Settings::default().missing_lines(requirements);
@@ -97,26 +134,12 @@ pub(super) fn ensure(
     // Every step uses the first replica that responds, so that it sees the previous step's changes.
     // After a start, wait for replica 0 so that this choice does not change halfway.
     let first = [Endpoint::Unix(sockets.join("engine-0.sock"))];
-    let mut engine = service.ensure(is_running, timeout, report, || {
+    let client = service.ensure(is_running, timeout, report, || {
         if is_running { connect(&sockets, timeout) } else { Ok(Client::connect(&first, timeout)?) }
     })?;
-    // An operator who has configured a link elsewhere also starts it.
-    let names = settings.device.iter().map(|device| &device.name);
-    let links = names.filter(|name| Link::is_configured(name)).map(Link::open);
-    let links = links.collect::<Result<Vec<_>, _>>()?;
+    let links = settings.local_devices().map(Link::open).collect::<Result<Vec<_>, _>>()?;
     links.iter().try_for_each(|link| link.ensure_running(timeout, report))?;
-    if settings.has_device_unseal() && settings.cluster.is_none() && !links.is_empty() {
-        if engine.hello().state == ClusterState::Uninitialized {
-            let link = requirements.link.unwrap_or(&links[0]);
-            unseal::initialize(&mut engine, link, requirements.recovery_dir, report)?;
-        } else {
-            report.kept("the cluster key");
-        }
-        unseal::await_unsealed(&links, &sockets, timeout)?;
-    } else {
-        settings.ensure_cluster_key(&mut engine, report)?;
-    }
-    Ok(sockets)
+    Ok(Engines { client, sockets, settings, links })
 }
 
 /// Returns a limit in MiB at which the logs of two replicas take a quarter of the free space.
@@ -165,6 +188,12 @@ pub(super) struct Settings {
     cluster: Option<toml::Table>,
     audit_retention: toml::Table,
     device: Vec<DeviceSettings>,
+    backup: BackupSettings,
+}
+
+#[derive(Default, Deserialize)]
+struct BackupSettings {
+    directory: Option<PathBuf>,
 }
 
 #[derive(Deserialize)]
@@ -189,7 +218,7 @@ impl Settings {
         method: AutoUnseal,
         recovery_dir: Option<&Path>,
     ) -> Result<(), CliError> {
-        let has_store = files::exists(&self.state_directory().join("store.db"));
+        let has_store = self.has_store();
         let (is_configured, conflicts) = match method {
             AutoUnseal::Tpm => (unseal::has_tpm_credential(), self.starts_sealed()),
             AutoUnseal::Device => (self.has_device_unseal(), self.unseal == "custodians"),
@@ -204,16 +233,59 @@ impl Settings {
         if has_store { Ok(()) } else { method.check(recovery_dir) }
     }
 
-    fn state_directory(&self) -> &Path {
+    /// Returns the devices whose links setup starts. An operator who has configured a link
+    /// elsewhere also starts it.
+    pub(super) fn local_devices(&self) -> impl Iterator<Item = &DeviceName> {
+        self.device.iter().map(|device| &device.name).filter(|name| Link::is_configured(name))
+    }
+
+    /// Returns the paths that a restore creates again: the store, and everything that unseals it.
+    pub(super) fn replaced_by_restore(&self) -> Vec<PathBuf> {
+        let fixed = [UNSEAL_FILE, unseal::CREDENTIAL, unseal::DROP_IN].map(PathBuf::from);
+        let wrapped = self.device.iter().map(|device| link::file_of(&device.name, "unseal"));
+        let state = self.state_directory().to_owned();
+        fixed.into_iter().chain(wrapped).chain(self.unseal_file.clone()).chain([state]).collect()
+    }
+
+    /// Creates the directory for backups on a restored machine, and warns if none can be made.
+    pub(super) fn prepare_backups(&self, engine: &Account, report: &Report) {
+        let Some(directory) = &self.backup.directory else {
+            return report.warn(format_args!(
+                "{ENGINE_CONFIGURATION} has no [backup], so no backups are made: see docs/backup.md"
+            ));
+        };
+        if directory.starts_with(self.state_directory()) || files::exists(directory) {
+            return;
+        }
+        let path = directory.display();
+        let unit =
+            if has_systemd() { ", and that the unit has ReadWritePaths= for it" } else { "" };
+        match engine.ensure_directory(directory, 0o700) {
+            Ok(()) => report.warn(format_args!(
+                "created {path} for backups: check that no volume has to be mounted there{unit}"
+            )),
+            Err(error) => report.warn(format_args!("backups will fail: {error}")),
+        }
+    }
+
+    pub(super) fn has_store(&self) -> bool {
+        files::exists(&self.state_directory().join("store.db"))
+    }
+
+    pub(super) fn has_cluster_table(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    pub(super) fn state_directory(&self) -> &Path {
         self.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY))
     }
 
-    fn has_device_unseal(&self) -> bool {
+    pub(super) fn has_device_unseal(&self) -> bool {
         self.unseal == "device"
     }
 
     /// Returns whether the engines start without an unseal secret.
-    fn starts_sealed(&self) -> bool {
+    pub(super) fn starts_sealed(&self) -> bool {
         self.unseal == "custodians" || self.has_device_unseal()
     }
 

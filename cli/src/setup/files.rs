@@ -65,7 +65,7 @@ pub(super) fn create_parent(path: &Path) -> Result<(), CliError> {
     fs::create_dir_all(directory).map_err(unwritable(directory))
 }
 
-/// Moves a file within its directory, and syncs that.
+/// Moves a file within its file system, and syncs the new directory entry.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), CliError> {
     fs::rename(from, to).map_err(unwritable(to))?;
     sync_parent(to)
@@ -107,11 +107,20 @@ pub(super) fn random_secret() -> Result<Zeroizing<String>, CliError> {
     Ok(line)
 }
 
+/// Reads a text file in any common encoding.
+pub(super) fn read_text(path: &Path) -> Result<Zeroizing<String>, CliError> {
+    let bytes = file::read(trusted(path, Kind::File)?, MAX_FILE_LEN)?;
+    keycore_files::text(&bytes).map_err(|error| CliError::Content {
+        path: path.to_owned(),
+        problem: error.to_string(),
+        advice: None,
+    })
+}
+
 /// Reads a TOML file. Errors don't quote the offending line, which could contain a password.
 pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, CliError> {
     let invalid = |problem| CliError::Content { path: path.to_owned(), problem, advice: None };
-    let bytes = file::read(trusted(path, Kind::File)?, MAX_FILE_LEN)?;
-    let text = keycore_files::text(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let text = read_text(path)?;
     toml::from_str(&text).map_err(|error| match error.message() {
         // A missing key is not on any line.
         message if message.starts_with("missing field") => invalid(message.to_owned()),

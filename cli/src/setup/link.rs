@@ -16,7 +16,7 @@ use crate::error::CliError;
 use crate::file;
 
 /// The name of the program, and of the user that all links run as.
-const PROGRAM: &str = "hsm-device-link";
+pub(super) const PROGRAM: &str = "hsm-device-link";
 
 pub(super) const CONFIGURATION_DIRECTORY: &str = "/etc/hsm-device-link";
 pub(super) const STATE_DIRECTORY: &str = "/var/lib/hsm-device-link";
@@ -169,7 +169,7 @@ impl Link {
     }
 }
 
-fn file_of(name: &DeviceName, extension: &str) -> PathBuf {
+pub(super) fn file_of(name: &DeviceName, extension: &str) -> PathBuf {
     Path::new(CONFIGURATION_DIRECTORY).join(format!("{name}.{extension}"))
 }
 

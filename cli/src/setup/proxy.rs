@@ -1,5 +1,6 @@
 //! Section 5 of `docs/operations.md`: configures, checks and starts the proxy.
 
+use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
 use super::{diagnostics, draft, files, handshake, ports};
 use crate::error::CliError;
+use crate::output::Output;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 pub(super) const ADMIN_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 9443);
@@ -23,7 +25,7 @@ pub(super) const ADMIN_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 9443);
 /// The proxy's default listen address.
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 8443);
 
-const STATE_DIRECTORY: &str = "/var/lib/hsm-proxy";
+pub(super) const STATE_DIRECTORY: &str = "/var/lib/hsm-proxy";
 
 /// The proxy that will serve the site.
 pub(super) struct Proxy<'a> {
@@ -88,7 +90,7 @@ impl<'a> Proxy<'a> {
             ));
         } else {
             self.client_limit = Some(limit);
-            report.measured(format_args!(
+            report.note(format_args!(
                 "each client address may open {limit} connections a second; behind a load \
                  balancer, change [limits] in {PROXY_CONFIGURATION}"
             ));
@@ -137,10 +139,7 @@ impl<'a> Proxy<'a> {
             handshake::connect(address, host, timeout)
         });
         outcome.map_err(|error| self.order_failure(service, &error).unwrap_or(error))?;
-        Ok(match address.port() {
-            ports::HTTPS => format!("https://{host}/"),
-            port => format!("https://{host}:{port}/"),
-        })
+        Ok(url(host, address))
     }
 
     /// Returns a more specific error if waiting for the site timed out because its order failed.
@@ -179,12 +178,7 @@ impl<'a> Proxy<'a> {
         if certificate.exists() {
             advice += &format!("; for another certificate, remove {}", certificate.display());
         }
-        let mut check = command(&service.program);
-        check.args(["check", "--as", service.account.name, "--config"]).arg(file);
-        for warning in diagnostics::warnings(&run(&mut check, &advice)?) {
-            report.warn(warning);
-        }
-        Ok(())
+        run_check(service, file, &advice, report)
     }
 
     /// Fails if the existing configuration lacks the site, and warns about answers that have no
@@ -301,6 +295,96 @@ impl<'a> Proxy<'a> {
             Source::Acme(_) => "acme".into(),
             _ => self.answers.certificate_path().display().to_string().into(),
         }
+    }
+}
+
+/// Starts the proxy with a restored configuration, and tests each site with a handshake. The result
+/// is an error or incomplete unless all sites work.
+pub(super) fn start_restored(
+    service: &Service<'_>,
+    timeout: Duration,
+    report: &Report,
+) -> Result<Output, CliError> {
+    let Service { account, configuration, .. } = service;
+    let config: ExistingConfig = files::read_toml(configuration)?;
+    account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+    let address = config.proxy.listen.first().copied().unwrap_or(DEFAULT_LISTEN);
+    let is_listening = || ports::has_listener(account.uid, address.port());
+    service.ensure(is_listening(), timeout, report, || {
+        match is_listening() || is_active(account.name) {
+            true => Ok(()),
+            false => Err(format!("it is not listening on {address}")),
+        }
+    })?;
+
+    let mut hosts = Vec::new();
+    for site in &config.site {
+        let names = site.host.names();
+        // A directory or the cluster has certificates only for some names that a wildcard matches.
+        let has_files = |cert: &Value| {
+            cert.as_str().is_none_or(|cert| cert != "cluster" && !cert.ends_with('/'))
+        };
+        let has_files = site.cert.as_ref().is_none_or(has_files);
+        let mut testable = names.iter().filter(|name| has_files || !name.contains('*'));
+        match testable.find_map(|name| name.parse::<DnsName>().ok()) {
+            Some(host) => hosts.push(host),
+            None => report.warn(format_args!("{} was not tested", names.join(", "))),
+        }
+    }
+    let failing = RefCell::new(hosts.iter().map(|host| (host, String::new())).collect::<Vec<_>>());
+    // After a timeout, `failing` has the reasons.
+    let _ = service.wait_until(timeout, || {
+        let mut failing = failing.borrow_mut();
+        failing.retain_mut(|(host, reason)| {
+            let outcome = handshake::connect(address, host, timeout);
+            outcome.map_err(|error| *reason = error.to_string()).is_err()
+        });
+        if failing.is_empty() { Ok(()) } else { Err("a handshake fails") }
+    });
+    let failing = failing.into_inner();
+    // This finds what a handshake does not, such as expired certificates and missing upstreams.
+    let checked = run_check(service, configuration, "", report);
+
+    let working = hosts.iter().filter(|host| failing.iter().all(|(other, _)| other != host));
+    let urls: Vec<_> = working.map(|host| url(host, address)).collect();
+    let mut problems: Vec<_> =
+        failing.iter().map(|(host, reason)| format!("NOT serving {host}: {reason}")).collect();
+    problems.extend(checked.err().map(|error| error.to_string()));
+    let mut lines: Vec<_> = urls.iter().map(|url| format!("serving {url}")).collect();
+    lines.extend(problems.iter().cloned());
+    let mut exit = 0;
+    if !problems.is_empty() {
+        exit = CliError::REFUSED;
+        let log = service.log_location();
+        lines.push(format!(
+            "The keys are restored. See {log}, fix this, and run the command again."
+        ));
+    } else if urls.is_empty() {
+        lines.push("the proxy is running, but no site was tested".to_owned());
+    }
+    let output = report.finish_with(lines.join("\n"), urls.first().map(String::as_str));
+    Ok(output.with("urls", urls.into()).with("problems", problems.into()).incomplete(exit))
+}
+
+/// Runs `hsm-proxy check` on `file`, and reports its warnings.
+fn run_check(
+    service: &Service<'_>,
+    file: &Path,
+    advice: &str,
+    report: &Report,
+) -> Result<(), CliError> {
+    let mut check = command(&service.program);
+    check.args(["check", "--as", service.account.name, "--config"]).arg(file);
+    for warning in diagnostics::warnings(&run(&mut check, advice)?) {
+        report.warn(warning);
+    }
+    Ok(())
+}
+
+fn url(host: &DnsName, address: SocketAddr) -> String {
+    match address.port() {
+        ports::HTTPS => format!("https://{host}/"),
+        port => format!("https://{host}:{port}/"),
     }
 }
 

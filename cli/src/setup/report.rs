@@ -41,8 +41,8 @@ impl Report {
         self.add("kept", what.to_string());
     }
 
-    /// Prints the result of a measurement.
-    pub(super) fn measured(&self, what: impl Display) {
+    /// Prints information that needs no action, such as the result of a measurement.
+    pub(super) fn note(&self, what: impl Display) {
         self.add("note", what.to_string());
     }
 
@@ -51,13 +51,18 @@ impl Report {
     }
 
     pub(super) fn finish(&self, url: &str) -> Output {
+        self.finish_with(format!("serving {url}"), Some(url))
+    }
+
+    /// Like [`Self::finish`], with another text. `url` is that of the first working site.
+    pub(super) fn finish_with(&self, text: String, url: Option<&str>) -> Output {
         let lines = self.lines();
         let [made, kept, warnings] = ["made", "kept", "warning"].map(|wanted| {
             let chosen = lines.iter().filter(|(kind, _)| *kind == wanted);
             chosen.map(|(_, text)| text).collect::<Vec<_>>()
         });
         let data = json!({ "url": url, "made": made, "kept": kept, "warnings": warnings });
-        Output::new(format!("serving {url}"), data)
+        Output::new(text, data)
     }
 
     fn add(&self, kind: &'static str, text: String) {

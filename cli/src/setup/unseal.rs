@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, sockets_in};
-use keycore_wire::{ClusterId, ClusterState, InitializeBy, Secret, UnsealMethod};
+use keycore_wire::{ClusterId, ClusterState, NewUnseal, Secret, UnsealMethod};
 
 use super::files;
 use super::link::{Link, messages};
@@ -16,8 +16,8 @@ use super::report::Report;
 use crate::error::CliError;
 
 /// The unseal secret, encrypted by `systemd-creds`.
-const CREDENTIAL: &str = "/etc/hsm-engine/unseal.cred";
-const DROP_IN: &str = "/etc/systemd/system/hsm-engine.service.d/unseal-tpm.conf";
+pub(super) const CREDENTIAL: &str = "/etc/hsm-engine/unseal.cred";
+pub(super) const DROP_IN: &str = "/etc/systemd/system/hsm-engine.service.d/unseal-tpm.conf";
 
 /// The first version with `systemd-creds`.
 const MIN_SYSTEMD_VERSION: u32 = 250;
@@ -117,20 +117,19 @@ fn systemd_creds(
     ))
 }
 
-/// Creates the cluster key with shares for the device and for three custodians.
+/// Has `create` make or restore the cluster, with shares for the device and for three custodians.
 pub(super) fn initialize(
-    engine: &mut Client,
     link: &Link,
     recovery_dir: Option<&Path>,
     report: &Report,
+    create: impl FnOnce(UnsealMethod) -> Result<NewUnseal, CliError>,
 ) -> Result<(), CliError> {
     // The shares can't be requested again, so try everything that may fail beforehand.
     let recovery = Recovery::reserve(recovery_dir, &SHARE_FILES)?;
     link.wrap_unseal(ClusterId([0; 16]), None, &[Secret::new(b"trial".to_vec())])?;
 
     let method = UnsealMethod::Custodians { needed: THRESHOLD, of: SHARE_COUNT };
-    let created = engine.call(&InitializeBy { method })?;
-    report.created("the cluster key");
+    let created = create(method)?;
     let (Some(cluster), Some((for_device, for_custodians))) =
         (created.status.cluster, created.shares.split_at_checked(THRESHOLD.into()))
     else {

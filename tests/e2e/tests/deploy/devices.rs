@@ -3,6 +3,7 @@
 use hsm_e2e::{Machine, tool, wait};
 use serde_json::{Value, json};
 
+use crate::recovery::{RESTORE_COMMAND, save};
 use crate::setup::{
     ANSWERS, ENGINE, PROXY, SETUP, assert_fails, documented_answers, machine,
     machine_without_systemd, read, serve, write,
@@ -221,6 +222,33 @@ fn softhsm_serves_and_unseals_and_custodians_replace_it() {
     machine.run("hsm cluster unseal --share-file /media/safe/0").success();
     machine.run("hsm cluster unseal --share-file /media/safe/2").success();
     await_state(&machine, "active");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, softhsm"]
+fn a_restore_with_device_unsealing_resumes_after_a_password_reset() {
+    let old = prepare(machine());
+    create_token(&old);
+    let device = format!("--device {SOFTHSM} --device-env {SOFTHSM_CONF} --pin-file /root/pin");
+    set_up(&old, &format!("{device} --unseal device {RECOVERY}"));
+    let new = machine();
+    save(&old, "/var/lib/hsm-device-link", &new);
+    let uids = old.run("id -u hsm-proxy; id -u hsm-device-link").success();
+    drop(old);
+    for uid in uids.lines() {
+        new.run(&format!("useradd --system --uid {uid} stranger{uid}")).success();
+    }
+    new.run("mkdir /media/safe; install -t /usr/local/bin target/shipped/hsm-device-link")
+        .success();
+
+    let restore = format!("{RESTORE_COMMAND} {RECOVERY}");
+    assert_fails(&new.run(&restore), 77, "hsm-engine reset-admin admin");
+    new.follow_doc_section(&[UNSEAL_PAGE], "### Reset an admin's password", &[]);
+    new.run_in_terminal(&restore, "correct horse battery staple").success();
+    assert_served_by_device(&new, "ECDSA");
+    new.run("systemctl restart hsm-engine").success();
+    await_state(&new, "active");
+    assert_no_unseal_secret_on_disk(&new);
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod devices;
 mod json;
 mod kubernetes;
 mod operations_page;
+mod recovery;
 mod rendering;
 mod setup;
 mod sites_script;

@@ -73,7 +73,7 @@ pub(crate) fn assert_fails(output: &CommandOutput, code: i32, message: &str) -> 
 }
 
 #[track_caller]
-fn assert_served(machine: &Machine, ca: &str, host_and_port: &str) {
+pub(crate) fn assert_served(machine: &Machine, ca: &str, host_and_port: &str) {
     let get = format!(
         "curl -sS --cacert {ca} --resolve {host_and_port}:127.0.0.1 https://{host_and_port}/"
     );

@@ -1,0 +1,221 @@
+//! `hsm setup --restore`: leads from a backup and the saved configuration to working sites. See
+//! `docs/backup.md`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use keycore_backup::{BackupReader, Identity, Manifest};
+use keycore_wire::{BackupEndBy, ClusterInfo, ClusterState};
+
+use super::account::Account;
+use super::cluster::Cluster;
+use super::engines::{self, Engines, Requirements, Settings};
+use super::link::{self, Link};
+use super::program::{self, command, has_systemd, run};
+use super::report::Report;
+use super::saved::Archive;
+use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, Service};
+use super::trust::{Kind, Owners};
+use super::unseal::{self, AutoUnseal};
+use super::{files, proxy};
+use crate::backup::{self, IdentityFiles};
+use crate::connection::Connection;
+use crate::error::CliError;
+use crate::output::{Output, timestamp};
+
+/// The options of a restore.
+pub(super) struct Restore<'a> {
+    pub(super) backup: &'a Path,
+    pub(super) saved: Option<&'a Path>,
+    pub(super) identity: &'a IdentityFiles,
+    pub(super) unseal: Option<AutoUnseal>,
+    pub(super) recovery_dir: Option<&'a Path>,
+}
+
+impl Restore<'_> {
+    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+        let Self { unseal, recovery_dir, .. } = *self;
+        let engine_program = program::find("hsm-engine")?;
+        let proxy_program = program::find("hsm-proxy")?;
+        let timeout = connection.timeout();
+        let report = &Report::default();
+
+        // Find mistakes in the options before creating anything.
+        let identity = self.identity.read()?;
+        let manifest = self.manifest(&identity)?;
+        let admin_password = connection.configured_password()?;
+        let archive = self.saved.map(Archive::open).transpose()?;
+        let settings = Settings::read()?;
+        let has_store = settings.has_store();
+        let is_configured = |file: &str| files::exists(file.as_ref());
+        if has_store && !is_configured(ENGINE_CONFIGURATION) {
+            return Err(existing_cluster("this machine already has a store", &settings));
+        }
+        if archive.is_none()
+            && ![ENGINE_CONFIGURATION, PROXY_CONFIGURATION].into_iter().all(is_configured)
+        {
+            let problem = "this machine has no configuration of the engines and the proxy";
+            let advice = "add --saved ARCHIVE; see \"What to save\" in docs/backup.md";
+            return Err(CliError::setup(CliError::USAGE, problem, advice));
+        }
+
+        let engine_account = Account::ensure("hsm-engine", None, report)?;
+        let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), report)?;
+        let engine_service = Service::engine(engine_program, &engine_account);
+        let proxy_service = Service::proxy(proxy_program, &proxy_account);
+        let requirements = Requirements { proxy: &proxy_account, link: None, unseal, recovery_dir };
+        let start = || {
+            let mut engines = engines::start(&engine_service, &requirements, timeout, report)?;
+            check_not_another_cluster(&mut engines, &manifest)?;
+            Ok::<_, CliError>(engines)
+        };
+        // No saved file may reach a machine that has another cluster.
+        let started = has_store.then(start).transpose()?;
+        if let Some(archive) = &archive {
+            let add_link = || Account::ensure(link::PROGRAM, Some(&engine_account), report);
+            let link_account = archive.has_devices.then(add_link).transpose()?;
+            archive.install(&proxy_account, link_account.as_ref(), report)?;
+            if has_systemd() {
+                // The archive may have units or drop-ins.
+                run(command("systemctl").arg("daemon-reload"), "run this command again")?;
+            }
+        }
+        let settings = Settings::read()?;
+        if let Some(method) = unseal {
+            settings.check_unseal(method, recovery_dir)?;
+        }
+        for name in settings.local_devices() {
+            Link::prepare(name.clone(), &engine_account, report)?;
+        }
+        settings.prepare_backups(&engine_account, report);
+        let mut engines = started.map_or_else(start, Ok)?;
+        self.ensure_cluster(&mut engines, &identity, &manifest, timeout, report)?;
+        drop(identity);
+
+        let proxy_user = proxy::configured_user()?;
+        let cluster = Cluster {
+            sockets: &engines.sockets,
+            timeout,
+            proxy_account: &proxy_account,
+            proxy_user: &proxy_user,
+            link: None,
+            report,
+        };
+        cluster.restore_proxy_login(connection.user.as_ref(), admin_password)?;
+        for link in &engines.links {
+            // Sites with other keys work without this device.
+            if let Err(error) = (Cluster { link: Some(link), ..cluster }).await_device() {
+                report.warn(error);
+            }
+        }
+        proxy::start_restored(&proxy_service, timeout, report)
+    }
+
+    /// Reads the backup's manifest, and checks that the backup is encrypted to this identity.
+    fn manifest(&self, identity: &Identity) -> Result<Manifest, CliError> {
+        let invalid = |problem: String| CliError::Content {
+            path: self.backup.to_owned(),
+            problem,
+            advice: None,
+        };
+        // Anyone who knows the recipient and can write the file could forge a backup.
+        let owners =
+            Account::find("hsm-engine").map_or_else(Owners::operators, |engine| engine.owners());
+        owners.check(self.backup, Kind::File)?;
+        let file = crate::file::open(self.backup)?;
+        let manifest = BackupReader::peek(file).map_err(|error| invalid(error.to_string()))?;
+        let recipient = identity.recipient();
+        if recipient.is_ok_and(|recipient| !manifest.recipients.contains(&recipient.fingerprint()))
+        {
+            return Err(invalid("it is not encrypted to this identity".to_owned()));
+        }
+        Ok(manifest)
+    }
+
+    /// Restores the backup unless an earlier run has, and waits until the engines are unsealed.
+    fn ensure_cluster(
+        &self,
+        engines: &mut Engines,
+        identity: &Identity,
+        manifest: &Manifest,
+        timeout: Duration,
+        report: &Report,
+    ) -> Result<(), CliError> {
+        let manual_step = |problem: &str, step: &str| {
+            let advice = format!("{step}, then this command again");
+            Err(CliError::setup(CliError::REFUSED, problem, advice))
+        };
+        let what = format!(
+            "cluster {} from the backup of revision {}, made {}",
+            manifest.cluster,
+            manifest.revision,
+            timestamp(manifest.made_at)
+        );
+        let Engines { client, settings, links, sockets } = engines;
+        let link = links.first().filter(|_| settings.has_device_unseal());
+        let is_new = client.hello().state == ClusterState::Uninitialized;
+        match link {
+            _ if !is_new => {}
+            Some(link) => unseal::initialize(link, self.recovery_dir, report, |method| {
+                backup::begin_restore(client, identity)?;
+                backup::send_chunks(client, self.backup)?;
+                let created = client.call(&BackupEndBy { method });
+                let created = created.map_err(|error| backup::with_path(self.backup, error))?;
+                report.created(&what);
+                Ok(created)
+            })?,
+            None if settings.starts_sealed() => {
+                let step = "run hsm backup restore with --custodians M/N and hsm cluster unseal";
+                return manual_step("the custodians need new shares", step);
+            }
+            None => {
+                backup::begin_restore(client, identity)?;
+                backup::send_backup(client, self.backup)?;
+                report.created(&what);
+            }
+        }
+        if link.is_some() {
+            unseal::await_unsealed(links, sockets, timeout)?;
+        }
+        *client = engines::connect(sockets, timeout)?;
+        if client.hello().state == ClusterState::Sealed {
+            return manual_step("the engines are sealed", "run hsm cluster unseal");
+        }
+        // Sealed engines could not tell which backup they are from.
+        check_not_another_cluster(engines, manifest)?;
+        if !is_new {
+            report.kept(what);
+        }
+        if engines.settings.has_cluster_table() {
+            report.warn(format_args!(
+                "a restored store is not shared: check `link-uid` in {ENGINE_CONFIGURATION}, and \
+                 see \"Change or repair the cluster\" in docs/machines.md"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Fails unless the engines are uninitialized, or were restored from this backup.
+fn check_not_another_cluster(engines: &mut Engines, manifest: &Manifest) -> Result<(), CliError> {
+    let status = engines.client.call(&ClusterInfo)?;
+    let Some(cluster) = status.cluster else { return Ok(()) };
+    let source = status.restored.map(|from| (from.revision, from.made_at));
+    let may_be_restored = status.state == ClusterState::Sealed
+        || source == Some((manifest.revision, manifest.made_at));
+    if cluster == manifest.cluster && may_be_restored {
+        return Ok(());
+    }
+    let problem =
+        format!("this machine already has cluster {cluster}, not restored from this backup");
+    Err(existing_cluster(&problem, &engines.settings))
+}
+
+fn existing_cluster(problem: &str, settings: &Settings) -> CliError {
+    let advice = format!(
+        "setup never replaces a cluster. To replace it, stop hsm-engine, rename {}, and run this \
+         command again",
+        settings.state_directory().display()
+    );
+    CliError::setup(CliError::REFUSED, problem, advice)
+}

@@ -1,0 +1,223 @@
+//! Installs the saved configuration of another machine from a tar archive.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::account::Account;
+use super::engines::Settings;
+use super::program::{command, run};
+use super::report::Report;
+use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
+use super::trust::{Kind, Owners};
+use super::{files, link, proxy};
+use crate::error::CliError;
+use crate::file;
+
+/// The archive is extracted below this private directory.
+const STAGING: &str = "/var/lib/hsm-setup-saved";
+
+/// A private directory beside the destination, in which a copy is completed.
+const PARTIAL: &str = ".hsm-setup-partial";
+
+const ARCHIVE_ADVICE: &str = "see \"What to save\" in docs/backup.md";
+const RETRY_ADVICE: &str = "fix that, and run this command again";
+
+/// An archive whose paths are relative to `/`.
+pub(super) struct Archive {
+    path: PathBuf,
+    /// Whether it has the configuration of a device link.
+    pub(super) has_devices: bool,
+}
+
+impl Archive {
+    /// Checks that the archive has the configuration of the engines and the proxy.
+    pub(super) fn open(path: &Path) -> Result<Self, CliError> {
+        let unreadable = |source| CliError::Read { path: path.to_owned(), source };
+        let resolved = Owners::operators().check(path, Kind::File)?;
+        let resolved = resolved.ok_or_else(|| unreadable(rustix::io::Errno::NOENT.into()))?;
+        let listing = run(command("tar").arg("-tf").arg(&resolved), ARCHIVE_ADVICE)?;
+        let members: Vec<_> = listing.lines().map(|line| Path::new("/").join(line)).collect();
+        let has = |wanted: &str| members.iter().any(|member| member.starts_with(wanted));
+        let required = [ENGINE_CONFIGURATION, PROXY_CONFIGURATION];
+        if let Some(missing) = required.into_iter().find(|file| !has(file)) {
+            let problem = format!("it does not contain {missing}");
+            let advice = Some(ARCHIVE_ADVICE.to_owned());
+            return Err(CliError::Content { path: path.to_owned(), problem, advice });
+        }
+        Ok(Self { path: resolved, has_devices: has(link::CONFIGURATION_DIRECTORY) })
+    }
+
+    /// Installs the files that this machine lacks. The services' users must exist, because tar
+    /// finds a file's owner by name.
+    pub(super) fn install(
+        &self,
+        proxy: &Account,
+        link: Option<&Account>,
+        report: &Report,
+    ) -> Result<(), CliError> {
+        let staging = Scratch::create(STAGING.into())?;
+        // One level down, because the archive may set the mode of its top directory.
+        let root = staging.0.join("root");
+        fs::create_dir(&root).map_err(files::unwritable(&root))?;
+        run(command("tar").arg("-xpf").arg(&self.path).arg("-C").arg(&root), ARCHIVE_ADVICE)?;
+        let real_root = root.canonicalize().map_err(files::unwritable(&root))?;
+        let staged = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
+
+        let configuration = staged(ENGINE_CONFIGURATION.as_ref());
+        if !configuration.canonicalize().is_ok_and(|real| real.starts_with(&real_root)) {
+            let problem = format!("its {ENGINE_CONFIGURATION} is a link to a file that it lacks");
+            let advice = Some("create it with tar --dereference".to_owned());
+            return Err(CliError::Content { path: self.path.clone(), problem, advice });
+        }
+        let settings: Settings = files::read_toml(&configuration)?;
+        let text = with_local_uids(&configuration, proxy, link, report)?;
+        file::write(&configuration, text.as_bytes(), files::PUBLIC, true)?;
+        for path in settings.replaced_by_restore().iter().map(|path| staged(path)) {
+            // Never delete through a link in the archive, which may lead out of it.
+            let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
+            if files::exists(&path) && parent.is_some_and(|parent| parent.starts_with(&real_root)) {
+                remove(&path)?;
+            }
+        }
+
+        let state = Path::new(proxy::STATE_DIRECTORY);
+        if files::exists(&staged(state)) {
+            let owner = format!("{}:", proxy.name);
+            run(command("chown").args(["-hR", &owner]).arg(staged(state)), RETRY_ADVICE)?;
+        }
+        for directory in [state, Path::new(link::STATE_DIRECTORY)] {
+            // An empty directory would hide the saved one. Others are not removed.
+            if files::exists(&staged(directory)) {
+                let _ = fs::remove_dir(directory);
+            }
+        }
+        merge(&root, Path::new("/"), report)
+    }
+}
+
+/// Copies the entries of `from` that `to` lacks, and warns about files that differ. A missing
+/// directory appears at once with all its content, so an interrupted run can be repeated.
+fn merge(from: &Path, to: &Path, report: &Report) -> Result<(), CliError> {
+    let unreadable = |source| CliError::Read { path: from.to_owned(), source };
+    let mut entries: Vec<_> = fs::read_dir(from).and_then(Iterator::collect).map_err(unreadable)?;
+    entries.sort_by_key(fs::DirEntry::file_name);
+    for entry in entries {
+        let source = entry.path();
+        let target = to.join(entry.file_name());
+        if !files::exists(&target) {
+            copy(&source, &target)?;
+            report.created(target.display());
+        } else if !entry.file_type().map_err(unreadable)?.is_dir() {
+            if !is_same(&source, &target) {
+                let target = target.display();
+                report.warn(format_args!("{target} differs from the saved file, and was kept"));
+            }
+        } else if Owners::operators().check(&target.join(PARTIAL), Kind::Directory).is_ok() {
+            merge(&source, &target, report)?;
+        } else {
+            // Its owner could redirect what root writes there.
+            report.kept(format_args!("{} (no saved files were added)", target.display()));
+        }
+    }
+    Ok(())
+}
+
+fn is_same(saved: &Path, existing: &Path) -> bool {
+    if let Ok(link) = fs::read_link(saved) {
+        return fs::read_link(existing).is_ok_and(|other| other == link);
+    }
+    let read = |path| keycore_files::read_secret(path, keycore_files::MAX_CONFIG_FILE).ok();
+    read(saved).is_some_and(|content| read(existing) == Some(content))
+}
+
+/// Copies a file or tree with its owners and modes, without following links.
+fn copy(source: &Path, target: &Path) -> Result<(), CliError> {
+    let partial = Scratch::create(target.with_file_name(PARTIAL))?;
+    let copy = partial.0.join("copy");
+    run(command("cp").arg("-RPp").arg(source).arg(&copy), RETRY_ADVICE)?;
+    let synced = fs::File::open(&partial.0).and_then(|file| Ok(rustix::fs::syncfs(file)?));
+    synced.map_err(files::unwritable(target))?;
+    files::rename(&copy, target)
+}
+
+fn remove(path: &Path) -> Result<(), CliError> {
+    let is_directory = path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+    let removed = if is_directory { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    removed.map_err(files::unwritable(path))
+}
+
+/// A private directory that is removed when it is dropped, or else by the next run.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn create(path: PathBuf) -> Result<Self, CliError> {
+        if Owners::operators().check(&path, Kind::Directory)?.is_some() {
+            remove(&path)?;
+        }
+        DirBuilder::new().mode(0o700).create(&path).map_err(files::unwritable(&path))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// The uids in `engine.toml`, with their positions.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct Uids {
+    allow_uids: Option<Spanned<Vec<u32>>>,
+    device: Vec<DeviceUid>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct DeviceUid {
+    link_uid: Option<Spanned<u32>>,
+}
+
+/// Returns the engines' configuration with this machine's uids. The saved ones may belong to other
+/// programs here.
+fn with_local_uids(
+    path: &Path,
+    proxy: &Account,
+    link: Option<&Account>,
+    report: &Report,
+) -> Result<String, CliError> {
+    let mut text = files::read_text(path)?.to_string();
+    let uids: Uids = files::read_toml(path)?;
+    let mut edits = Vec::new();
+    if let Some(allowed) = uids.allow_uids {
+        if allowed.get_ref().len() > 1 {
+            report.warn(format_args!(
+                "the saved `allow-uids` was {:?}, and setup allows only the proxy: add this \
+                 machine's uids of the other programs to {ENGINE_CONFIGURATION}",
+                allowed.get_ref()
+            ));
+        }
+        edits.push((allowed.span(), format!("[{}]", proxy.uid), proxy.name));
+    }
+    if let Some(link) = link {
+        let spans = uids.device.iter().filter_map(|device| Some(device.link_uid.as_ref()?.span()));
+        edits.extend(spans.map(|span| (span, link.uid.to_string(), link.name)));
+    }
+    // From the end, so that the remaining positions stay valid.
+    edits.sort_by_key(|(span, ..)| core::cmp::Reverse(span.start));
+    for (mut span, mut value, user) in edits {
+        // A comment after the value may name the old uid.
+        let rest = text[span.end..].lines().next().unwrap_or_default();
+        if rest.trim_start().starts_with('#') {
+            span.end += rest.len();
+            value += &format!(" # {user}");
+        }
+        text.replace_range(span, &value);
+    }
+    Ok(text)
+}
