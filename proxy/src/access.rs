@@ -13,9 +13,10 @@ use http::Uri;
 
 pub(crate) use credentials::Credentials;
 use password_file::PasswordFile;
-pub(crate) use password_file::{PasswordFileError, PasswordFiles, PasswordLoader};
+pub(crate) use password_file::{PasswordFiles, PasswordLoader};
 
 use crate::config::{AddressFilter, CopiedHeader, Realm, SiteSettings, Template};
+use crate::file_loader::{Effect, FileLoader};
 use crate::upstream::{ServerGroup, ServerGroups};
 
 /// The checks of a site or route. A request must pass all of them.
@@ -27,7 +28,8 @@ pub(crate) struct AccessControl {
 
 /// HTTP Basic authentication (RFC 7617).
 pub(crate) struct BasicAuth {
-    pub(crate) file: Arc<PasswordFile>,
+    /// `None` if the file has never been readable. Then all requests are refused.
+    pub(crate) file: Option<Arc<PasswordFile>>,
     pub(crate) realm: Realm,
 }
 
@@ -42,19 +44,18 @@ pub(crate) struct ForwardAuth {
 
 impl AccessControl {
     /// Returns `None` if the settings admit every request.
-    ///
-    /// # Errors
-    ///
-    /// If the password file can't be read.
     pub(crate) fn from_settings(
         settings: &SiteSettings,
         upstreams: &ServerGroups,
         passwords: &PasswordLoader<'_>,
-    ) -> Result<Option<Box<Self>>, PasswordFileError> {
+        files: &FileLoader<'_>,
+    ) -> Option<Box<Self>> {
         let rules = settings.restrictions().access;
-        let file = rules.password_file.map(|path| passwords.load(&path)).transpose()?;
-        let basic_auth = file.map(|file| BasicAuth {
-            file,
+        let basic_auth = rules.password_file.map(|path| BasicAuth {
+            file: passwords
+                .load(&path, files)
+                .inspect_err(|error| files.fail(Effect::SomeRefused, error))
+                .ok(),
             realm: settings.basic_auth_realm.clone().unwrap_or_default(),
         });
         let forward_auth = rules.service.map(|service| ForwardAuth {
@@ -65,6 +66,6 @@ impl AccessControl {
         });
         let addresses = rules.addresses;
         let has_checks = addresses.is_some() || basic_auth.is_some() || forward_auth.is_some();
-        Ok(has_checks.then(|| Box::new(Self { addresses, basic_auth, forward_auth })))
+        has_checks.then(|| Box::new(Self { addresses, basic_auth, forward_auth }))
     }
 }

@@ -43,6 +43,8 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::file_io;
+
 pub(crate) use access::AddressFilter;
 pub use access::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
 pub use acme::{
@@ -163,7 +165,7 @@ impl Config {
     ///
     /// Returns a [`ConfigError`] with the file name, the line number and a suggested fix.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let bytes = keycore_files::read(path, keycore_files::MAX_CONFIG_FILE)
+        let bytes = file_io::read(path, keycore_files::MAX_CONFIG_FILE)
             .map_err(|error| ConfigError::unreadable(path, &error))?;
         let text =
             keycore_files::text(&bytes).map_err(|error| ConfigError::encoding(path, &error))?;
@@ -182,6 +184,11 @@ impl Config {
     /// `check` and logged at each start and reload.
     pub(crate) fn warnings(&self) -> Vec<String> {
         warnings::warnings(self)
+    }
+
+    /// Whether there is neither a site nor a passthrough.
+    pub(crate) fn serves_nothing(&self) -> bool {
+        self.sites.is_empty() && self.passthroughs.is_empty()
     }
 
     /// Returns all routes of a site.
@@ -205,9 +212,8 @@ impl Config {
         let anchors = self.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
         let client_certs =
             self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
-        let traces = self.traces.headers_file.iter().chain(&self.traces.ca);
         let others = others.chain(self.password_files());
-        certificates.chain(others.chain(anchors).chain(client_certs).chain(traces).cloned())
+        certificates.chain(others.chain(anchors).chain(client_certs).cloned())
     }
 
     /// Returns the `basic-auth` files of all sites and routes. May contain duplicates.

@@ -82,9 +82,9 @@ pub(crate) fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> Option
     length.filter(|&length| length > 0)
 }
 
+/// Only files in memory have seals. Unlike `fstatfs`, this never waits for a file server.
 fn is_in_memory(file: &File) -> bool {
-    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
-    rustix::fs::fstatfs(file).is_ok_and(|file_system| file_system.f_type == TMPFS_MAGIC)
+    rustix::fs::fcntl_get_seals(file).is_ok()
 }
 
 #[cfg(test)]

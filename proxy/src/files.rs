@@ -24,6 +24,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, Response, StatusCode};
 use percent_encoding::percent_decode_str;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -33,6 +34,8 @@ use lookup::{Directory, LookupError, Representation};
 use root::IoMode;
 
 use crate::config::{Coding, Config, Destination, Fallback, SiteSettings};
+use crate::file_io;
+use crate::file_loader::{Effect, FileLoader};
 use crate::http::policy::HttpPolicy;
 use crate::http::{compression, headers, path, respond};
 use crate::throttle::Throttle;
@@ -42,9 +45,21 @@ use crate::upstream::{ServerGroup, ServerGroups};
 /// The codings of precompressed files, in order of preference.
 const CODINGS: [Coding; 3] = [Coding::Brotli, Coding::Zstd, Coding::Gzip];
 
+/// How many lookups of one destination may wait for the disk at a time. A root that hangs must not
+/// use up the blocking pool, which other sites need.
+const MAX_BLOCKING_LOOKUPS: usize = 64;
+
+/// The types of file systems on which opening a file waits for a server, even if its path is
+/// cached: NFS, FUSE, SMB (two versions), Ceph and 9P. See `statfs(2)`.
+const REMOTE_FILE_SYSTEMS: [u32; 6] =
+    [0x6969, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42, 0x00c3_6400, 0x0102_1997];
+
 /// A `files:` destination.
 pub(crate) struct FileServer {
     directory: Arc<Directory>,
+    /// Whether workers must leave all lookups to the blocking pool.
+    may_hang: bool,
+    blocking_lookups: Arc<Semaphore>,
     precompressed: bool,
     dotfiles: bool,
     /// Relative to the root.
@@ -61,9 +76,25 @@ pub(crate) enum Outcome<'a> {
 }
 
 impl FileServer {
-    pub(crate) fn new(root: &Path, settings: &SiteSettings, upstreams: &ServerGroups) -> Self {
+    pub(crate) fn new(
+        root: &Path,
+        settings: &SiteSettings,
+        upstreams: &ServerGroups,
+        files: &FileLoader<'_>,
+    ) -> Self {
         let fallback = settings.fallback.as_ref();
+        let may_hang = files.read(root, is_remote).unwrap_or_else(|error| {
+            // With a fallback upstream, a root that does not exist is an empty one.
+            if error.kind() != io::ErrorKind::NotFound
+                || fallback.and_then(Fallback::upstream).is_none()
+            {
+                files.warn(Effect::SomeRefused, &root_warning(root, &error));
+            }
+            error.kind() == io::ErrorKind::TimedOut
+        });
         Self {
+            may_hang,
+            blocking_lookups: Arc::new(Semaphore::new(MAX_BLOCKING_LOOKUPS)),
             directory: Arc::new(Directory { root: root.into(), index: settings.index.clone() }),
             precompressed: settings.precompressed,
             dotfiles: settings.dotfiles,
@@ -130,24 +161,39 @@ impl FileServer {
         codings: &[Coding],
     ) -> Result<Rc<Representation>, LookupError> {
         let now = unix_time::now();
+        if self.may_hang {
+            let found = self.find_blocking(path, codings, now).await;
+            return found.inspect_err(|error| self.log_error(path, error)).map(Rc::new);
+        }
         let key = cache::Key::new(&self.directory, path, codings);
         if let Some(file) = cache.get(&key, now) {
             return Ok(file);
         }
         let found = match self.directory.find(path, codings, IoMode::Cached, now) {
-            Err(LookupError::WouldBlock) => {
-                let directory = Arc::clone(&self.directory);
-                let path = path.to_vec();
-                let codings = codings.to_vec();
-                spawn_blocking(move || directory.find(&path, &codings, IoMode::Blocking, now))
-                    .await
-                    .unwrap_or_else(|error| Err(LookupError::Io(error.into())))
-            }
+            Err(LookupError::WouldBlock) => self.find_blocking(path, codings, now).await,
             found => found,
         };
         let file = Rc::new(found.inspect_err(|error| self.log_error(path, error))?);
         cache.insert(key, &file, now);
         Ok(file)
+    }
+
+    async fn find_blocking(
+        &self,
+        path: &[u8],
+        codings: &[Coding],
+        now: u64,
+    ) -> Result<Representation, LookupError> {
+        file_io::refuse_hanging(&self.directory.root).map_err(LookupError::Io)?;
+        let permit = Arc::clone(&self.blocking_lookups).acquire_owned().await;
+        let directory = Arc::clone(&self.directory);
+        let path = path.to_vec();
+        let codings = codings.to_vec();
+        let find = move || {
+            let _permit = permit;
+            directory.find(&path, &codings, IoMode::Blocking, now)
+        };
+        spawn_blocking(find).await.unwrap_or_else(|error| Err(LookupError::Io(error.into())))
     }
 
     fn log_error(&self, path: &[u8], error: &LookupError) {
@@ -175,9 +221,15 @@ pub(crate) fn roots(config: &Config) -> BTreeSet<&Path> {
 /// Returns a warning for each root that this process can't read. That is no error, because a
 /// deployment may create the root later.
 pub(crate) fn root_warnings(config: &Config) -> Vec<String> {
-    // Resolving `.` needs the permission to search the directory.
-    let check = |root: &Path| Some(root_warning(root, &root.join(".").metadata().err()?));
+    let check = |root: &Path| Some(root_warning(root, &file_io::call(root, is_remote).err()?));
     roots(config).into_iter().filter_map(check).collect()
+}
+
+/// Whether a root is on one of the [`REMOTE_FILE_SYSTEMS`]. Fails if it can't be entered.
+fn is_remote(root: &Path) -> io::Result<bool> {
+    // Resolving `.` needs the permission to search the directory.
+    let file_system = rustix::fs::statfs(root.join("."))?;
+    Ok(REMOTE_FILE_SYSTEMS.contains(&(file_system.f_type as u32)))
 }
 
 fn root_warning(root: &Path, error: &io::Error) -> String {

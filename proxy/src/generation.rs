@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-pub(crate) use shared_resources::SharedResources;
+pub(crate) use shared_resources::{Required, SharedResources};
 pub use start_error::StartError;
 
 use crate::acme::AcmePlan;
@@ -21,6 +21,7 @@ use crate::certs::ocsp::Staple;
 use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
+use crate::file_loader::LoadedFiles;
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
@@ -56,9 +57,12 @@ pub(crate) struct Generation {
     /// The certificates that are ordered by ACME.
     pub(crate) acme: Option<Arc<AcmePlan>>,
     certificates: CertificateFiles,
-    /// Each site's certificates, with the reasons why newer ones are held back.
+    /// The last good versions of the other files.
+    files: LoadedFiles,
+    /// Each site's certificates, with the reasons why newer ones are held back, and its unusable
+    /// files. A site in `directories` is here only if it has such a file.
     pub(crate) site_certificates: BTreeMap<Box<str>, SiteCertificates>,
-    /// Each upstream's client certificate.
+    /// Each upstream's client certificate and unusable files.
     pub(crate) client_certs: BTreeMap<Box<str>, SiteCertificates>,
     /// The sites whose certificates are looked up on demand. Directories and their caches are
     /// reused across reloads.
@@ -95,7 +99,9 @@ impl Generation {
 
     /// Returns the number of sites.
     pub(crate) fn site_count(&self) -> usize {
-        self.site_certificates.len() + self.directories.len()
+        let others =
+            self.directories.iter().filter(|(site, _)| !self.site_certificates.contains_key(site));
+        self.site_certificates.len() + others.count()
     }
 
     /// Returns all certificates loaded from files: the sites' and the upstreams' client
@@ -132,8 +138,8 @@ impl Generation {
         self.all_certificates().flat_map(|(_, site)| site.retained()).collect()
     }
 
-    /// Whether a reload would improve anything, because a held-back certificate or an OCSP response
-    /// has become usable.
+    /// Whether a reload would improve anything, because a held-back certificate, an OCSP response
+    /// or another file has become usable. Blocks.
     pub(crate) fn needs_reload(
         &self,
         keys: &KnownKeys,
@@ -142,6 +148,7 @@ impl Generation {
     ) -> bool {
         self.all_certificates().any(|(_, site)| site.has_usable_replacement(keys, now))
             || self.staples.iter().any(|staple| staple.needs_recheck(now, clock_was_set))
+            || self.files.has_recovered()
     }
 
     /// Returns the sites whose certificates are looked up on demand, by name.

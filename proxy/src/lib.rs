@@ -15,6 +15,8 @@ mod challenges;
 mod commands;
 mod config;
 mod disk;
+mod file_io;
+mod file_loader;
 mod files;
 mod forward;
 mod generation;

@@ -28,6 +28,7 @@ use quota::{Quota, Reservation};
 
 use crate::config::{Config, Limits};
 use crate::disk::FileReader;
+use crate::file_io;
 use crate::throttle::Throttle;
 
 /// The maximum number of bytes that one spool keeps in memory.
@@ -253,7 +254,7 @@ pub(crate) fn directory_warning(config: &Config) -> Option<String> {
         return None;
     }
     let directory = directory(&config.limits);
-    create_file(&directory).err().map(|error| unwritable_message(&directory, &error))
+    file_io::call(&directory, create_file).err().map(|error| unwritable_message(&directory, &error))
 }
 
 /// The default is not `/tmp`, which is often in memory.

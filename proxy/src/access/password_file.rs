@@ -5,6 +5,7 @@ mod tests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use zeroize::Zeroizing;
 use super::Credentials;
 use super::htpasswd::{self, InvalidLine, User};
 use super::queue::HashQueue;
+use crate::file_loader::{Effect, FileLoader};
 use crate::http::respond::ForwardError;
 use crate::peers::clients::Client;
 
@@ -38,7 +40,7 @@ pub(crate) struct PasswordFiles {
     queue: Arc<HashQueue>,
 }
 
-/// Loads the files of one configuration, each only once.
+/// Loads the files of one configuration.
 pub(crate) struct PasswordLoader<'a> {
     files: &'a PasswordFiles,
     loaded: RefCell<BTreeMap<PathBuf, Arc<PasswordFile>>>,
@@ -75,17 +77,16 @@ impl PasswordFiles {
         PasswordLoader { files: self, loaded: RefCell::default() }
     }
 
-    /// Reads a file, and returns the version in use if the content is the same.
-    fn read(&self, path: &Path) -> io::Result<Arc<PasswordFile>> {
-        let bytes = keycore_files::read(path, MAX_FILE_SIZE)?;
-        let digest: [u8; 32] = Sha256::digest(&bytes).into();
+    /// Parses a file, or returns the version in use if the content is the same.
+    fn parse(&self, path: &Path, bytes: &[u8]) -> io::Result<Arc<PasswordFile>> {
+        let digest: [u8; 32] = Sha256::digest(bytes).into();
         let in_use = lock(&self.in_use).get(path).and_then(Weak::upgrade);
         if let Some(unchanged) = in_use.filter(|file| file.digest == digest) {
             return Ok(unchanged);
         }
         // A name in Latin-1 must not keep the other lines from being loaded.
-        let text = keycore_files::text(&bytes).map_or_else(
-            |_| keycore_files::utf8(&bytes),
+        let text = keycore_files::text(bytes).map_or_else(
+            |_| keycore_files::utf8(bytes),
             |text| Zeroizing::new(text.as_bytes().to_vec()),
         );
         let (users, ignored_lines) = htpasswd::parse(&text);
@@ -105,12 +106,21 @@ impl PasswordFiles {
 }
 
 impl PasswordLoader<'_> {
-    pub(crate) fn load(&self, path: &Path) -> Result<Arc<PasswordFile>, PasswordFileError> {
-        if let Some(file) = self.loaded.borrow().get(path) {
-            return Ok(Arc::clone(file));
+    /// Loads a file. Whatever can be read is used: an empty or truncated file admits fewer users,
+    /// whereas its previous version might admit one who was locked out.
+    pub(crate) fn load(
+        &self,
+        path: &Path,
+        files: &FileLoader<'_>,
+    ) -> Result<Arc<PasswordFile>, PasswordFileError> {
+        let parse = |bytes: io::Result<Vec<u8>>| {
+            let file = bytes.and_then(|bytes| self.files.parse(path, &bytes));
+            file.map_err(|source| PasswordFileError { path: path.to_owned(), source })
+        };
+        let file = files.load(path, |path| keycore_files::read(path, MAX_FILE_SIZE), parse)?;
+        if file.users.is_empty() {
+            files.warn(Effect::SomeRefused, &no_users(&path.display()));
         }
-        let failed = |source| PasswordFileError { path: path.to_owned(), source };
-        let file = self.files.read(path).map_err(failed)?;
         self.loaded.borrow_mut().insert(path.to_owned(), Arc::clone(&file));
         Ok(file)
     }
@@ -127,7 +137,7 @@ impl PasswordLoader<'_> {
                 warnings.push(format!("basic-auth: {more} more lines of {path} are ignored"));
             }
             if file.users.is_empty() {
-                warnings.push(format!("basic-auth: {path} has no users, so nobody can log in"));
+                warnings.push(no_users(&path));
             }
         }
         warnings
@@ -191,6 +201,10 @@ impl PasswordFile {
         }
         verified.put(login, ());
     }
+}
+
+fn no_users(path: &dyn Display) -> String {
+    format!("basic-auth: {path} has no users, so nobody can log in")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -86,7 +86,12 @@ impl Chain {
         // Zeroized on drop, in case the file contains a private key.
         let pem = keycore_files::read_secret(path, MAX_CERTIFICATE_FILE)
             .map_err(|source| ChainError::Unreadable { path: path.to_owned(), source })?;
-        Self::from_der(parse_pem(&pem, path)?, path)
+        Self::from_pem(&pem, path)
+    }
+
+    /// Parses the content of the file at `path`.
+    pub(crate) fn from_pem(pem: &[u8], path: &Path) -> Result<Self, ChainError> {
+        Self::from_der(parse_pem(pem, path)?, path)
     }
 
     /// Parses a non-empty list of certificates. `path` is used in error messages.
@@ -225,6 +230,17 @@ fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, Ch
 /// Whether one of a certificate's `names` covers every name that `host` matches.
 pub(crate) fn names_cover(names: &[Box<str>], host: &HostPattern) -> bool {
     names.iter().any(|name| hsm_certs::name_covers(name, host.as_str()))
+}
+
+/// Returns the warning for a file that holds only this certificate; `None` if it is self-signed.
+pub(crate) fn missing_intermediates(leaf: &X509Certificate<'_>) -> Option<String> {
+    let issuer = leaf.issuer();
+    (issuer.as_raw() != leaf.subject().as_raw()).then(|| {
+        format!(
+            "the file contains no intermediate certificates: append the certificate of the \
+             issuer, \"{issuer}\", unless clients trust it directly"
+        )
+    })
 }
 
 /// Formats the first few names of a certificate for a message. Some certificates have hundreds.

@@ -2,8 +2,9 @@
 
 mod verifier;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -24,7 +25,11 @@ use crate::certs::chain::parse;
 use crate::certs::health::{Dependency, Problem};
 use crate::certs::pinned::PinnedCertificates;
 use crate::config::ClientAuth;
+use crate::file_loader::FileLoader;
 use verifier::Verifier;
+
+/// The digest of [`ClientCertificates::refuse_all`].
+const REFUSE_ALL_DIGEST: [u8; 32] = [0xff; 32];
 
 /// A site's policy for client certificates.
 #[derive(Clone)]
@@ -67,6 +72,7 @@ impl ClientCertificates {
         anchors: &Path,
         lists: &[PathBuf],
         names: &[String],
+        files: &FileLoader<'_>,
     ) -> Result<Self, ClientAuthError> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let mut digest = Context::new(&SHA256);
@@ -74,35 +80,24 @@ impl ClientCertificates {
             ClientAuth::Require => b"require",
             ClientAuth::Request => b"request",
         });
-        let mut roots = RootCertStore::empty();
-        let mut pinned_anchors = Vec::new();
-        let mut dependencies = Vec::new();
         let role = format!("the client CA in {}", anchors.display());
-        for anchor in read(anchors, Kind::Certificate)? {
-            let anchor = CertificateDer::from(anchor.to_vec());
-            hash_field(&mut digest, &anchor);
-            dependencies.extend(Expiry::from_certificate(&role, &anchor).map(Dependency::optional));
-            pinned_anchors.push(anchor.clone());
-            let added = roots.add(anchor);
-            added.map_err(|error| ClientAuthError::File {
-                path: anchors.to_owned(),
-                reason: error.to_string(),
-            })?;
-        }
+        let anchors = Anchors::load(anchors, files)?;
+        anchors.certificates.iter().for_each(|anchor| hash_field(&mut digest, anchor));
+        let mut pinned_anchors = anchors.certificates.clone();
+        let expiries =
+            pinned_anchors.iter().filter_map(|anchor| Expiry::from_certificate(&role, anchor));
+        let mut dependencies: Vec<_> = expiries.map(Dependency::optional).collect();
         let mut crls = Vec::new();
-        let mut revoked_ids = HashSet::new();
         for path in lists {
-            for list in read(path, Kind::Crl)? {
-                hash_field(&mut digest, &list);
-                let (revoked, expiry) = parse_crl(&list, path)
-                    .map_err(|reason| ClientAuthError::File { path: path.clone(), reason })?;
-                revoked_ids.extend(revoked);
-                dependencies.push(Dependency { expiry, is_required: true });
-                crls.push(CertificateRevocationListDer::from(list.to_vec()));
-            }
+            let file = Revocations::load(path, files)?;
+            file.lists.iter().for_each(|list| hash_field(&mut digest, list));
+            crls.extend(file.lists.iter().cloned());
+            pinned_anchors.retain(|anchor| !file.revokes(anchor));
+            dependencies.extend(file.dependencies.iter().cloned());
         }
+        let roots = Arc::clone(&anchors.roots);
         names.iter().for_each(|name| hash_field(&mut digest, name.as_bytes()));
-        let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+        let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
         if !crls.is_empty() {
             // If there are lists, a certificate is refused if its issuer has no list, or only an
             // outdated one. Otherwise a missing file would let revoked clients in.
@@ -113,13 +108,24 @@ impl ClientCertificates {
         }
         let verifier =
             verifier.build().map_err(|error| ClientAuthError::Verifier(error.to_string()))?;
-        pinned_anchors
-            .retain(|anchor| issuer_and_serial(anchor).is_none_or(|id| !revoked_ids.contains(&id)));
-        let verifier =
-            Arc::new(Verifier::new(verifier, PinnedCertificates::new(&pinned_anchors), names));
+        let verifier = Arc::new(Verifier::new(
+            Some(verifier),
+            PinnedCertificates::new(&pinned_anchors),
+            names,
+        ));
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
         Ok(Self { verifier, digest: bytes, dependencies: dependencies.into() })
+    }
+
+    /// Returns a policy that refuses all clients, for a site whose files can't be loaded.
+    pub(crate) fn refuse_all() -> Self {
+        let verifier = Verifier::new(None, PinnedCertificates::new(&[]), &[]);
+        Self {
+            verifier: Arc::new(verifier),
+            digest: REFUSE_ALL_DIGEST,
+            dependencies: Arc::default(),
+        }
     }
 
     pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
@@ -142,12 +148,14 @@ impl ClientCertificates {
         self.dependencies.iter().filter_map(move |dependency| dependency.problem(now))
     }
 
-    /// Whether a certificate is mandatory, and all revocation lists have expired.
+    /// Whether no client is accepted: the files are unusable, or a certificate is mandatory and all
+    /// revocation lists have expired.
     pub(crate) fn rejects_all(&self, now: OffsetDateTime) -> bool {
         let mut lists = self.dependencies.iter().filter(|it| it.is_required).peekable();
-        self.verifier.client_auth_mandatory()
-            && lists.peek().is_some()
-            && lists.all(|list| list.expiry.has_expired(now.unix_timestamp()))
+        self.digest == REFUSE_ALL_DIGEST
+            || (self.verifier.client_auth_mandatory()
+                && lists.peek().is_some()
+                && lists.all(|list| list.expiry.has_expired(now.unix_timestamp())))
     }
 
     pub(crate) fn digest(&self) -> [u8; 32] {
@@ -155,27 +163,93 @@ impl ClientCertificates {
     }
 }
 
-/// Size limit of a file of revocation lists, in bytes: about five million entries.
-const MAX_CRL_FILE: usize = 256 << 20;
-
-/// All blocks of one kind in a PEM file; there is at least one.
-fn read(path: &Path, kind: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>, ClientAuthError> {
-    let failed = |reason: String| ClientAuthError::File { path: path.to_owned(), reason };
-    let limit = if kind == Kind::Crl { MAX_CRL_FILE } else { keycore_files::MAX_CERTIFICATE_FILE };
-    let pem = keycore_files::read(path, limit).map_err(|error| failed(error.to_string()))?;
-    pem_of_kind(&pem, kind).map_err(|error| failed(error.to_string()))
+/// The content of `client-ca`.
+struct Anchors {
+    certificates: Vec<CertificateDer<'static>>,
+    roots: Arc<RootCertStore>,
 }
 
-/// A certificate's issuer and serial number, in DER.
-type IssuerAndSerial = (Vec<u8>, Vec<u8>);
-
-fn issuer_and_serial(certificate: &CertificateDer<'_>) -> Option<IssuerAndSerial> {
-    let parsed = parse(certificate).ok()?;
-    Some((parsed.issuer().as_raw().to_vec(), parsed.raw_serial().to_vec()))
+impl Anchors {
+    fn load(path: &Path, files: &FileLoader<'_>) -> Result<Arc<Self>, ClientAuthError> {
+        let read = |path: &Path| keycore_files::read(path, keycore_files::MAX_CERTIFICATE_FILE);
+        files.load(path, read, |pem| {
+            let blocks = blocks(path, pem, Kind::Certificate)?;
+            let certificates: Vec<_> =
+                blocks.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
+            let mut roots = RootCertStore::empty();
+            for certificate in &certificates {
+                roots.add(certificate.clone()).map_err(|error| file_error(path, &error))?;
+            }
+            Ok(Arc::new(Self { certificates, roots: Arc::new(roots) }))
+        })
+    }
 }
 
-/// Returns the certificates that a CRL revokes and its expiry, or why the CRL is unusable.
-fn parse_crl(list: &[u8], path: &Path) -> Result<(Vec<IssuerAndSerial>, Expiry), String> {
+/// The content of a file of `client-crl`.
+#[derive(Default)]
+struct Revocations {
+    lists: Vec<CertificateRevocationListDer<'static>>,
+    dependencies: Vec<Dependency>,
+    /// The revoked serial numbers by issuer, in DER.
+    serials: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
+}
+
+impl Revocations {
+    /// Size limit of a file, in bytes: about five million entries.
+    const MAX_FILE_SIZE: usize = 256 << 20;
+
+    fn load(path: &Path, files: &FileLoader<'_>) -> Result<Arc<Self>, ClientAuthError> {
+        let read = |path: &Path| keycore_files::read(path, Self::MAX_FILE_SIZE);
+        files.load(path, read, |pem| {
+            let mut file = Self::default();
+            for list in blocks(path, pem, Kind::Crl)? {
+                let ParsedCrl { issuer, serials, expiry } =
+                    parse_crl(&list, path).map_err(|reason| file_error(path, &reason))?;
+                file.serials.entry(issuer).or_default().extend(serials);
+                file.dependencies.push(Dependency { expiry, is_required: true });
+                file.lists.push(list.to_vec().into());
+            }
+            // A file that was cut off between two lists is valid. Pinned certificates need no list,
+            // so the missing one would admit those that it has revoked.
+            let previous = files.previous::<Arc<Self>>(path).unwrap_or_default();
+            for (issuer, serials) in &previous.serials {
+                file.serials.entry(issuer.clone()).or_insert_with(|| serials.clone());
+            }
+            Ok(Arc::new(file))
+        })
+    }
+
+    fn revokes(&self, certificate: &CertificateDer<'_>) -> bool {
+        parse(certificate).is_ok_and(|parsed| {
+            let serials = self.serials.get(parsed.issuer().as_raw());
+            serials.is_some_and(|serials| serials.contains(parsed.raw_serial()))
+        })
+    }
+}
+
+/// Returns all blocks of one kind in a PEM file; there is at least one.
+fn blocks(
+    path: &Path,
+    pem: io::Result<Vec<u8>>,
+    kind: Kind,
+) -> Result<Vec<Zeroizing<Vec<u8>>>, ClientAuthError> {
+    let pem = pem.map_err(|error| file_error(path, &error))?;
+    pem_of_kind(&pem, kind).map_err(|error| file_error(path, &error))
+}
+
+fn file_error(path: &Path, reason: &dyn fmt::Display) -> ClientAuthError {
+    ClientAuthError::File { path: path.to_owned(), reason: reason.to_string() }
+}
+
+/// The parts of a CRL that webpki does not expose.
+struct ParsedCrl {
+    issuer: Vec<u8>,
+    serials: Vec<Vec<u8>>,
+    expiry: Expiry,
+}
+
+/// Parses a CRL, or returns why it is unusable.
+fn parse_crl(list: &[u8], path: &Path) -> Result<ParsedCrl, String> {
     let unusable = |error: &dyn fmt::Display| format!("the revocation list can't be used: {error}");
     let (_, parsed) =
         CertificateRevocationList::from_der(list).map_err(|error| unusable(&error))?;
@@ -187,12 +261,14 @@ fn parse_crl(list: &[u8], path: &Path) -> Result<(Vec<IssuerAndSerial>, Expiry),
         );
     }
     BorrowedCertRevocationList::from_der(list).map_err(|error| unusable(&error))?;
-    let issuer = parsed.issuer().as_raw();
-    let revoked = parsed.iter_revoked_certificates();
-    let revoked = revoked.map(|revoked| (issuer.to_vec(), revoked.raw_serial().to_vec())).collect();
+    let serials = parsed.iter_revoked_certificates().map(|revoked| revoked.raw_serial().to_vec());
     let subject = format!("the revocation list in {} ({})", path.display(), parsed.issuer());
     let next_update = parsed.next_update().map_or(i64::MAX, |time| time.timestamp());
-    Ok((revoked, Expiry::new(subject, Some(parsed.last_update().timestamp()), next_update)))
+    Ok(ParsedCrl {
+        issuer: parsed.issuer().as_raw().to_vec(),
+        serials: serials.collect(),
+        expiry: Expiry::new(subject, Some(parsed.last_update().timestamp()), next_update),
+    })
 }
 
 fn hash_field(digest: &mut Context, der: &[u8]) {

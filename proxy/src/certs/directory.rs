@@ -19,6 +19,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use crate::certs::files::LoadedCertificate;
 use crate::config::{HostPattern, Rate};
+use crate::file_io;
 use crate::metrics::{Lookup, Lookups};
 use crate::signing::SharedObjects;
 use crate::signing::keys::KeySource;
@@ -96,7 +97,7 @@ pub(crate) struct CertificateDirectory {
     start: Instant,
     hasher: RandomState,
     shards: [Mutex<Shard>; SHARDS],
-    read_permits: Semaphore,
+    read_permits: Arc<Semaphore>,
     rate_limit: SharedBucket,
     lookups: Arc<Lookups>,
     log_throttle: Throttle,
@@ -127,18 +128,9 @@ struct NegativeEntry {
 }
 
 impl CertificateDirectory {
-    /// Opens the directory of certificates whose keys are in `keys`. Reads no certificate yet.
-    ///
-    /// # Errors
-    ///
-    /// If the path is not a readable directory.
-    pub(crate) fn open(
-        path: &Path,
-        keys: Arc<dyn KeySource>,
-        lookups: Arc<Lookups>,
-    ) -> std::io::Result<Arc<Self>> {
-        std::fs::read_dir(path)?;
-        Ok(Arc::new(Self::new(Source::Files(path.to_owned()), keys, lookups)))
+    /// Serves the certificates in a directory, whose keys are in `keys`. Reads nothing yet.
+    pub(crate) fn open(path: &Path, keys: Arc<dyn KeySource>, lookups: Arc<Lookups>) -> Arc<Self> {
+        Arc::new(Self::new(Source::Files(path.to_owned()), keys, lookups))
     }
 
     /// Serves the sites stored in the cluster. Contacts no engine yet.
@@ -159,7 +151,7 @@ impl CertificateDirectory {
             start: Instant::now(),
             hasher: RandomState::new(),
             shards: std::array::from_fn(|_| Mutex::new(Shard::new())),
-            read_permits: Semaphore::new(MAX_CONCURRENT_READS),
+            read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
             rate_limit: SharedBucket::new(MAX_LOOKUP_RATE),
             lookups,
             log_throttle: Throttle::with_burst(LOG_BURST, Duration::from_secs(1)),
@@ -322,17 +314,24 @@ impl CertificateDirectory {
         host: &HostPattern,
         previous: Option<Arc<LoadedCertificate>>,
     ) -> LookupResult<Arc<LoadedCertificate>> {
-        // The semaphore is never closed.
-        let Ok(_permit) = self.read_permits.acquire().await else { return Err(LookupError::Busy) };
+        let unusable = |error: &dyn fmt::Display| LookupError::Unusable(error.to_string().into());
         let path = directory.join(file_name(host));
         let host = host.clone();
         let keys = Arc::clone(&self.keys);
-        let read = tokio::task::spawn_blocking(move || {
-            LoadedCertificate::load_for_host(&path, &host, &*keys, previous.as_ref(), MAX_FILE_SIZE)
-        });
-        match read.await {
-            Ok(read) => read.map_err(|error| LookupError::Unusable(error.to_string().into())),
-            Err(error) => Err(LookupError::Unusable(error.to_string().into())),
+        let read = async {
+            // The thread keeps the permit, also after the timeout.
+            let permit = Arc::clone(&self.read_permits).acquire_owned().await;
+            tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                let previous = previous.as_ref();
+                LoadedCertificate::load_for_host(&path, &host, &*keys, previous, MAX_FILE_SIZE)
+            })
+            .await
+        };
+        match tokio::time::timeout(file_io::TIMEOUT, read).await {
+            Ok(Ok(read)) => read.map_err(|error| unusable(&error)),
+            Ok(Err(error)) => Err(unusable(&error)),
+            Err(_) => Err(unusable(&format_args!("reading {} timed out", directory.display()))),
         }
     }
 

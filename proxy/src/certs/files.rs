@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keycore_files::FileStamp;
+use keycore_files::{FileStamp, MAX_CERTIFICATE_FILE};
 use keycore_wire::SpkiSha256;
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::CertifiedKey;
@@ -14,6 +14,7 @@ use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
 use crate::certs::health::{Dependency, KeyState, KnownKeys, Problem, Validity};
 use crate::certs::retained::RetainedChain;
 use crate::config::HostPattern;
+use crate::file_loader::FileLoader;
 use crate::signing::keys::{KeyError, KeySource};
 use crate::signing::{BudgetedKey, ProofError, Side};
 
@@ -76,20 +77,28 @@ impl CertificateFiles {
         &mut self,
         path: &Path,
         keys: &dyn KeySource,
+        files: &FileLoader<'_>,
         previous: Option<&Self>,
     ) -> Result<Arc<LoadedCertificate>, CertificateError> {
         if let Some(loaded) = self.by_file.get(path) {
             return Ok(Arc::clone(loaded));
         }
+        let unreadable = |source| ChainError::Unreadable { path: path.to_owned(), source };
         // The stamp is taken before the file is read: if the file changes meanwhile, the next check
         // sees a different stamp.
-        let stamp = FileStamp::of(path);
+        let stamp = files.read(path, |path| path.metadata()).map_err(unreadable)?;
+        let stamp = Some(FileStamp::from(&stamp));
         let unchanged = previous
             .and_then(|previous| previous.by_file.get(path))
             .filter(|loaded| loaded.has_stamp(stamp));
         let certificate = match unchanged {
             Some(loaded) => Arc::clone(loaded),
-            None => Arc::new(LoadedCertificate::read(path, stamp, keys)?),
+            None => {
+                // Zeroized on drop, in case the file contains a private key.
+                let read = |path: &Path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE);
+                let chain = Chain::from_pem(&files.read(path, read).map_err(unreadable)?, path)?;
+                Arc::new(LoadedCertificate::new(&chain, stamp, keys)?)
+            }
         };
         self.insert(path, &certificate);
         Ok(certificate)
@@ -116,7 +125,13 @@ impl LoadedCertificate {
     ) -> Result<Option<Arc<Self>>, HostCertificateError> {
         let metadata = match std::fs::metadata(path) {
             Ok(metadata) => metadata,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            // If the whole directory is gone, the previous certificate stays in use.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::NotFound
+                    && (previous.is_none() || path.parent().is_some_and(Path::is_dir)) =>
+            {
+                return Ok(None);
+            }
             Err(source) => {
                 let error = ChainError::Unreadable { path: path.to_owned(), source };
                 return Err(CertificateError::from(error).into());
@@ -225,14 +240,6 @@ impl LoadedCertificate {
     /// Returns whether the certificate's key signs handshakes.
     pub(crate) fn key_state(&self, keys: &KnownKeys) -> KeyState {
         keys.state(&self.key)
-    }
-
-    fn read(
-        path: &Path,
-        stamp: Option<FileStamp>,
-        keys: &dyn KeySource,
-    ) -> Result<Self, CertificateError> {
-        Self::new(&Chain::load(path)?, stamp, keys)
     }
 
     fn new(

@@ -13,6 +13,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::certs::chain::{abbreviate_names, names_cover};
 use crate::config::{HostPattern, SiteSettings};
+use crate::file_loader::{Effect, FileProblem};
 
 pub(crate) use dependency::Dependency;
 pub(crate) use known_keys::{KeyState, KnownKeys};
@@ -39,6 +40,8 @@ pub(crate) enum Problem {
         kind: &'static str,
         reason: Arc<str>,
     },
+    /// A file or directory that the site needs can't be used.
+    File(FileProblem),
     /// The key was rotated, and will be deleted before the certificate expires.
     KeyExpires(OffsetDateTime),
     ExpiresSoon(OffsetDateTime),
@@ -69,11 +72,24 @@ impl Problem {
             // Users can click through a browser warning, and some programs verify nothing.
             Self::Expired(_) | Self::NotYetValid(_) | Self::DependencyExpired(_) => 2,
             Self::NameMismatch(..) => 1,
+            Self::File(file) => match file.effect {
+                Effect::AllRefused => 3,
+                Effect::SomeRefused => 2,
+                Effect::Substituted => 0,
+            },
             Self::Stale { .. }
             | Self::KeyExpires(_)
             | Self::ExpiresSoon(_)
             | Self::DependencyExpires(_) => 0,
         }
+    }
+
+    /// Whether something else is used instead of what a file holds.
+    fn is_stale(&self) -> bool {
+        matches!(
+            self,
+            Self::Stale { .. } | Self::File(FileProblem { effect: Effect::Substituted, .. })
+        )
     }
 
     /// Returns the label used in metrics and in JSON.
@@ -85,6 +101,8 @@ impl Problem {
             Self::NameMismatch(..) => "other-name",
             Self::Pending(_) => "no-certificate",
             Self::Stale { .. } => "stale",
+            Self::File(file) if file.effect == Effect::Substituted => "stale-file",
+            Self::File(_) => "unusable-file",
             Self::KeyExpires(_) => "key-ends",
             Self::ExpiresSoon(_) | Self::DependencyExpires(_) => "expires-soon",
         }
@@ -95,9 +113,9 @@ impl Problem {
     fn log_key(&self) -> (&'static str, Arc<str>) {
         match self {
             Self::Stale { kind, .. } => (self.kind(), (*kind).into()),
-            Self::DependencyExpired(text) | Self::DependencyExpires(text) => {
-                (self.kind(), Arc::clone(text))
-            }
+            Self::DependencyExpired(text)
+            | Self::DependencyExpires(text)
+            | Self::File(FileProblem { reason: text, .. }) => (self.kind(), Arc::clone(text)),
             problem => (problem.kind(), Arc::default()),
         }
     }
@@ -107,6 +125,7 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Key(reason)
+            | Self::File(FileProblem { reason, .. })
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
             Self::Expired(time) => write!(f, "the certificate expired on {}", time.date()),

@@ -15,13 +15,12 @@ impl Collector for Health {
     fn write(&self, page: &mut Page) {
         page.gauge(
             "hsm_proxy_stale_certificates",
-            "Certificates whose files contain an unusable replacement, so the previous ones are \
-             served.",
+            "Certificates and other files that are unusable, so their previous versions are used.",
         )
         .value(self.stale);
         page.gauge(
             "hsm_proxy_failing_sites",
-            "Sites that clients can't use because of their certificates.",
+            "Sites that clients can't use because of their certificates or other files.",
         )
         .value(self.failing);
         let help = format!("1 for each problem with the site's certificate; {MAX_LISTED} at most.");

@@ -10,6 +10,7 @@ use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
 use crate::certs::retained::RetainedChain;
 use crate::config::SiteSettings;
+use crate::file_loader::{Effect, FileProblem};
 use crate::signing::Side;
 
 /// A site's certificates from files, or the client certificate for an upstream.
@@ -18,6 +19,8 @@ pub(crate) struct SiteCertificates {
     pub(crate) served: Vec<ServedCertificate>,
     /// Why there is no certificate yet, if it is obtained through ACME.
     pub(crate) pending: Option<Problem>,
+    /// The files of the site or upstream that can't be used.
+    pub(crate) file_problems: Vec<FileProblem>,
 }
 
 /// A certificate that a site serves.
@@ -56,7 +59,7 @@ const UNTESTED_KEY_IMPACT: Impact = (1, 0);
 
 impl SiteCertificates {
     pub(crate) fn new(side: Side) -> Self {
-        Self { side, served: Vec::new(), pending: None }
+        Self { side, served: Vec::new(), pending: None, file_problems: Vec::new() }
     }
 
     /// Returns the current and upcoming problems of these certificates.
@@ -73,7 +76,13 @@ impl SiteCertificates {
                 .chain(rejected)
                 .collect::<Vec<_>>()
         };
-        self.served.iter().flat_map(problems_of).chain(self.pending.clone())
+        let files = self.file_problems.iter().cloned().map(Problem::File);
+        self.served.iter().flat_map(problems_of).chain(self.pending.clone()).chain(files)
+    }
+
+    /// Whether all handshakes fail because a file can't be used.
+    pub(crate) fn lacks_file(&self) -> bool {
+        self.file_problems.iter().any(|problem| problem.effect == Effect::AllRefused)
     }
 
     /// Returns when the first of them expires, or when the key of one is deleted.

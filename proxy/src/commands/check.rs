@@ -5,6 +5,7 @@ mod devices;
 mod directory;
 mod environment;
 mod expiry;
+mod ports;
 mod start;
 
 use std::fmt;
@@ -17,19 +18,22 @@ use crate::certs::chain::Chain;
 use crate::certs::health::{KeyState, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
+use crate::file_loader::FileLoader;
 use crate::observe::traces::Exporter;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::sites::policy::TlsPolicy;
-use crate::{acme, files, spool};
+use crate::{acme, file_io, files, spool};
+
+const NO_SITES: &str = "no [[site]] is configured: every client will be refused";
 
 /// The results for all sites, in the configuration's order.
 #[derive(Debug, Clone)]
 pub struct Report {
     /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
     /// `[[upstream]]`, one per device of the engines, one for `[traces]` if its files are unusable,
-    /// and one for any other errors that would prevent `hsm-proxy run` from starting.
+    /// and one for any other errors that would keep the proxy or a site from starting.
     pub sites: Vec<SiteReport>,
     /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
     pub warnings: Vec<String>,
@@ -60,6 +64,13 @@ pub struct SiteReport {
 /// expiry, and verifies a test signature made by an engine. It also connects to each upstream and
 /// to the ACME CA, tests the DNS-01 settings, and checks file permissions.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
+    let mut start_errors = start::load_errors(config, keys);
+    if file_io::is_any_hanging() {
+        // The other checks have no timeouts.
+        start_errors.push("a file does not respond, so the other checks were skipped".to_owned());
+        let sites = error_report("start", start_errors).into_iter().collect();
+        return Report { sites, warnings: files::root_warnings(config) };
+    }
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
         files.map(move |path| (site, path))
@@ -77,26 +88,19 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
     let devices = devices::reports(&keys.query_devices());
     let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
         hosts: "[traces]".to_owned(),
-        errors: vec![error.to_string()],
+        warnings: vec![error.to_string()],
         ..SiteReport::default()
     });
     let mut sites: Vec<SiteReport> =
         sites.chain(directories).chain(client_certs).chain(devices).chain(traces).collect();
     sites.extend(expiry::reports(config, now));
-    let (mut start_errors, start_warnings) = start::check(config, file, keys);
+    let start_warnings = start::check(config, file, &mut start_errors);
     // Skip errors that a site's report already contains.
     start_errors.retain(|start_error| {
         !sites.iter().flat_map(|site| &site.errors).any(|error| start_error.contains(error))
     });
-    if !start_errors.is_empty() {
-        sites.push(SiteReport {
-            hosts: "start".to_owned(),
-            errors: start_errors,
-            ..SiteReport::default()
-        });
-    }
-    let no_sites = (config.sites.is_empty() && config.passthroughs.is_empty())
-        .then(|| "no [[site]] is configured: every client will be refused".to_owned());
+    sites.extend(error_report("start", start_errors));
+    let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
@@ -112,6 +116,19 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(config.warnings())
         .collect();
     Report { sites, warnings }
+}
+
+/// Checks that the running proxy could apply all of the configuration. Contacts nobody.
+pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Report {
+    let mut errors = start::load_errors(config, keys);
+    errors.extend(config.serves_nothing().then(|| NO_SITES.to_owned()));
+    start::addresses(config, start::Occasion::Reload, &mut errors, &mut Vec::new());
+    Report { sites: error_report("reload", errors).into_iter().collect(), warnings: Vec::new() }
+}
+
+fn error_report(name: &str, errors: Vec<String>) -> Option<SiteReport> {
+    let hosts = name.to_owned();
+    (!errors.is_empty()).then(|| SiteReport { hosts, errors, ..SiteReport::default() })
 }
 
 fn hosts(site: &SiteSettings) -> String {
@@ -130,7 +147,7 @@ fn check_client_cert(
     let mut report = SiteReport { hosts, file: Some(path.to_owned()), ..SiteReport::default() };
     match Chain::load(path) {
         Ok(chain) => {
-            check_chain(Side::Client, &chain, upstream.name.as_str(), keys, now, &mut report);
+            check_chain(Side::Client, &chain, path, upstream.name.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),
     }
@@ -141,6 +158,7 @@ fn check_client_cert(
 fn check_chain(
     side: Side,
     chain: &Chain,
+    path: &Path,
     name: &str,
     keys: &EngineKeys,
     now: OffsetDateTime,
@@ -166,7 +184,7 @@ fn check_chain(
         }
     }
     report.days_left = Some((chain.validity().usable_until(&state) - now).whole_days());
-    certificate::inspect(side, chain, &state, now, report);
+    certificate::inspect(side, chain, path, &state, now, report);
 }
 
 fn check_certificate(
@@ -178,7 +196,7 @@ fn check_certificate(
 ) -> SiteReport {
     let file = (site.cert.files().len() > 1).then(|| path.to_owned());
     let mut report = SiteReport { hosts: hosts(site), file, ..SiteReport::default() };
-    if let Err(error) = TlsPolicy::from_settings(&config.tls, site) {
+    if let Err(error) = TlsPolicy::from_settings(&config.tls, site, &FileLoader::default()) {
         report.errors.push(error.to_string());
     }
     if site.cert.is_acme() && !path.exists() {
@@ -187,6 +205,10 @@ fn check_certificate(
     }
     let chain = match Chain::load(path) {
         Ok(chain) => chain,
+        Err(error) if site.cert.is_acme() => {
+            report.warnings.push(format!("{error}: a replacement will be ordered"));
+            return report;
+        }
         Err(error) => {
             report.errors.push(error.to_string());
             return report;
@@ -194,7 +216,7 @@ fn check_certificate(
     };
     report.errors.extend(uncovered_site_hosts(chain.names(), site).iter().map(ToString::to_string));
     report.warnings.extend(ocsp::inspect(site, &chain, now));
-    check_chain(Side::Server, &chain, site.name(), keys, now, &mut report);
+    check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
     report
 }
 

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
 use crate::commands::import::{self, ImportError};
-use crate::commands::{DEFAULT_CONFIG, drill};
+use crate::commands::{DEFAULT_CONFIG, check, drill};
 use crate::config::{Config, UpstreamUrl};
 use crate::process::proxy::Proxy;
 use crate::process::reload::WatchedConfig;
@@ -83,6 +83,10 @@ struct Check {
     /// Only parse and validate the configuration. Reads no certificate and opens no connection.
     #[arg(long)]
     syntax_only: bool,
+    /// Only check that the running proxy could load the configuration and all its files. Contacts
+    /// no engine, upstream or CA, and fails if there is no site. The systemd unit runs this.
+    #[arg(long, conflicts_with = "syntax_only")]
+    for_reload: bool,
     /// Run the checks as this user, normally the service's, because root can read files that the
     /// service cannot. Requires root.
     #[arg(long = "as", value_name = "USER")]
@@ -101,7 +105,7 @@ impl Check {
             return fail(&error, EX_USAGE);
         }
         if !self.syntax_only {
-            return run_check(file);
+            return run_check(file, self.for_reload);
         }
         Config::load(file).map_or_else(|error| fail(&error, EX_USAGE), |_| ExitCode::SUCCESS)
     }
@@ -243,12 +247,16 @@ fn run(file: &Path) -> ExitCode {
     }
 }
 
-fn run_check(file: &Path) -> ExitCode {
+fn run_check(file: &Path, for_reload: bool) -> ExitCode {
     let (config, keys) = match load(file) {
         Ok(loaded) => loaded,
         Err(code) => return code,
     };
-    let report = crate::commands::check::check(&config, file, &keys, OffsetDateTime::now_utc());
+    let report = if for_reload {
+        check::check_reload(&config, &keys)
+    } else {
+        check::check(&config, file, &keys, OffsetDateTime::now_utc())
+    };
     // If the write fails, the exit code still gives the result.
     let _ = write!(std::io::stdout(), "{report}");
     if report.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

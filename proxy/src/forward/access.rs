@@ -79,6 +79,7 @@ pub(super) async fn authorize(
         return Err(ForwardError::AddressDenied);
     }
     if let Some(BasicAuth { file, realm }) = &access.basic_auth {
+        let file = file.as_ref().ok_or(ForwardError::NoPasswordFile)?;
         let refusal = |reason| ForwardError::Unauthorized {
             reason,
             challenge: Box::new(realm.challenge.clone()),

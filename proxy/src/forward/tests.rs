@@ -50,6 +50,7 @@ use super::{ClientStream, Forwarder, NewConnection, Role};
 use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};
+use crate::file_loader::FileLoader;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::sites::build::SiteBuilder;
@@ -74,13 +75,15 @@ pub(super) fn on_worker(test: impl Future<Output = ()>) {
 
 /// Builds a site of a configuration, without a certificate.
 pub(crate) fn site_of(config: &Config, settings: &crate::SiteSettings) -> Site {
-    let upstreams = &ServerGroups::new(config, None, None).map_err(|(_, error)| error).unwrap();
+    let upstreams = &ServerGroups::from_config(config);
     let certificates = Certificates::one(Arc::new(CertifiedKey::new(Vec::new(), Arc::new(NoKey))));
     let upstream = Upstream::Http(ServerGroup::empty());
     let mut site = Site::new(settings.host.clone(), certificates, upstream);
     let files = PasswordFiles::default();
     let passwords = &files.loader();
-    let builder = SiteBuilder { config, upstreams, passwords, handler: None, previous: None };
+    let files = &FileLoader::default();
+    let builder =
+        SiteBuilder { config, upstreams, passwords, files, handler: None, previous: None };
     builder.build(&mut site, settings).unwrap();
     site
 }
@@ -135,12 +138,18 @@ impl Proxy {
         let keys = keys.replace("[[route]]", "[[route]]\nsite = 'example.org'");
         let text = format!("[[site]]\nhost = 'example.org'\ncert = '/c'\n{keys}");
         let config = Config::parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-        let upstreams =
-            &ServerGroups::new(&config, None, None).map_err(|(_, error)| error).unwrap();
+        let upstreams = &ServerGroups::from_config(&config);
         let files = PasswordFiles::default();
         let passwords = &files.loader();
-        let builder =
-            SiteBuilder { config: &config, upstreams, passwords, handler: None, previous: None };
+        let files = &FileLoader::default();
+        let builder = SiteBuilder {
+            config: &config,
+            upstreams,
+            passwords,
+            files,
+            handler: None,
+            previous: None,
+        };
         let configure = |site: &mut Site| builder.build(site, &config.sites[0]).unwrap();
         Self::build(ServerGroup::empty(), &config.timeouts, &config.limits, configure)
     }

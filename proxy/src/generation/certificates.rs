@@ -3,6 +3,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,13 +11,14 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
-use crate::certs::chain::ChainError;
+use crate::certs::chain::{ChainError, missing_intermediates, parse};
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate};
 use crate::certs::health::{KeyState, Problem};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
 use crate::config::{Config, SiteSettings};
+use crate::file_loader::{Effect, FileLoader};
 use crate::outgoing::trust::TrustError;
 use crate::signing::{ProofError, Side};
 
@@ -33,6 +35,7 @@ struct Purpose<'a> {
 pub(super) struct CertificateLoader<'a> {
     resources: &'a SharedResources,
     pub(super) previous: Option<&'a Generation>,
+    pub(super) loader: &'a FileLoader<'a>,
     pub(super) files: CertificateFiles,
     pub(super) sites: BTreeMap<Box<str>, SiteCertificates>,
     /// Each upstream's client certificate.
@@ -46,10 +49,15 @@ pub(super) struct CertificateLoader<'a> {
 }
 
 impl<'a> CertificateLoader<'a> {
-    pub(super) fn new(resources: &'a SharedResources, previous: Option<&'a Generation>) -> Self {
+    pub(super) fn new(
+        resources: &'a SharedResources,
+        previous: Option<&'a Generation>,
+        loader: &'a FileLoader<'a>,
+    ) -> Self {
         Self {
             resources,
             previous,
+            loader,
             files: CertificateFiles::default(),
             sites: BTreeMap::new(),
             client_certs: BTreeMap::new(),
@@ -61,6 +69,10 @@ impl<'a> CertificateLoader<'a> {
 
     /// Loads a site's certificates. If an ACME certificate is missing or unusable, the site starts
     /// without one.
+    ///
+    /// # Errors
+    ///
+    /// If the site has no usable certificate.
     pub(super) fn load_site(
         &mut self,
         config: &Config,
@@ -68,6 +80,7 @@ impl<'a> CertificateLoader<'a> {
     ) -> Result<Certificates, StartError> {
         if settings.cert.is_looked_up() {
             let directory = self.directory(settings.cert.directory(), settings)?;
+            self.check_directory(&directory);
             self.directories.push((settings.name().into(), Arc::clone(&directory)));
             return Ok(Certificates::from_lookup(directory));
         }
@@ -76,20 +89,27 @@ impl<'a> CertificateLoader<'a> {
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
+        let mut errors = Vec::new();
         for (index, path) in files.iter().enumerate() {
             let old = old.and_then(|old| old.previous_for(index, &files));
             match self.choose(path, purpose, old) {
                 Ok(served) => site.served.push(served),
                 Err(error) if settings.cert.is_acme() => {
                     site = SiteCertificates {
-                        pending: Some(pending_problem(path, &error)),
+                        pending: Some(pending_problem(&error)),
                         ..SiteCertificates::new(Side::Server)
                     };
                     self.sites.insert(settings.name().into(), site);
                     return Ok(Certificates::pending());
                 }
-                Err(error) => return Err(start_error(settings, error)),
+                Err(error) => errors.push(error),
             }
+        }
+        for error in errors {
+            if site.served.is_empty() {
+                return Err(start_error(settings, error));
+            }
+            self.loader.fail(Effect::SomeRefused, &error);
         }
         let build_certificates = |site: &SiteCertificates| {
             let keys =
@@ -97,16 +117,17 @@ impl<'a> CertificateLoader<'a> {
             Certificates::several(keys.collect())
         };
         let certificates = build_certificates(&site).or_else(|source| {
+            let redundant = site.served[source.at].path.clone();
             let failed = |source: NeverChosen| StartError::Certificates {
                 site: settings.name().to_owned(),
-                path: files[source.at].clone(),
+                path: redundant.clone(),
                 source,
             };
             // Each file is usable, but the combination is not, because one file now has the wrong
             // key type. It could be any of them, so keep all previous certificates.
             let old = old.filter(|old| old.served.len() == files.len()).ok_or(source);
             let old = old.map_err(failed)?;
-            let reason = Arc::from(format!("{}: {source}", files[source.at].display()));
+            let reason = Arc::from(format!("{}: {source}", redundant.display()));
             let retained = old.served.iter().zip(&files);
             let retained = retained.map(|(retained, path)| {
                 Candidate::new(&retained.certificate, Some(settings)).serve(path, None)
@@ -152,9 +173,10 @@ impl<'a> CertificateLoader<'a> {
         old: Option<&ServedCertificate>,
     ) -> Result<ServedCertificate, CertificateError> {
         let old_files = self.previous.map(|previous| &previous.certificates);
-        let read = self.files.load(path, &*self.resources.keys, old_files);
-        // A newly configured file must be readable: it gets no fallback from another path.
-        let old = old.filter(|old| read.is_ok() || old.path == path);
+        let read = self.files.load(path, &*self.resources.keys, self.loader, old_files);
+        // A site that has switched to ACME has no certificate until its order is complete.
+        let is_acme = purpose.site.is_some_and(|site| site.cert.is_acme());
+        let old = old.filter(|old| read.is_ok() || old.path == path || !is_acme);
         let old = old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
         let old = old.map(|old| Candidate::new(old, purpose.site));
         let (candidate, old) = match (read, old) {
@@ -172,6 +194,12 @@ impl<'a> CertificateLoader<'a> {
         let keys = &self.resources.known_keys;
         let now = OffsetDateTime::now_utc();
         if candidate.may_replace(&old, keys, now) {
+            if let [leaf] = &candidate.certificate.certified_key.cert[..]
+                && old.certificate.certified_key.cert.len() > 1
+                && let Some(warning) = parse(leaf).ok().as_ref().and_then(missing_intermediates)
+            {
+                tracing::warn!(site = purpose.name, file = %path.display(), "{warning}");
+            }
             return Ok(candidate.serve(path, None));
         }
         let worst = candidate.problems(keys, now).max_by_key(Problem::severity);
@@ -245,18 +273,28 @@ impl<'a> CertificateLoader<'a> {
             let objects = keys.objects().ok_or(StartError::NoCluster { site })?;
             return Ok(CertificateDirectory::from_cluster(objects, keys, lookups));
         };
-        CertificateDirectory::open(path, keys, lookups).map_err(|source| {
-            let source = ChainError::Unreadable { path: path.to_owned(), source };
-            StartError::Chain { site: settings.name().to_owned(), source }
-        })
+        Ok(CertificateDirectory::open(path, keys, lookups))
+    }
+
+    /// Reports a directory that can't be read. Its cached certificates stay in use.
+    fn check_directory(&self, directory: &CertificateDirectory) {
+        let Some(path) = directory.path() else { return };
+        if let Err(source) = self.loader.read(path, |path| path.read_dir().map(drop)) {
+            let has_cached = directory.earliest_expiry().is_some();
+            let effect = if has_cached { Effect::SomeRefused } else { Effect::AllRefused };
+            self.loader.fail(effect, &ChainError::Unreadable { path: path.to_owned(), source });
+        }
     }
 }
 
-fn pending_problem(path: &Path, error: &CertificateError) -> Problem {
-    Problem::Pending(if path.exists() {
-        format!("ordering a replacement for an unusable certificate: {error}").into()
-    } else {
-        "it is being ordered".into()
+fn pending_problem(error: &CertificateError) -> Problem {
+    Problem::Pending(match error {
+        CertificateError::Chain(ChainError::Unreadable { source, .. })
+            if source.kind() == ErrorKind::NotFound =>
+        {
+            "it is being ordered".into()
+        }
+        _ => format!("ordering a replacement for an unusable certificate: {error}").into(),
     })
 }
 

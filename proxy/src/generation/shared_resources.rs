@@ -13,15 +13,19 @@ use crate::acme::AcmePlan;
 use crate::certs::files::LoadedCertificate;
 use crate::certs::health::{CurrentHealth, Dependency, KnownKeys, LoggedProblems};
 use crate::certs::ocsp::Staple;
+use crate::certs::selection::Certificates;
+use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
 use crate::config::{Config, LogSettings, SiteSettings};
+use crate::file_loader::{Effect, FileLoader};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::metrics::{GenerationGuard, Metrics};
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::{Exporter, Exporters};
+use crate::signing::Side;
 use crate::signing::keys::KeySource;
-use crate::sites::build::{SiteBuilder, SiteError};
+use crate::sites::build::SiteBuilder;
 use crate::sites::handler::Handler;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::policy::TlsPolicy;
@@ -48,6 +52,17 @@ pub(crate) struct SharedResources {
     pub(crate) inherited: HashMap<PathBuf, Arc<LoadedCertificate>>,
 }
 
+/// How much of a configuration must work for it to be loaded.
+#[derive(Clone, Copy)]
+pub(crate) enum Required {
+    /// For an upgrade: the running process may have versions of files that the new one can't read.
+    AllFiles,
+    /// A site that can complete a handshake, or a passthrough.
+    OneSite,
+    /// For the configuration that is already running.
+    Nothing,
+}
+
 impl SharedResources {
     /// Creates the resources for a new process.
     ///
@@ -70,30 +85,37 @@ impl SharedResources {
         })
     }
 
-    /// Builds a generation from `config`, loading the certificates and opening the access log.
+    /// Builds a generation from `config`, loading its files and opening the access log.
     ///
-    /// An unusable certificate is not an error if `previous` has a better one for the same site.
-    /// That one stays in service and the problem is logged, so one bad renewal does not block those
-    /// of other sites. With `previous`, this blocks while engines make test signatures for
-    /// replacement certificates.
+    /// A file that is unusable keeps the version that `previous` has. Without one, only the site,
+    /// route or upstream that uses it fails. With `previous`, this blocks while engines make test
+    /// signatures for replacement certificates.
     ///
     /// # Errors
     ///
-    /// Returns a [`StartError`] if the configuration can't be served.
+    /// Returns a [`StartError`] if the configuration is invalid, or less than `required` works.
     pub(crate) fn generation(
         &self,
         config: &Config,
         previous: Option<&Generation>,
+        required: Required,
     ) -> Result<Generation, StartError> {
-        let mut loader = CertificateLoader::new(self, previous);
-        let upstreams = ServerGroups::new(
-            config,
-            Some(&mut |upstream: &str, path: &Path| loader.load_client_cert(upstream, path)),
-            previous.map(|previous| &previous.upstreams),
-        )
-        .map_err(|(upstream, source)| StartError::Upstream { upstream, source })?;
+        let file_loader = FileLoader::new(previous.map(|previous| &previous.files));
+        let mut loader = CertificateLoader::new(self, previous, &file_loader);
+        let mut errors = Vec::new();
+        let upstreams = upstreams(&mut loader, config, &mut errors);
         let passwords = self.password_files.loader();
-        let (sites, staples) = self.sites(&mut loader, config, &upstreams, &passwords)?;
+        let (sites, staples) =
+            self.sites(&mut loader, config, &upstreams, &passwords, &mut errors)?;
+        let refusing = loader.sites.values().filter(|site| site.lacks_file()).count();
+        let is_enough = match required {
+            Required::AllFiles => false,
+            Required::OneSite => refusing < config.sites.len() + config.passthroughs.len(),
+            Required::Nothing => true,
+        };
+        if !is_enough && let Some(error) = errors.pop() {
+            return Err(error);
+        }
         let CertificateLoader {
             files: certificates,
             sites: site_certificates,
@@ -125,6 +147,7 @@ impl SharedResources {
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
             acme: AcmePlan::from_config(config).map(Arc::new),
             certificates,
+            files: file_loader.finish(),
             site_certificates,
             client_certs,
             directories,
@@ -144,15 +167,17 @@ impl SharedResources {
         config: &Config,
         upstreams: &ServerGroups,
         passwords: &PasswordLoader<'_>,
+        errors: &mut Vec<StartError>,
     ) -> Result<(Arc<Sites>, Vec<Staple>), StartError> {
         let mut sites = Sites::new();
         let mut staples = Vec::new();
         for settings in &config.sites {
-            let (site, staple) = self.site(loader, config, settings, upstreams, passwords)?;
+            let (site, staple) =
+                self.site(loader, config, settings, upstreams, passwords, errors)?;
             sites.add(site);
             staples.extend(staple);
         }
-        if sites.is_empty() && config.passthroughs.is_empty() {
+        if config.serves_nothing() {
             tracing::warn!("no [[site]] is configured: every client will be refused");
         }
         if let Some(host) = &config.tls.default_site {
@@ -165,21 +190,17 @@ impl SharedResources {
         Ok((Arc::new(sites), staples))
     }
 
-    /// Returns all errors that would make [`Self::generation`] fail, without opening the access log
-    /// or starting anything.
+    /// Returns all errors that would make [`Self::generation`], or one of its sites, fail. Starts
+    /// nothing.
     pub(crate) fn start_errors(&self, config: &Config) -> Vec<StartError> {
         let mut errors = Vec::new();
-        let mut loader = CertificateLoader::new(self, None);
-        let mut load = |upstream: &str, path: &Path| loader.load_client_cert(upstream, path);
-        let upstreams = ServerGroups::new(config, Some(&mut load), None).unwrap_or_else(|failed| {
-            let (upstream, source) = failed;
-            errors.push(StartError::Upstream { upstream, source });
-            ServerGroups::default()
-        });
+        let files = FileLoader::default();
+        let mut loader = CertificateLoader::new(self, None, &files);
+        let upstreams = upstreams(&mut loader, config, &mut errors);
         let mut sites = Sites::new();
         let passwords = self.password_files.loader();
         for settings in &config.sites {
-            match self.site(&mut loader, config, settings, &upstreams, &passwords) {
+            match self.site(&mut loader, config, settings, &upstreams, &passwords, &mut errors) {
                 Ok((site, _)) => sites.add(site),
                 Err(error) => errors.push(error),
             }
@@ -188,6 +209,7 @@ impl SharedResources {
         errors
     }
 
+    /// Builds a site. The errors of its files are added to `errors`.
     fn site(
         &self,
         loader: &mut CertificateLoader<'_>,
@@ -195,8 +217,21 @@ impl SharedResources {
         settings: &SiteSettings,
         upstreams: &ServerGroups,
         passwords: &PasswordLoader<'_>,
+        errors: &mut Vec<StartError>,
     ) -> Result<(Site, Option<Staple>), StartError> {
-        let mut certificates = loader.load_site(config, settings)?;
+        let files = loader.loader;
+        let mut refuse = |error: StartError| {
+            files.warn(Effect::AllRefused, &error);
+            errors.push(error);
+        };
+        let mut certificates = match loader.load_site(config, settings) {
+            Ok(certificates) => certificates,
+            Err(error @ StartError::NoCluster { .. }) => return Err(error),
+            Err(error) => {
+                refuse(error);
+                Certificates::pending()
+            }
+        };
         let staple = Staple::load(settings, &mut certificates);
         let name = settings.name();
         let mut site =
@@ -206,15 +241,26 @@ impl SharedResources {
             config,
             upstreams,
             passwords,
+            files,
             handler: self.handler(settings),
             previous: previous.map(|site| &**site).filter(|site| site.name() == name),
         };
-        builder.build(&mut site, settings).map_err(|error| match error {
-            SiteError::ErrorPage(source) => StartError::ErrorPage { site: name.to_owned(), source },
-            error => StartError::Site { site: name.to_owned(), source: Box::new(error) },
-        })?;
-        site.policy = TlsPolicy::from_settings(&config.tls, settings)
-            .map_err(|source| StartError::ClientAuth { site: name.to_owned(), source })?;
+        let built = builder.build(&mut site, settings);
+        site.policy =
+            TlsPolicy::from_settings(&config.tls, settings, files).unwrap_or_else(|source| {
+                refuse(StartError::ClientAuth { site: name.to_owned(), source });
+                TlsPolicy::refuse_all()
+            });
+        let site_error = |source| StartError::Site { site: name.to_owned(), source };
+        for problem in files.take_problems() {
+            errors.extend(problem.is_error.then(|| site_error(problem.reason.to_string().into())));
+            let entry = loader.sites.entry(name.into());
+            entry
+                .or_insert_with(|| SiteCertificates::new(Side::Server))
+                .file_problems
+                .push(problem);
+        }
+        built.map_err(|error| site_error(Box::new(error)))?;
         site.requests = self.metrics.requests.for_site(name);
         site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
         Ok((site, staple))
@@ -239,4 +285,33 @@ impl SharedResources {
         let serves = |host: &str| settings.host.iter().any(|pattern| pattern.as_str() == host);
         self.handlers.iter().find(|(host, _)| serves(host)).map(|(_, handler)| handler)
     }
+}
+
+/// Builds all upstreams. One whose TLS files are unusable has no servers, and its error is added to
+/// `errors`.
+fn upstreams(
+    loader: &mut CertificateLoader<'_>,
+    config: &Config,
+    errors: &mut Vec<StartError>,
+) -> ServerGroups {
+    let files = loader.loader;
+    let previous = loader.previous.map(|previous| &previous.upstreams);
+    ServerGroups::new(config, previous, |settings, previous| {
+        let mut client_cert = |upstream: &str, path: &Path| loader.load_client_cert(upstream, path);
+        let group =
+            ServerGroup::with_client_cert(settings, Some(&mut client_cert), files, previous);
+        let group = group.unwrap_or_else(|source| {
+            files.fail(Effect::SomeRefused, &source);
+            errors.push(StartError::Upstream { upstream: settings.label(), source });
+            ServerGroup::empty()
+        });
+        for problem in files.take_problems() {
+            let entry = loader.client_certs.entry(format!("upstream {}", settings.label()).into());
+            entry
+                .or_insert_with(|| SiteCertificates::new(Side::Client))
+                .file_problems
+                .push(problem);
+        }
+        group
+    })
 }

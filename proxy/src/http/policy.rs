@@ -17,6 +17,8 @@ use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
 use crate::config::{AddedField, SiteSettings, Timeouts, UpgradeProtocol};
+use crate::file_io;
+use crate::file_loader::FileLoader;
 use crate::http::compression::Compression;
 use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
@@ -35,7 +37,7 @@ pub struct HttpPolicy {
     /// The added headers that let caches store a response. They don't apply to errors.
     caching: HeaderRules,
     templates: Templates,
-    error_pages: Arc<HashMap<u16, Bytes>>,
+    error_pages: ErrorPages,
     pub(crate) compression: Compression,
     pub(crate) addresses: UrlRewriteRules,
     /// How long a request's or response's body may make no progress; `timeouts.stall` if absent.
@@ -49,6 +51,9 @@ pub struct HttpPolicy {
     /// Protocols that clients may switch to, besides WebSockets.
     pub(crate) upgrades: Vec<UpgradeProtocol>,
 }
+
+/// Error pages by status.
+pub(crate) type ErrorPages = Arc<HashMap<u16, Bytes>>;
 
 /// The headers whose URLs a site rewrites.
 #[derive(Debug, Clone, Copy)]
@@ -74,20 +79,14 @@ pub struct ErrorPageError {
 }
 
 impl HttpPolicy {
-    /// Returns the rules of a site. Reads its error pages.
-    ///
-    /// # Errors
-    ///
-    /// If the error pages can't be read, or the directory has none.
+    /// Returns the rules of a site, and reads its error pages.
+    #[cfg(test)]
     pub(crate) fn from_settings(site: &SiteSettings) -> Result<Self, ErrorPageError> {
-        Self::with_error_pages_of(site, None)
+        Ok(Self::new(site, error_pages(site, &FileLoader::default())?))
     }
 
-    /// Like [`Self::from_settings`], but shares the error pages of `parent` if there is one.
-    pub(crate) fn with_error_pages_of(
-        site: &SiteSettings,
-        parent: Option<&Self>,
-    ) -> Result<Self, ErrorPageError> {
+    /// Returns the rules of a site or route.
+    pub(crate) fn new(site: &SiteSettings, error_pages: ErrorPages) -> Self {
         let mut templates = Templates::default();
         let (caching, added): (Vec<_>, Vec<_>) =
             site.add_headers.iter().cloned().partition(|header| allows_caching(header, site));
@@ -107,12 +106,7 @@ impl HttpPolicy {
             &[],
             &mut templates,
         );
-        let error_pages = match (parent, &site.error_pages) {
-            (Some(parent), _) => Arc::clone(&parent.error_pages),
-            (None, Some(directory)) => Arc::new(read_pages(directory)?),
-            (None, None) => Arc::default(),
-        };
-        Ok(Self {
+        Self {
             request,
             response,
             caching,
@@ -133,7 +127,7 @@ impl HttpPolicy {
             buffers_requests: site.buffer_requests,
             buffers_responses: site.buffer_responses,
             upgrades: site.upgrades.clone(),
-        })
+        }
     }
 
     /// Expands the variables in added headers. Call it before the request is changed.
@@ -211,9 +205,30 @@ fn allows_caching(header: &AddedField, site: &SiteSettings) -> bool {
 /// Returns the error pages of a directory, and the directory itself, which changes when a page is
 /// added or removed.
 pub(crate) fn page_files(directory: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok);
-    let pages = entries.map(|entry| entry.path()).filter(|path| status_of(path).is_some());
-    pages.chain([directory.to_owned()]).collect()
+    let listed = file_io::call(directory, |directory| {
+        let paths = directory.read_dir()?.filter_map(Result::ok).map(|entry| entry.path());
+        Ok(paths.filter(|path| status_of(path).is_some()).collect::<Vec<_>>())
+    });
+    listed.into_iter().flatten().chain([directory.to_owned()]).collect()
+}
+
+/// Loads the error pages of a site or route.
+///
+/// # Errors
+///
+/// If they can't be read, or the directory has none.
+pub(crate) fn error_pages(
+    site: &SiteSettings,
+    files: &FileLoader<'_>,
+) -> Result<ErrorPages, ErrorPageError> {
+    let Some(directory) = &site.error_pages else { return Ok(Arc::default()) };
+    let failed =
+        |error: io::Error| ErrorPageError { path: directory.clone(), reason: error.to_string() };
+    files.load(
+        directory,
+        |directory| Ok(read_pages(directory)),
+        |pages| pages.map_err(failed)?.map(Arc::new),
+    )
 }
 
 /// Returns the status that the page is for, which is its file name.

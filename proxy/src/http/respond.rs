@@ -67,6 +67,8 @@ pub(crate) enum ForwardError {
     Unauthorized { reason: &'static str, challenge: Box<HeaderValue> },
     #[error("basic-auth: too many passwords are waiting to be checked")]
     PasswordQueueFull,
+    #[error("basic-auth: the htpasswd file can't be read")]
+    NoPasswordFile,
     #[error("the request body is larger than body-bytes")]
     BodyTooLarge,
     #[error("the request body is larger than limits.buffer-body-bytes or limits.buffer-disk")]
@@ -117,7 +119,7 @@ impl ForwardError {
             Self::AddressDenied => StatusCode::FORBIDDEN,
             Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::BufferFull => StatusCode::SERVICE_UNAVAILABLE,
+            Self::BufferFull | Self::NoPasswordFile => StatusCode::SERVICE_UNAVAILABLE,
             Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Unreachable(_)
@@ -166,6 +168,7 @@ impl ForwardError {
             }
             Self::AddressDenied => "access from this address is denied",
             Self::Unauthorized { .. } => "a valid user name and password are required",
+            Self::NoPasswordFile => "passwords can't be checked now",
             Self::AuthService(_) => "the authentication service failed to respond",
             Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",
             Self::BufferFull => "there is no space to buffer the request body",

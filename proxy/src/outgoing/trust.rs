@@ -168,8 +168,15 @@ impl ServerCertVerifier for ServerVerifier {
 /// Reads the anchors in the file `ca`, or the system's.
 pub(crate) fn anchors(ca: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, TrustError> {
     let Some(path) = ca else { return system_anchors() };
-    let text = keycore_files::read(path, MAX_CERTIFICATE_FILE)
-        .map_err(|source| TrustError::File { path: path.to_owned(), source })?;
+    parse_anchors(path, keycore_files::read(path, MAX_CERTIFICATE_FILE))
+}
+
+/// Parses the result of reading the file of anchors at `path`.
+pub(crate) fn parse_anchors(
+    path: &Path,
+    text: io::Result<Vec<u8>>,
+) -> Result<Vec<CertificateDer<'static>>, TrustError> {
+    let text = text.map_err(|source| TrustError::File { path: path.to_owned(), source })?;
     let anchors = pem_of_kind(&text, Kind::Certificate)
         .map_err(|source| TrustError::Pem { path: path.to_owned(), source })?;
     Ok(anchors.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())

@@ -117,7 +117,9 @@ impl Checker {
         if generation.needs_reload(&resources.known_keys, now, clock_stepped) {
             match reloader.reload_files().map_err(|error| error.to_string()) {
                 Ok(()) => {
-                    tracing::info!("reloaded: a certificate that was held back is now served");
+                    tracing::info!(
+                        "reloaded: a certificate or file that was held back is now used"
+                    );
                 }
                 Err(error) if error == self.last_error => {}
                 Err(error) => {

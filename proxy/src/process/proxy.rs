@@ -17,7 +17,7 @@ use crate::admin::engine_status::{StatusCollector, StatusQueries};
 use crate::capacity::Capacity;
 use crate::certs::files::LoadedCertificate;
 use crate::config::{Config, ListenerKind};
-use crate::generation::{SharedResources, StartError};
+use crate::generation::{Required, SharedResources, StartError};
 use crate::process::reload::{Parts, Reloader, WatchedConfig};
 use crate::process::upgrade::{Inherited, Predecessor};
 use crate::signing::keys::KeySource;
@@ -133,7 +133,9 @@ impl ProxyBuilder {
             inherited: from_predecessor,
             ..SharedResources::new(keys)?
         };
-        let generation = resources.generation(&config, None)?;
+        let required =
+            if inherited.predecessor.is_some() { Required::AllFiles } else { Required::OneSite };
+        let generation = resources.generation(&config, None, required)?;
         let count = match config.proxy.workers {
             0 => thread::available_parallelism().map_or(1, usize::from),
             count => count,

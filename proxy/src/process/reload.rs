@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::capacity::Capacity;
 use crate::config::{Config, ListenerKind, ProxySettings};
-use crate::generation::{Generation, SharedResources, StartError};
+use crate::generation::{Generation, Required, SharedResources, StartError};
 use crate::quic::Port;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
@@ -80,7 +80,10 @@ impl Reloader {
     /// sites, certificates, timeouts, limits and addresses. Requests in flight and tunnels are not
     /// affected, and connecting clients are not dropped.
     ///
-    /// Blocks while loading certificates. Returns the changed configuration keys that take effect
+    /// A file that can't be used keeps its last good version, or else fails only the site or route
+    /// that uses it.
+    ///
+    /// Blocks while loading files. Returns the changed configuration keys that take effect
     /// only after a restart.
     ///
     /// # Errors
@@ -182,7 +185,8 @@ impl Inner {
         let mut state = self.state();
         let is_same_config = config.is_none();
         let config = config.cloned().unwrap_or_else(|| state.current.clone());
-        let outcome = self.replace(&mut state, config);
+        let required = if is_same_config { Required::Nothing } else { Required::OneSite };
+        let outcome = self.replace(&mut state, config, required);
         match &outcome {
             // Reloading the running configuration doesn't bring it up to date with the file.
             Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
@@ -193,9 +197,14 @@ impl Inner {
         outcome
     }
 
-    fn replace(&self, state: &mut State, config: Config) -> Result<Vec<&'static str>, StartError> {
+    fn replace(
+        &self,
+        state: &mut State,
+        config: Config,
+        required: Required,
+    ) -> Result<Vec<&'static str>, StartError> {
         let previous = Arc::clone(&self.generation.borrow());
-        let generation = self.resources.generation(&config, Some(&previous))?;
+        let generation = self.resources.generation(&config, Some(&previous), required)?;
         let mut closed = state.listening.clone();
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();

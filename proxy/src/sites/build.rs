@@ -5,11 +5,12 @@ use std::sync::Arc;
 use super::handler::Handler;
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
-use crate::access::{AccessControl, PasswordFileError, PasswordLoader};
+use crate::access::{AccessControl, PasswordLoader};
 use crate::config::{Config, Destination, Rate, SiteSettings};
+use crate::file_loader::{Effect, FileLoader};
 use crate::files::FileServer;
 use crate::http::headers::IdentityHeaders;
-use crate::http::policy::{ErrorPageError, HttpPolicy};
+use crate::http::policy::{HttpPolicy, error_pages};
 use crate::throttle::SharedBucket;
 use crate::upstream::ServerGroups;
 
@@ -19,38 +20,49 @@ pub(crate) struct SiteBuilder<'a> {
     pub(crate) config: &'a Config,
     pub(crate) upstreams: &'a ServerGroups,
     pub(crate) passwords: &'a PasswordLoader<'a>,
+    pub(crate) files: &'a FileLoader<'a>,
     /// Replaces the site's `to`.
     pub(crate) handler: Option<&'a Handler>,
     /// The same site before a reload.
     pub(crate) previous: Option<&'a Site>,
 }
 
-/// Why a site's settings can't be served.
+/// The patterns of a site's routes can't be compiled together.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SiteError {
-    #[error(transparent)]
-    ErrorPage(#[from] ErrorPageError),
-    #[error(transparent)]
-    PasswordFile(#[from] PasswordFileError),
-    #[error("the patterns of its routes can't be compiled: {0}")]
-    Patterns(#[from] regex::Error),
-}
+#[error("the patterns of its routes can't be compiled: {0}")]
+pub(crate) struct PatternError(#[from] regex::Error);
 
 impl SiteBuilder<'_> {
-    /// Sets everything of `site` that determines how its requests are answered.
-    pub(crate) fn build(self, site: &mut Site, settings: &SiteSettings) -> Result<(), SiteError> {
+    /// Sets everything of `site` that determines how its requests are answered. Unusable files are
+    /// reported to `self.files`.
+    pub(crate) fn build(
+        self,
+        site: &mut Site,
+        settings: &SiteSettings,
+    ) -> Result<(), PatternError> {
         site.upstream = self.site_upstream(settings);
-        site.http = HttpPolicy::from_settings(settings)?;
+        site.http = self.policy(settings);
         site.body_bytes = self.config.limits.body_bytes.map_or(u64::MAX, |size| size as u64);
         let previous = self.previous.and_then(|previous| previous.max_requests.as_ref());
         site.max_requests = settings.max_requests.map(|rate| rate_limiter(rate, previous));
-        site.access = AccessControl::from_settings(settings, self.upstreams, self.passwords)?;
+        site.access = self.access(settings);
         site.identity_headers = self.identity_headers(settings);
-        site.routes = self.routes(settings, &site.http)?;
+        site.routes = self.routes(settings)?;
         Ok(())
     }
 
-    fn routes(self, site: &SiteSettings, site_policy: &HttpPolicy) -> Result<Routes, SiteError> {
+    fn policy(self, settings: &SiteSettings) -> HttpPolicy {
+        let pages = error_pages(settings, self.files).inspect_err(|error| {
+            self.files.fail(Effect::Substituted, &format_args!("error-pages: {error}"));
+        });
+        HttpPolicy::new(settings, pages.unwrap_or_default())
+    }
+
+    fn access(self, settings: &SiteSettings) -> Option<Box<AccessControl>> {
+        AccessControl::from_settings(settings, self.upstreams, self.passwords, self.files)
+    }
+
+    fn routes(self, site: &SiteSettings) -> Result<Routes, PatternError> {
         let mut entries = Vec::new();
         for rule in self.config.routes_of(site) {
             let settings = rule.apply(site);
@@ -61,9 +73,8 @@ impl SiteBuilder<'_> {
             let rewrite = rule.rewrite().map(Into::into);
             let route = Route { path: rule.path().into(), upstream, rewrite };
             let mut entry = RouteEntry::from_rule(route, &rule, settings.restrictions());
-            let inherited = rule.error_pages.is_none().then_some(site_policy);
-            entry.policy = Some(HttpPolicy::with_error_pages_of(&settings, inherited)?);
-            entry.access = AccessControl::from_settings(&settings, self.upstreams, self.passwords)?;
+            entry.policy = Some(self.policy(&settings));
+            entry.access = self.access(&settings);
             entry.max_requests = rule.max_requests.map(|rate| {
                 let previous = self.previous.and_then(|site| site.routes.rate_limiter_of(&entry));
                 rate_limiter(rate, previous)
@@ -91,7 +102,8 @@ impl SiteBuilder<'_> {
             }
             Destination::Respond(status) => Upstream::Handler(Handler::fixed(*status, settings)),
             Destination::Files(root) => {
-                Upstream::Handler(Handler::files(FileServer::new(root, settings, self.upstreams)))
+                let server = FileServer::new(root, settings, self.upstreams, self.files);
+                Upstream::Handler(Handler::files(server))
             }
             Destination::Server(_) | Destination::Upstream(_) => {
                 Upstream::Http(self.upstreams.get(&settings.to))

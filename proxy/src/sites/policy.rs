@@ -5,6 +5,7 @@ use rustls::version::{TLS12, TLS13};
 
 use crate::certs::client_auth::{ClientAuthError, ClientCertificates};
 use crate::config::{MinTls, SiteSettings, TlsPreset, TlsSettings};
+use crate::file_loader::FileLoader;
 
 /// A site's requirements for TLS. Sites with the same requirements share a `ServerConfig`, and may
 /// share connections.
@@ -26,18 +27,28 @@ impl TlsPolicy {
     pub(crate) fn from_settings(
         settings: &TlsSettings,
         site: &SiteSettings,
+        files: &FileLoader<'_>,
     ) -> Result<Self, ClientAuthError> {
         let preset = match settings.preset {
             TlsPreset::Intermediate => MinTls::Tls12,
             TlsPreset::Modern => MinTls::Tls13,
         };
         let client_certificates = match (site.client_auth, &site.client_ca) {
-            (Some(auth), Some(anchors)) => {
-                Some(ClientCertificates::load(auth, anchors, &site.client_crl, &site.client_names)?)
-            }
+            (Some(auth), Some(anchors)) => Some(ClientCertificates::load(
+                auth,
+                anchors,
+                &site.client_crl,
+                &site.client_names,
+                files,
+            )?),
             _ => None,
         };
         Ok(Self { min_version: site.min_tls.unwrap_or(preset), client_certificates })
+    }
+
+    /// Returns requirements that no client meets, also on an open connection.
+    pub(crate) fn refuse_all() -> Self {
+        Self { client_certificates: Some(ClientCertificates::refuse_all()), ..Self::default() }
     }
 
     /// The versions of TLS that the site accepts.

@@ -17,6 +17,7 @@ use crate::config::{
     Balance, CookieName, HashBy, HostHeader, ProxyProtocol, UpstreamScheme, UpstreamSettings,
     UpstreamUrl,
 };
+use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
 use crate::outgoing::trust::TrustError;
 
@@ -98,7 +99,7 @@ impl ServerGroup {
         settings: &UpstreamSettings,
         previous: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
-        Self::with_client_cert(settings, None, previous)
+        Self::with_client_cert(settings, None, &FileLoader::default(), previous)
     }
 
     /// Like [`Self::from_settings`], for servers that need a client certificate, which
@@ -110,6 +111,7 @@ impl ServerGroup {
     pub(crate) fn with_client_cert(
         settings: &UpstreamSettings,
         client_cert: Option<ClientCertLoader<'_, '_>>,
+        files: &FileLoader<'_>,
         previous: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
         let tls = if settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https)
@@ -121,7 +123,7 @@ impl ServerGroup {
                 }
                 None => None,
             };
-            Some(Arc::new(ClientTls::new(settings.tls_ca.as_deref(), name, client_cert)?))
+            Some(Arc::new(ClientTls::new(settings.tls_ca.as_deref(), name, client_cert, files)?))
         } else {
             None
         };

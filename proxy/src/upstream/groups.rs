@@ -6,9 +6,7 @@ use std::sync::Arc;
 
 use super::group::{Server, ServerGroup};
 use super::health::ServerState;
-use super::tls::ClientCertLoader;
 use crate::config::{Config, Destination, UpstreamSettings, UpstreamUrl};
-use crate::outgoing::trust::TrustError;
 
 /// The upstreams of one configuration, by name. A server that a site names directly is stored under
 /// its URL, which can't be an upstream's name.
@@ -16,18 +14,13 @@ use crate::outgoing::trust::TrustError;
 pub(crate) struct ServerGroups(HashMap<Box<str>, Arc<ServerGroup>>);
 
 impl ServerGroups {
-    /// Creates the groups for every `[[upstream]]` and for every server that sites name directly.
-    /// Sites with the same destination share a group. Servers that are in `previous` with the same
-    /// settings are kept, together with their connections.
-    ///
-    /// # Errors
-    ///
-    /// The name of the upstream whose servers' certificates can't be verified, and the reason.
+    /// Calls `create` for every `[[upstream]]` and for every server that sites name directly, with
+    /// the group of the same name in `previous`. Sites with the same destination share a group.
     pub(crate) fn new(
         config: &Config,
-        mut client_cert: Option<ClientCertLoader<'_, '_>>,
         previous: Option<&Self>,
-    ) -> Result<Self, (String, TrustError)> {
+        mut create: impl FnMut(&UpstreamSettings, Option<&ServerGroup>) -> Arc<ServerGroup>,
+    ) -> Self {
         let mut groups = HashMap::new();
         let standalone = config.destinations().filter_map(|to| match to {
             Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
@@ -38,12 +31,15 @@ impl ServerGroups {
             let previous =
                 previous.and_then(|previous| previous.0.get(&label)).map(|group| &**group);
             if let Entry::Vacant(vacant) = groups.entry(label) {
-                let group =
-                    ServerGroup::with_client_cert(&settings, client_cert.as_deref_mut(), previous);
-                vacant.insert(group.map_err(|error| (settings.label(), error))?);
+                vacant.insert(create(&settings, previous));
             }
         }
-        Ok(Self(groups))
+        Self(groups)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn from_config(config: &Config) -> Self {
+        Self::new(config, None, |settings, _| ServerGroup::from_settings(settings, None).unwrap())
     }
 
     /// Returns each server with the name of its upstream.
@@ -85,9 +81,7 @@ mod tests {
     fn metrics_report_the_state_of_each_server() {
         let text = "[[upstream]]\nname = \"shop\"\nservers = \
                     [\"http://a.example\", \"http://b.example\", \"http://c.example\"]";
-        let groups = ServerGroups::new(&Config::parse(text).unwrap(), None, None)
-            .map_err(|(_, error)| error)
-            .unwrap();
+        let groups = ServerGroups::from_config(&Config::parse(text).unwrap());
         let server = |host: &str| {
             let mut servers = groups.servers().map(|(_, server)| server);
             servers.find(|server| server.url.to_string().contains(host)).unwrap()

@@ -8,6 +8,7 @@ use rustls::{ClientConnection, ProtocolVersion};
 
 use super::tls::ClientTls;
 use crate::config::{ProxyProtocol, UpstreamScheme, UpstreamSettings};
+use crate::file_loader::FileLoader;
 use crate::outgoing::trust::{TrustError, with_advice};
 use crate::peers::proxy_protocol::local_header;
 
@@ -33,7 +34,7 @@ impl UpstreamProbe {
             settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
         let name = settings.tls_name.as_ref().map(|name| name.0.clone());
         let tls = is_secure
-            .then(|| ClientTls::new(settings.tls_ca.as_deref(), name, None))
+            .then(|| ClientTls::new(settings.tls_ca.as_deref(), name, None, &FileLoader::default()))
             .transpose()?;
         Ok(Self {
             tls: tls.map(Arc::new),

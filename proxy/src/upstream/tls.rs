@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use keycore_files::MAX_CERTIFICATE_FILE;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -13,8 +14,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use crate::file_loader::FileLoader;
 use crate::http::authority::without_brackets;
-use crate::outgoing::trust::{ServerVerifier, TrustError, anchors, no_anchors_error};
+use crate::outgoing::trust::{
+    ServerVerifier, TrustError, anchors, no_anchors_error, parse_anchors,
+};
 use crate::signing::upstream_handshake;
 
 /// How many sessions are kept for resumption with one server.
@@ -45,8 +49,10 @@ impl ClientTls {
         ca: Option<&Path>,
         name: Option<ServerName<'static>>,
         client_cert: Option<Arc<CertifiedKey>>,
+        files: &FileLoader<'_>,
     ) -> Result<Self, TrustError> {
-        Self::from_anchors(anchors(ca)?, name, client_cert)?.ok_or_else(|| no_anchors_error(ca))
+        let anchors = load_anchors(ca, files)?.to_vec();
+        Self::from_anchors(anchors, name, client_cert)?.ok_or_else(|| no_anchors_error(ca))
     }
 
     /// Returns `None` if none of the certificates can be used as a trust anchor.
@@ -122,6 +128,26 @@ impl PartialEq for ClientTls {
     fn eq(&self, other: &Self) -> bool {
         self.fingerprint == other.fingerprint
     }
+}
+
+/// Loads the anchors in the file `ca`, or the system's. At least one of them is usable.
+fn load_anchors(
+    ca: Option<&Path>,
+    files: &FileLoader<'_>,
+) -> Result<Arc<[CertificateDer<'static>]>, TrustError> {
+    let usable = |anchors: Vec<CertificateDer<'static>>| {
+        ServerVerifier::new(&anchors)?
+            .map(|_| Arc::from(anchors))
+            .ok_or_else(|| no_anchors_error(ca))
+    };
+    if let Some(path) = ca {
+        let read = |path: &Path| keycore_files::read(path, MAX_CERTIFICATE_FILE);
+        return files.load(path, read, |text| usable(parse_anchors(path, text)?));
+    }
+    // Not a real path, since the location depends on the system.
+    let store = Path::new("the system's trust store");
+    let failed = |source| TrustError::File { path: store.to_owned(), source };
+    files.load(store, |_| Ok(anchors(None)), |anchors| usable(anchors.map_err(failed)??))
 }
 
 #[cfg(test)]

@@ -49,8 +49,7 @@ fn a_user_is_logged_and_loses_access_when_the_file_changes() {
     assert!(lines(&log, 2)[1].starts_with("127.0.0.1 - - ["));
 
     std::fs::remove_file(&users).unwrap();
-    let error = proxy.reload(&proxy.config()).unwrap_err();
-    assert!(error.is_configuration() && error.to_string().contains("/users: "), "{error}");
+    proxy.reload(&proxy.config()).unwrap();
     assert!(send(&proxy, "GET /", AS_ANN, "").starts_with("401 "));
 }
 

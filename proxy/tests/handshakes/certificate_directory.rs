@@ -87,8 +87,9 @@ fn connection_serves_the_names_with_its_certificate_and_resumes() {
 }
 
 #[test]
-fn missing_directory_fails_at_startup() {
-    let config = with_directory(&["*"], Path::new("/nonexistent/certs"));
+fn missing_directory_of_the_only_site_fails_at_startup() {
+    let mut config = with_directory(&["*"], Path::new("/nonexistent/certs"));
+    config.sites.remove(0);
     let error = TestProxy::try_start(config, Signing::Immediate).err().unwrap();
     assert!(error.is_configuration());
     let error = error.to_string();

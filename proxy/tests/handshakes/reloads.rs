@@ -1,6 +1,7 @@
 //! Reloads while clients are connected, and while they connect.
 
 mod open_connections;
+mod unusable_files;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -54,8 +55,7 @@ fn broken_certificate_keeps_the_previous_one_and_other_sites_reload() {
 fn failed_reload_changes_nothing() {
     let proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     let mut broken = proxy.config();
-    broken.sites.remove(0);
-    broken.sites.push(config(&[&["new.example"]]).sites.remove(0)); // without a certificate
+    broken.sites = config(&[&["new.example"]]).sites; // without a certificate
     assert!(matches!(
         proxy.reload(&broken),
         Err(StartError::Chain { site, .. }) if site == "new.example"

@@ -38,7 +38,7 @@ fn load(content: impl AsRef<[u8]>) -> (Arc<PasswordFile>, Vec<String>) {
     std::fs::write(&path, content).unwrap();
     let files = PasswordFiles::default();
     let loader = files.loader();
-    (loader.load(&path).unwrap(), loader.warnings())
+    (loader.load(&path, &FileLoader::default()).unwrap(), loader.warnings())
 }
 
 #[tokio::test]
@@ -62,18 +62,20 @@ async fn a_file_is_read_once_and_keeps_its_cache_until_it_changes() {
     std::fs::write(&path, format!("ann:{SECRET}")).unwrap();
     let files = PasswordFiles::default();
     let loader = files.loader();
-    let first = loader.load(&path).unwrap();
+    let first_load = FileLoader::default();
+    let first = loader.load(&path, &first_load).unwrap();
+    let reload = || files.loader().load(&path, &FileLoader::default());
     assert!(accepts(&first, "ann:secret").await);
-    assert!(!needs_hash(&files.loader().load(&path).unwrap(), "ann:secret", CLIENT).await);
+    assert!(!needs_hash(&reload().unwrap(), "ann:secret", CLIENT).await);
 
     std::fs::write(&path, format!("ann:{EMPTY}")).unwrap();
-    assert!(Arc::ptr_eq(&first, &loader.load(&path).unwrap()));
-    let second = files.loader().load(&path).unwrap();
+    assert!(Arc::ptr_eq(&first, &loader.load(&path, &first_load).unwrap()));
+    let second = reload().unwrap();
     assert!(!accepts(&second, "ann:secret").await);
     assert!(accepts(&second, "ann:").await);
 
     std::fs::remove_file(&path).unwrap();
-    let error = files.loader().load(&path).err().unwrap().to_string();
+    let error = reload().err().unwrap().to_string();
     assert!(error.contains(path.to_str().unwrap()), "{error}");
 }
 

@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 
 use super::{ClientAuth, ClientCertificates};
 use crate::certs::pinned::tests::{self_signed_ca, version_1};
+use crate::file_loader::FileLoader;
 
 fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(der))
@@ -25,7 +26,13 @@ fn accepted(
     fs::write(&anchors, ca).unwrap();
     let lists: Vec<_> =
         crl.map(|crl| fs::write(&list, crl).map(|()| list).unwrap()).into_iter().collect();
-    let clients = ClientCertificates::load(ClientAuth::Require, &anchors, &lists, &[]);
+    let clients = ClientCertificates::load(
+        ClientAuth::Require,
+        &anchors,
+        &lists,
+        &[],
+        &FileLoader::default(),
+    );
     let verifier = clients.map_err(|error| error.to_string())?.verifier();
     let accepts = |presented: &&CertificateDer<'_>| {
         verifier.verify_client_cert(presented, &[], UnixTime::now()).is_ok()
@@ -63,10 +70,10 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
     let key = KeyPair::generate().unwrap();
     let certificate = version_1(&key, "old"); // its serial number is 7
     let now = OffsetDateTime::now_utc();
-    let crl_revoking = |serial: u64| {
+    let crl_of = |name: &str, serial: u64| {
         let mut issuer = rcgen::CertificateParams::new(Vec::new()).unwrap();
         issuer.distinguished_name = rcgen::DistinguishedName::new();
-        issuer.distinguished_name.push(rcgen::DnType::CommonName, "old");
+        issuer.distinguished_name.push(rcgen::DnType::CommonName, name);
         issuer.key_usages = vec![rcgen::KeyUsagePurpose::CrlSign];
         let revoked = RevokedCertParams {
             serial_number: serial.into(),
@@ -86,16 +93,29 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
     };
     let file = pem("CERTIFICATE", &certificate);
     for (serial, is_accepted) in [(6, true), (7, false)] {
-        let list = crl_revoking(serial).pem().unwrap();
+        let list = crl_of("old", serial).pem().unwrap();
         assert_eq!(
             accepted(&file, Some(&list), &[&certificate]).unwrap(),
             [is_accepted],
             "{serial}"
         );
     }
+    // A file that has lost the issuer's list does not admit the certificate again.
+    let directory = tempfile::tempdir().unwrap();
+    let [anchors, crl] = ["ca.pem", "crl.pem"].map(|name| directory.path().join(name));
+    fs::write(&anchors, &file).unwrap();
+    let mut previous = None;
+    for list in [crl_of("old", 7), crl_of("other", 6)] {
+        fs::write(&crl, list.pem().unwrap()).unwrap();
+        let files = FileLoader::new(previous.as_ref());
+        let lists = std::slice::from_ref(&crl);
+        let clients = ClientCertificates::load(ClientAuth::Require, &anchors, lists, &[], &files);
+        assert!(!clients.unwrap().accepts(std::slice::from_ref(&certificate)));
+        previous = Some(files.finish());
+    }
     // Make a version 1 CRL: remove the version field (INTEGER 1), and subtract its three bytes from
     // the lengths of the two enclosing sequences.
-    let list = crl_revoking(7);
+    let list = crl_of("old", 7);
     let der = list.der();
     let offset = der.windows(3).position(|bytes| bytes == [2, 1, 1]).unwrap();
     let shorter = |offset: usize| der[offset].checked_sub(3).unwrap();

@@ -19,7 +19,8 @@ use crate::certs::pinned::{self, PinnedCertificates};
 /// anchor.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    webpki: Arc<dyn ClientCertVerifier>,
+    /// `None` refuses all clients.
+    webpki: Option<Arc<dyn ClientCertVerifier>>,
     pinned: PinnedCertificates,
     /// The allowed names. If empty, any name is accepted.
     names: Vec<String>,
@@ -28,7 +29,7 @@ pub(super) struct Verifier {
 
 impl Verifier {
     pub(super) fn new(
-        webpki: Arc<dyn ClientCertVerifier>,
+        webpki: Option<Arc<dyn ClientCertVerifier>>,
         pinned: PinnedCertificates,
         names: &[String],
     ) -> Self {
@@ -62,16 +63,12 @@ impl Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
-    fn offer_client_auth(&self) -> bool {
-        self.webpki.offer_client_auth()
-    }
-
     fn client_auth_mandatory(&self) -> bool {
-        self.webpki.client_auth_mandatory()
+        self.webpki.as_ref().is_none_or(|webpki| webpki.client_auth_mandatory())
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.webpki.root_hint_subjects()
+        self.webpki.as_ref().map_or(&[], |webpki| webpki.root_hint_subjects())
     }
 
     fn verify_client_cert(
@@ -80,7 +77,8 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Err(tls_error) = self.webpki.verify_client_cert(end_entity, intermediates, now) {
+        let webpki = self.webpki.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        if let Err(tls_error) = webpki.verify_client_cert(end_entity, intermediates, now) {
             self.pinned.accept(end_entity, now, tls_error)?;
             pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ClientAuth)?;
         }
@@ -107,6 +105,6 @@ impl ClientCertVerifier for Verifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.webpki.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }

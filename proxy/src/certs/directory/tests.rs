@@ -47,8 +47,7 @@ impl Fixture {
         let files = tempfile::tempdir().unwrap();
         let counts = Arc::default();
         let directory =
-            CertificateDirectory::open(files.path(), Arc::new(AllKeys), Arc::clone(&counts))
-                .unwrap();
+            CertificateDirectory::open(files.path(), Arc::new(AllKeys), Arc::clone(&counts));
         Self { files, counts, directory }
     }
 
@@ -95,7 +94,7 @@ async fn only_valid_host_names_reach_the_file_system() {
     let inner = fixture.files.path().join("inner");
     std::fs::create_dir(&inner).unwrap();
     let directory =
-        CertificateDirectory::open(&inner, Arc::new(AllKeys), Arc::clone(&fixture.counts)).unwrap();
+        CertificateDirectory::open(&inner, Arc::new(AllKeys), Arc::clone(&fixture.counts));
     let absolute = fixture.files.path().join("secret");
     let long =
         format!("{}.{}.{}.{}", "a".repeat(63), "a".repeat(63), "a".repeat(63), "a".repeat(60));

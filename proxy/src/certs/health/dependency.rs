@@ -1,10 +1,13 @@
 //! Inputs other than a site's own certificate that have an expiry date.
 
+use std::path::Path;
+
 use keycore_service::expiry::Expiry;
 use time::OffsetDateTime;
 
 use super::Problem;
 use crate::config::Config;
+use crate::file_io;
 
 /// An intermediate certificate, a CA or a revocation list.
 #[derive(Debug, Clone)]
@@ -31,7 +34,7 @@ impl Dependency {
             ("[traces]".to_owned(), &config.traces.ca, None),
         ];
         let read = upstreams.chain(others).flat_map(|(table, ca, certificate)| {
-            let expiries = Expiry::from_client_files(ca.as_deref(), certificate).into_iter();
+            let expiries = read_expiries(ca.as_deref(), certificate).into_iter();
             expiries.map(move |expiry| (table.as_str().into(), Self::optional(expiry)))
         });
         read.collect()
@@ -46,4 +49,13 @@ impl Dependency {
             Problem::DependencyExpires(text)
         })
     }
+}
+
+/// Returns the expiries in the files that can be read in time.
+fn read_expiries(ca: Option<&Path>, certificate: Option<&Path>) -> Vec<Expiry> {
+    let of_ca =
+        ca.map(|path| file_io::call(path, |ca| Ok(Expiry::from_client_files(Some(ca), None))));
+    let own = certificate
+        .map(|path| file_io::call(path, |own| Ok(Expiry::from_client_files(None, Some(own)))));
+    of_ca.into_iter().chain(own).flatten().flatten().collect()
 }

@@ -21,7 +21,7 @@ pub(crate) struct Health {
     pub(crate) problems: Vec<SiteProblem>,
     /// The number of sites whose handshakes fail, or whose certificate clients reject.
     pub(crate) failing: usize,
-    /// The number of certificates that are served instead of a replacement in their file.
+    /// The number of certificates and other files whose version on disk is not used.
     pub(crate) stale: usize,
     /// The certificates that expire first; at most [`MAX_LISTED`].
     pub(crate) earliest: Vec<Expiry>,
@@ -71,8 +71,7 @@ impl Health {
         }));
         let failing = health.problems.iter().filter(|entry| entry.problem.severity() > 0);
         health.failing = failing.map(|entry| &entry.site).collect::<HashSet<_>>().len();
-        let is_stale = |entry: &&SiteProblem| matches!(entry.problem, Problem::Stale { .. });
-        health.stale = health.problems.iter().filter(is_stale).count();
+        health.stale = health.problems.iter().filter(|entry| entry.problem.is_stale()).count();
         health.earliest.sort_by_key(|expiry| expiry.not_after);
         health.earliest.truncate(MAX_LISTED);
         health
@@ -107,6 +106,9 @@ impl LoggedProblems {
             match problem {
                 Problem::Stale { reason, .. } => {
                     tracing::error!(site, %reason, "keeping the previous certificate");
+                }
+                Problem::File(file) => {
+                    tracing::error!(site, reason = %file.reason, "a file can't be used");
                 }
                 Problem::Pending(reason) => {
                     tracing::warn!(
@@ -146,7 +148,7 @@ impl LoggedProblems {
             .filter(|site| !unhealthy.contains(site))
             .collect();
         for site in recovered.iter().take(MAX_LOG_LINES) {
-            tracing::info!(site, "the certificate has no more problems");
+            tracing::info!(site, "the site has no more problems");
         }
         *logged = now;
     }

@@ -1,17 +1,20 @@
 //! Checks for problems that make clients reject a certificate chain.
 
+use std::path::Path;
+
 use time::OffsetDateTime;
 use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, Oid};
 use x509_parser::prelude::X509Certificate;
 
 use super::SiteReport;
-use crate::certs::chain::{Chain, parse};
+use crate::certs::chain::{Chain, missing_intermediates, parse};
 use crate::certs::health::KeyState;
 use crate::signing::Side;
 
 pub(super) fn inspect(
     side: Side,
     chain: &Chain,
+    path: &Path,
     key: &KeyState,
     now: OffsetDateTime,
     report: &mut SiteReport,
@@ -42,7 +45,7 @@ pub(super) fn inspect(
     let Some((leaf, issuers)) = parsed.split_first() else { return };
     check_key_usage(side, &leaf.certificate, report);
     parsed.iter().for_each(|certificate| check_signature(certificate, report));
-    check_path(leaf, issuers, now, report);
+    check_path(leaf, issuers, path, now, report);
 }
 
 /// A certificate and its 1-based position in the file.
@@ -122,6 +125,7 @@ fn check_key_usage(side: Side, leaf: &X509Certificate<'_>, report: &mut SiteRepo
 fn check_path(
     leaf: &Numbered<'_>,
     others: &[Numbered<'_>],
+    file: &Path,
     now: OffsetDateTime,
     report: &mut SiteReport,
 ) {
@@ -159,16 +163,15 @@ fn check_path(
         );
     }
     if others.is_empty() {
-        report.warnings.push(if is_self_signed {
-            "the certificate is self-signed: clients reject it unless it is in their trust store"
-                .to_owned()
-        } else {
-            let issuer = leaf.certificate.issuer();
-            format!(
-                "the file contains no intermediate certificates: append the certificate of \
-                 the issuer, \"{issuer}\", unless clients trust it directly"
-            )
-        });
+        match missing_intermediates(&leaf.certificate) {
+            Some(_) if is_issued_by_own_root(&leaf.certificate, file) => {}
+            Some(warning) => report.warnings.push(warning),
+            None => report.warnings.push(
+                "the certificate is self-signed: clients reject it unless it is in their trust \
+                 store"
+                    .to_owned(),
+            ),
+        }
     } else if others.iter().any(|other| other.is_issued_by(other)) {
         report.warnings.push(
             "the file contains a root certificate, which can be removed: clients use only \
@@ -176,4 +179,13 @@ fn check_path(
                 .to_owned(),
         );
     }
+}
+
+/// Whether the issuer is the root in `ca.pem` beside the file, where `hsm setup` puts its own CA.
+/// Clients must trust that root directly, so the chain is complete.
+fn is_issued_by_own_root(leaf: &X509Certificate<'_>, file: &Path) -> bool {
+    let Ok(chain) = Chain::load(&file.with_file_name("ca.pem")) else { return false };
+    let issuer = leaf.issuer().as_raw();
+    parse(chain.leaf())
+        .is_ok_and(|ca| ca.subject().as_raw() == issuer && ca.issuer().as_raw() == issuer)
 }

@@ -9,6 +9,7 @@ use crate::certs::chain::Chain;
 use crate::certs::directory::host_from_file_name;
 use crate::certs::health::uncovered_hosts;
 use crate::config::{Config, HostPattern, SiteSettings};
+use crate::file_loader::FileLoader;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::sites::policy::TlsPolicy;
@@ -33,7 +34,7 @@ pub(super) fn check(
         file: Some(directory.to_owned()),
         ..SiteReport::default()
     };
-    if let Err(error) = TlsPolicy::from_settings(&config.tls, site) {
+    if let Err(error) = TlsPolicy::from_settings(&config.tls, site, &FileLoader::default()) {
         directory_report.errors.push(error.to_string());
     }
     let entries = match std::fs::read_dir(directory) {
@@ -84,7 +85,7 @@ fn check_file(
             report
                 .errors
                 .extend(uncovered_hosts(chain.names(), hosts).iter().map(ToString::to_string));
-            check_chain(Side::Server, &chain, host.as_str(), keys, now, &mut report);
+            check_chain(Side::Server, &chain, path, host.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),
     }

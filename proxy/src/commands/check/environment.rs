@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use keycore_client::eyeballs::connect_blocking;
 
 use crate::config::{Config, Destination, UpstreamAddress, UpstreamScheme, UpstreamSettings};
-use crate::files;
 use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
 use crate::upstream::UpstreamProbe;
+use crate::{file_io, files};
 
 /// Overall timeout for probing all upstreams.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -183,7 +183,7 @@ fn is_root_only(path: &Path) -> bool {
 /// permissions are rejected earlier.
 pub(super) fn loose_permissions(config: &Config, file: &Path) -> Vec<String> {
     // Other checks report a file that is missing.
-    let mode = |path: &Path| path.metadata().ok().map(|metadata| metadata.mode() & 0o7777);
+    let mode = |path: &Path| file_io::call(path, |path| Ok(path.metadata()?.mode() & 0o7777)).ok();
     let mut warnings = Vec::new();
     for path in input_files(config, file) {
         if let Some(mode) = mode(&path).filter(|mode| mode & 0o002 != 0) {

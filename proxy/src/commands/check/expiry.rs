@@ -5,14 +5,16 @@ use time::OffsetDateTime;
 use super::{SiteReport, hosts};
 use crate::certs::health::{Dependency, Problem};
 use crate::config::Config;
+use crate::file_loader::FileLoader;
 use crate::sites::policy::TlsPolicy;
 
 /// Returns one report per problem.
 pub(super) fn reports(config: &Config, now: OffsetDateTime) -> Vec<SiteReport> {
+    let files = FileLoader::default();
     let mut reports = Vec::new();
     for site in &config.sites {
         // Unusable files are reported with the site.
-        let policy = TlsPolicy::from_settings(&config.tls, site).unwrap_or_default();
+        let policy = TlsPolicy::from_settings(&config.tls, site, &files).unwrap_or_default();
         let problems = policy.client_certificates.iter().flat_map(|clients| clients.problems(now));
         reports.extend(problems.map(|problem| report(hosts(site), &problem)));
     }

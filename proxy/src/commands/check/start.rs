@@ -12,24 +12,37 @@ use rustix::fs::{Access, OFlags, access};
 use rustix::process::geteuid;
 
 use super::environment;
+use super::ports::{self, Holder, Transport};
 use crate::access::PasswordFiles;
 use crate::config::Config;
+use crate::file_io;
+use crate::file_loader::FileLoader;
 use crate::generation::{SharedResources, StartError};
 use crate::observe::access_log;
 use crate::quic::{Port, SOCKET_BUFFER_SIZE};
 use crate::signing::engine_keys::EngineKeys;
 use crate::worker::listener;
 
-/// Returns the errors that prevent the proxy from starting, and warnings about those that might.
-pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<String>, Vec<String>) {
-    let mut errors = Vec::new();
-    let mut warnings = Vec::new();
+/// When the proxy would bind its addresses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// After a running proxy has exited.
+    Start,
+    /// While it still has its sockets. Only for the proxy's own user.
+    Reload,
+}
+
+/// Loads the configuration's files as the proxy would, and returns the errors.
+pub(super) fn load_errors(config: &Config, keys: &EngineKeys) -> Vec<String> {
     match SharedResources::new(Arc::new(keys.share())) {
-        Ok(resources) => {
-            errors.extend(resources.start_errors(config).iter().map(ToString::to_string));
-        }
-        Err(error) => errors.push(error.to_string()),
+        Ok(resources) => resources.start_errors(config).iter().map(ToString::to_string).collect(),
+        Err(error) => vec![error.to_string()],
     }
+}
+
+/// Adds the other errors that prevent the proxy from starting, and returns warnings.
+pub(super) fn check(config: &Config, file: &Path, errors: &mut Vec<String>) -> Vec<String> {
+    let mut warnings = Vec::new();
     if let (Some(path), Err(source)) = (&config.log.access, access_log::zone(&config.log)) {
         errors.push(StartError::AccessLog { path: path.clone(), source }.to_string());
     }
@@ -38,8 +51,9 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
     for (path, is_log) in
         log.map(|path| (path, true)).into_iter().chain(pid_file.map(|path| (path, false)))
     {
-        let Err(source) = writable(path) else { continue };
-        let is_created_later = is_created_by_systemd(path);
+        let Err(source) = file_io::call(path, writable) else { continue };
+        let is_created_later =
+            source.kind() == io::ErrorKind::NotFound && is_created_by_systemd(path);
         let path = path.to_owned();
         let error = if is_log {
             StartError::AccessLog { path, source }
@@ -51,24 +65,27 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
                 "{error}: this is fine if systemd creates the directory (LogsDirectory=, \
                  RuntimeDirectory=)"
             ));
+        } else if is_log {
+            warnings.push(error.to_string());
         } else {
             errors.push(error.to_string());
         }
     }
     warnings.extend(password_warnings(config));
-    addresses(config, &mut errors, &mut warnings);
+    addresses(config, Occasion::Start, errors, &mut warnings);
     if geteuid().is_root() {
         warnings.extend(environment::root_only_files(config, file));
     }
-    (errors, warnings)
+    warnings
 }
 
 fn password_warnings(config: &Config) -> Vec<String> {
     let files = PasswordFiles::default();
     let loader = files.loader();
+    let files = FileLoader::default();
     for path in config.password_files() {
         // An unreadable file is among the start errors.
-        let _ = loader.load(path);
+        let _ = loader.load(path, &files);
     }
     loader.warnings()
 }
@@ -94,48 +111,72 @@ fn is_created_by_systemd(path: &Path) -> bool {
     directory.and_then(Path::parent).is_some_and(|root| roots.contains(&root))
 }
 
-fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<String>) {
+pub(super) fn addresses(
+    config: &Config,
+    occasion: Occasion,
+    errors: &mut Vec<String>,
+    warnings: &mut Vec<String>,
+) {
     let listeners = config.proxy.listeners().map(|(address, _)| address);
     let all: Vec<SocketAddr> = listeners.chain(config.proxy.admin_listen).collect();
-    let mut in_use = Vec::new();
+    let mut failures = Vec::new();
     for (index, &address) in all.iter().enumerate() {
-        let failed = |source| StartError::Listen { address, source }.to_string();
         if let Some(earlier) = all[..index].iter().find(|earlier| overlap(**earlier, address)) {
             errors.push(format!("can't listen on {address}: {earlier} already uses this port"));
             continue;
         }
         // Bind to port 0 first, to check that the IP address is local.
-        if let Err(error) = listener::probe(SocketAddr::new(address.ip(), 0)) {
-            errors.push(failed(error));
+        if let Err(source) = listener::probe(SocketAddr::new(address.ip(), 0)) {
+            errors.push(StartError::Listen { address, source }.to_string());
             continue;
         }
-        match listener::probe(address) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                in_use.push(address.to_string());
-            }
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                warnings.push(failed(error));
-            }
-            Err(error) => errors.push(failed(error)),
-        }
+        failures
+            .extend(listener::probe(address).err().map(|error| (Transport::Tcp, address, error)));
     }
     if config.proxy.http3 {
-        let is_in_use = |address: &&SocketAddr| {
-            Port::probe(**address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
-        };
-        in_use.extend(
-            config.proxy.listen.iter().filter(is_in_use).map(|address| format!("{address} (UDP)")),
-        );
+        for &address in &config.proxy.listen {
+            // Any other error is the same as for TCP.
+            let in_use =
+                Port::probe(address).err().filter(|error| error.kind() == io::ErrorKind::AddrInUse);
+            failures.extend(in_use.map(|error| (Transport::Udp, address, error)));
+        }
         warnings.extend(small_udp_buffer());
     }
-    if !in_use.is_empty() {
-        warnings.push(format!(
-            "in use now: {}. That is expected if this proxy is already running; any other program \
-             must release the port before the proxy starts",
-            in_use.join(", ")
-        ));
+    for (transport, address, source) in failures {
+        let kind = source.kind();
+        let error = match transport {
+            Transport::Tcp => StartError::Listen { address, source },
+            Transport::Udp => StartError::ListenUdp { address, source },
+        };
+        match (holder(transport, address, occasion), kind) {
+            (Some(Holder::Proxy), _) => {}
+            (None | Some(Holder::Unknown), io::ErrorKind::AddrInUse) => warnings.push(format!(
+                "in use now: {address}. That is expected if this proxy is already running; any \
+                 other program must release the port before the proxy starts"
+            )),
+            // The service may have a capability that this process lacks.
+            (_, io::ErrorKind::PermissionDenied) if occasion == Occasion::Start => {
+                warnings.push(error.to_string());
+            }
+            _ => errors.push(error.to_string()),
+        }
     }
+}
+
+/// Returns who is in the way of binding an address, if anybody.
+fn holder(transport: Transport, address: SocketAddr, occasion: Occasion) -> Option<Holder> {
+    let holders = ports::holders(transport, |bound| overlap(bound, address)).into_iter();
+    let holders = holders.map(|(bound, holder)| match (occasion, holder) {
+        (Occasion::Start, _) => holder,
+        // A reload binds the new addresses before it closes the old ones.
+        (Occasion::Reload, _) if (bound.ip(), bound.port()) != (address.ip(), address.port()) => {
+            Holder::Other
+        }
+        // The unit's sandbox hides the proxy's process.
+        (Occasion::Reload, Holder::Unknown) => Holder::Proxy,
+        (Occasion::Reload, _) => holder,
+    });
+    holders.max()
 }
 
 fn small_udp_buffer() -> Option<String> {

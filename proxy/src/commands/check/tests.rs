@@ -65,6 +65,7 @@ impl TestChain {
         certificate::inspect(
             Side::Server,
             &self.chain(certificates),
+            &self.directory.path().join("chain.pem"),
             &KeyState::Unknown,
             now,
             &mut report,

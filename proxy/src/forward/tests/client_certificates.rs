@@ -14,6 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use super::*;
 use crate::certs::chain::Chain;
 use crate::config::Config;
+use crate::file_loader::FileLoader;
 use crate::signing::keys::{KeyError, KeySource};
 use crate::signing::upstream_handshake::current_server;
 
@@ -138,7 +139,9 @@ async fn send_request(fixture: &TestUpstream) -> String {
         let key = fixture.keys.signing_key(chain.spki())?;
         Ok(Arc::new(CertifiedKey::new(chain.certificates().to_vec(), key)))
     };
-    let group = ServerGroup::with_client_cert(&settings, Some(&mut client_cert), None).unwrap();
+    let files = FileLoader::default();
+    let group =
+        ServerGroup::with_client_cert(&settings, Some(&mut client_cert), &files, None).unwrap();
     let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
     proxy.raw("GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n".to_owned()).await
 }

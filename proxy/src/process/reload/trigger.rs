@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::Reloader;
 use super::files::WatchedFiles;
 use crate::config::Config;
+use crate::files;
 use crate::http::policy::page_files;
 use crate::process::notify::notify;
 
@@ -27,7 +28,7 @@ pub(crate) async fn watch_config(
     let mut backoff: Option<Backoff> = None;
     loop {
         let why = tokio::select! {
-            Some(()) = hangup.recv() => "SIGHUP",
+            Some(()) = hangup.recv() => SIGHUP,
             () = sleep(watched.referenced.interval) => {
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
                 let Ok((changed, returned)) = polled else { return std::future::pending().await };
@@ -62,6 +63,9 @@ pub(crate) async fn watch_config(
         }
     }
 }
+
+/// The logged reason for a reload that the operator has requested.
+const SIGHUP: &str = "SIGHUP";
 
 /// The logged reason for a retry.
 const RETRY: &str = "retrying after a transient failure";
@@ -125,45 +129,58 @@ impl WatchedConfig {
 
     fn poll(&mut self) -> bool {
         // Not `||`: both have to update their state.
-        self.configuration.poll() | self.referenced.poll()
+        (self.configuration.poll() | self.referenced.poll()) || self.referenced.is_overdue()
     }
 }
 
 /// Reloads the configuration file. File states are recorded before reading, so that no change is
 /// missed.
 fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcome {
-    watched.configuration.mark_loaded();
+    let is_requested = why == SIGHUP;
+    if is_requested {
+        watched.configuration.mark_loaded();
+    }
+    let loaded = Config::load(&watched.path).map_err(|error| error.to_string());
+    let loaded = loaded.and_then(|config| {
+        // A shell empties the file before it runs a command whose output is redirected there.
+        if config.serves_nothing() && !is_requested && !reloader.configuration().serves_nothing() {
+            let path = watched.path.display();
+            return Err(format!("{path} has no [[site]]; send SIGHUP to remove all sites"));
+        }
+        Ok(config)
+    });
     let mut is_temporary = false;
-    let mut previous_only_paths = BTreeSet::new();
-    let outcome = match Config::load(&watched.path) {
+    let mut previous_paths = Vec::new();
+    let outcome = match loaded {
+        // Half of a configuration may be valid, and lack a site's access control.
+        _ if !is_requested && !watched.configuration.mark_loaded_if_stable() => {
+            watched.referenced.mark_loaded();
+            reloader.reload_files().map(|()| Vec::new()).map_err(|error| error.to_string())
+        }
         Ok(config) => {
             watched.referenced = referenced(&config);
             let reloaded =
                 if why == RETRY { reloader.retry(&config) } else { reloader.reload(&config) };
             reloaded.map_err(|error| {
                 is_temporary = !error.is_configuration();
-                previous_only_paths = &paths(&reloader.configuration()) - &paths(&config);
+                previous_paths = paths(&reloader.configuration());
                 error.to_string()
             })
         }
         Err(error) => {
             watched.referenced.mark_loaded();
             reloader.count_failure();
-            Err(error.to_string())
+            Err(error)
         }
     };
     let status = match outcome {
         Ok(restart) if restart.is_empty() => {
             tracing::info!(why, "reloaded");
-            match reloader.generation().health().stale {
-                0 => "reloaded".to_owned(),
-                1 => "reloaded, except for a certificate: the previous one is served; see the log"
-                    .to_owned(),
-                many => format!(
-                    "reloaded, except for {many} certificates: the previous ones are served; see \
-                     the log"
-                ),
-            }
+            let generation = reloader.generation();
+            let has_unusable = generation.health().stale > 0
+                || generation.all_certificates().any(|(_, site)| !site.file_problems.is_empty());
+            let exception = "reloaded, except for files that can't be used; see the log";
+            if has_unusable { exception } else { "reloaded" }.to_owned()
         }
         Ok(restart) => {
             let keys = restart.join(", ");
@@ -177,7 +194,7 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
         Err(error) => {
             if why != RETRY {
                 // Renewed certificates must not have to wait for the configuration to be fixed.
-                watched.referenced.add(previous_only_paths);
+                watched.referenced.add(previous_paths);
                 if let Err(error) = reloader.reload_files() {
                     tracing::error!(%error, "can't reload the files of the previous configuration");
                 }
@@ -198,16 +215,20 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
 }
 
 fn referenced(config: &Config) -> WatchedFiles {
-    WatchedFiles::new(paths(config).into_iter().collect())
+    WatchedFiles::new(paths(config))
 }
 
-fn paths(config: &Config) -> BTreeSet<PathBuf> {
+fn paths(config: &Config) -> Vec<PathBuf> {
     // Many sites may have the same directory.
     let site_pages = config.sites.iter().filter_map(|site| site.error_pages.as_deref());
     let route_pages = config.route_rules.iter().filter_map(|rule| rule.error_pages.as_deref());
     let pages: BTreeSet<&Path> = site_pages.chain(route_pages).collect();
     let pages = pages.into_iter().flat_map(page_files);
-    config.files().chain(pages).collect()
+    let named: BTreeSet<_> = config.files().chain(pages).collect();
+    // The files in these directories are read on demand.
+    let mut directories = files::roots(config);
+    directories.extend(config.sites.iter().filter_map(|site| site.cert.directory()));
+    named.into_iter().chain(directories.into_iter().map(|path| path.join("."))).collect()
 }
 
 /// Notifies the service manager of a reload. The timestamp lets it match this to its request

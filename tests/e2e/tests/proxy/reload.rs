@@ -1,10 +1,11 @@
 //! `hsm-proxy run` loads another certificate and another configuration while it serves.
 
+mod guarded_sites;
+
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{ProxyProcess, Stack, Upstream, tool, wait};
+use hsm_e2e::{ProxyProcess, Stack, Upstream, tool};
 use rustix::process::Signal;
 
 #[test]
@@ -31,30 +32,33 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     replace(&proxy.certificate, format!("{certificate_pem}\n"));
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
 
-    // The configuration has an error, and a new site's certificate is missing.
+    // The configuration has an error, and then no sites.
     replace(&proxy.file, "[proxy]\nlisten = 5\n");
     let status = proxy.await_reload();
     assert!(
         status.contains("the last reload failed") && status.contains("proxy.toml:2:"),
         "{status}"
     );
-    let missing = directory.path().join("missing.pem");
-    replace(&proxy.file, configuration(&stack, &missing, proxy.address, &one.url()));
+    replace(&proxy.file, "");
     let status = proxy.await_reload();
     assert!(
-        status.contains("the last reload failed") && status.contains("missing.pem"),
+        status.contains("the last reload failed") && status.contains("no [[site]]"),
         "{status}"
     );
     proxy.get(&stack, &curl);
     assert_eq!(other.requests(), 2);
 
-    // Once the certificate exists, the proxy loads the configuration by itself.
+    // The site's new certificate is missing, so it keeps the previous one.
+    let missing = directory.path().join("missing.pem");
+    replace(&proxy.file, configuration(&stack, &missing, proxy.address, &one.url()));
+    let status = proxy.await_reload();
+    assert!(status.contains("reloaded, except for files"), "{status}");
+    proxy.get(&stack, &curl);
+    assert_eq!(one.requests(), requests_before + 1);
+
+    // Once the certificate exists, the proxy loads it by itself.
     replace(&missing, certificate_pem);
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
-    wait::until("the first upstream gets requests again", Duration::from_secs(10), || {
-        proxy.get(&stack, &curl);
-        (one.requests() > requests_before).then_some(())
-    });
 }
 
 #[test]

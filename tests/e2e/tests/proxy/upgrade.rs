@@ -60,7 +60,7 @@ fn the_last_good_certificate_is_handed_to_the_new_process() {
     let (_key, renewed) = self_signed(&openssl, directory.path(), "renewed");
     replace(&proxy.certificate, std::fs::read(renewed).unwrap());
     let message = proxy.await_reload();
-    assert!(message.contains("except for a certificate"), "{message}");
+    assert!(message.contains("except for files"), "{message}");
 
     proxy.program().signal(Signal::USR2);
     let second = Orphan(proxy.successor());

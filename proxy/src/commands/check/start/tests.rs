@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-use super::{addresses, writable};
+use super::{Occasion, addresses, writable};
 use crate::config::Config;
 
 /// Returns errors and warnings for a proxy with these addresses.
@@ -11,12 +11,12 @@ fn listening(listen: &[&str], admin: &str) -> (Vec<String>, Vec<String>) {
     let config = format!("[proxy]\nlisten = {listen:?}\nadmin-listen = {admin:?}\n");
     let mut errors = Vec::new();
     let mut warnings = Vec::new();
-    addresses(&Config::parse(&config).unwrap(), &mut errors, &mut warnings);
+    addresses(&Config::parse(&config).unwrap(), Occasion::Start, &mut errors, &mut warnings);
     (errors, warnings)
 }
 
 #[test]
-fn a_foreign_address_is_an_error_and_a_port_in_use_a_warning() {
+fn a_foreign_address_and_the_port_of_another_program_are_errors() {
     // These addresses are reserved for documentation (RFC 5737), so they are never local.
     let (errors, warnings) = listening(&["127.0.0.1:0", "203.0.113.1:443"], "203.0.113.2:9443");
     assert!(
@@ -29,8 +29,8 @@ fn a_foreign_address_is_an_error_and_a_port_in_use_a_warning() {
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
     let held = holder.local_addr().unwrap().to_string();
     let (errors, warnings) = listening(&[&held], "127.0.0.1:0");
-    assert_eq!(errors, Vec::<String>::new());
-    assert!(warnings[0].starts_with(&format!("in use now: {held}.")), "{warnings:?}");
+    assert_eq!(warnings, Vec::<String>::new());
+    assert!(errors[0].starts_with(&format!("can't listen on {held}: ")), "{errors:?}");
 }
 
 #[test]

@@ -1,0 +1,118 @@
+//! Finds out whether a port that is in use belongs to a running proxy, from `proc(5)`.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::geteuid;
+
+const SOCKET_UNIT: &str = "hsm-proxy.socket";
+
+/// The program that has bound an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Holder {
+    /// A running proxy, or its socket unit.
+    Proxy,
+    /// It can't be seen from here, for example because it is in another container.
+    Unknown,
+    Other,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Transport {
+    Tcp,
+    Udp,
+}
+
+/// A bound socket.
+struct Socket {
+    address: SocketAddr,
+    uid: u32,
+    inode: u64,
+}
+
+/// Returns the holders of the bound addresses that `is_wanted` selects.
+pub(super) fn holders(
+    transport: Transport,
+    is_wanted: impl Fn(SocketAddr) -> bool,
+) -> Vec<(SocketAddr, Holder)> {
+    // The states are `TCP_LISTEN`, and `TCP_CLOSE` for a UDP socket that is not connected.
+    let (name, state) = match transport {
+        Transport::Tcp => ("tcp", "0A"),
+        Transport::Udp => ("udp", "07"),
+    };
+    // The unit's sandbox hides /proc/net.
+    let tables =
+        ["", "6"].map(|suffix| fs::read_to_string(format!("/proc/self/net/{name}{suffix}")));
+    let lines = tables.iter().flatten().flat_map(|table| table.lines());
+    let mut sockets: Vec<_> = lines.filter_map(|line| Socket::parse(line, state)).collect();
+    sockets.retain(|socket| is_wanted(socket.address));
+    // Each worker has a socket of its own.
+    sockets.sort_by_key(|socket| socket.address);
+    sockets.dedup_by_key(|socket| socket.address);
+    sockets.iter().map(|socket| (socket.address, socket.holder())).collect()
+}
+
+impl Socket {
+    fn parse(line: &str, wanted_state: &str) -> Option<Self> {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let [_, local, _, state, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
+        let (ip, port) = local.split_once(':').filter(|_| state == wanted_state)?;
+        // The address is printed as 32-bit words in the machine's byte order.
+        let mut bytes = Vec::new();
+        for start in (0..ip.len()).step_by(8) {
+            bytes.extend(u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+        }
+        let ip: IpAddr = crate::certs::chain::ip_address(&bytes)?;
+        let address = SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?);
+        Some(Self { address, uid: uid.parse().ok()?, inode: inode.parse().ok()? })
+    }
+
+    fn holder(&self) -> Holder {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let (proxies, others): (Vec<PathBuf>, Vec<PathBuf>) =
+            entries.map(|entry| entry.path()).partition(|process| is_proxy(process));
+        // Only root can list a proxy's descriptors, so other users compare the socket's owner.
+        let may_hold = |proxy: &PathBuf| {
+            self.is_open_in(proxy).unwrap_or_else(|| uid_of(proxy) == Some(self.uid))
+        };
+        if proxies.iter().any(may_hold) || (self.uid == 0 && has_socket_unit()) {
+            return Holder::Proxy;
+        }
+        let is_visible = others.iter().any(|process| self.is_open_in(process) == Some(true));
+        if is_visible || self.uid != geteuid().as_raw() { Holder::Other } else { Holder::Unknown }
+    }
+
+    /// Returns `None` if the descriptors of the process can't be read.
+    fn is_open_in(&self, process: &Path) -> Option<bool> {
+        let wanted = PathBuf::from(format!("socket:[{}]", self.inode));
+        let descriptors = fs::read_dir(process.join("fd")).ok()?.flatten();
+        let mut targets = descriptors.filter_map(|entry| entry.path().read_link().ok()).peekable();
+        targets.peek()?;
+        Some(targets.any(|target| target == wanted))
+    }
+}
+
+fn is_proxy(process: &Path) -> bool {
+    let line = fs::read_to_string(process.join("cmdline")).unwrap_or_default();
+    let mut arguments = line.split('\0');
+    let program = arguments.next().and_then(|path| path.rsplit('/').next());
+    program.is_some_and(|name| name.starts_with("hsm-proxy"))
+        && matches!(arguments.next(), Some("run" | "dev"))
+}
+
+fn uid_of(process: &Path) -> Option<u32> {
+    let status = fs::read_to_string(process.join("status")).ok()?;
+    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    ids.split_whitespace().next()?.parse().ok()
+}
+
+/// Whether the socket unit is enabled or active. Without D-Bus, only root can ask systemd.
+fn has_socket_unit() -> bool {
+    Path::new("/etc/systemd/system/sockets.target.wants").join(SOCKET_UNIT).is_symlink()
+        || Command::new("systemctl")
+            .args(["is-active", SOCKET_UNIT])
+            .output()
+            .is_ok_and(|output| output.status.success())
+}

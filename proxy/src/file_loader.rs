@@ -1,0 +1,171 @@
+//! Loads the files that a configuration names, so that each affects only what uses it.
+//!
+//! A file that can't be read or parsed keeps its last good version. If there is none, the caller
+//! substitutes something that fails closed. Either way, the problem is reported for the site or
+//! upstream that is being built.
+
+use std::any::{Any, TypeId};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::file_io;
+
+/// Loads the files of one configuration, each only once.
+#[derive(Default)]
+pub(crate) struct FileLoader<'a> {
+    previous: Option<&'a LoadedFiles>,
+    loaded: RefCell<LoadedFiles>,
+    problems: RefCell<Vec<FileProblem>>,
+}
+
+/// The files of one configuration.
+#[derive(Default)]
+pub(crate) struct LoadedFiles {
+    /// By path and type, because one file may have several uses.
+    versions: HashMap<(PathBuf, TypeId), Version>,
+    read_errors: HashMap<PathBuf, io::Error>,
+}
+
+/// The last good version of a file.
+#[derive(Clone)]
+struct Version {
+    content: Arc<dyn Any + Send + Sync>,
+    /// Why the file on disk is not used, if it is another version.
+    rejected: Option<Arc<str>>,
+}
+
+/// A file or directory that can't be used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FileProblem {
+    pub(crate) effect: Effect,
+    /// The path and the cause.
+    pub(crate) reason: Arc<str>,
+    /// Whether it fails `hsm-proxy check`.
+    pub(crate) is_error: bool,
+}
+
+/// The effect of an unusable file on clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// The last good version, or a default, is used instead.
+    Substituted,
+    /// The clients or requests that need the file are refused.
+    SomeRefused,
+    /// All handshakes of the site fail.
+    AllRefused,
+}
+
+impl<'a> FileLoader<'a> {
+    pub(crate) fn new(previous: Option<&'a LoadedFiles>) -> Self {
+        Self { previous, ..Self::default() }
+    }
+
+    /// Reads and parses a file. If that fails, reports it and returns the last good version.
+    ///
+    /// # Errors
+    ///
+    /// That of `parse`, if there is no good version. The caller must [report](Self::fail) it.
+    pub(crate) fn load<R: Send + 'static, T: Clone + Send + Sync + 'static, E: Display>(
+        &self,
+        path: &Path,
+        read: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
+        parse: impl FnOnce(io::Result<R>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let known = self.loaded.borrow().get::<T>(path);
+        let (content, rejected) = match known {
+            Some(known) => known,
+            None => match parse(self.read(path, read)) {
+                Ok(content) => (content, None),
+                Err(error) => match self.previous(path) {
+                    Some(content) => {
+                        (content, Some(format!("{error}; its last good version is used").into()))
+                    }
+                    None => return Err(error),
+                },
+            },
+        };
+        if let Some(reason) = &rejected {
+            self.fail(Effect::Substituted, reason);
+        }
+        let version = Version { content: Arc::new(content.clone()), rejected };
+        self.loaded.borrow_mut().versions.insert((path.to_owned(), TypeId::of::<T>()), version);
+        Ok(content)
+    }
+
+    /// Runs an operation on a file, with a timeout. After one has failed, the others fail too.
+    pub(crate) fn read<R: Send + 'static>(
+        &self,
+        path: &Path,
+        operation: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
+    ) -> io::Result<R> {
+        let copy = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
+        if let Some(error) = self.loaded.borrow().read_errors.get(path) {
+            return Err(copy(error));
+        }
+        file_io::call(path, operation).map_err(|error| {
+            let returned = copy(&error);
+            self.loaded.borrow_mut().read_errors.insert(path.to_owned(), error);
+            returned
+        })
+    }
+
+    /// Returns the version of a file that the previous configuration uses.
+    pub(crate) fn previous<T: Clone + 'static>(&self, path: &Path) -> Option<T> {
+        Some(self.previous?.get(path)?.0)
+    }
+
+    /// Reports a file that can't be used.
+    pub(crate) fn fail(&self, effect: Effect, reason: &dyn Display) {
+        self.report(FileProblem { effect, reason: reason.to_string().into(), is_error: true });
+    }
+
+    /// Like [`Self::fail`], for a problem that may be intended.
+    pub(crate) fn warn(&self, effect: Effect, reason: &dyn Display) {
+        self.report(FileProblem { effect, reason: reason.to_string().into(), is_error: false });
+    }
+
+    fn report(&self, problem: FileProblem) {
+        let mut problems = self.problems.borrow_mut();
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
+
+    /// Returns the problems that were reported since the last call.
+    pub(crate) fn take_problems(&self) -> Vec<FileProblem> {
+        self.problems.take()
+    }
+
+    pub(crate) fn finish(self) -> LoadedFiles {
+        self.loaded.into_inner()
+    }
+}
+
+impl LoadedFiles {
+    fn get<T: Clone + 'static>(&self, path: &Path) -> Option<(T, Option<Arc<str>>)> {
+        let version = self.versions.get(&(path.to_owned(), TypeId::of::<T>()))?;
+        Some((version.content.downcast_ref::<T>()?.clone(), version.rejected.clone()))
+    }
+
+    /// Whether a file has become readable after an error that ends without a change to the file,
+    /// such as a timeout or a lack of file descriptors. Blocks.
+    pub(crate) fn has_recovered(&self) -> bool {
+        let mut transient = self.read_errors.iter().filter(|(_, error)| is_transient(error));
+        transient.any(|(path, _)| file_io::call(path, file_io::probe).is_ok())
+    }
+}
+
+fn is_transient(error: &io::Error) -> bool {
+    match error.kind() {
+        ErrorKind::TimedOut => true,
+        ErrorKind::NotFound
+        | ErrorKind::PermissionDenied
+        | ErrorKind::IsADirectory
+        | ErrorKind::NotADirectory => false,
+        _ => error.raw_os_error().is_some(),
+    }
+}
