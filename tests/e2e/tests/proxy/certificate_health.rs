@@ -222,6 +222,24 @@ fn a_disabled_site_key_is_reported_everywhere_until_enabled() {
 }
 
 #[test]
+fn a_renewal_that_loses_the_intermediates_is_logged() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let leaf = std::fs::read_to_string(stack.state_dir().join("localhost.pem")).unwrap();
+    let leaf = leaf.split_inclusive("-----END CERTIFICATE-----\n").next().unwrap();
+    let chain = directory.path().join("chain.pem");
+    std::fs::write(&chain, leaf.to_owned() + &std::fs::read_to_string(stack.ca()).unwrap())
+        .unwrap();
+    let proxy = MonitoredProxy::start(&stack, directory.path(), "respond:200", &chain);
+    replace(&proxy.served, leaf);
+    wait::eventually("the warning is logged", || {
+        std::fs::read_to_string(&proxy.log).unwrap().contains("no intermediate certificates")
+    });
+    let report = proxy.check().success();
+    assert!(report.contains("no intermediate") && !report.contains("in use"), "{report}");
+}
+
+#[test]
 fn the_hook_for_certbot_in_the_manual_works() {
     let openssl = tool::require("openssl");
     let stack = Stack::start();
@@ -241,15 +259,23 @@ fn the_hook_for_certbot_in_the_manual_works() {
     // Twice with the same key, as with --reuse-key and when it is run by hand.
     let (key, certificate) = self_signed(&openssl, directory.path(), "certbot");
     std::fs::copy(key, lineage.join("privkey.pem")).unwrap();
-    std::fs::copy(&certificate, lineage.join("fullchain.pem")).unwrap();
-    for _ in 0..2 {
+    for name in ["cert.pem", "fullchain.pem"] {
+        std::fs::copy(&certificate, lineage.join(name)).unwrap();
+    }
+    let run_hook = |engine: &Path| {
         let programs = binary("hsm").parent().unwrap().to_owned();
         let path = std::env::join_paths(
             [programs].into_iter().chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())),
         );
         let mut shell = Command::new("sh");
         shell.args(["-c", &hook]).env("RENEWED_LINEAGE", &lineage).env("PATH", path.unwrap());
-        run(shell.env("HSM_ENGINES", stack.engine_socket(0))).success();
+        run(shell.env("HSM_ENGINES", engine))
+    };
+    let without_engine = run_hook(&directory.path().join("missing.sock"));
+    assert_eq!(without_engine.code, Some(69), "{without_engine:?}");
+    assert_eq!(std::fs::read(&proxy.served).unwrap(), std::fs::read(&good).unwrap());
+    for _ in 0..2 {
+        run_hook(&stack.engine_socket(0)).success();
         wait::until("the renewed certificate", TIMEOUT, || {
             proxy.serves(&openssl, &certificate).then_some(())
         });
