@@ -3,6 +3,7 @@
 
 mod client;
 mod datagrams;
+mod drain;
 pub(crate) mod listener;
 mod passthrough;
 
@@ -48,6 +49,10 @@ use crate::upstream::{AddressCache, check_health};
 
 use client::ListenerInfo;
 use datagrams::QuicLoad;
+pub(crate) use drain::DrainRounds;
+
+/// How long the exit waits for blocking tasks. One on a file system that hangs may never end.
+pub(crate) const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many stacks a worker keeps for the next burst of handshakes: 32 MiB of address space, of
 /// which about a third is in memory.
@@ -74,6 +79,7 @@ pub(crate) struct Shared {
     /// Limits the number of handshakes.
     pub(crate) fibers: Capacity,
     pub(crate) log_throttles: LogThrottles,
+    pub(crate) drain_rounds: DrainRounds,
 }
 
 /// Signals that sockets are closed. Each socket's task holds a clone, and the receiver is
@@ -134,7 +140,7 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
     let local = LocalSet::new();
     // After the drain, remaining handshakes end when `local` is dropped. Their stacks are unwound
     // here, on their own thread.
-    local.block_on(&runtime, async move {
+    let served = local.block_on(&runtime, async move {
         let WorkerSetup { number, commands, status_queries, admin } = setup;
         shared.keys.start_worker();
         tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys)));
@@ -151,7 +157,10 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
         let served = worker.serve(commands, admin).await;
         shared.keys.stop_worker();
         served
-    })
+    });
+    drop(local);
+    runtime.shutdown_timeout(BLOCKING_TIMEOUT);
+    served
 }
 
 /// Runs the health checks of the current generation until the worker ends.
@@ -173,6 +182,7 @@ async fn follow_health_checks(mut generations: watch::Receiver<Arc<Generation>>)
 struct ListenerHandle {
     /// A duplicate of the socket, for handover to another process.
     copy: StdListener,
+    kind: ListenerKind,
     handle: ShutdownHandle,
     /// Held by the accepting task until the socket is closed.
     closed: Rc<Cell<Option<CloseSignal>>>,
@@ -197,6 +207,8 @@ struct Worker {
     current: RefCell<Current>,
     quic: QuicLoad,
     shutdown: Shutdown,
+    /// Drains new TCP connections. It is `shutdown`, except in the later rounds of a drain.
+    drain_signal: RefCell<Shutdown>,
 }
 
 struct Current {
@@ -278,7 +290,15 @@ impl Worker {
         let generation = Arc::clone(&generations.borrow_and_update());
         let serving = Rc::new(WorkerGeneration::new(generation, &shared.metrics, None));
         let current = RefCell::new(Current { generations, serving });
-        Rc::new(Self { shared, handshaker, current, quic: QuicLoad::default(), shutdown })
+        let drain_signal = RefCell::new(shutdown.clone());
+        Rc::new(Self {
+            shared,
+            handshaker,
+            current,
+            quic: QuicLoad::default(),
+            shutdown,
+            drain_signal,
+        })
     }
 
     /// Returns the generation that serves a new connection or request.
@@ -303,7 +323,7 @@ impl Worker {
             connection,
             settings: Rc::clone(&serving.settings),
             source: Rc::<Self>::clone(self),
-            shutdown: self.shutdown.clone(),
+            shutdown: self.drain_signal.borrow().clone(),
         }
     }
 
@@ -354,6 +374,7 @@ impl Worker {
                     ));
                     listening.entry(address).or_default().push(ListenerHandle {
                         copy,
+                        kind,
                         handle,
                         closed,
                     });
@@ -391,14 +412,28 @@ impl Worker {
         }
         drop(drain_guard);
         udp_listeners.iter().for_each(|(_, handle)| handle.request());
-        listening.into_values().flatten().for_each(ListenerHandle::stop);
+        let has_rounds = self.shared.drain_rounds.is_enabled();
+        let mut kept = Vec::new();
+        for listener in listening.into_values().flatten() {
+            if has_rounds {
+                listener.handle.request();
+                kept.push((listener.copy, listener.kind));
+            } else {
+                listener.stop();
+            }
+        }
         while let Some(result) = accepting.join_next().await {
             result.map_err(io::Error::other)?;
         }
         reload_task.abort();
         // Wait for the remaining connections.
         let drain = self.serving().generation.timeouts.drain;
-        if timeout(drain, all_closed.recv()).await.is_err() {
+        let has_finished = if has_rounds {
+            self.drain_in_rounds(&kept, all_closed, drain).await?
+        } else {
+            timeout(drain, all_closed.recv()).await.is_ok()
+        };
+        if !has_finished {
             tracing::warn!("closing connections that did not finish within timeouts.drain");
         }
         Ok(())

@@ -1,11 +1,15 @@
 //! Notifications to the service manager (`sd_notify(3)`).
 
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::os::fd::BorrowedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
+
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 /// The variable that names the service manager's socket: a path, or `@` and an abstract name.
 pub const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
@@ -64,6 +68,21 @@ impl Notifier {
     /// If the service manager has closed its socket, or doesn't read from it.
     pub fn send(&self, state: &str) -> io::Result<()> {
         self.0.as_ref().map_or(Ok(()), |socket| socket.send(state.as_bytes()).map(drop))
+    }
+
+    /// Like [`Self::send`], and passes a file descriptor, as `FDSTORE=1` requires.
+    ///
+    /// # Errors
+    ///
+    /// If the service manager has closed its socket.
+    pub fn send_with_descriptor(&self, state: &str, descriptor: BorrowedFd<'_>) -> io::Result<()> {
+        let Some(socket) = &self.0 else { return Ok(()) };
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        let descriptors = [descriptor];
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
+        sendmsg(socket, &[IoSlice::new(state.as_bytes())], &mut control, SendFlags::empty())?;
+        Ok(())
     }
 }
 

@@ -22,7 +22,7 @@ use crate::process::reload::{Parts, Reloader, WatchedConfig};
 use crate::process::upgrade::{Inherited, Predecessor};
 use crate::signing::keys::KeySource;
 use crate::sites::handler::Handler;
-use crate::worker::{LogThrottles, Shared, WorkerCommand, WorkerSetup};
+use crate::worker::{DrainRounds, LogThrottles, Shared, WorkerCommand, WorkerSetup};
 
 use pid_file::PidFile;
 use sockets::Sockets;
@@ -167,6 +167,7 @@ impl ProxyBuilder {
             connections: connections.clone(),
             fibers: fibers.clone(),
             log_throttles: LogThrottles::new(),
+            drain_rounds: DrainRounds::new(count),
         });
         let addresses = listening.iter().map(|listening| listening.actual).collect();
         let parts = Parts {

@@ -117,14 +117,19 @@ impl Inherited {
         Some(Port::inherit(address, sockets, *socket_sets.first()?))
     }
 
-    /// Closes the unused sockets, with a warning for each TCP listener.
-    pub(crate) fn close_unused(&mut self) {
-        self.udp.clear();
-        for listener in self.listeners.drain(..) {
-            if let Ok(address) = listener.local_addr() {
+    /// Closes the listeners whose addresses are not in `configured`, with a warning for each.
+    /// Returns whether there were any.
+    pub(crate) fn close_unused_listeners(&mut self, configured: &[SocketAddr]) -> bool {
+        let count = self.listeners.len();
+        self.listeners.retain(|listener| {
+            let Ok(address) = listener.local_addr() else { return false };
+            let is_used = configured.contains(&address);
+            if !is_used {
                 tracing::warn!(%address, "closing an inherited socket: its address is not \
                                           configured");
             }
-        }
+            is_used
+        });
+        self.listeners.len() < count
     }
 }

@@ -87,7 +87,7 @@ impl Worker {
         let relay_timeouts = RelayTimeouts {
             idle: timeouts.idle,
             drain: timeouts.drain,
-            shutdown: self.shutdown.clone(),
+            shutdown: self.drain_signal.borrow().clone(),
         };
         // The connection may outlive many configurations, and needs none of them.
         drop(serving);

@@ -20,7 +20,7 @@ use crate::acme;
 use crate::generation::Generation;
 use crate::process;
 use crate::process::certificate_watch::CertificateWatch;
-use crate::process::notify::{notify, watchdog_interval};
+use crate::process::notify::{has_descriptor_store, notify, store_listeners, watchdog_interval};
 use crate::process::reload::{self, Reloader};
 use crate::process::upgrade::{Attempt, Predecessor, Program, pid1};
 use crate::shutdown::{Shutdown, ShutdownHandle};
@@ -72,7 +72,10 @@ impl Proxy {
         on_serving();
         // A separate task keeps feeding the watchdog until the drain is complete.
         runtime.spawn(feed_watchdog(Arc::clone(&main.shared)));
-        runtime.block_on(main.run(running, predecessor, background))
+        let outcome = runtime.block_on(main.run(running, predecessor, background));
+        // A reload may be waiting for a file.
+        runtime.shutdown_timeout(worker::BLOCKING_TIMEOUT);
+        outcome
     }
 
     /// Serves until `shutdown` is requested, and drains. Handles no signals.
@@ -197,6 +200,7 @@ impl MainThread {
                 tracing::info!("draining");
                 notify("STOPPING=1");
                 attempt.cancel();
+                self.keep_listening().await;
                 self.drain(&mut exited, &workers).await;
             }
             successor = successor => {
@@ -217,6 +221,19 @@ impl MainThread {
             std::process::exit(code);
         }
         outcome
+    }
+
+    /// Leaves the listeners with the service manager, if it can keep them, so that a restart
+    /// refuses no client. A stop looks the same from here.
+    async fn keep_listening(&self) {
+        if !has_descriptor_store() {
+            return;
+        }
+        let sockets = timeout(SHARE_TIMEOUT, self.reloader.sockets()).await;
+        match sockets.map_err(io::Error::from).and_then(|sockets| store_listeners(&sockets)) {
+            Ok(()) => self.shared.drain_rounds.enable(),
+            Err(error) => tracing::warn!(%error, "can't keep the ports open for a restart"),
+        }
     }
 
     /// Drains after `successor` has taken over. If this process is PID 1, it must outlive its

@@ -1,14 +1,20 @@
 //! Binding or inheriting the listening sockets at start-up.
 
+use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::StartError;
 use crate::config::{ListenerKind, ProxySettings};
+use crate::process::notify::{has_descriptor_store, release_stored_listeners};
 use crate::process::reload::{Listening, udp_addresses};
 use crate::process::upgrade::Inherited;
 use crate::quic::Port;
 use crate::worker::listener;
+
+/// How long the service manager may take to close the sockets that it has stored.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All sockets that a proxy listens on.
 pub(super) struct Sockets {
@@ -27,9 +33,21 @@ impl Sockets {
         workers: usize,
         inherited: &mut Inherited,
     ) -> Result<Self, StartError> {
+        let addresses = settings.listeners().map(|(address, _)| address);
+        let addresses: Vec<_> = addresses.chain(settings.admin_listen).collect();
+        let has_closed = inherited.close_unused_listeners(&addresses);
+        let mut deadline = Instant::now();
+        if has_descriptor_store() && inherited.predecessor.is_none() {
+            // Otherwise a port would stay open after a reload has removed it.
+            release_stored_listeners();
+            if has_closed {
+                // A new address may overlap one of them, such as 0.0.0.0:443 and 127.0.0.1:443.
+                deadline += RELEASE_TIMEOUT;
+            }
+        }
         let mut open = |address: SocketAddr, count: usize| {
             let opened = match inherited.take(address, count) {
-                Ok(sockets) if sockets.is_empty() => listener::bind(address, count),
+                Ok(sockets) if sockets.is_empty() => bind(address, count, deadline),
                 result => result,
             };
             opened.map_err(|source| StartError::Listen { address, source })
@@ -52,7 +70,18 @@ impl Sockets {
             port.map(Arc::new).map_err(|source| StartError::ListenUdp { address, source })
         });
         let ports = ports.collect::<Result<_, _>>()?;
-        inherited.close_unused();
         Ok(Self { listening, listeners, admin, ports })
+    }
+}
+
+/// Binds an address, and retries until `deadline` while it is in use.
+fn bind(address: SocketAddr, count: usize, deadline: Instant) -> io::Result<Vec<TcpListener>> {
+    loop {
+        match listener::bind(address, count) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            bound => return bound,
+        }
     }
 }

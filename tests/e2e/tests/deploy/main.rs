@@ -14,6 +14,7 @@ mod kubernetes;
 mod operations_page;
 mod recovery;
 mod rendering;
+mod service;
 mod setup;
 mod sites_script;
 mod systemd;
