@@ -4,7 +4,9 @@
 //! contains whole records. Only one process writes the log of a replica: it holds a lock on the
 //! file `lock` in the same directory.
 
+mod inspect;
 mod recover;
+mod repair;
 mod retention;
 mod segment;
 #[cfg(test)]
@@ -20,10 +22,11 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 
 use crate::chain::{self, Chain, Head};
-use crate::log::{HeadLookup, Sink};
+use crate::log::{Damage, HeadLookup, Sink};
 use crate::space::DiskSpace;
 
 pub use crate::retention::{ExpiredSegments, Retention};
+pub use inspect::{Inspection, inspect};
 pub(crate) use retention::find_tail_start;
 pub(crate) use segment::{
     HEADER_LEN, Header, HeaderError, list, replica_directories, replica_directory,
@@ -124,15 +127,20 @@ pub(crate) fn open_with(
     limits: SegmentLimits,
 ) -> Result<(Chain, FileSink, Recovery), OpenError> {
     let directory = replica_directory(dir, replica);
-    let io_error = |path: &Path| {
-        let path = path.to_owned();
-        move |source| OpenError::Io { path, source }
-    };
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&directory)
-        .map_err(io_error(&directory))?;
+    let lock = lock_directory(&directory)?;
+    let (chain, current, recovery) = recover::recover(&directory, replica)?;
+    let sink = FileSink { directory, replica, limits, current, head: chain.head, lock };
+    Ok((chain, sink, recovery))
+}
+
+/// For `map_err` on an operation that concerns `path`.
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> OpenError {
+    move |source| OpenError::Io { path: path.to_owned(), source }
+}
+
+/// Creates a replica's directory if it does not exist, and takes its lock.
+fn lock_directory(directory: &Path) -> Result<File, OpenError> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io_error(directory))?;
     // A record is durable only once its directory entries are.
     for parent in directory.ancestors().skip(1).take(2) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
@@ -147,17 +155,14 @@ pub(crate) fn open_with(
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
-            Ok(()) => break,
+            Ok(()) => return Ok(lock),
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                 thread::sleep(Duration::from_millis(5));
             }
-            Err(TryLockError::WouldBlock) => return Err(OpenError::InUse(directory)),
+            Err(TryLockError::WouldBlock) => return Err(OpenError::InUse(directory.to_owned())),
             Err(TryLockError::Error(source)) => return Err(io_error(&lock_path)(source)),
         }
     }
-    let (chain, current, recovery) = recover::recover(&directory, replica)?;
-    let sink = FileSink { directory, replica, limits, current, head: chain.head, lock };
-    Ok((chain, sink, recovery))
 }
 
 /// A [`Sink`] that writes segment files.
@@ -176,6 +181,10 @@ pub struct FileSink {
 /// The segment that is being written.
 struct OpenSegment {
     file: File,
+    /// Sequence number of the first record.
+    first: u64,
+    /// Whether a write found the previous records missing. That write hides the truncation.
+    was_truncated: bool,
     /// Offset of the next record. Any bytes after it are left from a failed write, and get
     /// overwritten.
     end: u64,
@@ -210,7 +219,12 @@ impl Sink for FileSink {
         let head = last_head(bytes)?;
         let Some(current) = &mut self.current else { unreachable!("the segment was opened above") };
         current.recovered = None;
-        current.file.write_all_at(bytes, current.end)?;
+        current.was_truncated |= current.lacks_tail(self.head);
+        if let Err(error) = current.file.write_all_at(bytes, current.end) {
+            // A restart could not move a partial record aside while the disk is full.
+            let _repeated_by_sync = current.file.set_len(current.end);
+            return Err(error);
+        }
         current.end += bytes.len() as u64;
         self.head = head;
         Ok(())
@@ -237,7 +251,8 @@ impl Sink for FileSink {
             current.end >= self.limits.rotate_at
                 || (current.end > HEADER_LEN && current.opened_at.elapsed() >= ROTATE_AFTER)
         });
-        if is_due {
+        // Closing a deleted segment would lose its records.
+        if is_due && !self.needs_repair() {
             self.sync()?;
             // The next write creates the new segment: its name is the number of its first record.
             self.current = None;
@@ -250,30 +265,11 @@ impl Sink for FileSink {
         if let Some(head) = recovered.and_then(|heads| heads.get(sequence)) {
             return Ok(HeadLookup::Was(head));
         }
-        let segments = list(&self.directory)?;
-        let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
-        let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
-        let bytes = read_segment(&open_regular(path)?)?;
-        let damaged = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
-        let header = Header::decode(&bytes)
-            .map_err(|error| damaged(format!("{}: {error:?}", path.display())))?;
-        let mut chain = header.chain();
-        let mut offset = HEADER_LEN as usize;
-        while chain.next <= sequence && offset < bytes.len() {
-            let (_, length) = chain.verify_next(&bytes[offset..]).map_err(|error| {
-                damaged(format!(
-                    "{} at byte {offset}, record {}: {error}",
-                    path.display(),
-                    chain.next
-                ))
-            })?;
-            offset += length;
-        }
-        Ok(if chain.next == sequence + 1 {
-            HeadLookup::Was(chain.head)
-        } else {
-            HeadLookup::Future
-        })
+        find_head(&list(&self.directory)?, sequence)
+    }
+
+    fn repair(&mut self) -> io::Result<Option<Damage>> {
+        self.repair_files()
     }
 
     fn outlived(
@@ -313,6 +309,8 @@ impl FileSink {
         File::open(&self.directory)?.sync_all()?;
         Ok(OpenSegment {
             file,
+            first,
+            was_truncated: false,
             end: HEADER_LEN,
             opened_at: Instant::now(),
             synced: (HEADER_LEN, self.head),
@@ -341,6 +339,25 @@ impl OpenSegment {
         }
         self.file.write_all_at(&bytes, offset)
     }
+}
+
+/// Reads the head after record `sequence` from one of `segments`.
+fn find_head(segments: &[(u64, PathBuf)], sequence: u64) -> io::Result<HeadLookup> {
+    let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
+    let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
+    let bytes = read_segment(&open_regular(path)?)?;
+    let damaged = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
+    let header = Header::decode(&bytes)
+        .map_err(|error| damaged(format!("{}: {error:?}", path.display())))?;
+    let mut chain = header.chain();
+    let mut offset = HEADER_LEN as usize;
+    while chain.next <= sequence && offset < bytes.len() {
+        let (_, length) = chain.verify_next(&bytes[offset..]).map_err(|error| {
+            damaged(format!("{} at byte {offset}, record {}: {error}", path.display(), chain.next))
+        })?;
+        offset += length;
+    }
+    Ok(if chain.next == sequence + 1 { HeadLookup::Was(chain.head) } else { HeadLookup::Future })
 }
 
 /// Returns the head stored in the last record of a batch.

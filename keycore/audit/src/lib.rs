@@ -30,7 +30,7 @@ pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{ADMIN_RESET, Command, Entry, MAX_DETAIL, Outcome, Subject, User};
-pub use log::{AuditError, HeadLookup, Log, Sink};
+pub use log::{AuditError, Damage, HeadLookup, Log, Sink};
 pub use merged::Merged;
 pub use pairing::{Changes, UnfinishedChange};
 pub use peer::{CertificateSha256, Peer, network_of};

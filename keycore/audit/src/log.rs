@@ -1,6 +1,7 @@
 //! The log writer: chaining, bounded buffering, and handling of write failures.
 
 use std::io;
+use std::path::PathBuf;
 
 use keycore_wire::{AuditAnchor, ClusterId};
 
@@ -48,6 +49,16 @@ pub trait Sink: Send {
     /// Errors of the operating system, or a damaged record.
     fn head_at(&mut self, _sequence: u64) -> io::Result<HeadLookup> {
         Ok(HeadLookup::Unknown)
+    }
+
+    /// Checks whether another program has deleted or changed the file that is being written. If so,
+    /// makes sure that further records can be found, and returns what happened.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the operating system. The log calls this again later.
+    fn repair(&mut self) -> io::Result<Option<Damage>> {
+        Ok(None)
     }
 
     /// Returns the expired segments: those that exceed the retention limits and end at or before
@@ -99,6 +110,36 @@ pub enum HeadLookup {
     Unknown,
 }
 
+/// What another program did to the segment that was being written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Damage {
+    /// The segment was deleted, moved or replaced, and has been restored from the open file.
+    #[error(
+        "the audit segment {} was deleted or replaced while in use; it was restored, and the log \
+         now begins at record {oldest}",
+        segment.display()
+    )]
+    Deleted {
+        /// The segment.
+        segment: PathBuf,
+        /// Sequence number of the oldest record that is left.
+        oldest: u64,
+    },
+    /// The segment's content was changed. The next record starts a new segment.
+    #[error(
+        "the audit segment {} was truncated or overwritten while in use; its records, from \
+         {first} on, may be lost, and the log continues in a new segment",
+        segment.display()
+    )]
+    Overwritten {
+        /// The segment.
+        segment: PathBuf,
+        /// Sequence number of its first record.
+        first: u64,
+    },
+}
+
 /// Why the log can't accept records.
 #[derive(Debug, thiserror::Error)]
 pub enum AuditError {
@@ -143,6 +184,8 @@ pub struct Log {
     unsynced: bool,
     sync_failed: bool,
     failed: Option<io::ErrorKind>,
+    /// Set while writes succeed, but go to a file that was deleted.
+    repair_failed: Option<io::ErrorKind>,
     /// Sequence number of the last checkpoint record.
     checkpoint: u64,
     space: SpaceMonitor,
@@ -161,6 +204,7 @@ impl Log {
             unsynced: false,
             sync_failed: false,
             failed: None,
+            repair_failed: None,
             space: SpaceMonitor::default(),
         }
     }
@@ -174,8 +218,8 @@ impl Log {
     /// caller must not perform the operation. Further calls fail immediately; only `flush` and
     /// `sync` try to write again.
     pub fn append(&mut self, entry: &Entry<'_>) -> Result<(), AuditError> {
-        if let Some(kind) = self.failed {
-            return Err(AuditError::Failed(kind));
+        if let Some(failure) = self.failure() {
+            return Err(failure);
         }
         if self.buffer.len() + crate::chain::MAX_BODY_LEN + crate::chain::OVERHEAD > BUFFER_CAPACITY
         {
@@ -213,12 +257,12 @@ impl Log {
 
     /// Whether the log accepts entries.
     pub fn healthy(&self) -> bool {
-        self.failed.is_none()
+        self.failure().is_none()
     }
 
     /// Returns why the log rejects entries, or `None` if it is healthy.
     pub fn failure(&self) -> Option<AuditError> {
-        self.failed.map(AuditError::Failed)
+        self.failed.or(self.repair_failed).map(AuditError::Failed)
     }
 
     /// Sequence number of the next entry.
@@ -252,13 +296,32 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// As [`Log::flush`], which is called first.
+    /// [`AuditError::Sink`] if the record can't be read, or is buffered and can't be written.
     pub fn head_at(&mut self, sequence: u64) -> Result<HeadLookup, AuditError> {
         if sequence >= self.chain.next {
             return Ok(HeadLookup::Future);
         }
-        self.flush()?;
+        // An engine must be able to check its anchor, and so to start, while the disk is full.
+        if let Err(error) = self.flush()
+            && crate::chain::sequence_and_boot(&self.buffer)
+                .is_some_and(|(buffered, _)| buffered <= sequence)
+        {
+            return Err(error);
+        }
         self.sink.head_at(sequence).map_err(AuditError::Sink)
+    }
+
+    /// Checks the sink's files; see [`Sink::repair`]. After [`Damage::Overwritten`], the next
+    /// record should be a checkpoint, so that the new segment can be verified on its own.
+    ///
+    /// # Errors
+    ///
+    /// [`AuditError::Sink`]. The log then rejects entries until a later call succeeds.
+    pub fn repair(&mut self) -> Result<Option<Damage>, AuditError> {
+        let _repeated_later = self.flush();
+        let repaired = self.sink.repair();
+        self.repair_failed = repaired.as_ref().err().map(io::Error::kind);
+        repaired.map_err(AuditError::Sink)
     }
 
     /// Appends a checkpoint, signed by `sign`, and makes it durable. Starts a new file first if one

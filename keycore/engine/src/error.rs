@@ -65,6 +65,21 @@ pub enum FollowError {
     Damaged(String),
 }
 
+impl FollowError {
+    /// Converts an error that occurred while the engine was starting.
+    pub(crate) fn at_start(self) -> OpenError {
+        match self {
+            Self::Store(error) => OpenError::Store(error),
+            Self::Unseal(error) => OpenError::Unseal(error),
+            Self::Damaged(detail) => OpenError::Damaged(detail),
+            Self::PutBack { .. }
+            | Self::ClusterKeyPutBack { .. }
+            | Self::Forged
+            | Self::Audit(_) => OpenError::Damaged(self.to_string()),
+        }
+    }
+}
+
 /// The cluster can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsealError {
@@ -119,7 +134,7 @@ pub enum LeftBehind {
      was anchored at record {anchored}. It was truncated, rolled back or replaced, or the store \
      and the log are from different times. Keep its directory as evidence. To continue with the \
      log as it is, set accept-audit-loss = [\"{replica}@{anchored}\"] in the engine's \
-     configuration: the loss is then recorded"
+     configuration, in one list with the entries of other replicas: the loss is then recorded"
 )]
 pub struct RolledBack {
     /// The replica whose log it is.
@@ -128,4 +143,11 @@ pub struct RolledBack {
     pub anchored: u64,
     /// A description of what the log contains instead.
     pub(crate) found: String,
+}
+
+impl RolledBack {
+    /// Describes what the log contains instead, as in "ends at record 7".
+    pub fn found(&self) -> &str {
+        &self.found
+    }
 }

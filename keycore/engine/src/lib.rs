@@ -115,6 +115,7 @@ pub use session::job::{
 pub use state::Engine;
 pub use state::checkpoints::{CheckpointError, LifecycleEvent};
 pub use state::identity::{ClusterIdentity, IdentityFailed};
+pub use state::preflight::{ExpectedLog, preflight};
 pub use store::unseal_secret::{UnsealSecret, UnsealTooShort};
 pub use store::wrapped_ring::{commit_key, try_secret};
 pub use users::admin_reset::{AdminReset, AdminResetError};

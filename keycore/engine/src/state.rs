@@ -9,6 +9,7 @@ pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
 pub(crate) mod messages;
+pub(crate) mod preflight;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
 mod warnings;

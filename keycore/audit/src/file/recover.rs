@@ -7,63 +7,25 @@ use std::time::Instant;
 
 use crate::chain::{self, Chain, ChainError, Head};
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
-use crate::file::{OpenError, OpenSegment, Recovery, TornTail, private_file_options, read_segment};
+use crate::file::{
+    OpenError, OpenSegment, Recovery, TornTail, io_error, private_file_options, read_segment,
+};
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
 pub(super) fn recover(
     directory: &Path,
     replica: u16,
 ) -> Result<(Chain, Option<OpenSegment>, Recovery), OpenError> {
-    let io_error = |path: &Path| {
-        let path = path.to_owned();
-        move |source| OpenError::Io { path, source }
-    };
     let mut recovery = Recovery::default();
     let mut segments = segment::list(directory).map_err(io_error(directory))?;
     while let Some((first, path)) = segments.pop() {
-        let file = private_file_options().open(&path).map_err(io_error(&path))?;
-        let bytes = read_segment(&file).map_err(io_error(&path))?;
-        let damaged =
-            |offset, detail: String| Err(OpenError::Damaged { path: path.clone(), offset, detail });
-        let header = match Header::decode(&bytes) {
-            Ok(header) => header,
-            // The crash happened while this segment was created: it contains no record.
-            Err(HeaderError::Incomplete) => {
-                fs::remove_file(&path).map_err(io_error(&path))?;
-                continue;
-            }
-            Err(HeaderError::NotALog) if bytes.iter().all(|&byte| byte == 0) => {
-                fs::remove_file(&path).map_err(io_error(&path))?;
-                continue;
-            }
-            Err(HeaderError::NotALog) => return damaged(0, "not a segment of an audit log".into()),
-            Err(HeaderError::Format(format)) => {
-                return damaged(8, format!("unknown format {format}"));
-            }
+        let Some(ScannedSegment { file, chain, end, torn, heads }) = scan(&path, replica, first)?
+        else {
+            fs::remove_file(&path).map_err(io_error(&path))?;
+            continue;
         };
-        if header.replica != replica || header.first != first {
-            let detail =
-                format!("segment of replica {}, from record {}", header.replica, header.first);
-            return damaged(10, detail);
-        }
-        let mut chain = header.chain();
-        let mut end = HEADER_LEN as usize;
-        let mut heads = Vec::new();
-        while end < bytes.len() {
-            match chain.verify_next(&bytes[end..]) {
-                Ok((_, length)) => {
-                    heads.push(chain.head);
-                    end += length;
-                }
-                Err(error) if is_torn(error, &bytes[end..]) => break,
-                Err(error) => {
-                    return damaged(end as u64, format!("record {}: {error}", chain.next));
-                }
-            }
-        }
-        if end < bytes.len() {
-            recovery.cut =
-                Some(move_torn_tail(&file, &path, end, &bytes[end..]).map_err(io_error(&path))?);
+        if !torn.is_empty() {
+            recovery.cut = Some(move_torn_tail(&file, &path, end, &torn).map_err(io_error(&path))?);
         }
         if end == HEADER_LEN as usize {
             // The segment has no record. The next write recreates it, with the new boot counter in
@@ -76,15 +38,67 @@ pub(super) fn recover(
         let end = end as u64;
         let current = OpenSegment {
             file,
+            first,
+            was_truncated: false,
             end,
             opened_at: Instant::now(),
             synced: (end, chain.head),
             sync_failed: false,
-            recovered: Some(RecoveredHeads { first, heads }),
+            recovered: Some(heads),
         };
         return Ok((chain, Some(current), recovery));
     }
     Ok((Chain::new(replica), None, recovery))
+}
+
+/// Verifies the last segment without changing it. Returns `None` if it has no header, because a
+/// crash interrupted its creation.
+pub(super) fn scan(
+    path: &Path,
+    replica: u16,
+    first: u64,
+) -> Result<Option<ScannedSegment>, OpenError> {
+    let file = private_file_options().open(path).map_err(io_error(path))?;
+    let bytes = read_segment(&file).map_err(io_error(path))?;
+    let damaged =
+        |offset, detail: String| Err(OpenError::Damaged { path: path.to_owned(), offset, detail });
+    let header = match Header::decode(&bytes) {
+        Ok(header) => header,
+        Err(HeaderError::Incomplete) => return Ok(None),
+        Err(HeaderError::NotALog) if bytes.iter().all(|&byte| byte == 0) => return Ok(None),
+        Err(HeaderError::NotALog) => return damaged(0, "not a segment of an audit log".into()),
+        Err(HeaderError::Format(format)) => return damaged(8, format!("unknown format {format}")),
+    };
+    if header.replica != replica || header.first != first {
+        let detail = format!("segment of replica {}, from record {}", header.replica, header.first);
+        return damaged(10, detail);
+    }
+    let mut chain = header.chain();
+    let mut end = HEADER_LEN as usize;
+    let mut heads = Vec::new();
+    while end < bytes.len() {
+        match chain.verify_next(&bytes[end..]) {
+            Ok((_, length)) => {
+                heads.push(chain.head);
+                end += length;
+            }
+            Err(error) if is_torn(error, &bytes[end..]) => break,
+            Err(error) => return damaged(end as u64, format!("record {}: {error}", chain.next)),
+        }
+    }
+    let heads = RecoveredHeads { first, heads };
+    Ok(Some(ScannedSegment { file, chain, end, torn: bytes[end..].to_vec(), heads }))
+}
+
+/// A segment whose records were verified.
+pub(super) struct ScannedSegment {
+    file: File,
+    /// The chain after the last complete record, which ends at offset `end`.
+    pub(super) chain: Chain,
+    end: usize,
+    /// The bytes after that record.
+    torn: Vec<u8>,
+    pub(super) heads: RecoveredHeads,
 }
 
 /// The head after each record that recovery has verified. A starting engine compares one of them

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, OnceLock, TryLockError};
 
 use keycore_audit::{
-    AuditError, Command, Entry, HeadLookup, Log, Outcome, Retention, SpaceWarning, Subject,
+    AuditError, Command, Damage, Entry, HeadLookup, Log, Outcome, Retention, SpaceWarning, Subject,
 };
 use keycore_wire::{AuditAnchor, ClusterId, Refusal, RefusalCode, SessionHandle};
 
@@ -31,6 +31,8 @@ pub(crate) struct AuditWriter {
     /// Result of the last [`AuditWriter::check_space`], cached so that the event loop does no disk
     /// I/O.
     space_warnings: Mutex<Vec<SpaceWarning>>,
+    /// The last damage that [`AuditWriter::repair`] found. It is reported until the next start.
+    damage: Mutex<Option<Damage>>,
 }
 
 impl AuditWriter {
@@ -41,6 +43,7 @@ impl AuditWriter {
             refusals: Mutex::default(),
             closed: OnceLock::new(),
             space_warnings: Mutex::default(),
+            damage: Mutex::default(),
         }
     }
 
@@ -170,6 +173,29 @@ impl AuditWriter {
         log.checkpoint(origin, at_micros, sign)
     }
 
+    /// Repairs the log if its files were deleted or changed, and records that; see [`Log::repair`].
+    pub(crate) fn repair(
+        &self,
+        origin: (ClusterId, u16),
+        at_micros: u64,
+        sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
+    ) -> Result<Option<Damage>, AuditError> {
+        if self.closed.get().is_some() {
+            return Ok(None);
+        }
+        let mut log = locked(&self.log);
+        let Some(damage) = log.repair()? else { return Ok(None) };
+        if matches!(damage, Damage::Overwritten { .. }) {
+            // Without a checkpoint the records are still kept, but can't be verified on their own.
+            let _best_effort = log.checkpoint(origin, at_micros, sign);
+        }
+        let detail = damage.to_string();
+        self.enqueue(&Entry::by_engine(at_micros, "AuditLoss", Subject::None, &detail));
+        let _repeated_by_flush = self.drain(&mut log).and_then(|()| log.sync());
+        *locked(&self.damage) = Some(damage.clone());
+        Ok(Some(damage))
+    }
+
     /// Deletes old records of the log; see [`Log::prune`].
     pub(crate) fn prune(
         &self,
@@ -197,6 +223,9 @@ impl AuditWriter {
             .iter()
             .filter(|warning| warning.needs_attention())
             .map(ToString::to_string)
+            .chain(locked(&self.damage).as_ref().map(|damage| {
+                format!("{damage}: find out why, then reload hsm-engine to clear this warning")
+            }))
             .collect()
     }
 

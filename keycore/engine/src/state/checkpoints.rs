@@ -7,7 +7,7 @@ use std::sync::{Mutex, OnceLock};
 
 use aws_lc_rs::rand;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use keycore_audit::{AuditError, Entry, HeadLookup, Subject};
+use keycore_audit::{AuditError, Damage, Entry, HeadLookup, Subject};
 use keycore_store::{Kind, RecordId, Store};
 use keycore_wire::{
     AnchorPage, AuditAnchor, AuditAnchorList, ListAnchors, MAX_ANCHOR_PAGE, RefusalCode, Secret,
@@ -155,6 +155,22 @@ impl Engine {
         Ok(())
     }
 
+    /// Checks whether the audit log's open segment was deleted, replaced or truncated. If so, keeps
+    /// the log writable, records an `AuditLoss` and warns clients until the next start. The daemon
+    /// calls it every second and at shutdown.
+    ///
+    /// # Errors
+    ///
+    /// [`AuditError`]. Until a later call succeeds, requests are refused with `AuditUnavailable`.
+    pub fn repair_audit(&self, now: Now) -> Result<Option<Damage>, AuditError> {
+        // A sealed engine has not compared the log with its anchor yet.
+        let Ok(sealing_keys) = self.sealing_keys() else { return Ok(None) };
+        // Only the cached key is used, because the store may be locked.
+        let key = self.checkpoints.key.get();
+        let sign = |statement: &[u8]| Some(key?.try_sign(statement).ok()?.as_ref().to_vec());
+        self.audit.repair((sealing_keys.cluster(), self.options.replica), micros(now), sign)
+    }
+
     /// Compares the log with the anchor that is in the store now. A machine that was restored from
     /// a snapshot gets its newer anchor only when its copy catches up.
     ///
@@ -208,7 +224,8 @@ impl Engine {
         let anchor = anchor.map(|record| record.content);
         let Some(anchor) = anchor.filter(|anchor| !self.is_verified(anchor)) else { return Ok(()) };
         let replica = self.options.replica;
-        if let Some(found) = self.describe_mismatch(&anchor)? {
+        let head = self.audit.head_at(anchor.sequence)?;
+        if let Some(found) = describe_mismatch(&anchor, head, self.audit.last_sequence()) {
             // The anchor came with a backup, without its log.
             let restored = restored.is_some_and(|restored| restored.content.head == anchor.head);
             let rollback = RolledBack { replica, anchored: anchor.sequence, found };
@@ -242,19 +259,6 @@ impl Engine {
         self.checkpoints.rollback.get()
     }
 
-    /// Describes how the log differs from its anchor; `None` if it matches.
-    fn describe_mismatch(&self, anchor: &AuditAnchor) -> Result<Option<String>, AuditError> {
-        Ok(match self.audit.head_at(anchor.sequence)? {
-            // `Was` holds the head of the log's hash chain at the anchored record.
-            HeadLookup::Was(head) if head.0 == anchor.head => None,
-            HeadLookup::Was(_) => Some("has another record there".to_owned()),
-            HeadLookup::Future => Some(format!("ends at record {}", self.audit.last_sequence())),
-            // The anchored record is older than the records that are kept. Those begin with a
-            // checkpoint, which the verifier checks.
-            HeadLookup::Unknown => None,
-        })
-    }
-
     fn audit_key(&self) -> Result<&Ed25519KeyPair, Denial> {
         if let Some(key) = self.checkpoints.key.get() {
             return Ok(key);
@@ -272,6 +276,23 @@ impl Engine {
         let pair = Ed25519KeyPair::from_seed_unchecked(seed.expose())
             .map_err(|_| Denial::internal("the audit key can't be used"))?;
         Ok(self.checkpoints.key.get_or_init(|| pair))
+    }
+}
+
+/// Describes how a log differs from its anchor; `None` if it matches. The log ends at record
+/// `last`, and has `head` at the anchored record.
+pub(super) fn describe_mismatch(
+    anchor: &AuditAnchor,
+    head: HeadLookup,
+    last: u64,
+) -> Option<String> {
+    match head {
+        HeadLookup::Was(head) if head.0 == anchor.head => None,
+        HeadLookup::Was(_) => Some("has another record there".to_owned()),
+        HeadLookup::Future => Some(format!("ends at record {last}")),
+        // The anchored record is older than the records that are kept. Those begin with a
+        // checkpoint, which the verifier checks.
+        HeadLookup::Unknown => None,
     }
 }
 
@@ -351,7 +372,7 @@ pub(crate) fn delete_anchor(txn: &mut Transaction<'_>, replica: u16) -> Result<(
 }
 
 /// Returns the id of a replica's anchor. The ids are in the order of the replicas.
-fn anchor_id(replica: u16) -> RecordId {
+pub(super) fn anchor_id(replica: u16) -> RecordId {
     let mut id = [0; 16];
     id[14..].copy_from_slice(&replica.to_be_bytes());
     RecordId(id)

@@ -130,20 +130,7 @@ impl Engine {
             self.freshness.update(watcher.store.is_shared()?, sharing.link().contact(), now);
         }
         let revision = watcher.store.revision()?;
-        match self.reload(&mut **locked(&self.store), now) {
-            Ok(()) => {}
-            Err(FollowError::Store(error)) => return Err(OpenError::Store(error)),
-            Err(FollowError::Unseal(error)) => return Err(OpenError::Unseal(error)),
-            Err(FollowError::Damaged(detail)) => return Err(OpenError::Damaged(detail)),
-            Err(
-                error @ (FollowError::PutBack { .. }
-                | FollowError::ClusterKeyPutBack { .. }
-                | FollowError::Forged
-                | FollowError::Audit(_)),
-            ) => {
-                return Err(OpenError::Damaged(error.to_string()));
-            }
-        }
+        self.reload(&mut **locked(&self.store), now).map_err(FollowError::at_start)?;
         watcher.last_revision = revision;
         self.snapshot_mut().revision = revision;
         Ok(())
@@ -289,14 +276,14 @@ pub(crate) fn check_not_rolled_back(known: Revision, found: Revision) -> Result<
 
 /// The part of the cluster's state that an engine keeps in memory.
 #[derive(Default)]
-struct ClusterView {
+pub(super) struct ClusterView {
     snapshot: Snapshot,
     identity: Option<ClusterIdentity>,
 }
 
 /// Reads all users, logged-out sessions and the identity. Returns those that can be decrypted, and
 /// an error if some can't.
-fn read_cluster_view(
+pub(super) fn read_cluster_view(
     store: &mut dyn Store,
     keys: &SealingKeys,
 ) -> Result<(ClusterView, Result<(), FollowError>), FollowError> {
