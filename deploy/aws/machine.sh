@@ -157,7 +157,7 @@ link-uid = $(id -u hsm-store-link)
 END
     limit_audit_log /etc/hsm-engine/next.toml
     hsm-engine check --config /etc/hsm-engine/next.toml
-    # Restart, because a reload does not report failure. Meanwhile, the proxy uses the engines of
+    # Restart, because a reload can't apply every change. Meanwhile, the proxy uses the engines of
     # other machines.
     cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml || engine_verb=restart
     mv /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml

@@ -2,27 +2,37 @@
 //! checks and changes nothing.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::TcpListener;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use keycore_engine::UnsealSecret;
+use keycore_service::StaleSocketError;
 use keycore_store::{SqliteStore, Store};
 use rustix::fs::Access;
 
 use crate::config::{Config, Unseal};
+use crate::directory::Lock;
 use crate::exit::StartError;
-use crate::{backups, directory, peer, replica, sandbox, unseal};
+use crate::unseal::CredentialSource;
+use crate::{audit_check, backups, directory, peer, replica, sandbox, unseal};
+
+/// The directories in which systemd creates those of a service.
+const MANAGED_PARENTS: [&str; 3] = ["/run", "/var/run", "/var/lib"];
 
 /// Checks a configuration. If an engine would start with it, returns notes for the operator.
+/// `credential` stands in for the secret that only the service manager would pass.
 ///
 /// # Errors
 ///
 /// [`StartError::CheckFailed`] with every problem that would prevent the start.
-pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
+pub(crate) fn check(
+    config: &Config,
+    credential: Option<CredentialSource>,
+) -> Result<Vec<String>, StartError> {
     // The unseal secret is read below, so this process is locked down first. Protections that can't
     // be applied are ignored here, because each replica logs them.
     let _gaps = keycore_secmem::lockdown::lock_down_process();
@@ -31,71 +41,137 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
     notes.extend(backups::check(config));
     for directory in directory::all(config) {
         match directory.check() {
-            Ok(true) => {}
-            Ok(false) => notes.push(missing_directory_note(directory.path())),
+            Ok(true) => problems.extend(check_writable(directory.path()).err()),
+            Ok(false) => match check_missing_directory(directory.path()) {
+                Ok(note) => notes.push(note),
+                Err(problem) => problems.push(problem),
+            },
             Err(problem) => problems.push(problem),
         }
     }
-    let secret = if config.unseal == Unseal::Secret && !unseal::has_source(config) {
-        notes.push(
-            "the unseal secret was not checked: without unseal-file, only the engine gets it from \
-             the service manager"
-                .to_owned(),
-        );
+    let is_running = Lock::is_held(&config.supervisor_lock_path());
+    problems.extend(check_socket_directory(config));
+    problems.extend(check_free_space(config).err());
+    let secret = read_secret(config, credential, &mut notes).unwrap_or_else(|problem| {
+        problems.push(problem);
         None
-    } else {
-        unseal::read(config).unwrap_or_else(|problem| {
-            problems.push(problem);
-            None
-        })
-    };
-    problems.extend(check_store(config, secret.as_ref()).err());
+    });
+    match check_store(config, secret.as_ref(), is_running) {
+        Ok(audit_problems) => problems.extend(audit_problems),
+        Err(problem) => problems.push(problem),
+    }
+    // The listeners stay open, to reveal addresses that overlap.
+    let mut listeners = Vec::new();
     for &address in &config.listen_tcp {
         match TcpListener::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                notes.push(format!(
-                    "{address} is in use, which is expected if the engine is running"
-                ));
-            }
+            Err(error) if error.kind() == ErrorKind::AddrInUse && is_running => {}
             Err(source) => problems.push(StartError::Listen { address, source }),
-            Ok(_listener) => {}
+            Ok(listener) => listeners.push(listener),
         }
+    }
+    drop(listeners);
+    let logs = fs::read_dir(config.audit_path()).into_iter().flatten().flatten();
+    let paths = [config.store_path(), config.audit_path()].into_iter();
+    if let Err(path) =
+        sandbox::check_reachable(config, paths.chain(logs.map(|log| log.path())).collect())
+    {
+        problems.push(StartError::OutsideSandbox { path });
     }
     problems.extend(sandbox::check(config).err().map(StartError::from));
     if problems.is_empty() { Ok(notes) } else { Err(StartError::CheckFailed(problems)) }
 }
 
-/// Checks that the store is usable and that the secret unseals the cluster in it.
-fn check_store(config: &Config, secret: Option<&UnsealSecret>) -> Result<(), StartError> {
-    let path = &config.store_path();
-    SqliteStore::check_path(path)?;
-    if !path.exists() {
-        return Ok(());
+/// Reads the secret that the engine would get, or adds a note on why it can't.
+fn read_secret(
+    config: &Config,
+    credential: Option<CredentialSource>,
+    notes: &mut Vec<String>,
+) -> Result<Option<UnsealSecret>, StartError> {
+    if !needs_credential(config) {
+        return unseal::read(config);
     }
-    let mut store = replica::open_local_store(config)?;
-    if let Some(secret) = secret {
-        let is_copy = store.is_shared()?;
-        keycore_engine::try_secret(&mut store, secret)
-            .map_err(|error| StartError::from_open_error(error, secret.hint()))
-            .map_err(|error| if is_copy { error.for_shared_copy() } else { error })?;
+    let secret = credential.map(CredentialSource::read).transpose()?.flatten();
+    if secret.is_none() {
+        notes.push(
+            "the unseal secret and the audit anchors were not checked: without unseal-file, only \
+             the engine gets the secret from the service manager"
+                .to_owned(),
+        );
+    } else if !Path::new("/run/systemd/system").exists() {
+        notes.push("systemd is not running: to start without it, set unseal-file".to_owned());
     }
-    Ok(())
+    Ok(secret)
 }
 
-/// Returns the note for a directory that does not exist yet.
-fn missing_directory_note(path: &Path) -> String {
-    let parent = path.ancestors().skip(1).find(|parent| parent.exists());
-    let can_create =
-        parent.is_none_or(|parent| rustix::fs::access(parent, Access::WRITE_OK).is_ok());
-    let path = path.display();
-    if can_create {
-        format!("{path} does not exist; it is created at startup")
-    } else {
-        format!(
-            "{path} does not exist, and the engine's user can't create it: the service manager \
-             must (StateDirectory=, RuntimeDirectory=)"
-        )
+/// Whether the engine gets its secret from the service manager, and this process does not.
+fn needs_credential(config: &Config) -> bool {
+    config.unseal == Unseal::Secret && !unseal::has_source(config)
+}
+
+/// Checks that the store is usable and that the secret unseals the cluster in it. Returns the
+/// problems of the audit logs.
+fn check_store(
+    config: &Config,
+    secret: Option<&UnsealSecret>,
+    is_running: bool,
+) -> Result<Vec<StartError>, StartError> {
+    let path = config.store_path();
+    SqliteStore::check_path(&path)?;
+    if !path.exists() {
+        if is_running && (0..config.replicas).any(|index| config.pid_path(index).exists()) {
+            return Err(StartError::StoreDeleted { path });
+        }
+        return audit_check::problems(config, None, secret);
     }
+    let mut store = replica::open_local_store(config)?;
+    let is_copy = store.is_shared()?;
+    audit_check::problems(config, Some(&mut store), secret)
+        .map_err(|error| if is_copy { error.for_shared_copy() } else { error })
+}
+
+fn check_writable(directory: &Path) -> Result<(), StartError> {
+    rustix::fs::access(directory, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)
+        .map_err(|error| StartError::io("write to", directory)(error.into()))
+}
+
+/// Returns the note for a directory that does not exist yet, or an error if nobody would create it.
+fn check_missing_directory(path: &Path) -> Result<String, StartError> {
+    let parent = path.ancestors().skip(1).find(|parent| parent.exists());
+    let access = |parent| rustix::fs::access(parent, Access::WRITE_OK | Access::EXEC_OK);
+    match parent.map_or(Ok(()), access) {
+        Ok(()) => Ok(format!("{} does not exist; it is created at startup", path.display())),
+        Err(_) if MANAGED_PARENTS.iter().any(|parent| path.starts_with(parent)) => Ok(format!(
+            "{} does not exist, and the engine's user can't create it: the service manager must \
+             (StateDirectory=, RuntimeDirectory=)",
+            path.display()
+        )),
+        Err(error) => Err(StartError::io("create the directory", path)(error.into())),
+    }
+}
+
+/// Returns the files that are in the way of a socket or a lock.
+fn check_socket_directory(config: &Config) -> Vec<StartError> {
+    let replicas = || 0..config.replicas;
+    let sockets = replicas().flat_map(|index| config.socket_paths(index)).filter_map(|path| {
+        let is_socket = fs::symlink_metadata(&path).ok()?.file_type().is_socket();
+        let error = || io::Error::other(StaleSocketError::NotASocket);
+        (!is_socket).then(|| StartError::io("listen at", path)(error()))
+    });
+    let locks = replicas().map(|index| config.lock_path(index));
+    let locks = locks.chain([config.supervisor_lock_path()]).filter(|path| path.exists());
+    sockets.chain(locks.filter_map(|path| Lock::open(&path).err())).collect()
+}
+
+fn check_free_space(config: &Config) -> Result<(), StartError> {
+    let is_root = rustix::process::geteuid().is_root();
+    let is_full = |path: &Path| {
+        rustix::fs::statvfs(path).is_ok_and(|disk| {
+            // Some file systems report no size.
+            disk.f_blocks > 0 && (if is_root { disk.f_bfree } else { disk.f_bavail }) == 0
+        })
+    };
+    let full = [config.state_dir.clone(), config.audit_path()].into_iter().find(|it| is_full(it));
+    full.map_or(Ok(()), |path| Err(StartError::DiskFull { path }))
 }
 
 /// Returns notes on inconsistent settings, such as users whom the configuration allows but the file
@@ -147,14 +223,29 @@ pub(crate) fn notes(config: &Config) -> Vec<String> {
 /// Root bypasses file permissions, so a check as root proves nothing about the engine, and the
 /// engine could not open files that root created.
 pub(crate) fn rerun_as_owner(config: &Path) -> Option<ExitCode> {
+    rerun(config, |_, _| {})
+}
+
+/// Like [`rerun_as_owner`], for `check`. Passes on the credential's file, which only root can read.
+pub(crate) fn rerun_check_as_owner(path: &Path) -> Option<ExitCode> {
+    rerun(path, |config, command| {
+        if let Some(credential) = CredentialSource::open(path).filter(|_| needs_credential(config))
+        {
+            command.arg("--credential-on-stdin").stdin(credential.file);
+        }
+    })
+}
+
+fn rerun(path: &Path, prepare: impl FnOnce(&Config, &mut Command)) -> Option<ExitCode> {
     if !rustix::process::geteuid().is_root() {
         return None;
     }
     // An invalid file is reported by the check itself.
-    let state =
-        fs::metadata(Config::load(config).ok()?.state_dir).ok().filter(|state| state.uid() != 0)?;
+    let config = Config::load(path).ok()?;
+    let state = fs::metadata(&config.state_dir).ok().filter(|state| state.uid() != 0)?;
     let mut check = Command::new("/proc/self/exe");
     check.arg0("hsm-engine").args(std::env::args_os().skip(1)).uid(state.uid()).gid(state.gid());
+    prepare(&config, &mut check);
     // If root lacks the capability to switch users, it runs the check itself.
     let status = check.status().ok()?;
     Some(

@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::admin_reset::ResetAdmin;
-use crate::config::Config;
+use crate::config::{Config, Snapshot};
 use crate::exit::StartError;
 use crate::store_command::StoreCommand;
+use crate::unseal::CredentialSource;
 use crate::{backups, check, replica, supervisor};
 
 /// The HSM engine: stores private keys and uses them on behalf of authorized clients.
@@ -27,21 +28,34 @@ enum Command {
     /// Start the replicas and keep them running until SIGTERM or SIGINT.
     Run {
         /// Configuration file (TOML).
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = Config::DEFAULT_PATH)]
         config: PathBuf,
         /// Stop when standard input is closed. A parent process can keep the other end of a pipe,
         /// so that the engine also stops if the parent dies.
         #[arg(long)]
         exit_with_stdin: bool,
     },
-    /// Check a configuration file and what it refers to: directories, unseal file, addresses,
-    /// sandbox. Changes nothing.
+    /// Check a configuration file and what it refers to: directories, unseal secret, store, audit
+    /// logs, addresses, sandbox. Changes nothing.
     ///
     /// Everything that would prevent the engine from starting is reported as an error. If root runs
     /// this, it checks as the owner of state-dir, because the engine runs as that user.
     Check {
         /// Configuration file (TOML).
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = Config::DEFAULT_PATH)]
+        config: PathBuf,
+        /// Read the service manager's unseal credential from standard input.
+        #[arg(long, hide = true)]
+        credential_on_stdin: bool,
+    },
+    /// Make the running engines use the configuration file, one after the other, and wait until
+    /// they do.
+    ///
+    /// Fails if the configuration is rejected. The engines then keep the previous one.
+    Reload {
+        /// Configuration file (TOML), to find the engines. They read the file that they were
+        /// started with.
+        #[arg(long, value_name = "FILE", default_value = Config::DEFAULT_PATH)]
         config: PathBuf,
     },
     /// Share the store with other machines through hsm-store-link.
@@ -83,18 +97,17 @@ enum Command {
 /// Runs the command to completion. Errors are logged, or printed if logging is not set up yet.
 pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
-        Command::Run { config, exit_with_stdin } => with_config(config, |loaded| {
-            keycore_service::log::init(&loaded.log, loaded.log_format);
-            keycore_service::log::start_writer();
-            supervisor::run(&loaded, config, *exit_with_stdin)
-        }),
-        Command::Check { config } => match check::rerun_as_owner(config) {
+        Command::Run { config, exit_with_stdin } => run_supervisor(config, *exit_with_stdin),
+        Command::Check { config, credential_on_stdin } => {
+            match check::rerun_check_as_owner(config) {
+                Some(status) => return status,
+                None => run_check(config, *credential_on_stdin),
+            }
+        }
+        Command::Reload { config } => match check::rerun_as_owner(config) {
             Some(status) => return status,
             None => with_config(config, |loaded| {
-                for note in check::check(&loaded)? {
-                    println!("note: {note}");
-                }
-                println!("{}: ok", config.display());
+                println!("{}", supervisor::request_reload(&loaded)?);
                 Ok(())
             }),
         },
@@ -130,9 +143,30 @@ pub fn run(cli: &Cli) -> ExitCode {
     code
 }
 
+fn run_supervisor(path: &Path, exit_with_stdin: bool) -> Result<(), StartError> {
+    let snapshot = Snapshot::load(path)?;
+    keycore_service::log::init(&snapshot.config.log, snapshot.config.log_format);
+    keycore_service::log::start_writer();
+    supervisor::run(snapshot, exit_with_stdin)
+}
+
+fn run_check(path: &Path, credential_on_stdin: bool) -> Result<(), StartError> {
+    let config = Snapshot::inherited(path)?;
+    let credential = if credential_on_stdin {
+        CredentialSource::from_stdin(path)
+    } else {
+        CredentialSource::open(path)
+    };
+    for note in check::check(&config, credential)? {
+        println!("note: {note}");
+    }
+    println!("{}: ok", path.display());
+    Ok(())
+}
+
 fn with_config(
     path: &Path,
     command: impl FnOnce(Config) -> Result<(), StartError>,
 ) -> Result<(), StartError> {
-    command(Config::load(path)?)
+    command(Snapshot::inherited(path)?)
 }

@@ -15,6 +15,7 @@ mod cluster;
 mod device;
 mod error;
 mod sandbox;
+mod snapshot;
 mod value;
 
 pub use audit_retention::AuditRetention;
@@ -24,6 +25,7 @@ pub use device::DeviceConfig;
 pub use error::ConfigError;
 pub(crate) use error::LoadError;
 pub use sandbox::Sandbox;
+pub(crate) use snapshot::Snapshot;
 
 /// The content of the file, with defaults for missing keys. Each value is within its bounds.
 ///
@@ -261,6 +263,12 @@ impl Config {
     /// Longest path of a Unix socket on Linux, in bytes (`sun_path` without the final zero).
     const MAX_SOCKET_PATH: usize = 107;
 
+    /// The file that the shipped unit names.
+    pub(crate) const DEFAULT_PATH: &str = "/etc/hsm-engine/engine.toml";
+
+    /// Upper bound of `replicas`.
+    pub(crate) const MAX_REPLICAS: u16 = 64;
+
     /// Reads a configuration file in any encoding that editors use.
     pub(crate) fn load(path: &Path) -> Result<Self, LoadError> {
         keycore_files::load_config(path, Self::parse)
@@ -316,6 +324,34 @@ impl Config {
     /// The socket at which replica `index` listens.
     pub(crate) fn socket_path(&self, index: u16) -> PathBuf {
         self.socket_dir.join(format!("engine-{index}.sock"))
+    }
+
+    /// All Unix sockets of replica `index`: for clients, the store link and the device links.
+    pub(crate) fn socket_paths(&self, index: u16) -> impl Iterator<Item = PathBuf> {
+        let link = self.cluster.as_ref().map(|_| self.link_path(index));
+        let devices = (!self.devices.is_empty())
+            .then(|| keycore_link::device::socket_path(&self.socket_dir, index));
+        [self.socket_path(index)].into_iter().chain(link).chain(devices)
+    }
+
+    /// The directory with the audit logs of all replicas.
+    pub(crate) fn audit_path(&self) -> PathBuf {
+        self.state_dir.join("audit")
+    }
+
+    /// The socket at which the supervisor accepts reload requests.
+    pub(crate) fn control_path(&self) -> PathBuf {
+        self.socket_dir.join("control.sock")
+    }
+
+    /// The file that the supervisor locks.
+    pub(crate) fn supervisor_lock_path(&self) -> PathBuf {
+        self.socket_dir.join("supervisor.lock")
+    }
+
+    /// The file that replica `index` locks.
+    pub(crate) fn lock_path(&self, index: u16) -> PathBuf {
+        self.socket_dir.join(format!("engine-{index}.lock"))
     }
 
     /// The TCP address of replica `index`, for clients on other machines.

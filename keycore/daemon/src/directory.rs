@@ -216,7 +216,16 @@ impl Lock {
         }
     }
 
-    fn open(path: &Path) -> Result<File, StartError> {
+    /// Whether a process holds the lock at `path`. Does not create the file.
+    pub(crate) fn is_held(path: &Path) -> bool {
+        keycore_files::open_regular(path, OpenOptions::new().read(true)).is_ok_and(|file| {
+            rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared)
+                == Err(rustix::io::Errno::WOULDBLOCK)
+        })
+    }
+
+    /// Opens or creates the lock's file, without locking it.
+    pub(crate) fn open(path: &Path) -> Result<File, StartError> {
         keycore_files::open_regular(
             path,
             OpenOptions::new().write(true).create(true).truncate(false).mode(0o600),

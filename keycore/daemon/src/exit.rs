@@ -107,6 +107,33 @@ pub(crate) enum StartError {
     Audit(#[from] keycore_audit::file::OpenError),
     #[error(transparent)]
     Record(#[from] keycore_audit::AuditError),
+    #[error(
+        "{description}. Records were deleted or replaced, or the store and the logs are from \
+         different times. Keep {directory} as evidence, and put missing segments back if you have \
+         them. To continue without them, set accept-audit-loss = {setting} above the first table \
+         of the engine's configuration: the loss is then recorded",
+        directory = directory.display()
+    )]
+    AuditMismatch { description: String, setting: String, directory: PathBuf },
+    #[error(
+        "the store has an anchor for the audit log of replica {replica}, but {directory} has no \
+         such log. Put it back; otherwise the engine reports the accept-audit-loss setting that it \
+         needs once it has the unseal secret or shares",
+        directory = directory.display()
+    )]
+    AuditMissing { replica: u16, directory: PathBuf },
+    #[error(
+        "{path} was deleted while engines use it, and a restarted engine would have no keys: move \
+         it back, or run `hsm backup create` before you restart the service",
+        path = path.display()
+    )]
+    StoreDeleted { path: PathBuf },
+    #[error(
+        "the disk of {path} is full, so the engine would refuse to sign; see \"The disk is full\" \
+         in audit-log.md before you delete anything there",
+        path = path.display()
+    )]
+    DiskFull { path: PathBuf },
     #[error("can't open the engine: {0}")]
     Engine(#[from] OpenError),
     #[error("can't open the engine: {source}; note on the unseal secret: {hint}")]
@@ -115,6 +142,12 @@ pub(crate) enum StartError {
     System { context: &'static str, source: io::Error },
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
+    #[error(
+        "{path} leads out of state-dir, which the sandbox denies; use a mount instead of a \
+         symbolic link",
+        path = path.display()
+    )]
+    OutsideSandbox { path: PathBuf },
     #[error("{0}")]
     CommandFailed(String),
     #[error("this machine can't use the shared store")]
@@ -127,7 +160,7 @@ pub(crate) enum StartError {
     WrongUnsealForCopy,
     #[error("no replica could start; see the log")]
     NoReplica,
-    #[error("the engine failed to start: {}", list(.0))]
+    #[error("the check failed: {}", list(.0))]
     CheckFailed(Vec<Self>),
 }
 

@@ -14,7 +14,7 @@
 //!
 //! * [`Cli`], [`run`]: the command line
 //! * [`Config`], [`ConfigError`]: the configuration file
-//! * `check`: whether an engine would start with a configuration
+//! * `check`: whether an engine would start with a configuration; `audit_check` covers the logs
 //! * `admin_reset`: sets a forgotten password, through a replica (`admin_reset_files`)
 //! * `supervisor`: starts the replicas and restarts those that die
 //! * `replica`: startup and shutdown of one replica
@@ -30,6 +30,7 @@
 
 mod admin_reset;
 mod admin_reset_files;
+mod audit_check;
 mod backups;
 mod check;
 mod cli;

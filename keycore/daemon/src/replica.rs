@@ -7,18 +7,22 @@ use std::time::Duration;
 use keycore_engine::{CheckpointError, Engine, LifecycleEvent, OpenError, Options, UnsealSecret};
 use keycore_link::replica_number;
 use keycore_store::{Archive, SharedStore, SqliteStore, Store, StoreError};
+use mio::net::TcpListener;
 use mio::{Poll, Waker};
 use rustix::process::Signal;
 
 mod periodic_tasks;
 mod readiness;
+mod store_files;
 mod warnings;
 
 use periodic_tasks::PeriodicTasks;
+use store_files::StoreFiles;
 
+use crate::audit_check;
 use crate::backups::BackupDirectory;
 use crate::clock::Clock;
-use crate::config::{Config, SocketAccess};
+use crate::config::{Config, SocketAccess, Unseal};
 use crate::devices::{DeviceSet, DeviceWorkers};
 use crate::directory::{self, Lock, PidFile};
 use crate::event_loop::{self, EventLoop, Limits};
@@ -68,15 +72,19 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
         StartError::system("can't watch for the supervisor's exit")(error.into())
     })?;
 
-    let lock_path = config.socket_dir.join(format!("engine-{index}.lock"));
-    let _lock = Lock::acquire(&lock_path, &format!("replica {index}"))?;
+    let _lock = Lock::acquire(&config.lock_path(index), &format!("replica {index}"))?;
+    // Other replicas are serving from the deleted store. A new, empty one would hide that.
+    if low_priority && !config.store_path().exists() {
+        return Err(StartError::StoreDeleted { path: config.store_path() });
+    }
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
     let open = || open_engine(config, index, link.as_ref(), backups.as_ref(), clock);
     let open = || if low_priority { at_low_priority(open) } else { open() };
-    let mut engine = match &link {
-        Some(link) => open_with_updates(open, &link.link, clock)?,
-        None => open()?,
+    let opened = match &link {
+        Some(link) => open_with_updates(open, &link.link, clock),
+        None => open(),
     };
+    let mut engine = opened.map_err(|error| explain_audit_error(config, error))?;
     let devices = Arc::new(DeviceSet::new(config, clock, overflow_uid));
     engine.enable_devices(Arc::clone(&devices) as _);
     let engine = Arc::new(engine);
@@ -85,6 +93,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let workers = start_workers(config, &engine, &devices, clock, &poll)?;
     engine.record_lifecycle_event(LifecycleEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
+    let files = StoreFiles::new(&config.store_path());
     let periodic_tasks = PeriodicTasks::start(
         &engine,
         store,
@@ -101,7 +110,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
         config.allow_uids.iter().copied().chain(config.unsealing_uids()).collect();
     let listeners = Listeners {
         unix: Listener::bind(&config.socket_path(index), access.socket_mode())?,
-        tcp: config.tcp_address(index).map(listener::bind_tcp).transpose()?,
+        tcp: listen_tcp(config, index, &engine)?,
     };
     let _device_socket = devices.listen(config, index)?;
     let limits = Limits {
@@ -114,15 +123,19 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let event_loop =
         EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), workers, limits)
             .map_err(StartError::system("can't watch the socket"))?;
-    warnings::start(Arc::downgrade(&engine), event_loop.client_certificates())
+    warnings::start(Arc::downgrade(&engine), event_loop.client_certificates(), files)
         .map_err(StartError::system("can't start a thread"))?;
-    let pid_file = PidFile::write(config.pid_path(index))?;
+    let pid_file = PidFile::write(config.pid_path(index))
+        .inspect_err(|error| tracing::warn!("this engine has no pid file: {error}"));
     sandbox::confine_system_calls(config)?;
     readiness::report(config, &engine, &devices)
         .map_err(StartError::system("can't start a thread"))?;
 
     let served = event_loop.run().map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
+    if let Err(error) = periodic_tasks::repair_audit(&engine, clock) {
+        tracing::error!("the end of the audit log could not be written: {error}");
+    }
     if let Err(error) = engine.record_lifecycle_event(LifecycleEvent::Stopped, clock.now()) {
         tracing::error!("the end of the replica could not be recorded: {error}");
     }
@@ -134,6 +147,37 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     }
     drop(pid_file);
     served
+}
+
+/// Opens the replica's TCP port. If that fails, the replica still serves its Unix socket, and the
+/// supervisor restarts it once the address is available.
+fn listen_tcp(
+    config: &Config,
+    index: u16,
+    engine: &Engine,
+) -> Result<Option<TcpListener>, StartError> {
+    // A restart would need the custodians again, so it is better to fail while still sealed.
+    let can_restart = config.unseal == Unseal::Secret || config.device_unseals;
+    match config.tcp_address(index).map(listener::bind_tcp).transpose() {
+        Err(error) if can_restart => {
+            let warning = format!("clients on other machines can't connect: {error}");
+            engine.set_warning("listen-tcp", Some(warning));
+            Ok(None)
+        }
+        bound => bound,
+    }
+}
+
+/// Replaces an error that this replica's audit log may have caused by one about the logs of all
+/// replicas, so that a single `accept-audit-loss` setting starts them all.
+fn explain_audit_error(config: &Config, error: StartError) -> StartError {
+    if !matches!(error, StartError::Engine(OpenError::AuditRolledBack(_) | OpenError::Damaged(_))) {
+        return error;
+    }
+    let problems = unseal::read(config).and_then(|secret| {
+        audit_check::problems(config, Some(&mut open_local_store(config)?), secret.as_ref())
+    });
+    problems.ok().and_then(|mut problems| problems.pop()).unwrap_or(error)
 }
 
 /// Runs `work` on a temporary thread with a lower priority, because a thread can't raise its
@@ -246,7 +290,7 @@ fn open_engine(
     // Audit logs and their anchors use a replica number that is unique across all machines.
     let standalone_number = || replica_number(number::load(&config.state_dir), index);
     let number = link.map_or_else(standalone_number, |link| link.number);
-    let log = open_audit(&config.state_dir.join("audit"), number)?;
+    let log = open_audit(&config.audit_path(), number)?;
     let defaults = Options::new(number, std::process::id());
     let options = Options {
         zone: config.zone.clone(),

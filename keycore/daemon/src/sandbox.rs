@@ -80,6 +80,24 @@ pub(crate) fn check(config: &Config) -> Result<(), SandboxError> {
     enforce_level(config.sandbox, "seccomp", syscalls::is_supported())
 }
 
+/// Checks that `paths` would still be readable in the sandbox. A symbolic link may lead out of it.
+///
+/// # Errors
+///
+/// The first path that would not.
+pub(crate) fn check_reachable(config: &Config, mut paths: Vec<PathBuf>) -> Result<(), PathBuf> {
+    if config.sandbox == Sandbox::Off {
+        return Ok(());
+    }
+    paths.retain(|path| (path.is_dir() || path.is_file()) && can_read(path));
+    let policy = Policy::new(config, 0);
+    let hidden = std::thread::spawn(move || {
+        files::confine(&policy).ok()?;
+        paths.into_iter().find(|path| !can_read(path))
+    });
+    hidden.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_or(Ok(()), Err)
+}
+
 /// Restricts the system calls of this process, in all of its threads. Must be called when all files
 /// and sockets are open.
 ///

@@ -23,7 +23,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(crate) struct ConfigFile {
     /// Configuration file of the engines (TOML).
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = Config::DEFAULT_PATH)]
     config: PathBuf,
 }
 

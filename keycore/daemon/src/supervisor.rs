@@ -2,7 +2,7 @@
 //! no store.
 
 use std::io::{self, ErrorKind, IsTerminal};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
@@ -12,18 +12,23 @@ use mio::{Events, Interest, Poll, Token};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGSYS, SIGUSR2};
 
 mod backoff;
+mod control;
 mod process;
 mod program;
 mod reload;
+mod socket_dir;
 
 use backoff::Backoff;
+use control::ReloadRequest;
+pub(crate) use control::request_reload;
 use process::ReplicaProcess;
 use program::Program;
 use reload::{RollingRestart, Step};
+use socket_dir::SupervisorFiles;
 
 use crate::check;
-use crate::config::Config;
-use crate::directory::{self, Lock, PidFile};
+use crate::config::Snapshot;
+use crate::directory::{self, Lock};
 use crate::exit::{self, StartError};
 use crate::shutdown::{self, Shutdown};
 
@@ -31,19 +36,17 @@ const SHUTDOWN: Token = Token(usize::MAX);
 const CHILD_EXITED: Token = Token(usize::MAX - 1);
 const HANGUP: Token = Token(usize::MAX - 2);
 const UPGRADE: Token = Token(usize::MAX - 3);
+const CONTROL: Token = Token(usize::MAX - 4);
 
 /// Runs the configured replicas until a signal or, with `exit_with_stdin`, EOF on standard input.
-/// SIGHUP restarts them one by one with the current configuration file. SIGUSR2 does the same with
-/// the executable that is then installed at this program's path.
+/// SIGHUP or `hsm-engine reload` restarts them one by one with the current configuration file.
+/// SIGUSR2 does the same with the executable that is then installed at this program's path.
 ///
 /// # Errors
 ///
 /// If the directories can't be used, another supervisor runs there, or no replica has ever started.
-pub(crate) fn run(
-    config: &Config,
-    config_path: &Path,
-    exit_with_stdin: bool,
-) -> Result<(), StartError> {
+pub(crate) fn run(snapshot: Snapshot, exit_with_stdin: bool) -> Result<(), StartError> {
+    let config = &snapshot.config;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     directory::all(config).try_for_each(|directory| directory.prepare())?;
     for note in check::notes(config) {
@@ -51,7 +54,8 @@ pub(crate) fn run(
     }
     // Signal handlers are installed afterwards, so that a signal can terminate a process that waits
     // here.
-    let _lock = Lock::acquire(&config.socket_dir.join("supervisor.lock"), "supervisor")?;
+    let lock = Lock::acquire(&config.supervisor_lock_path(), "supervisor")?;
+    let files = SupervisorFiles::new(config, lock);
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
     if exit_with_stdin {
         shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;
@@ -63,14 +67,17 @@ pub(crate) fn run(
         shutdown::signal_pipe(&[SIGHUP]).map(|(hangups, _sender)| Some(hangups))
     };
     let hangups = hangups.map_err(StartError::system("can't catch signals"))?;
-    let supervisor = Supervisor::new(config, config_path, shutdown, hangups);
-    let _pid_file = PidFile::write(config.socket_dir.join("supervisor.pid"))?;
+    let supervisor = Supervisor::new(snapshot, files, shutdown, hangups);
     supervisor.map_err(StartError::system("can't watch replicas"))?.run()
 }
 
-struct Supervisor<'a> {
-    config: &'a Config,
-    config_path: PathBuf,
+struct Supervisor {
+    /// The configuration that replicas are started with.
+    accepted: Snapshot,
+    /// During a reload, the configuration to roll back to if a replica does not start.
+    previous_config: Option<Snapshot>,
+    /// The clients that wait for the end of the reload.
+    reload_requests: Vec<ReloadRequest>,
     poll: Poll,
     shutdown: Shutdown,
     child_exited: UnixStream,
@@ -90,6 +97,14 @@ struct Supervisor<'a> {
     ever_ready: bool,
     /// Set at shutdown: the time at which remaining replicas are killed.
     kill_at: Option<Instant>,
+    /// When to check the sockets and the files beside them.
+    watch_at: Instant,
+    /// The process that lacked a socket at the last check.
+    suspect: Option<u32>,
+    /// The logged reason why the sockets or files can't be restored.
+    restore_failure: Option<String>,
+    /// Declared last, so that the lock is held until the replicas are gone.
+    files: SupervisorFiles,
 }
 
 struct Replica {
@@ -120,13 +135,17 @@ impl Replica {
     }
 }
 
-impl<'a> Supervisor<'a> {
+impl Supervisor {
     /// Time from the stop request to SIGKILL. Longer than a replica's own drain.
     const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+    /// How often the sockets are checked.
+    const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+    /// The interval after a failure. It is longer, because each attempt runs a full check.
+    const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
     fn new(
-        config: &'a Config,
-        config_path: &Path,
+        accepted: Snapshot,
+        files: SupervisorFiles,
         mut shutdown: Shutdown,
         mut hangups: Option<UnixStream>,
     ) -> io::Result<Self> {
@@ -140,7 +159,7 @@ impl<'a> Supervisor<'a> {
         let (mut upgrades, _sender) = shutdown::signal_pipe(&[SIGUSR2])?;
         poll.registry().register(&mut upgrades, UPGRADE, Interest::READABLE)?;
         let now = Instant::now();
-        let replicas = (0..config.replicas)
+        let replicas = (0..accepted.config.replicas)
             .map(|index| Replica {
                 index,
                 state: State::Waiting(now),
@@ -148,10 +167,10 @@ impl<'a> Supervisor<'a> {
                 cannot_start: false,
             })
             .collect();
-        let config_path = config_path.to_owned();
         Ok(Self {
-            config,
-            config_path,
+            accepted,
+            previous_config: None,
+            reload_requests: Vec::new(),
             poll,
             shutdown,
             child_exited,
@@ -164,12 +183,17 @@ impl<'a> Supervisor<'a> {
             rolling_restart: RollingRestart::default(),
             ever_ready: false,
             kill_at: None,
+            watch_at: now,
+            suspect: None,
+            restore_failure: None,
+            files,
         })
     }
 
     fn run(mut self) -> Result<(), StartError> {
         let mut events = Events::with_capacity(64);
         loop {
+            self.watch_sockets();
             self.start_due();
             match self.poll.poll(&mut events, self.timeout()) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => {
@@ -185,15 +209,20 @@ impl<'a> Supervisor<'a> {
                 tracing::info!("supervisor ending");
                 self.stop_all();
             }
+            self.poll_ready();
             if events.iter().any(|event| event.token() == HANGUP) {
                 self.hangups.as_mut().map(shutdown::drain);
-                self.reload();
+                self.reload(None);
+            }
+            if events.iter().any(|event| event.token() == CONTROL) {
+                for request in self.files.accept() {
+                    self.reload(Some(request));
+                }
             }
             if events.iter().any(|event| event.token() == UPGRADE) {
                 shutdown::drain(&mut self.upgrades);
                 self.upgrade();
             }
-            self.poll_ready();
             self.reap();
             self.restart_next();
             if self.kill_at.is_none()
@@ -223,7 +252,8 @@ impl<'a> Supervisor<'a> {
             State::Waiting(start_at) => Some(start_at),
             State::Running(_) | State::Stopped => None,
         });
-        let next = starts.chain(self.kill_at).chain(self.rolling_restart.kill_at()).min()?;
+        let own = self.kill_at.unwrap_or(self.watch_at);
+        let next = starts.chain([own]).chain(self.rolling_restart.kill_at()).min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
 
@@ -236,7 +266,7 @@ impl<'a> Supervisor<'a> {
             }
             let started = ReplicaProcess::start(
                 &self.program,
-                &self.config_path,
+                &self.accepted,
                 replica.index,
                 others_serving,
                 self.poll.registry(),
@@ -283,8 +313,12 @@ impl<'a> Supervisor<'a> {
                 tracing::info!(replica = replica.index, pid, after_ms, "engine ready");
             }
         }
-        if self.rolling_restart.is_finished() && self.previous_program.take().is_some() {
-            tracing::info!("all engines run the new program");
+        if self.rolling_restart.is_finished() {
+            self.previous_config = None;
+            self.reload_requests.drain(..).for_each(|request| request.answer(None));
+            if self.previous_program.take().is_some() {
+                tracing::info!("all engines run the new program");
+            }
         }
     }
 
@@ -296,7 +330,7 @@ impl<'a> Supervisor<'a> {
             let index = replica.index;
             let pid = process.pid();
             let uptime = process.uptime();
-            directory::remove_pid_file(&self.config.pid_path(index), pid);
+            directory::remove_pid_file(&self.accepted.config.pid_path(index), pid);
             let exit_reason = describe(status);
             if self.kill_at.is_some() {
                 tracing::info!(replica = index, pid, how = exit_reason, "engine ended");
@@ -313,13 +347,26 @@ impl<'a> Supervisor<'a> {
                 replica.state = State::Waiting(Instant::now());
                 continue;
             }
-            if let Some(previous) = self.previous_program.take_if(|_| uptime.is_none()) {
-                tracing::error!(
-                    replica = index,
-                    "the new program did not start; back to the old one"
+            if let Some(previous) = self.previous_config.take_if(|_| uptime.is_none()) {
+                self.accepted = previous;
+                if let Some(program) = self.previous_program.take() {
+                    tracing::error!(
+                        replica = index,
+                        "the new program did not start; back to the old one"
+                    );
+                    self.program = program;
+                } else {
+                    tracing::error!(
+                        replica = index,
+                        "an engine did not start with the new configuration; back to the old one"
+                    );
+                }
+                let failure = format!(
+                    "replica {index} did not start, so the engines keep the previous \
+                     configuration; see their log"
                 );
-                self.program = previous;
-                self.rolling_restart.roll_back(self.config.replicas, index);
+                self.reload_requests.drain(..).for_each(|request| request.answer(Some(&failure)));
+                self.rolling_restart.roll_back(self.accepted.config.replicas, index);
             }
             replica.cannot_start = uptime.is_none()
                 && matches!(
@@ -340,20 +387,27 @@ impl<'a> Supervisor<'a> {
 
     /// Restarts all replicas with the new configuration, one after the other, if they would start
     /// with it.
-    fn reload(&mut self) {
-        match reload::check(&self.program, self.config, &self.config_path) {
-            Ok(()) => {
+    fn reload(&mut self, request: Option<ReloadRequest>) {
+        if self.kill_at.is_some() {
+            return;
+        }
+        match reload::load(&self.program, &self.accepted) {
+            Ok(new) => {
                 tracing::info!(
                     "the configuration is read again: the engines are started anew, one after the \
                      other"
                 );
-                self.begin_rolling_restart();
+                self.reload_requests.extend(request);
+                self.begin_rolling_restart(new);
             }
             Err(reason) => {
                 tracing::error!(
                     "the configuration is not read again, and the engines go on as they are: \
                      {reason}"
                 );
+                if let Some(request) = request {
+                    request.answer(Some(&format!("nothing was reloaded: {reason}")));
+                }
             }
         }
     }
@@ -362,26 +416,87 @@ impl<'a> Supervisor<'a> {
     fn upgrade(&mut self) {
         let checked = Program::open(&self.installed_path)
             .map_err(|error| format!("{}: {error}", self.installed_path.display()))
-            .and_then(|new| reload::check(&new, self.config, &self.config_path).map(|()| new));
+            .and_then(|new| reload::load(&new, &self.accepted).map(|config| (new, config)));
         match checked {
-            Ok(new) => {
+            Ok((new, config)) => {
                 tracing::info!("the engines change to the new program, one after the other");
                 let previous = std::mem::replace(&mut self.program, new);
                 self.previous_program.get_or_insert(previous);
-                self.begin_rolling_restart();
+                self.begin_rolling_restart(config);
             }
             Err(reason) => tracing::error!("the engines go on with the old program: {reason}"),
         }
     }
 
-    fn begin_rolling_restart(&mut self) {
+    fn begin_rolling_restart(&mut self, config: Snapshot) {
         if let Some(replica) = self.replicas.iter().find(|replica| replica.is_waiting()) {
             tracing::warn!(
                 replica = replica.index,
                 "no engine is restarted while this one waits for a device; see hsm cluster info"
             );
         }
-        self.rolling_restart.begin(self.config.replicas);
+        let previous = std::mem::replace(&mut self.accepted, config);
+        self.previous_config.get_or_insert(previous);
+        self.rolling_restart.begin(self.accepted.config.replicas);
+        // The new configuration may be the fix for a replica that is down. A process that is still
+        // starting is killed, because its failure would be blamed on the new configuration.
+        self.poll_ready();
+        for replica in &mut self.replicas {
+            if !replica.is_serving() && !matches!(replica.state, State::Stopped) {
+                replica.state = State::Waiting(Instant::now());
+            }
+        }
+    }
+
+    /// Restores deleted files in `socket-dir`, and restarts a replica that lacks a socket.
+    fn watch_sockets(&mut self) {
+        if self.kill_at.is_some() || Instant::now() < self.watch_at {
+            return;
+        }
+        let files = self.files.restore(&self.accepted.config, self.poll.registry(), CONTROL);
+        let sockets = self.restart_for_lost_socket();
+        let failure = sockets.err().or(files.err().map(|error| error.to_string()));
+        match &failure {
+            Some(reason) if failure != self.restore_failure => {
+                tracing::error!("a socket or pid file can't be restored: {reason}; trying again");
+            }
+            None if self.restore_failure.is_some() => {
+                tracing::info!("over: {}", "a socket or pid file can't be restored");
+            }
+            _ => {}
+        }
+        let interval =
+            failure.as_ref().map_or(Self::WATCH_INTERVAL, |_| Self::WATCH_RETRY_INTERVAL);
+        self.watch_at = Instant::now() + interval;
+        self.restore_failure = failure;
+    }
+
+    /// Restarts one replica that lacks a socket. It still serves its open connections, so it keeps
+    /// running if it might not come back. The error is the reason for that.
+    fn restart_for_lost_socket(&mut self) -> Result<(), String> {
+        let suspect = self.suspect.take();
+        if !self.rolling_restart.is_finished() || self.replicas.iter().any(Replica::is_waiting) {
+            return Ok(());
+        }
+        let config = &self.accepted.config;
+        for replica in self.replicas.iter_mut().filter(|replica| replica.is_serving()) {
+            let State::Running(process) = &mut replica.state else { continue };
+            let Some(address) = socket_dir::lost_address(config, replica.index) else { continue };
+            self.suspect = Some(process.pid());
+            // A replica that is about to exit removes its sockets, so wait for a second check.
+            if suspect == self.suspect {
+                reload::check(&self.program, config, &self.accepted)
+                    .map_err(|reason| format!("{address} needs a restart, but {reason}"))?;
+                tracing::warn!(
+                    replica = replica.index,
+                    "the engine does not listen at {address}; restarting it"
+                );
+                process.stop();
+                self.rolling_restart.begin_one(replica.index, Instant::now());
+            }
+            break;
+        }
+        Ok(())
     }
 
     /// Stops the next replica of a rolling restart, once all replicas are serving and none
@@ -427,7 +542,7 @@ impl<'a> Supervisor<'a> {
                 );
                 let pid = process.pid();
                 drop(process);
-                directory::remove_pid_file(&self.config.pid_path(replica.index), pid);
+                directory::remove_pid_file(&self.accepted.config.pid_path(replica.index), pid);
             }
         }
     }

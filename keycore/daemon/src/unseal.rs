@@ -1,11 +1,13 @@
 //! Reads the unseal secret.
 
+use std::fs::File;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use keycore_engine::UnsealSecret;
 use keycore_files::{Readers, SecretFileError, open_secret_file};
 use keycore_secmem::SecretBytes;
+use rustix::fs::{Mode, OFlags};
 
 use crate::config::{Config, Unseal};
 use crate::exit::StartError;
@@ -29,6 +31,40 @@ pub(crate) fn has_source(config: &Config) -> bool {
     config.unseal_file.is_some() || credential().is_some()
 }
 
+/// The file `unseal` beside the configuration, which the shipped unit passes as the credential. A
+/// manual check reads it instead.
+pub(crate) struct CredentialSource {
+    path: PathBuf,
+    pub(crate) file: File,
+}
+
+impl CredentialSource {
+    /// Opens the file, if it exists and this user may read it.
+    pub(crate) fn open(config_path: &Path) -> Option<Self> {
+        let path = config_path.with_file_name("unseal");
+        // Root passes the file to the engine's user, so it must not follow that user's link.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(&path, flags, Mode::empty()).ok()?);
+        file.metadata().ok()?.is_file().then_some(Self { path, file })
+    }
+
+    /// Uses standard input, on which root has passed the file.
+    pub(crate) fn from_stdin(config_path: &Path) -> Option<Self> {
+        let file = rustix::io::fcntl_dupfd_cloexec(io::stdin(), 0).ok()?.into();
+        Some(Self { path: config_path.with_file_name("unseal"), file })
+    }
+
+    /// Reads the secret. Returns `None` if only systemd can decrypt it.
+    pub(crate) fn read(mut self) -> Result<Option<UnsealSecret>, StartError> {
+        let (buffer, length) = read_trimmed(&mut self.file, &self.path)?;
+        // `systemd-creds encrypt` writes Base64 of a 16-byte type and the parameters of AES-GCM.
+        if buffer.expose()[22..].starts_with(b"AAAAABAAAADAAAABAAAA") {
+            return Ok(None);
+        }
+        into_secret(buffer, length, self.path).map(Some)
+    }
+}
+
 fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
     // systemd gives the service's user access to a credential by an ACL, which shows as group
     // permissions.
@@ -36,13 +72,21 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
         Some(path) => (path.clone(), Readers::Owner),
         None => (credential().ok_or(StartError::NoUnsealFile)?, Readers::OwnerAndGroup),
     };
-    let read_error = || StartError::io("read the unseal secret", &path);
     let (mut file, _) = open_secret_file(&path, readers).map_err(|error| match error {
         SecretFileError::TooOpen(mode) => {
             StartError::TooOpen { path: path.clone(), mode, expected_mode: 0o600 }
         }
-        other => read_error()(other.into()),
+        other => StartError::io("read the unseal secret", &path)(other.into()),
     })?;
+    let (buffer, length) = read_trimmed(&mut file, &path)?;
+    if length == 0 && config.unseal_file.is_none() {
+        return Err(StartError::EmptyUnsealCredential);
+    }
+    into_secret(buffer, length, path)
+}
+
+/// Returns a buffer with the file's content, and its length without trailing newlines.
+fn read_trimmed(file: &mut File, path: &Path) -> Result<(SecretBytes, usize), StartError> {
     // One byte more than allowed, to notice a file that is too long. Read directly into locked
     // memory, so that no buffer has a copy.
     let mut buffer = SecretBytes::zeroed(MAX_LEN + 1)?;
@@ -52,15 +96,20 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
             Ok(0) => break,
             Ok(count) => length += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(read_error()(error)),
+            Err(error) => return Err(StartError::io("read the unseal secret", path)(error)),
         }
     }
     while length > 0 && matches!(buffer.expose()[length - 1], b'\n' | b'\r') {
         length -= 1;
     }
-    if length == 0 && config.unseal_file.is_none() {
-        return Err(StartError::EmptyUnsealCredential);
-    }
+    Ok((buffer, length))
+}
+
+fn into_secret(
+    mut buffer: SecretBytes,
+    length: usize,
+    path: PathBuf,
+) -> Result<UnsealSecret, StartError> {
     let out_of_bounds =
         StartError::UnsealLength { path, length, min: UnsealSecret::MIN, max: MAX_LEN };
     if length > MAX_LEN {

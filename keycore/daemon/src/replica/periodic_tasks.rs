@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use keycore_audit::SpaceWarning;
+use keycore_audit::{AuditError, SpaceWarning};
 use keycore_engine::{Engine, LeftBehind, ResealOutcome};
 use keycore_store::Store;
 
@@ -22,7 +22,7 @@ use crate::link::StoreLink;
 /// has a thread of its own: if the store is locked, perhaps by another replica that was stopped,
 /// records must still be written.
 #[derive(Debug)]
-pub(super) struct PeriodicTasks([PeriodicTask; 8]);
+pub(super) struct PeriodicTasks([PeriodicTask; 9]);
 
 impl PeriodicTasks {
     /// How often the store is polled for changes and audit records are written. A deleted key stops
@@ -57,6 +57,9 @@ impl PeriodicTasks {
     /// How often to check for a request of `hsm-engine reset-admin`.
     const RESET_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+    /// How often to check that the open files of the audit log are still in place.
+    const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
     /// How often deleted records are removed from the store's files.
     const PURGE_INTERVAL: Duration = Duration::from_secs(30);
     /// How long a purge may wait for readers. Commits are blocked meanwhile.
@@ -79,6 +82,7 @@ impl PeriodicTasks {
         let backup_engine = Arc::clone(engine);
         let reseal_engine = Arc::clone(engine);
         let reset_engine = Arc::clone(engine);
+        let files_engine = Arc::clone(engine);
         let follower_link = link.cloned();
         let checkpoint_link = link.cloned();
         let follower = PeriodicTask::start("follower", move |stopped| {
@@ -108,6 +112,9 @@ impl PeriodicTasks {
                 reset_admins(&reset_engine, &state_dir, clock, stopped);
             })?,
             PeriodicTask::start("purger", move |stopped| purge(store, stopped))?,
+            PeriodicTask::start("repairer", move |stopped| {
+                watch_audit_files(&files_engine, clock, stopped);
+            })?,
         ]))
     }
 
@@ -349,6 +356,23 @@ fn purge(mut store: Box<dyn Store>, stopped: &mpsc::Receiver<()>) {
         // A reader such as a backup may hold this up; it is tried again in the next period.
         failures.update(store.purge(PeriodicTasks::PURGE_TIMEOUT).as_ref().err());
     }
+}
+
+/// Notices audit files that were deleted or replaced while they are open.
+fn watch_audit_files(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
+    let mut failures = FailureLog::new("the deleted audit log can't be restored");
+    while stopped.recv_timeout(PeriodicTasks::FILE_CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout)
+    {
+        failures.update(repair_audit(engine, clock).as_ref().err());
+    }
+}
+
+/// Repairs the audit log if its open segment was deleted or changed, and logs that.
+pub(super) fn repair_audit(engine: &Engine, clock: Clock) -> Result<(), AuditError> {
+    if let Some(damage) = engine.repair_audit(clock.now())? {
+        tracing::error!("audit loss: {damage}");
+    }
+    Ok(())
 }
 
 /// Logs a failure once when it begins and once when it ends.

@@ -1,4 +1,4 @@
-//! Warns before certificates expire, and logs the changes of all the engine's warnings.
+//! Warns of expiring certificates and deleted store files, and logs the changes of all warnings.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use keycore_engine::Engine;
 use keycore_service::expiry::{self, Expiry};
 
+use super::store_files::StoreFiles;
 use crate::client_certificates::ClientCertificates;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -19,6 +20,7 @@ const MAX_CLIENTS: usize = 3;
 pub(super) fn start(
     engine: Weak<Engine>,
     clients: Option<Arc<ClientCertificates>>,
+    store: StoreFiles,
 ) -> io::Result<()> {
     std::thread::Builder::new().name("warnings".into()).spawn(move || {
         let mut logged = BTreeMap::new();
@@ -27,6 +29,7 @@ pub(super) fn start(
             engine.set_warning("cluster certificate", cluster_warning(&engine, now));
             let warning = clients.as_ref().and_then(|clients| client_warning(clients, now));
             engine.set_warning("client certificates", warning);
+            engine.set_warning("store files", store.warning());
             let current = engine.warnings();
             log_changes(&logged, &current);
             logged = current;

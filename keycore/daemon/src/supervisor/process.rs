@@ -2,7 +2,6 @@
 
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Child, ChildStdin, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use mio::unix::pipe::Receiver;
 use mio::{Interest, Registry, Token};
 
 use super::program::Program;
+use crate::config::Snapshot;
 
 /// A running replica.
 ///
@@ -34,15 +34,14 @@ impl ReplicaProcess {
     /// supervisor. If `others_serving`, it starts at a lower priority.
     pub(super) fn start(
         program: &Program,
-        config: &Path,
+        config: &Snapshot,
         index: u16,
         others_serving: bool,
         registry: &Registry,
     ) -> io::Result<Self> {
-        let mut child = program
-            .command()
-            .args(["replica", "--index", &index.to_string(), "--config"])
-            .arg(config)
+        let mut command = program.command();
+        config.pass_to(command.args(["replica", "--index", &index.to_string()]));
+        let mut child = command
             .args(others_serving.then_some("--give-way"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -2,16 +2,23 @@
 //! always reach the others. If a replica fails to come back, the rest keep running unchanged.
 
 use std::collections::VecDeque;
-use std::path::Path;
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use super::program::Program;
-use crate::config::{Config, Unseal};
+use crate::config::{Config, Snapshot, Unseal};
+use crate::exit::StartError;
 
-/// Checks that the replicas of `config` can be restarted as `program` with the current content of
-/// the file at `path`. The error is the reason why not.
-pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(), String> {
-    let new = Config::load(path).map_err(|error| error.to_string())?;
+/// Reads the configuration file again, and returns it if the replicas can be restarted with it as
+/// `program`. The error is the reason why not.
+pub(super) fn load(program: &Program, current: &Snapshot) -> Result<Snapshot, String> {
+    let new = Snapshot::load(&current.path).map_err(|error| error.to_string())?;
+    check(program, &current.config, &new).map(|()| new)
+}
+
+/// Checks that the replicas of `config` can be restarted as `program` with `snapshot`.
+pub(super) fn check(program: &Program, config: &Config, snapshot: &Snapshot) -> Result<(), String> {
+    let new = &snapshot.config;
     let needs_full_restart = [
         ("state-dir", new.state_dir != config.state_dir),
         ("socket-dir", new.socket_dir != config.socket_dir),
@@ -26,9 +33,17 @@ pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(
                 .to_owned(),
         );
     }
+    // `hsm-engine check` assumes that the running replicas hold the ports that are in use.
+    for &address in &new.listen_tcp {
+        if config.listen_tcp.iter().all(|held| held.port() != address.port()) {
+            TcpListener::bind(address)
+                .map_err(|source| StartError::Listen { address, source }.to_string())?;
+        }
+    }
     // A separate process runs the check, so that the supervisor never reads a secret.
-    let check = program.command().arg("check").arg("--config").arg(path).output();
-    let check = check.map_err(|error| format!("it can't be checked: {error}"))?;
+    let mut check = program.command();
+    snapshot.pass_to(check.arg("check"));
+    let check = check.output().map_err(|error| format!("it can't be checked: {error}"))?;
     if check.status.success() {
         return Ok(());
     }
@@ -72,6 +87,11 @@ impl RollingRestart {
         self.waiting = (0..replicas).collect();
     }
 
+    /// Records that replica `index` alone was asked to stop at `now`.
+    pub(super) fn begin_one(&mut self, index: u16, now: Instant) {
+        self.current = Some((index, Stage::Stopping(now + Self::STOP_TIMEOUT)));
+    }
+
     /// Schedules another restart of the replicas that were already restarted, and cancels the
     /// remaining ones. The `failed` replica is restarted anyway.
     pub(super) fn roll_back(&mut self, replicas: u16, failed: u16) {
@@ -94,7 +114,7 @@ impl RollingRestart {
             None => {}
         }
         let index = if all_serving { self.waiting.pop_front()? } else { return None };
-        self.current = Some((index, Stage::Stopping(now + Self::STOP_TIMEOUT)));
+        self.begin_one(index, now);
         Some(Step::Stop(index))
     }
 

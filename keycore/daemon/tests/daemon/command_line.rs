@@ -1,7 +1,7 @@
 //! Checks of the configuration and the environment before the engine starts.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use keycore_wire::InitializeCluster;
@@ -31,9 +31,27 @@ const STARTUP_PROBLEMS: &[StartupProblem] = &[
         fs::write(env.path("state/store.db"), "not a database".repeat(100)).unwrap();
         chmod(&env.path("state/store.db"), 0o600);
     }),
-    // An address reserved for documentation (RFC 5737), which no machine has.
-    ("listen-tcp = ['192.0.2.1:2223']", "see listen-tcp", |_| {}),
+    // An address reserved for documentation (RFC 5737), which no machine has. It is fatal only
+    // with custodians.
+    ("listen-tcp = ['192.0.2.1:2223']", "see listen-tcp", |env| {
+        let config = fs::read_to_string(env.config()).unwrap();
+        fs::write(env.config(), config.replace("unseal-file", "unseal = 'custodians' #")).unwrap();
+    }),
+    ("", "is in the way", |env| create_file(env, "run/engine-0.sock", "")),
+    ("[cluster]", "is in the way", |env| create_file(env, "run/link-0.sock", "")),
+    ("", "engine-0.lock", |env| create_file(env, "run/engine-0.lock/file", "")),
+    ("", "can't open the audit log", |env| create_file(env, "state/audit", "")),
+    ("", "is damaged at byte 0", |env| {
+        create_file(env, "state/audit/engine-0/00000000000000000001.log", &"garbage".repeat(100));
+    }),
 ];
+
+/// Creates a file and its private parent directories.
+fn create_file(env: &TestEnv, name: &str, content: &str) {
+    let path = env.path(name);
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap()).unwrap();
+    fs::write(path, content).unwrap();
+}
 
 fn create_dir(directory: &Path, mode: u32) {
     fs::create_dir(directory).unwrap();
@@ -56,6 +74,17 @@ fn check_finds_every_startup_problem() {
             assert!(output.contains(advice), "{command}: {output}");
         }
     }
+}
+
+#[test]
+fn check_agrees_with_the_sandbox_on_a_linked_audit_directory() {
+    let env = TestEnv::new("replicas = 1\nsandbox = 'required'");
+    create_dir(&env.path("state"), 0o700);
+    create_dir(&env.path("elsewhere"), 0o700);
+    std::os::unix::fs::symlink(env.path("elsewhere"), env.path("state/audit")).unwrap();
+    let (status, output) = env.run(&["check"]);
+    assert!(status == Some(70) && output.contains("use a mount"), "{output}");
+    assert_eq!(env.run_to_exit("run").0.code(), Some(70));
 }
 
 #[test]

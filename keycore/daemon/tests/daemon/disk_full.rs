@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use keycore_wire::{
-    ActivateCluster, ClusterInfo, IdempotencyKey, InitializeCluster, Login, Operation, RefusalCode,
-    ReplyError, Role, Secret, StoreHealth, UserCreate,
+    ActivateCluster, AuditAnchors, ClusterInfo, IdempotencyKey, InitializeCluster, Login,
+    Operation, RefusalCode, ReplyError, Role, Secret, StoreHealth, UserCreate,
 };
+use rustix::process::Signal;
 
-use crate::fixture::{TestEnv, await_some};
+use crate::fixture::{TestEnv, await_some, send_signal};
 use crate::peer::Peer;
 
 /// Arguments: `$1` is the directory of the audit log, `$2` the program, `$3` its configuration,
@@ -27,6 +28,8 @@ while read -r what; do
         # A sparse segment counts towards the size limit without filling the disk.
         grow) truncate -s 110M "$1/engine-0/00000000000000000000.log" ;;
         free) rm "$1/ballast" ;;
+        check) "$2" check --config "$3" 2>>"$5" >&2 || true ;;
+        reload) "$2" reload --config "$3" 2>>"$5" >&2 || true ;;
         save) cp -R "$1" "$4" ;;
     esac
     echo "$what"
@@ -101,6 +104,9 @@ impl Drop for SmallDisk {
         // Closing its input stops the script, then the supervisor, then the replicas.
         self.commands = None;
         let _reaped = self.script.wait();
+        if std::thread::panicking() {
+            eprintln!("the daemon's log:\n{}", self.env.log());
+        }
     }
 }
 
@@ -179,6 +185,30 @@ fn a_full_disk_refuses_changes_until_space_is_freed() {
     let trust = keycore_audit::Trust::default();
     let report = keycore_audit::verify(&saved, trust).expect("no gap");
     assert!(report.records() >= u64::from(first) * 2, "{} records", report.records());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn an_engine_restarts_on_a_full_disk_and_serves_once_space_is_freed() {
+    let mut engine = SmallDisk::start().expect("permission to create a mount namespace");
+    let mut admin = active_cluster(&engine);
+    await_some("an anchor", || admin.call(&AuditAnchors).unwrap().anchors.pop());
+    engine.command("fill");
+    (0..100).find_map(|number| refusal::<UserCreate>(admin.call(&user(number)))).unwrap();
+    engine.command("check");
+    engine.command("reload");
+    let log = engine.env.log();
+    assert_eq!(log.matches("hsm-engine: ").count(), 2, "{log}");
+    assert!(log.contains("nothing was reloaded: the check failed: the disk of"), "{log}");
+
+    send_signal(admin.call(&ClusterInfo).unwrap().pid, Signal::KILL);
+    assert!(admin.sees_disconnect());
+    let mut admin = engine.connect();
+    engine.command("free");
+    let password = || Secret::new(b"a password of a test".to_vec());
+    await_some("a login", || {
+        admin.call(&Login { user: "admin".parse().unwrap(), password: password() }).ok()
+    });
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod confinement;
 mod containers;
 mod devices;
 mod disk_full;
+mod faults;
 mod fixture;
 mod hostile_peers;
 mod log_page;

@@ -1,0 +1,33 @@
+//! Detects that the store's files were deleted or replaced. SQLite keeps using the open files, so
+//! nothing else fails until the engines stop.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The files of an open store, each with its inode number.
+#[derive(Debug)]
+pub(super) struct StoreFiles(Vec<(PathBuf, u64)>);
+
+impl StoreFiles {
+    /// Records the files of the store at `path`, which must be open.
+    pub(super) fn new(path: &Path) -> Self {
+        let files = [path.to_owned(), path.with_extension("db-wal"), path.with_extension("db-shm")];
+        let inode = |path: PathBuf| fs::metadata(&path).ok().map(|file| (path, file.ino()));
+        Self(files.into_iter().filter_map(inode).collect())
+    }
+
+    /// Returns a warning if a path no longer leads to the open file.
+    pub(super) fn warning(&self) -> Option<String> {
+        let (path, _) = self.0.iter().find(|(path, inode)| match fs::metadata(path) {
+            Ok(file) => file.ino() != *inode,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        })?;
+        Some(format!(
+            "{} was deleted or replaced while in use, so keys can be lost when the engines stop: \
+             move it back, or run `hsm backup create` before you restart them",
+            path.display()
+        ))
+    }
+}
