@@ -24,6 +24,7 @@ mod certificate;
 mod custodians;
 mod health;
 mod machines;
+mod replicas;
 mod self_test;
 mod unseal;
 
@@ -61,7 +62,7 @@ pub(crate) enum ClusterCommand {
     /// before activation, and an admin afterwards
     SetCertificate(certificate::SetCertificate),
     /// Show the state of every engine, waiting for at most 5 seconds; without a login. With one,
-    /// also the machines that share the store
+    /// also the machines that share the store. Exits with 75 if only some engines answer
     Info,
     /// Forget a machine that is permanently gone; admins only
     Forget {
@@ -150,7 +151,7 @@ impl ClusterCommand {
 }
 
 fn info(connection: &Connection) -> Result<Output, CliError> {
-    let endpoints = connection.endpoints()?;
+    let endpoints = connection.endpoints_with(replicas::expand)?;
     let timeout = connection.timeout().min(TIMEOUT);
     let results = query_all(&endpoints, |endpoint| {
         let mut engine = Client::connect(slice::from_ref(endpoint), timeout)?;
@@ -232,10 +233,16 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
     }
     let cluster = clusters.first().map(ToString::to_string);
     let data = json!({ "cluster": cluster, "engines": engines });
-    if !replies.iter().flatten().any(|status| status.state == ClusterState::Active) {
-        return Ok(Output::new(text, data));
+    let output = if replies.iter().flatten().any(|status| status.state == ClusterState::Active) {
+        machines::info(connection, &endpoints, &text, data)
+    } else {
+        Output::new(text, data)
+    };
+    if replies.iter().all(Result::is_ok) {
+        return Ok(output);
     }
-    Ok(machines::info(connection, &endpoints, &text, data))
+    let advice = "not all engines answer: on their machine, see hsm-engine check and their log";
+    Ok(output.note(advice).incomplete(CliError::TEMPORARY))
 }
 
 /// Combines the errors of all engines into one.

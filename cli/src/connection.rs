@@ -233,6 +233,14 @@ impl Connection {
 
     /// Returns the engines in the order in which they are tried. The list is never empty.
     pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>, CliError> {
+        self.endpoints_with(|address| vec![address])
+    }
+
+    /// Like [`Self::endpoints`], but passes each configured address through `expand` first.
+    pub(crate) fn endpoints_with(
+        &self,
+        expand: fn(EngineAddress) -> Vec<EngineAddress>,
+    ) -> Result<Vec<Endpoint>, CliError> {
         let listed = std::env::var_os("HSM_ENGINES").unwrap_or_default();
         let addresses: Vec<EngineAddress> = if !self.engines.is_empty() {
             self.engines.clone()
@@ -241,7 +249,7 @@ impl Connection {
         } else {
             vec![EngineAddress::Unix(SOCKET_DIRECTORY.into())]
         };
-        let addresses = expand_directories(addresses)?;
+        let addresses = expand_directories(addresses.into_iter().flat_map(expand).collect())?;
         Ok(self.tls_files().endpoints_with_server_name(self.tls_name()?.as_ref(), addresses)?)
     }
 

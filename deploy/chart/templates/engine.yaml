@@ -112,9 +112,10 @@ spec:
           ports:
             - {name: engine-0, containerPort: 2223}
             - {name: engine-1, containerPort: 2224}
-          # Accept any response: a restart does not help a sealed or cut-off engine.
+          # Accept any response: a restart does not help a sealed or cut-off engine. 75 means
+          # that only some engines answer.
           livenessProbe:
-            exec: {command: [hsm, cluster, info]}
+            exec: {command: [sh, -c, "hsm cluster info || [ $? = 75 ]"]}
             periodSeconds: 30
             timeoutSeconds: 20
             failureThreshold: 10

@@ -67,7 +67,9 @@ impl DeviceCluster {
     #[track_caller]
     pub(crate) fn await_state(&self, state: &str) {
         wait::eventually(&format!("the device is {state}"), || {
-            let info = self.engines.hsm("--output json cluster info").json();
+            // The command fails while a replica restarts.
+            let output = self.engines.hsm("--output json cluster info").stdout;
+            let info: Value = serde_json::from_str(&output).unwrap();
             (0..2).all(|index| info["data"]["engines"][index]["devices"][0]["state"] == state)
         });
     }

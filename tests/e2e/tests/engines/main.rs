@@ -15,5 +15,6 @@ mod manual_pages;
 mod object_labels;
 mod released_data;
 mod remote;
+mod replicas;
 mod trust_anchor;
 mod unseal;
