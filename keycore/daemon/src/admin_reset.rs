@@ -34,7 +34,7 @@ pub(crate) struct ResetAdmin {
     /// Name of the admin.
     name: UserName,
     /// Configuration file of the engines (TOML).
-    #[arg(long, value_name = "FILE", default_value = "/etc/hsm-engine/engine.toml")]
+    #[arg(long, value_name = "FILE", default_value = Config::DEFAULT_PATH)]
     pub(crate) config: PathBuf,
     /// File with the unseal secret or with shares, or - for standard input; may be repeated for
     /// shares. By default, the engines' own file is used, or else the command prompts.
