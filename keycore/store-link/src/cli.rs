@@ -10,7 +10,7 @@ use keycore_service::notify::{self, Notifier};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::LocalSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster_name::ClusterName;
 use crate::config::{Config, ConfigError, LoadError};
@@ -22,8 +22,11 @@ use crate::postgres::Postgres;
 use crate::shared::Inspect;
 use crate::{check, remove, sandbox};
 
-/// How often certificates and passwords are checked for their expiry.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// How often certificates and passwords are read, and tested with a new connection.
+const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Delay before a failed test connection is repeated. A single failure is not reported.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// How often an unchanged warning is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_hours(24);
@@ -185,11 +188,11 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
             for warning in inspection.warnings {
                 tracing::warn!("{warning}");
             }
-            warn_of_expiry(&link, hangup).await;
         };
         tokio::select! {
-            () = Rc::clone(&link).run() => {}
-            () = inspection => {}
+            _ = async {
+                tokio::join!(Rc::clone(&link).run(), inspection, watch_credentials(&link, hangup))
+            } => {}
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
@@ -198,12 +201,13 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
     })
 }
 
-/// Logs certificates and passwords that expire soon, and passes the warnings to the engines.
-/// SIGHUP repeats the check at once.
-async fn warn_of_expiry<S: Inspect + 'static>(link: &Link<S>, mut hangup: Signal) {
+/// Logs certificates and passwords that don't work or expire soon, and passes the warnings to the
+/// engines. SIGHUP repeats the check at once.
+async fn watch_credentials<S: Inspect + 'static>(link: &Link<S>, mut hangup: Signal) {
     let mut logged = (Vec::new(), Instant::now());
     loop {
-        let warnings = link.store().expiry_warnings().await;
+        let mut warnings = Vec::from_iter(connection_warning(link).await);
+        warnings.extend(link.store().expiry_warnings().await);
         if warnings != logged.0 || logged.1.elapsed() >= REMINDER_INTERVAL {
             for warning in &warnings {
                 tracing::warn!("{warning}");
@@ -211,10 +215,24 @@ async fn warn_of_expiry<S: Inspect + 'static>(link: &Link<S>, mut hangup: Signal
             logged = (warnings.clone(), Instant::now());
         }
         link.set_warnings(warnings);
-        if timeout(EXPIRY_CHECK_INTERVAL, hangup.recv()).await.is_ok() {
+        if timeout(CREDENTIAL_CHECK_INTERVAL, hangup.recv()).await.is_ok() {
             tracing::info!("SIGHUP: certificates and passwords are read for each new connection");
         }
     }
+}
+
+/// Returns a warning if the shared store answers only on connections that are already open.
+async fn connection_warning<S: Inspect + 'static>(link: &Link<S>) -> Option<String> {
+    if !link.is_reachable() {
+        return None;
+    }
+    link.store().try_connect().await.err()?;
+    sleep(RECONNECT_DELAY).await;
+    let error = link.store().try_connect().await.err().filter(|_| link.is_reachable())?;
+    Some(format!(
+        "new connections to the shared store fail, so this machine will be cut off when the open \
+         ones close: {error}"
+    ))
 }
 
 fn runtime() -> Result<Runtime, StartError> {

@@ -4,67 +4,63 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustls::ClientConfig;
-use rustls::pki_types::{CertificateDer, ServerName};
+use keycore_service::expiry::{self, Expiry};
+use rustls::pki_types::ServerName;
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
-use crate::tls::{self, TlsError, TlsFiles};
+use crate::tls::{self, Expiring, TlsError, TlsFiles, earliest_expiry};
+use reloaded::Reloaded;
 
-/// Warnings start this long before a certificate or password expires.
-const WARNING_PERIOD: Duration = Duration::from_hours(30 * 24);
-
-/// The last value that was loaded successfully from files, and the latest load error.
-struct Reloaded<T> {
-    value: T,
-    error: Option<String>,
-}
-
-impl<T: Clone> Reloaded<T> {
-    fn new(value: T) -> Mutex<Self> {
-        Mutex::new(Self { value, error: None })
-    }
-
-    /// Keeps the previous value after an error: the files may be in the middle of a renewal.
-    fn update(&mut self, loaded: Result<T, TlsError>) -> T {
-        self.error = loaded.as_ref().err().map(|error| {
-            format!("{error}; hsm-store-link uses the previous content until it restarts")
-        });
-        if let Ok(value) = loaded {
-            self.value = value;
-        }
-        self.value.clone()
-    }
-}
+mod reloaded;
 
 /// The TLS settings for connections to the shared store.
 pub(crate) struct Tls {
-    files: Option<TlsFiles>,
-    config: Mutex<Reloaded<Arc<ClientConfig>>>,
-    /// When the certificate of each server expires, in seconds since 1970.
-    servers: Mutex<BTreeMap<String, i64>>,
+    source: Source,
+    /// When the certificate of each server expires.
+    servers: Mutex<BTreeMap<String, Expiry>>,
+}
+
+enum Source {
+    Fixed(Arc<ClientConfig>),
+    /// A problem with one does not keep the other from being renewed.
+    Files {
+        ca: CertificateFile<RootCertStore>,
+        client: Option<CertificateFile<CertifiedKey>>,
+    },
 }
 
 impl Tls {
-    pub(crate) fn from_files(files: TlsFiles) -> Result<Self, TlsError> {
-        let loaded = Self::fixed(files.load()?);
-        Ok(Self { files: Some(files), ..loaded })
+    pub(crate) fn from_files(TlsFiles { ca, client }: TlsFiles) -> Result<Self, TlsError> {
+        let name = ca.display().to_string();
+        let ca = CertificateFile::new(&name, move || tls::trust_anchors(&ca))?;
+        let client = client.map(|files| {
+            let name = format!("{} or {}", files.certificate.display(), files.key.display());
+            CertificateFile::new(&name, move || files.load())
+        });
+        let source = Source::Files { ca, client: client.transpose()? };
+        Ok(Self { source, servers: Mutex::default() })
     }
 
     pub(crate) fn fixed(config: Arc<ClientConfig>) -> Self {
-        Self { files: None, config: Reloaded::new(config), servers: Mutex::default() }
+        Self { source: Source::Fixed(config), servers: Mutex::default() }
     }
 
-    fn config(&self) -> Arc<ClientConfig> {
-        let mut config = lock(&self.config);
-        match &self.files {
-            Some(files) => config.update(files.load()),
-            None => Arc::clone(&config.value),
-        }
+    async fn config(&self) -> io::Result<ClientConfig> {
+        let (ca, client) = match &self.source {
+            Source::Fixed(config) => return Ok(ClientConfig::clone(config)),
+            Source::Files { ca, client } => (ca, client),
+        };
+        let client = match client {
+            Some(client) => Some(client.current().await),
+            None => None,
+        };
+        tls::client_config(ca.current().await, client).map_err(io::Error::other)
     }
 
     /// Performs the handshake with `host`, offering the ALPN `protocols`.
@@ -74,83 +70,108 @@ impl Tls {
         protocols: &[&[u8]],
         stream: TcpStream,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let mut config = ClientConfig::clone(&self.config());
+        let mut config = self.config().await?;
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
         let stream = stream.map_err(|error| io::Error::other(tls::explain(&error)))?;
-        if let Some(expires_at) = stream.get_ref().1.peer_certificates().and_then(earliest_expiry) {
-            lock(&self.servers).insert(host.to_owned(), expires_at);
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        if let Some(expiry) = earliest_expiry(&format!("the certificate of {host}"), chain) {
+            lock(&self.servers).insert(host.to_owned(), expiry);
         }
         Ok(stream)
     }
 
-    /// Returns a warning for each certificate that expires soon, or file that can't be read.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        self.config();
-        let mut warnings = Vec::from_iter(lock(&self.config).error.clone());
-        if let Some(files) = &self.files {
-            // During a CA rotation, the file has both the old and the new certificate.
-            let anchors = tls::certificates(&files.ca).unwrap_or_default();
-            let ca = (&files.ca, anchors.iter().filter_map(expiry).max());
-            let client_certificate = files.client.as_ref().map(|client| {
-                let chain = tls::certificates(&client.certificate).unwrap_or_default();
-                (&client.certificate, earliest_expiry(&chain))
-            });
-            for (path, expires_at) in client_certificate.into_iter().chain([ca]) {
-                let subject = format!("the certificate in {}", path.display());
-                warnings
-                    .extend(expires_at.and_then(|expires_at| expiry_warning(&subject, expires_at)));
+    /// Returns a warning for each certificate that expires soon, or file that can't be used.
+    pub(crate) async fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Source::Files { ca, client } = &self.source {
+            if let Some(client) = client {
+                warnings.extend(client.warnings().await);
             }
+            warnings.extend(ca.warnings().await);
         }
-        for (host, &expires_at) in &*lock(&self.servers) {
-            warnings.extend(expiry_warning(&format!("the certificate of {host}"), expires_at));
-        }
+        warnings.extend(lock(&self.servers).values().filter_map(expiry_warning));
         warnings
     }
 }
 
-/// A password in a file.
+/// A file with certificates. An expired one does not replace one that is still valid.
+struct CertificateFile<T>(Reloaded<Expiring<T>>);
+
+impl<T: Clone + Send + Sync + 'static> CertificateFile<T> {
+    fn new(
+        name: &str,
+        load: impl Fn() -> Result<Expiring<T>, TlsError> + Send + Sync + 'static,
+    ) -> Result<Self, TlsError> {
+        let expired = |file: &Expiring<T>| {
+            let now = expiry::now();
+            file.expiry.as_ref().filter(|expiry| expiry.has_expired(now))?.warning(now)
+        };
+        Ok(Self(Reloaded::new(name, load()?, move |previous| {
+            let file = load().map_err(|error| error.to_string())?;
+            expired(&file).filter(|_| expired(previous).is_none()).map_or(Ok(file), Err)
+        })))
+    }
+
+    async fn current(&self) -> Arc<T> {
+        self.0.current().await.value
+    }
+
+    async fn warnings(&self) -> Vec<String> {
+        let error = self.0.warning().await;
+        error.into_iter().chain(self.0.last().expiry.as_ref().and_then(expiry_warning)).collect()
+    }
+}
+
+/// A password in a file. Only a login shows whether the file's content is good.
 pub(crate) struct Password {
     path: PathBuf,
-    last: Mutex<Reloaded<Zeroizing<Vec<u8>>>>,
+    content: Reloaded<Zeroizing<Vec<u8>>>,
+    /// The password of the last successful login, and whether the file had it at that time.
+    accepted: Mutex<Option<(Zeroizing<Vec<u8>>, bool)>>,
 }
 
 impl Password {
     pub(crate) fn from_file(path: PathBuf) -> Result<Self, TlsError> {
-        Ok(Self { last: Reloaded::new(tls::read_password(&path)?), path })
+        let file = path.clone();
+        let content = Reloaded::new(path.display(), tls::read_password(&path)?, move |_| {
+            tls::read_password(&file).map_err(|error| error.to_string())
+        });
+        Ok(Self { path, content, accepted: Mutex::default() })
     }
 
-    pub(crate) fn current(&self) -> Zeroizing<Vec<u8>> {
-        lock(&self.last).update(tls::read_password(&self.path))
+    pub(crate) async fn current(&self) -> Zeroizing<Vec<u8>> {
+        self.content.current().await
     }
 
-    /// Returns a warning if the file can't be read any more.
-    pub(crate) fn warning(&self) -> Option<String> {
-        self.current();
-        lock(&self.last).error.clone()
+    /// Returns the password of the last successful login.
+    pub(crate) fn accepted(&self) -> Option<Zeroizing<Vec<u8>>> {
+        lock(&self.accepted).as_ref().map(|(password, _)| password.clone())
+    }
+
+    pub(crate) fn on_accepted(&self, password: Zeroizing<Vec<u8>>, is_in_file: bool) {
+        *lock(&self.accepted) = Some((password, is_in_file));
+    }
+
+    /// Returns a warning if the file can't be read any more, or its password is rejected.
+    pub(crate) async fn warning(&self) -> Option<String> {
+        self.content.warning().await.or_else(|| {
+            matches!(*lock(&self.accepted), Some((_, false))).then(|| {
+                format!(
+                    "the shared store rejects the password in {}; hsm-store-link uses the previous \
+                     one until it restarts",
+                    self.path.display()
+                )
+            })
+        })
     }
 }
 
-/// Returns a warning if `subject` expires within 30 days. `expires_at` is in seconds since 1970.
-pub(crate) fn expiry_warning(subject: &str, expires_at: i64) -> Option<String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let when = match u64::try_from(expires_at).unwrap_or(0).saturating_sub(now) {
-        remaining if remaining > WARNING_PERIOD.as_secs() => return None,
-        0 => "has expired".to_owned(),
-        1..86_400 => "expires within a day".to_owned(),
-        remaining => format!("expires within {} days", remaining.div_ceil(86_400)),
-    };
-    Some(format!("{subject} {when}: renew it, or new connections to the shared store will fail"))
-}
-
-fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<i64> {
-    chain.iter().filter_map(expiry).min()
-}
-
-fn expiry(certificate: &CertificateDer<'_>) -> Option<i64> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    Some(parsed.validity().not_after.timestamp())
+/// Returns a warning if a certificate or password expires soon.
+pub(crate) fn expiry_warning(expiry: &Expiry) -> Option<String> {
+    let warning = expiry.warning(expiry::now())?;
+    Some(format!("{warning}: renew it, or new connections to the shared store will fail"))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

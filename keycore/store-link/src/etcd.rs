@@ -37,7 +37,9 @@ use self::messages::{RangeRequest, RangeResponse, Transaction, TxnResponse};
 use crate::cluster_name::ClusterName;
 use crate::credentials::Tls;
 use crate::last_changes::{FinalState, last_changes};
-use crate::shared::{PollResult, RETAINED_COMMITS, SharedStore, Unreachable, WriteOutcome};
+use crate::shared::{
+    PollResult, RETAINED_COMMITS, SharedStore, Unreachable, WriteFault, WriteOutcome,
+};
 
 /// Timeout for a poll, across all members.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -469,6 +471,10 @@ impl SharedStore for Etcd {
         Ok(head.zip(outcome.ranges.get(1).map(|records| records.count)))
     }
 
+    async fn probe_write(&self) -> Result<(), WriteFault> {
+        Ok(self.try_write().await?)
+    }
+
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {
         let end = self.keys.commit(last.next());
         let mut commits: Vec<Commit> = Vec::new();
@@ -642,7 +648,12 @@ impl SharedStore for Etcd {
         transaction.delete_range(&first, &end);
         transaction.put(&self.keys.publication, &publication.0);
         transaction.else_get(&self.keys.head);
-        let response = self.transact(transaction).await?;
+        let response = match self.transact(transaction).await {
+            Err(CallError::Refused(status)) => {
+                return Ok(WriteOutcome::Refused(status.advice()));
+            }
+            response => response?,
+        };
         let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
         if let Some(other) = outcome.value(0) {
             return Ok(WriteOutcome::Conflict(Some(decode_head(other).map_err(CallError::from)?)));

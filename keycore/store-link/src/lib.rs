@@ -33,7 +33,7 @@ pub use cluster_name::{ClusterName, InvalidClusterName};
 pub use config::{Config, ConfigError, EtcdConfig, LogFormat, PostgresConfig};
 pub use etcd::{Endpoint, Etcd, EtcdConfigError, InvalidEndpoint, LimitsError};
 pub use postgres::{Account, Host, InvalidHost, Postgres};
-pub use shared::{PollResult, SharedStore, Unreachable, WriteOutcome};
+pub use shared::{PollResult, SharedStore, Unreachable, WriteFault, WriteOutcome};
 pub use tls::{ClientFiles, TlsError, TlsFiles};
 
 /// The former name of [`PollResult`].

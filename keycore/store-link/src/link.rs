@@ -4,6 +4,7 @@
 //! ```text
 //!  poll_loop ───▶ View ──▶ each engine's updates    every 25 ms, and when an engine asks
 //!             └─▶ own entry                         every second, and after applied commits
+//!  probe_loop ──▶ View                              every 2 s: would a commit succeed?
 //!  engine's requests ──▶ shared store               concurrently, each in its own task
 //! ```
 //!
@@ -25,6 +26,7 @@ use engine::Engine;
 use machines::Machines;
 use own_entry::OwnEntry;
 pub(crate) use process_info::{ProcessInfo, random_id};
+use write_probe::WriteProbe;
 
 mod clock;
 mod commit_cache;
@@ -34,6 +36,7 @@ mod own_entry;
 mod process_info;
 mod requests;
 mod sockets;
+mod write_probe;
 
 /// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -65,6 +68,7 @@ pub(crate) struct Link<S> {
     commit_cache: CommitCache,
     machines: RefCell<Machines>,
     own_entry: RefCell<OwnEntry>,
+    write_probe: RefCell<WriteProbe>,
     engines: RefCell<Vec<Rc<Engine>>>,
     warnings: RefCell<Vec<String>>,
 }
@@ -126,6 +130,7 @@ impl<S: SharedStore + 'static> Link<S> {
             commit_cache: CommitCache::default(),
             machines: RefCell::default(),
             own_entry: RefCell::new(OwnEntry::new(info.writer)),
+            write_probe: RefCell::default(),
             engines: RefCell::default(),
             warnings: RefCell::default(),
             info,
@@ -143,14 +148,26 @@ impl<S: SharedStore + 'static> Link<S> {
         let _answered = self.view.subscribe().wait_for(|view| view.poll > 0).await.is_ok();
     }
 
+    /// Whether the shared store answers polls.
+    pub(crate) fn is_reachable(&self) -> bool {
+        let view = self.view.borrow();
+        view.poll > 0 && !view.is_unreachable()
+    }
+
     /// Sets the warnings that engines report in their status.
     pub(crate) fn set_warnings(&self, warnings: Vec<String>) {
         self.warnings.replace(warnings);
+        self.view.send_if_modified(|view| self.update_condition(view));
     }
 
     /// Runs until the future is dropped. Must run in a `LocalSet`.
     pub(crate) async fn run(self: Rc<Self>) {
-        tokio::join!(self.poll_loop(), self.heartbeat_loop(), self.connect_loop());
+        tokio::join!(
+            self.poll_loop(),
+            self.heartbeat_loop(),
+            self.probe_loop(),
+            self.connect_loop()
+        );
     }
 
     /// Polls the shared store indefinitely, one poll at a time.
@@ -253,7 +270,8 @@ impl<S: SharedStore + 'static> Link<S> {
         condition.is_outdated = view.head.is_some_and(|head| {
             machines.present(now).any(|machine| machine.applied > head.revision)
         });
-        condition.write_error = entry.write_error(now);
+        let probe_error = self.write_probe.borrow().error(view.is_unreachable());
+        condition.write_error = probe_error.or_else(|| entry.write_error(now));
         condition.warnings.clone_from(&self.warnings.borrow());
         let before = (view.owns_number, std::mem::replace(&mut view.condition, condition));
         view.owns_number = entry.owns_number();

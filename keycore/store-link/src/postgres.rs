@@ -12,11 +12,13 @@ mod error;
 mod host;
 mod inspect;
 mod primary;
+mod probe;
 mod rows;
 mod session;
 mod statements;
 mod stream;
 
+use core::cell::Cell;
 use core::time::Duration;
 use std::path::PathBuf;
 
@@ -38,7 +40,9 @@ use self::session::{Login, Parameter, Session};
 use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::cluster_name::ClusterName;
 use crate::credentials::{Password, Tls};
-use crate::shared::{PollResult, RETAINED_COMMITS, SharedStore, Unreachable, WriteOutcome};
+use crate::shared::{
+    PollResult, RETAINED_COMMITS, SharedStore, Unreachable, WriteFault, WriteOutcome,
+};
 use crate::stored_value::encode;
 use crate::tls::{TlsError, TlsFiles};
 
@@ -54,7 +58,7 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for statements that sort or delete all records.
 const FULL_SCAN_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Maximum number of concurrent calls, excluding polls. Each uses its own connection.
+/// Maximum number of concurrent calls, excluding polls and probes. Each has its own connection.
 const MAX_CONCURRENT_CALLS: usize = 4;
 
 /// Target size of a page of records, in bytes.
@@ -65,6 +69,8 @@ pub struct Postgres {
     cluster: String,
     primary: PrimaryPool,
     permits: Semaphore,
+    /// When the user's password expires, in seconds since 1970, as last read.
+    password_expiry: Cell<Option<i64>>,
 }
 
 /// This machine's login settings for PostgreSQL.
@@ -99,6 +105,7 @@ impl Postgres {
             cluster: cluster.to_string(),
             primary,
             permits: Semaphore::new(MAX_CONCURRENT_CALLS),
+            password_expiry: Cell::new(None),
         })
     }
 
@@ -246,6 +253,10 @@ impl SharedStore for Postgres {
             Ok(rows::head(row)?.zip(u64::try_from(row.try_get::<_, i64>(2)?).ok()))
         })
         .await
+    }
+
+    async fn probe_write(&self) -> Result<(), WriteFault> {
+        self.call_unlimited(async |session| self.probe(session).await).await?.map_or(Ok(()), Err)
     }
 
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {

@@ -138,6 +138,15 @@ pub trait SharedStore {
     async fn count(&self) -> Result<Option<(Head, u64)>, Unreachable> {
         Ok(None)
     }
+
+    /// Tests whether a commit would be accepted now. Changes nothing, and returns within seconds.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteFault`].
+    async fn probe_write(&self) -> Result<(), WriteFault> {
+        Ok(())
+    }
 }
 
 /// A shared store that can check its own setup.
@@ -148,8 +157,11 @@ pub(crate) trait Inspect: SharedStore {
     /// Checks whether the store is suitable for a cluster. Changes nothing.
     async fn inspect(&self) -> Inspection;
 
-    /// Returns a warning for each certificate or password that expires soon.
+    /// Returns a warning for each certificate or password that expires soon, or can't be read.
     async fn expiry_warnings(&self) -> Vec<String>;
+
+    /// Opens a new connection and closes it. Open ones outlive a changed password or certificate.
+    async fn try_connect(&self) -> Result<(), Unreachable>;
 }
 
 /// The findings of [`Inspect::inspect`], as messages for the administrator.
@@ -190,6 +202,24 @@ impl WriteOutcome {
     /// Returns the refusal for a commit that reseals a record that the store lacks.
     pub(crate) fn missing_resealed_record() -> Self {
         Self::Refused("the shared store lacks a record that the commit reseals".to_owned())
+    }
+}
+
+/// The reason why a shared store would not accept a commit.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum WriteFault {
+    /// Every commit would wait for another client's lock.
+    #[error("{0}")]
+    Locked(String),
+    /// The store is full, refuses the write, or does not answer.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<Unreachable> for WriteFault {
+    fn from(Unreachable(reason): Unreachable) -> Self {
+        Self::Failed(reason)
     }
 }
 

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use keycore_files::{Kind, PemBlock, PemError, Readers, SecretFileError, pem_blocks, pem_of_kind};
+use keycore_service::expiry::Expiry;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
@@ -84,23 +87,64 @@ impl TlsFiles {
     ///
     /// [`TlsError`] if one can't be read, or does not contain what it should.
     pub fn load(&self) -> Result<Arc<ClientConfig>, TlsError> {
-        let mut roots = RootCertStore::empty();
-        for anchor in certificates(&self.ca)? {
-            roots.add(anchor).map_err(unusable(&self.ca))?;
-        }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(unusable(&self.ca))?
-            .with_root_certificates(roots);
-        let config = match &self.client {
-            None => builder.with_no_client_auth(),
-            Some(ClientFiles { certificate, key }) => builder
-                .with_client_auth_cert(certificates(certificate)?, private_key(key)?)
-                .map_err(unusable(certificate))?,
-        };
-        Ok(Arc::new(config))
+        let roots = trust_anchors(&self.ca)?.value;
+        let client = self.client.as_ref().map(ClientFiles::load).transpose()?;
+        let config = client_config(roots, client.map(|client| client.value));
+        Ok(Arc::new(config.map_err(unusable(&self.ca))?))
     }
+}
+
+impl ClientFiles {
+    /// Reads the certificate and its key, which must match.
+    pub(crate) fn load(&self) -> Result<Expiring<CertifiedKey>, TlsError> {
+        let chain = certificates(&self.certificate)?;
+        let expiry = earliest_expiry(&role(&self.certificate), &chain);
+        let key = CertifiedKey::from_der(chain, private_key(&self.key)?, &default_provider());
+        Ok(Expiring { value: Arc::new(key.map_err(unusable(&self.certificate))?), expiry })
+    }
+}
+
+/// The content of a certificate file.
+#[derive(Clone)]
+pub(crate) struct Expiring<T> {
+    pub(crate) value: Arc<T>,
+    pub(crate) expiry: Option<Expiry>,
+}
+
+/// Reads the file `ca`.
+pub(crate) fn trust_anchors(path: &Path) -> Result<Expiring<RootCertStore>, TlsError> {
+    let anchors = certificates(path)?;
+    // During a CA rotation, the file has both the old and the new certificate.
+    let expiries = anchors.iter().filter_map(|der| Expiry::from_certificate(&role(path), der));
+    let expiry = expiries.max_by_key(Expiry::expires_at);
+    let mut roots = RootCertStore::empty();
+    for anchor in anchors {
+        roots.add(anchor).map_err(unusable(path))?;
+    }
+    Ok(Expiring { value: Arc::new(roots), expiry })
+}
+
+pub(crate) fn client_config(
+    roots: Arc<RootCertStore>,
+    client: Option<Arc<CertifiedKey>>,
+) -> Result<ClientConfig, rustls::Error> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
+    Ok(match client {
+        None => builder.with_no_client_auth(),
+        Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
+    })
+}
+
+/// Returns the first expiry in a chain. `role` begins its warning.
+pub(crate) fn earliest_expiry(role: &str, chain: &[CertificateDer<'_>]) -> Option<Expiry> {
+    let expiries = chain.iter().filter_map(|der| Expiry::from_certificate(role, der));
+    expiries.min_by_key(Expiry::expires_at)
+}
+
+fn role(path: &Path) -> String {
+    format!("the certificate in {}", path.display())
 }
 
 /// Reads a password from a file, without its trailing newline.
@@ -163,7 +207,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 }
 
 /// All certificates in a file; there is at least one.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let blocks = pem_of_kind(&read(path, Readers::Anyone)?, Kind::Certificate)
         .map_err(|source| TlsError::NotPem { path: path.to_owned(), source })?;
     Ok(blocks.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())

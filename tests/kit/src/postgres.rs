@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Signal, geteuid};
@@ -70,7 +70,7 @@ impl PostgresServer {
     /// Starts a standby that each commit waits for.
     pub fn synchronous_standby(&mut self) -> Self {
         let standby = self.standby();
-        self.restart_with("synchronous_standby_names = '*'");
+        self.restart_with("synchronous_standby_names = 'walreceiver'");
         self.await_true("SELECT sync_state = 'sync' FROM pg_stat_replication");
         standby
     }
@@ -168,6 +168,17 @@ impl PostgresServer {
     #[track_caller]
     pub fn await_true(&self, query: &str) {
         wait::until(query, TIMEOUT, || (self.sql(query) == "t").then_some(()));
+    }
+
+    /// Starts a session that runs these statements, and keeps their transaction open until the
+    /// result is dropped.
+    pub fn hold(&self, statements: &str) -> Program {
+        let mut psql = self.command("psql");
+        psql.args(["-XAtq", "-d", "hsm"]).stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut session = Program::start(&mut psql);
+        let input = session.child().stdin.as_mut().expect("a pipe");
+        writeln!(input, "BEGIN; {statements};").expect("psql is running");
+        session
     }
 
     fn psql(&self, database: &str, statements: &str) -> CommandOutput {

@@ -1,5 +1,7 @@
 //! Checks whether etcd is set up for a cluster, and accepts this machine's writes.
 
+use keycore_link::{CLUSTER_RECORD, Revision};
+
 use super::channel::{CallError, Rpc};
 use super::messages::{RangeRequest, RangeResponse, Transaction, database_size};
 use super::{BULK_TIMEOUT, CALL_TIMEOUT, Etcd, identity};
@@ -37,7 +39,16 @@ impl Inspect for Etcd {
     }
 
     async fn expiry_warnings(&self) -> Vec<String> {
-        self.control.tls().map(crate::credentials::Tls::warnings).unwrap_or_default()
+        match self.control.tls() {
+            Some(tls) => tls.warnings().await,
+            None => Vec::new(),
+        }
+    }
+
+    async fn try_connect(&self) -> Result<(), Unreachable> {
+        let range = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
+        let channel = self.control.with_new_connection();
+        Ok(channel.call(Rpc::Range, &range, CALL_TIMEOUT).await.map(drop)?)
     }
 }
 
@@ -56,12 +67,16 @@ impl Etcd {
 
     /// Tests write access with a transaction whose condition is always false. etcd checks
     /// permissions and quota before the condition.
-    async fn try_write(&self) -> Result<(), Unreachable> {
+    pub(super) async fn try_write(&self) -> Result<(), Unreachable> {
         let key = &self.keys.publication;
         let mut transaction = Transaction::default();
         transaction.if_absent(key);
         transaction.if_value(key, b"-");
-        transaction.put(key, b"-");
+        let commit = self.keys.commit(Revision(0));
+        let record = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
+        for key in [key, &self.keys.head, &commit, &record, &self.keys.machine(0)] {
+            transaction.put(key, b"-");
+        }
         Ok(self.transact(transaction).await.map(drop)?)
     }
 

@@ -356,6 +356,9 @@ impl<S: SharedStore + 'static> Link<S> {
         // reaching the store, and then sign for that long.
         let stale_for_secs = engines.iter().map(|engine| engine.info.stale_for_secs).max();
         let stale_for_secs = stale_for_secs.or(before.map(|before| before.stale_for_secs));
+        // Revision 0 with connected engines means "diverged", so those that still join don't count.
+        let is_joining =
+            applied.is_none() && before.is_none_or(|before| before.applied == Revision(0));
         Machine {
             number,
             mark,
@@ -363,7 +366,7 @@ impl<S: SharedStore + 'static> Link<S> {
             zone: engines.iter().find_map(|engine| engine.info.zone.clone()),
             addresses: addresses.into_iter().map(|(_, address)| address).collect(),
             applied: applied.or(before.map(|before| before.applied)).unwrap_or(Revision(0)),
-            engines: u16::try_from(engines.len()).unwrap_or(u16::MAX),
+            engines: if is_joining { 0 } else { u16::try_from(engines.len()).unwrap_or(u16::MAX) },
             stale_for_secs: stale_for_secs.unwrap_or(0),
             clock: clock::wall_millis(),
             beat: before.map_or(0, |before| before.beat.wrapping_add(1)),

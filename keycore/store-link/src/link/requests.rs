@@ -131,6 +131,9 @@ impl<S: SharedStore + 'static> Link<S> {
         if let Some(reason) = commit_blocker(&self.view.borrow(), origin) {
             return Answer::Refused(reason);
         }
+        if let Some(reason) = self.write_probe.borrow().lock() {
+            return Answer::Refused(reason);
+        }
         let attempt = || async {
             if engine.accepts(&self.store.identity()) {
                 return self.store.commit(&commit).await;
@@ -177,6 +180,7 @@ impl<S: SharedStore + 'static> Link<S> {
     /// Assigns this machine the lowest free number.
     async fn claim(&self, mark: CommitId) -> Answer {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let mut failure = None;
         while Instant::now() < deadline {
             let Some(head) = self.poll_now(deadline).await else { break };
             if head.is_none() {
@@ -198,13 +202,20 @@ impl<S: SharedStore + 'static> Link<S> {
             let machine = self.entry(number, mark, None);
             // After a timeout or a lost race, the next poll shows the result.
             let written = timeout_at(deadline, self.store.write_machine(None, &machine)).await;
-            if let Ok(Ok(true)) = written {
-                self.set_identity(Some((number, mark)));
-                self.own_entry.borrow_mut().on_written(machine, clock::boot_millis());
-                return Answer::Number(number);
+            match written {
+                Ok(Ok(true)) => {
+                    self.set_identity(Some((number, mark)));
+                    self.own_entry.borrow_mut().on_written(machine, clock::boot_millis());
+                    return Answer::Number(number);
+                }
+                Ok(Err(Unreachable(reason))) => {
+                    failure = Some(reason);
+                    sleep(RETRY_DELAY).await;
+                }
+                Ok(Ok(false)) | Err(_) => {}
             }
         }
-        Answer::Unknown
+        failure.map_or(Answer::Unknown, Answer::Refused)
     }
 
     /// Requests a new poll and returns its head, or `None` if the store did not answer.

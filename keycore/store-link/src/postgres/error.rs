@@ -62,10 +62,14 @@ impl From<tokio_postgres::Error> for CallError {
     fn from(error: tokio_postgres::Error) -> Self {
         match (error.as_db_error(), error.source()) {
             (Some(db_error), _) if db_error.parsed_severity() == Some(Severity::Error) => {
-                Self::RolledBack {
-                    code: db_error.code().clone(),
-                    message: printable(db_error.message()),
-                }
+                let code = db_error.code().clone();
+                // PostgreSQL's own text names a different file each time, and no machine.
+                let message = if code == SqlState::DISK_FULL {
+                    "the disk of the database server is full: free space there".to_owned()
+                } else {
+                    printable(db_error.message())
+                };
+                Self::RolledBack { code, message }
             }
             (Some(db_error), _) => Self::Connection(printable(db_error.message())),
             (None, Some(source)) => Self::Connection(printable(&format!("{error}: {source}"))),

@@ -1,16 +1,18 @@
 //! Checks whether the servers are configured so that no commit can be lost.
 
+use keycore_service::expiry::Expiry;
+
 use super::error::CallError;
 use super::host::Host;
 use super::session::Session;
 use super::{Postgres, STATEMENT_TIMEOUT, rows, statements};
-use crate::credentials::{Tls, expiry_warning};
+use crate::credentials::expiry_warning;
 use crate::printable::printable;
-use crate::shared::{Inspect, Inspection, PollResult};
+use crate::shared::{Inspect, Inspection, PollResult, Unreachable};
 
 const SETTINGS: &str = "
     SELECT current_setting('fsync')::bool, current_setting('synchronous_commit'),
-           current_setting('synchronous_standby_names') <> ''";
+           current_setting('synchronous_standby_names')";
 
 /// Whether all tables exist, and whether the user may create and modify them.
 const PRIVILEGES: &str = "
@@ -85,17 +87,28 @@ impl Inspect for Postgres {
 
     async fn expiry_warnings(&self) -> Vec<String> {
         let login = &self.primary.login;
-        let mut warnings = login.tls.as_ref().map(Tls::warnings).unwrap_or_default();
+        let mut warnings = match &login.tls {
+            Some(tls) => tls.warnings().await,
+            None => Vec::new(),
+        };
         let Some(password) = &login.password else { return warnings };
-        warnings.extend(password.warning());
+        warnings.extend(password.warning().await);
         let expires_at = self.call(async |session| {
             let rows = session.rows(PASSWORD_EXPIRY, &[], STATEMENT_TIMEOUT).await?;
             Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
         });
-        if let Ok(Some(expires_at)) = expires_at.await {
-            warnings.extend(expiry_warning(&format!("the password of {}", login.user), expires_at));
+        if let Ok(expires_at) = expires_at.await {
+            self.password_expiry.set(expires_at);
+        }
+        if let Some(expires_at) = self.password_expiry.get() {
+            let subject = format!("the password of {}", login.user);
+            warnings.extend(expiry_warning(&Expiry::new(subject, None, expires_at)));
         }
         warnings
+    }
+
+    async fn try_connect(&self) -> Result<(), Unreachable> {
+        self.primary.try_connect().await
     }
 }
 
@@ -120,7 +133,13 @@ impl Postgres {
                 printable(level)
             ));
         }
-        if !settings.try_get::<_, bool>(2)? {
+        let standbys: &str = settings.try_get(2)?;
+        if standbys.contains('*') {
+            warn_of_loss(
+                "with the primary, because `*` in synchronous_standby_names also matches clients \
+                 that can't be promoted, such as pg_receivewal: list the standbys by name",
+            );
+        } else if standbys.is_empty() {
             warn_of_loss(
                 "with the primary, because it has no synchronous standby: set \
                  synchronous_standby_names, unless its storage is replicated",
@@ -143,6 +162,8 @@ impl Postgres {
                 let row =
                     primary.row(statements::POLL, &[self.cluster()], STATEMENT_TIMEOUT).await?;
                 inspection.poll = Some(rows::poll_result(&row)?);
+                let fault = self.probe(primary).await?;
+                inspection.problems.extend(fault.map(|fault| fault.to_string()));
             }
         }
         Ok(())

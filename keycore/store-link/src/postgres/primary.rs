@@ -105,6 +105,27 @@ impl PrimaryPool {
         idle.pop().map(|(session, _)| session)
     }
 
+    /// Tests whether any primary accepts a new connection. Does not affect which one is used.
+    pub(super) async fn try_connect(&self) -> Result<(), Unreachable> {
+        let (servers, mut reasons) = self.servers(false).await;
+        let mut attempts = JoinSet::new();
+        for server in servers {
+            let login = Arc::clone(&self.login);
+            attempts.spawn(async move { (Session::open(&server, &login).await, server.host) });
+        }
+        while let Some(joined) = attempts.join_next().await {
+            match joined {
+                Ok((Ok(_), _)) => return Ok(()),
+                Ok((Err(error), host)) => reasons.push(format!("{host}: {error}")),
+                // The panic hook has already logged a panic.
+                Err(_) => {}
+            }
+        }
+        reasons.sort();
+        reasons.dedup();
+        Err(Unreachable(reasons.join("; ")))
+    }
+
     /// Connects to all hosts concurrently, so that a dead one causes little delay.
     async fn connect_to_primary(&self) -> Result<Session, Unreachable> {
         let mut attempts = JoinSet::new();

@@ -3,6 +3,7 @@
 use core::future::poll_fn;
 use core::sync::atomic::{AtomicBool, Ordering};
 use core::time::Duration;
+use std::io;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -121,16 +122,48 @@ impl Session {
         Ok(pids[0] == pids[1] || pids.chunks(2).any(|pair| pair != &pids[..2]))
     }
 
+    /// Logs in with the password in the file or, if that is rejected, the last accepted one.
     async fn log_in(server: &Server, login: &Login) -> Result<Self, CallError> {
+        let Some(file) = &login.password else {
+            return Ok(Self::log_in_with(server, login, None).await??);
+        };
+        let password = file.current().await;
+        let error = match Self::log_in_with(server, login, Some(&password)).await? {
+            Ok(session) => {
+                file.on_accepted(password, true);
+                return Ok(session);
+            }
+            Err(error) => error,
+        };
+        // Poolers don't use PostgreSQL's code for a wrong password.
+        if error.as_db_error().is_some()
+            && let Some(previous) = file.accepted().filter(|previous| *previous != password)
+            && let Ok(Ok(session)) = Self::log_in_with(server, login, Some(&previous)).await
+        {
+            file.on_accepted(previous, false);
+            return Ok(session);
+        }
+        Err(error.into())
+    }
+
+    /// The outer error is that of the transport, and the inner one that of the login.
+    async fn log_in_with(
+        server: &Server,
+        login: &Login,
+        password: Option<&[u8]>,
+    ) -> io::Result<Result<Self, tokio_postgres::Error>> {
         let stream = Stream::connect(server, login.tls.as_ref()).await?;
         let mut config = tokio_postgres::Config::new();
         config.dbname(&login.database).user(&login.user).application_name("hsm-store-link");
-        if let Some(password) = &login.password {
-            config.password(password.current().as_slice());
+        if let Some(password) = password {
+            config.password(password);
         }
         // `Stream` already handles TLS.
         config.ssl_mode(SslMode::Disable);
-        let (client, mut connection) = config.connect_raw(stream, NoTls).await?;
+        let (client, mut connection) = match config.connect_raw(stream, NoTls).await {
+            Ok(connected) => connected,
+            Err(error) => return Ok(Err(error)),
+        };
         let (warn, warning) = watch::channel(String::new());
         // A warning is recorded here before the response that follows it reaches the caller.
         let task = tokio::spawn(async move {
@@ -144,14 +177,14 @@ impl Session {
             }
         });
         let in_transaction = AtomicBool::new(false);
-        Ok(Self {
+        Ok(Ok(Self {
             host: server.host.clone(),
             timeline: None,
             client,
             in_transaction,
             warning,
             task,
-        })
+        }))
     }
 
     async fn read_timeline(&self) -> Result<Option<Timeline>, CallError> {

@@ -10,7 +10,7 @@ use keycore_link::{Answer, FromEngine, FromLink};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::program::{FLAGS, Machine, check, postgres_table};
+use crate::program::{Engine, FLAGS, Machine, check, postgres_table};
 
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
 const LEAF: &str = "-CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:FALSE";
@@ -46,6 +46,17 @@ impl Files {
         }
     }
 
+    /// Replaces the link's certificate by one that was issued 100 days ago.
+    fn backdate_link(&self, days_left: i32) {
+        let days = 100 + days_left;
+        let line = format!(
+            "-f -100d openssl req -x509 -key link.key -subj /CN=link -days {days} {LEAF} -out new"
+        );
+        let mut faketime = Command::new(tool::require("faketime"));
+        run(faketime.current_dir(self.0.path()).args(line.split(' '))).success();
+        fs::rename(self.path("new"), self.path("link.pem")).unwrap();
+    }
+
     fn table(&self, server: SocketAddr) -> String {
         let [ca, certificate, key] = ["ca.pem", "link.pem", "link.key"].map(|name| self.path(name));
         format!(
@@ -69,27 +80,68 @@ impl Files {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs etcd, faketime"]
 fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     let files = Files::new();
     let addresses = address::free();
     let _etcd = files.etcd(addresses);
     let table = files.table(addresses[0]);
     assert!(!check(&table, 0, "no cluster").contains("warning"));
-    files.issue("link", &format!("-subj /CN=link -days 20 {LEAF}"));
-    check(&table, 0, "link.pem expires within 20 days");
+    files.backdate_link(20);
+    check(&table, 0, "link.pem (CN=link) expires within 20 days");
 
     // etcd does not trust this certificate's issuer.
     files.issue("link", "-subj /CN=link -days 99");
     let machine = Machine::start(&table);
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::Unreachable(_)) {}
-    files.issue("link", &format!("-subj /CN=link -days 10 {LEAF}"));
+    files.backdate_link(10);
     machine.link.signal(Signal::HUP);
-    while !matches!(engine.receive(), FromLink::Condition(condition)
-        if condition.warnings.iter().any(|warning| warning.contains("expires within 10 days")))
-    {
+    engine.await_warning(Some("expires within 10 days"));
+}
+
+#[test]
+#[ignore = "needs etcd, faketime"]
+fn damaged_certificate_files_are_reported_and_their_last_content_is_used() {
+    let files = Files::new();
+    let addresses = address::free();
+    let mut etcd = files.etcd(addresses);
+    let table = files.table(addresses[0]);
+    let machine = Machine::start(&table);
+    let mut engine = machine.engine(None, None);
+    while !matches!(engine.receive(), FromLink::News { .. }) {}
+    let await_warning = |engine: &mut Engine, expected| {
+        machine.link.signal(Signal::HUP);
+        engine.await_warning(expected);
+    };
+    for name in ["ca.pem", "link.pem", "link.key"] {
+        let path = files.path(name);
+        let good = fs::read_to_string(&path).unwrap();
+        for content in [None, Some(""), Some(&good[..good.len() / 2])] {
+            fs::remove_file(&path).unwrap();
+            content.inspect(|content| write_private(&path, content));
+            await_warning(&mut engine, Some(name));
+            check(&table, 70, name);
+            write_private(&files.path("new"), &good);
+            fs::rename(files.path("new"), &path).unwrap();
+            await_warning(&mut engine, None);
+        }
     }
+
+    files.backdate_link(-1);
+    await_warning(&mut engine, Some("has expired; hsm-store-link uses the previous"));
+    etcd.kill();
+    while !matches!(engine.receive(), FromLink::Unreachable(_)) {}
+    let _etcd = files.etcd(addresses);
+    while !matches!(engine.receive(), FromLink::News { .. }) {}
+
+    // A new certificate applies although `ca` is missing. etcd does not trust its issuer.
+    fs::rename(files.path("ca.pem"), files.path("saved")).unwrap();
+    files.issue("link", "-subj /CN=link -days 99");
+    await_warning(&mut engine, Some("new connections to the shared store fail"));
+    fs::rename(files.path("saved"), files.path("ca.pem")).unwrap();
+    files.issue("link", &format!("-subj /CN=link -days 99 {LEAF}"));
+    await_warning(&mut engine, None);
 }
 
 #[test]
@@ -173,14 +225,31 @@ fn an_expiring_password_is_reported_and_changed_without_a_restart() {
     let machine = Machine::start(&table);
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { .. }) {}
-    server.sql("ALTER ROLE hsm PASSWORD 'second'");
-    server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'hsm'");
+    let disconnect = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'hsm'";
+    // The file changes first. The link can still reconnect.
+    write_private(&new, "wrong");
+    fs::rename(&new, &file).unwrap();
+    machine.link.signal(Signal::HUP);
+    engine.await_warning(Some("rejects the password in"));
+    server.sql(disconnect);
+    server.await_true(
+        "SELECT count(*) > 0 FROM pg_stat_activity WHERE usename = 'hsm' AND query ~ 'hsm_head'",
+    );
+
+    // The database changes first. Only new connections notice.
+    server.sql("ALTER ROLE hsm PASSWORD 'second' VALID UNTIL 'infinity'");
+    engine.await_warning(Some("open ones close"));
+    server.sql(disconnect);
     while !matches!(engine.receive(), FromLink::Unreachable(reason) if reason.contains("password"))
     {
     }
     write_private(&new, "second");
-    fs::rename(new, file).unwrap();
+    fs::rename(new, &file).unwrap();
+    engine.await_warning(None);
     while !matches!(engine.receive(), FromLink::News { .. }) {}
+    fs::remove_file(file).unwrap();
+    machine.link.signal(Signal::HUP);
+    engine.await_warning(Some("can't read"));
 }
 
 #[test]

@@ -165,6 +165,17 @@ impl Engine {
         }
     }
 
+    /// Waits for a warning that contains `expected`, or with `None`, until there is no warning.
+    pub(crate) fn await_warning(&mut self, expected: Option<&str>) {
+        let is_expected = |warnings: &[String]| match expected {
+            Some(text) => warnings.iter().any(|warning| warning.contains(text)),
+            None => warnings.is_empty(),
+        };
+        while !matches!(self.receive(), FromLink::Condition(condition)
+            if is_expected(&condition.warnings))
+        {}
+    }
+
     /// Repeats a request with id 0 until it succeeds, since a busy store may be unreachable.
     fn retry(&mut self, request: &FromEngine) {
         wait::until("the request is done", TIMEOUT, || {
@@ -291,6 +302,9 @@ fn check_warns_if_postgres_can_lose_commits() {
         !output.contains("warning") && output.contains("PostgreSQL has no cluster"),
         "{output}"
     );
+    primary.sql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'");
+    primary.sql("SELECT pg_reload_conf()");
+    check(&both, 0, "list the standbys by name");
     primary.sql("ALTER ROLE hsm SET synchronous_commit = local");
     check(&both, 0, "because synchronous_commit is local");
     assert_eq!(primary.sql("SELECT to_regclass('hsm_head')"), "", "check must not create tables");
