@@ -383,10 +383,12 @@ fn engine_advice(error: &ClientError) -> Option<&'static str> {
              own CSR; generate one with --usage sign for this"
         }
         RefusalCode::CutOff | RefusalCode::ReadOnly => SHARED_STORE_ADVICE,
-        RefusalCode::StoreUnavailable if refusal.detail.contains("shared store") => {
-            SHARED_STORE_ADVICE
+        // The engine's own store or the shared one: only the refusal's text says which.
+        RefusalCode::StoreUnavailable => {
+            "hsm cluster info shows whether changes still fail; see the engine's log and, with \
+             several machines, hsm-engine store status on its machine"
         }
-        RefusalCode::StoreUnavailable | RefusalCode::AuditUnavailable => {
+        RefusalCode::AuditUnavailable => {
             "free space on the disk of the engine's state-dir if it is full; see the engine's \
              log for details"
         }

@@ -1,7 +1,7 @@
 //! The part of `hsm cluster info` about machines, and `hsm cluster forget`.
 
 use keycore_client::Endpoint;
-use keycore_wire::{Contact, ForgetMachine, MachineList, MachineStatus, RefusalCode};
+use keycore_wire::{Contact, ForgetMachine, MachineList, MachineStatus, RefusalCode, StoreHealth};
 use serde_json::{Value, json};
 
 use crate::connection::Connection;
@@ -22,9 +22,17 @@ pub(super) fn info(
 ) -> Output {
     match fetch(connection, endpoints) {
         Ok(None) => Output::new(text, data),
-        Ok(Some(list)) => Output::new(format!("{}\n\n{}", text.trim_end(), lines(&list)), data)
-            .with("contact", contact(&list))
-            .with("machines", list.machines.iter().map(|status| to_json(&list, status)).collect()),
+        Ok(Some((list, write_problem))) => {
+            let problem = write_problem.as_deref();
+            let machines = list.machines.iter().map(|status| to_json(&list, status, problem));
+            let mut contact = contact(&list);
+            if let Some(reason) = problem {
+                contact["reason"] = reason.into();
+            }
+            Output::new(format!("{}\n\n{}", text.trim_end(), lines(&list, problem)), data)
+                .with("contact", contact)
+                .with("machines", machines.collect())
+        }
         Err(failure) => Output::new(text, data)
             .with("machines_error", failure.to_string().into())
             .note(format!("the machines are not shown, because that requires a login: {failure}")),
@@ -64,9 +72,12 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
     })
 }
 
-/// Lists the machines. Logins are audited, so this is skipped if the sockets show that there is
-/// only one machine.
-fn fetch(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<MachineList>, CliError> {
+/// Returns the machines, and why the queried one can't make changes although it is in contact.
+/// Logins are audited, so this is skipped if the sockets show that there is only one machine.
+fn fetch(
+    connection: &Connection,
+    endpoints: &[Endpoint],
+) -> Result<Option<(MachineList, Option<String>)>, CliError> {
     let has_link = |endpoint: &Endpoint| match endpoint {
         Endpoint::Unix(path) => path.with_file_name("link-0.sock").exists(),
         _ => false,
@@ -74,12 +85,22 @@ fn fetch(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<Machi
     let is_remote = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tcp(_));
     let may_be_shared = endpoints.iter().any(has_link)
         || endpoints.iter().any(is_remote) && connection.has_user(&connection.connect()?)?;
-    if may_be_shared { connection.as_user(machines::list) } else { Ok(None) }
+    if !may_be_shared {
+        return Ok(None);
+    }
+    connection.as_user(|engine| {
+        let Some(list) = machines::list(engine)? else { return Ok(None) };
+        // Older engines don't have this operation.
+        let status = engine.call(&StoreHealth).unwrap_or_default();
+        let is_in_contact = status.is_in_contact && list.contact == Contact::InTouch;
+        Ok(Some((list, status.problem.filter(|_| is_in_contact))))
+    })
 }
 
-fn lines(list: &MachineList) -> String {
+fn lines(list: &MachineList, write_problem: Option<&str>) -> String {
     let headers = ["MACHINE", "NAME", "ZONE", "STATE", "ENGINES", "APPLIED", "CLOCK", "ADDRESSES"];
-    let rows: Vec<_> = list.machines.iter().map(|machine| row(list, machine)).collect();
+    let rows: Vec<_> =
+        list.machines.iter().map(|machine| row(list, machine, write_problem)).collect();
     let mut lines = vec![table(headers, &rows).trim_end().to_owned()];
     let queried = list.own;
     match &list.contact {
@@ -93,7 +114,9 @@ fn lines(list: &MachineList) -> String {
             printable(reason)
         )),
     }
-    if rejects_writes(list) {
+    if let Some(reason) = write_problem {
+        lines.push(format!("machine {queried} can't make changes: {}", printable(reason)));
+    } else if rejects_writes(list) {
         lines.push(format!(
             "machine {queried} can read the shared store but not write to it: hsm-engine store \
              status on that machine shows the cause"
@@ -110,6 +133,12 @@ fn lines(list: &MachineList) -> String {
             lines.push(format!(
                 "{name} has been silent for {} s. If it is permanently gone: hsm cluster forget {}",
                 machine.silent_secs, machine.machine
+            ));
+        }
+        if has_diverged(list, machine) {
+            lines.push(format!(
+                "{name} has diverged from the shared store and applies no changes: run hsm-engine \
+                 store status there"
             ));
         }
         if has_clock_skew(machine) {
@@ -130,13 +159,23 @@ fn rejects_writes(list: &MachineList) -> bool {
     list.contact == Contact::InTouch && queried.is_some_and(is_silent)
 }
 
-fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
+/// Returns whether another machine has diverged. Its engines then report revision 0.
+fn has_diverged(list: &MachineList, machine: &MachineStatus) -> bool {
+    list.contact == Contact::InTouch
+        && machine.machine != list.own
+        && !is_silent(machine)
+        && machine.engines > 0
+        && machine.applied == 0
+        && list.revision > 0
+}
+
+fn row(list: &MachineList, machine: &MachineStatus, write_problem: Option<&str>) -> [String; 8] {
     let marker = if machine.machine == list.own { " (asked)" } else { "" };
     [
         format!("{}{marker}", machine.machine),
         printable(&machine.name),
         machine.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
-        state(list, machine).to_owned(),
+        state(list, machine, write_problem).to_owned(),
         machine.engines.to_string(),
         match list.revision.saturating_sub(machine.applied) {
             _ if machine.has_left() => "-".to_owned(),
@@ -148,13 +187,15 @@ fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
     ]
 }
 
-fn state(list: &MachineList, machine: &MachineStatus) -> &'static str {
+fn state(list: &MachineList, machine: &MachineStatus, write_problem: Option<&str>) -> &'static str {
     match list.contact {
+        _ if machine.machine == list.own && write_problem.is_some() => "read-only",
         _ if machine.machine == list.own => contact_name(&list.contact),
         _ if machine.has_left() => "left",
         _ if rejects_writes(list) => "unknown",
         Contact::InTouch if is_silent(machine) => "silent",
         Contact::InTouch if machine.engines == 0 => "no-engines",
+        Contact::InTouch if has_diverged(list, machine) => "parted",
         Contact::InTouch => "in-touch",
         _ => "unknown",
     }
@@ -192,12 +233,12 @@ fn contact(list: &MachineList) -> Value {
     json_value
 }
 
-fn to_json(list: &MachineList, machine: &MachineStatus) -> Value {
+fn to_json(list: &MachineList, machine: &MachineStatus, write_problem: Option<&str>) -> Value {
     json!({
         "machine": machine.machine,
         "name": machine.name,
         "zone": machine.zone,
-        "state": state(list, machine),
+        "state": state(list, machine, write_problem),
         "addresses": machine.addresses,
         "engines": machine.engines,
         "applied": (!machine.has_left()).then_some(machine.applied),
@@ -216,10 +257,10 @@ mod tests {
     fn clock_skew_is_reported_and_names_are_sanitized() {
         let mut list = machines::sample();
         list.machines[1].clock_ahead_millis = 1000;
-        assert_eq!(lines(&list).lines().count(), 3);
+        assert_eq!(lines(&list, None).lines().count(), 3);
         list.machines[1].clock_ahead_millis = -1500;
         list.machines[1].name = "\x1b[2J".to_owned();
-        let text = lines(&list);
+        let text = lines(&list, None);
         assert!(text.contains("machine 0 by -1.5 s") && !text.contains('\x1b'), "{text}");
     }
 
@@ -228,14 +269,14 @@ mod tests {
         let mut list = machines::sample();
         list.machines[1].silent_secs = 20;
         list.machines[1].applied = 4;
-        let text = lines(&list);
+        let text = lines(&list, None);
         assert!(text.contains("forget 1") && text.contains("4 (3 behind)"), "{text}");
         list.contact = Contact::CutOff { since_secs: 20, signs_for_secs: 40 };
-        let text = lines(&list);
+        let text = lines(&list, None);
         assert!(!text.contains("forget") && text.contains("signing in 40 s"), "{text}");
-        assert_eq!(to_json(&list, &list.machines[1])["state"], "unknown");
+        assert_eq!(to_json(&list, &list.machines[1], None)["state"], "unknown");
         list.contact = Contact::Parted { why: "a fork".to_owned() };
-        assert!(lines(&list).ends_with("a fork"));
+        assert!(lines(&list, None).ends_with("a fork"));
         assert_eq!(contact(&list)["state"], "parted");
     }
 }

@@ -55,6 +55,9 @@ use crate::listener::SocketFile;
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the reply to a commit. The link itself gives up after five seconds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a failed commit is reported unless a later one succeeds. The engine tries a write every
+/// ten seconds after a failure, so a lasting problem stays reported.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
 /// Timeout for an explicitly requested update.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for any other reply.
@@ -143,8 +146,10 @@ struct State {
     update_error: Option<String>,
     /// Why the last attempt to copy all records failed.
     copy_error: Option<String>,
-    /// Why the shared store refused the last commit.
-    refusal: Option<String>,
+    /// Why the time of the last contact could not be written to the copy.
+    save_error: Option<String>,
+    /// Why the last commit failed, and when.
+    refusal: Option<(String, Duration)>,
     /// The number of records in the shared store and in the copy, at the same head.
     record_counts: Option<(u64, u64)>,
     /// Work for the copier.
@@ -298,6 +303,14 @@ impl StoreLink {
 
     fn restart_for_new_number(&self) {
         self.state().restart_reason = Some("this machine has another number in the cluster");
+    }
+
+    /// Records why a commit failed, unless an outage explains it. The reason for an outage names
+    /// internal addresses, and is for the log only.
+    fn record_refusal(&self, reason: String) {
+        let now = self.0.clock.mono();
+        let mut state = self.state();
+        state.refusal = state.reachable(now).is_some().then_some((reason, now));
     }
 
     /// Sends the copy's head and the applied revision to the link, if they have changed.
@@ -466,6 +479,7 @@ impl Shared {
 impl State {
     /// Returns the applied revision to report to other machines. A diverged history has the same
     /// revision numbers, and must not make `hsm --wait` believe that a deletion has arrived.
+    /// `hsm cluster info` recognizes a diverged machine by the 0.
     fn reported_revision(&self) -> Revision {
         let has_diverged =
             matches!(self.sync_status, Some(SyncStatus::Diverged | SyncStatus::Forged));
@@ -484,10 +498,14 @@ impl State {
     }
 
     /// Returns why commits or updates fail although the shared store is reachable.
-    fn failure(&self) -> Option<String> {
-        let local = self.update_error.as_ref().or(self.copy_error.as_ref());
+    fn failure(&self, now: Duration) -> Option<String> {
+        let local = [&self.update_error, &self.copy_error, &self.save_error];
+        let local = local.into_iter().flatten().next();
         let local = local.map(|reason| format!("this machine's copy can't be updated: {reason}"));
-        let shared = self.condition.write_error.as_ref();
+        let refusal = self.refusal.as_ref().filter(|(_, failed_at)| {
+            now.saturating_sub(*failed_at) < REFUSAL_LIFETIME && self.reachable(now).is_some()
+        });
+        let shared = self.condition.write_error.as_ref().or(refusal.map(|(reason, _)| reason));
         local.or_else(|| shared.map(|reason| format!("the shared store rejects writes: {reason}")))
     }
 
@@ -508,6 +526,7 @@ impl State {
         self.shared_head = None;
         self.is_up_to_date = false;
         self.condition = Condition::default();
+        self.refusal = None;
     }
 }
 
@@ -515,7 +534,6 @@ impl Link for StoreLink {
     fn commit(&self, commit: &Commit) -> CommitOutcome {
         let deadline = Instant::now() + COMMIT_TIMEOUT;
         let mut sent = false;
-        self.state().refusal = None;
         loop {
             let submitted = self.send_request(1, |request| {
                 let commit = commit.clone();
@@ -528,16 +546,22 @@ impl Link for StoreLink {
                 Err(Unreachable) => return CommitOutcome::Unknown,
             };
             match replies.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(Reply::Answer(Answer::Done)) => return CommitOutcome::Made,
+                Ok(Reply::Answer(Answer::Done)) => {
+                    self.state().refusal = None;
+                    return CommitOutcome::Made;
+                }
                 Ok(Reply::Answer(Answer::Conflict(head))) => return CommitOutcome::Conflict(head),
                 Ok(Reply::Answer(Answer::Refused(reason))) => {
-                    tracing::error!("the shared store refuses a change: {reason}");
-                    let mut state = self.state();
-                    // The reason for an outage names internal addresses, and is for the log only.
-                    state.refusal = state.unreachable.is_none().then_some(reason);
+                    if self.state().refusal.as_ref().is_none_or(|(last, _)| *last != reason) {
+                        tracing::error!("the shared store refuses a change: {reason}");
+                    }
+                    self.record_refusal(reason);
                     return if sent { CommitOutcome::Unknown } else { CommitOutcome::Unreachable };
                 }
-                Ok(_) | Err(RecvTimeoutError::Timeout) => return CommitOutcome::Unknown,
+                Ok(_) | Err(RecvTimeoutError::Timeout) => {
+                    self.record_refusal("it did not confirm the last change in time".to_owned());
+                    return CommitOutcome::Unknown;
+                }
                 // The link has disconnected. Resending is safe, because a commit applies at most
                 // once: the next link finds out whether it was applied.
                 Err(RecvTimeoutError::Disconnected) => sent = true,
@@ -603,12 +627,10 @@ impl Link for StoreLink {
     }
 
     fn failure(&self) -> Option<String> {
-        let state = self.state();
-        let is_reachable = state.reachable(self.0.clock.mono()).is_some();
-        state.failure().or_else(|| state.refusal.clone().filter(|_| is_reachable))
+        self.state().failure(self.0.clock.mono())
     }
 
     fn warning(&self) -> Option<String> {
-        self.state().warnings().next()
+        self.state().warnings().reduce(|all, next| format!("{all}; {next}"))
     }
 }

@@ -44,6 +44,8 @@ pub(crate) enum StoreCommand {
     },
     /// Use an empty, restored or new shared store although other machines have not appeared in it.
     ///
+    /// A major upgrade of PostgreSQL also makes a store new.
+    ///
     /// Only do this if those machines are down. If one still uses the previous store, the cluster
     /// splits. Changes that only they have will be missing until you choose a side.
     Accept {
@@ -69,7 +71,7 @@ pub(crate) enum StoreCommand {
     Follow {
         #[command(flatten)]
         file: ConfigFile,
-        /// Don't ask for confirmation.
+        /// List the changes, but don't ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
@@ -132,12 +134,14 @@ impl StoreCommand {
 }
 
 fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
+    let listing = execute(config, StoreAction::Follow { confirmed: false })?;
+    if !listing.contains('\n') {
+        return Ok(listing);
+    }
+    // Standard output may be closed.
+    let _ignored = writeln!(io::stdout(), "{listing}");
     if !yes {
-        let listing = execute(config, StoreAction::Follow { confirmed: false })?;
-        if !listing.contains('\n') {
-            return Ok(listing);
-        }
-        print!("{listing}\nDiscard them, and use the shared store's records? [y/N] ");
+        print!("Discard them, and use the shared store's records? [y/N] ");
         let mut answer = String::new();
         let read = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
         if read.is_err() || !matches!(answer.trim(), "y" | "Y" | "yes") {

@@ -147,7 +147,8 @@ impl StoreStatus {
         });
         if self.is_shared() {
             lines.push(match self.last_contact_secs {
-                _ if self.in_contact => "It is in contact.".to_owned(),
+                _ if self.is_healthy() => "It is in contact.".to_owned(),
+                _ if self.in_contact => "It is in contact, but can't make changes.".to_owned(),
                 Some(secs) => {
                     let elapsed = duration_text(Duration::from_secs(secs));
                     format!("Its last contact with the shared store was {elapsed} ago.")

@@ -202,10 +202,14 @@ impl Copier {
     /// Returns an error that explains why the shared store is unreachable.
     fn unreachable_error(&self) -> CopyError {
         let state = self.link.state();
-        CopyError::Unreachable(match &state.unreachable {
-            Some(reason) => format!("the shared store is out of reach: {reason}"),
-            None if state.connection.is_some() => "hsm-store-link does not answer".to_owned(),
-            None => "no hsm-store-link is connected to this machine's engines: start it, and \
+        CopyError::Unreachable(match (&state.unreachable, &state.condition.write_error) {
+            (Some(reason), _) => format!("the shared store is out of reach: {reason}"),
+            (None, Some(reason)) => format!("the shared store rejects writes: {reason}"),
+            _ if state.reachable(self.link.0.clock.mono()).is_some() => {
+                "the shared store did not answer in time: see the log of hsm-store-link".to_owned()
+            }
+            _ if state.connection.is_some() => "hsm-store-link does not answer".to_owned(),
+            _ => "no hsm-store-link is connected to this machine's engines: start it, and \
                  check its log"
                 .to_owned(),
         })

@@ -43,7 +43,10 @@ pub(super) fn diagnose(
     let advice = if condition.is_settling {
         "waiting for the other machines".to_owned()
     } else if let Some(absent) = absent {
-        format!("{absent}: check link.toml here, and that the link runs there")
+        format!(
+            "{absent}: check link.toml here and the link there; if it is down, see \
+             `hsm-engine store accept --help`"
+        )
     } else if let Some(newer) = &peers.newer {
         format!("{newer} has the latest changes: see `hsm-engine store status` there")
     } else if sync_status == SyncStatus::Older {

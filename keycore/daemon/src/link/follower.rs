@@ -131,13 +131,14 @@ impl Follower {
         })
     }
 
-    /// Persists `contact`, the time at which the copy was last up to date, unless that was done
-    /// recently.
+    pub(super) fn is_save_due(&self) -> bool {
+        self.clock.mono().saturating_sub(self.saved_at) >= Self::SAVE_INTERVAL
+    }
+
+    /// Persists `contact`, the time at which the copy was last up to date. This also tests whether
+    /// the copy can be written while no change arrives.
     pub(super) fn save_contact(&mut self, contact: Duration) -> Result<(), StoreError> {
         let now = self.clock.now();
-        if now.mono.saturating_sub(self.saved_at) < Self::SAVE_INTERVAL {
-            return Ok(());
-        }
         self.saved_at = now.mono;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let wall = now.wall.0.saturating_sub(millis(now.mono.saturating_sub(contact)));

@@ -141,8 +141,11 @@ impl Reader {
             }
             FromLink::Condition(condition) => {
                 let mut state = self.link.state();
+                // The link reports the end of the problems that it measures itself.
+                if !state.condition.is_current() || state.condition.write_error.is_some() {
+                    state.refusal = None;
+                }
                 state.condition = condition;
-                state.refusal = None;
                 // The next update re-evaluates both.
                 state.shared_head = None;
                 state.is_up_to_date = false;
@@ -159,6 +162,7 @@ impl Reader {
                     tracing::warn!("the shared store is out of reach: {reason}");
                 }
                 state.unreachable = Some(reason);
+                state.refusal = None;
             }
             FromLink::Answer { request, answer } => self.on_answer(request, answer),
             FromLink::Records { request, records, last } => {
@@ -264,8 +268,12 @@ impl Reader {
         self.link.report_position();
         if let Some(current_membership) = current_membership {
             self.save_membership(current_membership);
-            if let Err(error) = self.follower.save_contact(poll_started_at) {
-                self.log_error(&error);
+            if self.follower.is_save_due() {
+                let saved = self.follower.save_contact(poll_started_at);
+                if let Err(error) = &saved {
+                    self.log_error(error);
+                }
+                self.link.state().save_error = saved.err().map(|error| error.to_string());
             }
         }
         Ok(())

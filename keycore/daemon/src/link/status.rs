@@ -51,9 +51,9 @@ impl StoreLink {
             unreachable: state.unreachable.clone(),
             problem: state.problem.clone(),
             diverged: state.sync_status == Some(SyncStatus::Diverged),
-            in_contact: age.is_some_and(|age| age < MAX_CONTACT_AGE),
+            in_contact: state.unreachable.is_none() && age.is_some_and(|age| age < MAX_CONTACT_AGE),
             is_stale: age.is_none_or(|age| age >= self.0.info.stale_for),
-            failure: state.failure(),
+            failure: state.failure(self.0.clock.mono()),
             warnings: state.warnings().collect(),
         }
     }

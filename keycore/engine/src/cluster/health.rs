@@ -1,6 +1,6 @@
 //! Reports this engine's problems and warnings, for health checks.
 
-use keycore_wire::{EngineProblems, MonitoringReport};
+use keycore_wire::{EngineProblems, MonitoringReport, Refusal, RefusalCode};
 
 use crate::denial::Denial;
 use crate::lock::locked;
@@ -21,7 +21,13 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Engin
         engine.clock.problem(),
     ];
     let denials = denials.into_iter().flatten().map(|denial| denial.refusal);
-    EngineProblems { troubles: denials.chain(locked(&engine.store_problem).clone()).collect() }
+    // The link measures a shared store even if no change is attempted.
+    let store = engine.store_status(now);
+    let measured = store.problem.filter(|_| store.is_in_contact).map(|reason| {
+        Refusal::new(RefusalCode::StoreUnavailable, format!("changes fail, because {reason}"))
+    });
+    let store_problem = measured.or_else(|| locked(&engine.store_problem).clone());
+    EngineProblems { troubles: denials.chain(store_problem).collect() }
 }
 
 /// Returns the warnings and the state of the backups. A sealed engine, or one that can't read its

@@ -182,10 +182,12 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     assert_eq!(has_diverged, true);
     assert_ne!(second.store("join").code, Some(0));
     wait::eventually("the other machine sees that it applies no changes", || {
-        first.hsm_as("alice", "cluster info").stdout.contains(" 0 (")
+        let info = first.hsm_as("alice", "cluster info").stdout;
+        info.contains(" parted ") && info.contains("has diverged from the shared store")
     });
 
-    eventually(|| second.store("follow --yes"));
+    let followed = eventually(|| second.store("follow --yes"));
+    assert!(followed.contains("changes are only on this machine"), "{followed}");
     second.await_store();
     assert!(has_key(second, "in-its-place") && !has_key(second, "given-up"));
     wait::eventually("the problem has cleared", || second.status()["trouble"] == Value::Null);

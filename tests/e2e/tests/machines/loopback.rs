@@ -8,7 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::writers::{Rng, random_idempotency_key};
-use hsm_e2e::{CommandOutput, Program, address, binary, run, tool, wait, write_private};
+use hsm_e2e::{
+    CommandOutput, PostgresServer, Program, address, binary, run, tool, wait, write_private,
+};
 use hsm_hosts::PASSWORD;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
@@ -19,6 +21,24 @@ use keycore_wire::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
+
+/// A server that links can use as their shared store.
+pub(crate) trait Store {
+    /// Returns its table in `link.toml`.
+    fn table(&self) -> String;
+}
+
+impl Store for Etcd {
+    fn table(&self) -> String {
+        format!("[etcd]\nendpoints = [{:?}]", self.url())
+    }
+}
+
+impl Store for PostgresServer {
+    fn table(&self) -> String {
+        format!("[postgres]\nhosts = [{:?}]", self.socket())
+    }
+}
 
 /// A single-member etcd.
 pub(crate) struct Etcd {
@@ -109,19 +129,19 @@ pub(crate) struct Node {
 
 impl Node {
     /// Writes the files, and starts nothing.
-    pub(crate) fn new(etcd: &Etcd) -> Self {
+    pub(crate) fn new(store: &impl Store) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let node = Self { engines: None, link: None, directory, clock: None };
         node.write("password", PASSWORD);
         node.write("unseal", &unseal_secret(1));
         node.configure_engines("");
-        node.configure_link("hsm", &[etcd.url()]);
+        node.use_store(store);
         node
     }
 
     /// Starts a machine with a new cluster in its own store.
-    pub(crate) fn bootstrap(etcd: &Etcd) -> Self {
-        let mut node = Self::new(etcd);
+    pub(crate) fn bootstrap(store: &impl Store) -> Self {
+        let mut node = Self::new(store);
         node.start_engines();
         node.await_engines();
         node.hsm("cluster init").success();
@@ -132,9 +152,9 @@ impl Node {
     }
 
     /// Starts a cluster of `COUNT` machines that are in contact.
-    pub(crate) fn cluster<const COUNT: usize>(etcd: &Etcd) -> [Self; COUNT] {
+    pub(crate) fn cluster<const COUNT: usize>(store: &impl Store) -> [Self; COUNT] {
         let nodes = std::array::from_fn(|index| {
-            let mut node = if index == 0 { Self::bootstrap(etcd) } else { Self::new(etcd) };
+            let mut node = if index == 0 { Self::bootstrap(store) } else { Self::new(store) };
             node.start();
             node.await_engines();
             node.retry_store(if index == 0 { "publish" } else { "join" });
@@ -182,6 +202,11 @@ impl Node {
              worker-threads = 2\n{settings}\n[cluster]\n"
         );
         self.write("engine.toml", &text);
+    }
+
+    /// Takes effect at the link's next start.
+    pub(crate) fn use_store(&self, store: &impl Store) {
+        self.write("link.toml", &format!("socket-dir = {:?}\n{}", self.path("run"), store.table()));
     }
 
     pub(crate) fn configure_link(&self, cluster: &str, endpoints: &[String]) {

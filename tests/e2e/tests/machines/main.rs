@@ -16,3 +16,4 @@ mod postgres;
 mod recovery;
 mod setup;
 mod sites;
+mod store_health;

@@ -3,6 +3,7 @@
 use hsm_e2e::wait;
 
 use crate::loopback::{Etcd, Node, unseal_secret};
+use crate::store_health::{await_healthy, await_unwritable};
 
 #[test]
 #[ignore = "needs etcd, sqlite3"]
@@ -181,10 +182,7 @@ fn a_full_etcd_and_an_unwritable_local_copy_are_reported() {
 
     let filler = "x".repeat(120_000);
     wait::eventually("etcd is full", || etcd.control(&["put", "filler", &filler]).code != Some(0));
-    await_refusal(&first, "etcd is full");
-    assert_eq!(first.await_status("etcd is full").code, Some(69));
-    let checked = first.run("hsm-store-link", "check --config link.toml");
-    assert!(checked.code == Some(70) && checked.stderr.contains("etcd is full"), "{checked:?}");
+    await_unwritable(&first, "etcd is full");
     second.stop_link();
     second.start_link();
     wait::eventually("the link logs the cause", || {
@@ -195,6 +193,17 @@ fn a_full_etcd_and_an_unwritable_local_copy_are_reported() {
     assert!(second.signs(key));
     wait::eventually("no machine is reported as gone", || {
         let info = first.hsm("--user web --peer cluster info").stdout;
-        info.contains("but not write to it") && !info.contains("cluster forget")
+        info.contains("can't make changes: ") && !info.contains("cluster forget")
     });
+
+    let mut third = Node::new(&etcd);
+    third.start();
+    third.await_engines();
+    wait::eventually("the join fails", || third.store("join").stderr.contains("etcd is full"));
+    etcd.control(&["del", "filler"]).success();
+    let status = etcd.control(&["endpoint", "status", "--write-out=json"]).json();
+    etcd.control(&["compact", &status[0]["Status"]["header"]["revision"].to_string()]).success();
+    etcd.control(&["--command-timeout=60s", "defrag"]).success();
+    etcd.control(&["alarm", "disarm"]).success();
+    await_healthy(&first);
 }
