@@ -208,6 +208,8 @@ async fn watch_credentials<S: Inspect + 'static>(link: &Link<S>, mut hangup: Sig
     loop {
         let mut warnings = Vec::from_iter(connection_warning(link).await);
         warnings.extend(link.store().expiry_warnings().await);
+        let dropped_lines = keycore_service::log::warning();
+        warnings.extend(dropped_lines.map(|warning| format!("hsm-store-link: {warning}")));
         if warnings != logged.0 || logged.1.elapsed() >= REMINDER_INTERVAL {
             for warning in &warnings {
                 tracing::warn!("{warning}");
