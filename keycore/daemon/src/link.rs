@@ -607,6 +607,10 @@ impl Link for StoreLink {
         self.state().contact
     }
 
+    fn is_reachable(&self) -> bool {
+        self.state().reachable(self.0.clock.mono()).is_some()
+    }
+
     fn forget(&self, machine: u16) -> bool {
         let answer = self.call(|request| FromEngine::Forget { request, machine });
         matches!(answer, Some(Answer::Done))

@@ -100,7 +100,7 @@ impl Engine {
         // A ping does not count as a use of the session.
         if let Some(registration) =
             connection.registration.as_ref().filter(|_| !matches!(request, Request::Ping(_)))
-            && registration.touch(now, self.options.session_limits())
+            && registration.touch(now, self.session_limits(now))
         {
             connection.session = connection.session.map(Session::into_idle_expired);
         }

@@ -87,8 +87,10 @@ impl Options {
         self.replica / MAX_REPLICAS_PER_MACHINE
     }
 
-    pub(crate) fn session_limits(&self) -> SessionLimits {
-        SessionLimits { lifetime: self.session_lifetime, idle: self.session_idle }
+    /// Returns the limits of sessions, when the shared store has been out of service for `outage`.
+    pub(crate) fn session_limits(&self, outage: Duration) -> SessionLimits {
+        let extension = outage.min(self.stale_for);
+        SessionLimits { lifetime: self.session_lifetime, idle: self.session_idle, extension }
     }
 
     /// Returns the purposes allowed for new RSA keys.
@@ -139,6 +141,8 @@ pub(crate) enum RsaPurposes {
 pub(crate) struct SessionLimits {
     pub(crate) lifetime: Duration,
     pub(crate) idle: Duration,
+    /// The time by which an outage of the shared store extends both.
+    pub(crate) extension: Duration,
 }
 
 impl SessionLimits {

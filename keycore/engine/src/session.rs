@@ -8,7 +8,8 @@
 //! Nothing is stored when a token is issued. It is valid until it expires, until its user is
 //! deleted or gets other credentials, or until a logout revokes it. Resuming a session does not
 //! extend that time. A replica with a shorter session lifetime ends sessions earlier, but leaves
-//! the expiry in the token as it is, and a revocation is kept until then.
+//! the expiry in the token as it is, and a revocation is kept until then. An [`outage`] of the
+//! shared store delays the expiry.
 //!
 //! With an idle timeout (`session-idle`), resuming returns a new token that carries the time of
 //! this use. The old token keeps its validity. A replica does not see uses at other replicas: an
@@ -20,6 +21,7 @@ pub(crate) mod audit_writer;
 pub(crate) mod connection;
 pub(crate) mod job;
 pub(crate) mod login_throttle;
+pub(crate) mod outage;
 pub(crate) mod refusal_throttle;
 pub(crate) mod registry;
 pub(crate) mod tie;
@@ -191,7 +193,7 @@ impl Session {
             token_expires_at: UnixMillis(token_expires_at),
             used_at: if limits.has_idle_timeout() { now.wall } else { UnixMillis(used_at) },
             idle_expired: limits.has_idle_timeout()
-                && now.wall >= UnixMillis(used_at).plus(limits.idle),
+                && now.wall >= UnixMillis(used_at).plus(limits.idle + limits.extension),
             deadline: now.mono.saturating_add(Duration::from_millis(remaining)),
             generation: Some(generation),
         })
@@ -202,8 +204,9 @@ impl Session {
         &self,
         snapshot: &Snapshot,
         now: Now,
+        limits: SessionLimits,
     ) -> Result<(Principal, Arc<UserName>), Denial> {
-        let user = self.check_ignoring_idle(snapshot, now)?;
+        let user = self.check_ignoring_idle(snapshot, now, limits)?;
         if self.idle_expired {
             return Err(Denial::session_ended("not used for longer than session-idle"));
         }
@@ -216,8 +219,11 @@ impl Session {
         &self,
         snapshot: &Snapshot,
         now: Now,
+        limits: SessionLimits,
     ) -> Result<(Principal, Arc<UserName>), Denial> {
-        if now.wall >= self.expires_at || now.mono >= self.deadline {
+        if now.wall >= self.expires_at.plus(limits.extension)
+            || now.mono >= self.deadline.saturating_add(limits.extension)
+        {
             return Err(Denial::session_ended("expired"));
         }
         let Some(user) = snapshot.users.get(&self.user) else {

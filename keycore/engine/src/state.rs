@@ -10,6 +10,7 @@ pub(crate) mod identity;
 pub(crate) mod left_behind;
 pub(crate) mod messages;
 pub(crate) mod preflight;
+mod session_limits;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
 mod warnings;
@@ -34,6 +35,7 @@ use crate::policy::key_cache::{KeyCache, LoadedKey};
 use crate::self_test::SelfTests;
 use crate::session::audit_writer::AuditWriter;
 use crate::session::login_throttle::LoginThrottle;
+use crate::session::outage::StoreOutage;
 use crate::session::registry::SessionRegistry;
 use crate::session::tie::ClosedTies;
 use crate::state::backups::Backups;
@@ -79,6 +81,7 @@ pub struct Engine {
     /// store.
     writer: Option<Handle>,
     freshness: Freshness,
+    outage: StoreOutage,
     /// The revision of this engine's last commit.
     last_own_commit: AtomicU64,
     /// The link to other machines; `None` if the store is local.
@@ -168,6 +171,7 @@ impl Engine {
             sealing_keys: OnceLock::new(),
             writer: writer.map(Mutex::new),
             freshness: Freshness::new(sharing.is_some()),
+            outage: StoreOutage::default(),
             last_own_commit: AtomicU64::new(0),
             sharing,
             store: Mutex::new(store),

@@ -41,6 +41,11 @@ pub trait Link: Send + Sync {
     fn warning(&self) -> Option<String> {
         None
     }
+
+    /// Returns `false` if the shared store is known to be unreachable. Does not block.
+    fn is_reachable(&self) -> bool {
+        true
+    }
 }
 
 /// The outcome of submitting a commit to the shared store.

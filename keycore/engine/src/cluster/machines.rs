@@ -23,8 +23,18 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Machi
 }
 
 /// Reports this engine's contact with the shared store.
-pub(crate) fn store_health(engine: &Engine, _permission: &Permission, now: Now) -> StoreStatus {
-    engine.store_status(now)
+pub(crate) fn store_health(engine: &Engine, permission: &Permission, now: Now) -> StoreStatus {
+    let mut status = engine.store_status(now);
+    // A store that delivers updates but accepts no logins limits only the caller's session.
+    if let Some(session) = permission.principal().and_then(|principal| principal.session) {
+        let ends_at = session.expires_at.plus(engine.options.stale_for);
+        let left = u32::try_from(ends_at.0.saturating_sub(now.wall.0) / 1000).unwrap_or(u32::MAX);
+        status.signs_for_secs = status.signs_for_secs.map(|secs| secs.min(left));
+    }
+    // Clients read elsewhere as soon as they see this, so it must not wait for a timeout.
+    let is_lost = engine.sharing.as_ref().is_some_and(|sharing| !sharing.link().is_reachable());
+    status.is_in_contact &= !is_lost;
+    status
 }
 
 /// Unregisters a machine that was permanently removed from the cluster.

@@ -97,7 +97,7 @@ pub(super) fn resume(
         (Err(_), Executor::EventLoop(..)) => return Ok(OperationOutcome::Deferred(Cost::Lookup)),
         (Err(uninitialized), Executor::Worker | Executor::Device) => return Err(uninitialized),
     };
-    let limits = engine.options.session_limits();
+    let limits = engine.token_limits(now);
     let session = match (Session::resume(&resume.token, keys, now, limits), executor) {
         (Ok(session), _) => session,
         // The token may belong to a generation of the cluster key that this replica does not know
@@ -108,7 +108,7 @@ pub(super) fn resume(
             Session::resume(&resume.token, keys, now, limits)?
         }
     };
-    let is_valid = session.check(&engine.snapshot(), now).is_ok();
+    let is_valid = session.check(&engine.snapshot(), now, limits).is_ok();
     match executor {
         Executor::EventLoop(..) if !is_valid => Ok(OperationOutcome::Deferred(Cost::Lookup)),
         Executor::Worker | Executor::Device if !is_valid => {
@@ -133,8 +133,9 @@ fn begin_session(
     let &Context { engine, caller, now, .. } = context;
     let (principal, registration) = {
         let snapshot = engine.snapshot();
-        let checked = session.check(&snapshot, now);
-        if checked.is_err() && session.check_ignoring_idle(&snapshot, now).is_ok() {
+        let limits = engine.token_limits(now);
+        let checked = session.check(&snapshot, now, limits);
+        if checked.is_err() && session.check_ignoring_idle(&snapshot, now, limits).is_ok() {
             audit.idle_session = Some(session);
         }
         let (principal, name) = checked?;
@@ -148,7 +149,7 @@ fn begin_session(
                 caller,
                 &snapshot,
                 now,
-                engine.options.session_limits(),
+                engine.session_limits(now),
                 max,
             )?,
         )

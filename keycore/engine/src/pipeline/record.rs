@@ -49,9 +49,10 @@ impl AuditData {
     ) -> Result<Option<Principal>, Denial> {
         let Some(session) = &caller.session else { return Ok(None) };
         self.user = Some(session.user);
+        let limits = engine.session_limits(now);
         let (principal, name) = match request {
-            Request::Logout(_) => session.check_ignoring_idle(&engine.snapshot(), now)?,
-            _ => session.check(&engine.snapshot(), now)?,
+            Request::Logout(_) => session.check_ignoring_idle(&engine.snapshot(), now, limits)?,
+            _ => session.check(&engine.snapshot(), now, limits)?,
         };
         self.name = Some(name);
         Ok(Some(principal))

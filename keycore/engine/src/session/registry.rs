@@ -74,6 +74,10 @@ impl LastUse {
         Self { wall: AtomicU64::new(now.wall.0), mono: AtomicU64::new(millis(now.mono)) }
     }
 
+    fn is_idle_expired(&self, now: Now, limits: SessionLimits) -> bool {
+        limits.has_idle_timeout() && self.is_older_than(now, limits.idle + limits.extension)
+    }
+
     /// Whether at least `limit` has passed by either clock. The monotonic clock stops while the
     /// machine is suspended, and the wall clock may be set back.
     fn is_older_than(&self, now: Now, limit: Duration) -> bool {
@@ -154,7 +158,9 @@ impl SessionRegistry {
     ) -> Vec<SessionInfo> {
         let mut sessions: Vec<SessionInfo> = Vec::new();
         for (key, entry) in user_entries(&locked(&self.entries).all, user) {
-            let Ok((principal, name)) = entry.session.check(snapshot, now) else { continue };
+            let Ok((principal, name)) = entry.session.check(snapshot, now, limits) else {
+                continue;
+            };
             if entry.is_idle_expired(now, limits) {
                 continue;
             }
@@ -204,7 +210,7 @@ impl SessionRegistry {
 impl Registration {
     /// Records a request on the connection. Returns true if the idle timeout had already expired.
     pub(crate) fn touch(&self, now: Now, limits: SessionLimits) -> bool {
-        if limits.has_idle_timeout() && self.last_use.is_older_than(now, limits.idle) {
+        if self.last_use.is_idle_expired(now, limits) {
             return true;
         }
         self.last_use.wall.store(now.wall.0, Ordering::Relaxed);
@@ -222,11 +228,11 @@ impl Registration {
 
 impl Entry {
     fn is_idle_expired(&self, now: Now, limits: SessionLimits) -> bool {
-        limits.has_idle_timeout() && self.last_use.is_older_than(now, limits.idle)
+        self.last_use.is_idle_expired(now, limits)
     }
 
     fn is_valid(&self, snapshot: &Snapshot, now: Now, limits: SessionLimits) -> bool {
-        !self.is_idle_expired(now, limits) && self.session.check(snapshot, now).is_ok()
+        !self.is_idle_expired(now, limits) && self.session.check(snapshot, now, limits).is_ok()
     }
 }
 

@@ -80,6 +80,7 @@ impl Engine {
         let is_shared = self.sharing.is_some() && watcher.store.is_shared()?;
         let changed = self.apply_changes(&mut watcher, is_shared, now)?;
         self.freshness.update(is_shared, contact, now);
+        self.track_outage(is_shared, contact);
         Ok(changed)
     }
 
@@ -127,7 +128,10 @@ impl Engine {
     pub(crate) fn load_cluster_view(&self, now: Now) -> Result<(), OpenError> {
         let mut watcher = locked(&self.watcher);
         if let Some(sharing) = &self.sharing {
-            self.freshness.update(watcher.store.is_shared()?, sharing.link().contact(), now);
+            let is_shared = watcher.store.is_shared()?;
+            let contact = sharing.link().contact();
+            self.freshness.update(is_shared, contact, now);
+            self.track_outage(is_shared, contact);
         }
         let revision = watcher.store.revision()?;
         self.reload(&mut **locked(&self.store), now).map_err(FollowError::at_start)?;

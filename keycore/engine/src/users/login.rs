@@ -120,12 +120,14 @@ pub(crate) fn revoke(
     now: Now,
 ) -> Result<(), Denial> {
     let actor = permission.actor()?;
+    // During an outage of the shared store, tokens are accepted for longer.
+    let extension = if engine.is_shared() { engine.options.stale_for } else { Duration::ZERO };
     let expired: Vec<_> = engine
         .snapshot()
         .revoked
         .iter()
         .filter(|(id, revoked)| {
-            **id != session.id && revoked.expires_at.plus(REVOCATION_GRACE) < now.wall
+            **id != session.id && revoked.expires_at.plus(REVOCATION_GRACE + extension) < now.wall
         })
         .map(|(id, revoked)| (RecordId(*id), revoked.version))
         .take(MAX_PRUNED_PER_LOGOUT)

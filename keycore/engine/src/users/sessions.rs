@@ -36,7 +36,7 @@ pub(crate) fn list(
         user_filter,
         &snapshot,
         now,
-        engine.options.session_limits(),
+        engine.session_limits(now),
         permission.session_id(),
     );
     drop(snapshot);
@@ -61,7 +61,7 @@ pub(crate) fn end(
         let snapshot = engine.snapshot();
         let session = engine
             .sessions
-            .find(request.session, user_filter, &snapshot, now, engine.options.session_limits())
+            .find(request.session, user_filter, &snapshot, now, engine.session_limits(now))
             .ok_or_else(|| {
                 Denial::new(
                     RefusalCode::NotFound,

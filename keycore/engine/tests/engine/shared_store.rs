@@ -116,6 +116,44 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
 }
 
 #[test]
+fn sessions_outlast_an_outage_but_expire_on_time_otherwise() {
+    let mut cluster = Cluster::active(1);
+    cluster.session_lifetime = Duration::from_secs(5);
+    cluster.engines[1] = cluster.open(1, 1, &cluster.links[1], Some(UNSEAL_SECRET)).unwrap();
+    let engine = &cluster.engines[1];
+    let pass = |seconds| (0..seconds * 2).for_each(|_| cluster.advance(Duration::from_millis(500)));
+    let log_in = || {
+        let mut client = engine.client();
+        let token = client.login("web", PASSWORD).unwrap().token;
+        (client, Resume { token })
+    };
+    let (mut expired, expired_token) = log_in();
+    let key = new_key(&mut expired, "key");
+    pass(5);
+    assert_eq!(expired.refused(&sign(key)), RefusalCode::SessionEnded);
+    let (mut open, token) = log_in();
+    let (mut logged_out, logged_out_token) = log_in();
+    logged_out.call(&Logout).unwrap();
+    pass(1);
+
+    cluster.machines[1].partition(Partition::Full);
+    pass(20);
+    open.call(&sign(key)).unwrap();
+    engine.client().call(&token).unwrap();
+    assert_eq!(expired.refused(&sign(key)), RefusalCode::SessionEnded);
+    for token in [&expired_token, &logged_out_token] {
+        assert_eq!(engine.client().refused(token), RefusalCode::SessionEnded);
+    }
+
+    cluster.machines[1].partition(Partition::None);
+    pass(1);
+    open.call(&sign(key)).expect("there is time to log in again");
+    assert_eq!(engine.client().refused(&token), RefusalCode::SessionEnded);
+    pass(30);
+    assert_eq!(open.refused(&sign(key)), RefusalCode::SessionEnded);
+}
+
+#[test]
 fn a_cut_off_machine_does_not_report_a_miss_as_not_found() {
     let cluster = Cluster::active(1);
     let [mut local, mut remote, mut logged_out] = clients(&cluster);

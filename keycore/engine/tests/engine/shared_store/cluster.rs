@@ -22,6 +22,8 @@ pub(super) struct Cluster {
     pub(super) machines: Vec<Machine>,
     pub(super) links: Vec<Arc<Sharing>>,
     pub(super) engines: Vec<Replica>,
+    /// The `session_lifetime` of engines that are opened from now on.
+    pub(super) session_lifetime: Duration,
     world: World,
     directory: TempDir,
 }
@@ -35,7 +37,9 @@ impl Cluster {
         let network = Simulation::new(seed);
         network.advance(world.now().mono);
         let (machines, links, engines) = Default::default();
-        let mut cluster = Self { network, machines, links, engines, world, directory };
+        let session_lifetime = Duration::from_hours(30 * 24);
+        let mut cluster =
+            Self { network, machines, links, engines, session_lifetime, world, directory };
         for number in 0..3 {
             let machine = cluster.network.machine(&cluster.file(number));
             cluster.links.push(machine.sharing());
@@ -83,7 +87,7 @@ impl Cluster {
             password_cost: COST,
             unseal_cost: COST,
             stale_for: STALE_FOR,
-            session_lifetime: Duration::from_hours(30 * 24),
+            session_lifetime: self.session_lifetime,
             ..Options::new(replica_number(machine.number(), index), 100)
         };
         let store = || Box::new(machine.store(link));
