@@ -16,6 +16,7 @@ use crate::session::{ProtocolError, encode};
 mod batch;
 mod connection;
 mod engines;
+mod reads;
 #[cfg(test)]
 #[cfg(feature = "pool")]
 mod tests;
@@ -23,6 +24,7 @@ mod tests;
 pub use batch::SmallRequest;
 use connection::{Connection, RequestError};
 pub use engines::Engines;
+use reads::SearchBackoff;
 
 /// Delays between rounds of retries. The call fails after the last one.
 const RETRY_DELAYS: [Duration; 3] =
@@ -34,6 +36,9 @@ const RETRY_DELAYS: [Duration; 3] =
 /// responding, or when it refuses for an engine-specific reason. After every engine has failed, all
 /// are retried up to three times within half a second. This hides a restart of the only engine from
 /// the caller.
+///
+/// Before a logged-in client reads the store, it moves to an engine that is in contact with the
+/// shared store, if there is one.
 pub struct Client {
     engines: Arc<Engines>,
     current: usize,
@@ -41,6 +46,7 @@ pub struct Client {
     hello: HelloReply,
     identity: Option<Arc<Identity>>,
     timeout: Duration,
+    search_backoff: Option<SearchBackoff>,
 }
 
 impl Client {
@@ -65,6 +71,7 @@ impl Client {
                         hello,
                         identity: None,
                         timeout,
+                        search_backoff: None,
                     });
                 }
                 Err(cause) => engines.push(engine_failure(endpoint, &cause)),
@@ -160,7 +167,20 @@ impl Client {
         operation: &T,
         deadline: Instant,
     ) -> Result<T::Reply, Error> {
-        self.call_with_retries(operation, deadline, RetryState::default())
+        let info = const { OperationInfo::of::<T>() };
+        self.call_with_retries(operation, info, deadline, RetryState::default())
+    }
+
+    /// Like [`Client::call`], but also prefers an engine in contact for a request that describes
+    /// the engine itself, such as `ClusterInfo`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::call`].
+    pub fn call_in_contact<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Error> {
+        let info = OperationInfo { reads_store: true, ..const { OperationInfo::of::<T>() } };
+        let deadline = Instant::now() + self.timeout;
+        self.call_with_retries(operation, info, deadline, RetryState::default())
     }
 
     /// Like [`Client::call`], but fails as soon as every engine has failed once.
@@ -170,22 +190,29 @@ impl Client {
     /// See [`Client::call`].
     pub fn call_without_backoff<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Error> {
         let last_round = RetryState { rounds: RETRY_DELAYS.len(), ..RetryState::default() };
-        self.call_with_retries(operation, Instant::now() + self.timeout, last_round)
+        let info = const { OperationInfo::of::<T>() };
+        self.call_with_retries(operation, info, Instant::now() + self.timeout, last_round)
     }
 
     fn call_with_retries<T: Operation>(
         &mut self,
         operation: &T,
+        info: OperationInfo,
         deadline: Instant,
         mut retry: RetryState,
     ) -> Result<T::Reply, Error> {
-        let info = const { OperationInfo::of::<T>() };
         let silence_limit = self.silence_limit(info, deadline);
         let body = encode(operation);
         let mut may_log_in = true;
         loop {
             if self.connection.is_none() {
                 self.reconnect(deadline, &mut retry)?;
+            }
+            if info.reads_store
+                && let Err(error) = self.prefer_contact(deadline, silence_limit)
+            {
+                self.connection = None;
+                self.handle_request_error(error, info, &mut retry, deadline)?;
             }
             let Some(connection) = &mut self.connection else { continue };
             let response = match connection.round_trip(&body, info, deadline, silence_limit) {

@@ -4,7 +4,7 @@ use core::fmt;
 use core::str::FromStr;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -31,9 +31,25 @@ pub struct TcpEndpoint {
     pub(crate) has_local_engines: bool,
 }
 
-/// The client's certificate with its key, and the CA of the engines.
+/// The client's certificate with its key, and the CA of the engines. Clones share replacements.
+/// Only servers replace it, so a library never finds the lock taken after `fork`.
 #[derive(Clone)]
-pub(crate) struct ClientTls(pub(crate) Arc<ClientConfig>);
+pub(crate) struct ClientTls(Arc<RwLock<Arc<ClientConfig>>>);
+
+impl ClientTls {
+    pub(crate) fn new(config: ClientConfig) -> Self {
+        Self(Arc::new(RwLock::new(Arc::new(config))))
+    }
+
+    /// Returns the configuration for a new connection.
+    pub(crate) fn config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn replace(&self, config: ClientConfig) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+    }
+}
 
 impl fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

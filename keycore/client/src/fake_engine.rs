@@ -60,6 +60,16 @@ pub(crate) enum Action {
 }
 
 impl Action {
+    /// Answers `StoreHealth` like an engine with a shared store.
+    pub(crate) fn contact(is_in_contact: bool) -> Self {
+        let mut status = keycore_wire::StoreStatus::default();
+        status.signs_for_secs = Some(3600);
+        status.is_in_contact = is_in_contact;
+        let mut body = Vec::new();
+        Reply::encode(&Ok(Reply::StoreStatus(status)), &mut body);
+        Self::Body(body)
+    }
+
     /// Refuses like an engine whose device is down.
     pub(crate) fn device_unavailable() -> Self {
         let mut body = Vec::new();

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use keycore_files::FileStamp;
 use keycore_wire::{
-    Login, PeerLogin, Refusal, RefusalCode, Resume, Secret, SessionGrant, SessionToken, UserName,
+    Blame, Login, PeerLogin, Refusal, RefusalCode, Resume, Secret, SessionGrant, SessionToken,
+    UserName,
 };
 use subtle::ConstantTimeEq;
 
@@ -27,6 +28,13 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 /// by one per second.
 const THROTTLED_BACKOFF: Duration = Duration::from_secs(2);
 
+/// The backoff after a refused login by uid. Such logins can't lock the account, and this rate
+/// stays below the engine's throttle.
+const UID_BACKOFF: Duration = Duration::from_secs(2);
+
+/// The backoff after the uid was refused in place of a password. It can't be set during an outage.
+const FALLBACK_BACKOFF: Duration = Duration::from_secs(30);
+
 /// The maximum backoff after a wrong password.
 const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 
@@ -38,6 +46,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 ///
 /// Engines lock an account after a few wrong passwords. A rejected password is therefore retried
 /// with exponential backoff, starting at one minute, or as soon as its file changes.
+///
+/// Engines can't check a password during an outage of the shared store, but they extend sessions.
+/// Connections then use the last token, even if it has expired.
 pub struct Identity {
     user: Option<UserName>,
     file: Option<PathBuf>,
@@ -61,6 +72,14 @@ impl KnownPassword {
 struct State {
     password: Option<Secret>,
     logs_in_by_uid: bool,
+    /// Whether this is an identity from [`Identity::for_server`].
+    is_server: bool,
+    /// A server's last password that an engine accepted.
+    accepted: Option<Secret>,
+    /// Whether the next login uses `accepted`, because the file's password was refused.
+    uses_accepted: bool,
+    /// Until this time, the uid is not tried in place of the password.
+    fallback_refused_until: Option<Instant>,
     file_stamp: Option<FileStamp>,
     token: Option<Token>,
     /// Whether this process created the session.
@@ -108,7 +127,10 @@ pub(crate) enum FreshLogin {
 }
 
 /// Permission to log in without a token. At most one exists at a time; dropping it releases it.
-pub(crate) struct LoginPermit(Arc<Identity>);
+pub(crate) struct LoginPermit {
+    identity: Arc<Identity>,
+    is_fallback: bool,
+}
 
 /// The state that a connection keeps about its login.
 #[derive(Debug, Clone, Copy)]
@@ -138,6 +160,20 @@ impl Identity {
         let state =
             State { password: Some(password), file_stamp: Some(file_stamp), ..State::new() };
         Ok(Self::new(Some(user), Some(path.to_owned()), state))
+    }
+
+    /// Like [`Identity::from_file`], for a process that must keep working unattended:
+    ///
+    /// * If the file becomes unusable or its password is refused, the last good password is used.
+    /// * While engines can't check passwords, it tries its uid at local engines.
+    ///
+    /// # Errors
+    ///
+    /// See [`Identity::from_file`].
+    pub fn for_server(user: UserName, path: &Path) -> Result<Arc<Self>, IdentityError> {
+        let identity = Self::from_file(user, path)?;
+        identity.state().is_server = true;
+        Ok(identity)
     }
 
     /// Like [`Identity::from_file`], but if the file can't be read, uses the password that the
@@ -249,6 +285,40 @@ impl Identity {
         resume
     }
 
+    /// Returns the last token, even if it has expired: the engine may have extended its session.
+    pub(crate) fn last_token(&self) -> Option<Credential> {
+        self.state().token.as_ref().map(Token::credential)
+    }
+
+    /// Returns another credential, after an engine could not check the password because of an
+    /// outage of its store.
+    pub(crate) fn fallback_for(
+        self: &Arc<Self>,
+        engine: &Endpoint,
+        now: Instant,
+    ) -> Option<Credential> {
+        if let Some(token) = self.last_token() {
+            return Some(token);
+        }
+        let mut state = self.state();
+        let may_use_uid = state.is_server
+            && matches!(engine, Endpoint::Unix(_))
+            && state.fallback_refused_until.is_none_or(|until| until <= now);
+        let user = self.user.clone().filter(|_| may_use_uid)?;
+        if core::mem::replace(&mut state.is_permit_held, true) {
+            return Some(Credential::Wait);
+        }
+        let permit = LoginPermit { identity: Arc::clone(self), is_fallback: true };
+        Some(Credential::Login { login: FreshLogin::Peer(PeerLogin { user }), permit })
+    }
+
+    /// Records that an engine has refused the uid in place of the password.
+    pub(crate) fn on_fallback_refused(&self, refusal: &Refusal, now: Instant) {
+        if refusal.code.blame() != Blame::Engine {
+            self.state().fallback_refused_until = Some(now + FALLBACK_BACKOFF);
+        }
+    }
+
     /// Returns whether a remote connection needs a token from a local login, and clears the flag.
     pub(crate) fn take_token_request(&self) -> bool {
         core::mem::take(&mut self.state().is_token_wanted)
@@ -268,7 +338,9 @@ impl Identity {
         if state.is_permit_held {
             return fallback.unwrap_or(Credential::Wait);
         }
-        if let Err(error) = self.reload_password(&mut state) {
+        if let Err(error) = self.reload_password(&mut state)
+            && !state.is_server
+        {
             return fallback.unwrap_or(Credential::Unavailable(error));
         }
         if let Some(refused) = &state.refused
@@ -276,17 +348,18 @@ impl Identity {
         {
             return fallback.unwrap_or(Credential::Refused(refused.refusal.clone()));
         }
-        match (&self.user, &state.password) {
+        let permit = || LoginPermit { identity: Arc::clone(self), is_fallback: false };
+        match (&self.user, if state.uses_accepted { &state.accepted } else { &state.password }) {
             (Some(user), Some(password)) => {
                 let login = Login { user: user.clone(), password: password.duplicate() };
                 state.is_permit_held = true;
                 let login = FreshLogin::Password(login);
-                Credential::Login { login, permit: LoginPermit(Arc::clone(self)) }
+                Credential::Login { login, permit: permit() }
             }
             (Some(user), None) if state.logs_in_by_uid => {
                 let login = FreshLogin::Peer(PeerLogin { user: user.clone() });
                 state.is_permit_held = true;
-                Credential::Login { login, permit: LoginPermit(Arc::clone(self)) }
+                Credential::Login { login, permit: permit() }
             }
             _ => fallback.unwrap_or_else(|| {
                 Credential::Refused(Refusal::new(
@@ -300,7 +373,6 @@ impl Identity {
     /// Records a successful login.
     pub(crate) fn on_login(&self, grant: SessionGrant, now: Instant) -> TokenLease {
         let mut state = self.state();
-        state.refused = None;
         state.is_token_wanted = false;
         if let Some(token) = &state.token
             && token.refresh_at.is_some()
@@ -340,8 +412,12 @@ impl Identity {
     /// Starts or extends the backoff after an engine has rejected the password.
     pub(crate) fn on_password_refused(&self, refusal: &Refusal, now: Instant) {
         let mut state = self.state();
+        if refusal.code == RefusalCode::BadCredentials && state.switch_to_accepted() {
+            return;
+        }
         let previous = state.refused.as_ref().map(|previous| previous.backoff);
         let (wait, backoff) = match (refusal.code, previous) {
+            _ if state.logs_in_by_uid => (UID_BACKOFF, UID_BACKOFF),
             // Throttling does not show that the password is wrong, so the backoff does not grow.
             (RefusalCode::LoginThrottled, _) => {
                 (THROTTLED_BACKOFF, previous.unwrap_or(INITIAL_BACKOFF / 2))
@@ -383,6 +459,7 @@ impl Identity {
                 state.password = Some(password);
                 state.file_stamp = Some(file_stamp);
                 state.refused = None;
+                state.uses_accepted = false;
                 Ok(())
             }
         }
@@ -415,6 +492,18 @@ impl State {
         self.token.as_ref().filter(|token| token.expires_at.is_none_or(|time| now < time))
     }
 
+    /// Handles a wrong password. Returns whether the last accepted one is still worth a try.
+    fn switch_to_accepted(&mut self) -> bool {
+        let differs = self.accepted.as_ref().zip(self.password.as_ref()).is_some_and(
+            |(accepted, password)| !bool::from(accepted.expose().ct_eq(password.expose())),
+        );
+        self.uses_accepted = differs && !self.uses_accepted;
+        if !self.uses_accepted {
+            self.accepted = None;
+        }
+        self.uses_accepted
+    }
+
     /// Returns whether a login without a token is possible.
     fn can_log_in(&self) -> bool {
         self.password.is_some() || self.logs_in_by_uid
@@ -424,6 +513,10 @@ impl State {
         Self {
             password: None,
             logs_in_by_uid: false,
+            is_server: false,
+            accepted: None,
+            uses_accepted: false,
+            fallback_refused_until: None,
             file_stamp: None,
             token: None,
             is_own: false,
@@ -435,9 +528,30 @@ impl State {
     }
 }
 
+impl LoginPermit {
+    /// Returns whether the login uses the uid in place of a password.
+    pub(crate) fn is_fallback(&self) -> bool {
+        self.is_fallback
+    }
+
+    /// Records that the engine has accepted the login. Only this ends a backoff: if a resumed
+    /// session did, a wrong password would be retried until the account is locked.
+    pub(crate) fn on_accepted(&self) {
+        if self.is_fallback {
+            return;
+        }
+        let mut state = self.identity.state();
+        state.refused = None;
+        // The next login tries the file again, whose password may be valid by then.
+        if state.is_server && !core::mem::take(&mut state.uses_accepted) {
+            state.accepted = state.password.as_ref().map(Secret::duplicate);
+        }
+    }
+}
+
 impl Drop for LoginPermit {
     fn drop(&mut self) {
-        self.0.state().is_permit_held = false;
+        self.identity.state().is_permit_held = false;
     }
 }
 

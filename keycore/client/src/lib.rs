@@ -27,6 +27,9 @@
 
 pub mod blocking;
 mod connection_error;
+mod contact;
+#[cfg(feature = "pool")]
+mod credential_files;
 mod descriptors;
 mod discovery;
 mod endpoint;
@@ -45,6 +48,8 @@ mod stream;
 mod system;
 mod tls;
 
+#[cfg(feature = "pool")]
+pub use credential_files::CredentialFiles;
 pub use discovery::{NoSocket, SOCKET_DIRECTORY, expand_directories, parse_engine_list};
 #[expect(deprecated, reason = "released names")]
 pub use discovery::{listed_engines, with_directories};

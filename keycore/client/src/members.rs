@@ -189,3 +189,10 @@ pub enum Distance {
     /// In another zone.
     OtherZone,
 }
+
+impl Distance {
+    /// Returns whether the engine at `endpoint` may be on another machine than the client.
+    pub(crate) fn is_remote(self, endpoint: &Endpoint) -> bool {
+        self != Self::Near || matches!(endpoint, Endpoint::Tcp(_))
+    }
+}

@@ -1,6 +1,6 @@
 //! The properties of an operation that the pool and the blocking client need.
 
-use keycore_wire::{Effect, Operation, RefusalCode, Repeat};
+use keycore_wire::{BackupList, Effect, Operation, Recorded, RefusalCode, Repeat, SessionList};
 
 /// The static properties of an operation.
 #[derive(Debug, Clone, Copy)]
@@ -15,6 +15,8 @@ pub(crate) struct OperationInfo {
     pub(crate) quick: bool,
     /// Whether the operation modifies the store.
     pub(crate) is_write: bool,
+    /// Whether the reply describes the cluster's store, and should come from an engine in contact.
+    pub(crate) reads_store: bool,
     /// Whether the request or its reply contains a secret, so that their buffers must be zeroized.
     pub(crate) secret: bool,
 }
@@ -27,6 +29,11 @@ impl OperationInfo {
             repeatable: matches!(T::REPEAT, Repeat::Safe),
             quick: T::ROW.quick,
             is_write: matches!(T::ROW.effect, Effect::Change),
+            // Unrecorded reads, sessions and backups describe the engine that answers.
+            reads_store: matches!(T::ROW.effect, Effect::Read)
+                && !matches!(T::ROW.recorded, Recorded::Never)
+                && T::ROW.opcode != SessionList::ROW.opcode
+                && T::ROW.opcode != BackupList::ROW.opcode,
             secret: T::SECRET,
         }
     }
@@ -57,8 +64,12 @@ pub(crate) fn is_engine_unavailable(code: RefusalCode) -> bool {
 
 /// Returns whether the engine will refuse later requests too, so that others should get them.
 pub(crate) fn should_avoid_engine(code: RefusalCode) -> bool {
-    is_engine_unavailable(code)
-        || matches!(code, RefusalCode::StoreUnavailable | RefusalCode::ReadOnly)
+    is_engine_unavailable(code) || is_store_outage(code)
+}
+
+/// Returns whether the engine can't commit to its store, and so can't check a password.
+pub(crate) fn is_store_outage(code: RefusalCode) -> bool {
+    matches!(code, RefusalCode::StoreUnavailable | RefusalCode::ReadOnly)
 }
 
 /// Returns whether the connection must log in again before it can send other requests.

@@ -42,6 +42,7 @@ pub use status::{EngineCounters, EngineState, EngineStatus, PoolCounters};
 ///   outstanding requests are reassigned.
 /// * An engine that is sealed, cut off from the other machines or unable to use its store is
 ///   temporarily avoided, if another one is available.
+/// * Reads go to an engine that is in contact with the shared store, if there is one.
 /// * If an engine can't use a key's device, requests for that key go to other engines.
 /// * The pool reconnects indefinitely: immediately, then every 10 to 200 ms, and every second after
 ///   half a minute.
@@ -115,6 +116,11 @@ impl Pool {
     /// reports that are due. Does not wait.
     pub fn reports(&self) -> Vec<(Endpoint, keycore_wire::MonitoringReport)> {
         self.inner.dispatch.borrow_mut().reports(Instant::now())
+    }
+
+    /// Returns whether the engines may be on several machines, whose copies of the store can lag.
+    pub fn spans_machines(&self) -> bool {
+        self.inner.dispatch.borrow().spans_machines()
     }
 
     /// Returns how often engines have ended this pool's session, through a logout or expiry.

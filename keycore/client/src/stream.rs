@@ -156,7 +156,7 @@ fn tls_handshake(
     deadline: Instant,
 ) -> io::Result<Stream> {
     let mut connection =
-        ClientConnection::new(Arc::clone(&tls.0), name.clone()).map_err(io::Error::other)?;
+        ClientConnection::new(tls.config(), name.clone()).map_err(io::Error::other)?;
     socket.socket.set_nodelay(true)?;
     while connection.is_handshaking() {
         let remaining = time_remaining(deadline)?;

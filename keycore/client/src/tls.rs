@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use keycore_files::{Kind, PemBlock, PemError, Readers, SecretFileError, pem_blocks, pem_of_kind};
 use rustls::client::Resumption;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
@@ -170,20 +171,17 @@ impl TlsFiles {
     ///
     /// See [`TlsFiles::endpoints`].
     pub fn access(&self, name: Option<&TlsName>) -> Result<RemoteAccess, TlsError> {
-        Ok(RemoteAccess { tls: self.load()?, name: name.cloned() })
+        Ok(RemoteAccess { tls: ClientTls::new(self.load()?), name: name.cloned() })
     }
 
-    fn load(&self) -> Result<ClientTls, TlsError> {
+    pub(crate) fn load(&self) -> Result<ClientConfig, TlsError> {
         let required = |path: &'_ Option<PathBuf>, missing| {
             path.clone().ok_or(TlsError::Incomplete { missing })
         };
         let ca = required(&self.ca, "CA")?;
         let certificate = required(&self.certificate, "client certificate")?;
         let key = required(&self.key, "key")?;
-        let mut roots = RootCertStore::empty();
-        for anchor in certificates("CA certificate", &ca)? {
-            roots.add(anchor).map_err(unusable("CA certificate", &ca))?;
-        }
+        let roots = roots(&ca)?;
         let chain = certificates("client certificate", &certificate)?;
         let private = private_key(&key)?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -195,7 +193,20 @@ impl TlsFiles {
             .map_err(unusable("client certificate", &certificate))?;
         // Engines verify the certificate of every connection and resume no session.
         config.resumption = Resumption::disabled();
-        Ok(ClientTls(Arc::new(config)))
+        Ok(config)
+    }
+
+    /// Checks that the client certificate is valid now under the CA, as an engine would.
+    pub(crate) fn verify(&self) -> Result<(), TlsError> {
+        let (Some(ca), Some(certificate)) = (&self.ca, &self.certificate) else { return Ok(()) };
+        let invalid = unusable("client certificate", certificate);
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(ca)?), provider)
+            .build()
+            .map_err(|error| invalid(rustls::Error::General(error.to_string())))?;
+        let chain = certificates("client certificate", certificate)?;
+        let Some((own, intermediates)) = chain.split_first() else { return Ok(()) };
+        verifier.verify_client_cert(own, intermediates, UnixTime::now()).map(drop).map_err(invalid)
     }
 }
 
@@ -221,6 +232,14 @@ impl RemoteAccess {
 fn unusable(what: &'static str, path: &Path) -> impl Fn(rustls::Error) -> TlsError {
     let path = path.to_owned();
     move |source| TlsError::Unusable { what, path: path.clone(), source }
+}
+
+fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for anchor in certificates("CA certificate", path)? {
+        roots.add(anchor).map_err(unusable("CA certificate", path))?;
+    }
+    Ok(roots)
 }
 
 /// Reads the first private key in a file.

@@ -3,6 +3,7 @@
 //! because session keys can't be shared.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use keycore_client::Error;
 use keycore_wire::{
@@ -12,6 +13,7 @@ use keycore_wire::{
 use rustls::sign::CertifiedKey;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use super::certificate;
 use crate::config::Rate;
@@ -26,6 +28,10 @@ const MAX_LOOKUP_RATE: Rate = Rate::per_second(1_000);
 /// The age in seconds after which a published answer is ignored. Otherwise an intruder could leave
 /// an answer behind, and use it to obtain a certificate after being locked out.
 const MAX_ANSWER_AGE: u64 = 3600;
+
+/// The delay before a missing answer is looked up again. By then the engine has received it, or has
+/// noticed that it is cut off. A CA validates only once.
+const REPLICATION_DELAY: Duration = Duration::from_millis(1_250);
 
 /// The answers of all proxies with the same crypto user.
 pub(super) struct SharedAnswers {
@@ -66,7 +72,13 @@ impl SharedAnswers {
     /// polled on a worker thread.
     pub(super) async fn find(&self, name: &str) -> Option<CertifiedKey> {
         self.budget.take().ok()?;
-        let answer = self.objects.look_up(label(name)?).await.ok()?.objects.pop()?;
+        let look_up = async || self.objects.look_up(label(name)?).await.ok()?.objects.pop();
+        let mut answer = look_up().await;
+        if answer.is_none() && self.objects.may_lag() {
+            sleep(REPLICATION_DELAY).await;
+            answer = look_up().await;
+        }
+        let answer = answer?;
         if is_expired(answer.created_at, unix_time::now()) {
             return None;
         }

@@ -23,6 +23,12 @@ pub trait SharedObjects: ObjectStore + Send + Sync {
         &self,
         label: GivenLabel,
     ) -> Pin<Box<dyn Future<Output = Result<ObjectPage, Error>>>>;
+
+    /// Returns whether a lookup can miss an object that was just created on another machine. Must
+    /// be called on a worker thread.
+    fn may_lag(&self) -> bool {
+        false
+    }
 }
 
 /// Tracks changes to all objects.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use keycore_client::{
-    Distance, Endpoint, Hedging, Identity, IdentityError, Members, Pool, PoolEngine, PoolOptions,
-    TlsError, TlsFiles, password_credential, sockets_in,
+    CredentialFiles, Distance, Endpoint, Hedging, Identity, IdentityError, Members, Pool,
+    PoolEngine, PoolOptions, TlsError, TlsFiles, password_credential, sockets_in,
 };
 
 use crate::config::HsmSettings;
@@ -20,9 +20,9 @@ pub(crate) enum EnginesError {
 
 pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
     let user = settings.user.clone();
-    let name = settings.tls_name.as_ref();
-    let identity = match settings.password_file.clone().or_else(password_credential) {
-        Some(file) => Identity::from_file(user, &file)?,
+    let password = settings.password_file.clone().or_else(password_credential);
+    let identity = match &password {
+        Some(file) => Identity::for_server(user, file)?,
         None => Identity::with_process_uid(user),
     };
     let files = TlsFiles {
@@ -30,8 +30,12 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
         certificate: settings.tls_certificate.clone(),
         key: settings.tls_key.clone(),
     };
-    let configured = files.endpoints_with_server_name(name, settings.engines.clone())?;
-    let access = files.ca.as_ref().map(|_| files.access(name)).transpose()?;
+    let files = CredentialFiles::new(password, files, settings.tls_name.clone());
+    let configured = files.endpoints(&settings.engines)?;
+    if settings.tls_ca.is_some() {
+        files.load()?;
+    }
+    files.watch();
     let pool = Pool::start(PoolOptions {
         identity: Some(identity),
         client_name: concat!("hsm-kms/", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -51,7 +55,7 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
             let endpoints = expand_directories(&configured);
-            let located = match &access {
+            let located = match files.access() {
                 Some(access) => {
                     for (from, list) in updated_pool.machine_lists() {
                         members.update(&from, &list);

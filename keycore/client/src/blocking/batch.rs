@@ -47,6 +47,7 @@ impl Client {
             repeatable: true,
             quick: true,
             is_write: false,
+            reads_store: false,
             secret: false,
         };
         let silence_limit = self.silence_limit(info, deadline);

@@ -4,16 +4,17 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keycore_wire::{Blame, HelloReply, Ping, Refusal, SessionGrant};
+use keycore_wire::{Blame, HelloReply, Ping, Refusal, SessionGrant, StoreHealth};
 use zeroize::Zeroizing;
 
 use super::batch::SmallRequest;
 use crate::connection_error::ConnectionError;
+use crate::contact::Freshness;
 use crate::descriptors::OpenDescriptors;
 use crate::endpoint::Endpoint;
 use crate::identity::{Credential, Identity, LoginPermit, is_password_refusal};
-use crate::operation::OperationInfo;
-use crate::session::{Event, SendError, Session};
+use crate::operation::{OperationInfo, is_store_outage};
+use crate::session::{Event, SendError, Session, encode};
 use crate::stream::Stream;
 
 /// How often to check whether another thread's login has finished.
@@ -29,6 +30,8 @@ pub(super) struct Connection {
     session: Session<Tag>,
     calls: u64,
     token_serial: Option<u64>,
+    /// The engine's last report on its contact, and when that report expires.
+    freshness: Option<(Freshness, Instant)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +74,7 @@ impl Connection {
             session,
             calls: 0,
             token_serial: None,
+            freshness: None,
         };
         loop {
             match connection.drive(deadline)? {
@@ -98,8 +102,11 @@ impl Connection {
         deadline: Instant,
     ) -> Result<(), ConnectionError> {
         let started = Instant::now();
+        let mut fallback = None;
+        let mut outage = None;
         loop {
-            let credential = identity.credential_for(&self.endpoint, Instant::now());
+            let credential =
+                fallback.take().or_else(|| identity.credential_for(&self.endpoint, Instant::now()));
             let (sent, permit) = match credential.ok_or(ConnectionError::NoLocalSession)? {
                 Credential::Resume { resume, serial } => {
                     self.token_serial = Some(serial);
@@ -123,11 +130,24 @@ impl Connection {
             match self.wait_for_login(deadline, started)? {
                 Ok(grant) => {
                     self.token_serial = Some(identity.on_login(grant, Instant::now()).serial);
-                    if permit.is_some() {
+                    if let Some(permit) = permit {
+                        permit.on_accepted();
                         // A password login created a new session, which this process must log out.
                         identity.mark_own_session();
                     }
                     return Ok(());
+                }
+                Err(refusal) if permit.as_ref().is_some_and(LoginPermit::is_fallback) => {
+                    identity.on_fallback_refused(&refusal, Instant::now());
+                    return Err(ConnectionError::Login(outage.unwrap_or(refusal)));
+                }
+                Err(refusal) if permit.is_some() && is_store_outage(refusal.code) => {
+                    drop(permit);
+                    fallback = identity.fallback_for(&self.endpoint, Instant::now());
+                    if fallback.is_none() {
+                        return Err(ConnectionError::Login(refusal));
+                    }
+                    outage = Some(refusal);
                 }
                 Err(refusal) => {
                     let resumed = permit.is_none();
@@ -139,6 +159,22 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Returns the state of the engine's copy of the store. Asks unless a recent answer is known.
+    pub(super) fn freshness(
+        &mut self,
+        deadline: Instant,
+        silence_limit: Duration,
+    ) -> Result<Freshness, RequestError> {
+        if let Some((freshness, _)) = self.freshness.filter(|(_, until)| Instant::now() < *until) {
+            return Ok(freshness);
+        }
+        let info = const { OperationInfo::of::<StoreHealth>() };
+        let reply = self.round_trip(&encode(&StoreHealth), info, deadline, silence_limit)?;
+        let (freshness, ttl) = Freshness::from_reply(&reply);
+        self.freshness = Some((freshness, Instant::now() + ttl));
+        Ok(freshness)
     }
 
     /// Discards the session token after the engine has rejected it.

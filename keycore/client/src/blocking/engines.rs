@@ -106,6 +106,7 @@ impl Engines {
             hello,
             identity: identity.cloned(),
             timeout: deadline.saturating_duration_since(Instant::now()),
+            search_backoff: None,
         })
     }
 
@@ -170,6 +171,23 @@ impl Engines {
             }
             retry.back_off(deadline)?;
         }
+    }
+
+    /// Returns whether the engines may be on several machines.
+    pub(super) fn spans_machines(&self) -> bool {
+        let mut engines = self.distances.iter().zip(&self.endpoints);
+        engines.len() > 1 && engines.any(|(distance, endpoint)| distance.is_remote(endpoint))
+    }
+
+    /// Returns the engines other than `current`, nearest first, without those that have just
+    /// failed. Those that failed earlier come last, because they may not respond.
+    pub(super) fn alternatives(&self, current: usize) -> Vec<usize> {
+        let now = self.now();
+        let mut others: Vec<_> = (0..self.endpoints.len())
+            .filter(|&index| index != current && self.health[index].rank(now) != Rank::Avoided)
+            .collect();
+        others.sort_by_cached_key(|&index| (self.is_avoided(index), self.distances[index]));
+        others
     }
 
     /// Marks an engine as failed.

@@ -373,3 +373,33 @@ fn a_call_reaches_the_far_engine_that_has_the_device() {
         assert_eq!(*client.endpoint(), endpoints[2]);
     });
 }
+
+#[test]
+fn a_read_moves_to_an_engine_in_contact() {
+    use keycore_wire::{FindKey, KeySelector};
+
+    use crate::members::Distance;
+
+    for (in_contact, expected) in [(Some(2), 2), (Some(0), 0), (None, 0)] {
+        run(
+            3,
+            |index, engine, _| {
+                engine.script(move |request| match request {
+                    Request::StoreHealth(_) => Action::contact(Some(index) == in_contact),
+                    _ => Action::Reply,
+                });
+            },
+            move |endpoints| {
+                let distances = [Distance::Near, Distance::OtherZone, Distance::OtherZone];
+                let engines = endpoints.iter().cloned().zip(distances).collect();
+                let mut client = connected(&endpoints);
+                client.fail_over_to(&super::Engines::with_distances(engines, Arc::default()));
+                sign(&mut client, b"near").unwrap();
+                assert_eq!(client.endpoint(), &endpoints[0]);
+                let reply = client.call(&FindKey { key: KeySelector::Id(KeyId([0; 16])) });
+                assert!(matches!(reply, Err(Error::Refused(_))), "{reply:?}");
+                assert_eq!(client.endpoint(), &endpoints[expected]);
+            },
+        );
+    }
+}

@@ -218,3 +218,56 @@ fn identities_are_shared_between_threads() {
     fn shared<T: Send + Sync>() {}
     shared::<Identity>();
 }
+
+#[test]
+fn refused_uid_is_retried_promptly() {
+    let identity = Identity::with_process_uid("web".parse().unwrap());
+    let mut now = Instant::now();
+    for _ in 0..3 {
+        identity.on_password_refused(&Refusal::new(RefusalCode::BadCredentials, ""), now);
+        assert!(matches!(identity.credential(now), Credential::Refused(_)));
+        now += Duration::from_secs(2);
+        assert!(matches!(identity.credential(now), Credential::Login { .. }));
+    }
+}
+
+#[test]
+fn resuming_a_session_does_not_end_the_password_backoff() {
+    let identity = with_password();
+    let start = Instant::now();
+    identity.on_login(grant(b"token", 1000), start);
+    let now = start + Duration::from_secs(900);
+    identity.on_password_refused(&Refusal::new(RefusalCode::BadCredentials, ""), now);
+    identity.on_login(grant(b"token", 100), now);
+    assert_eq!(token(&identity.credential(now)), b"token");
+}
+
+#[test]
+fn server_keeps_its_last_good_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("password");
+    write(&path, b"good", 0o600);
+    let identity = Identity::for_server("web".parse().unwrap(), &path).unwrap();
+    let now = Instant::now();
+    let log_in = |expected: &[u8], is_accepted| {
+        let credential = identity.credential(now);
+        assert_eq!(password(&credential), expected);
+        match &credential {
+            Credential::Login { permit, .. } if is_accepted => permit.on_accepted(),
+            _ => identity.on_password_refused(&Refusal::new(RefusalCode::BadCredentials, ""), now),
+        }
+    };
+    log_in(b"good", true);
+    for (content, mode) in [(&b""[..], 0o600), (b"exposed", 0o644)] {
+        write(&path, content, mode);
+        log_in(b"good", true);
+    }
+    write(&path, b"garbage", 0o600);
+    for is_still_good in [true, false] {
+        log_in(b"garbage", false);
+        log_in(b"good", is_still_good);
+    }
+    assert!(matches!(identity.credential(now), Credential::Refused(_)));
+    write(&path, b"new", 0o600);
+    log_in(b"new", true);
+}

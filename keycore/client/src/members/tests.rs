@@ -12,7 +12,7 @@ fn access() -> RemoteAccess {
         .unwrap()
         .with_root_certificates(rustls::RootCertStore::empty())
         .with_no_client_auth();
-    RemoteAccess { tls: ClientTls(Arc::new(config)), name: None }
+    RemoteAccess { tls: ClientTls::new(config), name: None }
 }
 
 fn endpoint_at(address: &str) -> Endpoint {

@@ -31,6 +31,8 @@ pub(super) struct Call {
     /// The request body, which is replaced by the reply body once there is one.
     pub(super) body: Vec<u8>,
     pub(super) deadline: Instant,
+    /// Until this time, an engine is asked about its contact before it gets the request.
+    pub(super) checks_contact_until: Option<Instant>,
     /// When the call was queued because no engine had capacity.
     pub(super) queued_since: Option<Instant>,
     /// Requests sent so far.
@@ -63,6 +65,7 @@ impl Call {
             info,
             body,
             deadline,
+            checks_contact_until: None,
             queued_since: None,
             requests_sent: 0,
             hedge: None,

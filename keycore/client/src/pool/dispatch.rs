@@ -24,12 +24,14 @@ use super::hedging::{HedgeBudget, LatencyHistogram};
 use super::options::{PoolEngine, PoolOptions};
 use super::status::PoolCounters;
 use crate::connection_error::ConnectionError;
+use crate::contact::Freshness;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::members::Distance;
 use crate::operation::{OperationInfo, is_engine_unavailable, requires_login, should_avoid_engine};
 use crate::session::{Event, ProtocolError, SendError, Session};
 
+mod reads;
 mod timing;
 
 /// The maximum number of requests per call, including hedges and retries.
@@ -142,7 +144,12 @@ impl Dispatch {
 
     pub(super) fn store_statuses(&mut self, now: Instant) -> Vec<(Endpoint, StoreStatus)> {
         let status = |engine: &mut Engine| {
-            engine.store_status(now).map(|status| (engine.endpoint().clone(), status))
+            let mut status = engine.store_status(now)?;
+            // Without a session, the engine signs nothing for this pool, whatever it last reported.
+            if engine.login_refusal().is_some() {
+                status.signs_for_secs = status.signs_for_secs.map(|_| 0);
+            }
+            Some((engine.endpoint().clone(), status))
         };
         self.engines.iter_mut().filter_map(status).collect()
     }
@@ -221,6 +228,9 @@ impl Dispatch {
         let refused_by = self.device_refusals.engines(&body, now);
         let slot = self.calls.insert(Call::new(generation, info, body, deadline));
         self.calls[slot].refused_by = refused_by;
+        if info.reads_store {
+            self.calls[slot].checks_contact_until = self.contact_deadline(deadline, now);
+        }
         // More than 2³² calls would not fit into memory.
         let key = CallKey { slot: slot as u32, generation };
         if deadline <= now {
@@ -267,6 +277,11 @@ impl Dispatch {
                     let mut elapsed = None;
                     let refusal = match tag {
                         Tag::Ping => None,
+                        Tag::Contact { .. } => {
+                            let (freshness, ttl) = Freshness::from_reply(body);
+                            self.engines[index].set_freshness(freshness, now + ttl);
+                            None
+                        }
                         Tag::Store => {
                             let reply = decode_reply::<StoreHealth>(body);
                             self.engines[index].on_store_status(&self.options, reply, now);
@@ -314,6 +329,9 @@ impl Dispatch {
                     if let Some((key, refusal)) = refusal {
                         self.on_refusal(key, index, refusal, now);
                     }
+                    if let Tag::Contact { key, .. } = tag {
+                        self.on_contact_report(key, index, now);
+                    }
                 }
                 Ok(Some(Event::Hello(_))) => self.engines[index].on_hello(&self.options, now),
                 Ok(Some(Event::LoggedIn(grant))) => {
@@ -348,7 +366,7 @@ impl Dispatch {
     ) -> bool {
         let (pending, was_stable) = self.engines[index].on_disconnected(cause, now);
         for tag in pending {
-            let Tag::Call { key, .. } = tag else { continue };
+            let (Tag::Call { key, .. } | Tag::Contact { key, .. }) = tag else { continue };
             let Some(call) = self.call(key) else { continue };
             call.remove_attempt(index);
             if call.outcome.is_some() || call.attempts().next().is_some() {
@@ -429,7 +447,7 @@ impl Dispatch {
             let is_same_host = call.attempts().any(|attempt| {
                 engine.endpoint().shares_remote_host(self.engines[attempt.engine].endpoint())
             });
-            engine.request_cost(call.info.is_write)
+            engine.request_cost(call.info)
                 + if is_same_host { SAME_HOST_COST } else { 0 }
                 + device_refusals::cost(&call.refused_by, &self.engines, index)
         };
@@ -452,7 +470,14 @@ impl Dispatch {
             return;
         };
         let OperationInfo { name: operation, quick, secret, .. } = call.info;
-        match self.engines[index].request(key, quick, secret, &call.body, now) {
+        let engine = &mut self.engines[index];
+        let may_check = call.checks_contact_until.is_some_and(|until| now < until);
+        let sent = if may_check && !engine.knows_freshness(now) {
+            engine.request_contact(key, quick, now)
+        } else {
+            engine.request(key, quick, secret, &call.body, now)
+        };
+        match sent {
             Ok(()) => {
                 call.add_attempt(Attempt { engine: index, sent: now });
                 if quick && call.attempts().count() == 1 {

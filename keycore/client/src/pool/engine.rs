@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use keycore_wire::{Ping, Refusal};
+use keycore_wire::{Ping, Refusal, RefusalCode, StoreHealth};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -15,9 +15,11 @@ use super::hedging::LatencyHistogram;
 use super::options::{PoolEngine, PoolOptions};
 use super::status::{EngineCounters, EngineState, EngineStatus};
 use crate::connection_error::ConnectionError;
+use crate::contact::Freshness;
 use crate::endpoint::Endpoint;
 use crate::error::EngineFailure;
 use crate::members::Distance;
+use crate::operation::OperationInfo;
 use crate::session::{SendError, Session};
 
 mod devices;
@@ -42,11 +44,22 @@ const AVOID_DURATION: Duration = Duration::from_secs(5);
 /// covers a signature by a slow device.
 pub(super) const MAX_BUSY_TIME: Duration = Duration::from_secs(2);
 
+/// The minimum interval between warnings about an engine that stays down.
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The maximum number of different errors that are logged while an engine stays down.
+const MAX_LOGGED_ERRORS: usize = 8;
+
 /// The purpose of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tag {
     /// A request for a call.
     Call {
+        key: CallKey,
+        quick: bool,
+    },
+    /// A question about the engine's contact, before it gets a call that reads the store.
+    Contact {
         key: CallKey,
         quick: bool,
     },
@@ -64,7 +77,7 @@ pub(super) enum Tag {
 impl Tag {
     fn is_quick(self) -> bool {
         match self {
-            Self::Call { quick, .. } => quick,
+            Self::Call { quick, .. } | Self::Contact { quick, .. } => quick,
             Self::Ping => true,
             Self::Machines | Self::Store | Self::Devices | Self::Report => false,
         }
@@ -92,6 +105,8 @@ pub(super) struct Engine {
     avoid_writes_until: Option<Instant>,
     /// Until this time, all requests go to other engines, because a store read failed on this one.
     avoid_requests_until: Option<Instant>,
+    /// The engine's last report on its contact, and when that report expires.
+    freshness: Option<(Freshness, Instant)>,
     phase: Phase,
     login: Login,
     ready: bool,
@@ -119,8 +134,10 @@ pub(super) struct Engine {
     logged_in_at: Option<Instant>,
     login_refusal: Option<Refusal>,
     last_error: Option<String>,
-    /// The last connection error that was logged, to suppress repeats.
-    logged_error: Option<String>,
+    /// The connection errors that were logged since the engine was last ready, with their times.
+    logged_errors: Vec<(String, Instant)>,
+    /// The last login refusal that was logged, to suppress repeats.
+    logged_refusal: Option<RefusalCode>,
     pub(super) counters: EngineCounters,
 }
 
@@ -158,6 +175,7 @@ impl Engine {
             hedges: VecDeque::new(),
             avoid_writes_until: None,
             avoid_requests_until: None,
+            freshness: None,
             phase: Phase::Down { since: now },
             login: Login::Idle { refresh_at: None },
             ready: false,
@@ -176,7 +194,8 @@ impl Engine {
             logged_in_at: None,
             login_refusal: None,
             last_error: None,
-            logged_error: None,
+            logged_errors: Vec::new(),
+            logged_refusal: None,
             counters: EngineCounters::default(),
         }
     }
@@ -191,6 +210,10 @@ impl Engine {
 
     pub(super) fn is_far(&self) -> bool {
         self.distance != Distance::Near
+    }
+
+    pub(super) fn is_remote(&self) -> bool {
+        self.distance.is_remote(&self.endpoint)
     }
 
     pub(super) fn is_member(&self) -> bool {
@@ -267,7 +290,7 @@ impl Engine {
 
     /// Returns the cost of sending one more request to this engine, in units of queued requests.
     /// The cheapest engine gets the request.
-    pub(super) fn request_cost(&self, is_write: bool) -> usize {
+    pub(super) fn request_cost(&self, info: OperationInfo) -> usize {
         /// An idle engine: a system call and wake-ups on both sides, which a batched write avoids.
         const WAKE_COST: usize = 8;
         /// A busy engine: it reads all new requests at once, and needs no wake-up.
@@ -278,6 +301,8 @@ impl Engine {
         const ZONE_COST: usize = 16;
         /// Exceeds any queue length, so that any other engine is preferred.
         const REFUSAL_COST: usize = 1 << 20;
+        /// Exceeds any queue length too, but an old answer is better than a refusal.
+        const STALE_COST: usize = 1 << 17;
         let in_flight = self.in_flight();
         let has_pending_write =
             self.session.as_ref().is_some_and(|session| !session.unwritten().is_empty());
@@ -292,7 +317,24 @@ impl Engine {
                 Distance::OtherMachine => NETWORK_COST,
                 Distance::OtherZone => ZONE_COST,
             }
-            + if self.will_refuse(is_write) { REFUSAL_COST } else { 0 }
+            + match self.freshness() {
+                Freshness::Failing if info.reads_store => STALE_COST,
+                Freshness::CutOff if info.reads_store => 2 * STALE_COST,
+                _ => 0,
+            }
+            + if self.will_refuse(info.is_write) { REFUSAL_COST } else { 0 }
+    }
+
+    pub(super) fn freshness(&self) -> Freshness {
+        self.freshness.map_or(Freshness::Current, |(freshness, _)| freshness)
+    }
+
+    pub(super) fn knows_freshness(&self, now: Instant) -> bool {
+        self.freshness.is_some_and(|(_, until)| now < until)
+    }
+
+    pub(super) fn set_freshness(&mut self, freshness: Freshness, until: Instant) {
+        self.freshness = Some((freshness, until));
     }
 
     fn will_refuse(&self, is_write: bool) -> bool {
@@ -366,6 +408,7 @@ impl Engine {
         self.last_received = now;
         self.avoid_writes_until = None;
         self.avoid_requests_until = None;
+        self.freshness = None;
     }
 
     /// Handles the reply to the hello.
@@ -394,6 +437,19 @@ impl Engine {
         Ok(())
     }
 
+    /// Asks about the engine's contact, on behalf of a call.
+    pub(super) fn request_contact(
+        &mut self,
+        key: CallKey,
+        quick: bool,
+        now: Instant,
+    ) -> Result<(), SendError> {
+        let Some(session) = &mut self.session else { return Err(SendError::Full) };
+        session.internal_request(Tag::Contact { key, quick }, &StoreHealth)?;
+        self.on_request_sent(quick, now);
+        Ok(())
+    }
+
     /// Records received bytes. Returns whether the engine had been suspected of being frozen.
     pub(super) fn on_bytes_received(&mut self, bytes: usize, now: Instant) -> bool {
         if let Some(session) = &mut self.session {
@@ -418,6 +474,7 @@ impl Engine {
                 self.counters.answers += 1;
                 self.progressed_at = now;
             }
+            Tag::Contact { .. } => self.progressed_at = now,
             Tag::Ping => self.is_ping_in_flight = false,
             Tag::Machines | Tag::Store | Tag::Devices | Tag::Report => {}
         }
@@ -504,9 +561,14 @@ impl Engine {
             self.ready_since.take().is_some_and(|since| now.duration_since(since) >= STABLE_AFTER);
         self.logged_in_at = None;
         let text = cause.to_string();
-        if self.logged_error.as_ref() != Some(&text) && self.is_member() {
+        // One cause can produce several texts: a closed connection is a reset or an EOF.
+        let should_log = self.logged_errors.len() < MAX_LOGGED_ERRORS
+            && self.logged_errors.iter().all(|(logged, logged_at)| {
+                *logged != text && now.duration_since(*logged_at) >= WARNING_INTERVAL
+            });
+        if should_log && self.is_member() {
             warn!(engine = %self.endpoint, error = text, "no connection to the engine");
-            self.logged_error = Some(text.clone());
+            self.logged_errors.push((text.clone(), now));
         }
         self.last_error = Some(text);
         self.login_refusal = None;
@@ -529,6 +591,7 @@ impl Engine {
     pub(super) fn tick(&mut self, options: &PoolOptions, now: Instant) {
         self.avoid_writes_until.take_if(|until| *until <= now);
         self.avoid_requests_until.take_if(|until| *until <= now);
+        self.freshness.take_if(|(_, until)| *until <= now);
         match (&self.phase, &self.login) {
             (Phase::AwaitingHello { until }, _) if *until <= now => {
                 self.close_with(ConnectionError::Timeout {
@@ -612,7 +675,7 @@ impl Engine {
         self.ready_since.get_or_insert(now);
         self.suspect = false;
         self.last_error = None;
-        self.logged_error = None;
+        self.logged_errors.clear();
         self.login_refusal = None;
     }
 

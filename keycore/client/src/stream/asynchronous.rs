@@ -3,7 +3,6 @@
 use std::io;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -37,7 +36,7 @@ impl AsyncStream {
         let addresses = eyeballs::lookup(&engine.host.to_str(), engine.port).await?;
         let (socket, _) = eyeballs::connect(&addresses).await?;
         socket.set_nodelay(true)?;
-        let connector = TlsConnector::from(Arc::clone(&engine.tls.0));
+        let connector = TlsConnector::from(engine.tls.config());
         let name = engine.server_name().clone();
         connector.connect(name, socket).await.map(|stream| Self::Tls(Box::new(stream)))
     }

@@ -15,7 +15,7 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 
-use super::engines::Engines;
+use super::engines::{BlockingClient, Engines};
 use crate::signing::CertificateKeys;
 
 /// Timeout for one request. Generating an RSA-4096 key takes seconds, and no handshake waits for
@@ -26,7 +26,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct EngineCertificateKeys {
     engines: Arc<Engines>,
     /// Connected on first use.
-    client: Mutex<Option<Client>>,
+    client: Mutex<Option<BlockingClient>>,
 }
 
 impl EngineCertificateKeys {
@@ -35,13 +35,17 @@ impl EngineCertificateKeys {
     }
 
     pub(super) fn call<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
+        self.with_client(|client| client.call(request))
+    }
+
+    pub(super) fn with_client<R>(
+        &self,
+        call: impl FnOnce(&mut Client) -> Result<R, Error>,
+    ) -> Result<R, Error> {
         // Poisoning is harmless: the client is taken out during a call, so a panic drops it.
         let mut client = self.client.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut connected = match client.take() {
-            Some(connected) => connected,
-            None => self.engines.connect_blocking(ENGINE_TIMEOUT)?,
-        };
-        let reply = connected.call(request);
+        let mut connected = self.engines.reuse_or_connect(client.take(), ENGINE_TIMEOUT)?;
+        let reply = call(&mut connected.client);
         // If the engine is lost, the client connects to another one by itself.
         *client = Some(connected);
         reply

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{
-    Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine, PoolOptions, sockets_in,
+    CredentialFiles, Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine,
+    PoolOptions, sockets_in,
 };
 use keycore_wire::{
     DeviceStatus, MonitoringReport, Operation, RefusalCode, Signature, SpkiSha256, StoreStatus,
@@ -29,6 +30,9 @@ use crate::throttle::Throttle;
 /// How often a worker polls for new sockets, membership changes and store status.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often each worker uses its session. The shortest `session-idle` is a minute.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
+
 /// How long to avoid `TlsSignTimed` after an engine rejects it as unknown. It is then tried again,
 /// because the engine may have been upgraded.
 const TIMING_RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -44,10 +48,12 @@ pub(super) struct Engines {
     /// `None` if the proxy has no certificate for other machines.
     membership: Option<Arc<Membership>>,
     identity: Arc<Identity>,
+    /// The password and TLS files, if the engines come from the configuration.
+    files: Option<Arc<CredentialFiles>>,
     /// Timeout for one signature.
     timeout: Duration,
     /// The client for blocking callers, connected on first use.
-    blocking: Mutex<Option<Client>>,
+    blocking: Mutex<Option<BlockingClient>>,
     log_throttle: Throttle,
     refusals: AtomicU64,
     /// Each engine's last report on its store.
@@ -72,6 +78,12 @@ pub(super) enum Location {
     Directory(PathBuf),
 }
 
+/// A blocking client, and the engines that it can fail over to.
+pub(super) struct BlockingClient {
+    pub(super) client: Client,
+    endpoints: Vec<Endpoint>,
+}
+
 /// One worker's connections.
 #[derive(Clone)]
 struct WorkerPool {
@@ -88,6 +100,7 @@ impl Engines {
             location,
             membership: None,
             identity,
+            files: None,
             timeout,
             blocking: Mutex::new(None),
             log_throttle: Throttle::new(),
@@ -106,13 +119,22 @@ impl Engines {
         self.membership = Some(Arc::new(membership));
     }
 
+    /// Follows changes to these files once a worker has started.
+    pub(super) fn set_files(&mut self, files: Arc<CredentialFiles>) {
+        self.files = Some(files);
+    }
+
     /// Connects the calling worker. If the set of engines can change, starts a task that tracks it.
     pub(super) fn start_worker(self: &Arc<Self>) {
         let configured = self.location.endpoints();
         let active = self.with_members(&configured);
         self.use_engines(&active);
+        if let Some(files) = &self.files {
+            files.watch();
+        }
         spawn_local(Arc::clone(self).watch_stores());
         if let Some(membership) = &self.membership {
+            spawn_local(keep_session_alive());
             spawn_local(Arc::clone(membership).run_discovery(|| Self::pool().ok()));
         }
         if self.membership.is_some() || matches!(self.location, Location::Directory(_)) {
@@ -138,9 +160,17 @@ impl Engines {
         }
     }
 
-    /// Returns each engine's last report on its store.
+    /// Returns each engine's last report on its store. Its warning includes the problems of the
+    /// files that the proxy connects with, which would fail the next start.
     pub(super) fn stores(&self) -> Vec<(String, StoreStatus)> {
-        self.stores.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let mut stores = self.stores.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for problem in self.files.iter().flat_map(|files| files.problems()) {
+            for (_, status) in &mut stores {
+                let others = status.warning.take().map(|text| text + "; ").unwrap_or_default();
+                status.warning = Some(format!("{others}the proxy's [hsm]: {problem}"));
+            }
+        }
+        stores
     }
 
     /// Returns each engine's last report on each of its devices.
@@ -269,11 +299,8 @@ impl Engines {
     ) -> Result<R, Error> {
         // Poisoning is harmless: the client is taken out during a call, so a panic drops it.
         let mut client = self.blocking.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut connected = match client.take() {
-            Some(connected) => connected,
-            None => self.connect_blocking(self.timeout)?,
-        };
-        let reply = call(&mut connected);
+        let mut connected = self.reuse_or_connect(client.take(), self.timeout)?;
+        let reply = call(&mut connected.client);
         if let Ok(_) | Err(Error::Refused(_)) = &reply {
             *client = Some(connected);
         }
@@ -290,16 +317,26 @@ impl Engines {
         self.refusals.fetch_add(1, Relaxed);
     }
 
-    /// Connects to an engine for blocking calls, each of which may take `timeout` at most.
-    pub(super) fn connect_blocking(&self, timeout: Duration) -> Result<Client, Error> {
+    /// Returns a client for blocking calls, each of which may take `timeout` at most. That is
+    /// `previous`, unless engines have been discovered since it connected.
+    pub(super) fn reuse_or_connect(
+        &self,
+        previous: Option<BlockingClient>,
+        timeout: Duration,
+    ) -> Result<BlockingClient, Error> {
         let engines = self.with_members(&self.location.endpoints());
         let endpoints: Vec<_> = engines.into_iter().map(|engine| engine.endpoint).collect();
+        if let Some(previous) = previous
+            && endpoints.iter().all(|endpoint| previous.endpoints.contains(endpoint))
+        {
+            return Ok(previous);
+        }
         if endpoints.is_empty() {
             return Err(Error::NoEngine { engines: self.location.missing().into_iter().collect() });
         }
-        let mut connected = Client::connect(&endpoints, timeout)?;
-        connected.login(&self.identity)?;
-        Ok(connected)
+        let mut client = Client::connect(&endpoints, timeout)?;
+        client.login(&self.identity)?;
+        Ok(BlockingClient { client, endpoints })
     }
 
     /// Counts a failed handshake signature, and logs it at most once per second.
@@ -332,10 +369,8 @@ impl Engines {
     /// Returns the configured and the discovered engines, nearest first.
     fn with_members(&self, configured: &[Endpoint]) -> Vec<PoolEngine> {
         let near = |endpoint| PoolEngine { endpoint, distance: Distance::Near };
-        match &self.membership {
-            Some(membership) => membership.engines(configured),
-            None => configured.iter().cloned().map(near).collect(),
-        }
+        let with_members = self.membership.as_ref().and_then(|members| members.engines(configured));
+        with_members.unwrap_or_else(|| configured.iter().cloned().map(near).collect())
     }
 
     /// Sets the calling worker's engines. Connections to engines that remain in the list stay open.
@@ -427,6 +462,15 @@ fn no_socket_reason(error: Option<&io::Error>) -> &'static str {
     match error.map(io::Error::kind) {
         Some(io::ErrorKind::PermissionDenied) => SOCKET_ACCESS_HINT,
         _ => "there is no such socket: is hsm-engine running?",
+    }
+}
+
+/// Keeps the calling worker's connections from reaching `session-idle`. They could not log in again
+/// during an outage of the shared store.
+async fn keep_session_alive() {
+    loop {
+        sleep(KEEP_ALIVE_INTERVAL).await;
+        drop(worker().map(|worker| worker.pool.store_statuses()));
     }
 }
 

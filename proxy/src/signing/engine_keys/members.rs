@@ -1,10 +1,11 @@
 //! Discovers the cluster's machines from the engines. One worker does this for all.
 
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use keycore_client::{Endpoint, Members, Pool, PoolEngine, RemoteAccess};
+use keycore_client::{CredentialFiles, Endpoint, Members, Pool, PoolEngine};
 use keycore_wire::ZoneName;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Duration, Instant, sleep};
 
 mod file;
@@ -16,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The known machines of the cluster, and the credentials to reach them.
 pub(super) struct Membership {
-    access: RemoteAccess,
+    credentials: Arc<CredentialFiles>,
     zone: Option<ZoneName>,
     file: Option<Arc<MembersFile>>,
     known: Mutex<Members>,
@@ -27,13 +28,13 @@ pub(super) struct Membership {
 impl Membership {
     /// Starts with the machines listed in `file`.
     pub(super) fn new(
-        access: RemoteAccess,
+        credentials: Arc<CredentialFiles>,
         zone: Option<ZoneName>,
         file: Option<MembersFile>,
     ) -> Self {
         let known = Mutex::new(file.as_ref().map(MembersFile::members).unwrap_or_default());
         Self {
-            access,
+            credentials,
             zone,
             file: file.map(Arc::new),
             known,
@@ -41,10 +42,13 @@ impl Membership {
         }
     }
 
-    /// The `configured` engines and those of the other machines, the nearest first.
-    pub(super) fn engines(&self, configured: &[Endpoint]) -> Vec<PoolEngine> {
-        let engines = self.known().engines(configured, &self.access, self.zone.as_ref());
-        engines.into_iter().map(|(endpoint, distance)| PoolEngine { endpoint, distance }).collect()
+    /// The `configured` engines and those of the other machines, the nearest first. `None` until
+    /// the TLS files are usable.
+    pub(super) fn engines(&self, configured: &[Endpoint]) -> Option<Vec<PoolEngine>> {
+        let access = self.credentials.access()?;
+        let engines = self.known().engines(configured, access, self.zone.as_ref());
+        let engine = |(endpoint, distance)| PoolEngine { endpoint, distance };
+        Some(engines.into_iter().map(engine).collect())
     }
 
     /// Runs discovery and keeps the file up to date. Never returns. It uses the calling worker's
@@ -53,15 +57,23 @@ impl Membership {
         let _guard = self.discovery_lock.lock().await;
         let mut saved = self.known().clone();
         let mut failed_at: Option<Instant> = None;
+        let mut writing: Option<JoinHandle<io::Result<Members>>> = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let Some(members) = pool().and_then(|pool| self.poll_members(&pool)) else { continue };
-            let Some(file) = self.file.as_ref().filter(|_| members != saved) else { continue };
-            if failed_at.is_some_and(|time| time.elapsed() < Members::INTERVAL) {
+            let polled = pool().and_then(|pool| self.poll_members(&pool));
+            let Some(file) = &self.file else { continue };
+            // A write that hangs must not stop discovery.
+            let Some(finished) = writing.take_if(|task| task.is_finished()) else {
+                let may_retry = failed_at.is_none_or(|time| time.elapsed() >= Members::INTERVAL);
+                if let Some(members) = polled.filter(|_| writing.is_none() && may_retry) {
+                    let has_changed = members != saved;
+                    let file = Arc::clone(file);
+                    let save = move || file.save(&members, has_changed).map(|()| members);
+                    writing = Some(spawn_blocking(save));
+                }
                 continue;
-            }
-            let writer = Arc::clone(file);
-            let written = spawn_blocking(move || writer.write(&members).map(|()| members)).await;
+            };
+            let written = finished.await;
             match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(members) => (saved, failed_at) = (members, None),
                 Err(error) => {

@@ -38,7 +38,7 @@ impl ObjectStore for EngineCertificateKeys {
 
 impl SharedObjects for EngineCertificateKeys {
     fn revision(&self) -> Result<u64, Error> {
-        Ok(self.call(&ClusterInfo)?.revision)
+        Ok(self.with_client(|client| client.call_in_contact(&ClusterInfo))?.revision)
     }
 
     fn look_up(
@@ -49,5 +49,9 @@ impl SharedObjects for EngineCertificateKeys {
             let pool = Engines::pool().map_err(|_| Error::NoEngine { engines: Vec::new() })?;
             pool.call(&with_label(label), Instant::now() + LOOKUP_TIMEOUT).await
         })
+    }
+
+    fn may_lag(&self) -> bool {
+        Engines::pool().is_ok_and(|pool| pool.spans_machines())
     }
 }

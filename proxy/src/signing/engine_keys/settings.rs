@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::{
-    EngineAddress, EngineFailure, EngineState, EngineStatus, Identity, IdentityError, TlsError,
-    TlsFiles, password_credential, sockets_in,
+    CredentialFiles, EngineAddress, EngineFailure, EngineState, EngineStatus, Identity,
+    IdentityError, TlsError, TlsFiles, password_credential, sockets_in,
 };
 
 use super::EngineKeys;
@@ -41,8 +41,9 @@ impl EngineKeys {
     /// [`SettingsError`] if the password, or a file that TLS needs, can't be read. The engines need
     /// not be running yet.
     pub fn from_settings(settings: &HsmSettings, timeout: Duration) -> Result<Self, SettingsError> {
-        let identity = match settings.password_file.clone().or_else(password_credential) {
-            Some(file) => Identity::from_file(settings.user.clone(), &file)?,
+        let password = settings.password_file.clone().or_else(password_credential);
+        let identity = match &password {
+            Some(file) => Identity::for_server(settings.user.clone(), file)?,
             None => Identity::with_process_uid(settings.user.clone()),
         };
         let files = TlsFiles {
@@ -51,27 +52,26 @@ impl EngineKeys {
             key: settings.tls_key.clone(),
         };
         let name = settings.tls_name.clone().map(|name| keycore_client::TlsName::from(name.0));
+        let files = CredentialFiles::new(password, files, name);
         let location = match directory(settings) {
             Some(directory) => Location::Directory(directory.to_owned()),
-            None => {
-                let engines = settings.engines.clone();
-                Location::Endpoints(files.endpoints_with_server_name(name.as_ref(), engines)?)
-            }
+            None => Location::Endpoints(files.endpoints(&settings.engines)?),
         };
         let mut engines = Engines::new(location, identity, timeout);
-        match files.access(name.as_ref()) {
-            Ok(access) => {
-                let file = MembersFile::from_settings(settings);
-                engines.set_membership(Membership::new(access, settings.zone.clone(), file));
-            }
-            Err(TlsError::Incomplete { .. })
-                if settings.zone.is_none() && settings.members_file.is_none() => {}
-            // The local engines need none of the files.
-            Err(error) => {
-                let error = SettingsError::Tls(error);
-                tracing::warn!(%error, "engines on other machines are not used");
-            }
+        let error = files.load().err();
+        let is_configured = !matches!(error, Some(TlsError::Incomplete { .. }));
+        let is_expected =
+            is_configured || settings.zone.is_some() || settings.members_file.is_some();
+        // The local engines need none of the files. The others are used once the files are fixed.
+        if let Some(error) = error.filter(|_| is_expected).map(SettingsError::Tls) {
+            tracing::warn!(%error, "engines on other machines are not used");
         }
+        if is_configured {
+            let file = MembersFile::from_settings(settings);
+            let zone = settings.zone.clone();
+            engines.set_membership(Membership::new(Arc::clone(&files), zone, file));
+        }
+        engines.set_files(files);
         Ok(Self { engines: Arc::new(engines) })
     }
 }

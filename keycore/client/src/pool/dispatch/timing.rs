@@ -122,8 +122,11 @@ impl Dispatch {
             let is_faster = |engine: &Engine| {
                 stalls_at.is_none() && engine.stalls_at(delay).is_none_or(|at| now < at)
             };
+            let reads_store = self.call(key).is_some_and(|call| call.info.reads_store);
+            let freshness = self.engines[index].freshness();
             let target = self.cheapest_engine(key, |_, engine| {
-                engine.is_healthy() && (is_urgent || is_faster(engine))
+                let is_staler = reads_store && engine.freshness() > freshness;
+                engine.is_healthy() && (is_urgent || is_faster(engine) && !is_staler)
             });
             if target.is_none() && !is_urgent {
                 self.engines[index].hedges[0].0 = stalls_at.unwrap_or(now + delay / 2).min(halfway);

@@ -11,6 +11,7 @@ use super::{Engine, PoolOptions};
 use crate::connection_error::ConnectionError;
 use crate::endpoint::Endpoint;
 use crate::identity::{Credential, Identity, LoginPermit, TokenLease, is_password_refusal};
+use crate::operation::is_store_outage;
 
 /// How often to check whether another connection's login has finished.
 const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -46,7 +47,13 @@ impl Engine {
         now: Instant,
     ) {
         let Some(identity) = &options.identity else { return };
+        if let Login::InFlight { permit: Some(permit), .. } = &self.login {
+            permit.on_accepted();
+        }
         let TokenLease { serial, refresh_at } = identity.on_login(grant, now.into_std());
+        if refresh_at.is_none_or(|time| now.into_std() < time) {
+            self.logged_refusal = None;
+        }
         self.token_serial = Some(serial);
         self.logged_in_at = Some(now);
         self.login_refusal = None;
@@ -66,25 +73,40 @@ impl Engine {
         let Some(identity) = &options.identity else { return };
         let previous =
             core::mem::replace(&mut self.login, Login::Due(now + REFUSED_RETRY_INTERVAL));
-        let with_password = matches!(previous, Login::InFlight { permit: Some(_), .. });
-        let refusal = if with_password { identity.with_password_hint(refusal) } else { refusal };
-        if with_password && is_password_refusal(refusal.code) {
-            let user = identity.user().map_or("", UserName::as_str);
-            warn!(engine = %self.endpoint, user, %refusal, "login refused; backing off");
-            identity.on_password_refused(&refusal, now.into_std());
-        } else if !with_password && refusal.code.blame() != Blame::Engine {
+        let permit = match previous {
+            Login::InFlight { permit, .. } => permit,
+            _ => None,
+        };
+        let with_password = permit.is_some();
+        if permit.as_ref().is_some_and(LoginPermit::is_fallback) {
+            // The refusal of the password remains the reason to report.
+            return identity.on_fallback_refused(&refusal, now.into_std());
+        }
+        if !with_password && refusal.code.blame() != Blame::Engine {
             if let Some(serial) = self.token_serial.take() {
                 identity.on_token_refused(serial, &refusal, now.into_std());
             }
-            drop(previous);
-            self.log_in(identity, options, now);
-            return;
-        } else {
-            warn!(engine = %self.endpoint, %refusal, "login refused; retrying in a second");
+            return self.log_in(identity, options, now);
         }
-        if !self.ready {
-            self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
-            self.login_refusal = Some(refusal);
+        let refusal = if with_password { identity.with_password_hint(refusal) } else { refusal };
+        if self.logged_refusal.replace(refusal.code) != Some(refusal.code) {
+            let user = identity.user().map_or("", UserName::as_str);
+            warn!(engine = %self.endpoint, user, %refusal, "login refused; retrying later");
+        }
+        if with_password && is_password_refusal(refusal.code) {
+            identity.on_password_refused(&refusal, now.into_std());
+        }
+        drop(permit);
+        if self.ready {
+            return;
+        }
+        let needs_fallback = with_password && is_store_outage(refusal.code);
+        self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
+        self.login_refusal = Some(refusal);
+        if needs_fallback
+            && let Some(credential) = identity.fallback_for(&self.endpoint, now.into_std())
+        {
+            self.send_login(credential, options, now);
         }
     }
 
@@ -130,12 +152,22 @@ impl Engine {
     }
 
     pub(super) fn log_in(&mut self, identity: &Arc<Identity>, options: &PoolOptions, now: Instant) {
-        let Some(session) = &mut self.session else { return };
-        let Some(credential) = identity.credential_for(&self.endpoint, now.into_std()) else {
+        if self.session.is_none() {
+            return;
+        }
+        // A connection without a session must not wait for a password check, which can hang.
+        let token = if self.ready { None } else { identity.last_token() };
+        let credential = token.or_else(|| identity.credential_for(&self.endpoint, now.into_std()));
+        let Some(credential) = credential else {
             self.login = Login::Due(now + TOKEN_POLL_INTERVAL);
             self.last_error = Some(ConnectionError::NoLocalSession.to_string());
             return;
         };
+        self.send_login(credential, options, now);
+    }
+
+    fn send_login(&mut self, credential: Credential, options: &PoolOptions, now: Instant) {
+        let Some(session) = &mut self.session else { return };
         let (sent, permit) = match credential {
             Credential::Resume { resume, serial } => {
                 self.token_serial = Some(serial);

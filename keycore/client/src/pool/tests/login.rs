@@ -128,3 +128,19 @@ fn not_logged_in_is_returned_without_an_identity() {
         drop(setup.dir);
     });
 }
+
+#[test]
+fn an_expired_token_is_used_while_passwords_cannot_be_checked() {
+    run(async {
+        let mut setup = Setup::new(1).await;
+        setup.engines[0].script(|request| match request {
+            Request::Login(_) => Action::Refuse(RefusalCode::ReadOnly),
+            _ => Action::Reply,
+        });
+        sleep(Duration::from_secs(3700)).await;
+        setup.engines[0].kill();
+        wait_until("the connection is lost", || setup.usable() == 0).await;
+        setup.engines[0].restart();
+        sign(&setup.pool, b"in an outage", Duration::from_secs(5)).await.unwrap();
+    });
+}

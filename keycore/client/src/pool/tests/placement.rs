@@ -185,7 +185,7 @@ fn two_machines(now: Instant) -> Dispatch {
     let config = ClientConfig::builder()
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
-    let tls = ClientTls(Arc::new(config));
+    let tls = ClientTls::new(config);
     let endpoint = |(host, port): (&str, u16)| {
         let host = rustls::pki_types::ServerName::try_from(host).unwrap().to_owned();
         Endpoint::Tcp(TcpEndpoint {
@@ -256,5 +256,51 @@ fn machines_are_polled_every_ten_seconds_unless_unsupported() {
         assert_eq!(setup.engines[1].behaviour.count("ListMachines"), 1);
         assert_eq!((setup.usable(), setup.pool.counters().calls), (2, 0));
         assert_eq!(setup.pool.status()[0].counters.answers, 0);
+    });
+}
+
+fn set_contact(engine: &FakeEngine, is_in_contact: bool) {
+    engine.script(move |request| match request {
+        Request::StoreHealth(_) => Action::contact(is_in_contact),
+        _ => Action::Reply,
+    });
+}
+
+#[test]
+fn reads_follow_contact_while_signatures_stay_near() {
+    run(async {
+        let mut setup = Setup::with(3, |options| options.hedging = None).await;
+        setup.set_engines(&[(0, false), (1, true), (2, true)]);
+        let reader = async |setup: &Setup| {
+            let counts = || setup.engines.iter().map(|engine| engine.behaviour.count("FindKey"));
+            let before: Vec<_> = counts().collect();
+            let find = FindKey { key: KeySelector::Id(KeyId([0; 16])) };
+            let reply = setup.pool.call(&find, Instant::now() + Duration::from_secs(5)).await;
+            assert!(matches!(reply, Err(Error::Refused(_))), "{reply:?}");
+            counts().zip(before).position(|(after, before)| after > before).unwrap()
+        };
+        for (contact, pause, expected) in [
+            ([true, true, true], 0, 0),
+            ([false, false, true], 101, 2),
+            ([false, false, false], 101, 0),
+            ([false, true, false], 2100, 1),
+            ([true, true, true], 2100, 0),
+        ] {
+            setup
+                .engines
+                .iter()
+                .zip(contact)
+                .for_each(|(engine, is_in)| set_contact(engine, is_in));
+            sleep(Duration::from_millis(pause)).await;
+            assert_eq!(reader(&setup).await, expected, "{contact:?}");
+            assert_eq!(setup.sign_sequentially(4).await, [4, 0, 0]);
+        }
+
+        // The question fails over like the read.
+        set_contact(&setup.engines[1], false);
+        setup.engines[0].script(|_| Action::Bytes(vec![0xff; 8]));
+        sleep(Duration::from_millis(101)).await;
+        assert_eq!(reader(&setup).await, 2);
+        setup.engines[0].kill();
     });
 }

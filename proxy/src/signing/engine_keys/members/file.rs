@@ -52,8 +52,14 @@ impl MembersFile {
         }
     }
 
+    /// Writes the machines if they have changed, or if the file was removed or emptied. Blocks.
+    pub(super) fn save(&self, members: &Members, has_changed: bool) -> io::Result<()> {
+        let is_needed = has_changed || !members.machines().is_empty() && self.read()?.is_none();
+        if is_needed { self.write(members) } else { Ok(()) }
+    }
+
     /// Replaces the file atomically. Blocks until its content is synced to disk.
-    pub(super) fn write(&self, members: &Members) -> io::Result<()> {
+    fn write(&self, members: &Members) -> io::Result<()> {
         // A mistaken setting must not destroy another file.
         self.read()?;
         let machine = |member: &Member| Machine {

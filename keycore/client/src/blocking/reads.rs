@@ -1,0 +1,67 @@
+//! Moves a client to an engine that is in contact with the shared store before it reads.
+
+use std::time::{Duration, Instant};
+
+use super::connection::RequestError;
+use super::{Client, attempt_deadline};
+use crate::contact::Freshness;
+
+/// The pause after a search that found no engine in contact. It doubles each time, because every
+/// engine that is tried audits a login.
+const MIN_SEARCH_PAUSE: Duration = Duration::from_millis(500);
+const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(4);
+
+/// The backoff between searches for an engine in contact.
+#[derive(Clone, Copy)]
+pub(super) struct SearchBackoff {
+    until: Instant,
+    pause: Duration,
+}
+
+impl Client {
+    /// Switches to an engine with a more recent copy of the store, if there is one. Fails only if
+    /// the current engine does not respond.
+    pub(super) fn prefer_contact(
+        &mut self,
+        deadline: Instant,
+        silence_limit: Duration,
+    ) -> Result<(), RequestError> {
+        let (Some(connection), Some(identity)) = (&mut self.connection, &self.identity) else {
+            return Ok(());
+        };
+        if !self.engines.spans_machines() {
+            return Ok(());
+        }
+        let mut best = connection.freshness(deadline, silence_limit)?;
+        let now = Instant::now();
+        if best == Freshness::Current {
+            self.search_backoff = None;
+            return Ok(());
+        }
+        if self.search_backoff.is_some_and(|backoff| now < backoff.until) {
+            return Ok(());
+        }
+        // The other half of the time is for the read.
+        let search_deadline = now + deadline.saturating_duration_since(now) / 2;
+        for index in self.engines.alternatives(self.current) {
+            if best == Freshness::Current || Instant::now() >= search_deadline {
+                break;
+            }
+            let until = attempt_deadline(search_deadline, 2);
+            if let Ok((mut other, hello)) = self.engines.open(index, Some(identity), until, until)
+                && let Ok(freshness) = other.freshness(until, silence_limit)
+                && freshness < best
+            {
+                best = freshness;
+                self.current = index;
+                self.connection = Some(other);
+                self.hello = hello;
+            }
+        }
+        let pause = self.search_backoff.map_or(MIN_SEARCH_PAUSE, |backoff| backoff.pause * 2);
+        let pause = pause.min(MAX_SEARCH_PAUSE);
+        self.search_backoff = (best != Freshness::Current)
+            .then(|| SearchBackoff { until: Instant::now() + pause, pause });
+        Ok(())
+    }
+}

@@ -1,0 +1,156 @@
+//! Watches the files with which a server connects to the engines.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::time::Duration;
+
+use keycore_files::FileStamp;
+use tracing::{info, warn};
+
+use crate::endpoint::{Endpoint, EngineAddress, TlsName};
+use crate::identity::read_password_file;
+use crate::tls::{RemoteAccess, TlsError, TlsFiles};
+
+/// How often the files are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A server's password file and TLS files.
+///
+/// New connections use renewed TLS files. While a file is unusable, the last good version stays.
+pub struct CredentialFiles {
+    password: Option<PathBuf>,
+    tls: TlsFiles,
+    name: Option<TlsName>,
+    access: OnceLock<RemoteAccess>,
+    /// Whether the certificate in use was valid under the CA when it was loaded. If not, a
+    /// replacement need not be either: the engines may trust another CA than the client does.
+    is_verified: AtomicBool,
+    problems: Mutex<Vec<String>>,
+    watcher: Once,
+}
+
+impl CredentialFiles {
+    /// Reads no file yet. `name` is as in [`TlsFiles::endpoints_with_server_name`].
+    pub fn new(password: Option<PathBuf>, tls: TlsFiles, name: Option<TlsName>) -> Arc<Self> {
+        Arc::new(Self {
+            password,
+            tls,
+            name,
+            access: OnceLock::new(),
+            is_verified: AtomicBool::new(false),
+            problems: Mutex::default(),
+            watcher: Once::new(),
+        })
+    }
+
+    /// Returns the settings for remote engines, if the TLS files have ever been loaded.
+    pub fn access(&self) -> Option<&RemoteAccess> {
+        self.access.get()
+    }
+
+    /// Loads the TLS files, unless they have been loaded.
+    ///
+    /// # Errors
+    ///
+    /// [`TlsError`] if a file is missing or invalid.
+    pub fn load(&self) -> Result<&RemoteAccess, TlsError> {
+        if let Some(access) = self.access() {
+            return Ok(access);
+        }
+        let access = self.tls.access(self.name.as_ref())?;
+        self.is_verified.store(self.tls.verify().is_ok(), Relaxed);
+        Ok(self.access.get_or_init(|| access))
+    }
+
+    /// Like [`TlsFiles::endpoints`], but the endpoints follow changes of the files.
+    ///
+    /// # Errors
+    ///
+    /// See [`CredentialFiles::load`].
+    pub fn endpoints(&self, addresses: &[EngineAddress]) -> Result<Vec<Endpoint>, TlsError> {
+        let endpoint = |address: &EngineAddress| match address {
+            EngineAddress::Unix(path) => Ok(Endpoint::Unix(path.clone())),
+            remote => Ok(self.load()?.endpoint(remote.clone())),
+        };
+        addresses.iter().map(endpoint).collect()
+    }
+
+    /// Returns why files can't be used in their current state.
+    pub fn problems(&self) -> Vec<String> {
+        self.lock_problems().clone()
+    }
+
+    /// Starts watching the files, unless that has been done. This takes a thread, because a file
+    /// system can hang. The thread exits after this value is dropped.
+    pub fn watch(self: &Arc<Self>) {
+        if self.password.is_none() && self.tls_paths().is_none() {
+            return;
+        }
+        let files = Arc::downgrade(self);
+        let watch = move || {
+            let mut checked = None;
+            while let Some(files) = files.upgrade() {
+                files.poll(&mut checked);
+                drop(files);
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        };
+        self.watcher.call_once(|| {
+            let thread = std::thread::Builder::new().name("credentials".to_owned());
+            if let Err(error) = thread.spawn(watch) {
+                warn!(%error, "can't watch the files in [hsm], so changes to them need a restart");
+            }
+        });
+    }
+
+    /// Reads the files, unless they were usable with the stamps in `checked`.
+    fn poll(&self, checked: &mut Option<Vec<Option<FileStamp>>>) {
+        let paths = self.password.iter().chain(self.tls_paths().into_iter().flatten());
+        let stamps: Vec<_> = paths.map(|path| FileStamp::of(path)).collect();
+        let had_problems = !self.lock_problems().is_empty();
+        if checked.as_ref() == Some(&stamps) && !had_problems {
+            return;
+        }
+        // The identity reads the password again when it logs in.
+        let password = self.password.as_ref().and_then(|path| read_password_file(path).err());
+        let tls = self.tls_paths().and_then(|_| self.reload_tls().err());
+        let problems: Vec<_> = password
+            .map(|error| error.to_string())
+            .into_iter()
+            .chain(tls.map(|error| error.to_string()))
+            .collect();
+        let is_first = checked.as_ref().is_none();
+        let has_changed = checked.as_ref() != Some(&stamps);
+        let previous = core::mem::replace(&mut *self.lock_problems(), problems.clone());
+        // An error can contain the current time, so it is logged only once for each version.
+        for error in problems.iter().filter(|_| has_changed || previous.is_empty()) {
+            warn!(error, "a file in [hsm] can't be used; its last good version stays, if any");
+        }
+        if problems.is_empty() && !is_first {
+            info!("reloaded the files in [hsm]");
+        }
+        *checked = Some(stamps);
+    }
+
+    fn reload_tls(&self) -> Result<(), TlsError> {
+        let Some(access) = self.access() else { return self.load().map(drop) };
+        let config = self.tls.load()?;
+        match self.tls.verify() {
+            Err(error) if self.is_verified.load(Relaxed) => return Err(error),
+            verified => self.is_verified.store(verified.is_ok(), Relaxed),
+        }
+        access.tls.replace(config);
+        Ok(())
+    }
+
+    /// Returns the paths of the TLS files, if all are configured.
+    fn tls_paths(&self) -> Option<[&PathBuf; 3]> {
+        let TlsFiles { ca, certificate, key } = &self.tls;
+        Some([ca.as_ref()?, certificate.as_ref()?, key.as_ref()?])
+    }
+
+    fn lock_problems(&self) -> MutexGuard<'_, Vec<String>> {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
