@@ -7,6 +7,7 @@ mod devices;
 mod fixture;
 mod hosts;
 mod lifecycle;
+mod logins;
 mod loopback;
 mod members;
 mod operators;

@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use crate::fixture::{start, with_one_etcd};
 
+mod failures;
+
 /// Far shorter than the proxy's fallback polling interval of ten minutes.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
