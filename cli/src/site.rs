@@ -1,12 +1,17 @@
 //! `hsm site`: manages the sites that are stored in the cluster. Every proxy with `cert =
 //! "cluster"` serves them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
-use hsm_certs::{Certificate, DnsName, ObjectStore, Renewal, StoredSite, dns_names, to_pem};
-use keycore_wire::{Attribute, ObjectContent, ObjectFilter, ObjectInfo, UnixMillis};
+use hsm_certs::{
+    Certificate, DnsName, ObjectStore, Renewal, SiteStatus, StoredSite, dns_names, to_pem,
+};
+use keycore_wire::{
+    Attribute, Attributes, FindKey, KeyInfo, KeySelector, ListKeys, MAX_PAGE, ObjectContent,
+    ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256, UnixMillis,
+};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -27,7 +32,7 @@ pub(crate) enum SiteCommand {
         /// Name of the site
         name: DnsName,
     },
-    /// Have a proxy order a new certificate now
+    /// Have a proxy order a new certificate now; hsm-proxy renew also waits for the outcome
     Renew {
         /// Names of sites that were added with --acme
         #[arg(required = true, value_name = "NAME")]
@@ -64,8 +69,10 @@ pub(crate) struct NewSites {
 /// The maximum number of attempts to update a site that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 8;
 
-const NOT_FOUND: CliError =
-    CliError::NotPerformed { problem: "there is no such site", advice: Some("see hsm site list") };
+const NOT_FOUND: CliError = CliError::NotPerformed {
+    problem: "there is no such site",
+    advice: Some("see hsm site list; to renew a site with cert = \"acme\", run hsm-proxy renew"),
+};
 
 const EXISTS: CliError = CliError::NotPerformed {
     problem: "a site with that name already exists",
@@ -85,7 +92,9 @@ impl SiteCommand {
         match self {
             Self::Add(new) => new.add(connection),
             Self::List => connection.as_user(list),
-            Self::Show { name } => connection.as_user(|engine| Ok(show(&unique(engine, name)?))),
+            Self::Show { name } => {
+                connection.as_user(|engine| show(engine, &unique(engine, name)?))
+            }
             Self::Renew { names } => connection.as_user(|engine| renew(engine, names)),
             Self::Remove { names, yes } => {
                 connection.as_user(|engine| remove(connection, engine, names, *yes))
@@ -125,13 +134,24 @@ impl NewSites {
             for site in &mut sites {
                 *site = update(engine, &site.name, |old| match first_site(old) {
                     _ if !self.replace && !old.is_empty() => Err(EXISTS),
-                    Some(old) if self.acme => Ok(StoredSite { chain: old.chain, ..site.clone() }),
+                    Some(old) if self.acme => Ok(with_acme(old)),
                     _ => Ok(site.clone()),
                 })?;
             }
-            Ok(sites_table(&sites))
+            sites_table(engine, &sites)
         })
     }
+}
+
+/// Returns an existing site as an ACME site that is due for a check.
+fn with_acme(old: StoredSite) -> StoredSite {
+    let renewal = match old.renewal {
+        // This ends the backoff.
+        Some(Renewal { failure: Some(_), .. }) => Renewal { is_forced: true, ..Renewal::default() },
+        // The progress records which CA has issued the certificate.
+        renewal => Renewal { due: 0, ..renewal.unwrap_or_default() },
+    };
+    StoredSite { renewal: Some(renewal), ..old }
 }
 
 /// A certificate file, and the sites that it covers.
@@ -242,7 +262,7 @@ fn remove(
     let mut objects = Vec::new();
     for name in &names {
         let labelled = site_objects(engine, name)?;
-        sites.push(to_json(&first_site(&labelled).ok_or(NOT_FOUND)?));
+        sites.push(describe(engine, &first_site(&labelled).ok_or(NOT_FOUND)?, &HashSet::new())?.1);
         // The served object is deleted last, so that no proxy switches to a duplicate.
         objects.extend(labelled.into_iter().rev());
     }
@@ -271,7 +291,7 @@ fn renew(engine: &UserClient, names: &[DnsName]) -> Result<Output, CliError> {
             |old: &[ObjectInfo]| Ok(StoredSite { renewal: renewal.clone(), ..only_site(old)? });
         *site = update(engine, &site.name, forced)?;
     }
-    Ok(sites_table(&sites))
+    sites_table(engine, &sites)
 }
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
@@ -279,6 +299,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut entries = Vec::new();
     let mut seen = BTreeSet::new();
     let mut duplicates = BTreeSet::new();
+    let keys = usable_keys(engine)?;
     engine.client.each_page(&ObjectFilter::All, &mut |page| {
         let labels = page.objects.iter().map(|object| &object.content.label);
         for name in labels.filter_map(StoredSite::name_from_label) {
@@ -288,8 +309,9 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
         }
         let sites =
             page.objects.iter().filter_map(|object| StoredSite::from_content(&object.content));
-        entries.extend(sites.map(|site| (row(&site), to_json(&site))));
+        entries.extend(sites.map(|site| describe(engine, &site, &keys)));
     })?;
+    let mut entries = entries.into_iter().collect::<Result<Vec<_>, _>>()?;
     entries.sort_by(|a, b| a.0.cmp(&b.0));
     let mut output = rows_table(entries.into_iter()).with("duplicates", json!(duplicates));
     for name in duplicates {
@@ -302,8 +324,30 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     Ok(output)
 }
 
-fn sites_table(sites: &[StoredSite]) -> Output {
-    rows_table(sites.iter().map(|site| (row(site), to_json(site))))
+/// Returns the hashes of the user's enabled key pairs.
+fn usable_keys(engine: &UserClient) -> Result<HashSet<SpkiSha256>, CliError> {
+    let mut keys = HashSet::new();
+    let mut after = None;
+    loop {
+        let page = engine.call(&ListKeys { after, limit: MAX_PAGE })?;
+        keys.extend(
+            page.keys.iter().filter(|key| is_enabled(key)).filter_map(|key| key.spki_sha256),
+        );
+        after = page.keys.last().map(|key| key.id);
+        if !page.more {
+            return Ok(keys);
+        }
+    }
+}
+
+/// A disabled key is listed without usages.
+fn is_enabled(key: &KeyInfo) -> bool {
+    key.attributes.has_any(Attributes::USAGES)
+}
+
+fn sites_table(engine: &UserClient, sites: &[StoredSite]) -> Result<Output, CliError> {
+    let entries = sites.iter().map(|site| describe(engine, site, &HashSet::new()));
+    Ok(rows_table(entries.collect::<Result<Vec<_>, _>>()?.into_iter()))
 }
 
 fn rows_table(entries: impl Iterator<Item = ([String; 4], Value)>) -> Output {
@@ -314,8 +358,8 @@ fn rows_table(entries: impl Iterator<Item = ([String; 4], Value)>) -> Output {
     )
 }
 
-fn show(site: &StoredSite) -> Output {
-    let [name, source, expires, state] = row(site);
+fn show(engine: &UserClient, site: &StoredSite) -> Result<Output, CliError> {
+    let ([name, source, expires, state], json) = describe(engine, site, &HashSet::new())?;
     let mut properties =
         vec![("name", name), ("source", source), ("expires", expires), ("state", state)];
     properties.extend(next_attempt(site).map(|time| ("next attempt", time)));
@@ -323,38 +367,36 @@ fn show(site: &StoredSite) -> Output {
     properties.extend(failure.map(|failure| ("last failure", printable(failure))));
     let pem: String = site.chain.iter().map(|der| to_pem("CERTIFICATE", der)).collect();
     let text = format!("{}\n{pem}", fields(&properties).trim_end());
-    Output::new(text.trim_end(), to_json(site)).with("pem", pem.into())
+    Ok(Output::new(text.trim_end(), json).with("pem", pem.into()))
 }
 
-fn row(site: &StoredSite) -> [String; 4] {
-    let expires = expires(site).unwrap_or_else(|| "-".to_owned());
-    [site.name.to_string(), source(site).to_owned(), expires, state(site).to_owned()]
-}
-
-/// Formats a site as JSON.
-fn to_json(site: &StoredSite) -> Value {
-    json!({
+/// Returns a site's row in the table, and its JSON. Looks up its key unless it is in `usable_keys`.
+fn describe(
+    engine: &UserClient,
+    site: &StoredSite,
+    usable_keys: &HashSet<SpkiSha256>,
+) -> Result<([String; 4], Value), CliError> {
+    let status = SiteStatus::new(site);
+    let has_key = match status.key.filter(|key| !usable_keys.contains(key)) {
+        Some(key) => match engine.call(&FindKey { key: KeySelector::SpkiSha256(key) }) {
+            Err(error) if error.is_refusal(RefusalCode::NotFound) => false,
+            found => is_enabled(&found?),
+        },
+        None => true,
+    };
+    let state = status.state(has_key, OffsetDateTime::now_utc()).name();
+    let source = if site.renewal.is_some() { "acme" } else { "file" };
+    let expires = expires(site);
+    let json = json!({
         "name": site.name.as_str(),
-        "source": source(site),
-        "state": state(site),
-        "not_after": expires(site),
+        "source": source,
+        "state": state,
+        "not_after": expires,
         "next_attempt": next_attempt(site),
         "failure": site.renewal.as_ref().and_then(|renewal| renewal.failure.as_deref()),
-    })
-}
-
-fn source(site: &StoredSite) -> &'static str {
-    if site.renewal.is_some() { "acme" } else { "file" }
-}
-
-fn state(site: &StoredSite) -> &'static str {
-    match (&site.renewal, site.not_after()) {
-        (_, Some(end)) if end < OffsetDateTime::now_utc() => "expired",
-        (Some(Renewal { failure: Some(_), .. }), _) => "failing",
-        (_, None) => "pending",
-        (Some(Renewal { is_forced: true, .. }), _) => "renewing",
-        (_, Some(_)) => "valid",
-    }
+    });
+    let expires = expires.unwrap_or_else(|| "-".to_owned());
+    Ok(([site.name.to_string(), source.to_owned(), expires, state.to_owned()], json))
 }
 
 fn expires(site: &StoredSite) -> Option<String> {
