@@ -45,7 +45,12 @@ groups:
       - alert: AcmeFailed
         expr: hsm_proxy_acme_last_attempt_success == 0
         labels: {severity: warning}
-        annotations: {summary: The last ACME order failed. See the proxy's log.}
+        annotations: {summary: The last ACME order failed. Run hsm-proxy check.}
+      - alert: ClusterSitesFailing
+        expr: hsm_proxy_cluster_sites{state=~"failing|pending|expired|no-key"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: A site of the cluster needs attention. Run hsm site list.}
       - alert: OcspExpiring
         expr: hsm_proxy_ocsp_expiry_timestamp_seconds - time() < 86400
         labels: {severity: warning}

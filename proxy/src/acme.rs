@@ -1,8 +1,9 @@
 //! An ACME client (RFC 8555). Orders and renews certificates, and stores them in files, where a
 //! reload picks them up, or in the cluster. Their keys stay in the engines.
 //!
-//! Workers only serve the challenge responses. Orders run on the main thread, which otherwise waits
-//! for signals. Calls to the engines and the file system run on blocking threads.
+//! Workers only serve the challenge responses. Orders run on a thread with its own runtime, so that
+//! a hanging CA or disk delays neither reloads nor signals. Calls to the engines and the file
+//! system run on that runtime's blocking threads.
 
 mod account;
 mod cluster;
@@ -12,25 +13,30 @@ mod error;
 mod https;
 mod jws;
 mod order;
+mod renew_now;
 mod renewal;
 mod site;
 mod site_key;
 mod state;
 mod storage;
+mod thread;
 mod warnings;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 pub(crate) use dns::dns_warnings;
+pub(crate) use renew_now::{RenewError, Request};
 pub(crate) use site::AcmeSite;
-pub(crate) use warnings::{config_warnings, key_warnings};
+pub(crate) use warnings::{cluster_warnings, config_warnings, key_warnings};
 
 use cluster::ClusterHost;
 use directory::DirectoryCache;
@@ -38,8 +44,10 @@ use error::AcmeError;
 use https::HttpsClient;
 use site::AcmeClient;
 
+use crate::certs::health::{Health, Problem};
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, Config};
+use crate::file_io;
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
 
@@ -52,6 +60,15 @@ const MAX_CONCURRENT_ARI_REQUESTS: usize = 4;
 /// First orders start at random times within a window of this length per new site, because CAs
 /// limit the number of requests per second.
 const STARTUP_JITTER_PER_SITE: Duration = Duration::from_millis(100);
+
+/// How often the health of the served certificates is read.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout for an operation on a file.
+const FILE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Limits the threads that a hanging file system can occupy.
+static FILE_PERMITS: Semaphore = Semaphore::const_new(32);
 
 /// The ACME part of a configuration: the CA's settings and the sites that need certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,18 +98,36 @@ impl AcmePlan {
         let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
         is_needed.then(|| {
             // The HTTPS client reports a file that can't be read.
-            let read = |path| keycore_files::read(path, keycore_files::MAX_CERTIFICATE_FILE).ok();
-            let ca_digest = config.acme.ca.as_ref().and_then(read).map(|pem| fingerprint(&pem));
+            let read = |path| file_io::read(path, keycore_files::MAX_CERTIFICATE_FILE).ok();
+            let ca_digest = config.acme.ca.as_deref().and_then(read).map(|pem| fingerprint(&pem));
             Self { settings: config.acme.clone(), ca_digest, sites, cluster_hosts }
         })
     }
 }
 
-/// Orders and renews certificates, according to the plan that `plan_of` extracts from each
-/// configuration. Never returns.
-pub(crate) async fn run<T>(
+/// Orders and renews certificates until the future is dropped. `current` extracts the plan and the
+/// health of the served certificates from a configuration.
+pub(crate) async fn run<T: Send + Sync + 'static>(
     mut configurations: watch::Receiver<T>,
-    plan_of: impl Fn(&T) -> Option<Arc<AcmePlan>>,
+    current: fn(&T) -> (Option<Arc<AcmePlan>>, Arc<Health>),
+    keys: Arc<dyn KeySource>,
+    challenges: Arc<Challenges>,
+    metrics: Arc<AcmeMetrics>,
+) -> Infallible {
+    if configurations.wait_for(|config| current(config).0.is_some()).await.is_err() {
+        return std::future::pending().await;
+    }
+    thread::run(move || {
+        let (keys, challenges) = (Arc::clone(&keys), Arc::clone(&challenges));
+        follow_plans(configurations.clone(), current, keys, challenges, Arc::clone(&metrics))
+    })
+    .await
+}
+
+/// Starts and stops the sites' tasks as the configuration changes.
+async fn follow_plans<T>(
+    mut configurations: watch::Receiver<T>,
+    current: fn(&T) -> (Option<Arc<AcmePlan>>, Arc<Health>),
     keys: Arc<dyn KeySource>,
     challenges: Arc<Challenges>,
     metrics: Arc<AcmeMetrics>,
@@ -103,7 +138,7 @@ pub(crate) async fn run<T>(
     let mut client: Option<Arc<AcmeClient>> = None;
     let mut cluster_task: Option<(Vec<ClusterHost>, AbortHandle)> = None;
     loop {
-        let plan = plan_of(&configurations.borrow_and_update());
+        let (plan, _) = current(&configurations.borrow_and_update());
         let settings = plan.as_ref().map(|plan| (&plan.settings, &plan.ca_digest));
         if client.as_ref().map(|client| (&client.settings, &client.ca_digest)) != settings {
             running.drain().for_each(|(_, (_, task))| task.abort());
@@ -130,8 +165,9 @@ pub(crate) async fn run<T>(
             let task = tasks.spawn(cluster::run(Arc::clone(client), objects, hosts.to_vec()));
             cluster_task = Some((hosts.to_vec(), task));
         }
+        let names: BTreeSet<_> = sites.iter().map(|site| &*site.name).collect();
         metrics.retain(|site| {
-            running.contains_key(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
+            names.contains(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
         });
         if let Some(client) = &client {
             let new: Vec<_> =
@@ -149,7 +185,15 @@ pub(crate) async fn run<T>(
             }
         }
         loop {
+            let (_, health) = current(&configurations.borrow());
+            if let Some(client) = &client {
+                client.observed.send_replace(Observed::new(sites.len(), &health));
+            }
+            if let (Some(survey), Some(_)) = (&health.cluster, &cluster_task) {
+                metrics.set_success(cluster::METRICS_NAME, survey.failed_orders == 0);
+            }
             tokio::select! {
+                () = sleep(HEALTH_INTERVAL) => {}
                 changed = configurations.changed() => match changed {
                     Ok(()) => break,
                     Err(_) => return std::future::pending().await,
@@ -163,6 +207,27 @@ pub(crate) async fn run<T>(
     }
 }
 
+/// The state of the rest of the proxy, which the sites' tasks poll.
+#[derive(Default)]
+struct Observed {
+    /// The number of sites with `cert = "acme"`.
+    site_count: usize,
+    /// The sites whose key can't sign.
+    without_key: BTreeSet<Box<str>>,
+}
+
+impl Observed {
+    fn new(site_count: usize, health: &Health) -> Self {
+        let without_key = health.errors().filter(|entry| matches!(entry.problem, Problem::Key(_)));
+        Self { site_count, without_key: without_key.map(|entry| entry.site.clone()).collect() }
+    }
+}
+
+/// Returns how often each of this many sites checks its files for changes.
+fn file_poll_interval(site_count: usize) -> Duration {
+    Duration::from_secs(1 + site_count as u64 / 500)
+}
+
 fn start(
     AcmePlan { settings, ca_digest, .. }: &AcmePlan,
     keys: &dyn KeySource,
@@ -173,17 +238,10 @@ fn start(
         tracing::error!("ACME is disabled: the key store can't generate keys");
         return None;
     };
-    let https = match HttpsClient::new(settings.ca.as_deref(), &settings.directory) {
-        Ok(https) => Arc::new(https),
-        Err(error) => {
-            tracing::error!(%error, "ACME is disabled: can't create the HTTPS client");
-            return None;
-        }
-    };
     Some(Arc::new(AcmeClient {
         settings: settings.clone(),
         ca_digest: ca_digest.clone(),
-        https,
+        https: Arc::new(HttpsClient::new(settings.ca.as_deref(), &settings.directory)),
         directory: DirectoryCache::default(),
         keys,
         challenges: Arc::clone(challenges),
@@ -194,6 +252,7 @@ fn start(
         dns_sequential_lock: Mutex::new(()),
         key_warnings: Mutex::default(),
         attempt_timeout: site::ATTEMPT_TIMEOUT,
+        observed: watch::Sender::default(),
     }))
 }
 
@@ -202,6 +261,22 @@ async fn on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AcmeError> + Send + 'static,
 ) -> Result<T, AcmeError> {
     spawn_blocking(work).await.unwrap_or(Err(AcmeError::Interrupted))
+}
+
+/// Like [`on_blocking_thread`], with a timeout, for work on the file at `path`.
+async fn with_file<T: Send + 'static>(
+    path: impl Into<PathBuf>,
+    work: impl FnOnce() -> Result<T, AcmeError> + Send + 'static,
+) -> Result<T, AcmeError> {
+    let limited = async {
+        let permit = FILE_PERMITS.acquire().await;
+        // The thread keeps the permit after a timeout.
+        on_blocking_thread(move || (work(), permit).0).await
+    };
+    timeout(FILE_TIMEOUT, limited).await.unwrap_or_else(|_| {
+        let source = io::Error::new(io::ErrorKind::TimedOut, "the file system does not respond");
+        Err(AcmeError::File { path: path.into(), source })
+    })
 }
 
 /// Returns 128 bits of the SHA-256 of `data`, in hexadecimal.

@@ -5,6 +5,7 @@ pub mod cli;
 pub(crate) mod dev;
 pub(crate) mod drill;
 pub(crate) mod import;
+mod renew;
 
 /// The configuration file of the systemd unit, which `hsm setup` writes.
 const DEFAULT_CONFIG: &str = "/etc/hsm-proxy/hsm-proxy.toml";

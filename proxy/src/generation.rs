@@ -14,7 +14,7 @@ pub(crate) use shared_resources::{Required, SharedResources};
 pub use start_error::StartError;
 
 use crate::acme::AcmePlan;
-use crate::certs::directory::CertificateDirectory;
+use crate::certs::directory::{CertificateDirectory, Survey};
 use crate::certs::files::CertificateFiles;
 use crate::certs::health::{CurrentHealth, Dependency, Expiry, Health, KnownKeys};
 use crate::certs::ocsp::Staple;
@@ -87,6 +87,8 @@ impl Generation {
     /// only recently requested certificates are considered.
     pub(crate) fn earliest_expiries(&self, limit: usize) -> Vec<Expiry> {
         let looked_up = self.directories.iter().filter_map(|(site, directory)| {
+            // The health includes the cluster's sites.
+            directory.path()?;
             Some(Expiry { site: site.clone(), not_after: directory.earliest_expiry()? })
         });
         let health = self.health();
@@ -129,7 +131,27 @@ impl Generation {
         let outgoing = self.dependencies.iter();
         let outgoing = outgoing.filter_map(|(table, it)| Some((&**table, it.problem(now)?)));
         let other = client_auth.chain(directories).chain(outgoing);
-        self.health.set(Health::new(self.all_certificates(), other, keys, now));
+        let mut health = Health::new(self.all_certificates(), other, keys, now);
+        if let Some(survey) = self.survey() {
+            health.add_cluster(survey, |name| {
+                self.sites.find(name).is_some_and(|site| !self.is_in_cluster(site.name()))
+            });
+        }
+        self.health.set(health);
+    }
+
+    /// Whether the state of the cluster's sites has changed since the health was evaluated.
+    pub(crate) fn has_new_survey(&self) -> bool {
+        self.survey().as_ref().map(Arc::as_ptr) != self.health().cluster.as_ref().map(Arc::as_ptr)
+    }
+
+    fn survey(&self) -> Option<Arc<Survey>> {
+        self.directories.iter().find_map(|(_, directory)| directory.survey())
+    }
+
+    fn is_in_cluster(&self, site: &str) -> bool {
+        let mut directories = self.directories.iter();
+        directories.any(|(name, directory)| **name == *site && directory.path().is_none())
     }
 
     /// Returns the previous certificates that are still served because the ones on disk are held

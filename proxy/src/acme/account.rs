@@ -17,7 +17,7 @@ use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::{HttpsClient, Reply};
 use super::jws::{Jwk, KeyRef, UnsignedRequest};
-use super::on_blocking_thread;
+use super::{on_blocking_thread, with_file};
 use crate::config::{AcmeSettings, AcmeUrl};
 use crate::signing::CertificateKeys;
 
@@ -138,7 +138,8 @@ impl Account {
                 if failure.is("accountDoesNotExist") || failure.is("externalAccountRequired") => {}
             outcome => return outcome,
         }
-        let mac_key = read_mac_key(path)?;
+        let file = path.clone();
+        let mac_key = with_file(path, move || read_mac_key(&file)).await?;
         payload["externalAccountBinding"] =
             self.key.jwk.external_binding(kid, &mac_key, &url.to_string());
         self.post(url, Some(&payload)).await

@@ -3,11 +3,13 @@
 
 mod claim;
 mod due_sites;
+mod early_sites;
 mod host;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use hsm_certs::Renewal;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
@@ -15,12 +17,14 @@ pub(super) use claim::OrderClaim;
 pub(super) use host::ClusterHost;
 
 use super::error::AcmeError;
-use super::site::{AcmeClient, AcmeSite, Schedule};
+use super::site::{AcmeClient, AcmeSite, NextOrder, Schedule};
 use super::{MAX_CONCURRENT_ORDERS, on_blocking_thread};
 use crate::config::SiteAcmeSettings;
 use crate::signing::SharedObjects;
 use crate::unix_time;
+use claim::Claim;
 use due_sites::DueSites;
+use early_sites::EarlySites;
 
 /// The value of the label `site` in metrics, for all these sites together.
 pub(super) const METRICS_NAME: &str = "cluster";
@@ -37,9 +41,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 const MIN_ARI_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const ARI_REQUEST_SPACING: Duration = Duration::from_secs(2);
 
-/// Maximum length of a stored error message, in characters.
-const MAX_ERROR_LEN: usize = 500;
-
 /// Renews the sites that match one of `hosts`, until the task is aborted.
 pub(super) async fn run(
     client: Arc<AcmeClient>,
@@ -47,19 +48,24 @@ pub(super) async fn run(
     hosts: Vec<ClusterHost>,
 ) {
     let mut due_sites = DueSites::new(Arc::clone(&objects), hosts.clone());
+    let mut early_sites = EarlySites::new(Arc::clone(&client), Arc::clone(&objects), hosts.clone());
     let mut orders = JoinSet::new();
     loop {
         let updated = spawn_blocking(move || {
-            if let Err(error) = due_sites.update(unix_time::now()) {
+            if let Err(error) =
+                due_sites.update(unix_time::now()).and_then(|()| early_sites.update())
+            {
                 tracing::debug!(%error, "can't get updates of the cluster's sites");
             }
-            due_sites
+            (due_sites, early_sites)
         });
         let Ok(updated) = updated.await else { return };
-        due_sites = updated;
+        (due_sites, early_sites) = updated;
+        let now = unix_time::now();
         while orders.len() < MAX_CONCURRENT_ORDERS
-            && let Some(name) = due_sites.take_due(unix_time::now())
+            && let Some(name) = due_sites.take_due(now).or_else(|| early_sites.next(now))
         {
+            let is_early = early_sites.begin(&name);
             let Some(host) = ClusterHost::find(&hosts, &name) else { continue };
             let overrides = Arc::clone(&host.overrides);
             let client = Arc::clone(&client);
@@ -67,13 +73,21 @@ pub(super) async fn run(
             let max_wait =
                 MIN_ARI_INTERVAL.max(ARI_REQUEST_SPACING.saturating_mul(due_sites.object_count()));
             orders.spawn(async move {
-                (process_site(&client, objects, &name, &overrides, max_wait).await, name)
+                let outcome = process_site(&client, objects, &name, &overrides, max_wait, is_early);
+                (outcome.await, name, is_early)
             });
         }
         tokio::select! {
-            Some(joined) = orders.join_next() => if let Ok((Err(error), name)) = joined {
-                tracing::warn!(site = &*name, %error, "postponed a site of the cluster");
-                due_sites.add(unix_time::now() + LEASE_DURATION.as_secs(), &name);
+            Some(joined) = orders.join_next() => if let Ok((outcome, name, is_early)) = joined {
+                let now = unix_time::now();
+                let again_in = outcome.unwrap_or_else(|error| {
+                    tracing::warn!(site = &*name, %error, "postponed a site of the cluster");
+                    due_sites.add(now + LEASE_DURATION.as_secs(), &name);
+                    Some(LEASE_DURATION)
+                });
+                if is_early {
+                    early_sites.finish(&name, again_in.map(|wait| now + wait.as_secs() + 1));
+                }
             },
             () = sleep(POLL_INTERVAL) => {}
         }
@@ -81,26 +95,36 @@ pub(super) async fn run(
 }
 
 /// Claims a site unless another proxy has, orders a certificate if needed, and schedules the next
-/// check, at most `max_wait` from now.
+/// check, at most `max_wait` from now. If the site may still need a certificate, returns when to
+/// try again. `is_early` says whether it is one of the [`EarlySites`].
 async fn process_site(
     client: &AcmeClient,
     objects: Arc<dyn SharedObjects>,
     name: &str,
     overrides: &SiteAcmeSettings,
     max_wait: Duration,
-) -> Result<(), AcmeError> {
+    is_early: bool,
+) -> Result<Option<Duration>, AcmeError> {
     let _permit = client.order_permits.acquire().await;
     let owned_name = name.to_owned();
-    let take = move || OrderClaim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION);
-    let Some((claim, is_forced)) = on_blocking_thread(take).await? else { return Ok(()) };
+    let take =
+        move || OrderClaim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION, is_early);
+    let (claim, renewal) = match on_blocking_thread(take).await? {
+        Claim::Taken(claim, renewal) => (claim, renewal),
+        Claim::NotNow => return Ok(Some(HEARTBEAT_INTERVAL)),
+        Claim::NoSite => return Ok(None),
+    };
     let site = AcmeSite::from_claim(name, overrides, Arc::clone(&claim));
     let site = site.ok_or_else(|| AcmeError::NotOrdered(name.to_owned()))?;
-    let postpone = |wait: Duration, failure: Option<String>| {
+    // Without a `failure`, the stored one remains.
+    let postpone = |wait: Duration, failure: Option<Option<String>>| {
         let claim = Arc::clone(&claim);
         on_blocking_thread(move || {
             claim.change(|_, renewal| {
                 renewal.due = unix_time::now() + wait.as_secs() + 1;
-                renewal.failure = failure.or(renewal.failure.take());
+                if let Some(failure) = failure {
+                    renewal.failure = failure;
+                }
             })
         })
     };
@@ -112,32 +136,38 @@ async fn process_site(
             }
         }
     };
-    let (wait, failure) = tokio::select! {
+    let (NextOrder { is_due, wait }, failure) = tokio::select! {
         error = heartbeat => return Err(error),
-        outcome = renew(client, &site, is_forced) => outcome,
+        outcome = renew(client, &site, renewal, is_early) => outcome,
     };
-    postpone(wait.min(max_wait), failure).await
+    postpone(wait.min(max_wait), Some(failure)).await?;
+    Ok(is_due.then_some(wait))
 }
 
-/// Orders a certificate if one is due. Returns the time until the next check, and the error message
-/// if the order failed.
+/// Orders a certificate if one is due. Returns when to check again, and the error message if the
+/// site's order is failing.
 async fn renew(
     client: &AcmeClient,
     site: &AcmeSite,
-    is_forced: bool,
-) -> (Duration, Option<String>) {
+    renewal: Renewal,
+    is_early: bool,
+) -> (NextOrder, Option<String>) {
     let mut progress = client.progress(site).await;
-    let schedule = || Schedule::for_name(&site.name);
-    let until_due = async || client.until_due(site, &mut schedule()).await.unwrap_or_default();
-    let due_in = if is_forced { Duration::ZERO } else { until_due().await };
-    let wait = due_in.max(progress.pause(SystemTime::now()));
-    if !wait.is_zero() {
-        return (wait, None);
+    progress.is_forced = renewal.is_forced;
+    let mut schedule = Schedule::for_name(&site.name);
+    schedule.has_applied_settings = !is_early;
+    let next = client.next_order(site, &mut progress, &mut schedule).await;
+    if !next.wait.is_zero() {
+        let failure = renewal.failure.filter(|_| next.is_due);
+        return (next, failure);
     }
     let outcome = client.order_with_timeout(site, &mut progress).await;
     let pause = progress.pause(SystemTime::now());
     match outcome {
-        Ok(()) => (until_due().await.max(pause), None),
-        Err(failure) => (pause, Some(failure.to_string().chars().take(MAX_ERROR_LEN).collect())),
+        Ok(()) => {
+            let due_in = client.until_due(site, &mut schedule).await.unwrap_or_default();
+            (NextOrder { is_due: false, wait: due_in.max(pause) }, None)
+        }
+        Err(failure) => (NextOrder { is_due: true, wait: pause }, Some(failure.stored_text())),
     }
 }

@@ -47,6 +47,9 @@ pub(super) enum AcmeError {
     Trust(#[from] TrustError),
     #[error("{}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
+    /// An attempt failed before it contacted the CA, so it can be repeated without backoff.
+    #[error("{0}")]
+    Unprepared(Box<Self>),
     #[error("acme.eab-key-file: {0}")]
     MacKey(String),
     #[error("an attempt was interrupted")]
@@ -110,7 +113,15 @@ pub(super) enum AcmeError {
     NotOrdered(String),
 }
 
+/// Maximum length of a stored error message, in characters.
+const MAX_STORED_LEN: usize = 500;
+
 impl AcmeError {
+    /// Returns the message to store with the site.
+    pub(super) fn stored_text(&self) -> String {
+        self.to_string().chars().take(MAX_STORED_LEN).collect()
+    }
+
     /// Returns how long the CA asks to wait before the next request.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
@@ -210,15 +221,19 @@ const NAMESPACE: &str = "urn:ietf:params:acme:error:";
 /// Maximum number of characters of remote text that are logged.
 const MAX_TEXT_LEN: usize = 300;
 
-/// Sanitizes remote text for the log: truncates it, and replaces control characters, line
-/// separators and bidirectional overrides.
+/// Sanitizes remote text for the log, and truncates it.
 fn sanitize(text: &str) -> String {
+    printable(text).chars().take(MAX_TEXT_LEN).collect()
+}
+
+/// Replaces control characters, line separators and bidirectional overrides.
+pub(super) fn printable(text: &str) -> String {
     let is_unsafe = |c: char| {
         c.is_control()
             || matches!(c, '\u{200e}' | '\u{200f}')
             || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
-    text.chars().map(|c| if is_unsafe(c) { ' ' } else { c }).take(MAX_TEXT_LEN).collect()
+    text.replace(is_unsafe, " ")
 }
 
 impl Problem {

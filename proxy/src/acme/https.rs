@@ -2,7 +2,7 @@
 //! time and size.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,9 +11,11 @@ use http::header::{ACCEPT, CONTENT_TYPE, HOST, HeaderMap, HeaderName, RETRY_AFTE
 use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::Full;
 use rustls::ClientConfig;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::error::{AcmeError, Problem};
+use super::with_file;
 use crate::config::AcmeUrl;
 use crate::outgoing::http_client;
 
@@ -25,7 +27,9 @@ const MAX_BODY_SIZE: usize = 1024 * 1024;
 
 /// Sends requests to one CA.
 pub(super) struct HttpsClient {
-    tls: Arc<ClientConfig>,
+    ca: Option<PathBuf>,
+    /// Loaded on first use and after a connection error, so that a repaired `ca` needs no reload.
+    tls: Mutex<Option<Arc<ClientConfig>>>,
     /// The CA's directory. All requests go to its host and port.
     directory: AcmeUrl,
     pub(super) request_timeout: Duration,
@@ -41,12 +45,25 @@ pub(super) struct Reply {
 impl HttpsClient {
     /// Returns a client for the server of `directory` and no other. It trusts the anchors in the
     /// file `ca`, or the system's.
-    pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Result<Self, AcmeError> {
-        Ok(Self {
-            tls: http_client::tls_config(ca)?,
+    pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Self {
+        Self {
+            ca: ca.map(Path::to_owned),
+            tls: Mutex::default(),
             directory: directory.clone(),
             request_timeout: REQUEST_TIMEOUT,
-        })
+        }
+    }
+
+    /// Returns the TLS configuration, loading the trust anchors if necessary.
+    pub(super) async fn tls(&self) -> Result<Arc<ClientConfig>, AcmeError> {
+        let mut cached = self.tls.lock().await;
+        if let Some(tls) = &*cached {
+            return Ok(Arc::clone(tls));
+        }
+        let ca = self.ca.clone();
+        let path = ca.clone().unwrap_or_else(|| "the system's trust store".into());
+        let tls = with_file(path, move || Ok(http_client::tls_config(ca.as_deref())?)).await?;
+        Ok(Arc::clone(cached.insert(tls)))
     }
 
     /// Sends a request. A body is a JWS. Redirects are not followed.
@@ -63,9 +80,13 @@ impl HttpsClient {
         if !url.same_origin(&self.directory) {
             return Err(AcmeError::ForeignOrigin { host: url.host().to_owned(), port: url.port() });
         }
-        match timeout(self.request_timeout, self.exchange(method, url, body)).await {
+        let tls = self.tls().await?;
+        match timeout(self.request_timeout, Self::exchange(&tls, method, url, body)).await {
             Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(source)) => Err(AcmeError::Unreachable { host: url.host().to_owned(), source }),
+            Ok(Err(source)) => {
+                *self.tls.lock().await = None;
+                Err(AcmeError::Unreachable { host: url.host().to_owned(), source })
+            }
             Err(_) => Err(AcmeError::RequestTimeout {
                 host: url.host().to_owned(),
                 after: self.request_timeout,
@@ -74,7 +95,7 @@ impl HttpsClient {
     }
 
     async fn exchange(
-        &self,
+        tls: &Arc<ClientConfig>,
         method: Method,
         url: &AcmeUrl,
         body: Option<Vec<u8>>,
@@ -98,7 +119,7 @@ impl HttpsClient {
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/jose+json"));
         }
         let exchange =
-            http_client::exchange(Some(&self.tls), url.host(), url.port(), request, MAX_BODY_SIZE);
+            http_client::exchange(Some(tls), url.host(), url.port(), request, MAX_BODY_SIZE);
         let (parts, body) = exchange.await?.into_parts();
         Ok(Reply { status: parts.status, headers: parts.headers, body })
     }

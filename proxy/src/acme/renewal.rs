@@ -23,7 +23,7 @@ const SHORT_LIFETIME: Duration = Duration::from_secs(10 * 24 * 3600);
 
 /// Number of consecutive early orders that get only a short cooldown. A CA may ask for early
 /// renewals, for example after a mass revocation.
-const MAX_EARLY_ORDERS: u32 = 3;
+pub(super) const MAX_EARLY_ORDERS: u32 = 3;
 
 /// Lifetimes are capped at this value, so that even a certificate that is valid until the year 9999
 /// is renewed and its key replaced.

@@ -1,4 +1,6 @@
-//! The renewal loop of one site: when to order, with which key, and how to handle failures.
+//! The renewal of one site: when to order, with which key, and how to handle failures.
+
+mod files;
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -10,7 +12,7 @@ use hsm_certs::ServerNames;
 use keycore_client::Error;
 use keycore_wire::{Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256};
 use time::OffsetDateTime;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use super::account::{Account, AccountKey};
@@ -23,12 +25,13 @@ use super::renewal::{self, RenewalSuggestion, Window};
 use super::site_key::{self, SiteKey};
 use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
-use super::{fingerprint, on_blocking_thread, random_fraction};
+use super::{Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::CertificateKeys;
+use crate::signing::engine_keys::algorithm;
 
 /// Timeout for one attempt, from fetching the directory to storing the certificate.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -36,11 +39,8 @@ pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
 /// An order that is still unfinished after this many consecutive attempts is abandoned.
 const MAX_STALLED_ATTEMPTS: u32 = 3;
 
-/// Maximum time between checks of the system clock, which may be adjusted.
-const MAX_SLEEP: Duration = Duration::from_secs(900);
-
 /// How often to check whether another proxy with the same directory has finished its order, or
-/// whether engines can be reached.
+/// whether the engines and the files have become usable.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a rotated key is kept beyond one certificate lifetime. Other proxies may have obtained
@@ -101,16 +101,6 @@ impl AcmeSite {
         })
     }
 
-    /// Returns the CA, challenge type, names and profile as one string. [`Progress`] that was
-    /// stored for other parameters is ignored.
-    fn order_params(&self, settings: &AcmeSettings) -> String {
-        let names: Vec<_> = self.hosts.iter().map(HostPattern::as_str).collect();
-        let profile = settings.profile.as_ref().map(|profile| format!(" profile={profile}"));
-        let challenge = settings.challenge.name();
-        let profile = profile.unwrap_or_default();
-        format!("{} {challenge} {}{profile}", settings.directory, names.join(" "))
-    }
-
     /// Returns how long an attempt may wait for DNS records to propagate.
     fn propagation_time(&self, settings: &AcmeSettings) -> Duration {
         let rounds = match (settings.can_update_dns(), settings.dns_sequential) {
@@ -134,9 +124,8 @@ impl AcmeSite {
 
     /// Returns the certificate that the site has, if it covers all hosts of the site.
     pub(super) async fn certificate(&self) -> Option<Chain> {
-        let this = self.clone();
-        let load = move || Ok(this.storage.certificate().filter(|chain| this.is_covered_by(chain)));
-        on_blocking_thread(load).await.ok().flatten()
+        let chain = self.storage.run(|storage| Ok(storage.certificate())).await.ok()??;
+        self.is_covered_by(&chain).then_some(chain)
     }
 
     fn is_covered_by(&self, chain: &Chain) -> bool {
@@ -167,36 +156,58 @@ pub(super) struct AcmeClient {
     pub(super) key_warnings: Mutex<HashSet<String>>,
     /// Timeout for one attempt, not counting DNS propagation.
     pub(super) attempt_timeout: Duration,
+    pub(super) observed: watch::Sender<Observed>,
+}
+
+/// When a site's next order is to be placed.
+pub(super) struct NextOrder {
+    /// Whether the site needs a certificate now. A backoff may still delay the order.
+    pub(super) is_due: bool,
+    pub(super) wait: Duration,
 }
 
 impl AcmeClient {
-    /// Orders and renews the site's certificate, until the task is aborted.
-    pub(super) async fn renew_loop(self: Arc<Self>, site: AcmeSite) {
-        let mut schedule = Schedule::new();
-        // Tracks failures in memory, in case the progress file can't be written.
-        let mut cached = Progress::default();
-        loop {
-            let mut progress = self.progress(&site).await;
-            progress.merge(&cached);
-            let pause = progress.pause(SystemTime::now());
-            let due = match self.until_due(&site, &mut schedule).await {
-                Some(wait) => wait,
-                None => Duration::ZERO,
-            };
-            let wait = due.max(pause);
-            self.metrics.set_next_attempt(&site.name, SystemTime::now() + wait);
-            if !due.is_zero() {
-                // This proxy or another one was successful.
-                cached.failures = 0;
-            }
-            if !wait.is_zero() {
-                sleep(wait.min(MAX_SLEEP)).await;
-                continue;
-            }
-            let Ok(_permit) = self.order_permits.acquire().await else { return };
-            self.attempt(&site, &mut progress, &mut schedule).await;
-            cached = Progress { order: None, ..progress };
+    /// Decides when to order. `progress` is updated if the operator has caused the order.
+    pub(super) async fn next_order(
+        &self,
+        site: &AcmeSite,
+        progress: &mut Progress,
+        schedule: &mut Schedule,
+    ) -> NextOrder {
+        let due_in = if progress.is_forced || self.is_outdated(site, progress, schedule).await {
+            // The limit on early orders guards against the CA, not against the operator.
+            progress.early = 0;
+            None
+        } else {
+            self.until_due(site, schedule).await
+        };
+        let skips_cooldown = due_in.is_none()
+            && progress.failures == 0
+            && progress.early < renewal::MAX_EARLY_ORDERS;
+        let pause = if skips_cooldown { Duration::ZERO } else { progress.pause(SystemTime::now()) };
+        let due_in = due_in.unwrap_or_default();
+        NextOrder { is_due: due_in.is_zero(), wait: due_in.max(pause) }
+    }
+
+    /// Whether the certificate must be replaced because the CA, profile or key type has changed.
+    async fn is_outdated(
+        &self,
+        site: &AcmeSite,
+        progress: &Progress,
+        schedule: &mut Schedule,
+    ) -> bool {
+        if schedule.has_applied_settings {
+            return false;
         }
+        let Some(chain) = site.certificate().await else { return false };
+        let changed = changed_setting(&self.settings_of(site), &chain, progress);
+        schedule.has_applied_settings = changed.is_none();
+        if let Some(setting) = changed
+            && schedule.reported_setting.replace(setting).is_none()
+        {
+            tracing::info!(site = &*site.name, setting, "a setting has changed: renewing early");
+        }
+        changed.is_some()
     }
 
     /// Loads the account key, retrying until it succeeds. Its thumbprint lets workers answer
@@ -255,13 +266,12 @@ impl AcmeClient {
     }
 
     pub(super) async fn progress(&self, site: &AcmeSite) -> Progress {
-        let storage = site.storage.clone();
-        let order_params = site.order_params(&self.settings_of(site));
+        let order_params = Progress::order_params(&self.settings_of(site), &site.hosts);
         let fresh = Progress { order_params: order_params.clone(), ..Progress::default() };
-        let stored = on_blocking_thread(move || Ok(storage.read(&order_params)));
+        let stored = site.storage.run(move |storage| Ok(storage.read(&order_params)));
         let mut progress = stored.await.unwrap_or(fresh);
         // The new settings may fix the failure, so they are tried at once.
-        if !progress.failed_with.is_empty() && progress.failed_with != self.settings_digest(site) {
+        if self.has_failed_with_other_settings(&progress, &site.overrides) {
             progress.not_before = 0;
             // Proxies with different settings take turns at a site of the cluster, and must still
             // back off.
@@ -276,45 +286,24 @@ impl AcmeClient {
         site.overrides.apply(&self.settings)
     }
 
-    /// Returns a digest of everything that is configured for the site's orders.
-    fn settings_digest(&self, site: &AcmeSite) -> String {
-        fingerprint(format!("{:?} {:?}", self.settings_of(site), self.ca_digest).as_bytes())
+    pub(super) fn has_failed_with_other_settings(
+        &self,
+        progress: &Progress,
+        overrides: &SiteAcmeSettings,
+    ) -> bool {
+        !progress.failed_with.is_empty() && progress.failed_with != self.settings_digest(overrides)
+    }
+
+    /// Returns a digest of everything that is configured for a site's orders.
+    fn settings_digest(&self, overrides: &SiteAcmeSettings) -> String {
+        let settings = overrides.apply(&self.settings);
+        fingerprint(format!("{settings:?} {:?}", self.ca_digest).as_bytes())
     }
 
     /// Logs a warning about a key, unless it has been logged before.
     async fn warn_once(&self, warning: String) {
         if self.key_warnings.lock().await.insert(warning.clone()) {
             tracing::warn!("{warning}");
-        }
-    }
-
-    /// Orders a certificate, unless another proxy is doing so or just did.
-    pub(super) async fn attempt(
-        &self,
-        site: &AcmeSite,
-        progress: &mut Progress,
-        schedule: &mut Schedule,
-    ) {
-        let Storage::Files(files) = site.storage.clone() else { return };
-        let outcome = match on_blocking_thread(move || files.lock()).await {
-            Ok(Some(_lock)) => {
-                // Another proxy may have renewed it before the lock was free.
-                if self.until_due(site, schedule).await.is_some_and(|wait| !wait.is_zero()) {
-                    return;
-                }
-                self.order_with_timeout(site, progress).await
-            }
-            Ok(None) => {
-                tracing::debug!(site = &*site.name, "another process is ordering the certificate");
-                return sleep(RECHECK_INTERVAL).await;
-            }
-            // The files can't be written. `renew_loop` keeps the failure in memory.
-            Err(failure) => {
-                self.finish_attempt(site, progress, SystemTime::now(), Err(failure)).await
-            }
-        };
-        if outcome.is_ok() {
-            (schedule.fraction, schedule.window) = (random_fraction(), None);
         }
     }
 
@@ -345,18 +334,25 @@ impl AcmeClient {
         started: SystemTime,
         outcome: Result<Chain, AcmeError>,
     ) -> Result<(), AcmeError> {
-        self.record_outcome(site, progress, &outcome).await;
         let metrics_name = match site.storage {
-            Storage::Files(_) => &site.name,
+            Storage::Files(_) => {
+                self.metrics.set_success(&site.name, outcome.is_ok());
+                &site.name
+            }
+            // The gauge follows the stored sites, whichever proxy has ordered for them.
             Storage::Cluster(_) => cluster::METRICS_NAME,
         };
         self.metrics.record_attempt(metrics_name, started, outcome.is_ok());
+        let last_failure = progress.failure.take();
+        self.record_outcome(site, progress, &outcome).await;
         match &outcome {
             Ok(chain) => tracing::info!(
                 site = &*site.name,
                 not_after = %chain.not_after(),
                 "obtained a new certificate"
             ),
+            // These attempts are repeated every few seconds.
+            Err(AcmeError::Unprepared(_)) if progress.failure == last_failure => {}
             Err(error) => {
                 let retry_in = progress.pause(SystemTime::now()).as_secs();
                 let failures = progress.failures;
@@ -382,9 +378,15 @@ impl AcmeClient {
                 let base = self.settings.retry;
                 *progress = progress.succeeded(SystemTime::now(), lifetime, base, due_at_issuance);
             }
+            Err(failure @ AcmeError::Unprepared(_)) => {
+                progress.failures = progress.failures.max(1);
+                progress.failure = Some(failure.stored_text());
+                progress.set_pause(SystemTime::now(), RECHECK_INTERVAL);
+            }
             Err(failure) => {
                 progress.failures = progress.failures.saturating_add(1);
-                progress.failed_with = self.settings_digest(site);
+                progress.failure = Some(failure.stored_text());
+                progress.failed_with = self.settings_digest(&site.overrides);
                 let pause =
                     renewal::backoff(progress.failures, self.settings.retry, failure.retry_after());
                 progress.set_pause(SystemTime::now(), pause);
@@ -393,15 +395,19 @@ impl AcmeClient {
                 }
             }
         }
-        if let Err(error) = self.write(site, progress).await {
+        let was_unsaved = progress.is_unsaved;
+        if let Err(error) = self.write(site, progress).await
+            && !was_unsaved
+        {
             tracing::warn!(site = &*site.name, %error, "can't save the state of an order");
         }
     }
 
-    async fn write(&self, site: &AcmeSite, progress: &Progress) -> Result<(), AcmeError> {
-        let storage = site.storage.clone();
-        let progress = progress.clone();
-        on_blocking_thread(move || storage.write(&progress)).await
+    async fn write(&self, site: &AcmeSite, progress: &mut Progress) -> Result<(), AcmeError> {
+        let copy = progress.clone();
+        let written = site.storage.run(move |storage| storage.write(&copy)).await;
+        progress.is_unsaved = written.is_err();
+        written
     }
 
     /// Orders a certificate, and returns it when it is stored.
@@ -443,7 +449,9 @@ impl AcmeClient {
             }
         }
         let replaces = account.directory.renewal_info.as_ref().and(current.as_ref());
-        let replaces = replaces.and_then(renewal::certificate_id);
+        let directory = settings.directory.to_string();
+        let is_same_ca = progress.origin().is_none_or(|(origin, _)| origin == directory);
+        let replaces = replaces.filter(|_| is_same_ca).and_then(renewal::certificate_id);
         let order_url = flow.begin(replaces.as_deref()).await?;
         progress.order = Some(order_url.to_string());
         self.write(site, progress).await?;
@@ -462,11 +470,11 @@ impl AcmeClient {
     ) -> Result<Chain, AcmeError> {
         let chain = chain?;
         let key = key.clone();
-        let site = site.clone();
+        let hosts = site.hosts.clone();
         if chain.len() > MAX_CHAIN_SIZE {
             return Err(AcmeError::Malformed("its chain of certificates is longer than 64 KiB"));
         }
-        on_blocking_thread(move || {
+        let install = move |storage: &Storage| {
             let certificates = sort_chain(&chain, &key.spki)?;
             let chain = parse_chain(&certificates)?;
             if chain.spki().as_ref() != key.spki {
@@ -478,12 +486,12 @@ impl AcmeClient {
             if from > now + MAX_CLOCK_SKEW || until <= now {
                 return Err(AcmeError::NotValidNow { from, until });
             }
-            if let Some(host) = site.hosts.iter().find(|host| !chain.covers(host)) {
+            if let Some(host) = hosts.iter().find(|host| !chain.covers(host)) {
                 return Err(AcmeError::NameMismatch(host.to_string()));
             }
-            site.storage.install(certificates).map(|()| chain)
-        })
-        .await
+            storage.install(certificates).map(|()| chain)
+        };
+        site.storage.run(install).await
     }
 
     /// Returns the key for the next certificate, which is the site's newest key. Rotates it first
@@ -543,6 +551,24 @@ impl AcmeClient {
     }
 }
 
+/// Returns the first setting that differs from those with which `chain` was ordered. A certificate
+/// of unknown origin, such as one that the operator has provided, is kept until it is due.
+pub(super) fn changed_setting(
+    settings: &AcmeSettings,
+    chain: &Chain,
+    progress: &Progress,
+) -> Option<&'static str> {
+    let (directory, profile) = progress.origin()?;
+    if directory != settings.directory.to_string() {
+        Some("directory")
+    } else if profile != settings.profile.as_deref() {
+        Some("profile")
+    } else {
+        let key_type = algorithm::from_spki(chain.spki()).ok();
+        (key_type != Some(settings.key_type.algorithm())).then_some("key-type")
+    }
+}
+
 /// Whether a refused rotation leaves the old key usable, and would be refused again: the clock is
 /// wrong, or a device is full or can't generate a suitable key.
 fn prevents_only_rotation(code: RefusalCode) -> bool {
@@ -582,6 +608,11 @@ pub(super) struct Schedule {
     ari_failed: bool,
     /// The last key that was logged as the reason for an early renewal.
     reported_key: Option<SpkiSha256>,
+    /// The setting that was logged as the reason for an early renewal.
+    reported_setting: Option<&'static str>,
+    /// Whether the site has had a certificate that matches this proxy's settings. A later one that
+    /// does not came from a proxy with other settings, and replacing it would start a loop.
+    pub(super) has_applied_settings: bool,
 }
 
 impl Schedule {
@@ -592,6 +623,8 @@ impl Schedule {
             explanation: None,
             ari_failed: false,
             reported_key: None,
+            reported_setting: None,
+            has_applied_settings: false,
         }
     }
 

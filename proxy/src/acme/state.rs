@@ -7,15 +7,22 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use keycore_files::FileStamp;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use super::error::AcmeError;
 use super::renewal;
-use crate::config::AcmeUrl;
+use crate::config::{AcmeSettings, AcmeUrl, HostPattern};
 
 /// Stored pauses are capped at this value.
 const MAX_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The free space that an order requires, in bytes. A chain takes about 4 KiB.
+const REQUIRED_SPACE: usize = 16 * 1024;
+
+/// Precedes the profile in [`Progress::order_params`].
+const PROFILE_PREFIX: &str = " profile=";
 
 /// The persistent state of a site's order and retries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,15 +44,71 @@ pub(super) struct Progress {
     pub(super) issued: u64,
     /// The number of consecutive orders that were made long before the certificate was due.
     pub(super) early: u32,
+    /// The `order_params` of the current certificate while `issued` is 0; empty if unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) previous_params: String,
+    /// Why the last attempt failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<String>,
+    /// The id of the last request of `hsm-proxy renew` that was accepted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) request: Option<String>,
+    /// Whether to order a certificate even though the current one is not due.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_forced: bool,
+    /// Whether storing this state has failed.
+    #[serde(skip)]
+    pub(super) is_unsaved: bool,
 }
 
 impl Progress {
-    /// Parses stored progress. Returns a fresh one if it is malformed or has other `order_params`.
-    pub(super) fn parse(text: &[u8], order_params: &str) -> Self {
-        match serde_json::from_slice::<Self>(text) {
-            Ok(progress) if progress.order_params == order_params => progress,
-            _ => Self { order_params: order_params.to_owned(), ..Self::default() },
+    /// Parses stored progress. Returns a fresh one if it is malformed.
+    pub(super) fn parse(text: &[u8]) -> Self {
+        serde_json::from_slice(text).unwrap_or_default()
+    }
+
+    /// Returns the CA, challenge type, names and profile as one string.
+    pub(super) fn order_params(settings: &AcmeSettings, hosts: &[HostPattern]) -> String {
+        let names: Vec<_> = hosts.iter().map(HostPattern::as_str).collect();
+        let profile = settings.profile.as_ref().map(|name| format!("{PROFILE_PREFIX}{name}"));
+        let challenge = settings.challenge.name();
+        let profile = profile.unwrap_or_default();
+        format!("{} {challenge} {}{profile}", settings.directory, names.join(" "))
+    }
+
+    /// Returns this progress if it has these `order_params`. Otherwise returns a fresh one, which
+    /// remembers where the current certificate came from.
+    pub(super) fn for_order(self, order_params: &str) -> Self {
+        if self.order_params == order_params {
+            return self;
         }
+        Self {
+            order_params: order_params.to_owned(),
+            previous_params: self.certificate_params().to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the directory URL and the profile with which the current certificate was ordered.
+    pub(super) fn origin(&self) -> Option<(&str, Option<&str>)> {
+        let params = self.certificate_params();
+        let (directory, _) = params.split_once(' ')?;
+        Some((directory, params.split_once(PROFILE_PREFIX).map(|(_, profile)| profile)))
+    }
+
+    fn certificate_params(&self) -> &str {
+        if self.issued > 0 { &self.order_params } else { &self.previous_params }
+    }
+
+    /// Accepts a request of `hsm-proxy renew`, which also ends any backoff.
+    pub(super) fn accept(&mut self, request: String) {
+        self.clear_failures();
+        (self.request, self.is_forced) = (Some(request), true);
+    }
+
+    pub(super) fn clear_failures(&mut self) {
+        (self.failures, self.failure, self.not_before) = (0, None, 0);
+        self.failed_with.clear();
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -86,6 +149,7 @@ impl Progress {
             order_params: self.order_params.clone(),
             issued: unix.as_secs(),
             early,
+            request: self.request.clone(),
             ..Self::default()
         };
         progress.set_pause(now, renewal::cooldown(lifetime, base, early, due_at_issuance));
@@ -93,8 +157,15 @@ impl Progress {
     }
 
     /// Merges another record of the same site, keeping the later times and the higher failure
-    /// count.
+    /// count. A record that could not be stored replaces this one, unless its certificate is older.
     pub(super) fn merge(&mut self, other: &Self) {
+        if other.is_unsaved && other.issued >= self.issued {
+            return self.clone_from(other);
+        }
+        if other.issued < self.issued {
+            // Another proxy has succeeded since.
+            return;
+        }
         if other.issued > self.issued {
             (self.issued, self.early) = (other.issued, other.early);
         }
@@ -120,20 +191,42 @@ impl SiteFiles {
         self.certificate.with_extension("json")
     }
 
-    /// Reads the progress. Returns a fresh one if the file is unreadable or has other
-    /// `order_params`.
-    pub(super) fn read(&self, order_params: &str) -> Progress {
+    /// The file in which `hsm-proxy renew` leaves the id of its request.
+    pub(super) fn request_file(&self) -> PathBuf {
+        self.certificate.with_extension("renew")
+    }
+
+    /// Returns the id of a pending request of `hsm-proxy renew`.
+    pub(super) fn request(&self) -> Option<String> {
+        keycore_files::read_to_string(self.request_file(), 64).ok()
+    }
+
+    /// Returns a value that changes with the certificate and with a request.
+    pub(super) fn stamps(&self) -> [Option<FileStamp>; 2] {
+        [FileStamp::of(&self.certificate), FileStamp::of(&self.request_file())]
+    }
+
+    /// Reads the progress. Returns a fresh one if the file is unreadable.
+    pub(super) fn read(&self) -> Progress {
         let stored = keycore_files::read(self.progress(), keycore_files::MAX_STATE_FILE);
-        Progress::parse(&stored.unwrap_or_default(), order_params)
+        Progress::parse(&stored.unwrap_or_default())
     }
 
     pub(super) fn write(&self, progress: &Progress) -> Result<(), AcmeError> {
-        replace(&self.progress(), &progress.bytes(), 0o600)
+        replace(&self.progress(), "tmp", &progress.bytes(), 0o600)
     }
 
     /// Replaces the certificate.
     pub(super) fn install(&self, chain: &str) -> Result<(), AcmeError> {
-        replace(&self.certificate, chain.as_bytes(), 0o644)
+        replace(&self.certificate, "new", chain.as_bytes(), 0o644)
+    }
+
+    /// Fails if a certificate could not be stored. The caller must hold the lock.
+    pub(super) fn check_space(&self) -> Result<(), AcmeError> {
+        let path = self.certificate.with_extension("new");
+        let written = write(&path, &[b'\n'; REQUIRED_SPACE], 0o644);
+        let removed = fs::remove_file(&path);
+        written.and(removed).map_err(|source| AcmeError::File { path, source })
     }
 
     /// Takes the lock; `None` if another process holds it. The lock is released when that process
@@ -157,27 +250,31 @@ impl SiteFiles {
     }
 }
 
-/// Replaces a file atomically, by writing a temporary file and renaming it.
-fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), AcmeError> {
-    let new = path.with_extension("new");
-    let failed = |source: io::Error| AcmeError::File { path: new.clone(), source };
-    let write = || {
-        let mut file = keycore_files::open_regular(
-            &new,
-            OpenOptions::new().create(true).truncate(true).write(true).mode(mode),
-        )?;
-        // Set the mode explicitly, since the umask or a leftover file could give another one.
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.write_all(content)?;
-        file.sync_all()
-    };
-    write().map_err(failed)?;
-    fs::rename(&new, path).map_err(failed)?;
+/// Replaces a file atomically, by writing a file with the extension `temporary` and renaming it.
+fn replace(path: &Path, temporary: &str, content: &[u8], mode: u32) -> Result<(), AcmeError> {
+    let new = path.with_extension(temporary);
+    if let Err(source) = write(&new, content, mode) {
+        // A partial file would occupy space on a full disk.
+        let _ = fs::remove_file(&new);
+        return Err(AcmeError::File { path: new, source });
+    }
+    fs::rename(&new, path).map_err(|source| AcmeError::File { path: path.to_owned(), source })?;
     if let Some(directory) = path.parent() {
         // Syncs the rename. If that fails, a power cut may restore the old file, which is harmless.
         let _ = File::open(directory).and_then(|directory| directory.sync_all());
     }
     Ok(())
+}
+
+fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let mut file = keycore_files::open_regular(
+        path,
+        OpenOptions::new().create(true).truncate(true).write(true).mode(mode),
+    )?;
+    // Set the mode explicitly, since the umask or a leftover file could give another one.
+    file.set_permissions(fs::Permissions::from_mode(mode))?;
+    file.write_all(content)?;
+    file.sync_all()
 }
 
 #[cfg(test)]
@@ -209,16 +306,20 @@ mod tests {
             order_params: "a".to_owned(),
             order,
             failures: 3,
-            failed_with: String::new(),
             not_before: 100,
             issued: 50,
             early: 1,
+            ..Progress::default()
         };
         files.write(&progress).unwrap();
-        assert_eq!(files.read("a"), progress);
+        assert_eq!(files.read().for_order("a"), progress);
         assert_eq!(
-            files.read("b"),
-            Progress { order_params: "b".to_owned(), ..Progress::default() }
+            files.read().for_order("b"),
+            Progress {
+                order_params: "b".to_owned(),
+                previous_params: "a".to_owned(),
+                ..Progress::default()
+            }
         );
         assert_eq!(progress.pause(UNIX_EPOCH + Duration::from_secs(40)), Duration::from_secs(60));
         assert_eq!(progress.pause(SystemTime::now()), Duration::ZERO);
@@ -228,7 +329,7 @@ mod tests {
         let far = Progress { not_before: u64::MAX, ..Progress::default() };
         assert_eq!(far.pause(SystemTime::now()), MAX_PAUSE);
         fs::write(files.progress(), "{").unwrap();
-        assert_eq!(files.read("a").failures, 0);
+        assert_eq!(files.read().failures, 0);
     }
 
     #[test]

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use super::cluster::OrderClaim;
 use super::error::AcmeError;
 use super::state::{Progress, SiteFiles};
+use super::{on_blocking_thread, with_file};
 use crate::certs::chain::Chain;
 
-/// Files in the state directory, or an object in the cluster. All methods block.
+/// Files in the state directory, or an object in the cluster. All methods but [`Self::run`] block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Storage {
     Files(SiteFiles),
@@ -17,6 +18,19 @@ pub(super) enum Storage {
 }
 
 impl Storage {
+    /// Runs `work` on a blocking thread.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, AcmeError> + Send + 'static,
+    ) -> Result<T, AcmeError> {
+        let this = self.clone();
+        let work = move || work(&this);
+        match self {
+            Self::Files(files) => with_file(&files.certificate, work).await,
+            Self::Cluster(_) => on_blocking_thread(work).await,
+        }
+    }
+
     pub(super) fn certificate(&self) -> Option<Chain> {
         match self {
             Self::Files(files) => Chain::load(&files.certificate).ok(),
@@ -40,9 +54,11 @@ impl Storage {
     /// Returns the stored progress, or a fresh one if it has other `order_params`.
     pub(super) fn read(&self, order_params: &str) -> Progress {
         match self {
-            Self::Files(files) => files.read(order_params),
+            Self::Files(files) => files.read().for_order(order_params),
             Self::Cluster(claim) => {
-                Progress::parse(&claim.read().unwrap_or_default().1.progress, order_params)
+                let stored = Progress::parse(&claim.read().unwrap_or_default().1.progress);
+                // Proxies with different settings take turns, and must still back off.
+                Progress { failures: stored.failures, ..stored.for_order(order_params) }
             }
         }
     }
@@ -50,7 +66,11 @@ impl Storage {
     pub(super) fn write(&self, progress: &Progress) -> Result<(), AcmeError> {
         match self {
             Self::Files(files) => files.write(progress),
-            Self::Cluster(claim) => claim.change(|_, renewal| renewal.progress = progress.bytes()),
+            Self::Cluster(claim) => {
+                // The object has attributes for these.
+                let progress = Progress { failure: None, is_forced: false, ..progress.clone() };
+                claim.change(|_, renewal| renewal.progress = progress.bytes())
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 //! errors with `Retry-After`.
 
 mod dns;
+mod early_orders;
 mod fixture;
 mod hostile;
 mod key_origin;
@@ -64,7 +65,7 @@ async fn renewal_info_is_fetched_with_its_retry_after() {
 async fn untrusted_ca_is_rejected() {
     let authority = MockCa::start(|request| directory(&request.base)).await;
     let other = MockCa::start(|request| directory(&request.base)).await;
-    let https = HttpsClient::new(Some(&other.ca()), &authority.directory()).unwrap();
+    let https = HttpsClient::new(Some(&other.ca()), &authority.directory());
     let error = Directory::fetch(&https, &authority.directory()).await.unwrap_err().to_string();
     assert!(
         error.contains("localhost can't be reached") && error.contains("certificate"),

@@ -4,17 +4,28 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use hsm_certs::StoredSite;
+use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter};
 use rustix::fs::{Access, access};
 
 use super::account::AccountKey;
 use super::directory::Directory;
-use super::error::AcmeError;
+use super::error::{AcmeError, printable};
 use super::https::HttpsClient;
 use super::site::AcmeSite;
 use super::site_key;
+use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
-use crate::config::{AcmeSettings, Config};
+use crate::config::{AcmeSettings, CertificateSource, Config, SiteSettings};
+use crate::file_io;
 use crate::signing::CertificateKeys;
+use crate::signing::keys::KeySource;
+
+/// Maximum number of pages of the cluster's objects to search for failed orders: about 2,000 sites.
+const MAX_PAGES: usize = 64;
+
+/// Maximum number of failed orders of the cluster's sites to report.
+const MAX_FAILURES: usize = 20;
 
 /// Returns one line for each problem that may prevent issuance, such as a missing setting or an
 /// unreachable CA. Blocks.
@@ -47,15 +58,56 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
         );
     }
     if config.sites.iter().any(|site| site.cert.is_acme())
-        && let Some(reason) = unwritable(&settings.state_dir)
+        && let Some(reason) = file_io::call(&settings.state_dir, |path| Ok(unwritable(path)))
+            .unwrap_or_else(|error| Some(error.to_string()))
     {
         warnings.push(format!("acme.state-dir: certificates can't be stored: {reason}"));
     }
+    let acme_sites = config.sites.iter().filter(|site| site.cert.is_acme());
+    warnings.extend(acme_sites.filter_map(|site| last_failure(settings, site)));
     match probe(settings) {
         Ok(directory) => warnings.extend(unmet_requirements(config, &directory)),
         Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
     warnings
+}
+
+/// Returns a warning if the last order of a site with `cert = "acme"` has failed.
+fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Option<String> {
+    let order_params = Progress::order_params(&site.acme.apply(defaults), &site.host);
+    let files = SiteFiles { certificate: defaults.certificate_file(site) };
+    let stored = file_io::call(&defaults.state_dir, move |_| Ok(files.read())).ok()?;
+    let Progress { failure, failures, .. } = stored.for_order(&order_params);
+    let failure = failure.or_else(|| (failures > 0).then(|| "see the log".to_owned()))?;
+    Some(failure_warning(site.name(), &failure))
+}
+
+/// Returns warnings about the failed orders of the sites stored in the cluster. Blocks.
+pub(crate) fn cluster_warnings(config: &Config, keys: &dyn KeySource) -> Vec<String> {
+    let is_used = config.sites.iter().any(|site| site.cert == CertificateSource::Cluster);
+    let Some(objects) = keys.objects().filter(|_| is_used) else { return Vec::new() };
+    let mut warnings = Vec::new();
+    let mut request = ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE };
+    for _ in 0..MAX_PAGES {
+        let page = match objects.list(&request) {
+            Ok(page) => page,
+            Err(error) => return vec![format!("the cluster's sites were not checked: {error}")],
+        };
+        request.after = page.objects.last().map(|last| last.id);
+        warnings.extend(page.objects.iter().filter_map(|object| {
+            let site = StoredSite::from_content(&object.content)?;
+            Some(failure_warning(site.name.as_str(), &site.renewal?.failure?))
+        }));
+        if !page.more {
+            break;
+        }
+    }
+    warnings.truncate(MAX_FAILURES);
+    warnings
+}
+
+fn failure_warning(site: &str, failure: &str) -> String {
+    format!("acme: {site}: the last order failed: {}", printable(failure))
 }
 
 /// Returns a warning for each setting that conflicts with the CA's directory.
@@ -110,7 +162,7 @@ fn check_keys(
                 AcmeError::ImportedOrExtractableKey { label: key.info.label, id: key.info.id };
             warnings.push(format!("acme: {}: {failure}", site.name));
         }
-        if let Ok(chain) = Chain::load(&file)
+        if let Ok(Ok(chain)) = file_io::call(&file, |path| Ok(Chain::load(path)))
             && !keys.has_confined_key(chain.spki_sha256())?
         {
             warnings.push(format!(
@@ -162,7 +214,7 @@ fn unwritable(directory: &Path) -> Option<String> {
 fn probe(settings: &AcmeSettings) -> Result<Directory, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let fetched = runtime.map_err(|error| error.to_string())?.block_on(async {
-        let https = HttpsClient::new(settings.ca.as_deref(), &settings.directory)?;
+        let https = HttpsClient::new(settings.ca.as_deref(), &settings.directory);
         Directory::fetch(&https, &settings.directory).await
     });
     fetched.map_err(|error| error.to_string())

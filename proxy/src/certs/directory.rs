@@ -2,6 +2,7 @@
 
 mod cluster;
 mod sample;
+mod survey;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,6 +27,7 @@ use crate::signing::keys::KeySource;
 use crate::throttle::SharedBucket;
 use crate::throttle::Throttle;
 use cluster::Cluster;
+pub(crate) use survey::Survey;
 
 /// Finds the certificate of a name.
 pub(crate) trait CertificateLookup: Send + Sync + fmt::Debug {
@@ -165,6 +167,15 @@ impl CertificateDirectory {
         match &self.source {
             Source::Files(path) => Some(path),
             Source::Cluster(_) => None,
+        }
+    }
+
+    /// Returns the state of the cluster's sites. The first call starts their monitoring. `None` for
+    /// a directory, and until the sites have been listed.
+    pub(crate) fn survey(&self) -> Option<Arc<Survey>> {
+        match &self.source {
+            Source::Files(_) => None,
+            Source::Cluster(cluster) => cluster.survey(&self.keys),
         }
     }
 

@@ -36,6 +36,11 @@ impl Collector for Health {
         for (site, problem) in unique {
             problems.series(&[("site", site), ("problem", problem)], 1);
         }
+        let mut sites =
+            page.gauge("hsm_proxy_cluster_sites", "Sites stored in the cluster, by state.");
+        for (state, count) in self.cluster.iter().flat_map(|survey| &survey.states) {
+            sites.series(&[("state", state.name())], *count);
+        }
     }
 }
 

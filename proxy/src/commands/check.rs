@@ -111,6 +111,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(spool::directory_warning(config))
         .chain(Exporter::warning(&config.traces))
         .chain(acme::config_warnings(config))
+        .chain(acme::cluster_warnings(config, keys))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::dns_warnings(config, keys)))
         .chain(config.warnings())

@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
 use crate::commands::import::{self, ImportError};
-use crate::commands::{DEFAULT_CONFIG, check, drill};
+use crate::commands::{DEFAULT_CONFIG, check, drill, renew};
 use crate::config::{Config, UpstreamUrl};
 use crate::process::proxy::Proxy;
 use crate::process::reload::WatchedConfig;
@@ -44,6 +44,11 @@ enum Command {
     /// configuration is invalid, with 1 if a site would not work or the proxy would not start, and
     /// with 0 if there are only warnings.
     Check(Check),
+    /// Have the running proxy order a new ACME certificate now, and wait for the outcome.
+    ///
+    /// The current certificate is served meanwhile. Exits with 64 if the configuration is invalid,
+    /// and with 1 unless every site has a new certificate.
+    Renew(renew::Options),
     /// Print the JSON Schema of the configuration, for editors.
     Schema,
     /// Translate the configuration of another server.
@@ -160,7 +165,7 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         }
     };
     start_logging(match arguments.command {
-        Command::Check(_) | Command::Dev(_) | Command::Drill(_) => "warn",
+        Command::Check(_) | Command::Dev(_) | Command::Drill(_) | Command::Renew(_) => "warn",
         Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
@@ -172,6 +177,9 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         }
         Command::Check(check) => check.run(),
         Command::Drill(options) => run_drill(&options),
+        Command::Renew(options) => {
+            renew::run(&options).unwrap_or_else(|error| fail(&*error, EX_USAGE))
+        }
         Command::Manual(manual) => manual.run::<Arguments>(),
         Command::Import(source) => import::run(&source).unwrap_or_else(|error| {
             fail(&error, if matches!(error, ImportError::Input(_)) { EX_USAGE } else { 1 })

@@ -16,8 +16,10 @@ pub(crate) struct AcmeMetrics {
 
 #[derive(Default)]
 struct Orders {
-    /// The start time of the last attempt, and whether it succeeded.
-    last: Option<(SystemTime, bool)>,
+    /// The start time of the last attempt.
+    last: Option<SystemTime>,
+    /// False while an order is failing.
+    success: Option<bool>,
     next: Option<SystemTime>,
     succeeded: u64,
     failed: u64,
@@ -27,8 +29,19 @@ impl AcmeMetrics {
     pub(crate) fn record_attempt(&self, site: &str, started: SystemTime, succeeded: bool) {
         let mut sites = self.sites();
         let orders = sites.entry(site.into()).or_default();
-        orders.last = Some((started, succeeded));
+        orders.last = Some(started);
         *(if succeeded { &mut orders.succeeded } else { &mut orders.failed }) += 1;
+    }
+
+    pub(crate) fn set_success(&self, site: &str, success: bool) {
+        self.sites().entry(site.into()).or_default().success = Some(success);
+    }
+
+    /// Ends a reported failure, because the site no longer needs a certificate.
+    pub(crate) fn clear_failure(&self, site: &str) {
+        if let Some(Orders { success: Some(success), .. }) = self.sites().get_mut(site) {
+            *success = true;
+        }
     }
 
     pub(crate) fn set_next_attempt(&self, site: &str, time: SystemTime) {
@@ -67,12 +80,12 @@ impl Collector for AcmeMetrics {
         gauge(
             "hsm_proxy_acme_last_attempt_timestamp_seconds",
             "When the last attempt began, in Unix time.",
-            |orders| orders.last.map(|(time, _)| unix_time::seconds(time)),
+            |orders| orders.last.map(unix_time::seconds),
         );
         gauge(
             "hsm_proxy_acme_last_attempt_success",
-            "Whether the last attempt obtained a certificate.",
-            |orders| orders.last.map(|(_, succeeded)| u64::from(succeeded)),
+            "0 while a certificate is needed and the last attempt to get it has failed.",
+            |orders| orders.success.map(u64::from),
         );
         gauge(
             "hsm_proxy_acme_next_attempt_timestamp_seconds",
@@ -95,6 +108,8 @@ mod tests {
         metrics.record_attempt("a.example", time(10), false);
         metrics.record_attempt("a.example", time(20), true);
         metrics.record_attempt("gone.example", time(30), true);
+        metrics.set_success("a.example", false);
+        metrics.clear_failure("a.example");
         metrics.set_next_attempt("a.example", time(40));
         metrics.retain(|site| site == "a.example");
         let mut page = Page::default();

@@ -94,6 +94,10 @@ impl Checker {
     fn poll(&mut self, reloader: &Reloader) {
         let generation = reloader.generation();
         let resources = reloader.resources();
+        if generation.has_new_survey() {
+            generation.update_health(&resources.known_keys, OffsetDateTime::now_utc());
+            resources.logged_problems.log_changes(&generation.health());
+        }
         let clock_stepped = self.clock_was_set();
         let refusals = resources.keys.refusals();
         let since = self.last_check.elapsed();

@@ -1,6 +1,6 @@
 //! Keys that live in the engines.
 
-mod algorithm;
+pub(crate) mod algorithm;
 mod certificate_keys;
 mod engines;
 mod members;

@@ -17,23 +17,37 @@ pub(in crate::acme) struct OrderClaim {
     written: Mutex<ObjectInfo>,
 }
 
+/// The result of an attempt to claim a site.
+pub(super) enum Claim {
+    /// The claim, and the site's state before it.
+    Taken(Arc<OrderClaim>, Renewal),
+    /// The site is not due, or another proxy has claimed it.
+    NotNow,
+    /// There is no ACME site of this name.
+    NoSite,
+}
+
 impl OrderClaim {
-    /// Claims a site if it is due, by postponing it by `lease`. Also returns whether its renewal is
-    /// forced.
+    /// Claims a site if it is due, by postponing it by `lease`. With `is_early`, it also claims a
+    /// site that is due so much later that no other proxy can hold its lease.
     pub(super) fn take(
         objects: Arc<dyn SharedObjects>,
         name: &str,
         now: u64,
         lease: Duration,
-    ) -> Result<Option<(Arc<Self>, bool)>, AcmeError> {
-        let Some(label) = StoredSite::label(name) else { return Ok(None) };
+        is_early: bool,
+    ) -> Result<Claim, AcmeError> {
+        let Some(label) = StoredSite::label(name) else { return Ok(Claim::NoSite) };
         // If several objects have this label, renew the first, because proxies serve that one.
         let mut labelled = objects.all_labelled(&label)?.into_iter();
-        let Some(object) = labelled.next() else { return Ok(None) };
+        let Some(object) = labelled.next() else { return Ok(Claim::NoSite) };
         let claim = Self { objects, written: Mutex::new(object) };
-        let Some((_, renewal)) = claim.read().filter(|(_, renewal)| renewal.due <= now) else {
-            return Ok(None);
-        };
+        let Some((_, renewal)) = claim.read() else { return Ok(Claim::NoSite) };
+        // The second lease period allows for the other proxy's clock.
+        let is_free = renewal.due <= now || (is_early && renewal.due > now + 2 * lease.as_secs());
+        if !is_free {
+            return Ok(Claim::NotNow);
+        }
         if labelled.len() > 0 {
             tracing::warn!(
                 site = name,
@@ -43,8 +57,8 @@ impl OrderClaim {
             );
         }
         match claim.change(|_, renewal| renewal.due = now + lease.as_secs()) {
-            Err(AcmeError::ClaimLost) => Ok(None),
-            taken => taken.map(|()| Some((Arc::new(claim), renewal.is_forced))),
+            Err(AcmeError::ClaimLost) => Ok(Claim::NotNow),
+            taken => taken.map(|()| Claim::Taken(Arc::new(claim), renewal)),
         }
     }
 

@@ -19,7 +19,7 @@ impl ClusterHost {
     }
 
     /// Returns the most specific host that can serve the certificate for `name`.
-    pub(super) fn find<'a>(hosts: &'a [Self], name: &str) -> Option<&'a Self> {
+    pub(in crate::acme) fn find<'a>(hosts: &'a [Self], name: &str) -> Option<&'a Self> {
         let candidates = hosts.iter().filter(|host| includes(&host.pattern, name));
         candidates.min_by_key(|host| (host.pattern.as_str() != name, host.pattern.is_any()))
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hsm_certs::DnsName;
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::Action;
@@ -69,6 +69,7 @@ fn run_to_completion(
                 format!("it was killed after the timeout of {timeout:?}")
             }));
         }
+        discard_all_but_tail(&stderr_file);
         std::thread::sleep(POLL_INTERVAL);
     };
     if status.success() {
@@ -81,9 +82,29 @@ fn run_to_completion(
     Err(io::Error::other(format!("{status}: {}", stderr.trim())))
 }
 
+/// Frees the memory of output that is never read, since a program may write without end.
+fn discard_all_but_tail(output: &File) {
+    let length = output.metadata().map_or(0, |metadata| metadata.len());
+    if let Some(unread @ 1..) = length.checked_sub(STDERR_TAIL_LEN as u64) {
+        // A failure only costs memory.
+        let _ =
+            fallocate(output, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, unread);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_output_of_a_running_program_does_not_accumulate() {
+        // The program exits once its stderr occupies little memory.
+        let script = "head -c 4000000 /dev/zero >&2; \
+                      until [ $(stat -L -c %b /proc/$$/fd/2) -lt 1000 ]; do sleep 0.05; done";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        run_to_completion(command, Duration::from_secs(30), || true).unwrap();
+    }
 
     #[test]
     fn a_program_that_fails_is_quoted_and_one_that_hangs_is_killed() {

@@ -100,6 +100,7 @@ impl Fixture {
             key_warnings: tokio::sync::Mutex::default(),
             ca_digest: None,
             attempt_timeout: ATTEMPT_TIMEOUT,
+            observed: tokio::sync::watch::Sender::default(),
             settings,
         };
         let progress = client.progress(&site).await;

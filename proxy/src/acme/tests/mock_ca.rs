@@ -168,7 +168,7 @@ impl MockCa {
     }
 
     pub(super) fn https(&self) -> HttpsClient {
-        HttpsClient::new(Some(&self.ca()), &self.directory()).unwrap()
+        HttpsClient::new(Some(&self.ca()), &self.directory())
     }
 
     /// Returns the file with the trust anchor of the CA's server.

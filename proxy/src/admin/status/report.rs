@@ -141,7 +141,7 @@ struct Device<'a> {
 #[derive(Serialize, Default)]
 #[serde(rename_all = "kebab-case")]
 struct SiteRow<'a> {
-    name: &'a str,
+    name: String,
     hosts: Vec<&'a str>,
     host_count: usize,
     /// The destination of the site's requests.
@@ -286,22 +286,21 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
         .filter_map(|(name, expires_at)| {
             let problem = worst.get(name);
             let row = SiteRow {
+                name: name.to_owned(),
                 not_after: expires_at.map_or(0, OffsetDateTime::unix_timestamp),
                 days_left: expires_at.map_or(0, |expires_at| (expires_at - now).whole_days()),
                 problem: problem.map(|problem| problem.kind()),
                 text: problem.map(ToString::to_string),
                 ..SiteRow::default()
             };
-            if let Some((name, _)) = generation.client_certs.get_key_value(name) {
+            if generation.client_certs.contains_key(name) {
                 return Some(SiteRow {
-                    name,
                     to: "its servers, which require a client certificate",
                     ..row
                 });
             }
             let site: &Site = generation.sites.find(name)?;
             Some(SiteRow {
-                name: site.name(),
                 hosts: site.hosts.iter().take(MAX_HOSTS).map(HostPattern::as_str).collect(),
                 host_count: site.hosts.len(),
                 to: match &site.upstream {

@@ -3,12 +3,13 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
 
 use hsm_certs::StoredSite;
 use keycore_wire::ObjectContent;
 
+use super::survey::{LatestSurvey, Survey};
 use super::{CertificateDirectory, LookupError, LookupResult, RECHECK_INTERVAL};
 use crate::certs::chain::Chain;
 use crate::certs::files::{CertificateError, LoadedCertificate};
@@ -28,6 +29,7 @@ pub(super) struct Cluster {
     objects: Arc<dyn SharedObjects>,
     directory: Weak<CertificateDirectory>,
     watcher: Once,
+    survey: OnceLock<Arc<LatestSurvey>>,
     /// The revision of the last change that was applied to the caches.
     applied_revision: AtomicU64,
 }
@@ -41,8 +43,14 @@ impl Cluster {
             objects,
             directory,
             watcher: Once::new(),
+            survey: OnceLock::new(),
             applied_revision: AtomicU64::new(u64::MAX),
         }
+    }
+
+    pub(super) fn survey(&self, keys: &Arc<dyn KeySource>) -> Option<Arc<Survey>> {
+        let start = || LatestSurvey::start(Arc::clone(&self.objects), Arc::clone(keys));
+        self.survey.get_or_init(start).get()
     }
 
     /// Returns a host's certificate, and the store's revision if an engine has answered.

@@ -36,7 +36,8 @@ impl CertificateDirectory {
             let valid = |_: &HostPattern, it: &Arc<LoadedCertificate>| {
                 is_valid(it, now).then(|| Arc::clone(it))
             };
-            return Sample { certificates: self.find_in_use(valid), is_complete: false };
+            let is_complete = self.survey().is_some_and(|survey| survey.needs_no_traffic);
+            return Sample { certificates: self.find_in_use(valid), is_complete };
         };
         // The thread keeps the lock, so a directory that hangs blocks only one.
         let guard = Arc::clone(&self.sampling).lock_owned().await;
@@ -52,7 +53,14 @@ impl CertificateDirectory {
     pub(crate) fn expiry_warnings(&self, now: OffsetDateTime) -> Vec<Problem> {
         let keys = KnownKeys::default();
         self.find_in_use(|host, certificate| {
-            let problem = certificate.problems(&keys, now).next()?;
+            // The survey of the cluster reports a site's own dates, under its name.
+            let problem = certificate.problems(&keys, now).find(|problem| {
+                self.path().is_some()
+                    || matches!(
+                        problem,
+                        Problem::DependencyExpired(_) | Problem::DependencyExpires(_)
+                    )
+            })?;
             Some(Problem::DependencyExpires(format!("{host}: {problem}").into()))
         })
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use time::OffsetDateTime;
 
 use super::{KnownKeys, Problem};
+use crate::certs::directory::Survey;
 use crate::certs::served::SiteCertificates;
 
 /// Maximum number of problems and of expiries in a summary. There may be a million sites.
@@ -25,6 +26,8 @@ pub(crate) struct Health {
     pub(crate) stale: usize,
     /// The certificates that expire first; at most [`MAX_LISTED`].
     pub(crate) earliest: Vec<Expiry>,
+    /// The sites stored in the cluster. The other fields include them.
+    pub(crate) cluster: Option<Arc<Survey>>,
 }
 
 /// A problem with a site's certificate.
@@ -72,13 +75,26 @@ impl Health {
         let failing = health.problems.iter().filter(|entry| entry.problem.severity() > 0);
         health.failing = failing.map(|entry| &entry.site).collect::<HashSet<_>>().len();
         health.stale = health.problems.iter().filter(|entry| entry.problem.is_stale()).count();
-        health.earliest.sort_by_key(|expiry| expiry.not_after);
-        health.earliest.truncate(MAX_LISTED);
+        health.sort_and_truncate();
         health
-            .problems
+    }
+
+    /// Adds the sites stored in the cluster, except for names that `is_shadowed` by another site.
+    pub(crate) fn add_cluster(&mut self, survey: Arc<Survey>, is_shadowed: impl Fn(&str) -> bool) {
+        self.failing += survey.failing;
+        let problems = survey.problems.iter().filter(|entry| !is_shadowed(&entry.site));
+        self.problems.extend(problems.cloned());
+        self.earliest.extend(survey.earliest().filter(|expiry| !is_shadowed(&expiry.site)));
+        self.cluster = Some(survey);
+        self.sort_and_truncate();
+    }
+
+    fn sort_and_truncate(&mut self) {
+        self.earliest.sort_by_key(|expiry| expiry.not_after);
+        self.earliest.truncate(MAX_LISTED);
+        self.problems
             .sort_by_key(|entry| (!entry.problem.is_error(), u8::MAX - entry.problem.severity()));
-        health.problems.truncate(MAX_LISTED);
-        health
+        self.problems.truncate(MAX_LISTED);
     }
 
     /// Returns the problems that are errors, worst first.

@@ -133,7 +133,7 @@ impl Background {
         let reopening = reopen_log(generation.clone(), signal(SignalKind::user_defined1())?);
         let certificates = acme::run(
             generation.clone(),
-            |generation| generation.acme.clone(),
+            |generation| (generation.acme.clone(), generation.health()),
             Arc::clone(keys),
             Arc::clone(challenges),
             Arc::clone(&metrics.acme),

@@ -13,7 +13,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use crate::signing::keys::KeyError;
 
 /// The algorithm of a public key (RFC 3279, RFC 5480, RFC 8410).
-pub(super) fn from_spki(spki: &SubjectPublicKeyInfoDer<'_>) -> Result<KeyAlgorithm, KeyError> {
+pub(crate) fn from_spki(spki: &SubjectPublicKeyInfoDer<'_>) -> Result<KeyAlgorithm, KeyError> {
     let (rest, spki) = SubjectPublicKeyInfo::from_der(spki).map_err(|_| KeyError::Malformed)?;
     if !rest.is_empty() {
         return Err(KeyError::Malformed);

@@ -58,6 +58,60 @@ fn requests_at_one_proxy_count_at_the_other() {
     assert!(metrics.contains(counted) && !metrics.contains(&format!("{counted}0\n")), "{metrics}");
 }
 
+#[test]
+fn unvisited_sites_of_the_cluster_are_monitored_by_name() {
+    let curl = tool::require("curl");
+    let stack = Stack::start();
+    let upstream = Upstream::start();
+    let home = tempfile::tempdir().unwrap();
+    let [admin] = address::free();
+    let _proxy = ProxyProcess::start_with(&stack, home.path(), &upstream.url(), |text, _| {
+        text.replace("[proxy]", &format!("[proxy]\nadmin-listen = \"{admin}\""))
+            .replace(&home.path().join("localhost.pem").display().to_string(), "cluster")
+            .replace("host = \"localhost\"", "host = \"*\"")
+    });
+    let hsm = |line: &str| run(stack.hsm_as("web").current_dir(&home).args(line.split(' ')));
+    let await_page = |path: &str, expected: &[&str]| {
+        wait::until(expected[0], TIMEOUT, || {
+            let page = run(stack.curl(&curl).arg(format!("http://{admin}/{path}"))).stdout;
+            expected.iter().all(|line| page.contains(line)).then_some(page)
+        })
+    };
+    hsm("key generate-asymmetric-pair ec --curve p256 --usage tls-server --label shop").success();
+    hsm("key generate-asymmetric-pair ec --curve p256 --label root").success();
+    hsm("cert ca-init --key root --cn root --out root.pem").success();
+    hsm("cert issue --key shop --dns shop.test --issuer root.pem --issuer-key root --out shop.pem")
+        .success();
+    hsm("site add --cert shop.pem").success();
+    hsm("site add --acme new.test").success();
+    let metrics = await_page(
+        "metrics",
+        &[
+            "hsm_proxy_certificate_expiry_timestamp_seconds{site=\"shop.test\"}",
+            "hsm_proxy_cluster_sites{state=\"valid\"} 1\n",
+            "hsm_proxy_cluster_sites{state=\"pending\"} 1\n",
+        ],
+    );
+    assert!(!metrics.contains("expiry_timestamp_seconds{site=\"*\"}"), "{metrics}");
+
+    hsm("site remove new.test --yes").success();
+    hsm("key delete shop --yes").success();
+    assert_eq!(hsm("site list --output json").json()["data"]["sites"][0]["state"], "no-key");
+    await_page(
+        "metrics",
+        &[
+            "hsm_proxy_site_problem{site=\"shop.test\",problem=\"no-key\"} 1\n",
+            "hsm_proxy_cluster_sites{state=\"no-key\"} 1\n",
+            "hsm_proxy_cluster_sites{state=\"pending\"} 0\n",
+            "hsm_proxy_failing_sites 1\n",
+        ],
+    );
+    await_page("readyz", &["\"ready\":false", "shop.test", "no-key"]);
+    await_page("status.json", &["\"name\":\"shop.test\""]);
+    hsm("site remove shop.test --yes").success();
+    await_page("metrics", &["hsm_proxy_failing_sites 0\n"]);
+}
+
 #[track_caller]
 fn refused(output: &CommandOutput, reason: &str) {
     assert!(output.code != Some(0) && output.stderr.contains(reason), "{}", output.stderr);

@@ -17,6 +17,7 @@ tests:
       - {series: hsm_proxy_config_behind, values: 0x180}
       - {series: hsm_proxy_stale_certificates, values: 0x180}
       - {series: hsm_proxy_acme_last_attempt_success, values: 1x180}
+      - {series: 'hsm_proxy_cluster_sites{state="valid"}', values: 9x180}
       - {series: hsm_proxy_ocsp_expiry_timestamp_seconds, values: 300000x180}
       - {series: 'hsm_proxy_access_log_lines_total{result="written"}', values: 0+9x180}
       - {series: 'hsm_proxy_spans_total{result="exported"}', values: 0+9x180}
@@ -48,6 +49,7 @@ tests:
       - {series: hsm_proxy_config_behind, values: 0x180}
       - {series: hsm_proxy_stale_certificates, values: 1x180}
       - {series: hsm_proxy_acme_last_attempt_success, values: 0x180}
+      - {series: 'hsm_proxy_cluster_sites{state="failing"}', values: 1x180}
       - {series: hsm_proxy_ocsp_expiry_timestamp_seconds, values: 0x180}
       - {series: 'hsm_proxy_access_log_lines_total{result="dropped"}', values: 0+1x180}
       - {series: 'hsm_proxy_spans_total{result="failed"}', values: 0+1x180}
@@ -65,4 +67,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 23}]
+        exp_samples: [{value: 24}]

@@ -1,0 +1,178 @@
+//! Requests a renewal from the running proxy, and reads its outcome.
+
+use std::fs::Permissions;
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hsm_certs::{Renewal, StoredSite};
+use keycore_wire::ObjectInfo;
+use time::OffsetDateTime;
+
+use super::cluster::ClusterHost;
+use super::error::printable;
+use super::site::ATTEMPT_TIMEOUT;
+use super::state::SiteFiles;
+use super::{file_poll_interval, fingerprint, random_fraction};
+use crate::certs::chain::{Chain, ChainError};
+use crate::config::{CertificateSource, Config};
+use crate::signing::SharedObjects;
+
+/// How long a proxy may take to start the order, after it can have noticed the request.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of attempts to update a stored site that is being changed concurrently.
+const MAX_ATTEMPTS: usize = 8;
+
+/// A renewal that has been requested. All methods block.
+pub(crate) struct Request {
+    target: Target,
+    start_timeout: Duration,
+}
+
+enum Target {
+    Files { files: SiteFiles, id: String },
+    Cluster { objects: Arc<dyn SharedObjects>, name: String },
+}
+
+enum Status {
+    Waiting,
+    Running,
+    /// The new certificate expires at this time.
+    Renewed(OffsetDateTime),
+}
+
+/// Why a site has no new certificate.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RenewError {
+    #[error(
+        "no site with cert = \"acme\" has this host, and no ACME site of the cluster this name"
+    )]
+    NoSuchSite,
+    #[error("can't write {}: {source}; run this as root or as the proxy's user", .path.display())]
+    Unwritable { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Engine(#[from] keycore_client::Error),
+    #[error("the site keeps being changed concurrently; try again")]
+    Conflict,
+    #[error(transparent)]
+    TooLarge(#[from] hsm_certs::SiteTooLarge),
+    #[error("the order failed, and the proxy will retry it: {}", printable(.0))]
+    Failed(String),
+    #[error(
+        "no proxy has started the order; the request stays queued. Check that the proxy runs with \
+         this configuration, and see its log"
+    )]
+    NotStarted,
+    #[error("the order has not finished; see the proxy's log")]
+    Unfinished,
+    #[error(transparent)]
+    Chain(#[from] ChainError),
+}
+
+impl Request {
+    /// Requests a renewal of the site with this host. `cluster` is called only if that is not a
+    /// site with `cert = "acme"`.
+    pub(crate) fn send<E: From<RenewError>>(
+        config: &Config,
+        name: &str,
+        cluster: impl FnOnce() -> Result<Option<Arc<dyn SharedObjects>>, E>,
+    ) -> Result<Self, E> {
+        let sites = || config.sites.iter().filter(|site| site.cert.is_acme());
+        if let Some(site) = sites().find(|site| site.host.iter().any(|host| host.as_str() == name))
+        {
+            let files = SiteFiles { certificate: config.acme.certificate_file(site) };
+            let id = fingerprint(&random_fraction().to_be_bytes());
+            write_request(&files, &id)?;
+            let start_timeout = START_TIMEOUT + file_poll_interval(sites().count());
+            return Ok(Self { target: Target::Files { files, id }, start_timeout });
+        }
+        let stored = config.sites.iter().filter(|site| site.cert == CertificateSource::Cluster);
+        let hosts: Vec<_> = stored.flat_map(ClusterHost::from_site).collect();
+        ClusterHost::find(&hosts, name).ok_or(RenewError::NoSuchSite)?;
+        let objects = cluster()?.ok_or(RenewError::NoSuchSite)?;
+        force(&*objects, name)?;
+        let target = Target::Cluster { objects, name: name.to_owned() };
+        Ok(Self { target, start_timeout: START_TIMEOUT })
+    }
+
+    /// Waits for the outcome of the first attempt. Returns when the new certificate expires.
+    pub(crate) fn wait(&self) -> Result<OffsetDateTime, RenewError> {
+        let since = Instant::now();
+        loop {
+            match self.status()? {
+                Status::Renewed(not_after) => return Ok(not_after),
+                Status::Waiting if since.elapsed() > self.start_timeout => {
+                    return Err(RenewError::NotStarted);
+                }
+                _ if since.elapsed() > self.start_timeout + ATTEMPT_TIMEOUT => {
+                    return Err(RenewError::Unfinished);
+                }
+                Status::Waiting | Status::Running => std::thread::sleep(POLL_INTERVAL),
+            }
+        }
+    }
+
+    fn status(&self) -> Result<Status, RenewError> {
+        match &self.target {
+            Target::Files { files, id } => {
+                let progress = files.read();
+                match progress.failure {
+                    _ if progress.request.as_ref() != Some(id) => Ok(Status::Waiting),
+                    Some(failure) => Err(RenewError::Failed(failure)),
+                    None if progress.is_forced => Ok(Status::Running),
+                    None => Ok(Status::Renewed(Chain::load(&files.certificate)?.not_after())),
+                }
+            }
+            Target::Cluster { objects, name } => {
+                let (_, site) = find(&**objects, name)?;
+                match (site.not_after(), site.renewal) {
+                    (_, Some(Renewal { failure: Some(failure), .. })) => {
+                        Err(RenewError::Failed(failure))
+                    }
+                    (_, Some(Renewal { due: 0, .. })) => Ok(Status::Waiting),
+                    (Some(not_after), Some(Renewal { is_forced: false, .. })) => {
+                        Ok(Status::Renewed(not_after))
+                    }
+                    _ => Ok(Status::Running),
+                }
+            }
+        }
+    }
+}
+
+/// Creates the file of a request. Follows no link in its place, because the caller may be root.
+fn write_request(files: &SiteFiles, id: &str) -> Result<(), RenewError> {
+    let path = files.request_file();
+    let write = || -> io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
+        file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(id.as_bytes())?;
+        file.persist(&path).map(drop).map_err(|error| error.error)
+    };
+    write().map_err(|source| RenewError::Unwritable { path, source })
+}
+
+/// Makes a site of the cluster due, like `hsm site renew`.
+fn force(objects: &dyn SharedObjects, name: &str) -> Result<(), RenewError> {
+    for _ in 0..MAX_ATTEMPTS {
+        let (object, mut site) = find(objects, name)?;
+        site.renewal = Some(Renewal { is_forced: true, ..Renewal::default() });
+        if objects.replace_unchanged(&object, site.content()?)?.is_some() {
+            return Ok(());
+        }
+    }
+    Err(RenewError::Conflict)
+}
+
+/// Returns the ACME site that proxies serve under this name.
+fn find(objects: &dyn SharedObjects, name: &str) -> Result<(ObjectInfo, StoredSite), RenewError> {
+    let label = StoredSite::label(name).ok_or(RenewError::NoSuchSite)?;
+    let object = objects.all_labelled(&label)?.into_iter().next().ok_or(RenewError::NoSuchSite)?;
+    let site = StoredSite::from_content(&object.content).filter(|site| site.renewal.is_some());
+    Ok((object, site.ok_or(RenewError::NoSuchSite)?))
+}

@@ -1,0 +1,160 @@
+//! The renewal loop of a site whose certificate is in `acme.state-dir`.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use keycore_files::FileStamp;
+use tokio::time::{sleep, timeout};
+
+use super::{AcmeClient, AcmeSite, NextOrder, RECHECK_INTERVAL, Schedule};
+use crate::acme::error::AcmeError;
+use crate::acme::state::{Progress, SiteFiles};
+use crate::acme::storage::Storage;
+use crate::acme::{file_poll_interval, random_fraction, with_file};
+
+/// Maximum time between checks of the system clock, which may be adjusted.
+const MAX_SLEEP: Duration = Duration::from_secs(900);
+
+/// The inputs whose change ends a site's sleep.
+#[derive(PartialEq)]
+struct Triggers {
+    /// `None` if the file system does not respond.
+    files: Option<[Option<FileStamp>; 2]>,
+    lacks_key: bool,
+}
+
+impl AcmeClient {
+    /// Orders and renews the site's certificate, until the task is aborted.
+    pub(in crate::acme) async fn renew_loop(self: Arc<Self>, site: AcmeSite) {
+        let Storage::Files(files) = &site.storage else { return };
+        let mut schedule = Schedule::new();
+        // The state after the last attempt, in case the progress file can't be written or read.
+        let mut cached = Progress::default();
+        loop {
+            let triggers = self.triggers(&site, files).await;
+            let mut progress = self.progress(&site).await;
+            progress.merge(&cached);
+            take_request(files, &mut progress).await;
+            let NextOrder { is_due, wait } =
+                self.next_order(&site, &mut progress, &mut schedule).await;
+            self.metrics.set_next_attempt(&site.name, SystemTime::now() + wait);
+            if !is_due {
+                // Another proxy has succeeded, or the reason for the order is gone.
+                self.metrics.clear_failure(&site.name);
+                if progress.failures > 0 || progress.failure.is_some() || progress.is_unsaved {
+                    self.save_without_failures(&site, files, &mut progress).await;
+                    cached.clone_from(&progress);
+                }
+            } else if progress.failures > 0 {
+                self.metrics.set_success(&site.name, false);
+            }
+            if !wait.is_zero() {
+                let changed = self.changed(&site, files, &triggers);
+                let _ = timeout(wait.min(MAX_SLEEP), changed).await;
+                continue;
+            }
+            let Ok(_permit) = self.order_permits.acquire().await else { return };
+            self.attempt(&site, &mut progress, &mut schedule).await;
+            cached = progress;
+        }
+    }
+
+    /// Orders a certificate, unless another proxy is doing so or just did.
+    pub(in crate::acme) async fn attempt(
+        &self,
+        site: &AcmeSite,
+        progress: &mut Progress,
+        schedule: &mut Schedule,
+    ) {
+        let Storage::Files(files) = &site.storage else { return };
+        let _lock = match with_files(files, SiteFiles::lock).await {
+            Ok(Some(lock)) => lock,
+            Ok(None) => {
+                tracing::debug!(site = &*site.name, "another process is ordering the certificate");
+                return sleep(RECHECK_INTERVAL).await;
+            }
+            Err(failure) => return self.fail_unprepared(site, progress, failure).await,
+        };
+        // Another proxy may have renewed it before the lock was free.
+        let stored = self.progress(site).await;
+        if stored.issued > progress.issued {
+            *progress = stored;
+        }
+        if !self.next_order(site, progress, schedule).await.is_due {
+            return;
+        }
+        // A certificate that can't be stored would still count against the CA's rate limits.
+        let has_space = with_files(files, SiteFiles::check_space).await;
+        if let Err(failure) = has_space.and(self.https.tls().await) {
+            return self.fail_unprepared(site, progress, failure).await;
+        }
+        if self.order_with_timeout(site, progress).await.is_ok() {
+            (schedule.fraction, schedule.window) = (random_fraction(), None);
+            schedule.has_applied_settings = true;
+        }
+    }
+
+    async fn fail_unprepared(&self, site: &AcmeSite, progress: &mut Progress, failure: AcmeError) {
+        let failure = AcmeError::Unprepared(Box::new(failure));
+        // It is counted and logged there.
+        let _ = self.finish_attempt(site, progress, SystemTime::now(), Err(failure)).await;
+    }
+
+    /// Stores the state of a site that needs no order, so that `check` reports no old failure.
+    async fn save_without_failures(
+        &self,
+        site: &AcmeSite,
+        files: &SiteFiles,
+        progress: &mut Progress,
+    ) {
+        if progress.failures > 0 || progress.failure.is_some() {
+            progress.clear_failures();
+        }
+        if let Ok(Some(_lock)) = with_files(files, SiteFiles::lock).await
+            && let Err(error) = self.write(site, progress).await
+        {
+            tracing::debug!(site = &*site.name, %error, "can't save the state of an order");
+        }
+    }
+
+    async fn triggers(&self, site: &AcmeSite, files: &SiteFiles) -> Triggers {
+        let files = with_files(files, |files| Ok(files.stamps())).await.ok();
+        Triggers { files, lacks_key: self.observed.borrow().without_key.contains(&site.name) }
+    }
+
+    /// Returns when the site's triggers differ from `before`.
+    async fn changed(&self, site: &AcmeSite, files: &SiteFiles, before: &Triggers) {
+        loop {
+            let interval = file_poll_interval(self.observed.borrow().site_count);
+            sleep(interval).await;
+            if self.triggers(site, files).await != *before {
+                return;
+            }
+        }
+    }
+}
+
+/// Accepts a new request of `hsm-proxy renew`, or removes the file of one that `progress` has.
+async fn take_request(files: &SiteFiles, progress: &mut Progress) {
+    let accepted = progress.request.clone();
+    let take = move |files: &SiteFiles| {
+        let request = files.request();
+        if request.is_some() && request == accepted {
+            // If the file remains, its id shows that it is not a new request.
+            let _ = std::fs::remove_file(files.request_file());
+            return Ok(None);
+        }
+        Ok(request)
+    };
+    if let Ok(Some(request)) = with_files(files, take).await {
+        progress.accept(request);
+    }
+}
+
+async fn with_files<T: Send + 'static>(
+    files: &SiteFiles,
+    work: impl FnOnce(&SiteFiles) -> Result<T, AcmeError> + Send + 'static,
+) -> Result<T, AcmeError> {
+    let owned = files.clone();
+    with_file(&files.certificate, move || work(&owned)).await
+}

@@ -1,0 +1,195 @@
+//! Orders that follow the operator: changed settings, `hsm-proxy renew`, deleted files and keys.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use hsm_e2e::{
+    Authority, AuthorityOptions, AuthorityTools, CommandOutput, Stack, Upstream, binary, run, wait,
+};
+
+use super::{HOST, ProxyProcess, TIMEOUT, public_key};
+
+/// Starts a staging and a production CA, and returns them with their `[acme]` tables.
+fn authorities(proxy: &ProxyProcess) -> [(Authority, String); 2] {
+    ["staging", "production"].map(|name| {
+        let directory = proxy.directory.join(name);
+        fs::create_dir(&directory).unwrap();
+        let options = AuthorityOptions { bad_nonces: 0, ..proxy.options() };
+        let mut authority = Authority::prepare(AuthorityTools::find(), &directory, options);
+        authority.start();
+        // With the default `retry`, no order may have to wait for a cooldown or a backoff.
+        let settings = authority.settings().replace("retry = \"1s\"\n", "");
+        (authority, settings.replace(&format!("/{name}/acme\""), "/acme\""))
+    })
+}
+
+impl ProxyProcess {
+    fn command(&self, arguments: &[&str]) -> CommandOutput {
+        let mut command = Command::new(binary("hsm-proxy"));
+        run(command.args(arguments).arg("--config").arg(self.directory.join("proxy.toml")))
+    }
+
+    /// Returns the description of the served chain, if `root` has signed it.
+    fn served(&self, root: &Path) -> Option<String> {
+        let output = run(self.curl(HOST, root).args(["-o", "/dev/null", "-w", "%{certs}"]));
+        (output.code == Some(0)).then_some(output.stdout)
+    }
+
+    /// Waits for a certificate other than `old`.
+    #[track_caller]
+    fn await_new(&self, root: &Path, old: &str) -> String {
+        wait::until("a new certificate is served", TIMEOUT, || {
+            self.served(root).filter(|served| served != old)
+        })
+    }
+
+    #[track_caller]
+    fn await_metric(&self, line: &str) {
+        wait::until(line, TIMEOUT, || self.metrics().contains(&format!("{line}\n")).then_some(()));
+    }
+
+    #[track_caller]
+    fn await_success(&self, site: &str, value: u8) {
+        let name = "hsm_proxy_acme_last_attempt_success";
+        self.await_metric(&format!("{name}{{site=\"{site}\"}} {value}"));
+    }
+
+    fn orders(&self) -> usize {
+        self.log().matches("obtained a new certificate").count()
+    }
+}
+
+fn delete_key(stack: &Stack) {
+    let label = format!("hsm-proxy-acme-{HOST}-p384");
+    run(stack.hsm_as("web").args(["key", "delete", &label, "--yes"])).success();
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn a_site_follows_its_settings_and_is_renewed_on_request() {
+    let stack = Stack::start();
+    let home = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
+    let mut proxy = ProxyProcess::new(home.path());
+    let [(staging, staging_settings), (production, settings)] = authorities(&proxy);
+    proxy.configure(&stack, &upstream.url(), &staging_settings);
+    // The state directory can't be created at first.
+    fs::write(home.path().join("acme"), "").unwrap();
+    proxy.start();
+    proxy.await_success(HOST, 0);
+    run(&mut proxy.curl("localhost", &stack.ca())).success();
+    fs::remove_file(home.path().join("acme")).unwrap();
+    proxy.await_served(&staging.root());
+
+    proxy.configure(&stack, &upstream.url(), &settings);
+    let root = production.root();
+    let mut served = proxy.await_new(&root, "");
+    proxy.configure(&stack, &upstream.url(), &format!("{settings}key-type = \"p384\"\n"));
+    served = proxy.await_new(&root, &served);
+    let key = public_key(&proxy.certificate().unwrap(), home.path());
+    assert!(key.contains("MHYwEAYHKoZIzj0CAQYFK4EEACID"), "not a P-384 key: {key}");
+
+    let old = proxy.certificate();
+    assert!(proxy.command(&["renew", &format!("www.{HOST}")]).success().contains("renewed until"));
+    assert_ne!(proxy.certificate(), old);
+    served = proxy.await_new(&root, &served);
+
+    fs::remove_file(home.path().join(format!("acme/{HOST}.pem"))).unwrap();
+    served = wait::until("the deleted certificate is replaced", TIMEOUT, || {
+        Some(proxy.served(&root).expect("the old one is served")).filter(|now| *now != served)
+    });
+
+    // One dead name fails the order. That is still reported after a restart.
+    production.set_address(&format!("www.{HOST}."), Some("127.0.0.2"));
+    let failed = proxy.command(&["renew", HOST]);
+    let reason = format!("could not validate www.{HOST}");
+    assert!(failed.code == Some(1) && failed.stderr.contains(&reason), "{failed:?}");
+    assert!(proxy.command(&["check"]).stdout.contains(&reason));
+    proxy.program = None;
+    proxy.start();
+    proxy.await_success(HOST, 0);
+    assert_eq!(proxy.served(&root).as_ref(), Some(&served));
+    production.set_address(&format!("www.{HOST}."), None);
+    proxy.command(&["renew", HOST]).success();
+    proxy.await_success(HOST, 1);
+    assert!(!proxy.command(&["check"]).stdout.contains("last order"));
+    served = proxy.await_new(&root, &served);
+
+    delete_key(&stack);
+    proxy.await_new(&root, &served);
+    assert_eq!(proxy.orders(), 7, "{}", proxy.log());
+
+    assert!(proxy.command(&["renew", "localhost"]).stderr.contains("no site with cert"));
+    proxy.program = None;
+    let unanswered = proxy.command(&["renew", HOST]);
+    assert!(unanswered.code == Some(1) && unanswered.stderr.contains("no proxy has started"));
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn sites_of_the_cluster_follow_the_settings_and_are_monitored_by_all_proxies() {
+    let stack = Stack::start();
+    let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let upstream = Upstream::start();
+    let [mut first, mut second] = homes.each_ref().map(|home| ProxyProcess::new(home.path()));
+    let [(staging, staging_settings), (production, settings)] = authorities(&first);
+    let configure = |proxy: &ProxyProcess, acme: &str| {
+        proxy.configure(&stack, &upstream.url(), acme);
+        let file = proxy.directory.join("proxy.toml");
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(file, text.replace("cert = \"acme\"", "cert = \"cluster\"")).unwrap();
+    };
+    let site = |line: &str| run(stack.hsm_as("web").arg("site").args(line.split(' '))).success();
+    for proxy in [&mut first, &mut second] {
+        configure(proxy, &staging_settings);
+        proxy.start();
+    }
+    site(&format!("add --acme {HOST}"));
+    second.await_new(&staging.root(), "");
+
+    let settings = format!("{settings}key-type = \"p384\"\n");
+    configure(&second, &settings);
+    let root = production.root();
+    let mut served = first.await_new(&root, "");
+
+    // The first proxy still has the old settings, but keeps the certificate when the site is due.
+    second.program = None;
+    site(&format!("add --acme --replace {HOST}"));
+    wait::until("the first proxy has claimed the site", TIMEOUT, || {
+        site(&format!("show {HOST}")).contains("next attempt").then_some(())
+    });
+    second.start();
+    configure(&first, &settings);
+    assert_eq!(second.await_new(&root, ""), served);
+
+    // No client visits the site until it has a new key.
+    wait::until("the first proxy has reloaded", TIMEOUT, || {
+        first.log().contains("reloaded").then_some(())
+    });
+    delete_key(&stack);
+    wait::until("the site is renewed", TIMEOUT, || {
+        (first.orders() + second.orders() >= 3).then_some(())
+    });
+    served = second.await_new(&root, &served);
+
+    // A failure is reported by both proxies, and another site's success does not clear it.
+    production.set_address(&format!("www.{HOST}."), Some("127.0.0.2"));
+    site(&format!("add --acme www.{HOST}"));
+    let failed = first.command(&["renew", &format!("www.{HOST}")]);
+    assert!(failed.code == Some(1) && failed.stderr.contains("could not validate"), "{failed:?}");
+    second.command(&["renew", HOST]).success();
+    first.await_new(&root, &served);
+    for proxy in [&first, &second] {
+        proxy.await_metric("hsm_proxy_cluster_sites{state=\"failing\"} 1");
+        proxy.await_success("cluster", 0);
+    }
+    assert!(first.command(&["check"]).stdout.contains(&format!("www.{HOST}: the last order")));
+    production.set_address(&format!("www.{HOST}."), None);
+    first.command(&["renew", &format!("www.{HOST}")]).success();
+    for proxy in [&first, &second] {
+        proxy.await_metric("hsm_proxy_cluster_sites{state=\"valid\"} 2");
+        proxy.await_success("cluster", 1);
+    }
+    assert_eq!(first.orders() + second.orders(), 5);
+}
