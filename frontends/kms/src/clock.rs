@@ -12,6 +12,11 @@ pub(crate) fn now() -> UnixMillis {
     UnixMillis(0).plus(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }
 
+/// Whether `timestamp` is later than `now` by more than correct clocks differ.
+pub(crate) fn is_in_future(timestamp: UnixMillis, now: UnixMillis) -> bool {
+    timestamp > now.plus(Duration::from_mins(5))
+}
+
 /// Returns seconds since the Unix epoch, the timestamp format of the KMS API.
 pub(crate) fn seconds(timestamp: UnixMillis) -> f64 {
     timestamp.0 as f64 / 1000.0

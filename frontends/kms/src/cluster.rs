@@ -12,8 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::Config;
 use crate::error::Result;
+use crate::side_jobs::SideJobs;
 use crate::sigv4::DateKey;
 
+mod countdown;
 mod engines;
 mod external;
 mod key;
@@ -21,6 +23,9 @@ mod lifecycle;
 mod records;
 mod versions;
 
+pub(crate) use countdown::{
+    Countdown, MAX_VALIDITY, PendingAction, RECOVERY_DAYS, RECOVERY_PERIOD,
+};
 pub(crate) use engines::EnginesError;
 pub(crate) use external::Import;
 pub(crate) use key::{Key, KeyProperties, Material};
@@ -33,6 +38,7 @@ type DateKeySlot = Rc<Mutex<Option<(Option<Rc<DateKey>>, Instant)>>>;
 pub(crate) struct Gateway {
     pub(crate) config: Config,
     pub(crate) pool: Pool,
+    pub(crate) side_jobs: Rc<SideJobs>,
     records: records::Cache,
     versions: versions::Cache,
     /// Date keys by secret and date. Each secret has at most two, because the clock skew check
@@ -45,6 +51,7 @@ impl Gateway {
     pub(crate) fn start(config: Config) -> core::result::Result<Rc<Self>, EnginesError> {
         Ok(Rc::new(Self {
             pool: engines::connect(&config.hsm)?,
+            side_jobs: Rc::default(),
             config,
             records: records::Cache::new(),
             versions: versions::Cache::new(),

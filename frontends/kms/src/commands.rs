@@ -1,7 +1,7 @@
 //! The command line, and the start-up of the process.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -118,6 +118,14 @@ async fn serve(gateway: Rc<Gateway>) -> Result<(), CommandError> {
 }
 
 async fn check(gateway: Rc<Gateway>) -> Result<(), CommandError> {
+    for address in &gateway.config.listen {
+        check_listener(address).await?;
+    }
+    if let Some(address) = &gateway.config.metrics_listen
+        && let Err(error) = check_listener(address).await
+    {
+        println!("warning: no metrics: {error}");
+    }
     let cluster = gateway.with_timeout(Duration::from_secs(30));
     cluster.check_health().await?;
     let access_keys = cluster.group::<AccessKey>("").await?.len();
@@ -126,17 +134,20 @@ async fn check(gateway: Rc<Gateway>) -> Result<(), CommandError> {
         0 => println!("no access keys yet: create one with `hsm kms access-key create`"),
         count => println!("access keys: {count}"),
     }
-    for address in gateway.config.listen.iter().chain(&gateway.config.metrics_listen) {
-        if let Address::Unix(socket) = address
-            && let Some(directory) = socket.parent()
-            && !directory.join(".").is_dir()
-        {
-            let directory = directory.display();
-            println!(
-                "{directory} does not exist: create it, unless the systemd unit does \
-                 (RuntimeDirectory=)"
-            );
-        }
-    }
     Ok(())
+}
+
+async fn check_listener(address: &Address) -> Result<(), ListenError> {
+    if let Address::Unix(socket) = address
+        && let Some(directory) = socket.parent()
+        && directory.parent() == Some(Path::new("/run"))
+        && !directory.exists()
+    {
+        println!(
+            "{} does not exist: create it, unless the systemd unit does (RuntimeDirectory=)",
+            directory.display()
+        );
+        return Ok(());
+    }
+    server::check_address(address).await
 }

@@ -14,6 +14,7 @@ mod kms;
 mod maintenance;
 mod message;
 mod server;
+mod side_jobs;
 mod sigv4;
 mod sts;
 mod transit;

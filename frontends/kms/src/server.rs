@@ -19,13 +19,14 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Gateway, random};
+use crate::config::Address;
 use crate::message::{Request, Response, respond};
 use crate::{kms, sts, transit, xks};
 
 mod listener;
 mod telemetry;
 
-pub(crate) use listener::ListenError;
+pub(crate) use listener::{ListenError, check_address};
 use listener::{Listener, Stream};
 use telemetry::Telemetry;
 
@@ -42,8 +43,10 @@ const MAX_HEADER_SIZE: usize = 64 * 1024;
 /// A separate connection limit for the metrics listener, which may be exposed to the network.
 const MAX_METRICS_CONNECTIONS: usize = 16;
 
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 pub(crate) struct Server {
-    listeners: Vec<(Listener, Purpose)>,
+    listeners: Vec<Listener>,
     shared: Rc<Shared>,
 }
 
@@ -63,9 +66,7 @@ impl Server {
     pub(crate) fn bind(gateway: &Rc<Gateway>) -> Result<Self, ListenError> {
         let config = &gateway.config;
         keycore_files::raise_open_files(u64::from(config.max_connections) + 1024);
-        let metrics = config.metrics_listen.iter().map(|address| (address, Purpose::Metrics));
-        let all = metrics.chain(config.listen.iter().map(|address| (address, Purpose::Apis)));
-        let listeners = all.map(|(address, purpose)| Ok((Listener::bind(address)?, purpose)));
+        let listeners = config.listen.iter().map(Listener::bind);
         let shared = Shared {
             gateway: Rc::clone(gateway),
             telemetry: Telemetry::default(),
@@ -81,14 +82,18 @@ impl Server {
         let max_connections = self.shared.gateway.config.max_connections;
         let permits = Arc::new(Semaphore::new(max_connections as usize));
         let mut accept_tasks = Vec::new();
-        for (listener, purpose) in self.listeners {
-            let (label, permits) = match purpose {
-                Purpose::Apis => ("listening", Arc::clone(&permits)),
-                Purpose::Metrics => ("metrics", Arc::new(Semaphore::new(MAX_METRICS_CONNECTIONS))),
-            };
-            tracing::info!("{label} on {}", listener.address());
-            accept_tasks
-                .push(spawn_local(Rc::clone(&self.shared).accept(listener, purpose, permits)));
+        if let Some(address) = self.shared.gateway.config.metrics_listen.clone() {
+            let bound = Listener::bind(&address)
+                .inspect(announce_metrics)
+                .inspect_err(|error| tracing::warn!(%error, "no metrics yet; trying again"));
+            let metrics = Rc::clone(&self.shared).serve_metrics(address, bound.ok());
+            accept_tasks.push(spawn_local(metrics));
+        }
+        for listener in self.listeners {
+            tracing::info!("listening on {}", listener.address());
+            let apis =
+                Rc::clone(&self.shared).accept(listener, Purpose::Apis, Arc::clone(&permits));
+            accept_tasks.push(spawn_local(apis));
         }
         if let Err(error) = notify::send(notify::READY) {
             tracing::warn!(%error, "can't notify systemd that the gateway is ready");
@@ -107,6 +112,20 @@ impl Server {
 }
 
 impl Shared {
+    /// Serves the metrics, as soon as their address is available.
+    async fn serve_metrics(self: Rc<Self>, address: Address, mut bound: Option<Listener>) {
+        let listener = loop {
+            if let Some(listener) = bound {
+                break listener;
+            }
+            self.gateway.side_jobs.metrics.count();
+            sleep(BIND_RETRY_DELAY).await;
+            bound = Listener::bind(&address).ok().inspect(announce_metrics);
+        };
+        let permits = Arc::new(Semaphore::new(MAX_METRICS_CONNECTIONS));
+        self.accept(listener, Purpose::Metrics, permits).await;
+    }
+
     async fn accept(self: Rc<Self>, listener: Listener, purpose: Purpose, permits: Arc<Semaphore>) {
         loop {
             match listener.accept().await {
@@ -172,7 +191,7 @@ impl Shared {
             match (purpose, request.head.uri.path()) {
                 (_, "/healthz") => return self.health(),
                 (Purpose::Metrics, "/metrics") => {
-                    return text(StatusCode::OK, self.telemetry.metrics(&gateway.pool));
+                    return text(StatusCode::OK, self.telemetry.metrics(gateway));
                 }
                 (Purpose::Metrics, _) => return text(StatusCode::NOT_FOUND, "see /metrics\n"),
                 (_, "/") if sts::is_addressed(request) => {
@@ -202,6 +221,10 @@ impl Shared {
             false => text(StatusCode::SERVICE_UNAVAILABLE, "no engine can be used\n"),
         }
     }
+}
+
+fn announce_metrics(listener: &Listener) {
+    tracing::info!("metrics on {}", listener.address());
 }
 
 fn text(status: StatusCode, body: impl Into<bytes::Bytes>) -> Response {

@@ -1,5 +1,6 @@
 //! Builds and writes the audit record of a call.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -29,6 +30,7 @@ impl Call<'_> {
         let strings =
             [service, action, principal, request_id, &self.parameters()].map(str::to_owned);
         let pool = self.cluster.gateway.pool.clone();
+        let side_jobs = Rc::clone(&self.cluster.gateway.side_jobs);
         // The task outlives the request, because a change that timed out may still have been
         // applied.
         let recording = tokio::task::spawn_local(async move {
@@ -36,6 +38,7 @@ impl Call<'_> {
             let context = AuditContext { service, action, principal, request_id, parameters };
             let event = RecordEvent { context, error };
             if let Err(problem) = pool.call(&event, Instant::now() + AUDIT_TIMEOUT).await {
+                side_jobs.audit.count();
                 let message = "a request is missing in the audit log";
                 tracing::error!(action, principal, request = request_id, %problem, "{message}");
             }

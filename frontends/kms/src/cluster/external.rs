@@ -17,7 +17,7 @@ use super::{Cluster, Key, internal_context, random};
 use crate::clock;
 use crate::error::{Error, Kind, Result, ResultExt};
 
-const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
+pub(super) const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
 
 /// The limit of valid import tokens per key. Each has its own RSA key in the engines.
 const MAX_TOKENS: usize = 8;
@@ -78,7 +78,8 @@ impl Cluster<'_> {
         });
         record.await?;
         // Maintenance may be about to delete the expired copy, so it is replaced.
-        if let Some(expired) = stored_material(key).filter(|_| had_expired.get()) {
+        if let Some(expired) = key.stored_material().filter(|_| had_expired.get()) {
+            self.align_placeholder(key).await?;
             self.delete_key(expired).await?;
         }
         let label = key.id().label();
@@ -97,39 +98,44 @@ impl Cluster<'_> {
             }
             return Err(incorrect("is a key pair that another key has already"));
         }
-        self.schedule_with_placeholder(key.id()).await
+        self.align_placeholder(key).await
     }
 
     /// Deletes the material. The key stays, and accepts the same material again.
     pub(crate) async fn delete_material(self, key: &Key) -> Result<()> {
+        self.align_placeholder(key).await?;
         self.delete_labelled(&key.id().label()).await
     }
 
-    /// Deletes the material and the import tokens of a key, as far as they have expired.
-    pub(crate) async fn delete_expired(self, key: &Key) -> Result<()> {
-        let external = key.external()?;
-        let now = clock::now();
-        let material = stored_material(key).filter(|_| external.has_expired(now));
-        let mut tokens = external.tokens.clone();
-        tokens.retain(|token| token.valid_to <= now);
-        if material.is_none() && tokens.is_empty() {
-            return Ok(());
-        }
-        self.delete_wrapping_keys(&tokens).await?;
+    /// Deletes the material, unless its expiry is no longer `valid_to`.
+    pub(crate) async fn delete_expired(self, key: &Key, valid_to: UnixMillis) -> Result<()> {
+        let Some(material) = key.stored_material() else { return Ok(()) };
+        self.align_placeholder(key).await?;
         // The record may be outdated, and only a write reliably detects that. An import after this
         // write stores the material under a new id.
         let is_still_expired = Cell::new(false);
         let update = self.update_external(key, |external| {
-            is_still_expired.set(external.has_expired(now));
-            external.tokens.retain(|token| !tokens.contains(token));
+            is_still_expired.set(external.valid_to == Some(valid_to));
             Ok(())
         });
         update.await?;
-        if let Some(material) = material.filter(|_| is_still_expired.get()) {
+        if is_still_expired.get() {
             self.delete_key(material).await?;
             tracing::info!(key = %key.id(), "deleted expired key material");
         }
         Ok(())
+    }
+
+    /// Deletes an import token with its wrapping key.
+    pub(crate) async fn delete_token(self, key: &Key, id: Uuid) -> Result<()> {
+        let mut tokens = key.external()?.tokens.clone();
+        tokens.retain(|token| token.id == id);
+        self.delete_wrapping_keys(&tokens).await?;
+        let update = self.update_external(key, |external| {
+            external.tokens.retain(|token| token.id != id);
+            Ok(())
+        });
+        update.await
     }
 
     /// Unwraps the material as a session key, to learn its type and fingerprint before any client
@@ -212,11 +218,6 @@ impl Cluster<'_> {
         let edit = |entry: &mut KeyEntry| entry.options.external.as_mut().map_or(Ok(()), &edit);
         self.update(&key.stored, edit).await
     }
-}
-
-/// Returns the material that the engines had when `key` was looked up, even if it has expired.
-fn stored_material(key: &Key) -> Option<&KeyInfo> {
-    Some(&key.material.key.current).filter(|current| current.label == key.id().label())
 }
 
 /// Returns the MAC that identifies the material of a secret key; `None` for a key pair.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use hsm_kms_records::{
     ExternalKey, KeyEntry, KeyOptions, KeyRecord, KeySpec, KeyUsage, Stored, Uuid,
 };
-use keycore_wire::{Attribute, KeyId, KeyState, KeyVersion, KeyVersions};
+use keycore_wire::{Attribute, KeyId, KeyInfo, KeyState, KeyVersion, KeyVersions};
 
 use crate::error::{Error, Kind, Result};
 
@@ -51,6 +51,11 @@ impl Key {
         self.options().external.as_ref().ok_or_else(|| {
             Kind::Unsupported.error(format!("{} was not created with Origin=EXTERNAL.", self.arn()))
         })
+    }
+
+    /// Returns the material that the engines had at the lookup, even if it has expired.
+    pub(crate) fn stored_material(&self) -> Option<&KeyInfo> {
+        Some(&self.material.key.current).filter(|current| current.label == self.id().label())
     }
 
     /// Returns the id by which clients know a version. Material that is deleted and imported again

@@ -118,27 +118,47 @@ impl Cluster<'_> {
             self.set_engine_state(placeholder, change).await?;
         }
         if key.material.key.current.label == label {
-            self.schedule_with_placeholder(key.id()).await?;
+            self.align_placeholder(key).await?;
         }
         Ok(state)
     }
 
-    /// Schedules the deletion of material that arrived while that of its placeholder was being
-    /// scheduled. Both operations call this last, so at least one sees the other. Maintenance
-    /// covers crashes and lagging replicas.
-    pub(crate) async fn schedule_with_placeholder(self, id: Uuid) -> Result<()> {
-        let Some(material) = self.versions(&id.label(), false).await? else { return Ok(()) };
-        let placeholder = self.versions(&id.placeholder_label(), false).await?;
-        // A later change of the material's state may be a cancellation, which must stay in effect.
-        if let Some(placeholder) = placeholder.filter(|found| material.revision < found.revision)
-            && let KeyState::PendingDeletion { at } = placeholder.state
-            && !matches!(material.state, KeyState::PendingDeletion { .. })
-        {
-            let remaining = at.0.saturating_sub(clock::now().0).div_ceil(1000);
-            let after_secs = remaining.try_into().unwrap_or(u32::MAX);
-            self.set_engine_state(&material, StateChange::ScheduleDeletion { after_secs }).await?;
+    /// Makes the material and the placeholder of an external key agree about its deletion.
+    ///
+    /// Material can arrive while the placeholder's deletion is being scheduled. Both operations
+    /// call this last, so at least one sees the other. Also, `hsm key cancel-deletion` changes only
+    /// the material, and the key would then vanish with it. Maintenance covers crashes and lagging
+    /// replicas.
+    pub(crate) async fn align_placeholder(self, key: &Key) -> Result<()> {
+        let material = self.versions(&key.id().label(), false).await?;
+        let Some(material) =
+            material.filter(|found| !matches!(found.state, KeyState::PendingDeletion { .. }))
+        else {
+            return Ok(());
+        };
+        let label = key.id().placeholder_label();
+        let Some(placeholder) = self.versions(&label, false).await? else {
+            let first =
+                self.get_or_generate(label.clone(), KeyAlgorithm::Aes256, Attributes::NONE).await?;
+            let update = self.update(&key.stored, |entry| {
+                entry.key.first = first;
+                Ok(())
+            });
+            update.await?;
+            return self.await_label(&label).await;
+        };
+        let KeyState::PendingDeletion { at } = placeholder.state else { return Ok(()) };
+        // The later change of state stays in effect.
+        if material.revision > placeholder.revision {
+            return self
+                .set_engine_state(&placeholder, StateChange::CancelDeletion)
+                .await
+                .map(drop);
         }
-        Ok(())
+        let remaining = at.0.saturating_sub(self.engine_time().await?.0).div_ceil(1000);
+        let after_secs = remaining.try_into().unwrap_or(u32::MAX);
+        let change = StateChange::ScheduleDeletion { after_secs };
+        self.set_engine_state(&material, change).await.map(drop)
     }
 
     async fn set_engine_state(self, key: &KeyVersions, change: StateChange) -> Result<KeyState> {
@@ -163,6 +183,16 @@ impl Cluster<'_> {
                 return Err(Kind::WrongState.error(reason));
             }
         }
+        // Only a write reliably detects that the trim was cancelled since the record was read.
+        let confirm = self.update(&key.stored, |entry| {
+            match entry.options.pending_trim == key.options().pending_trim {
+                true => Ok(()),
+                false => Err(Kind::Throttled.error("The trim was changed concurrently.")),
+            }
+        });
+        if confirm.await.none_if(Kind::Throttled)?.is_none() {
+            return Ok(());
+        }
         for (old, version) in trimmed() {
             for usage in [Attribute::Decrypt, Attribute::Verify] {
                 let change = AttributeChange::Set(usage, false);
@@ -175,7 +205,9 @@ impl Cluster<'_> {
             options.pending_trim.take_if(|(pending, _)| *pending <= number);
             Ok(())
         });
-        update.await
+        update.await?;
+        tracing::info!(key = %key.id(), "made a trim permanent");
+        Ok(())
     }
 
     /// Rotates a key. Concurrent requests that saw the same version rotate it once, and all
@@ -186,12 +218,27 @@ impl Cluster<'_> {
     }
 
     /// Performs a due rotation exactly once, even if several gateways try or one crashes midway.
+    ///
+    /// The engines' clock decides. Otherwise gateways whose clocks disagree would take turns, and
+    /// use up the key's versions.
     pub(crate) async fn rotate_as_scheduled(self, key: &Key, schedule: Rotation) -> Result<()> {
+        let since = self.engine_time().await?;
+        if clock::is_in_future(schedule.since, since) {
+            let restart = self.update(&key.stored, |KeyEntry { key: record, .. }| {
+                if record.rotation == Some(schedule) {
+                    record.rotation = Some(Rotation { since, ..schedule });
+                }
+                Ok(())
+            });
+            return restart.await;
+        }
+        if since < schedule.due_at() || key.material.key.state != KeyState::Enabled {
+            return Ok(());
+        }
         let name = format!("rotation of {} after {}", key.id(), schedule.since.0);
         let created = self.rotate_once(key, idempotency_key_of(&name)).await;
         let is_new = created.none_if(Kind::AlreadyExists)?.is_some();
         let version = key.material.latest() + u32::from(is_new);
-        let since = clock::now();
         let mark_rotated = |KeyEntry { key: record, .. }: &mut KeyEntry| {
             if record.rotation == Some(schedule) {
                 record.rotation = Some(Rotation { since, ..schedule });
@@ -199,7 +246,9 @@ impl Cluster<'_> {
             }
             Ok(())
         };
-        self.update(&key.stored, mark_rotated).await
+        self.update(&key.stored, mark_rotated).await?;
+        tracing::info!(key = %key.id(), "rotated a key as scheduled");
+        Ok(())
     }
 
     async fn rotate_once(self, key: &Key, idempotency_key: IdempotencyKey) -> Result<()> {
@@ -251,9 +300,12 @@ impl Cluster<'_> {
 
     async fn remove_if_deleted(self, stored: &Stored<KeyEntry>) -> Result<()> {
         let KeyRecord { id, first, created_at, transit, .. } = &stored.record.key;
-        let first = self.send(&FindKey { key: KeySelector::Id(*first) }).await;
-        if first.none_if(Kind::NotFound)?.is_some()
-            || clock::now() < created_at.plus(MIN_ORPHAN_AGE)
+        let found = self.send(&FindKey { key: KeySelector::Id(*first) }).await;
+        // A wrong clock may have written the creation time, so nothing waits for a distant one.
+        let age = Duration::from_millis(clock::now().0.abs_diff(created_at.0));
+        if found.none_if(Kind::NotFound)?.is_some()
+            || age < MIN_ORPHAN_AGE
+            || !self.is_deleted(*first).await?
         {
             return Ok(());
         }
@@ -269,6 +321,13 @@ impl Cluster<'_> {
         }
         tracing::info!(key = %id, "removing the aliases, tags and policy of a deleted key");
         self.delete(stored).await
+    }
+
+    /// Confirms that a key does not exist. A lookup can't, because it may reach a lagging replica.
+    pub(super) async fn is_deleted(self, key: KeyId) -> Result<bool> {
+        // This change has no effect, because neither KMS keys nor timers unwrap.
+        let change = AttributeChange::Set(Attribute::Unwrap, false);
+        Ok(self.send(&SetAttribute { key, change }).await.none_if(Kind::NotFound)?.is_none())
     }
 
     /// Waits until a new key has replicated. The deadline ends this loop.
@@ -294,8 +353,12 @@ impl Cluster<'_> {
     }
 
     pub(super) async fn delete_key(self, key: &KeyInfo) -> Result<()> {
-        self.send(&DeleteKey { key: key.id }).await.none_if(Kind::NotFound)?;
+        self.delete_by_id(key.id).await?;
         self.gateway.versions.remove(&key.label);
         Ok(())
+    }
+
+    pub(super) async fn delete_by_id(self, key: KeyId) -> Result<()> {
+        self.send(&DeleteKey { key }).await.none_if(Kind::NotFound).map(drop)
     }
 }

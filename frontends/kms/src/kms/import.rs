@@ -1,7 +1,5 @@
 //! Operations that import and delete the material of keys with `Origin=EXTERNAL`.
 
-use std::time::Duration;
-
 use data_encoding::BASE64;
 use hsm_kms_records::{ImportToken, KmsAction};
 use keycore_wire::Hash::{Sha1, Sha256};
@@ -14,11 +12,9 @@ use super::conditions::EXPIRES;
 use super::parameters::managed_key;
 use crate::call::Call;
 use crate::clock::{self, seconds};
-use crate::cluster::{Import, Key};
+use crate::cluster::{Import, Key, MAX_VALIDITY};
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be, unsupported};
-
-const MAX_VALIDITY: Duration = Duration::from_hours(365 * 24);
 
 pub(super) async fn parameters(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let mechanisms = [

@@ -2,10 +2,14 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpSocket, UnixListener};
+use rustix::fs::{Access, access};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
+use tokio::time::timeout;
 
 use crate::config::Address;
 
@@ -56,6 +60,38 @@ impl Listener {
             Socket::Tcp(socket) => Box::new(socket.accept().await?.0),
         })
     }
+}
+
+/// Checks that a gateway could listen on `address`, or that one does. Changes nothing.
+pub(crate) async fn check_address(address: &Address) -> Result<(), ListenError> {
+    let result = match address {
+        Address::Unix(path) => check_socket_path(path),
+        Address::Tcp(socket) => match Listener::open(address) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                let probe = timeout(Duration::from_secs(5), is_gateway(*socket)).await;
+                if matches!(probe, Ok(Ok(true))) { Ok(()) } else { Err(error) }
+            }
+            other => other.map(drop),
+        },
+    };
+    result.map_err(|source| ListenError { address: address.clone(), source })
+}
+
+fn check_socket_path(path: &Path) -> io::Result<()> {
+    std::os::unix::net::SocketAddr::from_pathname(path)?;
+    if path.symlink_metadata().is_ok_and(|metadata| !metadata.file_type().is_socket()) {
+        return Err(io::Error::other("a file that is not a socket is in the way"));
+    }
+    Ok(access(path.with_file_name("."), Access::WRITE_OK | Access::EXEC_OK)?)
+}
+
+/// Whether the server at this address has a health endpoint, as a gateway does.
+async fn is_gateway(address: std::net::SocketAddr) -> io::Result<bool> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await?;
+    Ok(matches!(&status, b"HTTP/1.0 200" | b"HTTP/1.0 503"))
 }
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin {}

@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use keycore_client::Pool;
 use keycore_service::Throttle;
 use keycore_service::metrics::{Buckets, Histogram, Page};
 
+use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
 use crate::message::{Request, Response};
 
@@ -63,8 +63,8 @@ impl Telemetry {
     }
 
     /// Renders the metrics for Prometheus.
-    pub(super) fn metrics(&self, pool: &Pool) -> String {
-        let usable = pool.status().iter().filter(|engine| engine.state.is_usable()).count();
+    pub(super) fn metrics(&self, gateway: &Gateway) -> String {
+        let usable = gateway.pool.status().iter().filter(|engine| engine.state.is_usable()).count();
         let mut page = Page::default();
         page.gauge("hsm_kms_usable_engines", "Engines that accept requests.").value(usable);
         page.counter(
@@ -77,6 +77,7 @@ impl Telemetry {
         for (&(api, outcome), series) in &*self.0.borrow() {
             series.durations.write(&[("api", api), ("outcome", outcome)], &mut durations);
         }
+        gateway.side_jobs.write(&mut page);
         page.into_text()
     }
 }

@@ -1,7 +1,5 @@
 //! Operations that configure, rotate, trim and delete keys.
 
-use std::time::Duration;
-
 use hsm_kms_records::{Alias, KeyEntry, KmsAction, RequestKey};
 use keycore_wire::StateChange;
 use serde_json::Map;
@@ -11,17 +9,13 @@ use super::parameters::{KeyName, rotation_period};
 use super::reply::Reply;
 use crate::call::{Access, Call};
 use crate::clock::{self, DAY_SECS};
-use crate::cluster::Key;
+use crate::cluster::{Key, RECOVERY_DAYS, RECOVERY_PERIOD};
 use crate::error::{Kind, Result, ResultExt};
 use crate::fields::{Fields, missing, must_be};
 
 /// Settings that restrict the use of a key. Changing them requires `PutKeyPolicy`.
 const RESTRICTIONS: [&str; 3] =
     ["deletion_allowed", "min_decryption_version", "min_encryption_version"];
-
-/// The minimum waiting period of the KMS API. It applies to deleting and trimming, so that no API
-/// can destroy a key without a recovery period.
-const RECOVERY_DAYS: u32 = 7;
 
 pub(super) async fn configure(
     call: &Call<'_>,
@@ -99,7 +93,7 @@ pub(super) async fn trim(call: &Call<'_>, name: &KeyName<'_>, fields: Fields<'_>
     name.authorize(call, KmsAction::PutKeyPolicy.into(), &key).await?;
     key.material.check_not_pending()?;
     key.check_trimmable()?;
-    let due_at = clock::now().plus(Duration::from_secs((RECOVERY_DAYS * DAY_SECS).into()));
+    let due_at = clock::now().plus(RECOVERY_PERIOD);
     let update = call.cluster.update(&key.stored, |KeyEntry { key, options, .. }| {
         let settings = &key.transit;
         if number > settings.min_decryption_version.max(1).min(settings.min_encryption_version) {

@@ -150,8 +150,9 @@ fn requests_survive_killed_and_frozen_engines() {
 }
 
 #[test]
-#[ignore = "needs kms-clients"]
+#[ignore = "needs kms-clients, faketime"]
 fn old_ciphertexts_decrypt_after_rotations_and_a_restore() {
+    tool::require("faketime");
     let python = python();
     let offsite = tempfile::tempdir().unwrap();
     let [identity, backups] = ["identity", "backups"].map(|name| offsite.path().join(name));

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from apis import IAM, Kms, Table, Transit, outcome
-from programs import Gateway, await_replicas, hsm, run_maintenance, until
+from programs import Gateway, await_replicas, hsm, run_maintenance, run_out, timers, until
 
 gateway = Gateway()
 kms = Kms(gateway)
@@ -150,8 +150,12 @@ class External(Table):
         kms.ImportKeyMaterial(ValidTo=end, **requests[1])
         self.assertEqual((state(key), kms.describe(key)["ValidTo"].timestamp()), ("Enabled", end))
         blob = kms.seal(key)
-        run_maintenance("+1h")
+        for _ in range(2):
+            run_maintenance("+400d")
         self.row("ok", kms.open, blob)
+        running = timers(key)
+        self.assertCountEqual(running.values(), [0] + 8 * [1])
+        run_out(*[label for label, days in running.items() if days == 0])
         run_maintenance("+3h")
         self.assertEqual((state(key), f"kms/{key}" in labels()), ("PendingImport", False))
 
@@ -169,8 +173,12 @@ class External(Table):
             **requests[1] | {"ImportToken": old},
             **FOREVER,
         )
-        run_maintenance("+25h")
-        self.assertNotIn("wrapping-key", str(labels()))
+        wrapping_keys = str(labels()).count("wrapping-key")
+        run_out(*timers(key))
+        for _ in range(2):
+            run_maintenance("+25h")
+        self.assertEqual(str(labels()).count("wrapping-key"), wrapping_keys - 8)
+        self.assertNotIn(f"kms-countdown:{key}", str(hsm("object list")))
 
     def test_deletion_covers_the_material_and_the_placeholder(self):
         empty, key = create(), create()
@@ -229,8 +237,28 @@ class External(Table):
         hsm(f"key cancel-deletion kms/{restored}")
         kms.ImportKeyMaterial(**requests[0])
         self.assertEqual(state(imported), "PendingDeletion")
-        run_maintenance("+1h")
+        run_maintenance("+400d")
         self.assertEqual([state(scanned), state(restored)], ["PendingDeletion", "Disabled"])
+        self.assertGreater(kms.describe(scanned)["DeletionDate"].timestamp(), time.time() + 5e5)
+        self.assertEqual(hsm(f"key info kms/{restored}/placeholder")["state"], "disabled")
+
+    def test_a_key_that_hsm_has_restored_outlasts_its_material(self):
+        for is_placeholder_gone in [False, True]:
+            key = create()
+            request = wrapped(key, os.urandom(32)) | FOREVER
+            kms.ImportKeyMaterial(**request)
+            await_replicas()
+            blob = kms.seal(key)
+            kms.ScheduleKeyDeletion(KeyId=key)
+            await_replicas()
+            hsm(f"key cancel-deletion kms/{key}")
+            hsm(f"key enable kms/{key} --wait")
+            if is_placeholder_gone:
+                hsm(f"key delete kms/{key}/placeholder --yes --wait")
+            kms.DeleteImportedKeyMaterial(KeyId=key)
+            self.assertEqual(state(key), "PendingImport")
+            kms.ImportKeyMaterial(**request)
+            self.assertEqual((state(key), kms.open(blob)), ("Enabled", b"text"))
 
     def test_permissions_and_conditions(self):
         app, material = Kms(gateway), os.urandom(32)

@@ -1,11 +1,12 @@
 """Aliases, tags, pages, rotation and deletion, by one gateway and by two at once."""
 
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 from apis import ARN, Kms, Table, Transit, outcome
-from programs import Gateway, hsm, run, unique, until
+from programs import Gateway, await_replicas, hsm, run, unique, until
 
 gateways = [Gateway(), Gateway()]
 kms, second = both = [Kms(gateway) for gateway in gateways]
@@ -159,18 +160,27 @@ class TwoGateways(Table):
 
         self.assertEqual(set(in_parallel(60, use)), {b"text"})
 
-    def test_a_scheduled_rotation_is_made_once(self):
-        due, disabled, early = keys = [kms.create() for _ in range(3)]
+    def test_a_scheduled_rotation_is_made_once_by_the_engines_clock(self):
+        due, disabled, early, misdated = keys = [kms.create() for _ in range(4)]
+        # Transit sets the start of a schedule, and accepts clients whose clocks differ.
+        past, future = [Transit(Gateway(clock=clock)) for clock in ["-91d", "+400d"]]
         for key in keys:
-            kms.EnableKeyRotation(KeyId=key, RotationPeriodInDays=365 if key == early else 90)
+            client = future if key == misdated else past
+            period = (365 if key == early else 90) * 86400
+            client(f"keys/{kms.name(key)}/config", auto_rotate_period=period)
         blob = kms.seal(due)
         kms.DisableKey(KeyId=disabled)
-        for clock, count in [("+91d", 1), ("+92d", 1), ("+182d", 2)]:
-            for later in in_parallel(2, lambda *_: Gateway(clock=clock)):
-                later.await_log("maintenance round finished")
-                later.kill()
-                self.assertNotIn("failed to rotate", later.log())
+        for clock in [None, "+400d", "-400d"]:
+            await_replicas()
+            for other in in_parallel(2, lambda *_: Gateway(clock=clock)):
+                other.await_log("maintenance round finished")
+                other.kill()
+                self.assertNotIn("failed to rotate", other.log())
+            await_replicas()
             histories = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]
             types = [[entry["RotationType"] for entry in rotations] for rotations in histories]
-            self.assertEqual(types, [["AUTOMATIC"] * count, [], []])
+            self.assertEqual(types, [["AUTOMATIC"], [], [], []])
+            for key in [due, misdated]:
+                date = kms.GetKeyRotationStatus(KeyId=key)["NextRotationDate"].timestamp()
+                self.assertEqual(round((date - time.time()) / 86400), 90)
         self.assertEqual(kms.open(blob), b"text")

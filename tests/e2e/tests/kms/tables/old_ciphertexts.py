@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from apis import Kms, Table, Transit, Xks, b64, raw
-from programs import Gateway, await_replicas, external_key, hsm
+from programs import Gateway, await_replicas, external_key, hsm, run_maintenance
 
 KEPT = Path("kept.json")
 
@@ -42,8 +42,18 @@ class Rotated(Reader):
         KEPT.write_text(json.dumps([[client.key for client in clients], label, name, rows]))
         self.opens_all(first)
         self.opens_all(second)
+        transit(f"keys/{name}/config", min_decryption_version=2, min_encryption_version=2)
+        transit.trim_key(name, 2)
+        run_maintenance()
 
 
 class Restored(Reader):
     def test_in_other_engines(self):
-        self.opens_all(Gateway())
+        hsm("--user kmsuser --password-file kmsuser login")
+        # The pending trim is overdue by this clock, but can still be undone.
+        run_maintenance("+8d")
+        name, gateway = json.loads(KEPT.read_text())[2], Gateway()
+        hsm(f"kms key cancel-trim {Kms(gateway).describe(f'alias/{name}')['KeyId']}")
+        await_replicas()
+        Transit(gateway)(f"keys/{name}/config", min_decryption_version=1)
+        self.opens_all(gateway)

@@ -29,10 +29,28 @@ class Process(Table):
             (ENGINES.replace("'kmsuser'", "'absent'"), 64, "absent"),
             (ENGINES.replace("'run'", "'nowhere'"), 69, "nowhere"),
             (ENGINES + "user = 'nobody'", 69, "--peer-uid"),
-            ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 0, "absent does not exist"),
+            ("listen = ['unix:/run/absent/kms.sock']\n" + ENGINES, 0, "absent does not exist"),
+            ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 71, "absent/kms.sock"),
+            ("listen = ['unix:alice']\n" + ENGINES, 71, "not a socket"),
+            ("metrics-listen = 'unix:alice'\n" + ENGINES, 0, "warning: no metrics"),
         ]:
             self.exits("check", content, code, expected)
         self.assertEqual(run("hsm-kms check --config absent").returncode, 64)
+
+    def test_check_accepts_only_a_gateway_on_its_port(self):
+        own = urlsplit(Gateway().url).netloc
+        self.exits("check", f"listen = ['{own}']\n{ENGINES}", 0, "ok: ")
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            taken = f"127.0.0.1:{other.getsockname()[1]}"
+            for command in ["check", "run"]:
+                self.exits(command, f"listen = ['{taken}']\n{ENGINES}", 71, taken)
+
+    def test_a_taken_metrics_address_stops_nothing(self):
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            gateway = Gateway(metrics_listen=f"127.0.0.1:{other.getsockname()[1]}")
+            Kms(gateway).create()
+        page = send(gateway.await_log(r"metrics on (\S+)")[1] + "/metrics")[1]
+        self.assertRegex(page, r'hsm_kms_task_failures_total{task="metrics"} [1-9]')
 
     def test_a_socket_is_taken_over_only_from_a_dead_gateway(self):
         first = Gateway(listen=["unix:kms.sock"])

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import time
 import uuid
+from datetime import datetime
 from pathlib import Path
 
 BINARIES = Path(os.environ["HSM_E2E_BIN_DIR"])
@@ -131,8 +132,28 @@ class Gateway:
         self.process.wait()
 
 
-def run_maintenance(clock):
-    """Runs one round of maintenance at a later time, such as +2h."""
+def timers(key):
+    """The labels of a KMS key's timers, with the days until their deletion."""
+    await_replicas()
+    labels = [entry["label"] for entry in hsm("key list")["keys"]]
+
+    def days(label):
+        date = re.search(r'"delet\w+": "([^"]+)"', json.dumps(hsm(f"key info {label}")))[1]
+        return round((datetime.fromisoformat(date).timestamp() - time.time()) / 86400)
+
+    return {label: days(label) for label in labels if label.startswith(f"kms/{key}/timer-")}
+
+
+def run_out(*labels):
+    """Deletes timers, as the engines do when their time has come."""
+    assert labels
+    for label in labels:
+        hsm(f"key delete {label} --yes --wait")
+
+
+def run_maintenance(clock=None):
+    """Runs one round of maintenance, optionally with a wrong clock such as +2h."""
+    await_replicas()
     later = Gateway(clock=clock)
     later.await_log("maintenance round finished")
     later.kill()

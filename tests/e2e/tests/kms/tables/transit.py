@@ -11,7 +11,18 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, util
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from apis import Kms, Table, Transit, b64, flipped, outcome, raw, send
-from programs import Gateway, await_replicas, hsm, imported_key, run, run_maintenance, unique, until
+from programs import (
+    Gateway,
+    await_replicas,
+    hsm,
+    imported_key,
+    run,
+    run_maintenance,
+    run_out,
+    timers,
+    unique,
+    until,
+)
 
 gateway = Gateway()
 transit, kms = Transit(gateway), Kms(gateway)
@@ -96,6 +107,10 @@ class Encryption(Table):
             Transit(Gateway()).trim_key(name, 2)
         set_destroyable(f"kms/{key}", "on")
         transit.trim_key(name, 2)
+        run_maintenance()
+        run_out(*timers(key))
+        # The gateway's clock must agree, so deleting the timer is not enough.
+        run_maintenance()
         for version in [f"kms/{key}", first]:
             set_destroyable(version, "off")
             later = Gateway(clock="+8d")
@@ -116,19 +131,31 @@ class Encryption(Table):
         transit.rotate_key(name)
         new = transit.seal(name)
 
-        def trim():
+        def trim(client):
             transit(f"keys/{name}/config", min_decryption_version=2, min_encryption_version=2)
-            self.assertEqual(transit.trim_key(name, 2)["min_available_version"], 2)
+            self.assertEqual(client.trim_key(name, 2)["min_available_version"], 2)
+            await_replicas()
             self.row(BAD, configure, name, min_decryption_version=1)
 
-        trim()
-        run_maintenance("+6d")
-        hsm(f"kms key cancel-trim {key}")
-        await_replicas()
-        configure(name, min_decryption_version=1)
-        self.assertEqual(transit.open(name, old), b"text")
-        trim()
-        run_maintenance("+8d")
+        # Neither the clock that sets the date nor the one that reads it shortens the period.
+        for client, clock in [(transit, "+400d"), (Transit(Gateway(clock="-8d")), None)]:
+            trim(client)
+            for _ in range(2):
+                run_maintenance(clock)
+            self.assertEqual(list(timers(key).values()), [7])
+            hsm(f"kms key cancel-trim {key}")
+            await_replicas()
+            configure(name, min_decryption_version=1)
+            self.assertEqual(transit.open(name, old), b"text")
+
+        # Nothing waits for a date that a wrong clock wrote.
+        trim(Transit(Gateway(clock="+400d")))
+        run_maintenance()
+        (timer,) = timers(key)
+        hsm(f"key cancel-deletion {timer}")
+        hsm(f"key schedule-deletion {timer} --after 0s --yes --wait")
+        until(lambda: timer not in str(hsm("key list")))
+        run_maintenance()
         self.assertNotIn("decrypt", str(hsm(f"key info id:{first}")))
         self.assertNotIn(f"{key}/hmac-1", str(hsm("key list")))
         self.assertIn("no pending trim", run(f"hsm kms key cancel-trim {key}").stderr)
