@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use hsm_certs::Certificate;
 use keycore_wire::{
-    AdoptDeviceKey, Attribute, Attributes, BindDevice, DeviceKeyUri, DeviceName, KeyLabel,
-    ListDevices, PruneDevice, RefusalCode, UserName,
+    AdoptDeviceKey, Attribute, Attributes, BindDevice, ClusterInfo, DeviceKeyUri, DeviceName,
+    KeyLabel, ListDevices, PruneDevice, PruneInherited, RefusalCode, UserName,
 };
 use serde_json::json;
 
@@ -61,6 +61,10 @@ pub(crate) enum DeviceCommand {
         /// Don't ask for confirmation
         #[arg(long)]
         yes: bool,
+        /// In a restored cluster, include the keys that came with the backup. The original cluster
+        /// and its other copies lose them too
+        #[arg(long)]
+        inherited: bool,
     },
 }
 
@@ -101,8 +105,8 @@ impl DeviceCommand {
             }),
             Self::Adopt(adopt) => adopt.run(connection),
             Self::List { check } => connection.as_user(|engine| list::run(engine, *check)),
-            Self::Prune { device, yes } => {
-                connection.as_user(|engine| prune(connection, engine, device, *yes))
+            Self::Prune { device, yes, inherited } => {
+                connection.as_user(|engine| prune(connection, engine, device, *yes, *inherited))
             }
         }
     }
@@ -231,26 +235,46 @@ fn prune(
     engine: &UserClient,
     device: &DeviceName,
     yes: bool,
+    inherited: bool,
 ) -> Result<Output, CliError> {
+    let is_restored = engine.call(&ClusterInfo)?.restored.is_some();
     let mut keys = list_device_keys(engine)?;
-    keys.retain(|key| key.device == *device && key.is_prunable);
+    keys.retain(|key| key.device == *device && key.is_generated && key.label.is_none());
+    let deleted = keys.len();
+    keys.retain(|key| key.is_prunable || is_restored && inherited);
+    let kept = deleted - keys.len();
+    let explain_kept = |output: Output| {
+        if kept == 0 || !is_restored {
+            return output;
+        }
+        output.note(format!(
+            "{kept} deleted keys are kept. This cluster was restored from a backup, and the \
+             original may still use the keys in it. Add --inherited only if the original and its \
+             other copies are gone permanently."
+        ))
+    };
     if !yes && keys.is_empty() {
         // No request is sent: it would destroy keys that were deleted just now, unconfirmed.
         let data = json!({ "device": device, "destroyed": 0, "more": false, "problem": null });
-        return Ok(Output::new(format!("no keys to destroy in device {device}"), data));
+        let text = format!("no keys to destroy in device {device}");
+        return Ok(explain_kept(Output::new(text, data)));
     }
     if !yes {
         for key in &keys {
             eprint(&format!("  {}\n", key.object()));
         }
+        let original = if is_restored && inherited { "THE ORIGINAL CLUSTER, its" } else { "Older" };
         let question = format!(
-            "Destroy these {} keys in device {device}? Older backups, and clusters that were \
+            "Destroy these {} keys in device {device}? {original} backups, and clusters that were \
              restored from them, lose them too. Type yes: ",
             keys.len()
         );
         connection.confirm(yes, &question)?;
     }
-    let pruned = engine.call(&PruneDevice { device: device.clone() })?;
+    let pruned = match inherited {
+        true => engine.call(&PruneInherited::new(device.clone()))?,
+        false => engine.call(&PruneDevice { device: device.clone() })?,
+    };
     let output = Output::new(
         format!("destroyed {} keys in device {device}", pruned.destroyed),
         json!({
@@ -260,6 +284,7 @@ fn prune(
             "problem": pruned.problem,
         }),
     );
+    let output = explain_kept(output);
     Ok(match pruned.problem {
         Some(problem) => {
             output.note(format!("Not destroyed: {problem}")).incomplete(CliError::TEMPORARY)

@@ -14,7 +14,8 @@ pub(crate) const NOT_DESTROYED: &str = "Deleting destroys nothing in a device. A
 /// The note of commands that create, verify or restore backups.
 pub(crate) const NOT_IN_BACKUP: &str = "The backup refers to keys in devices, but does NOT contain \
     them: back up each device by its own means. After a restore, hsm device list --check proves \
-    that they are still there.";
+    that they are still there. A restored cluster shares them with the original: a key that \
+    either destroys is lost to both.";
 
 /// Formats devices as a table, followed by their problems.
 pub(crate) fn table(devices: &[DeviceStatus]) -> String {

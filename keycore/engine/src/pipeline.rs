@@ -451,6 +451,10 @@ fn execute(
         Request::PruneDevice(prune) => {
             audit.reply(prune, inventory::prune(engine, permission, prune, now))
         }
+        Request::PruneInherited(prune) => {
+            audit.reply(prune, inventory::prune_inherited(engine, permission, prune, now))
+        }
+        Request::IdentifyUnseal(query) => audit.reply(query, unseal::identify(engine, permission)),
         Request::ListDeviceKeys(list) => {
             audit.reply(list, inventory::list(engine, permission, *list, now))
         }

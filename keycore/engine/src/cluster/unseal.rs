@@ -5,7 +5,7 @@ use keycore_audit::Peer;
 use keycore_backup::{Share, SharePurpose};
 use keycore_wire::{
     ClusterStatus, InitializeBy, MAX_UNSEAL_PART, NewUnseal, RefusalCode, UnsealCluster,
-    UnsealMethod, UnsealStatus,
+    UnsealIdentity, UnsealMethod, UnsealStatus,
 };
 
 use crate::cluster::lifecycle;
@@ -42,6 +42,15 @@ impl Engine {
             resealing,
         }))
     }
+}
+
+/// Returns the public identity of the secret or the shares that unseal the cluster.
+pub(crate) fn identify(engine: &Engine, _: &Permission) -> Result<UnsealIdentity, Denial> {
+    let record = locked(&engine.store).load(CLUSTER, SINGLETON_ID)?;
+    let record = record.ok_or_else(|| Denial::cluster_state("the cluster is not initialized"))?;
+    let wrapped =
+        WrappedRing::read(&record).map_err(|error| Denial::internal(error.to_string()))?;
+    Ok(UnsealIdentity::new(wrapped.method(), wrapped.public_id()))
 }
 
 /// Initializes the cluster with the requested unseal method.

@@ -162,7 +162,7 @@ fn replace_earlier_record(txn: &mut Transaction<'_>, new: &DeviceObject) -> Resu
     if earlier.content.has_quorum {
         return exists("the cluster has had this key with a quorum, which it would lose".into());
     }
-    txn.delete::<DeviceObject>(earlier.id, earlier.version);
+    device_records::delete(txn, &earlier)?;
     let old = earlier.content;
     Ok(old.is_generated && old.device == new.device && old.reference.id == new.reference.id)
 }

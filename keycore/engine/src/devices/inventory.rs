@@ -4,8 +4,8 @@ use core::time::Duration;
 
 use keycore_link::device::MANAGEMENT_TIMEOUT;
 use keycore_wire::{
-    CheckDeviceKey, DeviceKeyInfo, DeviceKeyPage, KeyId, KeySelector, ListDeviceKeys,
-    MAX_DEVICE_PAGE, PruneDevice, Pruned, RefusalCode,
+    CheckDeviceKey, DeviceKeyInfo, DeviceKeyPage, DeviceName, KeyId, KeySelector, ListDeviceKeys,
+    MAX_DEVICE_PAGE, PruneDevice, PruneInherited, Pruned, RefusalCode,
 };
 
 use crate::denial::Denial;
@@ -69,7 +69,9 @@ fn info(
     Ok(DeviceKeyInfo {
         id,
         owner: object.owner,
-        is_prunable: label.is_none() && may_destroy(engine, &object, now),
+        is_prunable: label.is_none()
+            && may_destroy(engine, &object, now)
+            && !device_records::is_inherited(txn, id)?,
         label,
         usages: object.usages,
         device: object.device,
@@ -84,7 +86,7 @@ fn info(
 /// Whether this engine may destroy an object whose key the cluster does not have.
 fn may_destroy(engine: &Engine, object: &DeviceObject, now: Now) -> bool {
     let is_being_generated = matches!(object.state, ObjectState::Generating(_))
-        && now.wall < object.created_at.plus(ABANDONED_AFTER);
+        && !now.has_passed(object.created_at, ABANDONED_AFTER);
     // Another machine's TPM would report success for a key that it never had.
     let is_reachable = object.machine.is_none_or(|machine| machine == engine.options.machine());
     object.is_generated && is_reachable && !is_being_generated
@@ -107,15 +109,35 @@ pub(crate) fn check(
     key.prove(&*engine.devices, usages)
 }
 
-/// Destroys the keys that the cluster generated in a device and no longer has.
+/// Destroys the keys that this cluster generated in a device and no longer has.
 pub(crate) fn prune(
     engine: &Engine,
     permission: &Permission,
     request: &PruneDevice,
     now: Now,
 ) -> Result<Pruned, Denial> {
+    destroy_deleted(engine, permission, &request.device, false, now)
+}
+
+/// Like [`prune`], and includes the keys that came with a restored backup.
+pub(crate) fn prune_inherited(
+    engine: &Engine,
+    permission: &Permission,
+    request: &PruneInherited,
+    now: Now,
+) -> Result<Pruned, Denial> {
+    destroy_deleted(engine, permission, &request.device, true, now)
+}
+
+fn destroy_deleted(
+    engine: &Engine,
+    permission: &Permission,
+    device: &DeviceName,
+    includes_inherited: bool,
+    now: Now,
+) -> Result<Pruned, Denial> {
     let admin = permission.actor()?;
-    engine.check_device(&request.device)?;
+    engine.check_device(device)?;
     // The keys are marked first, so that nobody adopts or stores one that is being destroyed.
     let (marked, more) = engine.transact_as(permission, |txn| {
         user_index::check_exists(txn, admin)?;
@@ -127,9 +149,10 @@ pub(crate) fn prune(
             after = Some(last.id);
             for PlainRecord { id, version, content: mut object } in page {
                 let id = KeyId(id.0);
-                if object.device != request.device
+                if object.device != *device
                     || !may_destroy(engine, &object, now)
                     || key_index::load(txn, id)?.is_some()
+                    || !includes_inherited && device_records::is_inherited(txn, id)?
                 {
                     continue;
                 }
@@ -151,7 +174,7 @@ pub(crate) fn prune(
         pruned.more = true;
         pruned.problem = Some(format!("key {id}: {}", denial.refusal));
         // One key that can't be destroyed must not protect the others, unless the device is down.
-        if engine.check_device(&request.device).is_err() {
+        if engine.check_device(device).is_err() {
             break;
         }
     }

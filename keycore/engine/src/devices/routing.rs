@@ -20,6 +20,7 @@ pub(crate) fn device_for(
     let device = match request {
         Request::AdoptDeviceKey(adopt) => Ok(Some(adopt.device.clone())),
         Request::PruneDevice(prune) => Ok(Some(prune.device.clone())),
+        Request::PruneInherited(prune) => Ok(Some(prune.device.clone())),
         Request::CheckDeviceKey(check) => engine.transact(|txn| {
             Ok(device_records::load(txn, check.key)?.map(|object| object.content.device))
         }),

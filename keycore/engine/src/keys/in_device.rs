@@ -196,7 +196,7 @@ fn record_intent(
     engine.transact(|txn| {
         let Some(mut earlier) = device_records::find_generating(txn, owner, new.created_by)? else {
             check_limit(txn, engine)?;
-            device_records::put(txn, id, None, &object)?;
+            device_records::create(txn, id, &object)?;
             return Ok((id, object.clone()));
         };
         let content = &mut earlier.content;
@@ -211,7 +211,7 @@ fn record_intent(
             // The first attempt's key is in another machine's device, which has to prune it.
             content.state = ObjectState::Destroying;
             device_records::put(txn, earlier_id, Some(earlier.version), content)?;
-            device_records::put(txn, id, None, &object)?;
+            device_records::create(txn, id, &object)?;
             return Ok((id, object.clone()));
         }
         // The new time keeps the key from being pruned during this attempt.
@@ -231,10 +231,14 @@ pub(crate) fn check_limit(txn: &mut Transaction<'_>, engine: &Engine) -> Result<
     Err(Denial::new(RefusalCode::LimitReached, detail))
 }
 
-/// Destroys a key whose generation failed, unless another attempt has stored it.
+/// Destroys a key whose generation failed, unless another attempt has stored it. If the first
+/// attempt came with a backup, the original cluster may have done so.
 fn abandon(engine: &Engine, id: KeyId) -> Result<(), Denial> {
     let marked = engine.transact(|txn| match device_records::load(txn, id)? {
-        Some(mut found) if matches!(found.content.state, ObjectState::Generating(_)) => {
+        Some(mut found)
+            if matches!(found.content.state, ObjectState::Generating(_))
+                && !device_records::is_inherited(txn, id)? =>
+        {
             found.content.state = ObjectState::Destroying;
             device_records::put(txn, id, Some(found.version), &found.content)?;
             Ok(Some(found.content))
@@ -254,7 +258,7 @@ pub(crate) fn destroy(engine: &Engine, id: KeyId, object: &DeviceObject) -> Resu
     }
     engine.transact(|txn| {
         if let Some(found) = device_records::load(txn, id)? {
-            txn.delete::<DeviceObject>(found.id, found.version);
+            device_records::delete(txn, &found)?;
         }
         Ok(())
     })

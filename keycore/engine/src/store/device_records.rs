@@ -1,5 +1,6 @@
 //! The records of keys in devices, and of the users who are bound to devices.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use keycore_link::device::KeyReference;
 use keycore_store::{IndexTag, Kind, Revision};
 use keycore_wire::{
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::denial::Denial;
 use crate::store::key_index::key_record;
 use crate::store::read::PlainRecord;
-use crate::store::records::Content;
+use crate::store::records::{Content, Restored, SINGLETON_ID};
 use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::snapshot::user_record;
 use crate::store::transaction::Transaction;
@@ -66,6 +67,59 @@ pub(crate) struct DeviceBinding {
 
 impl Content for DeviceBinding {
     const KIND: Kind = Kind(61);
+}
+
+/// Marks a key that a restored cluster has generated itself; the record's id is the key's.
+#[derive(Serialize, Deserialize, PartialEq)]
+struct GeneratedAfterRestore {
+    /// Identifies the restore, so that the mark does not apply after another one.
+    restore: [u8; 16],
+}
+
+impl Content for GeneratedAfterRestore {
+    const KIND: Kind = Kind(62);
+}
+
+impl GeneratedAfterRestore {
+    /// Returns the mark of new keys; `None` if this cluster was never restored.
+    fn current(txn: &mut Transaction<'_>) -> Result<Option<Self>, Denial> {
+        Ok(txn.load::<Restored>(SINGLETON_ID)?.map(|restored| {
+            let hash = digest(&SHA256, &restored.content.sessions);
+            Self { restore: core::array::from_fn(|index| hash.as_ref()[index]) }
+        }))
+    }
+}
+
+/// Whether a key may have come with a restored backup, so that another cluster may use it. Times
+/// and record versions can't decide that: clocks can be wrong, and resealing changes versions.
+pub(crate) fn is_inherited(txn: &mut Transaction<'_>, key: KeyId) -> Result<bool, Denial> {
+    let Some(current) = GeneratedAfterRestore::current(txn)? else { return Ok(false) };
+    let mark = txn.load::<GeneratedAfterRestore>(key_record(key))?;
+    Ok(mark.is_none_or(|mark| mark.content != current))
+}
+
+/// In the transaction, writes the record of a key that this cluster is about to generate.
+pub(crate) fn create(
+    txn: &mut Transaction<'_>,
+    key: KeyId,
+    object: &DeviceObject,
+) -> Result<(), Denial> {
+    if let Some(mark) = GeneratedAfterRestore::current(txn)? {
+        txn.put(key_record(key), None, &mark, Vec::new(), None)?;
+    }
+    put(txn, key, None, object)
+}
+
+/// In the transaction, deletes the record of a key.
+pub(crate) fn delete(
+    txn: &mut Transaction<'_>,
+    object: &PlainRecord<DeviceObject>,
+) -> Result<(), Denial> {
+    if let Some(mark) = txn.load::<GeneratedAfterRestore>(object.id)? {
+        txn.delete::<GeneratedAfterRestore>(mark.id, mark.version);
+    }
+    txn.delete::<DeviceObject>(object.id, object.version);
+    Ok(())
 }
 
 /// Returns the record of a key, if the key is or was in a device.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand;
 use keycore_backup::{Share, SharePurpose};
 use keycore_secmem::SecretBytes;
@@ -288,6 +289,18 @@ impl WrappedRing {
     /// Returns the id of the current set of shares, if custodians unseal the cluster.
     pub(crate) fn split_id(&self) -> Option<[u8; 8]> {
         self.method.split_id()
+    }
+
+    /// Returns a random value that changes with the unseal method, and reveals no secret.
+    pub(crate) fn public_id(&self) -> [u8; 8] {
+        let salt: &[u8] = match &self.method {
+            Method::Custodians { split, .. } => return *split,
+            Method::HighEntropySecret { salt } => salt,
+            Method::Passphrase { salt, .. } => salt,
+        };
+        // Hashed, so that nobody can precompute guesses of a passphrase.
+        let hash = digest(&SHA256, salt);
+        core::array::from_fn(|index| hash.as_ref()[index])
     }
 
     /// Whether this secret opens it.

@@ -149,6 +149,8 @@ operations! {
     0xc4 ListDeviceKeys        safe   -      -     read    soon   -      lookup - - A C - -;
     0xc5 ListDeviceBindings    safe   -      -     read    soon   -      lookup - - A - - -;
     0xc6 CheckDeviceKey        safe   -      -     use     soon   -      heavy  - - A - - -;
+    0xc7 PruneInherited        unsafe -      -     change  twice  -      heavy  - - A - - cluster;
+    0xc8 IdentifyUnseal        safe   -      quick read    -      either lookup N P A C U -;
 
     0xd0 SignExtended<'a>      safe   secret quick use     soon   -      now    - - - C - use;
     0xd1 VerifyExtended<'a>    safe   secret quick use     soon   -      now    - - - C - -;

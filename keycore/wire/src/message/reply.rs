@@ -4,6 +4,7 @@ use serde::de::DeserializeOwned;
 
 use crate::message::ops::cluster::MonitoringReport;
 use crate::message::ops::device::{DeviceBindingPage, DeviceKeyPage, DeviceList, Pruned};
+use crate::message::ops::unseal::UnsealIdentity;
 use crate::message::request::{Done, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::{
@@ -107,6 +108,7 @@ replies! {
     DeviceKeyPage(DeviceKeyPage);
     DeviceBindingPage(DeviceBindingPage);
     Pruned(Pruned);
+    UnsealIdentity(UnsealIdentity);
     KeyDetails(KeyDetails) boxed;
     KeyDetailsPage(KeyDetailsPage);
     PublicObjectPage(PublicObjectPage);

@@ -199,6 +199,10 @@ operations! {
     ListDeviceBindings (ListDeviceBindings { after: None })
         => DeviceBindingPage (DeviceBindingPage { bindings: vec![device_binding()], next: None });
     CheckDeviceKey (CheckDeviceKey { key: KeyId([0xaa; 16]) }) => Done (Done);
+    PruneInherited (PruneInherited::new(device()))
+        => Pruned (Pruned { destroyed: 6, more: false, problem: None });
+    IdentifyUnseal (IdentifyUnseal::default())
+        => UnsealIdentity (UnsealIdentity::new(UnsealMethod::Secret, [0xaa; 8]));
     AuditAnchors (AuditAnchors) => AuditAnchorList (anchors());
     ListAnchors (ListAnchors { after: Some(0), limit: 512 }) => AnchorPage (AnchorPage { list: anchors(), more: false });
     SignExtended (SignExtended { context: CONTEXT, key: KeyId([0xaa; 16]), algorithm: SignAlgorithm::RsaPss { hash: HashAlgorithm::Sha3_256, salt_len: 222 }, prehashed: false, data: b"message" }) => Signature (Signature { bytes: vec![1, 2, 3, 4] });

@@ -1,6 +1,7 @@
 //! The life of keys in a device: adoption, rotation, ACME, deletion, pruning and backups.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -94,17 +95,68 @@ fn after_unbinding_only_successors_are_generated_in_the_device() {
     assert_eq!((&successor["origin"], private_keys(&device)), (&"device".into(), 2));
 }
 
-#[test]
-#[ignore = "needs softhsm, opensc"]
-fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
-    let device = TestDevice::softhsm();
-    let safe = tempfile::tempdir().unwrap();
-    let [identity, backups] = ["identity", "backups"].map(|name| safe.path().join(name));
+/// Returns a `[backup]` table, the file of its identity, and its directory.
+fn backup_settings(safe: &Path) -> (String, PathBuf, PathBuf) {
+    let [identity, backups] = ["identity", "backups"].map(|name| safe.join(name));
     let keygen = ["--output", "json", "backup", "keygen", "--out"];
     let keygen = run(Command::new(binary("hsm")).args(keygen).arg(&identity)).json();
     let recipient = &keygen["data"]["recipient"];
     let table =
         format!("[backup]\ndirectory = {backups:?}\nrecipients = [{recipient}]\nevery = 'never'");
+    (table, identity, backups)
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_restored_copy_prunes_only_its_own_keys_unless_told_otherwise() {
+    let device = TestDevice::softhsm();
+    let safe = tempfile::tempdir().unwrap();
+    let (table, identity, backups) = backup_settings(safe.path());
+    let copy_of = |cluster: &DeviceCluster| {
+        let created = cluster.engines.json("alice", "backup create");
+        let file = backups.join(created["name"].as_str().unwrap());
+        let mut copy = DeviceCluster::empty(&table);
+        let line = format!("backup restore {} --identity {}", file.display(), identity.display());
+        copy.engines.hsm(&*line).success();
+        copy.start_link(&device.settings());
+        copy
+    };
+    let generate = |cluster: &DeviceCluster, label: &str| {
+        let line = "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label";
+        cluster.engines.json("web", &*format!("{line} {label}"));
+    };
+    let zeroize_and_prune = |cluster: &DeviceCluster, flag: &str| {
+        cluster.engines.json("alice", "key zeroize --owner web --yes");
+        let line = format!("--output json device prune main --yes{flag}");
+        let output = cluster.engines.as_user("alice", &*line);
+        let has_note = output.stderr.contains("--inherited");
+        (output.json()["data"]["destroyed"].as_u64().unwrap(), has_note)
+    };
+    let original = DeviceCluster::start(&device.settings(), &table);
+    original.bind();
+    generate(&original, "shared");
+    let copy = copy_of(&original);
+    generate(&copy, "own");
+
+    let second_copy = copy_of(&copy);
+    assert_eq!(zeroize_and_prune(&second_copy, ""), (0, true));
+    assert_eq!(zeroize_and_prune(&copy, ""), (1, true));
+    let listed = original.engines.json("alice", "device list --check");
+    assert_eq!((&listed["keys"][0]["state"], private_keys(&device)), (&"verified".into(), 1));
+    assert_eq!(zeroize_and_prune(&copy, " --inherited"), (1, false));
+    assert_eq!(private_keys(&device), 0);
+
+    generate(&copy, "later");
+    zeroize_and_prune(&original, "");
+    assert_eq!(private_keys(&device), 1, "the original does not know the copy's key");
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
+    let device = TestDevice::softhsm();
+    let safe = tempfile::tempdir().unwrap();
+    let (table, identity, backups) = backup_settings(safe.path());
     let original = DeviceCluster::start(&device.settings(), &table);
     assert!(original.engines.json("alice", "backup create")["refers_to_devices"].is_null());
     original.bind();

@@ -250,7 +250,8 @@ impl Described for CheckDeviceKey {
 }
 
 /// Destroys the keys that the cluster generated in a device and no longer has, at most
-/// [`MAX_DEVICE_PAGE`] at a time. Never destroys an adopted key. Requires the admin role.
+/// [`MAX_DEVICE_PAGE`] at a time. Never destroys an adopted key, or one that came with a restored
+/// backup. Requires the admin role.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PruneDevice {
     /// The device.
@@ -272,6 +273,41 @@ impl Approved for PruneDevice {
         builder.line("device", &self.device).line(
             "effect",
             "deleted keys are destroyed in the device, and no backup can restore them",
+        )
+    }
+}
+
+/// Like [`PruneDevice`], but also destroys deleted keys that came with a restored backup. The
+/// cluster that made the backup may still use them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PruneInherited {
+    /// The device.
+    pub device: DeviceName,
+}
+
+impl PruneInherited {
+    /// Creates the request.
+    pub fn new(device: DeviceName) -> Self {
+        Self { device }
+    }
+}
+
+impl Described for PruneInherited {
+    type Reply = Pruned;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing)
+            .with_details(format_args!("device {}", self.device))
+            .with_reply_details(reply, |pruned| format!("; {} keys destroyed", pruned.destroyed))
+    }
+}
+
+impl Approved for PruneInherited {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("device", &self.device).line(
+            "effect",
+            "deleted keys are destroyed in the device, even if the original cluster uses them",
         )
     }
 }

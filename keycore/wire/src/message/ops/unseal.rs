@@ -67,6 +67,33 @@ pub struct UnsealStatus {
     pub resealing: Option<Resealing>,
 }
 
+/// Asks which secret or set of shares unseals the cluster. Requires no login.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct IdentifyUnseal;
+
+/// The public identity of an unseal secret or a set of shares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UnsealIdentity {
+    /// The unseal method.
+    pub method: UnsealMethod,
+    /// A random value that is new after each change of the method and each restore. For
+    /// custodians, it is the split id in their shares.
+    pub id: [u8; 8],
+}
+
+impl UnsealIdentity {
+    /// Creates an identity.
+    pub fn new(method: UnsealMethod, id: [u8; 8]) -> Self {
+        Self { method, id }
+    }
+}
+
+describe_without_details! {
+    IdentifyUnseal => UnsealIdentity;
+}
+
 /// Progress of a cluster key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resealing {
