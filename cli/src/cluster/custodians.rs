@@ -209,8 +209,11 @@ fn send_shares(
 
 fn confirmed(status: &ClusterStatus) -> String {
     format!(
-        "custodians now unseal {}; set unseal = \"custodians\" in every engine's configuration. \
-         Running engines keep running. Without enough of the shares every key is lost.",
+        "custodians now unseal {}. Running engines keep running, but before their next start:\n\
+         - with unseal = \"device\", keep it, run hsm device wrap-unseal with the new shares on \
+         each machine, and reload hsm-engine\n\
+         - otherwise, set unseal = \"custodians\" in every engine's configuration\n\
+         Without enough of the shares every key is lost.",
         display_name(status)
     )
 }

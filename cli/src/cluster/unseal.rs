@@ -197,7 +197,8 @@ impl Change {
         let secret = Some(password::new_unseal_secret(self.new_secret_file.as_deref())?);
         let changed = connection.as_user(|user| user.call(&ChangeUnseal { method, secret }))?;
         let text = format!(
-            "a new {} now unseals {}; put it into the unseal-file of every engine. Running \
+            "a new {} now unseals {}; put it into the unseal-file of every engine or, with unseal \
+             = \"device\", run hsm device wrap-unseal --secret-file on each machine. Running \
              engines keep running.\n{SAFEKEEPING_ADVICE}",
             method.name(),
             display_name(&changed.status)

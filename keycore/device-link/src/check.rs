@@ -19,6 +19,7 @@ use crate::device::Device;
 use crate::failure::{Failure, printable};
 use crate::protocol::{KeyDescription, SignRequest};
 use crate::signature::key_algorithm;
+use crate::unseal::{self, KeySource};
 use crate::uri::{DeviceUri, key_uri};
 
 mod report;
@@ -87,6 +88,11 @@ pub(crate) fn run(mut config: Config, options: &CheckOptions) -> Result<(), Chec
         let mut check =
             Check { signer, duration, report: Report::new(&config.name, device.info()) };
         check.run(&keys, matches!(config.uri, DeviceUri::Pkcs11(_)));
+        // This is no error, because a replaced device is checked before it gets a new file.
+        let source = KeySource::new(&config, device.clone());
+        if let Err(error) = unseal::check(&source, &config.unseal_file) {
+            check.report.warnings.push(format!("the link can't unseal: {error}"));
+        }
         check.report
     });
     device.stop();

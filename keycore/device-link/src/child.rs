@@ -67,7 +67,9 @@ impl Parent {
 fn open(settings: &Settings) -> Result<Box<dyn Backend>, Fault> {
     match settings.uri.parse::<DeviceUri>().map_err(|error| Fault::Device(error.to_string()))? {
         DeviceUri::Pkcs11(uri) => Ok(Box::new(Token::open(&uri, settings)?)),
-        DeviceUri::AwsKms { region } => Ok(Box::new(Kms::open(region)?)),
+        DeviceUri::AwsKms { region } => {
+            Ok(Box::new(Kms::open(region, settings.last_good_login.as_deref())?))
+        }
         DeviceUri::None => Ok(Box::new(NoDevice)),
     }
 }

@@ -98,6 +98,7 @@ impl Config {
             child: Settings {
                 uri: uri_text,
                 pin_file: pin_file.or(credential.filter(|path| path.exists())),
+                last_good_login: None,
                 pin_records: PinRecords::new(&state_dir, &name),
                 sessions: file.sessions,
                 session_retry_interval: file.probe_interval,

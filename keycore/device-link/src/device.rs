@@ -13,6 +13,7 @@ use crate::lock::lock;
 use crate::protocol::{Call, DeviceInfo, KeyDescription, Reply, SignRequest, Wrapped};
 
 mod dispatcher;
+mod login_file;
 mod pacing;
 mod process;
 mod shared;
@@ -20,6 +21,7 @@ mod signature_cache;
 mod supervisor;
 
 pub(crate) use dispatcher::Responder;
+use login_file::LoginFile;
 use shared::Shared;
 
 /// A device. Every call returns within the configured timeouts, whatever the library does.
@@ -28,6 +30,7 @@ pub(crate) struct Device {
     shared: Arc<Shared>,
     supervisor: Arc<Mutex<Option<JoinHandle<()>>>>,
     warnings: Arc<Mutex<Vec<String>>>,
+    login_file: Arc<Mutex<LoginFile>>,
     is_machine_bound: bool,
 }
 
@@ -35,15 +38,19 @@ impl Device {
     /// Starts to open the device, and keeps trying until [`Self::stop`].
     pub(crate) fn start(config: &Config) -> Self {
         let shared = Arc::new(Shared::new(config));
+        let login_file = Arc::default();
+        login_file::watch(config, Arc::downgrade(&login_file));
         let supervisor = thread::spawn({
+            let login_file = Arc::clone(&login_file);
             let shared = Arc::clone(&shared);
             let config = config.clone();
-            move || supervisor::run(&shared, &config)
+            move || supervisor::run(&shared, &config, &login_file)
         });
         Self {
             shared,
             supervisor: Arc::new(Mutex::new(Some(supervisor))),
             warnings: Arc::default(),
+            login_file,
             is_machine_bound: config.is_machine_bound(),
         }
     }
@@ -70,6 +77,9 @@ impl Device {
         let mut status = self.shared.update(|dispatcher, now| dispatcher.status(now));
         status.is_machine_bound = self.is_machine_bound;
         status.warnings.clone_from(&lock(&self.warnings));
+        status.warnings.extend(lock(&self.login_file).warning.clone());
+        let log = keycore_service::log::warning();
+        status.warnings.extend(log.map(|warning| format!("hsm-device-link: {warning}")));
         status
     }
 

@@ -23,6 +23,7 @@ mod credentials;
 mod sigv4;
 
 use client::{ApiError, Client, Service};
+pub(crate) use credentials::CredentialsFile;
 
 /// The key of the encryption context that binds a wrapped secret to its cluster.
 const CONTEXT_KEY: &str = "hsm-cluster";
@@ -40,8 +41,9 @@ pub(crate) struct Kms {
 type NewKeys = Mutex<HashMap<String, String>>;
 
 impl Kms {
-    pub(crate) fn open(region: String) -> Result<Self, Fault> {
-        let service = Service::new(region, |name| std::env::var(name).ok())?;
+    /// `last_good` replaces a credentials file that can't be read.
+    pub(crate) fn open(region: String, last_good: Option<&[u8]>) -> Result<Self, Fault> {
+        let service = Service::new(region, last_good, |name| std::env::var(name).ok())?;
         let mut kms = Self { service: Arc::new(service), new_keys: Arc::default() };
         kms.open_session()?.probe()?;
         Ok(kms)

@@ -38,6 +38,14 @@ impl Pin {
         if value.is_empty() { Err(PinError::Empty(path)) } else { Ok(Self { value, path }) }
     }
 
+    /// Like [`Self::read`], but uses `last_good` if the file is unusable.
+    pub(crate) fn read_or(path: &Path, last_good: Option<&[u8]>) -> Result<Self, PinError> {
+        Self::read(path).or_else(|error| {
+            let value = Zeroizing::new(last_good.ok_or(error)?.to_vec());
+            Ok(Self { value, path: path.to_owned() })
+        })
+    }
+
     pub(crate) fn expose(&self) -> &[u8] {
         &self.value
     }

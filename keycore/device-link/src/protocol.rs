@@ -19,6 +19,8 @@ use crate::pin::PinRecords;
 pub(crate) struct Settings {
     pub(crate) uri: String,
     pub(crate) pin_file: Option<PathBuf>,
+    /// The PIN or the AWS credentials file to use if the file can't be read.
+    pub(crate) last_good_login: Option<Vec<u8>>,
     pub(crate) pin_records: PinRecords,
     pub(crate) sessions: u16,
     /// How often to try again to open the sessions that the device refused.

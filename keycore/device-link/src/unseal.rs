@@ -15,6 +15,7 @@ use crate::failure::Failure;
 
 mod file;
 mod key_source;
+mod monitor;
 mod program;
 mod watcher;
 
@@ -37,17 +38,20 @@ pub(crate) fn wrap(
     let (wrapping, file_key) = source.create(cluster, key)?;
     let text = UnsealFile::seal(cluster, wrapping, &file_key, &parts)?.to_text();
     // Prove that the text opens, by the same steps as after a restart.
-    let file = UnsealFile::parse(text.as_bytes())?;
-    file.open(&source.recover(cluster, file.wrapping())?)?;
+    source.open(&UnsealFile::parse(text.as_bytes())?)?;
     Ok(text)
 }
 
 /// Decrypts an unseal file, and returns the secret or the shares, each followed by a newline.
 pub(crate) fn unwrap(source: &KeySource, path: &Path) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
-    let file = read_file(path)?;
-    let parts = file.open(&source.recover(file.cluster(), file.wrapping())?)?;
+    let parts = source.open(&read_file(path)?)?;
     let lines: Vec<&[u8]> = parts.iter().flat_map(|part| [part.expose(), b"\n"]).collect();
     Ok(Zeroizing::new(lines.concat()))
+}
+
+/// Proves that the unseal file can be opened, if there is one.
+pub(crate) fn check(source: &KeySource, path: &Path) -> Result<(), UnsealError> {
+    if path.exists() { source.open(&read_file(path)?).map(drop) } else { Ok(()) }
 }
 
 fn read_file(path: &Path) -> Result<UnsealFile, UnsealError> {
@@ -100,6 +104,11 @@ pub(crate) enum UnsealError {
     Engine(#[from] keycore_client::Error),
     #[error("the unseal file has too few shares; replace it with hsm device wrap-unseal")]
     TooFewShares,
+    #[error(
+        "the unseal file is outdated: run hsm device wrap-unseal with the cluster's current shares \
+         or secret"
+    )]
+    Outdated,
 }
 
 #[cfg(test)]

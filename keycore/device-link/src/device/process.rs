@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::channel::{self, Receiver, Sender};
 use crate::config::Config;
+use crate::protocol::Settings;
 
 /// The variables that the child inherits. The others, such as systemd's, are none of a library's
 /// business, and would make `check` differ from the service.
@@ -27,12 +28,16 @@ pub(super) struct Process {
 
 impl Process {
     /// Starts a child, which is killed if the calling thread exits. Reads time out after `tick`.
-    pub(super) fn spawn(config: &Config, tick: Duration) -> io::Result<Self> {
+    pub(super) fn spawn(
+        config: &Config,
+        last_good_login: Option<Vec<u8>>,
+        tick: Duration,
+    ) -> io::Result<Self> {
         let (socket, child_socket) = UnixStream::pair()?;
         socket.set_read_timeout(Some(tick))?;
         socket.set_write_timeout(Some(config.timeouts.call))?;
         let (receiver, sender) = channel::split(socket)?;
-        sender.send(&config.child)?;
+        sender.send(&Settings { last_good_login, ..config.child.clone() })?;
         let inherited = INHERITED_VARIABLES.map(|name| Some((name, std::env::var_os(name)?)));
         // Libraries don't survive a fork, hence exec. This path names the running version even
         // after an upgrade has replaced the file.

@@ -3,17 +3,19 @@
 
 use std::io;
 use std::process::ExitStatus;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
 use keycore_files::{FileStamp, duration_text};
 use keycore_service::Throttle;
 
 use super::dispatcher::Dispatcher;
+use super::login_file::LoginFile;
 use super::process::Process;
 use super::shared::Shared;
 use crate::config::Config;
 use crate::failure::{Failure, Fault, printable};
+use crate::lock::lock;
 use crate::protocol::FromChild;
 
 /// The resolution of all deadlines.
@@ -36,10 +38,11 @@ const STABLE_AFTER: Duration = Duration::from_secs(5);
 const LOGIN_RETRY_PROBES: u32 = 6;
 
 /// Returns when the device has been stopped.
-pub(super) fn run(shared: &Shared, config: &Config) {
+pub(super) fn run(shared: &Shared, config: &Config, login_file: &Mutex<LoginFile>) {
     let mut supervisor = Supervisor {
         shared,
         config,
+        login_file,
         backoff: Duration::ZERO,
         last_failure: None,
         log: Throttle::with_burst(50, Duration::from_secs(1)),
@@ -55,6 +58,7 @@ pub(super) fn run(shared: &Shared, config: &Config) {
 struct Supervisor<'a> {
     shared: &'a Shared,
     config: &'a Config,
+    login_file: &'a Mutex<LoginFile>,
     backoff: Duration,
     /// The reason why the previous start failed. It is logged only when it changes.
     last_failure: Option<String>,
@@ -65,7 +69,8 @@ impl Supervisor<'_> {
     /// Runs a child until it is gone, and waits until the next one may start.
     fn run_child(&mut self) {
         let pin_stamp = self.pin_stamp();
-        let mut process = match Process::spawn(self.config, TICK) {
+        let last_good_login = lock(self.login_file).last_good.clone();
+        let mut process = match Process::spawn(self.config, last_good_login, TICK) {
             Ok(process) => process,
             Err(error) => {
                 self.report_failure(&Fault::Device(format!("can't start a process: {error}")));

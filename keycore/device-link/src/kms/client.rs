@@ -33,6 +33,7 @@ impl Service {
     /// `variable` looks up the environment variables that AWS's own tools use. Connects nowhere.
     pub(super) fn new(
         region: String,
+        last_good: Option<&[u8]>,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, Fault> {
         let url = variable("AWS_ENDPOINT_URL_KMS").or_else(|| variable("AWS_ENDPOINT_URL"));
@@ -42,7 +43,7 @@ impl Service {
             let reason = "the KMS endpoint must use https, unless it is a loopback address";
             return Err(Fault::Device(reason.into()));
         }
-        Ok(Self { region, endpoint, credentials: CredentialSource::new(variable)? })
+        Ok(Self { region, endpoint, credentials: CredentialSource::new(last_good, variable)? })
     }
 }
 

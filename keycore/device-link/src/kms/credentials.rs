@@ -1,6 +1,6 @@
 //! AWS credentials from a shared credentials file, or from the role of the EC2 instance.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -38,11 +38,17 @@ pub(super) struct CredentialSource {
 }
 
 impl CredentialSource {
-    pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Result<Self, Fault> {
+    pub(super) fn new(
+        last_good: Option<&[u8]>,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, Fault> {
         let is_true = |value: String| value.eq_ignore_ascii_case("true");
-        let origin = if let Some(path) = variable("AWS_SHARED_CREDENTIALS_FILE") {
-            let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".into());
-            Origin::File { path: path.into(), profile }
+        let mut current = None;
+        let origin = if let Some(file) = CredentialsFile::from_env(&variable) {
+            if let Some(content) = last_good.filter(|_| file.read().is_err()) {
+                current = Some((Arc::new(file.parse(content)?), Instant::now()));
+            }
+            Origin::File(file)
         } else if variable("AWS_EC2_METADATA_DISABLED").is_some_and(is_true) {
             let reason = "there are no AWS credentials: set AWS_SHARED_CREDENTIALS_FILE in [env]";
             return Err(Fault::Device(reason.into()));
@@ -51,7 +57,7 @@ impl CredentialSource {
             let endpoint = Endpoint::new(url.as_deref().unwrap_or(METADATA_URL), None)?;
             Origin::InstanceRole(endpoint.with_timeout(METADATA_TIMEOUT))
         };
-        Ok(Self { origin, current: Arc::default() })
+        Ok(Self { origin, current: Arc::new(Mutex::new(current)) })
     }
 
     /// Returns the credentials. Only the first call waits for them; they are refreshed in the
@@ -80,14 +86,14 @@ impl CredentialSource {
 
 #[derive(Clone)]
 enum Origin {
-    File { path: PathBuf, profile: String },
+    File(CredentialsFile),
     InstanceRole(Endpoint),
 }
 
 impl Origin {
     fn load(&self) -> Result<Credentials, Fault> {
         match self {
-            Self::File { path, profile } => from_file(path, profile),
+            Self::File(file) => file.parse(&file.read()?),
             Self::InstanceRole(endpoint) => from_instance_role(endpoint).map_err(|fault| {
                 Fault::Device(format!(
                     "can't get the credentials of the instance's role ({fault}): attach a role, \
@@ -98,18 +104,42 @@ impl Origin {
     }
 }
 
-fn from_file(path: &Path, profile: &str) -> Result<Credentials, Fault> {
-    let invalid =
-        |reason| Fault::Device(format!("AWS credentials in {}: {reason}", path.display()));
-    let bytes =
-        keycore_files::read_credential_file(path, Readers::OwnerAndGroup).map_err(|error| {
+/// A profile in a shared credentials file.
+#[derive(Clone)]
+pub(crate) struct CredentialsFile {
+    path: PathBuf,
+    profile: String,
+}
+
+impl CredentialsFile {
+    pub(crate) fn from_env(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let path = variable("AWS_SHARED_CREDENTIALS_FILE")?.into();
+        Some(Self { path, profile: variable("AWS_PROFILE").unwrap_or_else(|| "default".into()) })
+    }
+
+    /// Returns the file's content, if it has the profile's credentials.
+    pub(crate) fn read(&self) -> Result<Vec<u8>, Fault> {
+        let content = keycore_files::read_credential_file(&self.path, Readers::OwnerAndGroup);
+        let content = content.map_err(|error| {
             let is_too_open = matches!(error, SecretFileError::TooOpen(_));
-            invalid(format!("{error}{}", if is_too_open { "; change it to 0600" } else { "" }))
+            let advice = if is_too_open { "; change it to 0600" } else { "" };
+            self.invalid(&format!("{error}{advice}"))
         })?;
-    let text = keycore_files::text(&bytes).map_err(|_| invalid("the file is not text".into()))?;
-    parse_profile(&text, profile).ok_or_else(|| {
-        invalid(format!("[{profile}] needs aws_access_key_id and aws_secret_access_key"))
-    })
+        self.parse(&content).map(|_| content.to_vec())
+    }
+
+    fn parse(&self, content: &[u8]) -> Result<Credentials, Fault> {
+        let text =
+            keycore_files::text(content).map_err(|_| self.invalid("the file is not text"))?;
+        let profile = &self.profile;
+        parse_profile(&text, profile).ok_or_else(|| {
+            self.invalid(&format!("[{profile}] needs aws_access_key_id and aws_secret_access_key"))
+        })
+    }
+
+    fn invalid(&self, reason: &str) -> Fault {
+        Fault::Device(format!("AWS credentials in {}: {reason}", self.path.display()))
+    }
 }
 
 fn parse_profile(text: &str, profile: &str) -> Option<Credentials> {

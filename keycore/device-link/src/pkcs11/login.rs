@@ -24,7 +24,8 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn new(settings: &Settings) -> Result<Self, Fault> {
-        let pin = settings.pin_file.as_deref().map(Pin::read).transpose().map_err(blocked)?;
+        let read = |path| Pin::read_or(path, settings.last_good_login.as_deref());
+        let pin = settings.pin_file.as_deref().map(read).transpose().map_err(blocked)?;
         Ok(Self { pin, records: settings.pin_records.clone() })
     }
 

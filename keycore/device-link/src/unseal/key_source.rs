@@ -1,10 +1,10 @@
 //! Creates and recovers the key of an unseal file, with the device or with `unwrap-program`.
 
-use keycore_wire::ClusterId;
+use keycore_wire::{ClusterId, Secret};
 use zeroize::Zeroizing;
 
 use super::UnsealError;
-use super::file::Wrapping;
+use super::file::{UnsealFile, Wrapping};
 use super::program::UnwrapProgram;
 use crate::config::Config;
 use crate::device::Device;
@@ -50,17 +50,14 @@ impl KeySource {
         Ok((Wrapping::Device { key, wrapped }, file_key))
     }
 
-    /// Returns the key of an existing file.
-    pub(super) fn recover(
-        &self,
-        cluster: ClusterId,
-        wrapping: &Wrapping,
-    ) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
-        match wrapping {
+    /// Returns the secret or the shares in a file.
+    pub(super) fn open(&self, file: &UnsealFile) -> Result<Vec<Secret>, UnsealError> {
+        let file_key = match file.wrapping() {
             Wrapping::Device { key, wrapped } => {
-                Ok(self.device.unwrap(key, &cluster.to_string(), wrapped)?)
+                self.device.unwrap(key, &file.cluster().to_string(), wrapped)?
             }
-            Wrapping::Program => self.program.as_ref().ok_or(UnsealError::NoProgram)?.run(),
-        }
+            Wrapping::Program => self.program.as_ref().ok_or(UnsealError::NoProgram)?.run()?,
+        };
+        Ok(file.open(&file_key)?)
     }
 }

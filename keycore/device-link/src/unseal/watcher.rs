@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, sockets_in};
-use keycore_files::FileStamp;
-use keycore_wire::{ClusterState, RefusalCode, UnsealCluster};
+use keycore_wire::{ClusterState, RefusalCode, Secret, UnsealCluster};
 
-use super::{KeySource, UnsealError, read_file};
+use super::file::UnsealFile;
+use super::monitor::Monitor;
+use super::{KeySource, UnsealError};
 use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,8 +32,7 @@ const MAX_REJECTED_DELAY: Duration = Duration::from_secs(300);
 /// Polls the replicas of this machine while there is an unseal file.
 pub(crate) struct Watcher {
     source: KeySource,
-    path: PathBuf,
-    stamp: Option<FileStamp>,
+    monitor: Monitor,
     socket_dir: PathBuf,
     engine_uid: Option<u32>,
     /// The replicas that could not be unsealed, by their sockets.
@@ -49,8 +49,7 @@ impl Watcher {
     pub(crate) fn new(config: &Config, source: KeySource) -> Self {
         Self {
             source,
-            path: config.unseal_file.clone(),
-            stamp: None,
+            monitor: Monitor::new(config.unseal_file.clone()),
             socket_dir: config.socket_dir.clone(),
             engine_uid: config.engine_uid,
             failures: BTreeMap::new(),
@@ -64,6 +63,9 @@ impl Watcher {
             self.poll();
             let warnings = self.warnings();
             if warnings != reported {
+                for new in self.monitor.warnings().filter(|warning| !reported.contains(warning)) {
+                    tracing::warn!(file = %self.monitor.path().display(), "{new}");
+                }
                 self.source.device().set_warnings(warnings.clone());
                 reported = warnings;
             }
@@ -72,23 +74,27 @@ impl Watcher {
     }
 
     fn poll(&mut self) {
-        let stamp = FileStamp::of(&self.path);
-        if stamp != self.stamp {
-            self.stamp = stamp;
+        if self.monitor.reload() {
             self.failures.clear();
         }
-        if self.stamp.is_none() {
+        if self.monitor.file().is_none() {
             return;
         }
         let sockets = sockets_in(&self.socket_dir).unwrap_or_default();
         self.failures.retain(|socket, _| sockets.contains(socket));
         for socket in sockets {
             let engine = Client::connect(&[Endpoint::Unix(socket.clone())], CONNECT_TIMEOUT);
-            let Some(mut engine) =
-                engine.ok().filter(|engine| engine.hello().state == ClusterState::Sealed)
-            else {
-                self.failures.remove(&socket);
-                continue;
+            let mut engine = match engine {
+                Ok(engine) if engine.hello().state == ClusterState::Sealed => engine,
+                other => {
+                    self.failures.remove(&socket);
+                    if let Ok(mut engine) = other
+                        && engine.hello().cluster.is_some()
+                    {
+                        self.monitor.verify(&self.source, &mut engine);
+                    }
+                    continue;
+                }
             };
             if self
                 .failures
@@ -97,8 +103,12 @@ impl Watcher {
             {
                 continue;
             }
-            match self.unseal(&socket, &mut engine) {
-                Ok(()) => {
+            let Some(file) = self.monitor.file() else { return };
+            match self.unseal(file, &socket, &mut engine) {
+                Ok(proven) => {
+                    if let Some(parts) = proven {
+                        self.monitor.on_unsealed(&parts);
+                    }
                     tracing::info!(replica = engine.hello().replica, "unsealed");
                     self.failures.remove(&socket);
                 }
@@ -107,18 +117,24 @@ impl Watcher {
         }
     }
 
-    fn unseal(&self, socket: &Path, engine: &mut Client) -> Result<(), UnsealError> {
-        let file = read_file(&self.path)?;
+    /// Returns the secret or the shares, if it was these that unsealed the replica.
+    fn unseal(
+        &self,
+        file: &UnsealFile,
+        socket: &Path,
+        engine: &mut Client,
+    ) -> Result<Option<Vec<Secret>>, UnsealError> {
         if engine.hello().cluster != Some(file.cluster()) {
             return Err(UnsealError::OtherCluster(file.cluster()));
         }
         self.check_owner(socket)?;
-        for part in file.open(&self.source.recover(file.cluster(), file.wrapping())?)? {
+        let parts = self.source.open(file)?;
+        for part in parts.iter().map(Secret::duplicate) {
             match engine.call_until(&UnsealCluster { part }, Instant::now() + UNSEAL_TIMEOUT) {
-                Ok(status) if status.state != ClusterState::Sealed => return Ok(()),
+                Ok(status) if status.state != ClusterState::Sealed => return Ok(Some(parts)),
                 // A custodian or another link was faster.
                 Err(Error::Refused(refusal)) if refusal.code == RefusalCode::WrongClusterState => {
-                    return Ok(());
+                    return Ok(None);
                 }
                 // The engine still has this share from an earlier attempt.
                 Err(Error::Refused(refusal)) if refusal.code == RefusalCode::AlreadyExists => {}
@@ -161,7 +177,7 @@ impl Watcher {
         };
         let problem = format!("can't unseal replica {replica}: {error}");
         if previous.is_none_or(|previous| previous.problem != problem) {
-            let file = self.path.display();
+            let file = self.monitor.path().display();
             tracing::error!(%file, "{problem}; retrying. Custodians can run hsm cluster unseal");
         }
         self.failures
@@ -169,6 +185,7 @@ impl Watcher {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.failures.values().map(|failure| failure.problem.clone()).collect()
+        let failures = self.failures.values().map(|failure| failure.problem.clone());
+        failures.chain(self.monitor.warnings()).collect()
     }
 }

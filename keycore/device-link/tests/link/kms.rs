@@ -104,6 +104,25 @@ fn throttling_is_reported_as_overload_and_restarts_nothing() {
 }
 
 #[test]
+fn the_last_good_credentials_outlast_a_damaged_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(None, |_| (200, r#"{"Signature":"AQI="}"#));
+    let (link, mut engine) =
+        connect(directory.path(), &server.settings_with_file(directory.path(), &[]));
+    let key = Key::new(Answer::Key { key: reference(1), spki: None, extractable: None }, P256);
+    engine.await_ready();
+    let renewed = CREDENTIALS.replace("FILEKEY", "NEWKEY");
+    for (content, used) in [("garbage", "FILEKEY"), (&*renewed, "NEWKEY")] {
+        write_private(&directory.path().join("credentials"), content);
+        engine.await_status(|status| status.warnings.is_empty() == (content == renewed));
+        link.kill_child();
+        engine.call(key.request(used)).unwrap();
+        let request = server.requests.try_iter().last().unwrap();
+        assert!(request.contains(&format!("Credential={used}/")), "{request}");
+    }
+}
+
+#[test]
 fn the_role_of_the_instance_provides_credentials() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(None, |head| {

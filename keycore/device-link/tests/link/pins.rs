@@ -198,3 +198,23 @@ fn a_key_with_its_own_login_is_refused_through_p11_kit() {
     assert!(refusal(setup.engine.sign(&key)).contains("use the vendor's library"));
     assert_eq!(setup.restarts(), 0);
 }
+
+#[test]
+#[ignore = "needs softhsm"]
+fn the_last_good_pin_outlasts_a_damaged_file() {
+    let mut setup = Setup::start("", "");
+    let key = setup.engine.generate(1, P256);
+    let file = setup.device.pin_file();
+    for is_missing in [false, true] {
+        match is_missing {
+            true => fs::remove_file(&file).unwrap(),
+            false => set_pin(&setup.device, ""),
+        }
+        setup.engine.await_status(|status| status.warnings.concat().contains("last good version"));
+        setup.link.kill_child();
+        // Another message each time, because the link caches signatures.
+        setup.engine.call(key.request(&is_missing.to_string())).unwrap();
+        set_pin(&setup.device, PIN);
+        setup.engine.await_status(|status| status.warnings.is_empty());
+    }
+}

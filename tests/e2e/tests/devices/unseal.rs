@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use data_encoding::HEXLOWER;
 use hsm_e2e::needle::encodings;
-use hsm_e2e::{Installation, InstallationOptions, files, run, tool, wait};
+use hsm_e2e::{Installation, InstallationOptions, files, run, tool, wait, write_private};
 use hsm_hosts::device::{DeviceLink, PIN, TOKEN, TestDevice, link_settings};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -47,13 +47,14 @@ fn sealed_cluster(settings: &str) -> (DeviceLink, Installation, String) {
     (link, engines, info["data"]["cluster"].as_str().unwrap().to_owned())
 }
 
-/// Wraps a secret and installs the file, or returns the error message.
+/// Wraps a secret or lines of shares and installs the file, or returns the error message.
 fn wrap(link: &DeviceLink, cluster: &str, secret: &str, options: &[&str]) -> Result<(), String> {
     let mut command = DeviceLink::command("wrap-unseal", link.config());
     command.args(["--cluster", cluster]).args(options);
     let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = pipes.spawn().unwrap();
-    writeln!(child.stdin.take().unwrap(), "{}", HEXLOWER.encode(secret.as_bytes())).unwrap();
+    let lines: Vec<_> = secret.lines().map(|part| HEXLOWER.encode(part.as_bytes())).collect();
+    writeln!(child.stdin.take().unwrap(), "{}", lines.join("\n")).unwrap();
     let output = child.wait_with_output().unwrap();
     if !output.status.success() {
         return Err(String::from_utf8(output.stderr).unwrap());
@@ -138,6 +139,55 @@ fn a_program_can_take_the_place_of_the_device() {
     fs::write(engines.path("copy"), SECRET).unwrap();
     engines.hsm("cluster unseal --share-file copy").success();
     await_replicas(&engines, "active", "[]");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_useless_unseal_file_is_reported_while_the_engines_run() {
+    let directory = tempfile::tempdir().unwrap();
+    let key = directory.path().join("key");
+    let settings = link_settings("none", &format!("unwrap-program = ['/bin/cat', {key:?}]"), &[]);
+    let (link, engines, cluster) = sealed_cluster(&settings);
+    fs::write(&key, "a".repeat(32)).unwrap();
+    wrap(&link, &cluster, SECRET, &[]).unwrap();
+    await_replicas(&engines, "active", "[]");
+
+    let file = link.config().with_extension("unseal");
+    let good = fs::read(&file).unwrap();
+    fs::write(&file, "garbage").unwrap();
+    await_replicas(&engines, "active", "last good version");
+    let checked = run(&mut DeviceLink::command("check", link.config())).success();
+    assert!(checked.contains("warning: the link can't unseal"), "{checked}");
+    fs::remove_file(&file).unwrap();
+    engines.await_replacement(1, engines.kill(1));
+    await_replicas(&engines, "active", "can't read");
+    fs::write(&file, good).unwrap();
+    await_replicas(&engines, "active", "[]");
+
+    let new_secret = SECRET.replace('5', "6");
+    write_private(&engines.path("new"), &new_secret);
+    for (change, files) in [
+        ("--unseal secret --new-secret-file new", &["new"][..]),
+        ("--custodians 2/3 --share-out a", &["a-1.share", "a-2.share"]),
+    ] {
+        // The engines refuse a change until all replicas have followed the previous one.
+        let advice = wait::until("the method changes", wait::DEFAULT_TIMEOUT, || {
+            let output = engines.as_user("alice", &*format!("cluster change-unseal {change}"));
+            (output.code == Some(0)).then_some(output.stdout)
+        });
+        assert!(advice.contains("hsm device wrap-unseal"), "{advice}");
+        await_replicas(&engines, "active", "is outdated");
+        let parts = files.iter().map(|name| fs::read_to_string(engines.path(name)).unwrap());
+        wrap(&link, &cluster, &parts.collect::<String>(), &[]).unwrap();
+        await_replicas(&engines, "active", "[]");
+    }
+    engines.await_replacement(0, engines.kill(0));
+    await_replicas(&engines, "active", "[]");
+
+    let unconfirmed = engines.json("alice", "cluster change-unseal --custodians 2/3");
+    let shares = [0, 1].map(|index| unconfirmed["shares"][index].as_str().unwrap());
+    wrap(&link, &cluster, &shares.join("\n"), &[]).unwrap();
+    await_replicas(&engines, "active", "is outdated");
 }
 
 /// `released/version-1.unseal` has the secret of the released store, wrapped with the RSA key of
