@@ -114,3 +114,11 @@ groups:
         expr: rate(hsm_kms_request_seconds_count{outcome="failed"}[5m]) > 0
         labels: {severity: critical}
         annotations: {summary: Requests fail because of the cluster. See the gateway's log.}
+      - alert: KmsTaskFailing
+        expr: increase(hsm_kms_task_failures_total[30m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: A background task of the gateway fails. See its log.}
+      - alert: KmsCredentialFileUnusable
+        expr: hsm_kms_unusable_credential_files > 0
+        labels: {severity: warning}
+        annotations: {summary: The gateway would not start again. Run hsm-kms check.}

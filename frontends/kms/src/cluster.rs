@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_client::{Error as ClientError, Pool};
+use keycore_client::{CredentialFiles, Error as ClientError, Pool};
 use keycore_wire::{AuditContext, Hash, KeyId, Operation, SignData, SignInContext, SignMechanism};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
@@ -38,6 +39,7 @@ type DateKeySlot = Rc<Mutex<Option<(Option<Rc<DateKey>>, Instant)>>>;
 pub(crate) struct Gateway {
     pub(crate) config: Config,
     pub(crate) pool: Pool,
+    pub(crate) credential_files: Arc<CredentialFiles>,
     pub(crate) side_jobs: Rc<SideJobs>,
     records: records::Cache,
     versions: versions::Cache,
@@ -49,8 +51,10 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// Starts connecting to the engines, which need not be running yet.
     pub(crate) fn start(config: Config) -> core::result::Result<Rc<Self>, EnginesError> {
+        let (pool, credential_files) = engines::connect(&config.hsm)?;
         Ok(Rc::new(Self {
-            pool: engines::connect(&config.hsm)?,
+            pool,
+            credential_files,
             side_jobs: Rc::default(),
             config,
             records: records::Cache::new(),

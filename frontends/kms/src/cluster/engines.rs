@@ -1,5 +1,6 @@
 //! Connects to the engines, and tracks changes in cluster membership.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::{
@@ -18,7 +19,9 @@ pub(crate) enum EnginesError {
     Tls(#[from] TlsError),
 }
 
-pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
+pub(super) fn connect(
+    settings: &HsmSettings,
+) -> Result<(Pool, Arc<CredentialFiles>), EnginesError> {
     let user = settings.user.clone();
     let password = settings.password_file.clone().or_else(password_credential);
     let identity = match &password {
@@ -49,13 +52,14 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
         ..PoolOptions::new(expand_directories(&configured))
     });
     let updated_pool = pool.clone();
+    let watched_files = Arc::clone(&files);
     let zone = settings.zone.clone();
     tokio::task::spawn_local(async move {
         let mut members = Members::default();
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
             let endpoints = expand_directories(&configured);
-            let located = match files.access() {
+            let located = match watched_files.access() {
                 Some(access) => {
                     for (from, list) in updated_pool.machine_lists() {
                         members.update(&from, &list);
@@ -68,7 +72,7 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
             updated_pool.set_engines(&located.into_iter().map(engine).collect::<Vec<_>>());
         }
     });
-    Ok(pool)
+    Ok((pool, files))
 }
 
 /// Replaces each directory by the sockets in it. An empty directory is kept, so that errors name

@@ -77,6 +77,8 @@ impl Telemetry {
         for (&(api, outcome), series) in &*self.0.borrow() {
             series.durations.write(&[("api", api), ("outcome", outcome)], &mut durations);
         }
+        page.gauge("hsm_kms_unusable_credential_files", "Files in [hsm] that can't be used.")
+            .value(gateway.credential_files.problems().len());
         gateway.side_jobs.write(&mut page);
         page.into_text()
     }

@@ -52,6 +52,17 @@ class Process(Table):
         page = send(gateway.await_log(r"metrics on (\S+)")[1] + "/metrics")[1]
         self.assertRegex(page, r'hsm_kms_task_failures_total{task="metrics"} [1-9]')
 
+    def test_a_damaged_password_file_is_reported_until_it_is_repaired(self):
+        file, password = Path("own-password"), Path("kmsuser").read_text()
+        file.touch(0o600)
+        file.write_text(password)
+        gateway = Gateway(ENGINES.replace("kmsuser", file.name), metrics_listen="127.0.0.1:0")
+        url = gateway.await_log(r"metrics on (\S+)")[1] + "/metrics"
+        for content, count in [("", 1), (password, 0)]:
+            file.write_text(content)
+            until(lambda: f"\nhsm_kms_unusable_credential_files {count}\n" in send(url)[1])
+            Kms(gateway).create()
+
     def test_a_socket_is_taken_over_only_from_a_dead_gateway(self):
         first = Gateway(listen=["unix:kms.sock"])
         self.assertEqual(Path("kms.sock").stat().st_mode & 0o777, 0o660)

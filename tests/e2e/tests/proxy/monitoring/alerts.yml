@@ -30,6 +30,8 @@ tests:
       - {series: hsm_proxy_device_up, values: 1x180}
       - {series: hsm_proxy_device_wrong_signatures_total, values: 3x180}
       - {series: hsm_kms_usable_engines, values: 2x180}
+      - {series: hsm_kms_task_failures_total, values: 3x180}
+      - {series: hsm_kms_unusable_credential_files, values: 0x180}
       - {series: 'hsm_kms_request_seconds_count{outcome="ok"}', values: 0+9x180}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 3h, exp_samples: []}
@@ -62,9 +64,11 @@ tests:
       - {series: hsm_proxy_device_up, values: 0x180}
       - {series: hsm_proxy_device_wrong_signatures_total, values: 0+1x180}
       - {series: hsm_kms_usable_engines, values: 0x180}
+      - {series: hsm_kms_task_failures_total, values: 0+1x180}
+      - {series: hsm_kms_unusable_credential_files, values: 1x180}
       - {series: 'hsm_kms_request_seconds_count{outcome="failed"}', values: 0+1x180}
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 24}]
+        exp_samples: [{value: 26}]
