@@ -264,16 +264,16 @@ impl MainThread {
     async fn drain(&mut self, exited: &mut mpsc::UnboundedReceiver<()>, workers: &Workers) {
         self.handle.request();
         tokio::select! {
-                    () = drained(exited) => {}
-                    () = self.signals.next() => {
-                        tracing::warn!("received a second signal: closing all connections");
-                        if let Some(file) = &workers.pid_file {
-                            file.remove();
-                        }
-                        keycore_service::log::flush();
-        std::process::exit(130);
-                    }
+            () = drained(exited) => {}
+            () = self.signals.next() => {
+                tracing::warn!("received a second signal: closing all connections");
+                if let Some(file) = &workers.pid_file {
+                    file.remove();
                 }
+                keycore_service::log::flush();
+                std::process::exit(130);
+            }
+        }
     }
 }
 

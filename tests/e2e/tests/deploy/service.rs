@@ -36,6 +36,12 @@ fn await_requests(machine: &Machine) {
     wait::eventually("clients are served", || count() >= enough);
 }
 
+#[track_caller]
+fn assert_clean_check(machine: &Machine) {
+    let check = machine.run("env -u RUST_LOG hsm-proxy check 2>&1").success();
+    assert!(check.starts_with("ok ") && check.lines().count() == 1, "{check}");
+}
+
 fn listeners(machine: &Machine) -> String {
     machine.run("ss -Hltn 'sport = :443 or sport = :80 or sport = :9443'").success()
 }
@@ -46,8 +52,7 @@ fn a_restart_refuses_no_client_and_a_rejected_reload_fails() {
     let machine = machine();
     write(&machine, ANSWERS, &documented_answers());
     machine.run(SETUP).success();
-    let check = machine.run("env -u RUST_LOG hsm-proxy check 2>&1").success();
-    assert!(check.starts_with("ok ") && check.lines().count() == 1, "{check}");
+    assert_clean_check(&machine);
 
     let route = "[[route]]\nsite = 'www.example.org'\npath = '/slow'\n";
     let good = read(&machine, PROXY).replace("[proxy]\n", "[proxy]\nworkers = 2\n")
@@ -100,4 +105,14 @@ fn a_restart_refuses_no_client_and_a_rejected_reload_fails() {
     machine.run(&format!("systemctl restart hsm-proxy && {get}")).success();
     machine.run("systemctl stop hsm-proxy").success();
     wait::eventually("the ports are closed", || listeners(&machine).is_empty());
+
+    // With the socket unit, root owns port 443.
+    write(&machine, PROXY, &good);
+    machine.run("cp docs/systemd/hsm-proxy.socket /etc/systemd/system").success();
+    machine.run("systemctl reset-failed && systemctl enable --now hsm-proxy.socket").success();
+    for verb in ["start", "restart", "reload"] {
+        machine.run(&format!("systemctl {verb} hsm-proxy && {get}")).success();
+    }
+    write(&machine, PROXY, &good.replace(":3001", ":3000"));
+    assert_clean_check(&machine);
 }
