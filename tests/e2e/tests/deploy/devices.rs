@@ -306,6 +306,23 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     let heading = "### Encrypt the secret again";
     machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("systemd-creds", &creds)]);
     await_state(&machine, "active");
+
+    let reset = format!(
+        "{creds} decrypt --name=unseal /etc/hsm-engine/unseal.cred - | hsm-engine reset-admin \
+         admin --unseal-file - --new-password-file /root/hsm-admin.password"
+    );
+    machine.run(&reset).success();
+
+    // Another TPM can't decrypt the old credential, so the restore creates a new one.
+    let new = prepare(self::machine());
+    start_tpm(&new);
+    write(&new, "/etc/systemd/system.conf", &read(&machine, "/etc/systemd/system.conf"));
+    new.run("systemctl daemon-reload").success();
+    save(&machine, "/etc/systemd/system/hsm-*.d", &new);
+    let password = "--password-file /etc/saved/hsm-admin.password";
+    new.run(&format!("{variable} {RESTORE_COMMAND} --unseal tpm {RECOVERY} {password}")).success();
+    await_page(&new, "ECDSA");
+    assert_no_unseal_secret_on_disk(&new);
 }
 
 #[test]

@@ -497,6 +497,34 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     assert_eq!(set_up(&machine)["url"], "https://www.example.org/");
     machine.run("curl -sS --cacert /etc/acme.pem https://localhost:15000/roots/0 >root").success();
     assert_served(&machine, "root", "www.example.org:443");
+
+    // A restore serves the same certificate, without another order.
+    let keygen = machine.run("hsm backup keygen --out /root/identity").success();
+    let recipient = keygen.split('"').find(|word| word.starts_with("age1")).unwrap();
+    let backup = format!("[backup]\ndirectory = '/var/lib/copies'\nrecipients = ['{recipient}']\n");
+    write(&machine, ENGINE, &(read(&machine, ENGINE) + &backup));
+    let stop = "for pid in $(cat /var/lib/hsm-proxy/*.pid /run/own/sockets/supervisor.pid); do \
+                kill $pid; tail -s 0.1 --pid $pid -f /dev/null; done";
+    machine.run(&format!("{stop}; install -d -o hsm-engine -m 700 /var/lib/copies")).success();
+    set_up(&machine);
+    wait::eventually("a backup", || machine.run("ls /var/lib/copies/*.age").code == Some(0));
+    let certificate = "openssl s_client -connect 127.0.0.1:443 -servername www.example.org \
+                       </dev/null | openssl x509";
+    let before = machine.run(certificate).success();
+    let lose = format!(
+        "tar -cf /root/saved.tar /etc/hsm-* /var/lib/hsm-*; cp /var/lib/copies/*.age /root/backup
+         {stop}; rm -r /etc/hsm-* /var/lib/hsm-* /var/lib/copies /run/own"
+    );
+    machine.run(&lose).success();
+    let restore =
+        "hsm setup --restore /root/backup --saved /root/saved.tar --identity /root/identity";
+    let restored = machine.run(restore);
+    for made in ["made    /etc/hsm-engine/unseal", "made    cluster ", "created /var/lib/copies"] {
+        assert!(restored.stderr.contains(made), "{restored:?}");
+    }
+    assert_eq!(restored.success(), "serving https://www.example.org/\n");
+    assert_eq!(machine.run(certificate).success(), before);
+    assert_served(&machine, "root", "www.example.org:443");
 }
 
 #[test]
