@@ -58,6 +58,12 @@ pub(crate) fn check(
     });
     match check_store(config, secret.as_ref(), is_running) {
         Ok(audit_problems) => problems.extend(audit_problems),
+        Err(problem) if problem.is_wrong_secret() && needs_credential(config) => {
+            problems.push(StartError::CommandFailed(format!(
+                "{problem}. The check used the file `unseal` beside the configuration; if the unit \
+                 names another file, move this one away"
+            )));
+        }
         Err(problem) => problems.push(problem),
     }
     // The listeners stay open, to reveal addresses that overlap.

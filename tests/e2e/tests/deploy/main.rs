@@ -9,6 +9,7 @@ mod aws;
 mod chart;
 mod compose;
 mod devices;
+mod engine_reload;
 mod json;
 mod kubernetes;
 mod operations_page;

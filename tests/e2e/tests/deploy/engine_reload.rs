@@ -1,0 +1,33 @@
+//! `hsm-engine check` and `systemctl reload hsm-engine` with the shipped unit.
+
+use hsm_e2e::Machine;
+
+const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
+const CONFIG: &str = "/etc/hsm-engine/engine.toml";
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2"]
+fn check_and_reload_report_the_truth_under_systemd() {
+    let machine = Machine::boot();
+    let programs = [("cargo xtask release", ""), (" target/shipped/hsm-proxy", "")];
+    machine.follow_doc_section(&[OPERATIONS], "## 1. Programs and users", &programs);
+    let uid = machine.run("id -u hsm-proxy").success();
+    machine.follow_doc_section(&[OPERATIONS], "## 2. The engines", &[("990", uid.trim())]);
+    machine.await_engines();
+    machine.follow_doc_section(&[OPERATIONS], "## 3. The cluster and its users", &[]);
+    assert_eq!(machine.run("hsm-engine check").success(), format!("{CONFIG}: ok\n"));
+
+    for line in ["bogus = 1", "replicas = 3"] {
+        machine.run(&format!("sed -i '1i {line}' {CONFIG}")).success();
+        assert_eq!(machine.run("systemctl reload hsm-engine").code, Some(1), "{}", machine.log());
+        machine.run(&format!("hsm cluster info && sed -i 1d {CONFIG}")).success();
+    }
+    machine.run(&format!("sed -i '1i zone = \"new\"' {CONFIG}")).success();
+    assert_eq!(machine.run("systemctl reload hsm-engine").code, Some(0), "{}", machine.log());
+    assert_eq!(machine.run("hsm cluster info").success().matches(" new ").count(), 2);
+
+    // Only root can read the secret, which the check needs for the anchors.
+    machine.run("systemctl stop hsm-engine && rm -r /var/lib/hsm-engine/audit").success();
+    let check = machine.run("hsm-engine check");
+    assert!(check.code == Some(70) && check.stderr.contains("\", \"1@"), "{check:?}");
+}
