@@ -300,14 +300,16 @@ fn back_up(
         engine.set_warning("backups", warning.or_else(failure));
         is_usable
     };
-    is_usable();
+    let mut was_usable = is_usable();
     while stopped.recv_timeout(PeriodicTasks::BACKUP_CHECK_INTERVAL)
         == Err(RecvTimeoutError::Timeout)
     {
-        if !is_usable() {
+        let attempt = if was_usable { Engine::backup_if_due } else { Engine::resume_backups };
+        was_usable = is_usable();
+        if !was_usable {
             continue;
         }
-        match engine.backup_if_due(clock.now()) {
+        match attempt(engine, clock.now()) {
             Ok(None) => {}
             Ok(Some(backup)) => {
                 last_error = None;

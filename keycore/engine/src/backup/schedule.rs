@@ -21,13 +21,13 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(15);
 
 impl BackupState {
     /// Whether the next backup is due. `every` is the interval between backups.
-    fn is_due(&self, every: Duration, now: Now) -> bool {
+    fn is_due(&self, every: Duration, retry_delay: Duration, now: Now) -> bool {
         let is_recent = |since: Option<UnixMillis>, span| {
             since.is_some_and(|since| !now.has_passed(since, span))
         };
         !is_recent(self.claimed_at, LEASE_TIMEOUT)
             && !is_recent(self.made_at, every)
-            && !is_recent(self.failed_at, MAX_RETRY_DELAY.min(every))
+            && !is_recent(self.failed_at, retry_delay.min(every))
     }
 }
 
@@ -40,14 +40,33 @@ impl Engine {
     ///
     /// Returns the reason if the backup failed. It is retried after at most 15 minutes.
     pub fn backup_if_due(&self, now: Now) -> Result<Option<BackupInfo>, Refusal> {
+        self.scheduled_backup(now, MAX_RETRY_DELAY)
+    }
+
+    /// Like [`Self::backup_if_due`], but without the delay after a failure. The daemon calls it
+    /// when the backup directory works again.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::backup_if_due`].
+    pub fn resume_backups(&self, now: Now) -> Result<Option<BackupInfo>, Refusal> {
+        self.scheduled_backup(now, Duration::ZERO)
+    }
+
+    fn scheduled_backup(
+        &self,
+        now: Now,
+        retry_delay: Duration,
+    ) -> Result<Option<BackupInfo>, Refusal> {
         let Some(every) = self.backups.plan.as_ref().and_then(|plan| plan.every) else {
             return Ok(None);
         };
         if self.sealing_keys.get().is_none() {
             return Ok(None);
         }
-        let claimed =
-            self.transact(|txn| claim(txn, every, now)).map_err(|denial| denial.refusal)?;
+        let claimed = self
+            .transact(|txn| claim(txn, every, retry_delay, now))
+            .map_err(|denial| denial.refusal)?;
         if !claimed {
             return Ok(None);
         }
@@ -75,11 +94,16 @@ impl Engine {
     }
 }
 
-fn claim(txn: &mut Transaction<'_>, every: Duration, now: Now) -> Result<bool, Denial> {
+fn claim(
+    txn: &mut Transaction<'_>,
+    every: Duration,
+    retry_delay: Duration,
+    now: Now,
+) -> Result<bool, Denial> {
     let found = txn.load::<BackupState>(SINGLETON_ID)?;
     let version = found.as_ref().map(|found| found.version);
     let state = found.map(|found| found.content).unwrap_or_default();
-    if !state.is_due(every, now) {
+    if !state.is_due(every, retry_delay, now) {
         return Ok(false);
     }
     let state = BackupState { claimed_at: Some(now.wall), ..state };
@@ -152,7 +176,7 @@ mod tests {
             (failed(14), false),
             (failed(15), true),
         ] {
-            assert_eq!(state.is_due(every, now), due);
+            assert_eq!(state.is_due(every, MAX_RETRY_DELAY, now), due);
         }
     }
 }

@@ -168,7 +168,7 @@ fn backups_resume_when_their_directory_appears() {
 fn hung_and_full_file_systems_are_reported_until_they_are_repaired() {
     tool::require_privileged();
     let offsite = tempfile::tempdir().unwrap();
-    let configuration = &backup_table(offsite.path()).replace("[backup]", "[backup]\nevery = '1m'");
+    let configuration = &backup_table(offsite.path());
     let mut stack = Monitored::new(InstallationOptions { configuration, ..Default::default() });
     stack.engines.stop_engines(Signal::TERM);
     let machine = Namespaces::with_shell(&[]);
