@@ -24,6 +24,24 @@ groups:
         expr: rate(hsm_proxy_certificate_lookups_total{result="unusable"}[5m]) > 0
         labels: {severity: warning}
         annotations: {summary: A certificate in a directory or the cluster is unusable.}
+      - alert: ServerErrors
+        expr: >-
+          sum by (instance, site) (rate(hsm_proxy_requests_total{status="5xx"}[5m]))
+          > 0.05 * sum by (instance, site) (rate(hsm_proxy_requests_total[5m]))
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: More than 5 % of a site's requests fail. See the proxy's log.}
+      - alert: PassthroughUnreachable
+        expr: rate(hsm_proxy_passthrough_connections_total{result="unreachable"}[5m]) > 0
+        labels: {severity: critical}
+        annotations: {summary: The server of a passthrough can't be reached.}
+      - alert: PassthroughBroken
+        expr: >-
+          sum by (instance) (rate(hsm_proxy_passthrough_connections_total{result="broken"}[5m]))
+          > 0.5 * sum by (instance) (rate(hsm_proxy_passthrough_connections_total[5m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: Most passthrough connections end in an error or a timeout.}
       - alert: UpstreamDown
         expr: hsm_proxy_upstream_up == 0
         labels: {severity: critical}
@@ -59,6 +77,10 @@ groups:
         expr: rate(hsm_proxy_access_log_lines_total{result="dropped"}[5m]) > 0
         labels: {severity: warning}
         annotations: {summary: The access log can't be written.}
+      - alert: LogLinesDropped
+        expr: rate(hsm_proxy_log_lines_dropped_total[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: The proxy's standard error fails or is too slow.}
       - alert: SpansLost
         expr: rate(hsm_proxy_spans_total{result=~"dropped|failed"}[5m]) > 0
         labels: {severity: warning}
@@ -122,3 +144,12 @@ groups:
         expr: hsm_kms_unusable_credential_files > 0
         labels: {severity: warning}
         annotations: {summary: The gateway would not start again. Run hsm-kms check.}
+      - alert: KmsLogLinesDropped
+        expr: rate(hsm_kms_log_lines_dropped_total[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: The gateway's standard error fails or is too slow.}
+      - alert: KmsCertificateExpiring
+        expr: hsm_kms_expiring_certificates > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: A certificate expires soon. Run hsm-kms check.}

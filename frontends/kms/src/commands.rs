@@ -13,8 +13,8 @@ use tokio::task::{LocalSet, spawn_local};
 use crate::cluster::{EnginesError, Gateway};
 use crate::config::{Address, Config, ConfigError};
 use crate::error::Error;
-use crate::maintenance;
 use crate::server::{self, ListenError};
+use crate::{expiring, maintenance};
 
 /// Serves the APIs of AWS KMS, its external key stores (XKS) and Vault Transit, with keys in the
 /// HSM engines
@@ -45,7 +45,13 @@ impl Command {
                 keycore_service::log::start_writer();
                 with_gateway(config, serve)
             }
-            Self::Check(file) => with_gateway(Config::load(&file.config)?, check),
+            Self::Check(file) => {
+                let config = Config::load(&file.config)?;
+                for warning in expiring::warnings(&config.hsm) {
+                    println!("warning: {warning}");
+                }
+                with_gateway(config, check)
+            }
             Self::Manual(manual) => Ok(manual.try_run::<Self>()?),
         }
     }

@@ -104,7 +104,7 @@ impl Default for Config {
     }
 }
 
-#[derive(Debug, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct HsmSettings {
     pub(crate) user: UserName,

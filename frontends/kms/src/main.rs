@@ -9,6 +9,7 @@ mod cluster;
 mod commands;
 mod config;
 mod error;
+mod expiring;
 mod fields;
 mod kms;
 mod maintenance;

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Gateway, random};
 use crate::config::Address;
+use crate::expiring::ExpiringCertificates;
 use crate::message::{Request, Response, respond};
 use crate::{kms, sts, transit, xks};
 
@@ -69,7 +70,7 @@ impl Server {
         let listeners = config.listen.iter().map(Listener::bind);
         let shared = Shared {
             gateway: Rc::clone(gateway),
-            telemetry: Telemetry::default(),
+            telemetry: Telemetry::new(ExpiringCertificates::watch(&config.hsm)),
             is_stopping: watch::Sender::new(false),
         };
         Ok(Self { listeners: listeners.collect::<Result<_, _>>()?, shared: Rc::new(shared) })

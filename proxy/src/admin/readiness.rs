@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::admin::Sources;
 use crate::admin::engine_status::EngineStatus;
 use crate::certs::files::LoadedCertificate;
+use crate::certs::served::SiteCertificates;
 use crate::generation::Generation;
 use crate::metrics::HandshakeResult;
 use crate::signing::ProofError;
@@ -201,7 +202,8 @@ impl Readiness {
         let after = sites.range::<str, _>((Bound::Included(&**cursor), Bound::Unbounded));
         let before = sites.range::<str, _>((Bound::Unbounded, Bound::Excluded(&**cursor)));
         after.chain(before).flat_map(move |(name, certificates)| {
-            let site = generation.sites.find(name).filter(|site| !rejects_all_clients(site, now));
+            let site =
+                generation.sites.find(name).filter(|_| accepts_clients(generation, name, now));
             let hosts = site.map_or(0, |site| site.hosts.len());
             let usable = certificates.served.iter().filter(move |served| {
                 served.name_problems.len() < hosts
@@ -285,10 +287,9 @@ fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
     generation.sites.has_passthroughs() || generation.sites.iter().any(awaits_certificate)
 }
 
-fn accepts_clients(generation: &Generation, site: &str, now: OffsetDateTime) -> bool {
-    generation.sites.find(site).is_some_and(|site| !rejects_all_clients(site, now))
-}
-
-fn rejects_all_clients(site: &Site, now: OffsetDateTime) -> bool {
-    site.policy.client_certificates.as_ref().is_some_and(|clients| clients.rejects_all(now))
+/// Whether a site has the files that its handshakes need, and accepts any client.
+fn accepts_clients(generation: &Generation, name: &str, now: OffsetDateTime) -> bool {
+    let clients = generation.sites.find(name).and_then(|it| it.policy.client_certificates.as_ref());
+    !generation.site_certificates.get(name).is_some_and(SiteCertificates::lacks_file)
+        && !clients.is_some_and(|clients| clients.rejects_all(now))
 }

@@ -9,13 +9,20 @@ use keycore_service::metrics::{Buckets, Histogram, Page};
 
 use crate::cluster::Gateway;
 use crate::error::{Error, Kind, Result};
+use crate::expiring::ExpiringCertificates;
 use crate::message::{Request, Response};
 
 /// Logs and counts requests, by API and outcome.
-#[derive(Default)]
-pub(super) struct Telemetry(RefCell<BTreeMap<(&'static str, &'static str), Series>>);
+pub(super) struct Telemetry {
+    requests: RefCell<BTreeMap<(&'static str, &'static str), Series>>,
+    expiring: ExpiringCertificates,
+}
 
 impl Telemetry {
+    pub(super) fn new(expiring: ExpiringCertificates) -> Self {
+        Self { requests: RefCell::default(), expiring }
+    }
+
     pub(super) fn observe(
         &self,
         api: &'static str,
@@ -33,7 +40,7 @@ impl Telemetry {
             Some(kind) if kind.is_cluster_error() => ("failed", true),
             _ => ("refused", false),
         };
-        let mut all = self.0.borrow_mut();
+        let mut all = self.requests.borrow_mut();
         let series = all.entry((api, outcome)).or_default();
         series.durations.observe(elapsed);
         let id = request.id;
@@ -72,9 +79,10 @@ impl Telemetry {
             "Log lines that were dropped because standard error failed or was too slow.",
         )
         .value(keycore_service::log::dropped_lines());
+        self.expiring.write(&mut page);
         let mut durations = page
             .histogram("hsm_kms_request_seconds", "Time from a request's headers to its response.");
-        for (&(api, outcome), series) in &*self.0.borrow() {
+        for (&(api, outcome), series) in &*self.requests.borrow() {
             series.durations.write(&[("api", api), ("outcome", outcome)], &mut durations);
         }
         page.gauge("hsm_kms_unusable_credential_files", "Files in [hsm] that can't be used.")

@@ -30,6 +30,7 @@ pub(super) fn start(
             let warning = clients.as_ref().and_then(|clients| client_warning(clients, now));
             engine.set_warning("client certificates", warning);
             engine.set_warning("store files", store.warning());
+            engine.set_warning("log", keycore_service::log::warning().map(str::to_owned));
             let current = engine.warnings();
             log_changes(&logged, &current);
             logged = current;

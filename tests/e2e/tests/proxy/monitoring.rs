@@ -7,7 +7,8 @@ use std::process::Command;
 
 use hsm_e2e::front::replace;
 use hsm_e2e::{
-    Installation, InstallationOptions, StandaloneProxy, binary, run, self_signed, tool, wait,
+    Installation, InstallationOptions, Program, StandaloneProxy, address, binary, run, self_signed,
+    self_signed_for, tool, wait,
 };
 use hsm_hosts::namespaces::Namespaces;
 use regex::Regex;
@@ -265,6 +266,7 @@ fn every_input_warns_before_it_expires() {
         .success();
     stack.await_warning("a client's certificate (CN=proxy-1) expires within 5 days");
     stack.await_ready(true);
+    assert_the_gateway_warns(&stack.engines);
 
     // An outdated list rejects every client.
     replace(&crl, fs::read(stack.engines.path("1.crl")).unwrap());
@@ -275,12 +277,41 @@ fn every_input_warns_before_it_expires() {
     stack.await_ready(true);
 }
 
+fn assert_the_gateway_warns(engines: &Installation) {
+    const WARNING: &str = "client.crt (CN=proxy-1) expires within 5 days";
+    let [metrics] = address::free();
+    let config = format!(
+        "listen = ['unix:kms.sock']\nmetrics-listen = '{metrics}'\n[hsm]\nengines = {:?}\n\
+         user = 'web'\npassword-file = 'web'\ntls-ca = 'ca.crt'\ntls-certificate = 'client.crt'\n\
+         tls-key = 'client.key'\n",
+        engines.addresses()
+    );
+    fs::write(engines.path("kms.toml"), config).unwrap();
+    let gateway = |command| engines.command(&binary("hsm-kms"), &[command, "--config", "kms.toml"]);
+    let checked = run(&mut gateway("check")).success();
+    assert!(checked.contains(WARNING), "{checked}");
+    let log = engines.path("kms.log");
+    let _gateway = Program::start(gateway("run").stderr(fs::File::create(&log).unwrap()));
+    wait::eventually("the gateway warns", || {
+        let mut curl = Command::new(tool::require("curl"));
+        let page = run(curl.args(["--noproxy", "*", &format!("http://{metrics}/metrics")])).stdout;
+        page.contains("\nhsm_kms_expiring_certificates 2\n")
+            && fs::read_to_string(&log).unwrap().contains(WARNING)
+    });
+}
+
 #[test]
-fn a_proxy_whose_only_certificate_has_expired_is_not_ready() {
+fn a_proxy_without_a_usable_site_is_not_ready() {
     let mut stack = Monitored::new(InstallationOptions::default());
     stack.sh("mv localhost.pem valid.pem
          openssl x509 -in valid.pem -signkey localhost.key -days -1 -out localhost.pem");
-    stack.start_proxy("");
+    // The other site has a valid certificate, but refuses all handshakes.
+    self_signed_for("DNS:other", &tool::require("openssl"), &stack.engines.path(""), "other");
+    let import = "key import --label other --usage tls-server --file other.key";
+    stack.engines.as_user("web", import).success();
+    let absent = stack.engines.path("absent");
+    let other = stack.proxy.site("other");
+    stack.start_proxy(&format!("{other}client-auth = 'request'\nclient-ca = {absent:?}\n"));
     stack.await_ready(false);
     stack.sh("mv valid.pem localhost.pem");
     stack.await_ready(true);

@@ -12,6 +12,14 @@ tests:
       - {series: hsm_proxy_signature_failures_total, values: 3x180}
       - {series: 'hsm_proxy_certificate_expiry_timestamp_seconds{site="a"}', values: 300000x180}
       - {series: 'hsm_proxy_certificate_lookups_total{result="absent"}', values: 0+9x180}
+      - {series: 'hsm_proxy_requests_total{site="a",status="2xx"}', values: 0+100x180}
+      - {series: 'hsm_proxy_requests_total{site="a",status="5xx"}', values: 0+1x180}
+      - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
+      - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 3x180}
+      - {series: 'hsm_proxy_passthrough_connections_total{result="broken"}', values: 0+1x180}
+      - {series: hsm_proxy_log_lines_dropped_total, values: 3x180}
+      - {series: 'hsm_kms_log_lines_dropped_total', values: 3x180}
+      - {series: 'hsm_kms_expiring_certificates', values: 0x180}
       - {series: hsm_proxy_upstream_up, values: 1x180}
       - {series: hsm_proxy_upstream_broken_responses_total, values: 3x180}
       - {series: hsm_proxy_config_behind, values: 0x180}
@@ -46,6 +54,14 @@ tests:
       - {series: hsm_proxy_signature_failures_total, values: 0+1x180}
       - {series: 'hsm_proxy_site_problem{problem="expires-soon"}', values: 1x180}
       - {series: 'hsm_proxy_certificate_lookups_total{result="unusable"}', values: 0+1x180}
+      - {series: 'hsm_proxy_requests_total{site="a",status="2xx"}', values: 0+100x180}
+      - {series: 'hsm_proxy_requests_total{site="a",status="5xx"}', values: 0+9x180}
+      - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
+      - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 0+1x180}
+      - {series: 'hsm_proxy_passthrough_connections_total{result="broken"}', values: 0+20x180}
+      - {series: hsm_proxy_log_lines_dropped_total, values: 0+1x180}
+      - {series: 'hsm_kms_log_lines_dropped_total', values: 0+1x180}
+      - {series: 'hsm_kms_expiring_certificates', values: 1x180}
       - {series: hsm_proxy_upstream_up, values: 0x180}
       - {series: hsm_proxy_upstream_broken_responses_total, values: 0+1x180}
       - {series: hsm_proxy_config_behind, values: 0x180}
@@ -71,4 +87,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 26}]
+        exp_samples: [{value: 32}]
