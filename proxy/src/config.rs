@@ -212,7 +212,9 @@ impl Config {
         let anchors = self.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
         let client_certs =
             self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
-        let others = others.chain(self.password_files());
+        // The connections reload these themselves, but their expiry warnings need a reload.
+        let hsm = self.hsm.tls_ca.iter().chain(&self.hsm.tls_certificate);
+        let others = others.chain(self.password_files()).chain(hsm);
         certificates.chain(others.chain(anchors).chain(client_certs).cloned())
     }
 

@@ -7,8 +7,8 @@ use std::process::Command;
 
 use hsm_e2e::front::replace;
 use hsm_e2e::{
-    Installation, InstallationOptions, Program, StandaloneProxy, address, binary, run, self_signed,
-    self_signed_for, tool, wait,
+    Installation, InstallationOptions, OpensslAuthority, Program, StandaloneProxy, address, binary,
+    run, self_signed, self_signed_for, tool, wait,
 };
 use hsm_hosts::namespaces::Namespaces;
 use regex::Regex;
@@ -275,6 +275,15 @@ fn every_input_warns_before_it_expires() {
     assert_eq!(stack.proxy.check().code, Some(1));
     replace(&crl, fs::read(stack.engines.path("30.crl")).unwrap());
     stack.await_ready(true);
+
+    // The warning about the proxy's own certificate ends with its renewal.
+    let config = stack.engines.path("proxy.toml");
+    let own = format!("[hsm]\ntls-certificate = {:?}\n", stack.engines.path("client.crt"));
+    replace(&config, fs::read_to_string(&config).unwrap().replace("[hsm]\n", &own));
+    let series = "{site=\"[hsm]\",problem=\"expires-soon\"} 1\n";
+    stack.await_text("/metrics", series);
+    OpensslAuthority::open(&openssl, &stack.engines.path("")).sign("client", "clientAuth", &[]);
+    wait::eventually("the warning ends", || !stack.proxy.page("/metrics").contains(series));
 }
 
 fn assert_the_gateway_warns(engines: &Installation) {
