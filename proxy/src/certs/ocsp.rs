@@ -8,6 +8,7 @@ mod der;
 use std::fs::OpenOptions;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::digest::{self, Algorithm};
@@ -19,6 +20,8 @@ use x509_parser::prelude::X509Certificate;
 use crate::certs::chain::{Chain, parse};
 use crate::certs::selection::Certificates;
 use crate::config::SiteSettings;
+use crate::file_io;
+use crate::file_loader::FileLoader;
 use der::{Malformed, Reader, tag};
 
 /// How far the responder's clock may be ahead of this machine's.
@@ -89,12 +92,11 @@ pub(crate) enum OcspError {
 impl OcspResponse {
     /// Reads a file in DER.
     pub(crate) fn load(path: &Path) -> Result<Self, OcspError> {
-        let failed = |source| OcspError::File { path: path.to_owned(), source };
-        // Opening a pipe must not block a reload, and the file may grow while it is read.
-        let file =
-            keycore_files::open_regular(path, OpenOptions::new().read(true)).map_err(failed)?;
-        let mut der = Vec::new();
-        file.take(MAX_FILE_SIZE + 1).read_to_end(&mut der).map_err(failed)?;
+        Self::parse(path, file_io::call(path, read))
+    }
+
+    fn parse(path: &Path, der: io::Result<Vec<u8>>) -> Result<Self, OcspError> {
+        let der = der.map_err(|source| OcspError::File { path: path.to_owned(), source })?;
         if der.len() as u64 > MAX_FILE_SIZE {
             return Err(OcspError::TooLong(path.to_owned()));
         }
@@ -143,6 +145,14 @@ impl OcspResponse {
     }
 }
 
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    // Opening a pipe must not block a reload, and the file may grow while it is read.
+    let file = keycore_files::open_regular(path, OpenOptions::new().read(true))?;
+    let mut der = Vec::new();
+    file.take(MAX_FILE_SIZE + 1).read_to_end(&mut der)?;
+    Ok(der)
+}
+
 /// The OCSP responses of a site.
 #[derive(Debug)]
 pub(crate) struct Staple {
@@ -157,13 +167,19 @@ pub(crate) struct Staple {
 impl Staple {
     /// Loads the site's responses and staples them to its certificates. Invalid responses are
     /// logged and skipped. Returns `None` if the site has none configured.
-    pub(crate) fn load(site: &SiteSettings, certificates: &mut Certificates) -> Option<Self> {
+    pub(crate) fn load(
+        site: &SiteSettings,
+        certificates: &mut Certificates,
+        files: &FileLoader<'_>,
+    ) -> Option<Self> {
         let now = OffsetDateTime::now_utc();
         let mut until = None;
         let mut recheck_at = None;
         let mut all_stapled = true;
         for path in &site.ocsp {
-            let stapled = OcspResponse::load(path).map_err(Some).and_then(|response| {
+            let response =
+                files.load(path, read, |der| OcspResponse::parse(path, der).map(Arc::new));
+            let stapled = response.map_err(Some).and_then(|response| {
                 let valid_until = |key: &CertifiedKey| response.valid_until(&key.cert, path, now);
                 certificates.staple(
                     response.der(),

@@ -232,7 +232,7 @@ impl SharedResources {
                 Certificates::pending()
             }
         };
-        let staple = Staple::load(settings, &mut certificates);
+        let staple = Staple::load(settings, &mut certificates, files);
         let name = settings.name();
         let mut site =
             Site::new(settings.host.clone(), certificates, Upstream::Http(ServerGroup::empty()));

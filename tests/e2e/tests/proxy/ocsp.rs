@@ -77,6 +77,10 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
         .then_some(())
     });
 
+    replace(&file, "a failed download");
+    proxy.await_reload();
+    assert!(status().contains("Cert Status: good"), "the last good response stays");
+
     replace(&file, respond(&openssl, &stack, directory.path(), "R"));
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the response is no longer stapled", Duration::from_secs(20), || {
