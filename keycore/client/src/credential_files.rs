@@ -3,17 +3,20 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keycore_files::FileStamp;
 use tracing::{info, warn};
 
 use crate::endpoint::{Endpoint, EngineAddress, TlsName};
-use crate::identity::read_password_file;
+use crate::identity::Identity;
 use crate::tls::{RemoteAccess, TlsError, TlsFiles};
 
 /// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a check may take before the file system counts as hanging.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server's password file and TLS files.
 ///
@@ -27,6 +30,8 @@ pub struct CredentialFiles {
     /// replacement need not be either: the engines may trust another CA than the client does.
     is_verified: AtomicBool,
     problems: Mutex<Vec<String>>,
+    /// The start of the check that is in progress.
+    poll_started: Mutex<Option<Instant>>,
     watcher: Once,
 }
 
@@ -40,6 +45,7 @@ impl CredentialFiles {
             access: OnceLock::new(),
             is_verified: AtomicBool::new(false),
             problems: Mutex::default(),
+            poll_started: Mutex::default(),
             watcher: Once::new(),
         })
     }
@@ -78,20 +84,28 @@ impl CredentialFiles {
 
     /// Returns why files can't be used in their current state.
     pub fn problems(&self) -> Vec<String> {
-        self.lock_problems().clone()
+        let mut problems = self.lock_problems().clone();
+        if self.lock_poll_started().is_some_and(|start| start.elapsed() > POLL_TIMEOUT) {
+            problems.push("a file in [hsm] doesn't respond: check its file system".to_owned());
+        }
+        problems
     }
 
     /// Starts watching the files, unless that has been done. This takes a thread, because a file
-    /// system can hang. The thread exits after this value is dropped.
-    pub fn watch(self: &Arc<Self>) {
+    /// system can hang. The thread passes a changed password to `identity`, and exits after this
+    /// value is dropped.
+    pub fn watch(self: &Arc<Self>, identity: &Arc<Identity>) {
         if self.password.is_none() && self.tls_paths().is_none() {
             return;
         }
         let files = Arc::downgrade(self);
+        let identity = Arc::clone(identity);
         let watch = move || {
             let mut checked = None;
             while let Some(files) = files.upgrade() {
-                files.poll(&mut checked);
+                *files.lock_poll_started() = Some(Instant::now());
+                files.poll(&identity, &mut checked);
+                *files.lock_poll_started() = None;
                 drop(files);
                 std::thread::sleep(POLL_INTERVAL);
             }
@@ -105,15 +119,14 @@ impl CredentialFiles {
     }
 
     /// Reads the files, unless they were usable with the stamps in `checked`.
-    fn poll(&self, checked: &mut Option<Vec<Option<FileStamp>>>) {
+    fn poll(&self, identity: &Identity, checked: &mut Option<Vec<Option<FileStamp>>>) {
         let paths = self.password.iter().chain(self.tls_paths().into_iter().flatten());
         let stamps: Vec<_> = paths.map(|path| FileStamp::of(path)).collect();
         let had_problems = !self.lock_problems().is_empty();
         if checked.as_ref() == Some(&stamps) && !had_problems {
             return;
         }
-        // The identity reads the password again when it logs in.
-        let password = self.password.as_ref().and_then(|path| read_password_file(path).err());
+        let password = identity.refresh_password().err();
         let tls = self.tls_paths().and_then(|_| self.reload_tls().err());
         let problems: Vec<_> = password
             .map(|error| error.to_string())
@@ -148,6 +161,10 @@ impl CredentialFiles {
     fn tls_paths(&self) -> Option<[&PathBuf; 3]> {
         let TlsFiles { ca, certificate, key } = &self.tls;
         Some([ca.as_ref()?, certificate.as_ref()?, key.as_ref()?])
+    }
+
+    fn lock_poll_started(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.poll_started.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_problems(&self) -> MutexGuard<'_, Vec<String>> {

@@ -74,6 +74,8 @@ struct State {
     logs_in_by_uid: bool,
     /// Whether this is an identity from [`Identity::for_server`].
     is_server: bool,
+    /// Whether another thread reads the password file, so that a login never waits for it.
+    is_watched: bool,
     /// A server's last password that an engine accepted.
     accepted: Option<Secret>,
     /// Whether the next login uses `accepted`, because the file's password was refused.
@@ -450,19 +452,24 @@ impl Identity {
 
     /// Reloads the password if its file has changed. Keeps the password if the file is gone.
     fn reload_password(&self, state: &mut State) -> Result<(), IdentityError> {
-        let Some(path) = &self.file else { return Ok(()) };
+        let Some(path) = self.file.as_ref().filter(|_| !state.is_watched) else { return Ok(()) };
         match FileStamp::of(path) {
             Some(file_stamp) if Some(file_stamp) == state.file_stamp => Ok(()),
             None if state.password.is_some() => Ok(()),
-            _ => {
-                let (password, file_stamp) = password_file::read(path)?;
-                state.password = Some(password);
-                state.file_stamp = Some(file_stamp);
-                state.refused = None;
-                state.uses_accepted = false;
-                Ok(())
-            }
+            _ => password_file::read(path).map(|(password, stamp)| state.replace(password, stamp)),
         }
+    }
+
+    /// Reads the password file without holding the lock. From now on, logins don't read it.
+    pub(crate) fn refresh_password(&self) -> Result<(), IdentityError> {
+        let Some(path) = &self.file else { return Ok(()) };
+        self.state().is_watched = true;
+        let (password, file_stamp) = password_file::read(path)?;
+        let mut state = self.state();
+        if state.file_stamp != Some(file_stamp) {
+            state.replace(password, file_stamp);
+        }
+        Ok(())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -488,6 +495,14 @@ impl Token {
 }
 
 impl State {
+    /// Uses the password from a new version of the file, and ends the backoff of the old one.
+    fn replace(&mut self, password: Secret, file_stamp: FileStamp) {
+        self.password = Some(password);
+        self.file_stamp = Some(file_stamp);
+        self.refused = None;
+        self.uses_accepted = false;
+    }
+
     fn live_token(&self, now: Instant) -> Option<&Token> {
         self.token.as_ref().filter(|token| token.expires_at.is_none_or(|time| now < time))
     }
@@ -514,6 +529,7 @@ impl State {
             password: None,
             logs_in_by_uid: false,
             is_server: false,
+            is_watched: false,
             accepted: None,
             uses_accepted: false,
             fallback_refused_until: None,

@@ -38,7 +38,7 @@ pub(super) fn connect(
     if settings.tls_ca.is_some() {
         files.load()?;
     }
-    files.watch();
+    files.watch(&identity);
     let pool = Pool::start(PoolOptions {
         identity: Some(identity),
         client_name: concat!("hsm-kms/", env!("CARGO_PKG_VERSION")).to_owned(),

@@ -130,7 +130,7 @@ impl Engines {
         let active = self.with_members(&configured);
         self.use_engines(&active);
         if let Some(files) = &self.files {
-            files.watch();
+            files.watch(&self.identity);
         }
         spawn_local(Arc::clone(self).watch_stores());
         if let Some(membership) = &self.membership {
