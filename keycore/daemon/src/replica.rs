@@ -123,7 +123,8 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let event_loop =
         EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), workers, limits)
             .map_err(StartError::system("can't watch the socket"))?;
-    warnings::start(Arc::downgrade(&engine), event_loop.client_certificates(), files)
+    let needed = config.unseal_file.iter().cloned().chain([config.socket_path(index)]).collect();
+    warnings::start(Arc::downgrade(&engine), event_loop.client_certificates(), files, needed)
         .map_err(StartError::system("can't start a thread"))?;
     let pid_file = PidFile::write(config.pid_path(index))
         .inspect_err(|error| tracing::warn!("this engine has no pid file: {error}"));

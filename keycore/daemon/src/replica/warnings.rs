@@ -1,12 +1,14 @@
-//! Warns of expiring certificates and deleted store files, and logs the changes of all warnings.
+//! Warns of expiring certificates and missing files, and logs the changes of all warnings.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use keycore_engine::Engine;
 use keycore_service::expiry::{self, Expiry};
+use rustix::fs::Access;
 
 use super::store_files::StoreFiles;
 use crate::client_certificates::ClientCertificates;
@@ -16,12 +18,27 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of clients that a warning names.
 const MAX_CLIENTS: usize = 3;
 
-/// Starts the thread, which runs until the engine is dropped.
+/// Starts the threads, which run until the engine is dropped. `needed` are files without which the
+/// replica can't restart, or clients can't reconnect.
 pub(super) fn start(
     engine: Weak<Engine>,
     clients: Option<Arc<ClientCertificates>>,
     store: StoreFiles,
+    needed: Vec<PathBuf>,
 ) -> io::Result<()> {
+    let weak = Weak::clone(&engine);
+    // A file system can hang, so this thread is separate, and doesn't hold the engine meanwhile.
+    std::thread::Builder::new().name("files".into()).spawn(move || {
+        loop {
+            let warnings = [store.warning(), needed.iter().find_map(|path| file_warning(path))];
+            let Some(engine) = weak.upgrade() else { return };
+            for (topic, warning) in ["store files", "needed files"].into_iter().zip(warnings) {
+                engine.set_warning(topic, warning);
+            }
+            drop(engine);
+            std::thread::sleep(INTERVAL);
+        }
+    })?;
     std::thread::Builder::new().name("warnings".into()).spawn(move || {
         let mut logged = BTreeMap::new();
         while let Some(engine) = engine.upgrade() {
@@ -29,7 +46,6 @@ pub(super) fn start(
             engine.set_warning("cluster certificate", cluster_warning(&engine, now));
             let warning = clients.as_ref().and_then(|clients| client_warning(clients, now));
             engine.set_warning("client certificates", warning);
-            engine.set_warning("store files", store.warning());
             engine.set_warning("log", keycore_service::log::warning().map(str::to_owned));
             let current = engine.warnings();
             log_changes(&logged, &current);
@@ -39,6 +55,11 @@ pub(super) fn start(
         }
     })?;
     Ok(())
+}
+
+fn file_warning(path: &Path) -> Option<String> {
+    let error = rustix::fs::access(path, Access::READ_OK).err()?;
+    Some(format!("{}: {error}; run `hsm-engine check` before any restart", path.display()))
 }
 
 fn cluster_warning(engine: &Engine, now: i64) -> Option<String> {
