@@ -1,5 +1,6 @@
 //! The headers and trust anchors for the collector, which are read again when their files change.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use http::HeaderMap;
@@ -9,6 +10,7 @@ use rustls::ClientConfig;
 use super::error::TracesError;
 use super::headers_file;
 use crate::config::TraceSettings;
+use crate::file_io;
 use crate::outgoing::http_client;
 
 /// The contents of `traces.headers-file` and `traces.ca`.
@@ -29,13 +31,16 @@ impl Credentials {
 
 /// The last usable [`Credentials`], with the stamps of the files when they were last read.
 #[derive(Default)]
-pub(super) struct CredentialsCache(Option<([Option<FileStamp>; 2], Credentials)>);
+pub(super) struct CredentialsCache(Option<(Vec<Option<FileStamp>>, Credentials)>);
 
 impl CredentialsCache {
     /// Returns the current credentials. Fails only if the files have never been usable.
     pub(super) fn get(&mut self, settings: &TraceSettings) -> Result<Credentials, TracesError> {
-        let files = [&settings.headers_file, &settings.ca];
-        let stamps = files.map(|file| file.as_deref().and_then(FileStamp::of));
+        let stamps = match (stamps(settings), &self.0) {
+            (Ok(stamps), _) => stamps,
+            (Err(_), Some((_, credentials))) => return Ok(credentials.clone()),
+            (Err(error), None) => return Err(error),
+        };
         let credentials = match self.0.take() {
             None => Credentials::load(settings)?,
             Some((last, credentials)) if last == stamps => credentials,
@@ -47,4 +52,13 @@ impl CredentialsCache {
         self.0 = Some((stamps, credentials.clone()));
         Ok(credentials)
     }
+}
+
+/// Returns the stamps of the configured files. Fails if their file system hangs.
+fn stamps(settings: &TraceSettings) -> Result<Vec<Option<FileStamp>>, TracesError> {
+    let stamp = |path: &PathBuf| {
+        file_io::call(path, |path| Ok(FileStamp::of(path)))
+            .map_err(|_| TracesError::TimedOut(path.clone()))
+    };
+    settings.headers_file.iter().chain(&settings.ca).map(stamp).collect()
 }

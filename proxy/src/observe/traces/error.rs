@@ -28,6 +28,9 @@ pub enum TracesError {
     /// The trust anchors for the collector can't be loaded.
     #[error("ca: {0}")]
     Trust(#[from] TrustError),
+    /// The file system of a file doesn't respond.
+    #[error("{} doesn't respond: check its file system", .0.display())]
+    TimedOut(PathBuf),
     /// The thread that sends spans can't be started.
     #[error("can't start its thread: {0}")]
     Thread(io::Error),
