@@ -10,6 +10,7 @@ use keycore_wire::ZoneName;
 use serde::{Deserialize, Serialize};
 
 use crate::config::HsmSettings;
+use crate::file_io;
 
 /// Maximum file size in bytes, enough for the maximum number of engines with the longest names.
 const MAX_FILE_SIZE: usize = 2 << 20;
@@ -37,7 +38,7 @@ impl MembersFile {
 
     /// Reads the machines. An unusable file yields an empty list, so that the proxy still starts.
     pub(super) fn members(&self) -> Members {
-        match self.read() {
+        match file_io::call(&self.path, Self::read) {
             Ok(Some(content)) if self.is_same_cluster(&content) => {
                 let member =
                     |entry: Machine| Member::new(entry.machine, entry.zone, &entry.addresses);
@@ -54,14 +55,15 @@ impl MembersFile {
 
     /// Writes the machines if they have changed, or if the file was removed or emptied. Blocks.
     pub(super) fn save(&self, members: &Members, has_changed: bool) -> io::Result<()> {
-        let is_needed = has_changed || !members.machines().is_empty() && self.read()?.is_none();
+        let is_needed =
+            has_changed || !members.machines().is_empty() && Self::read(&self.path)?.is_none();
         if is_needed { self.write(members) } else { Ok(()) }
     }
 
     /// Replaces the file atomically. Blocks until its content is synced to disk.
     fn write(&self, members: &Members) -> io::Result<()> {
         // A mistaken setting must not destroy another file.
-        self.read()?;
+        Self::read(&self.path)?;
         let machine = |member: &Member| Machine {
             machine: member.number,
             zone: member.zone.clone(),
@@ -84,16 +86,16 @@ impl MembersFile {
     }
 
     /// Parses the file. Returns `None` if it is missing or empty.
-    fn read(&self) -> io::Result<Option<Content>> {
+    fn read(path: &Path) -> io::Result<Option<Content>> {
         let invalid_file = || {
             io::Error::other("it is not a list of machines: remove it, or configure another file")
         };
-        match fs::metadata(&self.path) {
+        match fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
             Ok(file) if !file.is_file() || file.len() > MAX_FILE_SIZE as u64 => Err(invalid_file()),
             Ok(file) if file.len() == 0 => Ok(None),
-            Ok(_) => serde_json::from_slice(&keycore_files::read(&self.path, MAX_FILE_SIZE)?)
+            Ok(_) => serde_json::from_slice(&keycore_files::read(path, MAX_FILE_SIZE)?)
                 .map_err(|_| invalid_file()),
         }
     }
