@@ -177,7 +177,7 @@ mod tests {
     fn a_fifo_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("unseal");
-        rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RUSR).unwrap();
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, Mode::RUSR).unwrap();
         let config = Config { unseal_file: Some(path), ..Config::default() };
         assert!(read(&config).err().unwrap().to_string().contains("not a regular file"));
     }

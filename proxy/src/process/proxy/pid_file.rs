@@ -1,7 +1,7 @@
 //! The PID file.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
@@ -18,6 +18,7 @@ impl PidFile {
         Self(path)
     }
 
+    /// Writes the file. A full disk is only logged, because it must not keep the sites down.
     pub(super) fn write(&self) -> Result<(), StartError> {
         // Non-blocking, so that a FIFO is an error. /dev/null is allowed.
         let flags = OFlags::NONBLOCK.bits().cast_signed();
@@ -28,7 +29,12 @@ impl PidFile {
             .custom_flags(flags)
             .open(&self.0)
             .and_then(|mut file| file.write_all(Self::content().as_bytes()))
-            .map_err(|source| StartError::PidFile { path: self.0.clone(), source })
+            .or_else(|source| {
+                let is_full =
+                    matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+                let error = StartError::PidFile { path: self.0.clone(), source };
+                is_full.then(|| tracing::error!("{error}")).ok_or(error)
+            })
     }
 
     /// Removes the file if it still contains this process's PID.
