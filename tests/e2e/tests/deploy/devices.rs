@@ -236,7 +236,7 @@ fn a_restore_with_device_unsealing_resumes_after_a_password_reset() {
     let uids = old.run("id -u hsm-proxy; id -u hsm-device-link").success();
     drop(old);
     for uid in uids.lines() {
-        new.run(&format!("useradd --system --uid {uid} stranger{uid}")).success();
+        new.run(&format!("useradd --system --uid {uid} other{uid}")).success();
     }
     new.run("mkdir /media/safe; install -t /usr/local/bin target/shipped/hsm-device-link")
         .success();

@@ -10,6 +10,7 @@ mod chart;
 mod compose;
 mod devices;
 mod engine_reload;
+mod faults;
 mod json;
 mod kubernetes;
 mod operations_page;

@@ -157,7 +157,7 @@ fn a_blank_machine_serves_the_site_after_the_documented_restore() {
     let wrong = RESTORE_COMMAND.replace("/etc/saved/identity.txt", "/root/other.txt");
     assert_fails(&new.run(&wrong), 65, "not encrypted to this identity");
     new.run("! id hsm-engine && rm /usr/local/bin/hsm*").success();
-    new.run(&format!("useradd --system --uid {} stranger", old_uid.trim())).success();
+    new.run(&format!("useradd --system --uid {} other", old_uid.trim())).success();
 
     let steps = page::steps(&[BACKUP_PAGE], RESTORE);
     assert!(steps.len() <= 5 && steps.iter().all(|step| matches!(step, Step::Command(_))));

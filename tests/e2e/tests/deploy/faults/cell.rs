@@ -1,0 +1,370 @@
+//! Runs one cell, as PID 1 of its own namespaces, and prints the rules that it violates.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use hsm_e2e::{Upstream, run, wait};
+use rustix::process::Signal;
+
+use super::alerts::Scrape;
+use super::injection::Injector;
+use super::probes::{self, Response, metric, plain, request};
+use super::relay::Relay;
+use super::rows::{Cell, Fault, Job, Matrix, Resource, Row};
+use super::world::{self, World, shell};
+
+/// The pause between observations.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The least time between runs of promtool, which is expensive.
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The least time for which a fault is observed. Some faults take a few polls to show.
+const MIN_OBSERVATION: Duration = Duration::from_secs(5);
+
+/// The shortest interval of backups, and the time for which spans are retried.
+const JOB_DELAY: Duration = Duration::from_secs(60);
+
+/// Violated rules, by their names in docs/failures.md, with the evidence.
+type Violations = BTreeMap<&'static str, String>;
+
+/// `limit` is the time that monitoring and reloads may take.
+pub(super) fn run_cell(cell: &Cell, limit: Duration) {
+    let matrix = Matrix::load();
+    let row = &matrix.rows[&cell.server][&cell.row];
+    shell(
+        "echo '127.0.0.1 localhost b.test' >client/hosts; echo nameserver 127.0.0.1 >client/resolv
+         chmod a+r client/hosts client/resolv
+         mount --bind client/hosts /etc/hosts; mount --bind client/resolv /etc/resolv.conf",
+    );
+    let upstream = Upstream::start();
+    Relay::start(([127, 0, 0, 1], 3000).into(), upstream.url()[7..].parse().unwrap());
+    let mut world = World::new(matrix.settings(row));
+    let injector = Injector::new(cell, &row.resource, &mut world);
+    let mut run = Run { cell, row, limit, world, injector, violations: Violations::new(), keys: 0 };
+    run.start_healthy();
+    run.inject_and_repair();
+    for (rule, evidence) in run.violations {
+        println!("\nviolation {rule}: {}", evidence.replace('\n', " "));
+    }
+}
+
+struct Run<'a> {
+    cell: &'a Cell,
+    row: &'a Row,
+    limit: Duration,
+    world: World,
+    injector: Injector,
+    violations: Violations,
+    /// The number of keys that [`Job::Change`] has tried to create.
+    keys: u32,
+}
+
+/// The state of the two sites, the row's job and `/readyz`.
+#[derive(Debug)]
+struct Sample {
+    a: Response,
+    b: Response,
+    job: bool,
+    readyz: u16,
+}
+
+impl Sample {
+    fn all_works(&self) -> bool {
+        self.a.is_ok() && self.b.is_ok() && self.job
+    }
+}
+
+impl Run<'_> {
+    fn start_healthy(&mut self) {
+        if self.row.job == Some(Job::Order) {
+            let url = "https://127.0.0.1:15000/roots/0";
+            shell(&format!("curl -sS --noproxy '*' --cacert ca/root.pem {url} >client/acme.pem"));
+            self.world.ordered.push("first.test".into());
+            self.world.configure("proxy");
+        }
+        for server in self.world.names() {
+            self.world.spawn(server, None);
+            assert!(self.world.await_ready(server, wait::DEFAULT_TIMEOUT), "{server} starts");
+            if server == "store-link" {
+                let arguments = ["store", "publish", "--config", "engine/config.toml"];
+                wait::eventually("the store is published", || {
+                    run(&mut world::command("hsm-engine", &arguments)).code == Some(0)
+                });
+            }
+        }
+        let recovery = self.await_service(wait::DEFAULT_TIMEOUT);
+        recovery.unwrap_or_else(|sample| panic!("no service before the fault: {sample:?}"));
+    }
+
+    fn inject_and_repair(&mut self) {
+        let server = &*self.cell.server;
+        let healthy = self.await_silence();
+        if !self.cell.at_start {
+            let check = World::check(server);
+            if check.code != Some(0) {
+                self.violations.insert("check", format!("before the fault: {check:?}"));
+            }
+        }
+        let restarted = if self.row.reboot { vec![server, "engine"] } else { vec![server] };
+        let restarted = if self.cell.at_start { restarted } else { Vec::new() };
+        for server in &restarted {
+            self.world.stop(server);
+            self.world.reports_ready(server);
+        }
+        let mut output = self.injector.output();
+        if self.row.job == Some(Job::Backup) {
+            shell("rm -f backup/backups/*");
+        }
+        self.injector.inject(&mut self.world);
+
+        let check = self.cell.at_start.then(|| World::check(server));
+        for server in &restarted {
+            self.world.spawn(server, output.take());
+        }
+        let has_started = !self.cell.at_start
+            || matches!(self.row.resource, Resource::Notify(_))
+            || self.world.await_ready(server, 2 * self.limit);
+        let sample = has_started.then(|| self.observe(&healthy));
+        if !has_started {
+            let state = if self.world.is_running(server) { "it hangs" } else { "it exits" };
+            self.violations.insert("start", state.into());
+            self.world.stop(server);
+        }
+        if let Some(check) = check {
+            // Peers come and go, so `check` may only warn of them.
+            let is_peer = matches!(self.row.resource, Resource::Peer(_) | Resource::Process(_));
+            let agrees = match &sample {
+                None => check.code != Some(0),
+                Some(sample) if sample.all_works() => check.code == Some(0),
+                Some(Sample { a, b, .. }) if a.has_handshake && b.has_handshake => true,
+                Some(_) => is_peer || check.code != Some(0),
+            };
+            if !agrees {
+                self.violations.insert("check", format!("{check:?}, but {sample:?}"));
+            }
+        }
+
+        self.injector.repair(&mut self.world);
+        if !has_started {
+            self.world.spawn(server, None);
+        }
+        if let Err(sample) = self.await_service(wait::DEFAULT_TIMEOUT + self.job_delay()) {
+            self.violations.insert("repair", format!("{sample:?}"));
+        }
+    }
+
+    /// Waits until no alert fires, so that a later one is due to the fault.
+    fn await_silence(&mut self) -> Scrape {
+        let start = Instant::now();
+        loop {
+            let scrape = self.scrape();
+            let alerts = scrape.alerts(&scrape);
+            if alerts.is_empty() {
+                return scrape;
+            } else if start.elapsed() > 2 * self.limit {
+                self.violations.insert("silence", format!("before the fault: {alerts:?}"));
+                return scrape;
+            }
+            std::thread::sleep(2 * INTERVAL);
+        }
+    }
+
+    /// Observes the fault until all rules have held for several samples, or the time is over.
+    fn observe(&mut self, healthy: &Scrape) -> Sample {
+        let is_config = self.cell.row == "--config";
+        if !is_config || self.cell.server != "proxy" {
+            self.world.version += 1;
+            self.world.ordered.extend(self.world.ordered.first().map(|_| "second.test".into()));
+            self.world.configure("proxy");
+        }
+        let processes = world::processes("hsm-");
+        // The proxy reloads by itself.
+        if is_config && self.cell.server == "engine" {
+            self.world.servers[&self.cell.server].signal(Signal::HUP);
+        }
+        let start = Instant::now();
+        let mut last_scrape = (healthy.clone(), start);
+        let mut has_alert = false;
+        // When each rule began to be violated.
+        let mut since: BTreeMap<_, Instant> = BTreeMap::new();
+        let mut clean_samples = 0;
+        loop {
+            let sampled_at = Instant::now();
+            let sample = self.sample();
+            let mut current = self.judge(&sample);
+            if let Some(pid) = processes.iter().find(|&&pid| !wait::is_running(pid)) {
+                self.violations.insert("process", format!("process {pid} has exited"));
+            }
+            if self.row.guard && request("a.test", false, b"").is_ok() {
+                self.violations.insert("guard", "a client without credentials got 200".into());
+            }
+            if self.needs_alert(&sample) && !has_alert {
+                let scrape = self.scrape();
+                if scrape != last_scrape.0 && last_scrape.1.elapsed() > EVALUATION_INTERVAL {
+                    has_alert = !scrape.alerts(healthy).is_empty();
+                    last_scrape = (scrape, Instant::now());
+                }
+                current.extend((!has_alert).then(|| ("alert", format!("{sample:?}"))));
+            }
+            clean_samples = if current.is_empty() { clean_samples + 1 } else { 0 };
+            since.retain(|rule, _| current.contains_key(rule));
+            current.retain(|rule, _| !self.violations.contains_key(rule));
+            let is_settled = current.is_empty() && (clean_samples >= 2 || !since.is_empty());
+            for (rule, evidence) in current {
+                // Only `/readyz` has a deadline. An alert may have to wait for a job's timeout.
+                let limit = match rule {
+                    "alert" => 3 * self.limit + self.job_delay(),
+                    "readyz" => self.limit,
+                    _ => 2 * self.limit,
+                };
+                if sampled_at - *since.entry(rule).or_insert(sampled_at) > limit {
+                    self.violations.insert(rule, evidence);
+                }
+            }
+            if is_settled && start.elapsed() >= MIN_OBSERVATION {
+                return sample;
+            }
+            std::thread::sleep(INTERVAL);
+        }
+    }
+
+    /// Returns the rules that a sample violates, other than that of alerts.
+    fn judge(&self, sample: &Sample) -> Violations {
+        let Sample { a, b, job, readyz } = sample;
+        let is_ready = a.has_handshake || b.has_handshake;
+        let has_version = b.body == format!("version {}", self.world.version);
+        // A side job may pause, but everything else continues with the last good version.
+        let is_service = matches!(self.row.job, Some(Job::Change | Job::Encrypt));
+        let serves = a.is_ok() && b.is_ok() && (*job || !is_service);
+        let must_serve = match self.row.resource {
+            Resource::File(_) => !self.cell.at_start && self.is_unusable(),
+            Resource::Stream(_) | Resource::Notify(_) => true,
+            _ => !matches!(self.row.job, None | Some(Job::Upload | Job::Change | Job::Encrypt)),
+        };
+        let rules = [
+            ("readyz", *readyz == if is_ready { 200 } else { 503 }),
+            ("isolation", self.row.shared || b.is_ok()),
+            ("reload", !b.is_ok() || has_version),
+            ("service", serves || !must_serve),
+        ];
+        let violated = rules.into_iter().filter(|(_, holds)| !holds);
+        violated.map(|(rule, _)| (rule, format!("{sample:?}"))).collect()
+    }
+
+    /// Whether something has failed, or will with the next start.
+    fn needs_alert(&self, sample: &Sample) -> bool {
+        // Lines wait for a hanging log until its queue is full.
+        let is_queued = self.cell.fault == Fault::Hanging
+            && matches!(self.row.job, Some(Job::Log | Job::AccessLog));
+        let will_fail = !self.row.optional
+            && match self.row.resource {
+                Resource::File(_) => self.is_unusable() || self.cell.fault == Fault::Expired,
+                Resource::Directory(_) | Resource::Output(_) => self.is_unusable(),
+                _ => false,
+            };
+        !sample.a.is_ok() || !sample.b.is_ok() || ((!sample.job || will_fail) && !is_queued)
+    }
+
+    /// Whether the path certainly has no valid content. An empty or shorter one may be valid.
+    fn is_unusable(&self) -> bool {
+        use Fault::{Garbage, Hanging, Inaccessible, Missing};
+        matches!(self.cell.fault, Missing | Inaccessible | Garbage | Hanging)
+    }
+
+    fn await_service(&mut self, limit: Duration) -> Result<(), Sample> {
+        let start = Instant::now();
+        loop {
+            let sample = self.sample();
+            let has_version = sample.b.body == format!("version {}", self.world.version);
+            if sample.all_works() && has_version && sample.readyz == 200 {
+                return Ok(());
+            } else if start.elapsed() > limit {
+                return Err(sample);
+            }
+            std::thread::sleep(INTERVAL / 2);
+        }
+    }
+
+    fn sample(&mut self) -> Sample {
+        // Like a service manager, unless that is what fails.
+        if !(self.injector.is_active && matches!(self.row.resource, Resource::Notify(_))) {
+            for name in self.world.names() {
+                self.world.reports_ready(name);
+            }
+        }
+        let job = self.row.job.is_none_or(|job| self.works(job));
+        std::thread::scope(|scope| {
+            let [a, b] = ["a.test", "b.test"].map(|host| scope.spawn(|| request(host, true, b"")));
+            let readyz = plain(9443, "/readyz", "", b"").status;
+            Sample { a: a.join().unwrap(), b: b.join().unwrap(), job, readyz }
+        })
+    }
+
+    fn works(&mut self, job: Job) -> bool {
+        let rises = |series: &str| {
+            let before = metric(series);
+            request("b.test", true, b"");
+            soon(|| metric(series) > before)
+        };
+        match job {
+            Job::Log => {
+                self.provoke_log_line();
+                let logs = soon(|| self.injector.read_stream() > 0);
+                logs && (self.cell.server != "kms" || probes::encrypts())
+            }
+            Job::AccessLog => {
+                self.injector.read_stream();
+                rises("hsm_proxy_access_log_lines_total{result=\"written\"}")
+            }
+            Job::Traces => rises("hsm_proxy_spans_total{result=\"exported\"}"),
+            Job::Upload => request("a.test", true, &vec![b'x'; 1 << 20]).is_ok(),
+            Job::Order => self.world.ordered.iter().all(|host| request(host, true, b"").is_ok()),
+            Job::Backup => {
+                let names = || fs::read_dir("backup/backups").unwrap().flatten();
+                !self.injector.is_active
+                    && names().any(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
+            }
+            Job::Change => {
+                self.keys += 1;
+                probes::changes(&format!("key-{}", self.keys))
+            }
+            Job::Encrypt => probes::encrypts(),
+        }
+    }
+
+    fn provoke_log_line(&self) {
+        match &*self.cell.server {
+            "kms" => drop(plain(4599, "/", "x-amz-target: TrentService.ListKeys\r\n", b"{}")),
+            "proxy" => drop(plain(8443, "/", "", b"")),
+            // Replicas and links log the signal, and nothing else happens.
+            server => {
+                let processes = world::processes(&format!("hsm-{server}"));
+                let supervisors = usize::from(server == "engine");
+                for &pid in processes.iter().skip(supervisors) {
+                    world::signal(pid, Signal::HUP);
+                }
+            }
+        }
+    }
+
+    fn job_delay(&self) -> Duration {
+        match self.row.job {
+            Some(Job::Backup | Job::Traces) => JOB_DELAY,
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn scrape(&self) -> Scrape {
+        Scrape::new(self.world.names().contains(&"kms"))
+    }
+}
+
+/// Returns whether a condition is met within two seconds.
+fn soon(mut is_met: impl FnMut() -> bool) -> bool {
+    (0..10).any(|_| {
+        std::thread::sleep(Duration::from_millis(200));
+        is_met()
+    })
+}

@@ -1,0 +1,116 @@
+//! What clients and monitoring see of a cell.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hsm_e2e::run;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use super::world::command;
+
+/// Longer than the upstream timeouts of `rows.toml`.
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The outcome of a request on a new connection.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Response {
+    pub(super) has_handshake: bool,
+    /// 0 without a response.
+    pub(super) status: u16,
+    pub(super) body: String,
+}
+
+impl Response {
+    pub(super) fn is_ok(&self) -> bool {
+        self.status == 200
+    }
+}
+
+/// Sends a request to a site, with or without the credentials for its guards.
+pub(super) fn request(host: &str, has_credentials: bool, body: &[u8]) -> Response {
+    let mut roots = RootCertStore::empty();
+    let files = ["ca/root.pem", "client/acme.pem"].map(CertificateDer::from_pem_file);
+    roots.add_parsable_certificates(files.into_iter().flatten());
+    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let (config, header) = if has_credentials {
+        let chain = vec![CertificateDer::from_pem_file("ca/client.pem").unwrap()];
+        let key = PrivateKeyDer::from_pem_file("ca/client.key").unwrap();
+        let config = builder.with_client_auth_cert(chain, key).unwrap();
+        (config, "authorization: Basic dXNlcjpzZWNyZXQ=\r\n")
+    } else {
+        (builder.with_no_client_auth(), "")
+    };
+    let Ok(socket) = connect(8443) else { return Response::default() };
+    let name = host.to_owned().try_into().unwrap();
+    let mut stream =
+        StreamOwned::new(ClientConnection::new(Arc::new(config), name).unwrap(), socket);
+    let _ = stream.conn.complete_io(&mut stream.sock);
+    if stream.conn.is_handshaking() {
+        return Response::default();
+    }
+    Response { has_handshake: true, ..exchange(stream, host, "/", header, body) }
+}
+
+/// Sends a request over plain HTTP.
+pub(super) fn plain(port: u16, path: &str, header: &str, body: &[u8]) -> Response {
+    let response = connect(port).map(|stream| exchange(stream, "localhost", path, header, body));
+    response.unwrap_or_default()
+}
+
+/// Returns the value of one series of the proxy's metrics.
+pub(super) fn metric(series: &str) -> u64 {
+    let page = plain(9443, "/metrics", "", b"").body;
+    let value = page.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok());
+    value.unwrap_or(0)
+}
+
+/// Returns whether `hsm-kms` encrypts.
+pub(super) fn encrypts() -> bool {
+    let token = fs::read_to_string("client/token").unwrap();
+    let header = format!("x-vault-token: {}\r\n", token.trim());
+    plain(4599, "/v1/transit/encrypt/key", &header, br#"{"plaintext":"YQ=="}"#).is_ok()
+}
+
+/// Returns whether the cluster accepts a change.
+pub(super) fn changes(label: &str) -> bool {
+    let line = "5 hsm --user web --peer key generate-symmetric aes --label";
+    run(command("timeout", &line.split(' ').collect::<Vec<_>>()).arg(label)).code == Some(0)
+}
+
+fn connect(port: u16) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&([127, 0, 0, 1], port).into(), TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+fn exchange(
+    mut stream: impl Read + Write,
+    host: &str,
+    path: &str,
+    header: &str,
+    body: &[u8],
+) -> Response {
+    let method = if body.is_empty() { "GET" } else { "POST" };
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n{header}\
+         content-length: {}\r\n\r\n",
+        body.len()
+    );
+    let _may_be_refused_early = stream.write_all(&[head.as_bytes(), body].concat());
+    let mut response = Vec::new();
+    let ending = stream.read_to_end(&mut response);
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let is_complete = length.map_or(ending.is_ok(), |length: usize| body.len() >= length);
+    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
+    let status = status.filter(|_| is_complete).unwrap_or(0);
+    Response { has_handshake: false, status, body: body.to_owned() }
+}
