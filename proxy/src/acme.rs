@@ -105,11 +105,13 @@ impl AcmePlan {
     }
 }
 
-/// Orders and renews certificates until the future is dropped. `current` extracts the plan and the
-/// health of the served certificates from a configuration.
+/// Extracts the plan and the health of the served certificates from a configuration.
+type Extract<T> = fn(&T) -> (Option<Arc<AcmePlan>>, Arc<Health>);
+
+/// Orders and renews certificates until the future is dropped.
 pub(crate) async fn run<T: Send + Sync + 'static>(
     mut configurations: watch::Receiver<T>,
-    current: fn(&T) -> (Option<Arc<AcmePlan>>, Arc<Health>),
+    current: Extract<T>,
     keys: Arc<dyn KeySource>,
     challenges: Arc<Challenges>,
     metrics: Arc<AcmeMetrics>,
@@ -127,7 +129,7 @@ pub(crate) async fn run<T: Send + Sync + 'static>(
 /// Starts and stops the sites' tasks as the configuration changes.
 async fn follow_plans<T>(
     mut configurations: watch::Receiver<T>,
-    current: fn(&T) -> (Option<Arc<AcmePlan>>, Arc<Health>),
+    current: Extract<T>,
     keys: Arc<dyn KeySource>,
     challenges: Arc<Challenges>,
     metrics: Arc<AcmeMetrics>,

@@ -110,7 +110,7 @@ pub enum HeadLookup {
     Unknown,
 }
 
-/// What another program did to the segment that was being written.
+/// A change by another program to the segment that was being written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {

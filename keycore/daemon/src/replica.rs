@@ -123,7 +123,9 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let event_loop =
         EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), workers, limits)
             .map_err(StartError::system("can't watch the socket"))?;
-    let needed = config.unseal_file.iter().cloned().chain([config.socket_path(index)]).collect();
+    let mut needed = vec![config.state_dir.clone(), config.store_path(), config.audit_path()];
+    needed.extend([config.socket_dir.clone(), config.socket_path(index)]);
+    needed.extend(config.unseal_file.clone());
     warnings::start(Arc::downgrade(&engine), event_loop.client_certificates(), files, needed)
         .map_err(StartError::system("can't start a thread"))?;
     let pid_file = PidFile::write(config.pid_path(index))

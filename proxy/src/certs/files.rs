@@ -86,7 +86,7 @@ impl CertificateFiles {
         let unreadable = |source| ChainError::Unreadable { path: path.to_owned(), source };
         // The stamp is taken before the file is read: if the file changes meanwhile, the next check
         // sees a different stamp.
-        let stamp = files.read(path, |path| path.metadata()).map_err(unreadable)?;
+        let stamp = files.read(path, Path::metadata).map_err(unreadable)?;
         let stamp = Some(FileStamp::from(&stamp));
         let unchanged = previous
             .and_then(|previous| previous.by_file.get(path))

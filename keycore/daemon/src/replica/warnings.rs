@@ -58,7 +58,8 @@ pub(super) fn start(
 }
 
 fn file_warning(path: &Path) -> Option<String> {
-    let error = rustix::fs::access(path, Access::READ_OK).err()?;
+    let access = if path.is_dir() { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
+    let error = rustix::fs::access(path, access).err()?;
     Some(format!("{}: {error}; run `hsm-engine check` before any restart", path.display()))
 }
 

@@ -14,7 +14,7 @@ use crate::uri::DeviceUri;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the parent knows about the file.
+/// The last known state of the file, in the parent.
 #[derive(Default)]
 pub(super) struct LoginFile {
     /// The PIN, or the text of the credentials file.
