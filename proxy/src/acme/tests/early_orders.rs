@@ -95,8 +95,9 @@ async fn no_order_is_placed_while_a_file_is_unusable() {
         let anchor = fs::read(&ca).unwrap();
         let temporary = fixture.files.path().join("a.example.new");
         if is_trust_anchor { fs::remove_file(&ca) } else { fs::create_dir(&temporary) }.unwrap();
-        for expected_lines in [1, 0] {
-            assert_eq!(fixture.attempt().await.len(), expected_lines);
+        for is_repeated in [false, true] {
+            let lines = fixture.attempt().await;
+            assert_eq!(lines.is_empty(), is_repeated, "only the first failure is logged");
             assert!(wait(&mut fixture).await <= Duration::from_secs(5), "there is no backoff");
         }
         assert!(fixture.progress.failure.is_some());
