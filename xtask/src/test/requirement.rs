@@ -160,7 +160,7 @@ static SECOND_TIER: &[Requirement] = &[
             "dbus-daemon",
         ],
     ),
-    programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll"]),
+    programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll", "systemctl"]),
     programs("tomcat", &["tomcat10"], &["/usr/share/tomcat10/bin/catalina.sh"]),
     programs("valgrind", &["valgrind"], &["valgrind"]),
     programs("wrk", &["wrk"], &["wrk"]),
@@ -309,9 +309,9 @@ mod tests {
     use super::*;
 
     /// Programs that every system has, or that this workspace builds.
-    const ASSUMED: [&str; 14] = [
+    const ASSUMED: [&str; 17] = [
         "sh", "bash", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
-        "cargo", "cc", "install",
+        "cargo", "cc", "install", "grep", "mount", "umount",
     ];
 
     #[test]
