@@ -32,7 +32,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     replace(&proxy.file, good.replace("localhost.pem", "missing.pem"));
     second.signal(Signal::USR2);
     let message = proxy.await_reload(); // the running process also sees the file
-    assert!(message.contains("missing.pem"), "{message}");
+    assert!(message.contains("except for files"), "{message}");
     load.await_progress();
     assert!(wait::is_running(second.0));
 
