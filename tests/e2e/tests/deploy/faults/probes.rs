@@ -1,4 +1,4 @@
-//! What clients and monitoring see of a cell.
+//! Requests that observe a cell as clients and monitoring do.
 
 use std::fs;
 use std::io::{self, Read, Write};
