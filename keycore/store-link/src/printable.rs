@@ -3,10 +3,11 @@
 /// Maximum number of characters that are kept.
 const MAX_CHARS: usize = 500;
 
-/// Truncates `text` and replaces its control characters, which could manipulate a terminal or forge
-/// a log line.
+/// Truncates `text` and replaces the characters that could manipulate a terminal or forge a log
+/// line.
 pub(crate) fn printable(text: &str) -> String {
-    text.chars().take(MAX_CHARS).map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    let replace = |c| if keycore_files::is_unprintable(c) { '\u{fffd}' } else { c };
+    text.chars().take(MAX_CHARS).map(replace).collect()
 }
 
 #[cfg(test)]
@@ -15,7 +16,7 @@ mod tests {
 
     #[test]
     fn text_is_truncated_to_one_line() {
-        assert_eq!(printable("zu groß\n\x1b[2J"), "zu groß\u{fffd}\u{fffd}[2J");
+        assert_eq!(printable("zu groß\u{202e}\n\x1b[2J"), "zu groß\u{fffd}\u{fffd}\u{fffd}[2J");
         assert_eq!(printable(&"x".repeat(10_000)).len(), MAX_CHARS);
     }
 }

@@ -226,14 +226,9 @@ fn sanitize(text: &str) -> String {
     printable(text).chars().take(MAX_TEXT_LEN).collect()
 }
 
-/// Replaces control characters, line separators and bidirectional overrides.
+/// Replaces the characters that could control a terminal, or reorder or hide text.
 pub(super) fn printable(text: &str) -> String {
-    let is_unsafe = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200e}' | '\u{200f}')
-            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
-    text.replace(is_unsafe, " ")
+    text.replace(keycore_files::is_unprintable, " ")
 }
 
 impl Problem {

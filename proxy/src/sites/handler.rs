@@ -56,7 +56,7 @@ impl Handler {
         let has = |name| media_type.to_ascii_lowercase().contains(name);
         let escape: fn(&[u8], &mut Vec<u8>) = if has("html") || has("xml") {
             escape_markup
-        } else if has("json") || has("javascript") {
+        } else if has("json") || has("javascript") || has("ecmascript") {
             escape_json
         } else {
             |value, out| out.extend_from_slice(value)
@@ -150,7 +150,7 @@ impl FixedResponse {
 }
 
 fn escape_markup(value: &[u8], out: &mut Vec<u8>) {
-    for &byte in value {
+    for byte in String::from_utf8_lossy(value).bytes() {
         match byte {
             b'<' | b'>' | b'&' | b'"' | b'\'' => out.extend(format!("&#{byte};").bytes()),
             _ => out.push(byte),
@@ -158,11 +158,35 @@ fn escape_markup(value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
+/// Escapes a value for a string of JSON or JavaScript, including a template literal.
 fn escape_json(value: &[u8], out: &mut Vec<u8>) {
-    for &byte in value {
-        match byte {
-            b'"' | b'\'' | b'\\' | ..b' ' => out.extend(format!("\\u{byte:04x}").bytes()),
-            _ => out.push(byte),
+    for c in String::from_utf8_lossy(value).chars() {
+        if matches!(c, '"' | '\'' | '\\' | '`' | '$' | '{') || keycore_files::is_unprintable(c) {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                out.extend(format!("\\u{unit:04x}").bytes());
+            }
+        } else {
+            out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escaped_values_are_utf8_and_stay_inside_their_string() {
+        let text = "`${a}\"'\\\t\u{e9}\u{202e}\u{e0041}";
+        let mut escaped = Vec::new();
+        escape_json(&[text.as_bytes(), b"\xff"].concat(), &mut escaped);
+        let escaped = String::from_utf8(escaped).unwrap();
+        assert!(!escaped.contains(['`', '$', '{', '\'', '\u{202e}', '\u{e0041}']), "{escaped}");
+        let parsed: String = serde_json::from_str(&format!("\"{escaped}\"")).unwrap();
+        assert_eq!(parsed, format!("{text}\u{fffd}"));
+
+        let mut escaped = Vec::new();
+        escape_markup(b"<\xff", &mut escaped);
+        assert_eq!(escaped, "&#60;\u{fffd}".as_bytes());
     }
 }

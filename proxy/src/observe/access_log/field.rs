@@ -104,9 +104,10 @@ impl Field for Json<'_> {
         } else {
             String::from_utf8_lossy(self.0).chars().for_each(|c| match c {
                 '"' | '\\' => append!(line, "\\", Displayed(c)),
-                // Escape C1 controls too, and the separators that some programs treat as line ends.
-                c if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') => {
-                    append!(line, Displayed(format_args!("\\u{:04x}", u32::from(c))));
+                c if keycore_files::is_unprintable(c) => {
+                    for unit in c.encode_utf16(&mut [0; 2]) {
+                        append!(line, Displayed(format_args!("\\u{unit:04x}")));
+                    }
                 }
                 c => append!(line, &*c.encode_utf8(&mut [0; 4])),
             });

@@ -114,6 +114,13 @@ fn client_supplied_text_is_escaped() {
     assert!(json.contains(r#""target":"/\"\\""#), "{json}");
 }
 
+#[test]
+fn characters_that_reorder_or_hide_text_are_escaped() {
+    let agent = HeaderValue::from_str("\u{e9}\u{202e}\u{200b}\u{e0041}").unwrap();
+    let json = line(&entry("/", None, Some(&agent)), Entry::json);
+    assert!(json.contains("\"\u{e9}\\u202e\\u200b\\udb40\\udc41\""), "{json}");
+}
+
 /// Opens a log in this directory.
 fn open(directory: &tempfile::TempDir) -> (Arc<AccessLog>, Arc<LogLines>) {
     let counts = Arc::default();
