@@ -126,6 +126,9 @@ pub struct Config {
     /// Connections forwarded without TLS termination.
     #[serde(rename = "passthrough")]
     pub passthroughs: Vec<PassthroughSettings>,
+    /// The file that [`Config::load`] read.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
 }
 
 impl Config {
@@ -169,7 +172,8 @@ impl Config {
             .map_err(|error| ConfigError::unreadable(path, &error))?;
         let text =
             keycore_files::text(&bytes).map_err(|error| ConfigError::encoding(path, &error))?;
-        Self::parse(&text).map_err(|error| error.in_file(path))
+        let config = Self::parse(&text).map_err(|error| error.in_file(path))?;
+        Ok(Self { file: Some(path.to_owned()), ..config })
     }
 
     /// Returns the limits with trusted load balancers added to the exempt networks, since their

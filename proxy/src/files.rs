@@ -6,6 +6,7 @@
 
 mod body;
 mod cache;
+mod exposed;
 mod lookup;
 mod media_type;
 mod response;
@@ -219,10 +220,10 @@ pub(crate) fn roots(config: &Config) -> BTreeSet<&Path> {
 }
 
 /// Returns a warning for each root that this process can't read. That is no error, because a
-/// deployment may create the root later.
+/// deployment may create the root later. Also warns about private files below a root.
 pub(crate) fn root_warnings(config: &Config) -> Vec<String> {
     let check = |root: &Path| Some(root_warning(root, &file_io::call(root, is_remote).err()?));
-    roots(config).into_iter().filter_map(check).collect()
+    roots(config).into_iter().filter_map(check).chain(exposed::warnings(config)).collect()
 }
 
 /// Whether a root is on one of the [`REMOTE_FILE_SYSTEMS`]. Fails if it can't be entered.
@@ -254,14 +255,18 @@ fn relative_path(target: &str, dotfiles: bool) -> Option<Vec<u8>> {
         let name = &relative[start..];
         // The route was selected with these characters as part of a name, not as separators.
         let has_separator = name.iter().any(|byte| matches!(byte, b'/' | b'\\' | 0));
-        let is_hidden = !dotfiles && name.starts_with(b".") && name != b".well-known";
-        if has_separator || is_hidden || name == b".." {
+        if has_separator || (!dotfiles && is_hidden(name)) || name == b".." {
             return None;
         }
         relative.push(b'/');
     }
     relative.pop();
     Some(relative)
+}
+
+/// Whether a name is served only with `dotfiles = true`.
+fn is_hidden(name: &[u8]) -> bool {
+    name.starts_with(b".") && name != b".well-known"
 }
 
 /// Redirects a request for a directory if its path lacks the final slash, which the relative links
