@@ -4,7 +4,10 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::uri::PathAndQuery;
+use http::{Response, StatusCode};
+use hyper::body::Body;
 use tokio::task::spawn_local;
 
 use super::connect::Connection;
@@ -13,7 +16,7 @@ use crate::http::body::{AbortReason, ContinueGate, Progress};
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 
-/// An upstream connection while a request uses it. [`Lease::finish`] returns it to the pool;
+/// An upstream connection while a request uses it. Only [`Lease::finish`] returns it to the pool;
 /// dropping the lease closes it.
 pub(crate) struct Lease {
     // Dropped before `in_flight`, which may then give the connection's permit to another client.
@@ -28,6 +31,8 @@ pub(crate) struct Lease {
     pub(super) is_grpc: bool,
     /// Whether the response shows that the upstream does not want the rest of the request body.
     pub(super) refuses_body: bool,
+    /// Set only by [`Self::check_framing`].
+    is_reusable: bool,
 }
 
 impl Lease {
@@ -46,6 +51,7 @@ impl Lease {
             end: BodyEnd::Framed,
             is_grpc: false,
             refuses_body: false,
+            is_reusable: false,
         }
     }
 
@@ -68,19 +74,29 @@ impl Lease {
         self.is_grpc
     }
 
-    /// Returns the connection to the pool after the response was read completely. If the upload is
-    /// still in progress, that happens when it ends.
-    pub(crate) fn finish(self) {
+    /// Decides from the response head whether the connection may carry another request.
+    pub(super) fn check_framing(&mut self, response: &Response<impl Body>) {
+        self.is_reusable = self.connection.is_http2() || has_certain_end(response);
+    }
+
+    /// Returns the connection to the pool after the response was read completely, if it is
+    /// reusable. If the upload is still in progress, that happens when it ends.
+    pub(crate) fn finish(mut self) {
         if let Some(continue_gate) = &self.continue_gate {
             continue_gate.on_response_end();
         }
-        self.connection.request_done();
-        let Some(upload) = self.progress.filter(|progress| !progress.has_ended()) else {
-            return self.in_flight.pool().put(self.connection);
+        let Some(upload) = self.progress.take().filter(|progress| !progress.has_ended()) else {
+            // Otherwise the connection is reset, so that its port does not stay in `TIME_WAIT`.
+            if self.is_reusable {
+                self.connection.request_done();
+                self.in_flight.pool().put(self.connection);
+            }
+            return;
         };
-        let Self { connection, in_flight, refuses_body, .. } = self;
+        self.connection.request_done();
+        let Self { connection, in_flight, refuses_body, is_reusable, .. } = self;
         spawn_local(async move {
-            if upload.finish_upload(refuses_body).await {
+            if upload.finish_upload(refuses_body).await && is_reusable {
                 in_flight.pool().put(connection);
             } else {
                 // Drop the connection before `in_flight`, as dropping a `Lease` does.
@@ -158,6 +174,19 @@ pub(crate) enum Interruption<'a> {
     Stalled(Duration),
     /// The connection or the stream was closed.
     Closed(&'a UpstreamError),
+}
+
+/// Whether an HTTP/1 response has only one possible end (RFC 9112, section 6.3). If the server
+/// meant another, its remaining bytes would be read as the response to the next request.
+fn has_certain_end(response: &Response<impl Body>) -> bool {
+    let headers = response.headers();
+    if matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) {
+        // These have no body, but some servers send the one that they announce.
+        return !headers.contains_key(TRANSFER_ENCODING)
+            && headers.get_all(CONTENT_LENGTH).iter().all(|length| length == "0");
+    }
+    // A length is ignored if there is also a transfer coding.
+    response.body().size_hint().exact().is_some() || !headers.contains_key(CONTENT_LENGTH)
 }
 
 /// Returns the innermost cause of an error.

@@ -236,6 +236,7 @@ fn refuses_body(response: &Response<UpstreamBody>) -> bool {
 
 /// Updates the lease from the response head: content type, body framing and keep-alive timeout.
 fn apply_head(response: &Response<UpstreamBody>, lease: &mut Lease, is_reused: bool) {
+    lease.check_framing(response);
     let headers = response.headers();
     if lease.connection().is_http2() {
         let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
