@@ -6,6 +6,7 @@ mod acme;
 mod certificate;
 mod coding;
 mod destination;
+mod dropped_headers;
 mod error;
 mod files;
 mod foreign_directives;

@@ -49,7 +49,7 @@ use crate::config::{Limits, Timeouts};
 use crate::files::FileCache;
 use crate::http::body::ClientBody;
 use crate::http::compression::CompressorSlots;
-use crate::http::headers::Forwarding;
+use crate::http::headers::{ForgeryFilter, Forwarding};
 use crate::http::respond::ForwardError;
 use crate::metrics::RefusedRequest;
 use crate::peers::clients::Clients;
@@ -112,6 +112,7 @@ struct Client {
     activity: Arc<Activity>,
     role: Role,
     forwarding: Forwarding,
+    forgery_filter: ForgeryFilter,
     /// The `Alt-Svc` response header, which advertises HTTP/3.
     alt_svc: Option<HeaderValue>,
     /// Set by the request that switched protocols.
@@ -133,6 +134,7 @@ impl Client {
         Self {
             forwarder: Rc::clone(&settings.forwarder),
             forwarding: Forwarding::new(&connection),
+            forgery_filter: ForgeryFilter::new(&sites.load_balancers, connection.remote.ip()),
             alt_svc: sites.alt_svc.value(connection.local.port()),
             forwarded_client: sites
                 .load_balancers
@@ -175,6 +177,7 @@ impl Client {
         Rc::new(Self {
             forwarder: Rc::clone(&self.forwarder),
             forwarding: Forwarding::new(&connection),
+            forgery_filter: self.forgery_filter.clone(),
             connection,
             settings: Weak::clone(&self.settings),
             reload_status: self.reload_status,

@@ -20,6 +20,7 @@ mod file_loader;
 mod files;
 mod forward;
 mod generation;
+mod header_name;
 mod http;
 mod labels;
 mod metrics;

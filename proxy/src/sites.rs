@@ -66,6 +66,8 @@ pub struct Site {
     pub(crate) access: Option<Box<AccessControl>>,
     /// The headers that are removed from all requests, because `forward-auth` sets them.
     pub(crate) identity_headers: Option<IdentityHeaders>,
+    /// Whether a route matches the headers that describe the client's certificate.
+    pub(crate) matches_certificate_headers: bool,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
     /// The maximum length of a request's body in bytes, unless `http` or a route sets another;
@@ -96,6 +98,7 @@ impl Site {
             http: HttpPolicy::default(),
             access: None,
             identity_headers: None,
+            matches_certificate_headers: false,
             max_requests: None,
             body_bytes: u64::MAX,
             challenges: None,

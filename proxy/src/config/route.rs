@@ -162,7 +162,7 @@ pub struct RouteRule {
     remove_headers: Vec<RemovedField>,
     /// Headers added to every upstream request, as "Name: value", besides the site's.
     #[serde(default)]
-    add_request_headers: Vec<AddedField>,
+    pub(super) add_request_headers: Vec<AddedField>,
     /// Headers removed from every upstream request, including those that the site adds.
     #[serde(default)]
     remove_request_headers: Vec<RemovedField>,

@@ -1,6 +1,6 @@
 //! Warnings about settings that are valid but probably unintended.
 
-use super::{Config, Destination, SiteSettings, access};
+use super::{Config, Destination, SiteSettings, access, dropped_headers};
 
 /// Returns the warnings for all sites and routes, without duplicates.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
@@ -13,6 +13,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             warnings.extend(site_warnings(&route.apply(site)));
         }
     }
+    warnings.extend(dropped_headers::warnings(config));
     // A warning about an inherited setting is repeated for every site and route that has it.
     warnings.sort_unstable();
     warnings.dedup();

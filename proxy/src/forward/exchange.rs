@@ -125,8 +125,14 @@ async fn forward(
     }
     let forwarded = client.forwarding.headers_for(target.authority)?;
     let host_is_sent = target.host_is_sent;
+    // This comes first, so that neither routes nor variables see forged values.
+    client.forgery_filter.apply(&mut parts);
+    if site.matches_certificate_headers
+        && let Some(identity) = &client.connection.identity
+    {
+        identity.write(&mut parts.headers);
+    }
     if let Some(identity) = &site.identity_headers {
-        // This comes first, so that neither routes nor variables see forged values.
         identity.remove_except_credentials(&mut parts.headers);
         body = body.without_trailers(identity);
     }
@@ -458,7 +464,6 @@ fn from_upstream(
         .as_ref()
         .is_some_and(|upgrade| headers::has_switched_to(response.headers(), &upgrade.protocol));
     let length = response.body().size_hint().exact();
-    let has_stray_body = no_content::has_stray_body(&response);
     let prepared = if switched && !is_requested {
         Err(ForwardError::UpstreamProtocol("it switched to a protocol that was not requested"))
     } else if switched && client.activity.is_within_request() {
@@ -482,10 +487,6 @@ fn from_upstream(
         let upstream = hyper::upgrade::on(&mut response);
         client.activity.mark_upgraded();
         client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease, idle }));
-        return Ok(response.map(|_| Source::local(Bytes::new())));
-    }
-    if has_stray_body {
-        // Dropping the lease closes the upstream connection.
         return Ok(response.map(|_| Source::local(Bytes::new())));
     }
     Ok(response.map(|incoming| Source::upstream(incoming, lease).with_length(length)))

@@ -4,8 +4,8 @@
 //! and HTTP/3 clients treat the response as malformed.
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::{HeaderValue, Response, StatusCode};
+use http::header::CONTENT_LENGTH;
+use http::{HeaderValue, Response};
 
 use super::response_body::Source;
 
@@ -18,13 +18,4 @@ pub(super) fn enforce(response: &mut Response<Source>) {
         _ => return,
     }
     *response.body_mut() = Source::local(Bytes::new());
-}
-
-/// Whether an upstream's 204 response announces a body. hyper does not read that body, so it would
-/// be mistaken for the next response if the connection were reused.
-pub(super) fn has_stray_body<B>(response: &Response<B>) -> bool {
-    let headers = response.headers();
-    response.status() == StatusCode::NO_CONTENT
-        && (headers.contains_key(TRANSFER_ENCODING)
-            || headers.get_all(CONTENT_LENGTH).iter().any(|length| length != "0"))
 }

@@ -5,6 +5,7 @@
 //! a configured load balancer. `Via` is not added. It carries no more information than `Forwarded`,
 //! and some upstreams (nginx) don't compress responses to requests that have it.
 
+mod forgery;
 mod identity;
 mod load_balancers;
 #[cfg(test)]
@@ -15,15 +16,15 @@ use std::net::IpAddr;
 
 use http::HeaderMap;
 use http::header::{
-    AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE,
-    CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, HeaderName, HeaderValue, RANGE, TE, TRAILER,
+    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, FORWARDED, HOST, HeaderName, HeaderValue, TE,
     TRANSFER_ENCODING, UPGRADE,
 };
 
+use crate::header_name::FoldedName;
 use crate::http::respond::ForwardError;
-use crate::peers::client_identity::is_identity_header;
 use crate::peers::connection::ClientConnection;
 
+pub(crate) use forgery::{ClaimedAddresses, ForgeryFilter};
 pub(crate) use identity::IdentityHeaders;
 pub(crate) use load_balancers::LoadBalancers;
 
@@ -143,7 +144,7 @@ pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
 /// adds.
 pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
     let trailers = accepts_trailers(headers);
-    remove_where(headers, |name| is_hop_by_hop(name) || is_forwarding_header(name));
+    remove_where(headers, |name| is_reserved(FoldedName::new(name)) && name != CONTENT_LENGTH);
     match framing {
         Framing::AsSent => {}
         Framing::Empty => drop(headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"))),
@@ -162,21 +163,21 @@ pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websock
 /// Prepares trailers for forwarding. Some recipients treat trailers as headers, so trailers that
 /// frame, route, authenticate or describe the message are removed (RFC 9110, section 6.5.1).
 pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
-    const NOT_IN_TRAILERS: [HeaderName; 11] = [
-        AUTHORIZATION,
-        CACHE_CONTROL,
-        CONTENT_ENCODING,
-        CONTENT_LENGTH,
-        CONTENT_RANGE,
-        CONTENT_TYPE,
-        COOKIE,
-        EXPECT,
-        HOST,
-        RANGE,
-        TRAILER,
+    const NOT_IN_TRAILERS: [&str; 10] = [
+        "authorization",
+        "cache-control",
+        "content-encoding",
+        "content-range",
+        "content-type",
+        "cookie",
+        "expect",
+        "host",
+        "range",
+        "trailer",
     ];
     remove_where(trailers, |name| {
-        is_hop_by_hop(name) || is_forwarding_header(name) || NOT_IN_TRAILERS.contains(name)
+        let name = FoldedName::new(name);
+        is_reserved(name) || name.is_any(&NOT_IN_TRAILERS)
     });
     trim_values(trailers);
 }
@@ -206,9 +207,11 @@ pub(crate) fn prepare_response(
             .and_then(|length| length.to_str().ok()?.parse().ok());
     }
     if let Some(coding) = headers.get(TRANSFER_ENCODING) {
+        let is_chunked = coding.as_bytes().eq_ignore_ascii_case(b"chunked")
+            && headers.get_all(TRANSFER_ENCODING).iter().nth(1).is_none();
         // A response without a body, as to a HEAD request, may name the coding that a body would
         // have.
-        if length != Some(0) && !coding.as_bytes().eq_ignore_ascii_case(b"chunked") {
+        if length != Some(0) && !is_chunked {
             return Err(ForwardError::UpstreamProtocol(
                 "its response has an unknown transfer coding",
             ));
@@ -225,7 +228,7 @@ pub(crate) fn prepare_response(
             None => drop(headers.remove(CONTENT_LENGTH)),
         }
     }
-    remove_where(headers, is_hop_by_hop);
+    remove_where(headers, |name| is_hop_by_hop(FoldedName::new(name)));
     if websocket {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, WEBSOCKET);
@@ -304,20 +307,20 @@ pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
         .is_some_and(|expected| expected.as_bytes().eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Whether two header names are the same to CGI and similar interfaces, which treat `_` like `-`.
+/// Whether two header names are the same to some upstreams; see [`FoldedName`].
 pub(crate) fn is_same_name(one: &HeaderName, other: &HeaderName) -> bool {
-    let same = |(a, b): (u8, u8)| a == b || matches!((a, b), (b'-' | b'_', b'-' | b'_'));
-    one.as_str().len() == other.as_str().len()
-        && one.as_str().bytes().zip(other.as_str().bytes()).all(same)
+    FoldedName::new(one) == FoldedName::new(other)
 }
 
 /// Removes a header in [every spelling](is_same_name).
 pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
-    let spellings: Vec<HeaderName> =
-        headers.keys().filter(|other| is_same_name(other, name)).cloned().collect();
-    for other in spellings {
-        headers.remove(other);
-    }
+    remove_matching(headers, |other| is_same_name(other, name));
+}
+
+/// Joins all values of a header (RFC 9110, section 5.3).
+pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
+    let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
+    values.join(if name == COOKIE { &b"; "[..] } else { b", " })
 }
 
 /// Whether a message has `Connection: close`.
@@ -349,6 +352,13 @@ fn accepts_trailers(headers: &HeaderMap) -> bool {
         && tokens(headers, TE).any(|token| token.eq_ignore_ascii_case("trailers"))
 }
 
+fn remove_matching(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    let removed: Vec<_> = headers.keys().filter(|name| is_removed(name)).cloned().collect();
+    for name in removed {
+        headers.remove(name);
+    }
+}
+
 /// Removes the headers for which `is_removed` returns true, and those that `Connection` names.
 fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
     let mut removed: Vec<HeaderName> =
@@ -368,44 +378,29 @@ fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> boo
     }
 }
 
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    is_connection_specific(name)
-        || matches!(
-            name.as_str(),
-            "http2-settings"
-                | "proxy-authenticate"
-                | "proxy-authentication-info"
-                | "proxy-authorization"
-        )
+#[inline]
+fn is_hop_by_hop(name: FoldedName<'_>) -> bool {
+    name.is_any(&[
+        "connection",
+        "http2-settings",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authentication-info",
+        "proxy-authorization",
+        "proxy-connection",
+        "te",
+        "transfer-encoding",
+        "upgrade",
+    ])
 }
 
-/// Whether a header describes the original client, or could be mistaken for one that does. Many
-/// servers treat `_` like `-` (CGI), and turn `Proxy` into the variable `HTTP_PROXY`
-/// (CVE-2016-5385).
-fn is_forwarding_header(name: &HeaderName) -> bool {
-    let name = name.as_str().as_bytes();
-    if is_identity_header(name) {
-        return true;
-    }
-    let matches_name = |expected: &str| {
-        name.len() == expected.len()
-            && name
-                .iter()
-                .zip(expected.bytes())
-                .all(|(&byte, expected)| byte == expected || (expected == b'-' && byte == b'_'))
-    };
-    match name.first() {
-        Some(b'x') => matches_name("x-real-ip") || (name.len() > 12 && is_forwarded_prefix(name)),
-        Some(b'f') => matches_name("forwarded"),
-        Some(b'p') => matches_name("proxy"),
-        _ => false,
-    }
-}
-
-/// Whether it begins with `x-forwarded-`.
-fn is_forwarded_prefix(name: &[u8]) -> bool {
-    matches!(name, [b'x', b'-' | b'_', middle @ .., ]
-        if middle.starts_with(b"forwarded") && matches!(middle.get(9), Some(b'-' | b'_')))
+/// Whether an upstream must get this header only from the proxy. CGI turns `Proxy` into the
+/// variable `HTTP_PROXY` (CVE-2016-5385).
+fn is_reserved(name: FoldedName<'_>) -> bool {
+    is_hop_by_hop(name)
+        || name.is_any(&["content-length", "proxy"])
+        || name.is_forwarding_header()
+        || name.is_certificate_header()
 }
 
 /// Joins the cookies, which HTTP/2 may split over several headers, to the single header of HTTP/1.1

@@ -4,15 +4,16 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::hash::{BuildHasher, RandomState};
 
+use http::HeaderValue;
 use http::header::COOKIE;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::config::{Part, Template, Variable};
+use crate::header_name::FoldedName;
 use crate::http::authority::host_and_port;
-use crate::http::headers::X_FORWARDED_FOR;
+use crate::http::headers::{ClaimedAddresses, X_FORWARDED_FOR, joined};
 use crate::http::path;
 use crate::peers::connection::ClientConnection;
 
@@ -95,12 +96,19 @@ impl<'a> RequestInfo<'a> {
             Variable::RequestMethod => request.method.as_str(),
             Variable::RequestId => self.id.get_or_init(new_request_id),
             Variable::ProxyAddXForwardedFor => {
-                let mut addresses = joined(&request.headers, &X_FORWARDED_FOR);
+                let mut addresses = match request.extensions.get::<ClaimedAddresses>() {
+                    Some(ClaimedAddresses(addresses)) => addresses.clone(),
+                    None => joined(&request.headers, &X_FORWARDED_FOR),
+                };
                 if !addresses.is_empty() {
                     addresses.extend_from_slice(b", ");
                 }
                 addresses.extend(remote_addr().bytes());
                 return Cow::Owned(addresses);
+            }
+            Variable::Header(name) if FoldedName::new(name).is_certificate_header() => {
+                let value = connection.identity.as_ref().and_then(|identity| identity.get(name));
+                return Cow::Borrowed(value.map(HeaderValue::as_bytes).unwrap_or_default());
             }
             Variable::Header(name) => return Cow::Owned(joined(&request.headers, name)),
             Variable::Argument(name) => {
@@ -120,12 +128,6 @@ impl<'a> RequestInfo<'a> {
 fn new_request_id() -> Box<str> {
     let hasher = RandomState::new();
     format!("{:016x}{:016x}", hasher.hash_one(0), hasher.hash_one(1)).into()
-}
-
-/// Joins all values of a header (RFC 9110, section 5.3).
-fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
-    let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
-    values.join(if name == COOKIE { &b"; "[..] } else { b", " })
 }
 
 /// Returns the value of the first `name=value` with this name, ignoring case as nginx does.

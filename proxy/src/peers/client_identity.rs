@@ -22,11 +22,6 @@ const SERIAL: HeaderName = HeaderName::from_static("x-client-cert-serial");
 const SAN: HeaderName = HeaderName::from_static("x-client-cert-san");
 const FINGERPRINT: HeaderName = HeaderName::from_static("x-client-cert-fingerprint");
 
-/// Prefixes of the headers in which this proxy, nginx, Apache and HAProxy describe a client's
-/// certificate. The headers of Envoy and Traefik begin with `X-Forwarded-`.
-const IDENTITY_PREFIXES: [&[u8]; 5] =
-    [b"client-cert", b"x-client-cert", b"x-ssl-client", b"ssl-client", b"x-ssl-cert"];
-
 /// The headers that describe a client's certificate; made once for each connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientIdentity {
@@ -79,6 +74,11 @@ impl ClientIdentity {
         self.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
     }
 
+    /// Returns the value of one of the headers.
+    pub(crate) fn get(&self, name: &HeaderName) -> Option<&HeaderValue> {
+        self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value)
+    }
+
     /// Adds the headers to a request. The client's own headers with these names must be removed
     /// before.
     pub(crate) fn write(&self, headers: &mut HeaderMap) {
@@ -86,19 +86,6 @@ impl ClientIdentity {
             headers.insert(name.clone(), value.clone());
         }
     }
-}
-
-/// Whether a header's name, in lower case, is one of those that describe a client's certificate.
-/// Only this proxy may set them. Many servers treat `_` like `-`.
-pub(crate) fn is_identity_header(name: &[u8]) -> bool {
-    let has_prefix = |prefix: &[u8]| {
-        name.len() >= prefix.len()
-            && name
-                .iter()
-                .zip(prefix)
-                .all(|(&byte, &prefix)| byte == prefix || (prefix == b'-' && byte == b'_'))
-    };
-    IDENTITY_PREFIXES.iter().any(|prefix| has_prefix(prefix))
 }
 
 /// Formats a name as in RFC 4514: the most specific part comes first, and values are escaped, so
@@ -204,22 +191,5 @@ mod tests {
         ClientIdentity::from_chain(None).write(&mut headers);
         assert_eq!(headers.len(), 1);
         assert_eq!(headers["x-client-cert-verified"], "NONE");
-    }
-
-    #[test]
-    fn identity_headers_are_recognized_in_any_spelling() {
-        for name in [
-            "client-cert",
-            "client_cert",
-            "client-cert-chain",
-            "x-client-cert-verified",
-            "x-ssl-client-verify",
-            "ssl_client_s_dn",
-        ] {
-            assert!(is_identity_header(name.as_bytes()), "{name}");
-        }
-        for other in ["client", "x-client", "certificate", "accept", "x-ssl"] {
-            assert!(!is_identity_header(other.as_bytes()), "{other}");
-        }
     }
 }

@@ -9,6 +9,7 @@ use crate::access::{AccessControl, PasswordLoader};
 use crate::config::{Config, Destination, Rate, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::files::FileServer;
+use crate::header_name::FoldedName;
 use crate::http::headers::IdentityHeaders;
 use crate::http::policy::{HttpPolicy, error_pages};
 use crate::throttle::SharedBucket;
@@ -45,6 +46,10 @@ impl SiteBuilder<'_> {
         site.body_bytes = self.config.limits.body_bytes.map_or(u64::MAX, |size| size as u64);
         let previous = self.previous.and_then(|previous| previous.max_requests.as_ref());
         site.max_requests = settings.max_requests.map(|rate| rate_limiter(rate, previous));
+        site.matches_certificate_headers = self.config.routes_of(settings).any(|rule| {
+            let mut names = rule.match_headers.iter().map(|header| FoldedName::new(&header.name));
+            names.any(FoldedName::is_certificate_header)
+        });
         site.access = self.access(settings);
         site.identity_headers = self.identity_headers(settings);
         site.routes = self.routes(settings)?;

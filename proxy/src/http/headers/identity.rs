@@ -5,6 +5,8 @@ use std::sync::Arc;
 use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderMap, HeaderName};
 
+use super::{is_same_name, remove_matching};
+
 /// The names in all `forward-auth-headers` of a site. Upstreams trust these headers, so the
 /// client's are removed on every route.
 #[derive(Clone)]
@@ -30,20 +32,8 @@ impl IdentityHeaders {
     }
 
     fn remove_except(&self, headers: &mut HeaderMap, kept: &[HeaderName]) {
-        let is_removed = |name: &&HeaderName| {
-            self.0.iter().any(|identity| is_alias(identity, name)) && !kept.contains(name)
-        };
-        let removed: Vec<_> = headers.keys().filter(is_removed).cloned().collect();
-        for name in removed {
-            headers.remove(name);
-        }
+        remove_matching(headers, |name| {
+            self.0.iter().any(|identity| is_same_name(identity, name)) && !kept.contains(name)
+        });
     }
-}
-
-/// Whether two names differ only in punctuation. CGI turns `-` into `_`, PHP also `.`, and lighttpd
-/// every character but letters and digits.
-fn is_alias(one: &HeaderName, other: &HeaderName) -> bool {
-    let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'_' };
-    one.as_str().len() == other.as_str().len()
-        && one.as_str().bytes().map(fold).eq(other.as_str().bytes().map(fold))
 }

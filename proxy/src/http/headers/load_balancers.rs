@@ -27,6 +27,11 @@ impl LoadBalancers {
         }
     }
 
+    /// Returns the header with the client's address, unless there are no load balancers.
+    pub(super) fn header(&self) -> Option<&HeaderName> {
+        (!self.networks.is_empty()).then_some(&self.header)
+    }
+
     /// Whether this address belongs to a load balancer.
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
         self.networks.iter().any(|network| network.contains(address))

@@ -84,6 +84,8 @@ fn hop_by_hop_request_headers_are_removed() {
             ],
             &[],
         ),
+        (&[("x.real.ip", "1"), ("x~forwarded+for", "1"), ("x.client.cert.subject", "1")], &[]),
+        (&[("content_length", "1"), ("transfer.encoding", "1"), ("proxy_authorization", "1")], &[]),
         (
             &[("cookie", "a=1"), ("cookie", "b=2"), ("cookie", "c=3")],
             &[("cookie", "a=1; b=2; c=3")],
@@ -97,6 +99,14 @@ fn hop_by_hop_request_headers_are_removed() {
         prepare_request(&mut headers, Framing::AsSent, false);
         assert_eq!(fields(&headers), forwarded, "{sent:?}");
     }
+}
+
+#[test]
+fn trailers_cannot_imitate_headers() {
+    let names = ["x.real.ip", "client.cert", "content_type", "content-length", "host", "x.sum"];
+    let mut trailers = map(&names.map(|name| (name, "1")));
+    prepare_trailers(&mut trailers);
+    assert_eq!(fields(&trailers), [("x.sum", "1")]);
 }
 
 #[test]

@@ -30,6 +30,7 @@ mod stolen_proxy;
 mod streaming;
 mod testbed;
 mod tickets;
+mod trust;
 mod upgrade;
 mod upgrade_in_container;
 mod upstream_identity;

@@ -1,0 +1,75 @@
+//! What routes, variables and upstreams see of the headers that a peer has no right to send.
+
+use super::access::{OK, status};
+use super::routes::{send, values};
+use super::*;
+use crate::http::headers::LoadBalancers;
+use crate::peers::client_identity::ClientIdentity;
+
+#[test]
+fn routes_and_variables_see_the_true_certificate_headers() {
+    on_worker(async {
+        let proxy = Proxy::from_config(
+            "to = 'respond:403'
+            body = '[$http_x_client_cert_verified]'
+            [[route]]
+            path = '/'
+            match-headers = ['X-Client-Cert-Verified: ^SUCCESS$']
+            to = 'respond:200'
+            body = '[$http_x_client_cert_subject]'",
+        );
+        let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let verified = ClientIdentity::from_chain(Some(&[generated.cert.der().clone()]));
+        for (identity, expected, body) in [
+            (None, 403, "[]"),
+            (Some(ClientIdentity::from_chain(None)), 403, "[NONE]"),
+            (Some(verified), 200, "[CN=rcgen self signed cert]"),
+        ] {
+            let (mut client, server) = tokio::io::duplex(PIPE_CAPACITY);
+            let connection = connection_from("192.0.2.7:4711", Protocol::Http1);
+            proxy.serve(server, Role::Forward, ClientConnection { identity, ..connection });
+            let request = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\
+                           X-Client-Cert-Verified: SUCCESS\r\nX.Client.Cert.Verified: SUCCESS\r\n\
+                           X-Client-Cert-Subject: CN=admin\r\n\r\n";
+            client.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(status(&response) == expected && response.ends_with(body), "{response}");
+        }
+    });
+}
+
+#[test]
+fn only_a_load_balancer_may_send_forwarding_headers() {
+    on_worker(async {
+        let (upstream, seen) = mock_upstream(OK).await;
+        for (balancer, is_trusted) in [("192.0.2.7", true), ("192.0.2.8", false)] {
+            let mut proxy = Proxy::from_config(&format!(
+                "to = 'http://{upstream}'
+                add-request-headers = ['X-A: [$http_x_real_ip]', 'X-B: $proxy_add_x_forwarded_for']
+                [[route]]
+                path = '/'
+                match-headers = ['X-Forwarded-Proto: ^http$']
+                to = 'respond:403'"
+            ));
+            let text = format!(
+                "[proxy]\naccept-forwarded-from = ['{balancer}']\nforwarded-header = 'A-B'"
+            );
+            Arc::get_mut(&mut proxy.sites).unwrap().load_balancers =
+                LoadBalancers::from_settings(&Config::parse(&text).unwrap().proxy);
+            let response = send(&proxy, "GET /\nX-Forwarded-Proto: http").await;
+            assert_eq!(status(&response), if is_trusted { 403 } else { 200 });
+            let request = "GET /\nX.Forwarded.Proto: http\nX-Real-IP: 198.51.100.1\n\
+                           A-B: 198.51.100.1\nA.B: forged\nX-Forwarded-For: 203.0.113.9";
+            assert_eq!(status(&send(&proxy, request).await), 200);
+            let seen = seen.last();
+            assert!(!seen.contains("forged"), "{seen}");
+            assert_eq!(values(&seen, "a-b").len(), usize::from(is_trusted), "{seen}");
+            let expected = match is_trusted {
+                true => [["[198.51.100.1]"], ["203.0.113.9, 198.51.100.1"]],
+                false => [["[]"], ["203.0.113.9, 192.0.2.7"]],
+            };
+            assert_eq!([values(&seen, "x-a"), values(&seen, "x-b")], expected);
+        }
+    });
+}

@@ -1,0 +1,58 @@
+//! Removes the headers that a peer has no right to send, before routes and variables see them.
+
+use std::net::IpAddr;
+
+use http::HeaderName;
+use http::request::Parts;
+
+use super::{LoadBalancers, X_FORWARDED_FOR, joined, remove_matching};
+use crate::header_name::FoldedName;
+
+/// The filter for the requests of one peer. No peer may describe a client certificate, and only a
+/// load balancer may send forwarding headers.
+#[derive(Clone)]
+pub(crate) struct ForgeryFilter {
+    is_load_balancer: bool,
+    /// `proxy.forwarded-header`, if there are load balancers.
+    address_header: Option<HeaderName>,
+}
+
+/// A request extension with the removed `X-Forwarded-For`, for `$proxy_add_x_forwarded_for`.
+#[derive(Clone)]
+pub(crate) struct ClaimedAddresses(pub(crate) Vec<u8>);
+
+impl ForgeryFilter {
+    pub(crate) fn new(load_balancers: &LoadBalancers, peer: IpAddr) -> Self {
+        Self {
+            is_load_balancer: load_balancers.contains(peer),
+            address_header: load_balancers.header().cloned(),
+        }
+    }
+
+    /// Removes the forged headers of a request.
+    pub(crate) fn apply(&self, request: &mut Parts) {
+        if !request.headers.keys().any(|name| self.is_forged(name)) {
+            return;
+        }
+        if !self.is_load_balancer {
+            let addresses = joined(&request.headers, &X_FORWARDED_FOR);
+            request.extensions.insert(ClaimedAddresses(addresses));
+        }
+        remove_matching(&mut request.headers, |name| self.is_forged(name));
+    }
+
+    fn is_forged(&self, name: &HeaderName) -> bool {
+        let folded = FoldedName::new(name);
+        // A load balancer replaces only the usual spelling, so any other comes from its client.
+        match &self.address_header {
+            Some(header) if folded == FoldedName::new(header) => {
+                !self.is_load_balancer || name != header
+            }
+            _ if folded.is_forwarding_header() => {
+                let is_usual = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+                !self.is_load_balancer || !name.as_str().bytes().all(is_usual)
+            }
+            _ => folded.is_certificate_header(),
+        }
+    }
+}
