@@ -13,8 +13,7 @@ use super::padding;
 pub(super) enum Padding {
     /// See [`padding::remove`].
     Remove,
-    /// See [`padding::widen`].
-    Widen,
+    Keep,
 }
 
 /// Returns a connection's keys for one packet number space or key phase.
@@ -67,9 +66,8 @@ impl<P: Deref<Target: PacketKey> + Send + Sync> PacketKey for Key<P> {
         payload: &mut BytesMut,
     ) -> Result<(), CryptoError> {
         self.0.decrypt(packet, header, payload)?;
-        match self.1 {
-            Padding::Remove => padding::remove(payload),
-            Padding::Widen => padding::widen(payload),
+        if let Padding::Remove = self.1 {
+            padding::remove(payload);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Removes or shortens the trailing padding of decrypted QUIC packets.
+//! Removes the trailing padding of decrypted QUIC packets.
 //!
 //! Clients pad handshake datagrams and MTU probes to 1,200 bytes or more. quinn-proto decodes each
 //! of these bytes as a frame, which costs as much as the key exchange.
@@ -10,20 +10,10 @@ use quinn_proto::coding::Codec;
 /// Less padding is not worth a pass over the frames.
 const MIN_PADDING: usize = 32;
 
-/// The type of a PADDING frame as an integer of eight bytes (RFC 9000, section 16).
-const WIDE_PADDING: [u8; 8] = [0xc0, 0, 0, 0, 0, 0, 0, 0];
-
 /// Removes the trailing padding of a payload.
 pub(super) fn remove(payload: &mut BytesMut) {
     if let Some(length) = unpadded_len(payload) {
         payload.truncate(length);
-    }
-}
-
-/// Rewrites the trailing padding of a payload as an eighth as many frames, and keeps its length.
-pub(super) fn widen(payload: &mut [u8]) {
-    if let Some(length) = unpadded_len(payload) {
-        payload[length..].as_chunks_mut().0.fill(WIDE_PADDING);
     }
 }
 
@@ -94,16 +84,6 @@ mod tests {
                 let length = unpadded_len(&payload).unwrap_or(payload.len());
                 assert!(length >= frames.len().max(padding.min(1)), "{frames:?} {padding}");
                 assert!(length <= frames.len() + MIN_PADDING, "{frames:?} {padding}");
-
-                let mut widened = payload.clone();
-                widen(&mut widened);
-                let mut rest = widened.strip_prefix(&frames[..]).unwrap();
-                let mut count = 0;
-                while !rest.is_empty() {
-                    assert_eq!(VarInt::decode(&mut rest), Ok(VarInt::from_u32(0)));
-                    count += 1;
-                }
-                assert!(count < padding / 8 + MIN_PADDING + 8, "{frames:?} {padding}");
             }
         }
         // A STREAM frame without a length, an unknown frame, and truncated frames.

@@ -85,7 +85,7 @@ impl crypto::ServerConfig for SessionFactory {
         let keys = InitialKeys::new(self.initial.initial_keys(version, id)?);
         // quinn derives the amplification limit (RFC 9000, section 8.1) from the decrypted length
         // of the first packet, so its padding must stay.
-        let first = keys.share(Padding::Widen);
+        let first = keys.share(Padding::Keep);
         *self.initial_keys.lock().unwrap_or_else(PoisonError::into_inner) = Some((*id, keys));
         Ok(first)
     }
