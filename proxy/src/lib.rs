@@ -29,7 +29,6 @@ mod observe;
 mod outgoing;
 mod peers;
 mod process;
-mod public_random;
 mod quic;
 mod shutdown;
 mod signing;

@@ -19,7 +19,6 @@ use rustls::{ServerConfig, SupportedCipherSuite};
 
 pub(crate) use tickets::TicketKeys;
 
-use crate::public_random::PublicRandom;
 use crate::signing;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites};
@@ -112,7 +111,6 @@ impl Configs {
         // The key exchange groups begin with X25519MLKEM768 (feature `prefer-post-quantum`).
         let provider = CryptoProvider {
             cipher_suites: [&[sha256::fastest_suite()], &OTHER_SUITES[..]].concat(),
-            secure_random: &PublicRandom,
             ..aws_lc_rs::default_provider()
         };
         let verifier = policy

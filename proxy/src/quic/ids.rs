@@ -11,9 +11,6 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use libc::sock_filter;
 use quinn_proto::{ConnectionId, ConnectionIdGenerator, DatagramEvent, Endpoint};
-use rustls::crypto::SecureRandom;
-
-use crate::public_random::PublicRandom;
 
 /// Distinguishes these ids from clients' random initial ones. It must never change, because
 /// different versions of the proxy share their sockets during an upgrade.
@@ -53,7 +50,7 @@ impl ConnectionIdGenerator for IdGenerator {
         let (word, random) = id.split_at_mut(4);
         word.copy_from_slice(&(ID_PREFIX + u32::from(self.socket)).to_be_bytes());
         // AWS-LC aborts the process instead of returning an error.
-        let _ = PublicRandom.fill(random);
+        let _ = aws_lc_rs::rand::fill(random);
         let id = ConnectionId::new(&id);
         self.issued.lock().unwrap_or_else(PoisonError::into_inner).push(id);
         id
