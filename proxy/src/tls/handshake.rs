@@ -160,7 +160,6 @@ impl Handshaker {
         if progress.was_queued() && start.io.get_mut().is_closed_by_client() {
             return Err(HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into()));
         }
-        start.io.get_mut().delay_next_ack();
         let Selection { site, config, .. } = selection;
         // `into_stream` already requests the signature, so it must be called inside the future,
         // which runs in a fiber.
