@@ -1,5 +1,7 @@
 //! The compression function of SHA-256.
 
+#![allow(deprecated)]
+
 use core::mem::MaybeUninit;
 
 use aws_lc_sys as sys;
@@ -7,6 +9,7 @@ use zeroize::Zeroize;
 
 /// The chaining value of a SHA-256 computation. It is cheaper to clone and to zeroize than AWS-LC's
 /// context, because the caller buffers and pads the input. It is zeroized on drop.
+#[deprecated(note = "use `Hasher`: AWS-LC reserves this function for derivatives of SHA-256")]
 #[derive(Clone)]
 pub struct Sha256State([u32; 8]);
 

@@ -2,28 +2,42 @@
 //!
 //! A handshake computes about thirty single-block HMACs. For each, AWS-LC initializes, copies and
 //! zeroizes a context of more than a kilobyte, which takes longer than the hashing. The states of
-//! `hmac` are a fraction of that size, and are also zeroized. The hash below it is that of `sha2`
-//! if the processor has SHA instructions, and otherwise AWS-LC's vectorized assembly.
-
-mod aws_lc;
+//! `hmac` are a fraction of that size, and are also zeroized. Without SHA instructions, AWS-LC's
+//! vectorized assembly hashes faster than `sha2`, so rustls's own suite is used there.
 
 use std::sync::OnceLock;
 
 use hmac::digest::CtOutput;
-use hmac::{EagerHash, Hmac, KeyInit, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use rustls::crypto::CipherSuiteCommon;
 use rustls::crypto::aws_lc_rs::cipher_suite;
 use rustls::crypto::hash::{self, HashAlgorithm, Output};
 use rustls::crypto::hmac::Tag;
 use rustls::crypto::tls13::{Hkdf, HkdfExpander, OkmBlock, OutputLengthError};
 use rustls::{SupportedCipherSuite, Tls13CipherSuite};
+use sha2::{Digest, Sha256};
 
 const HASH_LEN: usize = 32;
 
-static SHA2_PROVIDER: Provider<sha2::Sha256> = Provider::new();
-static AWS_LC_PROVIDER: Provider<aws_lc::Sha256> = Provider::new();
-static SHA2_SUITE: Tls13CipherSuite = SHA2_PROVIDER.suite();
-static AWS_LC_SUITE: Tls13CipherSuite = AWS_LC_PROVIDER.suite();
+/// rustls's `TLS13_AES_128_GCM_SHA256`, with [`Provider`] for hashes and HKDF.
+static SUITE: Tls13CipherSuite = {
+    let SupportedCipherSuite::Tls13(base) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
+        panic!("it is a suite of TLS 1.3");
+    };
+    Tls13CipherSuite {
+        common: CipherSuiteCommon {
+            suite: base.common.suite,
+            hash_provider: &Provider,
+            confidentiality_limit: base.common.confidentiality_limit,
+        },
+        hkdf_provider: &Provider,
+        aead_alg: base.aead_alg,
+        quic: base.quic,
+    }
+};
+
+/// The early secret of a handshake without a pre-shared key, which is a public constant.
+static EARLY_SECRET: OnceLock<HmacKey> = OnceLock::new();
 
 /// Returns the implementation of `TLS13_AES_128_GCM_SHA256` that is faster on this processor.
 ///
@@ -36,23 +50,21 @@ pub(super) fn fastest_suite() -> SupportedCipherSuite {
     let has_sha_instructions = std::arch::is_aarch64_feature_detected!("sha2");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let has_sha_instructions = false;
-    SupportedCipherSuite::Tls13(if has_sha_instructions { &SHA2_SUITE } else { &AWS_LC_SUITE })
+    if has_sha_instructions {
+        SupportedCipherSuite::Tls13(&SUITE)
+    } else {
+        cipher_suite::TLS13_AES_128_GCM_SHA256
+    }
 }
 
-/// An implementation of SHA-256.
-pub(super) trait Sha256: EagerHash<Core: Send + Sync> + Send + Sync + 'static {}
-
-impl Sha256 for sha2::Sha256 {}
-impl Sha256 for aws_lc::Sha256 {}
-
 /// An HMAC-SHA256 tag, zeroized on drop.
-pub(super) type HmacTag<H = aws_lc::Sha256> = CtOutput<Hmac<H>>;
+pub(super) type HmacTag = CtOutput<Hmac<Sha256>>;
 
-/// HMAC-SHA256 with a key. The default hash is fast on all processors.
+/// HMAC-SHA256 with a key.
 #[derive(Clone)]
-pub(super) struct HmacKey<H: Sha256 = aws_lc::Sha256>(Hmac<H>);
+pub(super) struct HmacKey(Hmac<Sha256>);
 
-impl<H: Sha256> HmacKey<H> {
+impl HmacKey {
     pub(super) fn new(key: &[u8]) -> Self {
         Self(Hmac::new_from_slice(key).expect("HMAC takes keys of any length"))
     }
@@ -63,69 +75,43 @@ impl<H: Sha256> HmacKey<H> {
     }
 
     /// Computes the HMAC of the concatenated parts.
-    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag<H> {
+    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
         self.clone().sign_once(parts)
     }
 
     /// Like [`Self::sign`], without a second state to copy and zeroize.
-    fn sign_once<'a>(mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag<H> {
+    fn sign_once<'a>(mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
         parts.into_iter().for_each(|part| self.0.update(part));
         self.0.finalize()
     }
 }
 
-struct Provider<H: Sha256> {
-    /// The early secret of a handshake without a pre-shared key, which is a public constant.
-    early_secret: OnceLock<HmacKey<H>>,
-}
-
-impl<H: Sha256> Provider<H> {
-    const fn new() -> Self {
-        Self { early_secret: OnceLock::new() }
-    }
-
-    /// Returns rustls's `TLS13_AES_128_GCM_SHA256` with this provider for hashes and HKDF.
-    const fn suite(&'static self) -> Tls13CipherSuite {
-        let SupportedCipherSuite::Tls13(base) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
-            panic!("it is a suite of TLS 1.3");
-        };
-        Tls13CipherSuite {
-            common: CipherSuiteCommon {
-                suite: base.common.suite,
-                hash_provider: self,
-                confidentiality_limit: base.common.confidentiality_limit,
-            },
-            hkdf_provider: self,
-            aead_alg: base.aead_alg,
-            quic: base.quic,
-        }
-    }
-}
+struct Provider;
 
 /// RFC 5869.
-impl<H: Sha256> Hkdf for Provider<H> {
+impl Hkdf for Provider {
     fn extract_from_zero_ikm(&self, salt: Option<&[u8]>) -> Box<dyn HkdfExpander> {
         let extract = || HmacKey::extract(salt, &[0; HASH_LEN]);
         Box::new(match salt {
             Some(_) => extract(),
-            None => self.early_secret.get_or_init(extract).clone(),
+            None => EARLY_SECRET.get_or_init(extract).clone(),
         })
     }
 
     fn extract_from_secret(&self, salt: Option<&[u8]>, secret: &[u8]) -> Box<dyn HkdfExpander> {
-        Box::new(HmacKey::<H>::extract(salt, secret))
+        Box::new(HmacKey::extract(salt, secret))
     }
 
     fn expander_for_okm(&self, okm: &OkmBlock) -> Box<dyn HkdfExpander> {
-        Box::new(HmacKey::<H>::new(okm.as_ref()))
+        Box::new(HmacKey::new(okm.as_ref()))
     }
 
     fn hmac_sign(&self, key: &OkmBlock, message: &[u8]) -> Tag {
-        Tag::new(HmacKey::<H>::new(key.as_ref()).sign_once([message]).as_bytes())
+        Tag::new(HmacKey::new(key.as_ref()).sign_once([message]).as_bytes())
     }
 }
 
-impl<H: Sha256> HkdfExpander for HmacKey<H> {
+impl HkdfExpander for HmacKey {
     fn expand_slice(&self, info: &[&[u8]], output: &mut [u8]) -> Result<(), OutputLengthError> {
         let blocks =
             u8::try_from(output.len().div_ceil(HASH_LEN)).map_err(|_| OutputLengthError)?;
@@ -149,13 +135,13 @@ impl<H: Sha256> HkdfExpander for HmacKey<H> {
     }
 }
 
-impl<H: Sha256> hash::Hash for Provider<H> {
+impl hash::Hash for Provider {
     fn start(&self) -> Box<dyn hash::Context> {
-        Box::new(Transcript(H::new()))
+        Box::new(Transcript(Sha256::new()))
     }
 
     fn hash(&self, data: &[u8]) -> Output {
-        Output::new(&H::digest(data))
+        Output::new(&Sha256::digest(data))
     }
 
     fn output_len(&self) -> usize {
@@ -167,9 +153,9 @@ impl<H: Sha256> hash::Hash for Provider<H> {
     }
 }
 
-struct Transcript<H>(H);
+struct Transcript(Sha256);
 
-impl<H: Sha256> hash::Context for Transcript<H> {
+impl hash::Context for Transcript {
     fn fork_finish(&self) -> Output {
         Output::new(&self.0.clone().finalize())
     }
@@ -195,11 +181,11 @@ mod tests {
     #[test]
     fn results_match_aws_lc() {
         let reference = cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().unwrap();
-        let suites = [&SHA2_SUITE, &AWS_LC_SUITE, reference];
+        let suites = [&SUITE, reference];
         for length in (0..200).chain([255 * HASH_LEN, 255 * HASH_LEN + 1]) {
             let bytes: Vec<u8> = (0..length).map(|index| (index * 7 + length) as u8).collect();
             let short = &bytes[..length.min(64)];
-            let [sha2, aws_lc, expected] = suites.map(|suite| {
+            let [actual, expected] = suites.map(|suite| {
                 let hkdf = suite.hkdf_provider;
                 let hash = suite.common.hash_provider;
                 let okm = OkmBlock::new(short);
@@ -224,8 +210,7 @@ mod tests {
                 outputs.extend(hashes.map(|hash| hash.as_ref().to_vec()));
                 outputs
             });
-            assert_eq!(sha2, expected, "{length}");
-            assert_eq!(aws_lc, expected, "{length}");
+            assert_eq!(actual, expected, "{length}");
         }
     }
 }

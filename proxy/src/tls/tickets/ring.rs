@@ -39,7 +39,7 @@ impl TicketKey {
     pub(super) const NAME_LEN: usize = 16;
 
     fn new(period: u64, origin: Origin, secret: &TicketSecret) -> Self {
-        let secret: HmacKey = HmacKey::new(&secret[..]);
+        let secret = HmacKey::new(&secret[..]);
         let mut name = [0; Self::NAME_LEN];
         name.copy_from_slice(&secret.sign([&b"name"[..]]).as_bytes()[..Self::NAME_LEN]);
         Self { period, origin, name, secret }
