@@ -107,11 +107,7 @@ fn a_lost_shared_store_is_republished_from_any_machine() {
         series.next()?.rsplit(' ').next()?.parse::<u32>().ok()
     };
     wait::eventually("the gauge is full", || seconds_left() >= Some(3598));
-    // The test's certificates are valid for 30 days.
-    wait::eventually("only the certificates are reported", || {
-        let ready = page("/readyz");
-        ready.contains("expires within 30 days") && !ready.contains("\"problem\":\"store\"")
-    });
+    wait::eventually("no problem is reported", || page("/readyz").contains("\"problems\":[]"));
     cluster.stop_etcd();
     wait::eventually("the gauge counts down", || {
         seconds_left().is_some_and(|remaining| remaining < 3597)
