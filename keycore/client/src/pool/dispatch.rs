@@ -383,6 +383,10 @@ impl Dispatch {
                 self.send_or_queue(key, None, now);
             }
         }
+        // The queued calls may have been waiting for this engine.
+        if !self.queue.is_empty() {
+            self.arm_timer(now);
+        }
         was_stable
     }
 

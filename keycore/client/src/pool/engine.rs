@@ -284,6 +284,13 @@ impl Engine {
         in_progress && matches!(self.phase, Phase::Open) && self.is_member()
     }
 
+    /// Returns whether the first attempt to connect has neither succeeded nor failed yet.
+    pub(super) fn is_connecting_first(&self) -> bool {
+        matches!(self.phase, Phase::Connecting | Phase::AwaitingHello { .. })
+            && self.last_error.is_none()
+            && self.is_member()
+    }
+
     pub(super) fn has_capacity(&self) -> bool {
         self.session.as_ref().is_some_and(Session::has_capacity)
     }

@@ -28,7 +28,7 @@ pub struct PoolOptions {
     /// The timeout for a login, which may queue behind other password hashes. Default: 10 s.
     pub login_timeout: Duration,
     /// How long a call waits while no engine is connected. This should cover the first reconnect to
-    /// a restarted engine. Default: 500 ms.
+    /// a restarted engine. A call also waits for an engine's first connection. Default: 500 ms.
     pub fail_fast_after: Duration,
     /// How often an idle connection is pinged. Default: 1 s.
     pub ping_interval: Duration,

@@ -178,7 +178,7 @@ impl Dispatch {
         }
     }
 
-    /// Fails calls that have been queued for too long, unless an engine is ready or logging in.
+    /// Fails calls that have been queued for too long, unless an engine is ready or about to be.
     fn fail_fast(&mut self, now: Instant) {
         while let Some(&key) = self.queue.front() {
             if let Some(call) = self.call(key).filter(|call| call.outcome.is_none()) {
@@ -194,7 +194,9 @@ impl Dispatch {
     }
 
     fn may_recover(&self) -> bool {
-        self.engines.iter().any(|engine| engine.is_ready() || engine.is_logging_in())
+        self.engines.iter().any(|engine| {
+            engine.is_ready() || engine.is_logging_in() || engine.is_connecting_first()
+        })
     }
 
     fn hedge_delay(&self, index: usize) -> Duration {

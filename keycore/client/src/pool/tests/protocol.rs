@@ -51,6 +51,22 @@ fn repeated_undecodable_replies_fail_the_call() {
 }
 
 #[test]
+fn a_call_waits_for_the_first_connection_until_it_fails() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let engines = [FakeEngine::start(dir.path(), "0.sock", &Cluster::new())];
+        engines[0].script(|_| Action::Delay(Duration::from_secs(1)));
+        let pool = Pool::start(options(&engines, |_| {}));
+        sign(&pool, b"slow", Duration::from_secs(60)).await.unwrap();
+
+        engines[0].script(|_| Action::Ignore);
+        let pool = Pool::start(options(&engines, |_| {}));
+        let error = sign(&pool, b"frozen", Duration::from_secs(3)).await.unwrap_err();
+        assert!(error.to_string().contains("no answer to the hello"), "{error}");
+    });
+}
+
+#[test]
 fn hello_timeout_causes_a_reconnect() {
     run(async {
         let dir = tempfile::tempdir().unwrap();
