@@ -129,7 +129,8 @@ impl Template {
     fn enter(&self, task: Option<(&Cell, Duration)>) -> CommandOutput {
         // Each cell is a session, and so a scheduling group of its own. Otherwise busy cells starve
         // the engines' workers, which run at a low priority.
-        let mut command = Command::new("unshare");
+        let mut command = Command::new("timeout");
+        command.args(["--foreground", "-sKILL", "600", "unshare"]);
         command.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         command.arg("setsid").arg(env::current_exe().unwrap());
         command.args(["--exact", "faults::in_namespaces", "--ignored", "--nocapture"]);

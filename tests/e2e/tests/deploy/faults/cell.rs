@@ -130,7 +130,6 @@ impl Run<'_> {
         if !has_started {
             let state = if self.world.is_running(server) { "it hangs" } else { "it exits" };
             self.violations.insert("start", state.into());
-            self.world.stop(server);
         }
         if let Some(check) = check {
             // Peers come and go, so `check` may only warn of them.
@@ -148,6 +147,8 @@ impl Run<'_> {
 
         self.injector.repair(&mut self.world);
         if !has_started {
+            // Only now, because a process that waits for a file system may survive SIGKILL.
+            self.world.stop(server);
             self.world.spawn(server, None);
         }
         if let Err(sample) = self.await_service(wait::DEFAULT_TIMEOUT + self.job_delay()) {

@@ -174,7 +174,7 @@ impl Injector {
             (Resource::File(path), _) => shell(&format!("cp -a original copy; mv copy {path}")),
             (Resource::Directory(path) | Resource::Output(path), fault) => shell(&match fault {
                 Fault::Missing => format!("chmod u+w $(dirname {path}); mv -T original {path}"),
-                Fault::Empty => format!("mv -n original/* {path}"),
+                Fault::Empty => format!("cp -anT original {path} || true"),
                 _ => format!("chmod -R u+rwX {path}"),
             }),
             (Resource::Stream(_), fault) => unreachable!("a stream is never {fault}"),

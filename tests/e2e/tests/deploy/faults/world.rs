@@ -152,7 +152,12 @@ impl World {
         let program = format!("hsm-{server}");
         let config = absolute(&format!("{server}/config.toml"));
         let mut check = command("timeout", &["-sKILL", "30", &program, "check", "--config"]);
-        run(check.arg(config).args((server == "device-link").then_some("--seconds=0")))
+        check.arg(config).args((server == "device-link").then_some("--seconds=0"));
+        // A process that waits for a file system may survive SIGKILL, and would keep a pipe open.
+        let log = File::create("logs/check").unwrap();
+        let status = check.stdout(log.try_clone().unwrap()).stderr(log).status().unwrap();
+        let stdout = fs::read_to_string("logs/check").unwrap();
+        CommandOutput { code: status.code(), stdout, stderr: String::new() }
     }
 }
 
