@@ -2,10 +2,13 @@
 
 use std::process::ExitCode;
 
+use handshake_fiber::WipingAllocator;
+use mimalloc::MiMalloc;
+
 /// mimalloc suits the many differently sized buffers and handshake states that each connection
 /// allocates.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: WipingAllocator<MiMalloc> = WipingAllocator::new(MiMalloc);
 
 fn main() -> ExitCode {
     hsm_proxy::cli::main_with_version(keycore_version::version!())

@@ -54,9 +54,13 @@ pub(crate) use drain::DrainRounds;
 /// How long the exit waits for blocking tasks. One on a file system that hangs may never end.
 pub(crate) const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many stacks a worker keeps for the next burst of handshakes: 32 MiB of address space, of
-/// which about a third is in memory.
+/// How many stacks a worker keeps for the next burst of handshakes: 64 MiB of address space, of
+/// which about a sixth is in memory.
 const MAX_IDLE_STACKS: usize = 256;
+
+/// How much of its own stack a worker wipes, and how often. Threads have 2 MiB.
+const WIPED_STACK_LEN: usize = 256 * 1024;
+const WIPE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a worker stops accepting connections when there are no file descriptors left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -144,6 +148,7 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
         let WorkerSetup { number, commands, status_queries, admin } = setup;
         shared.keys.start_worker();
         tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys)));
+        tokio::task::spawn_local(wipe_own_stack());
         if number == 0 {
             tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
             let tickets = Arc::clone(&shared.tickets);
@@ -161,6 +166,15 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
     drop(local);
     runtime.shutdown_timeout(BLOCKING_TIMEOUT);
     served
+}
+
+/// Wipes the part of the thread's stack on which other tasks run. Ciphers and key updates leave
+/// secrets there, and wiping after each record would cost too much.
+async fn wipe_own_stack() {
+    loop {
+        zeroize::zeroize_stack::<WIPED_STACK_LEN>();
+        sleep(WIPE_INTERVAL).await;
+    }
 }
 
 /// Runs the health checks of the current generation until the worker ends.

@@ -12,6 +12,9 @@
 //! ten nanoseconds each). A [`wait`] costs another two switches each time that its future is not
 //! ready.
 //!
+//! A handshake leaves copies of its secrets behind. So a stack is wiped when its fiber ends, and
+//! [`WipingAllocator`] does the same for the heap.
+//!
 //! # What code inside a fiber must not do
 //!
 //! It must not hold anything that belongs to the thread rather than to the fiber across a [`wait`]:
@@ -23,7 +26,9 @@
 mod fiber;
 mod stack;
 mod wait;
+mod wipe;
 
 pub use fiber::Fiber;
 pub use stack::StackPool;
 pub use wait::{NotInFiber, in_fiber, wait};
+pub use wipe::WipingAllocator;

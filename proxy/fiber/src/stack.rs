@@ -3,8 +3,11 @@
 use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
+use std::{ptr, slice};
 
-use corosensei::stack::DefaultStack;
+use corosensei::stack::{DefaultStack, Stack};
+
+use crate::wipe::wipe_stack;
 
 /// Reusable stacks for the fibers of one thread.
 ///
@@ -23,8 +26,8 @@ struct Shared {
 
 impl StackPool {
     /// Usable bytes of each stack. A TLS handshake with X25519MLKEM768 uses 60 KiB of it in a debug
-    /// build.
-    pub const STACK_SIZE: usize = 128 * 1024;
+    /// build, and verifying an ML-DSA-87 certificate about 70 KiB more.
+    pub const STACK_SIZE: usize = 256 * 1024;
 
     /// Creates an empty pool. It keeps at most `max_idle` unused stacks.
     pub fn new(max_idle: usize) -> Self {
@@ -42,10 +45,14 @@ impl StackPool {
         idle.map_or_else(|| DefaultStack::new(Self::STACK_SIZE), Ok)
     }
 
-    /// Returns a fully unwound stack to the pool, or frees it if the pool is full.
+    /// Wipes a fully unwound stack and returns it to the pool, or unmaps it if the pool is full.
     pub(crate) fn put(&self, stack: DefaultStack) {
         let mut idle = self.shared.idle.borrow_mut();
         if idle.len() < self.shared.max_idle {
+            let start = ptr::with_exposed_provenance_mut(stack.base().get() - Self::STACK_SIZE);
+            // SAFETY: `take` created the stack with this many writable bytes below its base.
+            // Nothing runs on it or points into it any more.
+            wipe_stack(unsafe { slice::from_raw_parts_mut(start, Self::STACK_SIZE) });
             idle.push(stack);
         }
     }

@@ -1,5 +1,5 @@
-//! Handshakes with upstream servers that require a client certificate. Its key is in the engines,
-//! like those of the sites.
+//! Handshakes with upstream servers. The key of a client certificate is in the engines, like those
+//! of the sites.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -29,8 +29,8 @@ pub(crate) fn current_server() -> Option<Rc<str>> {
     SERVER.try_with(Rc::clone).ok()
 }
 
-/// Drives a handshake that an engine signs. Each step runs in a fiber, so that the worker can serve
-/// other connections meanwhile. The handshake holds no stack while it waits for the server.
+/// Drives a handshake. Each step runs in a fiber, so that it can wait for an engine's signature,
+/// and leaves its secrets on a stack that is wiped. No stack is held while the server answers.
 pub(crate) async fn in_fibers<F: Future + 'static>(
     mut handshake: Pin<Box<F>>,
     server: Rc<str>,

@@ -205,23 +205,28 @@ impl Handshaker {
         )))
     }
 
-    /// Runs each step that may sign in a fiber. The handshake holds a stack while it computes or
-    /// waits for a signature, but not while it waits for the client. So stalled clients use up no
-    /// fibers.
+    /// Runs each step in a fiber, so that it can sign, and leaves its secrets on a stack that is
+    /// wiped. The handshake holds a stack while it computes or waits for a signature, but not while
+    /// it waits for the client. So stalled clients use up no fibers.
     async fn in_fibers<F: Future + 'static>(
         &self,
         mut handshake: Pin<Box<F>>,
         progress: &Rc<InProgress>,
     ) -> Result<F::Output, HandshakeError> {
-        while !progress.is_signature_requested() {
-            let queued = Instant::now();
-            // This waits only after a HelloRetryRequest.
-            progress.acquire_slot().await;
-            // The semaphore is never closed.
-            let permit = self.fibers.acquire().await;
-            self.metrics.timings.queue.observe(queued.elapsed());
-            let permit =
-                permit.map_err(|error| HandshakeError::NoStack(io::Error::other(error)))?;
+        loop {
+            // Steps after the signature never suspend their fiber, so they need no permit.
+            let mut permit = None;
+            if !progress.is_signature_requested() {
+                let queued = Instant::now();
+                // This waits only after a HelloRetryRequest.
+                progress.acquire_slot().await;
+                // The semaphore is never closed.
+                let acquired = self.fibers.acquire().await;
+                self.metrics.timings.queue.observe(queued.elapsed());
+                permit = Some(
+                    acquired.map_err(|error| HandshakeError::NoStack(io::Error::other(error)))?,
+                );
+            }
             let step = async move {
                 let polled = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
                 (handshake, polled)
@@ -236,7 +241,6 @@ impl Handshaker {
             handshake = unfinished;
             next_poll().await;
         }
-        Ok(handshake.await)
     }
 }
 

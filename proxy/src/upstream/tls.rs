@@ -32,8 +32,6 @@ pub(super) struct ClientTls {
     http1: Arc<ClientConfig>,
     /// The name in SNI and in the server's certificate. If absent, the host of the URL.
     name: Option<ServerName<'static>>,
-    /// Whether a client certificate is used. Its key is in an engine.
-    has_client_cert: bool,
     /// The hash of the settings, to compare them.
     fingerprint: [u8; 32],
 }
@@ -68,7 +66,6 @@ impl ClientTls {
             .iter()
             .for_each(|anchor| fingerprint.extend_from_slice(digest(&SHA256, anchor).as_ref()));
         let Some(verifier) = ServerVerifier::new(&anchors)? else { return Ok(None) };
-        let has_client_cert = client_cert.is_some();
         if let Some(client_cert) = &client_cert {
             fingerprint.push(0);
             for certificate in &client_cert.cert {
@@ -82,13 +79,7 @@ impl ClientTls {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut hash = [0; 32];
         hash.copy_from_slice(digest(&SHA256, &fingerprint).as_ref());
-        Ok(Some(Self {
-            negotiating: Arc::new(config),
-            http1,
-            name,
-            has_client_cert,
-            fingerprint: hash,
-        }))
+        Ok(Some(Self { negotiating: Arc::new(config), http1, name, fingerprint: hash }))
     }
 
     /// Returns the settings and the server name for a handshake. `host` is the host in the server's
@@ -115,12 +106,9 @@ impl ClientTls {
     ) -> io::Result<TlsStream<TcpStream>> {
         let (negotiating, name) = self.for_host(host)?;
         let config = if only_http1 { Arc::clone(&self.http1) } else { negotiating };
-        let handshake = TlsConnector::from(config).connect(name, stream);
-        if self.has_client_cert {
-            upstream_handshake::in_fibers(Box::pin(handshake), host.into()).await?
-        } else {
-            handshake.await
-        }
+        // `connect` already generates the key shares, so it must be called inside the future.
+        let handshake = async move { TlsConnector::from(config).connect(name, stream).await };
+        upstream_handshake::in_fibers(Box::pin(handshake), host.into()).await?
     }
 }
 

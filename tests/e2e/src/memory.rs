@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 /// Resident memory of a process, in KiB (`VmRSS`).
@@ -36,24 +37,59 @@ pub fn occurrences(pid: i32, needle: &[u8]) -> io::Result<usize> {
 ///
 /// As [`occurrences`].
 pub fn occurrences_of_each(pid: i32, needles: &[&[u8]]) -> io::Result<Vec<usize>> {
-    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut counts = vec![0; needles.len()];
-    for line in maps.lines() {
-        let mut fields = line.split_ascii_whitespace();
-        let (Some(range), Some(permissions)) = (fields.next(), fields.next()) else { continue };
-        if !permissions.starts_with('r') || line.ends_with("[vvar]") || line.ends_with("[vsyscall]")
-        {
-            continue;
-        }
-        let Some((start, end)) = range.split_once('-') else { continue };
-        let (Ok(start), Ok(end)) = (u64::from_str_radix(start, 16), u64::from_str_radix(end, 16))
-        else {
-            continue;
-        };
-        count_in_range(&memory, start, end, needles, &mut counts);
+    for (range, _) in mappings(pid, "r")? {
+        count_in_range(&memory, range.start, range.end, needles, &mut counts);
     }
     Ok(counts)
+}
+
+/// Returns each writable mapping of a process: its line in `/proc/PID/maps`, and those of its pages
+/// that are in use. This is small enough to be searched for many needles.
+///
+/// # Errors
+///
+/// As [`occurrences`].
+pub fn writable(pid: i32) -> io::Result<Vec<(String, Vec<u8>)>> {
+    /// The bits of an entry in `/proc/PID/pagemap` (`proc(5)`).
+    const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
+    let memory = File::open(format!("/proc/{pid}/mem"))?;
+    let page_map = File::open(format!("/proc/{pid}/pagemap"))?;
+    let page_len = rustix::param::page_size();
+    let zeros = vec![0; page_len];
+    let mut page = zeros.clone();
+    let mut found = Vec::new();
+    for (range, line) in mappings(pid, "rw")? {
+        let addresses = range.clone().step_by(page_len);
+        let mut entries = vec![0; 8 * addresses.size_hint().0];
+        page_map.read_exact_at(&mut entries, 8 * (range.start / page_len as u64))?;
+        let mut content = Vec::new();
+        for (address, entry) in addresses.zip(entries.as_chunks().0) {
+            // The process may have unmapped a page meanwhile.
+            if u64::from_ne_bytes(*entry) & PRESENT_OR_SWAPPED != 0
+                && memory.read_exact_at(&mut page, address).is_ok()
+                && page != zeros
+            {
+                content.extend_from_slice(&page);
+            }
+        }
+        found.push((line, content));
+    }
+    Ok(found)
+}
+
+/// Returns the addresses and the line of each mapping whose permissions start with `permissions`.
+fn mappings(pid: i32, permissions: &str) -> io::Result<Vec<(Range<u64>, String)>> {
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    let parse = |line: &str| {
+        let (range, rest) = line.split_once(' ')?;
+        let (start, end) = range.split_once('-')?;
+        let range = u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?;
+        let is_special = line.ends_with("[vvar]") || line.ends_with("[vsyscall]");
+        (rest.starts_with(permissions) && !is_special).then(|| (range, line.to_owned()))
+    };
+    Ok(maps.lines().filter_map(parse).collect())
 }
 
 fn count_in_range(memory: &File, start: u64, end: u64, needles: &[&[u8]], counts: &mut [usize]) {

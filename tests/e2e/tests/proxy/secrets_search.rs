@@ -1,6 +1,8 @@
 //! Searches the memory of every process, the store, the logs and core dumps for a key and a
 //! password. They may only be where they belong.
 
+mod connections;
+
 use std::process::Command;
 use std::time::Duration;
 

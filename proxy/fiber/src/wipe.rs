@@ -1,0 +1,98 @@
+//! Overwrites memory that a handshake has finished with.
+//!
+//! rustls zeroizes a secret where it is dropped. But each move leaves a copy behind, on the stack
+//! or in the box that it was moved out of.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::hint::black_box;
+use std::ptr;
+
+/// The number of bytes that are checked or overwritten at once. For more, glibc uses `rep stosb`,
+/// which callgrind counts as one instruction per byte.
+const BLOCK_LEN: usize = 2048;
+
+/// A run of zeros this long marks the end of a stack's used part. Each frame has a return address,
+/// so only a single frame that is zeroized could form one. The largest with secrets below it is
+/// ML-KEM's, with 16 KiB.
+const MAX_GAP: usize = 32 * 1024;
+
+/// The size of the largest allocation that is wiped. TLS states and tickets are far smaller, and
+/// the buffers of full TLS records are larger.
+const MAX_WIPED_ALLOCATION: usize = 16 * 1024;
+
+/// An allocator that overwrites allocations of up to 16 KiB with zeros before `A` frees them.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct WipingAllocator<A>(A);
+
+impl<A> WipingAllocator<A> {
+    /// Wraps an allocator.
+    pub const fn new(inner: A) -> Self {
+        Self(inner)
+    }
+}
+
+// SAFETY: `A` makes and frees every allocation, with the caller's layouts.
+unsafe impl<A: GlobalAlloc> GlobalAlloc for WipingAllocator<A> {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the contract is the caller's.
+        unsafe { self.0.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the contract is the caller's.
+        unsafe { self.0.alloc_zeroed(layout) }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
+        let mut left = if layout.size() <= MAX_WIPED_ALLOCATION { layout.size() } else { 0 };
+        while left > 0 {
+            let length = if left < BLOCK_LEN { left } else { BLOCK_LEN };
+            left -= length;
+            // SAFETY: the range is within the allocation, which the caller has given up.
+            // `black_box` keeps the compiler from removing the write.
+            unsafe { black_box(start).add(left).write_bytes(0, length) };
+        }
+        // SAFETY: the contract is the caller's.
+        unsafe { self.0.dealloc(start, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, old: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        if layout.size() > MAX_WIPED_ALLOCATION {
+            // SAFETY: the contract is the caller's.
+            return unsafe { self.0.realloc(old, layout, new_size) };
+        }
+        // SAFETY: the caller guarantees that the new layout is valid and not empty. The allocations
+        // are distinct, and both hold the copied bytes.
+        unsafe {
+            let new = self.alloc(Layout::from_size_align_unchecked(new_size, layout.align()));
+            if !new.is_null() {
+                ptr::copy_nonoverlapping(old, new, layout.size().min(new_size));
+                self.dealloc(old, layout);
+            }
+            new
+        }
+    }
+}
+
+/// Overwrites the used part of a stack, which grows downwards and was all zeros before. Pages that
+/// were never written stay unallocated.
+pub(crate) fn wipe_stack(stack: &mut [u8]) {
+    static ZEROS: [u8; BLOCK_LEN] = [0; BLOCK_LEN];
+    let mut gap = 0;
+    for block in stack.rchunks_exact_mut(BLOCK_LEN) {
+        if block[..] == ZEROS[..] {
+            gap += BLOCK_LEN;
+        } else {
+            block.fill(0);
+            gap = 0;
+        }
+        if gap >= MAX_GAP {
+            break;
+        }
+    }
+}
