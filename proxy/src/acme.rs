@@ -38,7 +38,7 @@ pub(crate) use renew_now::{RenewError, Request};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{cluster_warnings, config_warnings, key_warnings};
 
-use cluster::ClusterHost;
+use cluster::ClusterHosts;
 use directory::DirectoryCache;
 use error::AcmeError;
 use https::HttpsClient;
@@ -78,7 +78,7 @@ pub(crate) struct AcmePlan {
     ca_digest: Option<String>,
     sites: Vec<AcmeSite>,
     /// The hosts of the sites with `cert = "cluster"`.
-    cluster_hosts: Vec<ClusterHost>,
+    cluster_hosts: Arc<ClusterHosts>,
 }
 
 impl AcmePlan {
@@ -94,7 +94,7 @@ impl AcmePlan {
             .collect();
         let looked_up = config.sites.iter().filter(|site| site.cert.is_looked_up());
         let orderable = looked_up.filter(|site| config.may_order(site));
-        let cluster_hosts: Vec<_> = orderable.flat_map(ClusterHost::from_site).collect();
+        let cluster_hosts = Arc::new(ClusterHosts::new(orderable));
         let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
         is_needed.then(|| {
             // The HTTPS client reports a file that can't be read.
@@ -138,7 +138,7 @@ async fn follow_plans<T>(
     let mut account_task = JoinSet::new();
     let mut running = HashMap::<Box<str>, (AcmeSite, AbortHandle)>::new();
     let mut client: Option<Arc<AcmeClient>> = None;
-    let mut cluster_task: Option<(Vec<ClusterHost>, AbortHandle)> = None;
+    let mut cluster_task: Option<(Arc<ClusterHosts>, AbortHandle)> = None;
     loop {
         let (plan, _) = current(&configurations.borrow_and_update());
         let settings = plan.as_ref().map(|plan| (&plan.settings, &plan.ca_digest));
@@ -152,24 +152,26 @@ async fn follow_plans<T>(
             }
         }
         let sites = plan.as_ref().map(|plan| &plan.sites[..]).unwrap_or_default();
-        running.retain(|_, (site, task)| {
-            let keep = sites.contains(site);
+        let by_name: HashMap<_, _> = sites.iter().map(|site| (&*site.name, site)).collect();
+        running.retain(|name, (site, task)| {
+            let keep = by_name.get(&**name).is_some_and(|planned| **planned == *site);
             if !keep {
                 task.abort();
             }
             keep
         });
-        let hosts = plan.as_ref().map(|plan| &plan.cluster_hosts[..]).unwrap_or_default();
-        cluster_task.take_if(|(before, _)| before != hosts).inspect(|(_, task)| task.abort());
-        if let (None, [_, ..], Some(client)) = (&cluster_task, hosts, &client)
+        let hosts = plan.as_ref().map(|plan| &plan.cluster_hosts).filter(|hosts| !hosts.is_empty());
+        cluster_task
+            .take_if(|(before, _)| Some(&*before) != hosts)
+            .inspect(|(_, task)| task.abort());
+        if let (None, Some(hosts), Some(client)) = (&cluster_task, hosts, &client)
             && let Some(objects) = keys.objects()
         {
-            let task = tasks.spawn(cluster::run(Arc::clone(client), objects, hosts.to_vec()));
-            cluster_task = Some((hosts.to_vec(), task));
+            let task = tasks.spawn(cluster::run(Arc::clone(client), objects, Arc::clone(hosts)));
+            cluster_task = Some((Arc::clone(hosts), task));
         }
-        let names: BTreeSet<_> = sites.iter().map(|site| &*site.name).collect();
         metrics.retain(|site| {
-            names.contains(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
+            by_name.contains_key(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
         });
         if let Some(client) = &client {
             let new: Vec<_> =

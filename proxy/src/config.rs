@@ -39,6 +39,7 @@ mod violation;
 mod warnings;
 
 use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
@@ -196,14 +197,25 @@ impl Config {
         self.sites.is_empty() && self.passthroughs.is_empty()
     }
 
-    /// Returns all routes of a site.
-    pub(crate) fn routes_of(
+    /// Returns each site with all of its routes.
+    pub(crate) fn sites_with_routes(
         &self,
-        site: &SiteSettings,
-    ) -> impl Iterator<Item = Cow<'_, RouteRule>> {
-        let simple = self.routes.iter().filter(|route| site.host.contains(&route.site));
-        let rules = self.route_rules.iter().filter(|rule| rule.belongs_to(site));
-        simple.map(|route| Cow::Owned(route.clone().into())).chain(rules.map(Cow::Borrowed))
+    ) -> impl Iterator<Item = (&SiteSettings, Vec<Cow<'_, RouteRule>>)> {
+        let simple = self.routes.iter().map(|route| Some(&route.site));
+        let mut by_host = HashMap::<_, Vec<_>>::new();
+        for (index, host) in simple.chain(self.route_rules.iter().map(RouteRule::site)).enumerate()
+        {
+            by_host.entry(host).or_default().push(index);
+        }
+        let route = move |&index: &usize| match self.routes.get(index) {
+            Some(simple) => Cow::Owned(simple.clone().into()),
+            None => Cow::Borrowed(&self.route_rules[index - self.routes.len()]),
+        };
+        self.sites.iter().map(move |site| {
+            let of_hosts = site.host.iter().filter_map(|host| by_host.get(&Some(host)));
+            let indexes: BTreeSet<&usize> = of_hosts.flatten().collect();
+            (site, indexes.into_iter().map(route).collect())
+        })
     }
 
     /// Returns the files that are watched for changes and read again on reload. May contain

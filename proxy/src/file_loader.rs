@@ -6,7 +6,7 @@
 
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -20,6 +20,8 @@ pub(crate) struct FileLoader<'a> {
     previous: Option<&'a LoadedFiles>,
     loaded: RefCell<LoadedFiles>,
     problems: RefCell<Vec<FileProblem>>,
+    /// The same problems, to skip duplicates.
+    reported: RefCell<HashSet<FileProblem>>,
 }
 
 /// The files of one configuration.
@@ -39,7 +41,7 @@ struct Version {
 }
 
 /// A file or directory that can't be used.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct FileProblem {
     pub(crate) effect: Effect,
     /// The path and the cause.
@@ -49,7 +51,7 @@ pub(crate) struct FileProblem {
 }
 
 /// The effect of an unusable file on clients.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Effect {
     /// The last good version, or a default, is used instead.
     Substituted,
@@ -129,14 +131,14 @@ impl<'a> FileLoader<'a> {
     }
 
     fn report(&self, problem: FileProblem) {
-        let mut problems = self.problems.borrow_mut();
-        if !problems.contains(&problem) {
-            problems.push(problem);
+        if self.reported.borrow_mut().insert(problem.clone()) {
+            self.problems.borrow_mut().push(problem);
         }
     }
 
     /// Returns the problems that were reported since the last call.
     pub(crate) fn take_problems(&self) -> Vec<FileProblem> {
+        self.reported.take();
         self.problems.take()
     }
 

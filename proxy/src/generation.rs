@@ -133,8 +133,10 @@ impl Generation {
         let other = client_auth.chain(directories).chain(outgoing);
         let mut health = Health::new(self.all_certificates(), other, keys, now);
         if let Some(survey) = self.survey() {
+            let in_cluster = self.directories().filter(|(_, directory)| directory.path().is_none());
+            let in_cluster: HashSet<_> = in_cluster.map(|(site, _)| site).collect();
             health.add_cluster(survey, |name| {
-                self.sites.find(name).is_some_and(|site| !self.is_in_cluster(site.name()))
+                self.sites.find(name).is_some_and(|site| !in_cluster.contains(site.name()))
             });
         }
         self.health.set(health);
@@ -147,11 +149,6 @@ impl Generation {
 
     fn survey(&self) -> Option<Arc<Survey>> {
         self.directories.iter().find_map(|(_, directory)| directory.survey())
-    }
-
-    fn is_in_cluster(&self, site: &str) -> bool {
-        let mut directories = self.directories.iter();
-        directories.any(|(name, directory)| **name == *site && directory.path().is_none())
     }
 
     /// Returns the previous certificates that are still served because the ones on disk are held

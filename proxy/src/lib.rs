@@ -28,6 +28,7 @@ mod next_poll;
 mod observe;
 mod outgoing;
 mod peers;
+mod prefix_map;
 mod process;
 mod quic;
 mod shutdown;

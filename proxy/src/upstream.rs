@@ -28,7 +28,7 @@ mod stream;
 mod tls;
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -95,6 +95,8 @@ pub(crate) struct Upstreams {
     has_bound_connections: Rc<Cell<bool>>,
     pools: RefCell<HashMap<u64, Rc<Pool>>>,
     groups: RefCell<HashMap<*const ServerGroup, Rc<Group>>>,
+    /// The number of groups at which those of earlier configurations are removed next.
+    next_cleanup: Cell<usize>,
 }
 
 struct Settings {
@@ -159,6 +161,7 @@ impl Upstreams {
             has_bound_connections: Rc::default(),
             pools: RefCell::default(),
             groups: RefCell::default(),
+            next_cleanup: Cell::new(0),
         }
     }
 
@@ -260,14 +263,18 @@ impl Upstreams {
         if let Some(group) = groups.get(&Arc::as_ptr(shared)) {
             return Rc::clone(group);
         }
-        // The group is new. After a reload, others may have disappeared.
-        groups.retain(|_, group| group.shared.strong_count() > 0);
-        let used: Vec<u64> =
-            groups.values().flat_map(|group| &group.pools).map(|pool| pool.server().id).collect();
         let mut pools = self.pools.borrow_mut();
         let servers: Vec<&Arc<Server>> =
             shared.members.iter().map(|member| &member.server).collect();
-        pools.retain(|id, _| used.contains(id) || servers.iter().any(|server| server.id == *id));
+        // The group is new. After a reload, others may have disappeared.
+        if groups.len() >= self.next_cleanup.get() {
+            groups.retain(|_, group| group.shared.strong_count() > 0);
+            let used = groups.values().flat_map(|group| &group.pools).map(|pool| pool.server().id);
+            let used: HashSet<_> = used.chain(servers.iter().map(|server| server.id)).collect();
+            pools.retain(|id, _| used.contains(id));
+            // The interval grows with the number of groups, which amortizes the cost.
+            self.next_cleanup.set(groups.len() + groups.len() / 16);
+        }
         let pool = |server: &&Arc<Server>| {
             let new = || {
                 Rc::new(Pool::new(Arc::clone(server), &self.settings, &self.has_bound_connections))

@@ -14,7 +14,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 pub(super) use claim::OrderClaim;
-pub(super) use host::ClusterHost;
+pub(super) use host::ClusterHosts;
 
 use super::error::AcmeError;
 use super::site::{AcmeClient, AcmeSite, NextOrder, Schedule};
@@ -45,10 +45,11 @@ const ARI_REQUEST_SPACING: Duration = Duration::from_secs(2);
 pub(super) async fn run(
     client: Arc<AcmeClient>,
     objects: Arc<dyn SharedObjects>,
-    hosts: Vec<ClusterHost>,
+    hosts: Arc<ClusterHosts>,
 ) {
-    let mut due_sites = DueSites::new(Arc::clone(&objects), hosts.clone());
-    let mut early_sites = EarlySites::new(Arc::clone(&client), Arc::clone(&objects), hosts.clone());
+    let mut due_sites = DueSites::new(Arc::clone(&objects), Arc::clone(&hosts));
+    let mut early_sites =
+        EarlySites::new(Arc::clone(&client), Arc::clone(&objects), Arc::clone(&hosts));
     let mut orders = JoinSet::new();
     loop {
         let updated = spawn_blocking(move || {
@@ -66,8 +67,8 @@ pub(super) async fn run(
             && let Some(name) = due_sites.take_due(now).or_else(|| early_sites.next(now))
         {
             let is_early = early_sites.begin(&name);
-            let Some(host) = ClusterHost::find(&hosts, &name) else { continue };
-            let overrides = Arc::clone(&host.overrides);
+            let Some(overrides) = hosts.find(&name) else { continue };
+            let overrides = Arc::clone(overrides);
             let client = Arc::clone(&client);
             let objects = Arc::clone(&objects);
             let max_wait =

@@ -11,7 +11,7 @@ use hsm_certs::{Renewal, StoredSite};
 use keycore_wire::ObjectInfo;
 use time::OffsetDateTime;
 
-use super::cluster::ClusterHost;
+use super::cluster::ClusterHosts;
 use super::error::printable;
 use super::site::ATTEMPT_TIMEOUT;
 use super::state::SiteFiles;
@@ -92,8 +92,7 @@ impl Request {
             return Ok(Self { target: Target::Files { files, id }, start_timeout });
         }
         let stored = config.sites.iter().filter(|site| site.cert == CertificateSource::Cluster);
-        let hosts: Vec<_> = stored.flat_map(ClusterHost::from_site).collect();
-        ClusterHost::find(&hosts, name).ok_or(RenewError::NoSuchSite)?;
+        ClusterHosts::new(stored).find(name).ok_or(RenewError::NoSuchSite)?;
         let objects = cluster()?.ok_or(RenewError::NoSuchSite)?;
         force(&*objects, name)?;
         let target = Target::Cluster { objects, name: name.to_owned() };

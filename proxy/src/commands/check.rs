@@ -8,6 +8,7 @@ mod expiry;
 mod ports;
 mod start;
 
+use std::collections::HashSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -95,9 +96,11 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         sites.chain(directories).chain(client_certs).chain(devices).chain(traces).collect();
     sites.extend(expiry::reports(config, now));
     let start_warnings = start::check(config, file, &mut start_errors);
-    // Skip errors that a site's report already contains.
-    start_errors.retain(|start_error| {
-        !sites.iter().flat_map(|site| &site.errors).any(|error| start_error.contains(error))
+    // Skip errors that only add a prefix like `site a.example: ` to one in a site's report.
+    let reported: HashSet<_> = sites.iter().flat_map(|it| &it.errors).map(String::as_str).collect();
+    start_errors.retain(|error| {
+        let mut causes = error.match_indices(": ").map(|(index, _)| &error[index + 2..]);
+        !reported.contains(error.as_str()) && !causes.any(|cause| reported.contains(cause))
     });
     sites.extend(error_report("start", start_errors));
     let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());

@@ -3,6 +3,7 @@
 mod service;
 mod warnings;
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -108,13 +109,14 @@ impl<'de> Deserialize<'de> for Realm {
 
 /// Checks that the upstreams named in `forward-auth` exist.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
+    let names: HashSet<_> = config.upstreams.iter().map(|upstream| &upstream.name).collect();
     let sites = config.sites.iter().map(|site| site.forward_auth.as_ref());
     let routes = config.route_rules.iter().map(|rule| rule.forward_auth.as_ref()?.as_ref());
     let sites = sites.enumerate().map(|service| ("site", service));
     let routes = routes.enumerate().map(|service| ("route", service));
     for (table, (index, service)) in sites.chain(routes) {
         if let Some(AuthService { destination: Destination::Upstream(name), .. }) = service
-            && !config.upstreams.iter().any(|upstream| upstream.name == *name)
+            && !names.contains(name)
         {
             let message = format!(
                 "forward-auth: there is no [[upstream]] named {name}; write such a name and a \

@@ -3,7 +3,7 @@
 mod conditions;
 mod path;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -183,9 +183,8 @@ pub struct RouteRule {
 }
 
 impl RouteRule {
-    /// Whether this is a route of `site`.
-    pub(crate) fn belongs_to(&self, site: &SiteSettings) -> bool {
-        self.site.as_ref().is_some_and(|host| site.host.contains(host))
+    pub(super) fn site(&self) -> Option<&HostPattern> {
+        self.site.as_ref()
     }
 
     pub(crate) fn path(&self) -> &str {
@@ -222,7 +221,7 @@ impl RouteRule {
     }
 
     /// Returns the settings for the requests of this route: the site's, with the route's keys in
-    /// their place.
+    /// their place. For many routes, pass [`SiteSettings::for_routes`].
     pub(crate) fn apply(&self, site: &SiteSettings) -> SiteSettings {
         let mut settings = site.clone();
         if let Some(to) = &self.to {
@@ -351,9 +350,14 @@ impl From<RouteSettings> for RouteRule {
 
 /// Checks constraints between routes and sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
+    let mut owners = HashMap::new();
+    for (index, site) in config.sites.iter().enumerate() {
+        owners.extend(site.host.iter().map(|host| (host, index)));
+    }
+    let sites: Vec<_> = config.sites.iter().map(SiteSettings::for_routes).collect();
     let mut seen = HashSet::new();
     for (index, route) in config.route_rules.iter().enumerate() {
-        let owner = config.sites.iter().position(|site| route.belongs_to(site));
+        let owner = route.site().and_then(|host| owners.get(host).copied());
         let reason = match owner {
             None => Some("no [[site]] has this host"),
             Some(owner) => {
@@ -362,7 +366,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                 route
                     .violation()
                     .or(is_duplicate.then_some("this path of the site has a route already"))
-                    .or_else(|| route.apply(&config.sites[owner]).violation())
+                    .or_else(|| route.apply(&sites[owner]).violation())
             }
         };
         if let Some(reason) = reason {

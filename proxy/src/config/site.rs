@@ -194,6 +194,13 @@ impl SiteSettings {
         }
     }
 
+    /// Returns the settings that routes inherit. Each route copies them, so they omit all hosts but
+    /// the first, and the names of clients.
+    pub(crate) fn for_routes(&self) -> Self {
+        let host = self.host.iter().take(1).cloned().collect();
+        Self { host, client_names: Vec::new(), ..self.clone() }
+    }
+
     /// Whether every request gets a fixed error response.
     pub(super) fn refuses_all_requests(&self) -> bool {
         matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400)

@@ -99,11 +99,11 @@ fn hosts(config: &Config) -> Result<(), Violation> {
 /// Rejects redirect loops. A redirect to another path of the same site is allowed if a route may
 /// handle it.
 fn redirects(config: &Config) -> Result<(), Violation> {
-    let ports: Vec<u16> = config.proxy.listen.iter().map(SocketAddr::port).collect();
-    for (index, site) in config.sites.iter().enumerate() {
-        let routes: Vec<_> = config.routes_of(site).collect();
+    let ports: HashSet<u16> = config.proxy.listen.iter().map(SocketAddr::port).collect();
+    for (index, (site, routes)) in config.sites_with_routes().enumerate() {
+        let hosts: HashSet<_> = site.host.iter().map(HostPattern::as_str).collect();
         let is_this_site = |(host, port): (String, u16)| {
-            site.host.iter().any(|own| own.as_str().eq_ignore_ascii_case(&host))
+            hosts.contains(host.to_ascii_lowercase().as_str())
                 && (port == config.proxy.redirect_port || ports.contains(&port))
         };
         let destinations =

@@ -5,10 +5,11 @@ use super::{Config, Destination, SiteSettings, access, dropped_headers};
 /// Returns the warnings for all sites and routes, without duplicates.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
-    for site in &config.sites {
+    for (site, routes) in config.sites_with_routes() {
+        let site = &site.for_routes();
         warnings.extend(site_warnings(site));
-        warnings.extend(access::warnings(config, site));
-        for route in config.routes_of(site) {
+        warnings.extend(access::warnings(site, &routes));
+        for route in routes {
             warnings.extend(route.warning());
             warnings.extend(site_warnings(&route.apply(site)));
         }

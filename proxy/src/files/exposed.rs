@@ -73,9 +73,10 @@ fn with_dotfiles(config: &Config) -> BTreeSet<PathBuf> {
             roots.insert(root.clone());
         }
     };
-    for site in &config.sites {
-        add(site);
-        config.routes_of(site).for_each(|route| add(&route.apply(site)));
+    for (site, routes) in config.sites_with_routes() {
+        let site = site.for_routes();
+        add(&site);
+        routes.iter().for_each(|route| add(&route.apply(&site)));
     }
     roots
 }

@@ -84,8 +84,10 @@ pub(crate) fn site_of(config: &Config, settings: &crate::SiteSettings) -> Site {
     let files = PasswordFiles::default();
     let passwords = &files.loader();
     let files = &FileLoader::default();
+    let (_, rules) =
+        &config.sites_with_routes().find(|(site, _)| site.host == settings.host).unwrap();
     let builder =
-        SiteBuilder { config, upstreams, passwords, files, handler: None, previous: None };
+        SiteBuilder { config, rules, upstreams, passwords, files, handler: None, previous: None };
     builder.build(&mut site, settings).unwrap();
     site
 }
@@ -144,8 +146,10 @@ impl Proxy {
         let files = PasswordFiles::default();
         let passwords = &files.loader();
         let files = &FileLoader::default();
+        let (_, rules) = &config.sites_with_routes().next().unwrap();
         let builder = SiteBuilder {
             config: &config,
+            rules,
             upstreams,
             passwords,
             files,

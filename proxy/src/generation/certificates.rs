@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
@@ -41,6 +41,8 @@ pub(super) struct CertificateLoader<'a> {
     /// Each upstream's client certificate.
     pub(super) client_certs: BTreeMap<Box<str>, SiteCertificates>,
     pub(super) directories: Vec<SiteDirectory>,
+    /// The directories of this generation and the previous one. The cluster's has no path.
+    open_directories: HashMap<Option<PathBuf>, Arc<CertificateDirectory>>,
     /// The previously served certificate for each file, built on first use.
     by_path: OnceCell<HashMap<&'a Path, &'a Arc<LoadedCertificate>>>,
     /// The error from the first attempt to reach an engine, cached so that the other sites don't
@@ -54,6 +56,8 @@ impl<'a> CertificateLoader<'a> {
         previous: Option<&'a Generation>,
         loader: &'a FileLoader<'a>,
     ) -> Self {
+        let old = previous.into_iter().flat_map(|previous| &previous.directories);
+        let old = old.map(|(_, known)| (known.path().map(Path::to_owned), Arc::clone(known)));
         Self {
             resources,
             previous,
@@ -62,6 +66,7 @@ impl<'a> CertificateLoader<'a> {
             sites: BTreeMap::new(),
             client_certs: BTreeMap::new(),
             directories: Vec::new(),
+            open_directories: old.collect(),
             by_path: OnceCell::new(),
             engine_error: None,
         }
@@ -255,25 +260,27 @@ impl<'a> CertificateLoader<'a> {
     /// Opens the directory at `path`, or the cluster's if `path` is `None`. Reuses one that is
     /// already open.
     fn directory(
-        &self,
+        &mut self,
         path: Option<&Path>,
         settings: &SiteSettings,
     ) -> Result<Arc<CertificateDirectory>, StartError> {
-        let old = self.previous.map_or(&[][..], |previous| &previous.directories);
-        if let Some((_, known)) =
-            self.directories.iter().chain(old).find(|(_, known)| known.path() == path)
-        {
+        let key = path.map(Path::to_owned);
+        if let Some(known) = self.open_directories.get(&key) {
             return Ok(Arc::clone(known));
         }
         let SharedResources { keys, metrics, .. } = self.resources;
         let keys = Arc::clone(keys);
         let lookups = Arc::clone(&metrics.lookups);
-        let Some(path) = path else {
-            let site = settings.name().to_owned();
-            let objects = keys.objects().ok_or(StartError::NoCluster { site })?;
-            return Ok(CertificateDirectory::from_cluster(objects, keys, lookups));
+        let directory = match path {
+            Some(path) => CertificateDirectory::open(path, keys, lookups),
+            None => {
+                let site = settings.name().to_owned();
+                let objects = keys.objects().ok_or(StartError::NoCluster { site })?;
+                CertificateDirectory::from_cluster(objects, keys, lookups)
+            }
         };
-        Ok(CertificateDirectory::open(path, keys, lookups))
+        self.open_directories.insert(key, Arc::clone(&directory));
+        Ok(directory)
     }
 
     /// Reports a directory that can't be read. Its cached certificates stay in use.

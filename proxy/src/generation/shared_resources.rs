@@ -1,5 +1,6 @@
 //! State that outlives reloads, and the construction of generations from it.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::certs::ocsp::Staple;
 use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
-use crate::config::{Config, LogSettings, SiteSettings};
+use crate::config::{Config, LogSettings, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
@@ -171,9 +172,8 @@ impl SharedResources {
     ) -> Result<(Arc<Sites>, Vec<Staple>), StartError> {
         let mut sites = Sites::new();
         let mut staples = Vec::new();
-        for settings in &config.sites {
-            let (site, staple) =
-                self.site(loader, config, settings, upstreams, passwords, errors)?;
+        for site in config.sites_with_routes() {
+            let (site, staple) = self.site(loader, config, site, upstreams, passwords, errors)?;
             sites.add(site);
             staples.extend(staple);
         }
@@ -199,8 +199,8 @@ impl SharedResources {
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let mut sites = Sites::new();
         let passwords = self.password_files.loader();
-        for settings in &config.sites {
-            match self.site(&mut loader, config, settings, &upstreams, &passwords, &mut errors) {
+        for site in config.sites_with_routes() {
+            match self.site(&mut loader, config, site, &upstreams, &passwords, &mut errors) {
                 Ok((site, _)) => sites.add(site),
                 Err(error) => errors.push(error),
             }
@@ -214,7 +214,7 @@ impl SharedResources {
         &self,
         loader: &mut CertificateLoader<'_>,
         config: &Config,
-        settings: &SiteSettings,
+        (settings, rules): (&SiteSettings, Vec<Cow<'_, RouteRule>>),
         upstreams: &ServerGroups,
         passwords: &PasswordLoader<'_>,
         errors: &mut Vec<StartError>,
@@ -239,6 +239,7 @@ impl SharedResources {
         let previous = loader.previous.and_then(|previous| previous.sites.find(name));
         let builder = SiteBuilder {
             config,
+            rules: &rules,
             upstreams,
             passwords,
             files,

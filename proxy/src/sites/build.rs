@@ -1,12 +1,13 @@
 //! Builds the HTTP side of a site from its settings: destinations, routes, policies and limits.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::handler::Handler;
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
-use crate::config::{Config, Destination, Rate, SiteSettings};
+use crate::config::{Config, Destination, Rate, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::files::FileServer;
 use crate::header_name::FoldedName;
@@ -19,6 +20,8 @@ use crate::upstream::ServerGroups;
 #[derive(Clone, Copy)]
 pub(crate) struct SiteBuilder<'a> {
     pub(crate) config: &'a Config,
+    /// The site's routes.
+    pub(crate) rules: &'a [Cow<'a, RouteRule>],
     pub(crate) upstreams: &'a ServerGroups,
     pub(crate) passwords: &'a PasswordLoader<'a>,
     pub(crate) files: &'a FileLoader<'a>,
@@ -46,7 +49,7 @@ impl SiteBuilder<'_> {
         site.body_bytes = self.config.limits.body_bytes.map_or(u64::MAX, |size| size as u64);
         let previous = self.previous.and_then(|previous| previous.max_requests.as_ref());
         site.max_requests = settings.max_requests.map(|rate| rate_limiter(rate, previous));
-        site.matches_certificate_headers = self.config.routes_of(settings).any(|rule| {
+        site.matches_certificate_headers = self.rules.iter().any(|rule| {
             let mut names = rule.match_headers.iter().map(|header| FoldedName::new(&header.name));
             names.any(FoldedName::is_certificate_header)
         });
@@ -69,20 +72,22 @@ impl SiteBuilder<'_> {
 
     fn routes(self, site: &SiteSettings) -> Result<Routes, PatternError> {
         let mut entries = Vec::new();
-        for rule in self.config.routes_of(site) {
-            let settings = rule.apply(site);
+        let limiters = self.previous.map(|previous| previous.routes.rate_limiters());
+        let inherited = site.for_routes();
+        for rule in self.rules {
+            let settings = rule.apply(&inherited);
             let upstream = match rule.to {
                 Some(_) => self.upstream(&settings),
                 None => self.site_upstream(&settings),
             };
             let rewrite = rule.rewrite().map(Into::into);
             let route = Route { path: rule.path().into(), upstream, rewrite };
-            let mut entry = RouteEntry::from_rule(route, &rule, settings.restrictions());
+            let mut entry = RouteEntry::from_rule(route, rule, settings.restrictions());
             entry.policy = Some(self.policy(&settings));
             entry.access = self.access(&settings);
             entry.max_requests = rule.max_requests.map(|rate| {
-                let previous = self.previous.and_then(|site| site.routes.rate_limiter_of(&entry));
-                rate_limiter(rate, previous)
+                let previous = limiters.as_ref().and_then(|find| find(&entry));
+                rate_limiter(rate, previous.as_ref())
             });
             entries.push(entry);
         }
@@ -90,7 +95,7 @@ impl SiteBuilder<'_> {
     }
 
     fn identity_headers(self, site: &SiteSettings) -> Option<IdentityHeaders> {
-        let rules = self.config.route_rules.iter().filter(|rule| rule.belongs_to(site));
+        let rules = self.rules.iter();
         let of_routes = rules.flat_map(|rule| rule.forward_auth_headers.iter().flatten());
         let headers = site.forward_auth_headers.iter().chain(of_routes);
         IdentityHeaders::new(headers.map(|header| header.to.clone()))

@@ -119,11 +119,15 @@ impl Routes {
     }
 
     /// Returns the rate limiter of the route that matches the same requests as `entry`.
-    pub(super) fn rate_limiter_of(&self, entry: &RouteEntry) -> Option<&Arc<SharedBucket>> {
-        let is_same = |other: &&RouteEntry| {
-            other.route.path == entry.route.path && other.selector == entry.selector
-        };
-        self.entries.iter().find(is_same)?.max_requests.as_ref()
+    #[allow(clippy::mutable_key_type, reason = "patterns are hashed by their text")]
+    pub(super) fn rate_limiters(&self) -> impl Fn(&RouteEntry) -> Option<Arc<SharedBucket>> {
+        let limited = self.entries.iter().rev().filter_map(|entry| {
+            Some(((&*entry.route.path, &entry.selector), entry.max_requests.as_ref()?))
+        });
+        let limiters: std::collections::HashMap<_, _> = limited.collect();
+        move |entry: &RouteEntry| {
+            limiters.get(&(&*entry.route.path, &entry.selector)).copied().cloned()
+        }
     }
 
     /// Whether a route with a pattern takes precedence over the longest prefix route. By default,

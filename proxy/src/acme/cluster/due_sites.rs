@@ -8,7 +8,7 @@ use hsm_certs::{Renewal, StoredSite};
 use keycore_client::Error;
 use keycore_wire::{ObjectFilter, ObjectInfo};
 
-use super::host::ClusterHost;
+use super::host::ClusterHosts;
 use crate::signing::{Change, ChangeTracker, SharedObjects};
 
 /// How many past weeks are searched at the start, for sites that fell due while no proxy ran.
@@ -17,7 +17,7 @@ const LOOKBACK_WEEKS: u64 = 60;
 pub(super) struct DueSites {
     objects: Arc<dyn SharedObjects>,
     changes: ChangeTracker,
-    hosts: Vec<ClusterHost>,
+    hosts: Arc<ClusterHosts>,
     /// The last week whose sites were listed.
     listed_week: Option<u64>,
     /// How many objects the user had at the last listing.
@@ -27,7 +27,7 @@ pub(super) struct DueSites {
 }
 
 impl DueSites {
-    pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Vec<ClusterHost>) -> Self {
+    pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Arc<ClusterHosts>) -> Self {
         let changes = ChangeTracker::new(Arc::clone(&objects));
         Self { objects, changes, hosts, listed_week: None, total: 0, due: BTreeSet::new() }
     }
@@ -40,7 +40,7 @@ impl DueSites {
             if let Some(StoredSite { name, renewal: Some(renewal), .. }) =
                 StoredSite::from_content(&object.content)
                 && renewal.due / Renewal::WEEK <= this_week
-                && ClusterHost::find(hosts, name.as_str()).is_some()
+                && hosts.find(name.as_str()).is_some()
             {
                 due.insert((renewal.due, name.as_str().into()));
             }

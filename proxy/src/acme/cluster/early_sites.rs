@@ -12,7 +12,7 @@ use hsm_certs::StoredSite;
 use keycore_client::Error;
 use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter, ObjectInfo};
 
-use super::host::ClusterHost;
+use super::host::ClusterHosts;
 use crate::acme::site::{AcmeClient, changed_setting};
 use crate::acme::state::Progress;
 use crate::acme::storage::parse_chain;
@@ -24,7 +24,7 @@ const LISTING_TIME: Duration = Duration::from_millis(100);
 pub(super) struct EarlySites {
     client: Arc<AcmeClient>,
     objects: Arc<dyn SharedObjects>,
-    hosts: Vec<ClusterHost>,
+    hosts: Arc<ClusterHosts>,
     /// The request for the next page; `None` once all sites were compared with the settings.
     listing: Option<ListObjects>,
     /// The sites without a key at the last update.
@@ -37,7 +37,7 @@ impl EarlySites {
     pub(super) fn new(
         client: Arc<AcmeClient>,
         objects: Arc<dyn SharedObjects>,
-        hosts: Vec<ClusterHost>,
+        hosts: Arc<ClusterHosts>,
     ) -> Self {
         let listing = Some(ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE });
         let (without_key, sites) = Default::default();
@@ -48,7 +48,7 @@ impl EarlySites {
     pub(super) fn update(&mut self) -> Result<(), Error> {
         let without_key = self.client.observed.borrow().without_key.clone();
         for name in without_key.difference(&self.without_key) {
-            if ClusterHost::find(&self.hosts, name).is_some() {
+            if self.hosts.find(name).is_some() {
                 self.sites.entry(name.clone()).or_default();
             }
         }
@@ -72,7 +72,7 @@ impl EarlySites {
     /// Returns the site's name if its certificate or its failed order had other settings.
     fn name_if_outdated(&self, object: &ObjectInfo) -> Option<Box<str>> {
         let site = StoredSite::from_content(&object.content)?;
-        let overrides = &ClusterHost::find(&self.hosts, site.name.as_str())?.overrides;
+        let overrides = self.hosts.find(site.name.as_str())?;
         let progress = Progress::parse(&site.renewal?.progress);
         let settings = overrides.apply(&self.client.settings);
         let is_outdated = self.client.has_failed_with_other_settings(&progress, overrides)

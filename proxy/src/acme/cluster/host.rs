@@ -1,44 +1,56 @@
 //! Matches the cluster's certificates to the configured sites.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::config::{HostPattern, SiteAcmeSettings, SiteSettings};
+use crate::config::{SiteAcmeSettings, SiteSettings};
 
-/// A host of a `[[site]]` with `cert = "cluster"`, and the site's ACME settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::acme) struct ClusterHost {
-    pattern: HostPattern,
-    pub(super) overrides: Arc<SiteAcmeSettings>,
+/// The hosts of the `[[site]]` tables with `cert = "cluster"`, and their sites' ACME settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::acme) struct ClusterHosts {
+    by_pattern: HashMap<Box<str>, Arc<SiteAcmeSettings>>,
+    /// The first host below each domain, which can serve a wildcard certificate for that domain.
+    by_parent: HashMap<Box<str>, Arc<SiteAcmeSettings>>,
 }
 
-impl ClusterHost {
-    pub(in crate::acme) fn from_site(site: &SiteSettings) -> Vec<Self> {
-        let overrides = Arc::new(site.acme.clone());
-        let host = |pattern| Self { pattern, overrides: Arc::clone(&overrides) };
-        site.host.iter().cloned().map(host).collect()
+impl ClusterHosts {
+    pub(in crate::acme) fn new<'a>(sites: impl Iterator<Item = &'a SiteSettings>) -> Self {
+        let mut hosts = Self::default();
+        for site in sites {
+            let overrides = Arc::new(site.acme.clone());
+            for host in &site.host {
+                hosts.by_pattern.insert(host.as_str().into(), Arc::clone(&overrides));
+                if let Some((_, parent)) = host.as_str().split_once('.') {
+                    hosts.by_parent.entry(parent.into()).or_insert_with(|| Arc::clone(&overrides));
+                }
+            }
+        }
+        hosts
     }
 
-    /// Returns the most specific host that can serve the certificate for `name`.
-    pub(in crate::acme) fn find<'a>(hosts: &'a [Self], name: &str) -> Option<&'a Self> {
-        let candidates = hosts.iter().filter(|host| includes(&host.pattern, name));
-        candidates.min_by_key(|host| (host.pattern.as_str() != name, host.pattern.is_any()))
+    pub(in crate::acme) fn is_empty(&self) -> bool {
+        self.by_pattern.is_empty()
     }
-}
 
-/// Whether a `[[site]]` with this host can serve the certificate for `name`.
-fn includes(host: &HostPattern, name: &str) -> bool {
-    fn parent(name: &str) -> Option<&str> {
-        name.split_once('.').map(|(_, parent)| parent)
+    /// Returns the settings of the most specific host that can serve the certificate for `name`.
+    pub(in crate::acme) fn find(&self, name: &str) -> Option<&Arc<SiteAcmeSettings>> {
+        let by_wildcard = || match name.split_once('.')? {
+            ("*", parent) => self.by_parent.get(parent),
+            (_, parent) => self.by_pattern.get(format!("*.{parent}").as_str()),
+        };
+        self.by_pattern.get(name).or_else(by_wildcard).or_else(|| self.by_pattern.get("*"))
     }
-    let either_is_wildcard = host.wildcard_suffix().is_some() || name.starts_with("*.");
-    host.is_any()
-        || host.as_str() == name
-        || either_is_wildcard && parent(name) == parent(host.as_str())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a site whose ACME profile is its host.
+    fn site(host: &str) -> SiteSettings {
+        let keys = format!("host = '{host}'\ncert = 'cluster'\nto = 'http://a'\n");
+        toml::from_str(&format!("{keys}acme.profile = '{host}'")).unwrap()
+    }
 
     #[test]
     fn a_proxy_orders_only_what_it_may_serve() {
@@ -52,23 +64,21 @@ mod tests {
             ("*.a.example", "a.example", false),
             ("*.a.example", "y.x.a.example", false),
         ] {
-            assert_eq!(includes(&host.parse().unwrap(), name), expected, "{host} {name}");
+            let hosts = ClusterHosts::new([site(host)].iter());
+            assert_eq!(hosts.find(name).is_some(), expected, "{host} {name}");
         }
     }
 
     #[test]
     fn the_most_specific_site_provides_the_settings() {
-        let hosts = ["*", "*.a.example", "x.a.example"].map(|pattern| ClusterHost {
-            pattern: pattern.parse().unwrap(),
-            overrides: Arc::default(),
-        });
+        let hosts = ClusterHosts::new(["*", "*.a.example", "x.a.example"].map(site).iter());
         for (name, expected) in [
             ("x.a.example", "x.a.example"),
             ("y.a.example", "*.a.example"),
             ("*.a.example", "*.a.example"),
             ("b.example", "*"),
         ] {
-            assert_eq!(ClusterHost::find(&hosts, name).unwrap().pattern.as_str(), expected);
+            assert_eq!(hosts.find(name).unwrap().profile.as_deref(), Some(expected));
         }
     }
 }

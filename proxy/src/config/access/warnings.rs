@@ -1,79 +1,144 @@
 //! Warnings about access control that protects less than it appears to.
 
+use std::borrow::Cow;
+use std::cell::OnceCell;
+
 use super::AccessRules;
 use crate::config::route::Pattern;
-use crate::config::{Config, PathMatch, RouteRule, SiteSettings};
+use crate::config::{PathMatch, RouteRule, SiteSettings};
+use crate::prefix_map::PrefixMap;
+
+/// The limit per site for pairs of routes that are compared. Routes with unrelated paths are not
+/// compared, but patterns without a literal prefix are related to all routes.
+const MAX_COMPARISONS: usize = 1_000_000;
+
+/// The limit per site for warnings about pairs of routes.
+const MAX_WARNINGS: usize = 1_000;
+
+/// The keys of each kind of check.
+const CHECKS: [&str; 3] = ["`allow` or `deny`", "`basic-auth`", "`forward-auth`"];
 
 /// A route with its effective settings.
 struct Route<'a> {
     rule: &'a RouteRule,
     settings: SiteSettings,
     regex: Option<String>,
+    pattern: OnceCell<Option<Pattern>>,
     /// Whether the route has checks that differ from the site's.
     has_own_checks: bool,
+    /// For each of [`CHECKS`], whether the route has one that differs from the site's.
+    adds: [bool; 3],
+    /// For each of [`CHECKS`], whether the route serves requests without setting its keys.
+    lacks: [bool; 3],
 }
 
 /// Returns the warnings for a site and its routes.
-pub(in crate::config) fn warnings(config: &Config, site: &SiteSettings) -> Vec<String> {
-    let rules: Vec<_> = config.routes_of(site).collect();
+pub(in crate::config) fn warnings(
+    site: &SiteSettings,
+    rules: &[Cow<'_, RouteRule>],
+) -> Vec<String> {
     let inherited = AccessRules::from_settings(site);
-    let routes: Vec<_> = rules
-        .iter()
-        .map(|rule| {
-            let settings = rule.apply(site);
-            let checks = AccessRules::from_settings(&settings);
-            let has_own_checks = checks != AccessRules::default() && checks != inherited;
-            Route { rule, settings, regex: rule.regex(), has_own_checks }
-        })
-        .collect();
-    let mut warnings = unprotected_routes(&inherited, &routes);
+    let routes: Vec<_> = rules.iter().map(|rule| Route::new(rule, site, &inherited)).collect();
+    let mut warnings = unprotected_routes(site, &routes);
     warnings.extend(ineffective_keys(site, &routes));
     warnings.extend(redirect_loop(site, &routes));
     warnings
 }
 
 /// Finds routes that take requests from a protected route without setting the same kind of check.
-fn unprotected_routes(inherited: &AccessRules, routes: &[Route<'_>]) -> Vec<String> {
+fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (index, outer) in routes.iter().enumerate().filter(|(_, route)| route.has_own_checks) {
-        let own = AccessRules::from_settings(&outer.settings);
-        let has_addresses = own.addresses.is_some() && own.addresses != inherited.addresses;
-        let has_passwords =
-            own.password_file.is_some() && own.password_file != inherited.password_file;
-        let has_service = own.service.is_some() && own.service != inherited.service;
-        let pattern = outer.regex.as_ref().and_then(|regex| regex.parse().ok());
-        for (other, inner) in routes.iter().enumerate() {
-            let rule = inner.rule;
-            let missing = [
-                ("`allow` or `deny`", has_addresses && !rule.sets_addresses()),
-                ("`basic-auth`", has_passwords && rule.basic_auth.is_none()),
-                ("`forward-auth`", has_service && rule.forward_auth.is_none()),
-            ];
-            if let Some((key, _)) = missing.into_iter().find(|&(_, is_missing)| is_missing)
-                && !inner.settings.refuses_all_requests()
-                && inner.takes_requests_from(outer, pattern.as_ref(), other < index)
-            {
-                warnings.push(format!(
-                    "{} takes requests from {} without its {key}, because routes inherit only \
-                     from the site: set the key in both, even if only to lift it",
-                    rule.name(),
-                    outer.rule.name(),
-                ));
+    let mut comparisons = 0;
+    for (check, key) in CHECKS.into_iter().enumerate() {
+        let mut protected = routes.iter().enumerate().filter(|(_, it)| it.adds[check]).peekable();
+        if protected.peek().is_none() {
+            continue;
+        }
+        let rivals = Rivals::new(routes, check);
+        for (index, outer) in protected {
+            for other in rivals.of(outer) {
+                if comparisons == MAX_COMPARISONS || warnings.len() == MAX_WARNINGS {
+                    warnings.push(format!(
+                        "site {}: too many routes overlap, so more of them may take requests from \
+                         a protected route without its checks",
+                        site.name()
+                    ));
+                    return warnings;
+                }
+                comparisons += 1;
+                let inner = &routes[other];
+                let is_first = !(0..check).any(|check| outer.adds[check] && inner.lacks[check]);
+                if is_first && inner.takes_requests_from(outer, other < index) {
+                    warnings.push(format!(
+                        "{} takes requests from {} without its {key}, because routes inherit only \
+                         from the site: set the key in both, even if only to lift it",
+                        inner.rule.name(),
+                        outer.rule.name(),
+                    ));
+                }
             }
         }
     }
     warnings
 }
 
-impl Route<'_> {
-    /// Whether this route matches some requests of `outer`, and has precedence.
-    /// `pattern` is that of `outer`, and `is_earlier` tells their order in the file.
-    fn takes_requests_from(
-        &self,
-        outer: &Self,
-        pattern: Option<&Pattern>,
-        is_earlier: bool,
-    ) -> bool {
+/// An index of the routes that lack one kind of check.
+struct Rivals {
+    by_path: PrefixMap<Vec<usize>>,
+    /// Those that can take precedence over a pattern, by [`Route::common_prefix`].
+    of_patterns: PrefixMap<Vec<usize>>,
+}
+
+impl Rivals {
+    fn new(routes: &[Route<'_>], check: usize) -> Self {
+        let lacking = routes.iter().enumerate().filter(|(_, route)| route.lacks[check]);
+        let paths = lacking.clone().map(|(index, route)| (index, route.rule.path()));
+        let prefixes = lacking.filter_map(|(index, route)| {
+            let is_exact = route.rule.path_match == PathMatch::Exact;
+            let may_precede = is_exact || route.regex.is_some() || route.has_own_checks;
+            may_precede.then(|| (index, route.common_prefix()))
+        });
+        Self {
+            by_path: PrefixMap::from_indexed(paths),
+            of_patterns: PrefixMap::from_indexed(prefixes),
+        }
+    }
+
+    /// Returns the indexes of the routes that may take requests from `outer`.
+    fn of<'a>(&'a self, outer: &'a Route<'_>) -> impl Iterator<Item = usize> {
+        let is_pattern = outer.regex.is_some();
+        let map = if is_pattern { &self.of_patterns } else { &self.by_path };
+        let prefix = outer.common_prefix().as_bytes();
+        let shorter =
+            map.prefixes_of(prefix).filter(move |(key, _)| is_pattern && key.len() < prefix.len());
+        map.starting_with(prefix).chain(shorter).flat_map(|(_, indexes)| indexes).copied()
+    }
+}
+
+impl<'a> Route<'a> {
+    fn new(rule: &'a RouteRule, site: &SiteSettings, inherited: &AccessRules) -> Self {
+        let settings = rule.apply(site);
+        let own = AccessRules::from_settings(&settings);
+        let unset =
+            [!rule.sets_addresses(), rule.basic_auth.is_none(), rule.forward_auth.is_none()];
+        Self {
+            rule,
+            regex: rule.regex(),
+            pattern: OnceCell::new(),
+            has_own_checks: own != AccessRules::default() && own != *inherited,
+            adds: [
+                own.addresses.is_some() && own.addresses != inherited.addresses,
+                own.password_file.is_some() && own.password_file != inherited.password_file,
+                own.service.is_some() && own.service != inherited.service,
+            ],
+            lacks: unset.map(|is_unset| is_unset && !settings.refuses_all_requests()),
+            settings,
+        }
+    }
+
+    /// Whether this route matches some requests of `outer`, and has precedence. `is_earlier` tells
+    /// their order in the file.
+    fn takes_requests_from(&self, outer: &Self, is_earlier: bool) -> bool {
         let path = self.rule.path();
         let is_exact = self.rule.path_match == PathMatch::Exact;
         if outer.regex.is_some() && !is_exact {
@@ -82,7 +147,7 @@ impl Route<'_> {
         if !outer.rule.path_match.matches(outer.rule.path().as_bytes(), path.as_bytes()) {
             return false;
         }
-        if let Some(pattern) = pattern {
+        if let Some(pattern) = outer.pattern.get_or_init(|| outer.regex.as_ref()?.parse().ok()) {
             return pattern.is_match(path.as_bytes());
         }
         let wins_tie = match (self.rule.is_conditional(), outer.rule.is_conditional()) {
@@ -220,6 +285,24 @@ mod tests {
             assert_eq!(warnings.len(), usize::from(is_reported), "{tables}: {warnings:?}");
             assert!(warnings.iter().all(|warning| warning.contains("inherit only from the site")));
         }
+    }
+
+    #[test]
+    fn many_routes_are_compared_only_with_related_ones() {
+        let unrelated = |n| {
+            format!("|path = '/{n}/a', allow = []|path = '/{n}/b'|pattern = '^/{n}/c', allow = []")
+        };
+        let mut tables: String = (0..1_001).map(unrelated).collect();
+        tables += "|path = '/1000/a/open'";
+        let found = warnings(&tables);
+        assert!(found.len() == 1 && found[0].starts_with("route /1000/a/open "), "{found:?}");
+    }
+
+    #[test]
+    fn an_incomplete_comparison_is_reported() {
+        let pair = |n| format!("|path = '/', methods = ['M{n}'], allow = []|path = '/{n}'");
+        let found = warnings(&(0..40).map(pair).collect::<String>());
+        assert!(found.iter().any(|warning| warning.contains("too many routes overlap")));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Conditions of routes: regular expressions, methods and headers.
 
+use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 
 use http::{HeaderName, Method};
@@ -17,12 +18,12 @@ const MAX_COMPILED_SIZE: usize = 1024 * 1024;
 pub(crate) struct Pattern(Regex);
 
 /// A request method that a route matches.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub(crate) struct MethodCondition(Method);
 
 /// A header that a route matches, written as `Name: pattern`.
-#[derive(Debug, Clone, PartialEq, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub(crate) struct HeaderCondition {
     pub(crate) name: HeaderName,
@@ -53,6 +54,14 @@ impl Pattern {
 impl PartialEq for Pattern {
     fn eq(&self, other: &Self) -> bool {
         self.as_str() == other.as_str()
+    }
+}
+
+impl Eq for Pattern {}
+
+impl Hash for Pattern {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.as_str().hash(state);
     }
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct RouteEntry {
 }
 
 /// The conditions of a route, apart from its path.
-#[derive(Default, PartialEq)]
+#[derive(Default, PartialEq, Eq, Hash)]
 pub(super) struct Selector {
     pub(super) path_match: PathMatch,
     /// Whether the configuration sets `path`, which is optional for a route with a pattern.

@@ -1,5 +1,6 @@
 //! `hsm-proxy run` loads another certificate and another configuration while it serves.
 
+mod growth;
 mod guarded_sites;
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
