@@ -5,6 +5,7 @@
 
 mod access;
 mod action;
+mod budget;
 mod condition;
 mod content;
 mod directives;
@@ -56,7 +57,7 @@ pub(crate) enum Source {
     /// Reports each directive that it can't translate, with file and line. A location whose
     /// restrictions can't be translated is refused. Exits with 0 if everything was translated, with
     /// 2 if directives were ignored or changed, with 3 if a location or server is refused, and with
-    /// 64, printing no configuration, if the input is unreadable or invalid.
+    /// 64, printing no configuration, if the input is unreadable, invalid or too large.
     Nginx(Options),
 }
 
@@ -83,7 +84,7 @@ pub(crate) struct Options {
 pub(crate) enum ImportError {
     #[error(transparent)]
     Input(#[from] InputError),
-    #[error("the translated configuration is invalid: {0}")]
+    #[error("the translated configuration is invalid: {}", notes::printable(&.0.to_string()))]
     Invalid(#[from] ConfigError),
     #[error("can't write the configuration: {0}")]
     Write(#[from] io::Error),
@@ -92,8 +93,7 @@ pub(crate) enum ImportError {
 /// Prints the translation and its notes, and returns the exit code.
 pub(crate) fn run(Source::Nginx(options): &Source) -> Result<ExitCode, ImportError> {
     let document = import(options)?;
-    let text =
-        if options.json { format!("{:#}\n", document.to_json()) } else { document.to_toml() };
+    let text = if options.json { document.to_json() } else { document.to_toml() };
     let mut stdout = io::stdout();
     stdout.write_all(text.as_bytes())?;
     stdout.flush()?;
@@ -107,7 +107,13 @@ pub(crate) fn run(Source::Nginx(options): &Source) -> Result<ExitCode, ImportErr
 fn import(options: &Options) -> Result<document::Document, ImportError> {
     let input = include::load(&options.file, options.conf_dir.as_deref())?;
     let document = translate::translate(&input, options.address)?;
-    Config::parse(&document.to_toml())?;
+    drop(input);
+    let text = document.to_toml();
+    if text.len() > keycore_files::MAX_CONFIG_FILE {
+        let problem = "the translation is too large for the proxy: import fewer servers at a time";
+        return Err(document.source.error(problem).into());
+    }
+    Config::parse(&text)?;
     Ok(document)
 }
 

@@ -1,5 +1,6 @@
 //! `allow`, `deny`, `auth_basic` and `satisfy`, and the headers for `auth_request`.
 
+use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -35,7 +36,7 @@ pub(super) enum Addresses {
 }
 
 /// An IP network without host bits.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Network {
     address: IpAddr,
     length: u32,
@@ -56,14 +57,22 @@ pub(super) fn check_satisfy(scope: &Scope<'_>) -> Result<(), Note> {
 /// Translates `allow` and `deny`. nginx applies the first match, and the proxy the most specific
 /// one. They agree once the networks within an earlier one are dropped.
 pub(super) fn addresses(scope: &Scope<'_>) -> Result<Addresses, Note> {
-    let block = scope.innermost(&["allow", "deny"]).map_or(&[][..], Scope::block);
+    let Some(owner) = scope.innermost(&["allow", "deny"]) else { return Ok(Addresses::All) };
+    let mut directives = [owner.own("allow"), owner.own("deny")].concat();
+    // They are elements of one slice, so this is the order of the file.
+    directives.sort_by_key(|directive| std::ptr::from_ref(*directive));
     let mut rules: Vec<(Network, bool)> = Vec::new();
+    let mut earlier = HashSet::new();
+    let mut lengths = BTreeSet::<u32>::new();
     let mut add = |network: Network, is_allowed| {
-        if !rules.iter().any(|(earlier, _)| earlier.contains(network)) {
+        let mut shorter = lengths.range(..=network.length);
+        if !shorter.any(|&length| earlier.contains(&network.widen(length))) {
+            earlier.insert(network);
+            lengths.insert(network.length);
             rules.push((network, is_allowed));
         }
     };
-    for directive in block.iter().filter(|rule| matches!(&*rule.name, "allow" | "deny")) {
+    for directive in directives {
         let networks = match directive.arguments()[..] {
             ["all"] => Network::ALL.to_vec(),
             ["unix:"] => Vec::new(),
@@ -160,8 +169,9 @@ impl Network {
         (length <= bits).then(|| Self { address: truncate(address, length), length })
     }
 
-    fn contains(self, other: Self) -> bool {
-        self.length <= other.length && truncate(other.address, self.length) == self.address
+    /// Returns the network with a shorter prefix that contains this one.
+    fn widen(self, length: u32) -> Self {
+        Self { address: truncate(self.address, length), length }
     }
 }
 

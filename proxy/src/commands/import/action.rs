@@ -7,7 +7,7 @@ use super::syntax::Directive;
 use crate::config::UpstreamName;
 
 /// The keys of a table, in the order in which they are printed.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Keys(Vec<(&'static str, Value)>);
 
 /// The destination and settings of some requests.
@@ -24,7 +24,7 @@ pub(super) struct Action<'a> {
 }
 
 /// Replaces a prefix of the path.
-#[derive(Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct Rewrite {
     pub(super) from: String,
     pub(super) to: String,
@@ -95,6 +95,17 @@ impl Keys {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    /// Estimates the memory of the keys in bytes, once their text is escaped.
+    pub(super) fn size(&self) -> usize {
+        fn size(value: &Value) -> usize {
+            let text = value.as_str().unwrap_or_default();
+            let escapes = 6 * text.bytes().filter(u8::is_ascii_control).count();
+            let items: usize = value.as_array().into_iter().flatten().map(size).sum();
+            64 + text.len() + escapes + items
+        }
+        self.0.iter().map(|(_, value)| size(value)).sum()
+    }
 }
 
 impl<'a> Action<'a> {
@@ -125,9 +136,20 @@ impl<'a> Action<'a> {
 
     /// Whether a request that passes the access control of `other` also passes this action's.
     pub(super) fn admits_clients_of(&self, other: &Self) -> bool {
-        let checks = ["allow", "deny", "basic-auth", "forward-auth"];
-        let own = self.keys.select(&checks);
-        own.is_empty() || own == other.keys.select(&checks)
+        let own = self.checks();
+        own.is_empty() || own == other.checks()
+    }
+
+    /// Returns the keys of its access control.
+    pub(super) fn checks(&self) -> Keys {
+        self.keys.select(&["allow", "deny", "basic-auth", "forward-auth"])
+    }
+
+    /// Estimates the memory of a copy in bytes.
+    pub(super) fn size(&self) -> usize {
+        let rewrite = self.rewrite.as_ref().map_or(0, |it| it.from.len() + it.to.len());
+        let fallback = self.fallback.as_ref().map_or(0, |(_, path)| path.len());
+        512 + self.keys.size() + rewrite + fallback + self.refusal.as_ref().map_or(0, Note::size)
     }
 }
 
@@ -146,6 +168,12 @@ impl<'a> Case<'a> {
     /// Creates a case that matches all requests.
     pub(super) fn new(action: Action<'a>) -> Self {
         Self { methods: Vec::new(), headers: Vec::new(), action }
+    }
+
+    /// Estimates the memory of the case and of the routes that it becomes, in bytes.
+    pub(super) fn size(&self) -> usize {
+        let conditions = self.methods.iter().chain(&self.headers).map(|text| 64 + text.len());
+        3 * (self.action.size() + conditions.sum::<usize>())
     }
 
     /// Limits the case to these methods. Returns `None` if no request matches then.

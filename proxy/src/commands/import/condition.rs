@@ -1,9 +1,15 @@
 //! The conditions of `if`.
 
+use std::collections::VecDeque;
+
 use super::action::{Action, Case};
+use super::budget::Budget;
 use super::pcre::Regex;
 use super::syntax::Directive;
 use super::variables::Variables;
+
+/// The most methods that a test may list. nginx knows 16.
+pub(super) const MAX_METHODS: usize = 64;
 
 /// A condition that routes can express.
 #[derive(Clone)]
@@ -40,6 +46,7 @@ enum Comparison {
 impl Condition {
     /// Translates the condition of an `if`. Returns `None` if routes can't express it exactly.
     pub(super) fn parse(directive: &Directive, variables: &Variables) -> Option<Self> {
+        let budget = &variables.budget;
         let mut words = directive.arguments();
         *words.first_mut()? = words.first()?.strip_prefix('(')?;
         if words[0].is_empty() {
@@ -56,7 +63,7 @@ impl Condition {
                 (variable, Comparison::Equals(value), operator == "!=")
             }
             [variable, operator @ ("~" | "~*" | "!~" | "!~*"), pattern] => {
-                let regex = Some(Regex::new(pattern, operator.ends_with('*')));
+                let regex = Some(Regex::new(pattern, operator.ends_with('*'), budget));
                 let regex = regex.filter(|regex| regex.is_lossless)?;
                 (variable, Comparison::Matches(regex), operator.starts_with('!'))
             }
@@ -75,7 +82,9 @@ impl Condition {
         }
         let methods = match value.strip_prefix('$')? {
             "request_method" => comparison.methods(is_negated)?,
-            "uri" if !is_negated => return Some(Self::Path(PathTest::Regex(comparison.regex()))),
+            "uri" if !is_negated => {
+                return Some(Self::Path(PathTest::Regex(comparison.regex(budget))));
+            }
             // HTTP/2 and HTTP/3 requests have no Host header.
             "http_host" => return None,
             name => {
@@ -83,7 +92,7 @@ impl Condition {
                 let name = name.strip_prefix("http_").filter(is_name)?.replace('_', "-");
                 // One matching value selects a route. A client could add one to the header that a
                 // load balancer sets, so the test must look for a value that does not match.
-                let regex = comparison.regex();
+                let regex = comparison.regex(budget);
                 let regex = if is_negated { regex.complement()? } else { regex };
                 let test = RequestTest::Header(format!("{name}: {}", regex.for_header()));
                 return Some(Self::Request(test));
@@ -97,19 +106,29 @@ impl Condition {
 }
 
 impl RequestTest {
-    /// Returns the cases that apply `action` if the test succeeds, and `otherwise` if it fails.
-    pub(super) fn branch<'a>(&self, action: Action<'a>, otherwise: Vec<Case<'a>>) -> Vec<Case<'a>> {
+    /// Changes `cases` so that they apply only if the test fails, and `action` if it succeeds.
+    pub(super) fn branch<'a>(
+        &self,
+        action: Action<'a>,
+        cases: &mut VecDeque<Case<'a>>,
+        budget: &Budget,
+    ) {
         let mut case = Case::new(action);
         match self {
             Self::Methods(methods) => case.methods.clone_from(methods),
             Self::Header(header) => case.headers.push(header.clone()),
             // Routes have no negation, so the branches are swapped.
             Self::OtherMethods(methods) => {
-                let listed = otherwise.into_iter().filter_map(|case| case.with_methods(methods));
-                return listed.chain([case]).collect();
+                let size: usize = methods.iter().map(|method| 64 + method.len()).sum();
+                let affordable = cases.drain(..).take_while(|_| budget.hold(size));
+                *cases = affordable.filter_map(|case| case.with_methods(methods)).collect();
+                budget.hold(case.size());
+                cases.push_back(case);
+                return;
             }
         }
-        std::iter::once(case).chain(otherwise).collect()
+        budget.hold(case.size());
+        cases.push_front(case);
     }
 }
 
@@ -131,10 +150,10 @@ impl Comparison {
         }
     }
 
-    fn regex(self) -> Regex {
+    fn regex(self, budget: &Budget) -> Regex {
         match self {
-            Self::IsSet => Regex::new("^(?:[^0]|0.)", false),
-            Self::Equals(value) => Regex::equal_to(&value),
+            Self::IsSet => Regex::new("^(?:[^0]|0.)", false, budget),
+            Self::Equals(value) => Regex::equal_to(&value, budget),
             Self::Matches(regex) => regex,
         }
     }
@@ -162,6 +181,9 @@ impl Comparison {
                 }
             }
         };
+        if list.split('|').count() > MAX_METHODS {
+            return None;
+        }
         let is_method =
             |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_uppercase());
         list.split('|').map(|name| Some(name).filter(is_method).map(str::to_owned)).collect()

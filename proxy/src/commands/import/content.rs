@@ -1,5 +1,6 @@
 //! The phases of a location that follow its script: access control, and an upstream or files.
 
+use std::collections::HashSet;
 use std::path::Path;
 
 use super::access::{self, Addresses};
@@ -17,6 +18,8 @@ use super::{headers, settings};
 /// Translates the locations of one server.
 pub(super) struct Handlers<'a, 'b> {
     pub(super) root: &'b Location<'a>,
+    /// The arguments of the server's `auth_request` directives.
+    pub(super) auth_paths: &'b HashSet<&'a str>,
     /// The variables after the server's script.
     pub(super) variables: &'b Variables,
     /// The site's URL without a path, if it has only one host.
@@ -41,11 +44,8 @@ impl<'a> Handlers<'a, '_> {
 
     /// Returns the action of a location with `internal`, which is 404 for all clients.
     pub(super) fn internal(&self, location: &Location<'a>) -> Action<'a> {
-        let is_subrequest = |directive: &Directive| {
-            directive.name == "auth_request" && Some(directive.value()) == location.kind.path()
-        };
         if let Some(internal) = location.scope.get("internal")
-            && !self.root.directive.contains(&is_subrequest)
+            && !location.kind.path().is_some_and(|path| self.auth_paths.contains(path))
         {
             let reason =
                 "clients get 404, and internal redirects like X-Accel-Redirect are not followed";
@@ -56,10 +56,7 @@ impl<'a> Handlers<'a, '_> {
 
     /// Reports each `error_page`, except for one that redirects to a login page.
     pub(super) fn report_error_pages(&self, scope: &Scope<'a>) {
-        let has_auth = || {
-            scope.get("auth_request").is_some()
-                || self.root.directive.contains(&|directive| directive.name == "auth_request")
-        };
+        let has_auth = || scope.get("auth_request").is_some() || !self.auth_paths.is_empty();
         for page in scope.all("error_page") {
             if self.login_page(page, self.variables).is_none() || !has_auth() {
                 self.notes.ignored(page, "see `error-pages`, a directory with pages like 502.html");
@@ -249,6 +246,7 @@ impl<'a> Handlers<'a, '_> {
         let mut page = None;
         for &candidate in candidates.iter().skip_while(|candidate| **candidate != "$uri") {
             match candidate.strip_prefix("$uri/") {
+                Some("") if !self.notes.budget.hold(action.size()) => break,
                 Some("") => index.extend(action.keys.list("index")),
                 Some(name) if !name.contains(['/', '$']) => index.push(name.to_owned()),
                 _ if candidate == "$uri" => {}
@@ -299,7 +297,7 @@ impl<'a> Handlers<'a, '_> {
         // One route has one list of headers. The upstream's responses must not become cacheable.
         let mut merged = keys.list("add-headers");
         let own = action.keys.list("add-headers");
-        if merged != own {
+        if merged != own && self.notes.budget.step(merged.len() * own.len()) {
             let reason =
                 format!("files and {name} get the headers of both, but only its Cache-Control");
             self.notes.changed(try_files, reason);

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 
-use keycore_files::shell_path;
+use keycore_files::{is_unprintable, shell_path};
 use serde_json::json;
+use toml::Value;
 
 use super::action::Keys;
 use super::notes::{Note, Severity, printable};
+use super::pcre::compiled_size;
 use super::syntax::{Directive, Position};
 
 pub(super) struct Document {
@@ -29,7 +31,7 @@ pub(super) struct Table {
 }
 
 /// A certificate file of a site, and its key unless that is not in a file.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct KeyFile {
     pub(super) certificate: PathBuf,
     pub(super) key: Option<PathBuf>,
@@ -56,7 +58,7 @@ impl Document {
         text + &section("Not needed:", unneeded)
     }
 
-    pub(super) fn to_json(&self) -> serde_json::Value {
+    pub(super) fn to_json(&self) -> String {
         let keys = self.key_files.iter().map(|KeyFile { certificate, key }| {
             let key = key.as_ref().map(|key| key.to_string_lossy());
             json!({ "certificate": certificate.to_string_lossy(), "key": key })
@@ -70,12 +72,25 @@ impl Document {
                 "reason": note.reason,
             })
         });
-        json!({
-            "configuration": self.format(&[]),
-            "files": self.files.iter().map(|file| file.to_string_lossy()).collect::<Vec<_>>(),
-            "keys": keys.collect::<Vec<_>>(),
-            "notes": notes.collect::<Vec<_>>(),
-        })
+        // `json!` would copy the arrays.
+        let json = serde_json::Value::from_iter([
+            ("configuration", serde_json::Value::from(self.format(&[]))),
+            ("files", self.files.iter().map(|file| file.to_string_lossy()).collect()),
+            ("keys", keys.collect()),
+            ("notes", notes.collect()),
+        ]);
+        let mut text = String::new();
+        // Apart from line breaks, unprintable characters can occur only in strings.
+        for c in format!("{json:#}\n").chars() {
+            if is_unprintable(c) && c != '\n' {
+                text.extend(
+                    c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")),
+                );
+            } else {
+                text.push(c);
+            }
+        }
+        text
     }
 }
 
@@ -88,6 +103,15 @@ impl Table {
     pub(super) fn without_source(header: &'static str, keys: Keys) -> Self {
         Self { header, comments: Vec::new(), keys }
     }
+
+    /// Estimates the memory that formatting and parsing the table takes, in bytes.
+    pub(super) fn size(&self) -> usize {
+        let comments: usize = self.comments.iter().map(String::len).sum();
+        let headers = self.keys.list("match-headers");
+        let pattern = self.keys.get("pattern").and_then(Value::as_str);
+        let patterns = headers.iter().map(String::as_str).chain(pattern);
+        2048 + 4 * (comments + self.keys.size()) + patterns.map(compiled_size).sum::<usize>()
+    }
 }
 
 impl fmt::Display for Table {
@@ -97,20 +121,40 @@ impl fmt::Display for Table {
         }
         writeln!(f, "{}", self.header)?;
         for (key, value) in self.keys.iter() {
-            let is_long = value.to_string().len() > 80;
+            let text = to_toml(value);
+            let is_long = text.len() > 80;
             match value
                 .as_array()
                 .filter(|items| is_long && items.len() > 1 && self.header != "[proxy]")
             {
                 Some(items) => {
                     writeln!(f, "{key} = [")?;
-                    items.iter().try_for_each(|item| writeln!(f, "    {item},"))?;
+                    items.iter().try_for_each(|item| writeln!(f, "    {},", to_toml(item)))?;
                     writeln!(f, "]")?;
                 }
-                None => writeln!(f, "{key} = {value}")?,
+                None => writeln!(f, "{key} = {text}")?,
             }
         }
         Ok(())
+    }
+}
+
+/// Formats a value. The toml crate escapes only the unprintable characters of ASCII.
+fn to_toml(value: &Value) -> String {
+    let escape = |c: char| match c {
+        '"' | '\\' => format!("\\{c}"),
+        '\u{10000}'.. if is_unprintable(c) => format!("\\U{:08X}", u32::from(c)),
+        _ if is_unprintable(c) => format!("\\u{:04X}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    match value {
+        Value::Array(items) => {
+            format!("[{}]", items.iter().map(to_toml).collect::<Vec<_>>().join(", "))
+        }
+        Value::String(text) if text.contains(|c: char| !c.is_ascii() && is_unprintable(c)) => {
+            format!("\"{}\"", text.chars().map(escape).collect::<String>())
+        }
+        _ => value.to_string(),
     }
 }
 

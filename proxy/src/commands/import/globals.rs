@@ -1,19 +1,21 @@
 //! Settings that nginx has for each block, but the proxy only for all sites: client addresses, rate
 //! limits and connection timeouts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::access::Network;
 use super::action::Keys;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
-use super::syntax::Directive;
+use super::syntax::{self, Directive};
 use super::units;
 
 /// The settings that all imported servers share.
 pub(super) struct Globals<'a> {
     http: Scope<'a>,
+    /// The `limit_req_zone` directives by name.
+    zones: HashMap<&'a str, &'a Directive>,
     real_ip: Option<RealIp>,
     /// The zone of `limits.requests-per-ip`.
     client_zone: Option<&'a str>,
@@ -46,8 +48,13 @@ impl<'a> Globals<'a> {
         has_proxy_protocol: bool,
         notes: &Notes,
     ) -> Self {
+        // In reverse, so that the first definition wins.
+        let zones = http.own("limit_req_zone").iter().rev().filter_map(|&definition| {
+            Some((parameter(definition, "zone=")?.split(':').next()?, definition))
+        });
         let mut globals = Self {
             http: http.clone(),
+            zones: zones.collect(),
             real_ip: None,
             client_zone: None,
             proxy: Keys::default(),
@@ -162,10 +169,8 @@ impl<'a> Globals<'a> {
     fn rate_limits(&self, scope: &Scope<'a>) -> Result<Vec<RateLimit<'a>>, Note> {
         let parse = |directive: &'a Directive| {
             let zone = parameter(directive, "zone=")?;
-            let is_definition = |definition: &&&Directive| {
-                parameter(definition, "zone=").and_then(|own| own.split(':').next()) == Some(zone)
-            };
-            let definition = self.http.own("limit_req_zone").iter().find(is_definition)?;
+            let definition = *self.zones.get(zone)?;
+            scope.budget().step(definition.steps());
             let (count, unit) = parameter(definition, "rate=")?.split_once("r/")?;
             let per_minute =
                 count.parse::<u64>().ok()?.checked_mul(if unit == "s" { 60 } else { 1 })?;
@@ -177,6 +182,7 @@ impl<'a> Globals<'a> {
         let directives =
             scope.all("limit_req").iter().filter(|_| !scope.is_on("limit_req_dry_run"));
         let missing = |directive| Note::refused(directive, "its limit_req_zone was not found");
+        let directives = directives.take_while(|_| scope.budget().check().is_ok());
         directives.map(|&directive| parse(directive).ok_or_else(|| missing(directive))).collect()
     }
 
@@ -211,11 +217,7 @@ impl RealIp {
 /// Returns the directives with these names in `http` itself, and at any depth in `servers`.
 fn find_all<'a>(http: &Scope<'a>, servers: &[&Scope<'a>], names: &[&str]) -> Vec<&'a Directive> {
     let mut found: Vec<_> = names.iter().flat_map(|name| http.own(name)).copied().collect();
-    let mut blocks: Vec<_> = servers.iter().map(|server| server.block()).collect();
-    while let Some(block) = blocks.pop() {
-        found.extend(block.iter().filter(|directive| names.contains(&&*directive.name)));
-        blocks.extend(block.iter().map(Directive::children));
-    }
+    found.extend(syntax::find_all(servers.iter().map(|server| server.block()).collect(), names));
     found
 }
 

@@ -38,6 +38,7 @@ pub(super) fn add_to_fixed_response(
         headers.push(format!("Content-Type: {}", media_type(scope)));
     }
     action.keys.set_list("add-headers", headers);
+    scope.budget().hold(action.size());
 }
 
 /// Applies a `types` block of a server or location to its files. An empty one gives all of them the

@@ -4,44 +4,163 @@
 //! proxy serves them within the original route. One is therefore kept only if its own location
 //! would serve the same file to the same clients.
 
-use super::action::Action;
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+
+use super::action::{Action, Case};
+use super::budget::Budget;
 use super::notes::Notes;
-use super::route_table::{self, Entry, Matcher, intersect};
+use super::route_table::{Entry, Matcher, RouteTable};
+use crate::prefix_map::PrefixMap;
 
 pub(super) fn check(entries: &mut [Entry<'_>], notes: &Notes) {
-    let all = entries.to_vec();
-    for entry in entries {
-        for index in 0..entry.cases.len() {
-            if entry.cases[index].action.serves_files() {
-                let origin = Origin { entry, index };
-                let names = origin.index_files(&all, notes);
-                let page = origin.fallback_page(&all, notes);
-                let keys = &mut entry.cases[index].action.keys;
-                if names == ["index.html"] {
-                    keys.remove(&["index"]);
-                } else {
-                    keys.set("index", names);
-                }
-                if let Some(page) = page {
-                    keys.set("fallback", page);
+    let targets = Targets::new(entries, &notes.budget);
+    let mut changes = Vec::new();
+    for (number, entry) in entries.iter().enumerate() {
+        for (index, case) in entry.cases.iter().enumerate() {
+            if case.action.serves_files() && notes.budget.check().is_ok() {
+                let origin = Origin { entry, index, targets: &targets };
+                changes.push((
+                    number,
+                    index,
+                    origin.index_files(notes),
+                    origin.fallback_page(notes),
+                ));
+            }
+        }
+    }
+    drop(targets);
+    for (number, index, names, page) in changes {
+        let keys = &mut entries[number].cases[index].action.keys;
+        if names == ["index.html"] {
+            keys.remove(&["index"]);
+        } else {
+            keys.set("index", names);
+        }
+        if let Some(page) = page {
+            keys.set("fallback", page);
+        }
+    }
+}
+
+/// Finds the entries that an internal redirect may lead to.
+struct Targets<'a, 'b> {
+    entries: &'b [Entry<'a>],
+    table: RouteTable<'a, 'b>,
+    paths: PrefixMap<Vec<usize>>,
+    /// A number for each entry. Entries with the same number serve the same files to the same
+    /// requests, so it is enough to examine the first.
+    classes: Vec<usize>,
+    /// Built on first use for each index file.
+    candidates: RefCell<HashMap<(String, Reach), Candidates<'b>>>,
+    budget: &'b Budget,
+}
+
+/// The indexes of the entries that may handle an index file, by path. With `true`, those below the
+/// path are included.
+type Candidates<'b> = HashMap<(&'b [u8], bool), Vec<usize>>;
+
+/// The locations that the index files of an entry can reach.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Reach {
+    skips_patterns: bool,
+    /// Whether the file may no longer match the pattern that its directory matched.
+    may_leave: bool,
+}
+
+impl<'a, 'b> Targets<'a, 'b> {
+    fn new(entries: &'b [Entry<'a>], budget: &'b Budget) -> Self {
+        let describe = |Case { methods, headers, action }: &Case<'a>| {
+            format!("{:?}", (methods, headers, action.to(), &action.rewrite, action.checks()))
+        };
+        let mut first = HashMap::new();
+        let classes = entries.iter().enumerate().map(|(index, entry)| {
+            let description: String = entry.cases.iter().map(describe).collect();
+            *first.entry(description).or_insert(index)
+        });
+        Self {
+            entries,
+            table: RouteTable::new(entries, budget),
+            paths: PrefixMap::from_indexed(entries.iter().map(|it| it.path.as_str()).enumerate()),
+            classes: classes.collect(),
+            candidates: RefCell::default(),
+            budget,
+        }
+    }
+
+    /// Returns the first entry that may handle the index file `name` of a directory of `origin`,
+    /// and would not serve the same file.
+    fn other_handler(&self, origin: &Origin<'a, '_, '_>, name: &str) -> Option<&'b Entry<'a>> {
+        let Entry { path, matcher, .. } = origin.entry;
+        if matches!(matcher, Matcher::Exact) {
+            let target = self.table.find(&format!("{path}{name}"));
+            return target.filter(|target| path.ends_with('/') && !origin.is_served_by(target));
+        }
+        let reach = Reach {
+            skips_patterns: origin.entry.skips_patterns(),
+            may_leave: matches!(matcher, Matcher::Pattern(regex) if regex.depends_on_end()),
+        };
+        let mut all = self.candidates.borrow_mut();
+        let candidates =
+            all.entry((name.to_owned(), reach)).or_insert_with(|| self.collect(name, reach));
+        let prefixes = self.paths.prefixes_of(path.as_bytes()).take_while(|_| self.budget.step(1));
+        let first = prefixes.filter_map(|(prefix, _)| {
+            let indexes = candidates.get(&(prefix, prefix.len() == path.len()))?;
+            indexes.iter().copied().find(|&index| !origin.is_served_by(&self.entries[index]))
+        });
+        let index = first.min()?;
+        Some(&self.entries[index])
+    }
+
+    fn collect(&self, name: &str, reach: Reach) -> Candidates<'b> {
+        let mut candidates = Candidates::new();
+        let mut seen = HashSet::new();
+        let entries = self.entries;
+        self.budget.hold(256 + name.len());
+        for (index, entry) in entries.iter().enumerate().take_while(|_| self.budget.step(1)) {
+            if !may_handle(entry, name, reach) {
+                continue;
+            }
+            let path = entry.path.as_bytes();
+            let above =
+                self.paths.prefixes_of(path).map(|(prefix, _)| (&path[..prefix.len()], true));
+            for key in above.chain([(path, false)]) {
+                if self.budget.hold(256) && seen.insert((key, self.classes[index])) {
+                    candidates.entry(key).or_default().push(index);
                 }
             }
+        }
+        candidates
+    }
+}
+
+/// Whether `entry` may handle the index file `name` of a directory on its path.
+fn may_handle(entry: &Entry<'_>, name: &str, reach: Reach) -> bool {
+    let last_segment = entry.path.rsplit('/').next().unwrap_or_default();
+    let ends_in_name = !last_segment.is_empty() && name.starts_with(last_segment);
+    match &entry.matcher {
+        Matcher::Exact => last_segment == name,
+        Matcher::Prefix { .. } => ends_in_name || reach.may_leave,
+        Matcher::Pattern(regex) => {
+            !reach.skips_patterns
+                && (ends_in_name || reach.may_leave || regex.may_end_in(&format!("/{name}"), 1))
         }
     }
 }
 
 /// A case of an entry that serves files.
-struct Origin<'a, 'b> {
-    entry: &'b Entry<'a>,
+struct Origin<'a, 'b, 'c> {
+    entry: &'c Entry<'a>,
     index: usize,
+    targets: &'c Targets<'a, 'b>,
 }
 
-impl<'a> Origin<'a, '_> {
+impl<'a> Origin<'a, '_, '_> {
     fn action(&self) -> &Action<'a> {
         &self.entry.cases[self.index].action
     }
 
-    fn index_files(&self, all: &[Entry<'a>], notes: &Notes) -> Vec<String> {
+    fn index_files(&self, notes: &Notes) -> Vec<String> {
         let mut names = self.action().keys.list("index");
         let Entry { path, matcher, .. } = self.entry;
         let has_directories = match matcher {
@@ -50,8 +169,7 @@ impl<'a> Origin<'a, '_> {
             Matcher::Pattern(regex) => !regex.depends_on_end() || regex.may_end_in("/", 0),
         };
         names.retain(|name| {
-            let mut others = all.iter().filter(|other| !self.is_served_by(other));
-            let other = others.find(|other| self.may_redirect_to(other, name, all));
+            let other = self.targets.other_handler(self, name);
             let Some(case) = other.and_then(|other| other.cases.last()) else { return true };
             if has_directories {
                 let position = &case.action.source.position;
@@ -64,35 +182,11 @@ impl<'a> Origin<'a, '_> {
         names
     }
 
-    /// Whether `other` may handle the index file of a directory of this route.
-    fn may_redirect_to(&self, other: &Entry<'a>, name: &str, all: &[Entry<'a>]) -> bool {
-        let Entry { path, matcher, .. } = self.entry;
-        if matches!(matcher, Matcher::Exact) {
-            let target = route_table::find(all, &format!("{path}{name}"));
-            return path.ends_with('/') && target.is_some_and(|target| std::ptr::eq(target, other));
-        }
-        if intersect(path, &other.path).is_none() {
-            return false;
-        }
-        let last_segment = other.path.rsplit('/').next().unwrap_or_default();
-        let ends_in_name = !last_segment.is_empty() && name.starts_with(last_segment);
-        // The file may no longer match the pattern that its directory matched.
-        let may_leave = matches!(matcher, Matcher::Pattern(regex) if regex.depends_on_end());
-        match &other.matcher {
-            Matcher::Exact => last_segment == name,
-            Matcher::Prefix { .. } => ends_in_name || may_leave,
-            Matcher::Pattern(regex) => {
-                !self.entry.skips_patterns()
-                    && (ends_in_name || may_leave || regex.may_end_in(&format!("/{name}"), 1))
-            }
-        }
-    }
-
     /// Returns the fallback page's path below the root.
-    fn fallback_page(&self, all: &[Entry<'a>], notes: &Notes) -> Option<String> {
+    fn fallback_page(&self, notes: &Notes) -> Option<String> {
         let action = self.action();
         let (try_files, path) = action.fallback.as_ref()?;
-        let target = route_table::find(all, path).filter(|target| self.is_served_by(target));
+        let target = self.targets.table.find(path).filter(|target| self.is_served_by(target));
         let page = target.and_then(|_| match &action.rewrite {
             Some(rewrite) => rewrite.apply(path),
             None => Some(path.clone()),
@@ -121,6 +215,10 @@ impl<'a> Origin<'a, '_> {
                 && action.rewrite == own.rewrite
                 && action.admits_clients_of(own)
         };
+        let cases = other.cases.iter().chain(&self.entry.cases);
+        if !self.targets.budget.step(cases.map(Case::size).sum::<usize>() / 512) {
+            return false;
+        }
         let has_same_conditions = other.cases.len() == self.entry.cases.len()
             && std::iter::zip(&other.cases, &self.entry.cases)
                 .all(|(a, b)| a.methods == b.methods && a.headers == b.headers);

@@ -3,8 +3,8 @@
 //! The proxy serves every site on all of its addresses. So it gets only addresses on which nginx
 //! serves all imported servers, and no server becomes reachable where it was not.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::scope::Scope;
 use super::syntax::Directive;
@@ -66,17 +66,16 @@ pub(super) fn primary_address(servers: &BTreeMap<SocketAddr, usize>) -> Option<S
 }
 
 /// Formats addresses, without those that a wildcard address includes. Both can't be bound.
-pub(super) fn to_strings(addresses: &[SocketAddr]) -> Vec<String> {
-    let is_included =
-        |address: &SocketAddr| addresses.iter().any(|other| includes(*other, *address));
-    addresses.iter().filter(|address| !is_included(address)).map(ToString::to_string).collect()
+pub(super) fn to_strings(addresses: &BTreeSet<SocketAddr>) -> Vec<String> {
+    let is_included = |address| wildcard(address).is_some_and(|other| addresses.contains(&other));
+    addresses.iter().filter(|address| !is_included(**address)).map(ToString::to_string).collect()
 }
 
-/// Whether `wildcard` is another address than `address`, and accepts connections to it.
-pub(super) fn includes(wildcard: SocketAddr, address: SocketAddr) -> bool {
-    wildcard != address
-        && wildcard.ip().is_unspecified()
-        && (wildcard.port(), wildcard.is_ipv4()) == (address.port(), address.is_ipv4())
+/// Returns the other address that accepts connections to `address`, unless it is a wildcard itself.
+pub(super) fn wildcard(address: SocketAddr) -> Option<SocketAddr> {
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    (address.ip() != any).then(|| SocketAddr::new(any, address.port()))
 }
 
 fn address(text: &str) -> Option<SocketAddr> {

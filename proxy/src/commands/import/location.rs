@@ -1,9 +1,11 @@
 //! The tree of `location` blocks, and nginx's search in it.
 
+use super::budget::Budget;
 use super::notes::Note;
 use super::pcre::Regex;
 use super::scope::Scope;
 use super::syntax::Directive;
+use crate::prefix_map::PrefixMap;
 
 /// A `location`, or at the root of the tree, a `server`.
 pub(super) struct Location<'a> {
@@ -11,6 +13,10 @@ pub(super) struct Location<'a> {
     pub(super) kind: Kind<'a>,
     pub(super) scope: Scope<'a>,
     pub(super) children: Vec<Self>,
+    /// The indexes of the children without a pattern, by path or name.
+    by_path: PrefixMap<Vec<usize>>,
+    /// The indexes of the children with a pattern.
+    patterns: Vec<usize>,
 }
 
 pub(super) enum Kind<'a> {
@@ -29,8 +35,9 @@ impl<'a> Location<'a> {
 
     fn new(directive: &'a Directive, kind: Kind<'a>, scope: Scope<'a>) -> Result<Self, Note> {
         let mut children = Vec::new();
-        for &child in scope.own("location") {
-            let child_kind = Kind::parse(child).ok_or_else(|| Note::invalid(child))?;
+        let budget = scope.budget();
+        for &child in scope.own("location").iter().take_while(|_| budget.check().is_ok()) {
+            let child_kind = Kind::parse(child, budget).ok_or_else(|| Note::invalid(child))?;
             let is_nested = match (&kind, &child_kind) {
                 (Kind::Server, _) | (Kind::Prefix { .. } | Kind::Regex(_), Kind::Regex(_)) => true,
                 (Kind::Prefix { path, .. }, _) => {
@@ -44,7 +51,15 @@ impl<'a> Location<'a> {
             let child_scope = scope.enter_location(child, child_kind.path());
             children.push(Self::new(child, child_kind, child_scope)?);
         }
-        Ok(Self { directive, kind, scope, children })
+        let paths = children.iter().enumerate().filter_map(|(index, child)| match child.kind {
+            Kind::Named(name) => Some((index, name)),
+            _ => Some((index, child.kind.path()?)),
+        });
+        let by_path = PrefixMap::from_indexed(paths);
+        let patterns =
+            (0..children.len()).filter(|&it| matches!(children[it].kind, Kind::Regex(_)));
+        let patterns = patterns.collect();
+        Ok(Self { directive, kind, scope, children, by_path, patterns })
     }
 
     /// Returns this location and all within it, in the order of the file.
@@ -53,19 +68,30 @@ impl<'a> Location<'a> {
     }
 
     pub(super) fn named(&self, name: &str) -> Option<&Self> {
-        self.children.iter().find(|child| matches!(child.kind, Kind::Named(own) if own == name))
+        self.children_at(name).find(|child| matches!(child.kind, Kind::Named(_)))
+    }
+
+    /// Returns the exact location for `path` among the children.
+    pub(super) fn exact(&self, path: &str) -> Option<&Self> {
+        self.children_at(path).find(|child| matches!(child.kind, Kind::Exact(_)))
+    }
+
+    /// Returns the children with this path or name.
+    pub(super) fn children_at(&self, path: &str) -> impl Iterator<Item = &Self> + use<'_, 'a> {
+        let found = self.by_path.get(path.as_bytes());
+        self.select(found.map(Vec::as_slice).unwrap_or_default())
     }
 
     /// Returns the location that handles `path`.
     pub(super) fn find(&self, path: &str) -> &Self {
         let chain = self.prefix_chain(path);
-        let is_exact = |child: &&Self| matches!(child.kind, Kind::Exact(own) if own == path);
-        if let Some(exact) = chain.iter().find_map(|level| level.children.iter().find(is_exact)) {
+        if let Some(exact) = chain.iter().copied().find_map(|level| level.exact(path)) {
             return exact;
         }
         let matches =
             |child: &&Self| matches!(&child.kind, Kind::Regex(regex) if regex.is_match(path));
-        match Self::patterns(&chain).into_iter().find(matches) {
+        let levels = Self::pattern_levels(&chain);
+        match levels.into_iter().flat_map(Self::nested_patterns).find(matches) {
             Some(pattern) => pattern.find(path),
             None => chain.last().copied().unwrap_or(self),
         }
@@ -73,37 +99,42 @@ impl<'a> Location<'a> {
 
     /// Returns this location, and at each level below it, the longest prefix of `path`.
     pub(super) fn prefix_chain(&self, path: &str) -> Vec<&Self> {
-        let chain = std::iter::successors(Some(self), |level| {
-            let prefixes = level.children.iter().filter_map(|child| match child.kind {
-                Kind::Prefix { path: own, .. } if path.starts_with(own) => Some((own.len(), child)),
-                _ => None,
-            });
-            prefixes.max_by_key(|(len, _)| *len).map(|(_, child)| child)
-        });
-        chain.collect()
+        std::iter::successors(Some(self), |&level| level.longest_prefix(path)).collect()
     }
 
-    /// Returns the regex locations that nginx tries after it has found this chain of prefixes. The
-    /// innermost come first, and `^~` skips only those of its own level.
-    pub(super) fn patterns<'b>(chain: &[&'b Self]) -> Vec<&'b Self> {
-        let mut patterns = Vec::new();
+    /// Returns the locations whose nested patterns nginx tries after it has found this chain of
+    /// prefixes. The innermost come first, and `^~` skips only the patterns of its own level.
+    pub(super) fn pattern_levels<'b>(chain: &[&'b Self]) -> Vec<&'b Self> {
+        let mut levels = Vec::new();
         let mut is_skipped = false;
-        for level in chain.iter().rev() {
-            if !is_skipped {
-                patterns.extend(level.nested_patterns());
+        for &level in chain.iter().rev() {
+            if !is_skipped && !level.patterns.is_empty() {
+                levels.push(level);
             }
             is_skipped = matches!(level.kind, Kind::Prefix { skips_patterns: true, .. });
         }
-        patterns
+        levels
     }
 
     pub(super) fn nested_patterns(&self) -> impl Iterator<Item = &Self> {
-        self.children.iter().filter(|child| matches!(child.kind, Kind::Regex(_)))
+        self.select(&self.patterns)
+    }
+
+    fn longest_prefix(&self, path: &str) -> Option<&Self> {
+        let is_prefix = |child: &&Self| matches!(child.kind, Kind::Prefix { .. });
+        let mut prefixes = self.by_path.prefixes_of(path.as_bytes());
+        prefixes.find_map(|(_, indexes)| self.select(indexes).filter(is_prefix).last())
+    }
+
+    /// Returns the children with these indexes, as far as the budget allows.
+    fn select<'b>(&'b self, indexes: &'b [usize]) -> impl Iterator<Item = &'b Self> {
+        let affordable = indexes.iter().take_while(move |_| self.scope.budget().step(1));
+        affordable.map(move |&index| &self.children[index])
     }
 }
 
 impl<'a> Kind<'a> {
-    fn parse(location: &'a Directive) -> Option<Self> {
+    fn parse(location: &'a Directive, budget: &Budget) -> Option<Self> {
         let (modifier, name) = match location.arguments()[..] {
             [modifier, name] => (modifier, name),
             [word] => {
@@ -117,7 +148,7 @@ impl<'a> Kind<'a> {
             "" if name.starts_with('@') => Self::Named(name),
             "" | "^~" => Self::Prefix { path: name, skips_patterns: modifier == "^~" },
             "=" => Self::Exact(name),
-            "~" | "~*" => Self::Regex(Regex::new(name, modifier == "~*")),
+            "~" | "~*" => Self::Regex(Regex::new(name, modifier == "~*", budget)),
             _ => return None,
         })
     }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt;
 
+use super::budget::Budget;
 use super::syntax::{Directive, Position};
 
 /// A report about one directive. It omits the arguments, which may be secret.
@@ -29,8 +30,10 @@ pub(super) enum Severity {
 }
 
 /// The notes of a translation. An inherited directive is reported only once.
-#[derive(Default)]
-pub(super) struct Notes(RefCell<BTreeSet<Note>>);
+pub(super) struct Notes {
+    all: RefCell<BTreeSet<Note>>,
+    pub(super) budget: Budget,
+}
 
 impl Note {
     pub(super) fn new(
@@ -54,6 +57,11 @@ impl Note {
     pub(super) fn invalid(directive: &Directive) -> Self {
         Self::refused(directive, "these arguments are not supported")
     }
+
+    /// Returns the length of its texts in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.position.file.as_os_str().len() + self.directive.len() + self.reason.len()
+    }
 }
 
 impl fmt::Display for Note {
@@ -75,8 +83,16 @@ impl Severity {
 }
 
 impl Notes {
+    pub(super) fn new(budget: &Budget) -> Self {
+        Self { all: RefCell::default(), budget: budget.clone() }
+    }
+
     pub(super) fn add(&self, note: Note) {
-        self.0.borrow_mut().insert(note);
+        let size = note.size();
+        if self.budget.step(20 + size / 16) && self.all.borrow_mut().insert(note) {
+            // As JSON, a note is an object and a comment, and escapes may lengthen it.
+            self.budget.output(1024 + 8 * size);
+        }
     }
 
     pub(super) fn ignored(&self, directive: &Directive, reason: impl Into<String>) {
@@ -89,7 +105,7 @@ impl Notes {
 
     /// Returns the notes, sorted by file and line.
     pub(super) fn take(&self) -> Vec<Note> {
-        self.0.take().into_iter().collect()
+        self.all.take().into_iter().collect()
     }
 }
 

@@ -4,7 +4,11 @@
 //! still select the requests to refuse.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
+use regex::bytes::RegexBuilder;
+
+use super::budget::Budget;
 use crate::config::Pattern;
 
 /// The longest text that can be negated. Each byte needs a group, whose nesting is limited.
@@ -13,8 +17,9 @@ const MAX_NEGATED_LEN: usize = 64;
 /// A translated pattern.
 #[derive(Clone)]
 pub(super) struct Regex {
-    tokens: Vec<Token>,
-    compiled: Pattern,
+    tokens: Rc<[Token]>,
+    compiled: Rc<Pattern>,
+    budget: Budget,
     /// Whether the translation matches only what the original pattern matches.
     pub(super) is_lossless: bool,
 }
@@ -38,38 +43,45 @@ pub(super) struct Split {
 }
 
 impl Regex {
-    pub(super) fn new(pcre: &str, ignore_case: bool) -> Self {
+    pub(super) fn new(pcre: &str, ignore_case: bool, budget: &Budget) -> Self {
         let mut lexer = Lexer { rest: pcre.as_bytes(), tokens: Vec::new(), is_lossless: true };
         if ignore_case {
             lexer.syntax("(?i)");
         }
-        let translated = lexer.run().and_then(|()| Self::compile(lexer.tokens, lexer.is_lossless));
-        translated.unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("/") })
+        budget.step(pcre.len());
+        let translated =
+            lexer.run().and_then(|()| Self::compile(lexer.tokens, lexer.is_lossless, budget));
+        translated
+            .unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("/", budget) })
     }
 
     /// Creates a pattern for the texts that start with `prefix`.
-    pub(super) fn starting_with(prefix: &str) -> Self {
-        Self::literal(prefix, None)
+    pub(super) fn starting_with(prefix: &str, budget: &Budget) -> Self {
+        Self::literal(prefix, None, budget)
     }
 
     /// Creates a pattern that matches only `text`.
-    pub(super) fn equal_to(text: &str) -> Self {
-        Self::literal(text, Some(Token::Syntax("$".to_owned())))
+    pub(super) fn equal_to(text: &str, budget: &Budget) -> Self {
+        Self::literal(text, Some(Token::Syntax("$".to_owned())), budget)
     }
 
-    fn literal(text: &str, end: Option<Token>) -> Self {
+    fn literal(text: &str, end: Option<Token>, budget: &Budget) -> Self {
         let start = std::iter::once(Token::Syntax("^".to_owned()));
         let tokens = start.chain(text.bytes().map(Token::Literal)).chain(end).collect();
-        Self::compile(tokens, true)
-            .unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("") })
+        Self::compile(tokens, true, budget)
+            .unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("", budget) })
     }
 
-    fn compile(tokens: Vec<Token>, is_lossless: bool) -> Option<Self> {
+    fn compile(tokens: Vec<Token>, is_lossless: bool, budget: &Budget) -> Option<Self> {
         // In the proxy's patterns, a dot matches a line break unless this flag is cleared.
         let has_dot = tokens.contains(&Token::Class(".".to_owned()));
         let flags = if has_dot { "(?-s)" } else { "" };
-        let compiled = format!("{flags}{}", render(&tokens, r"\n?$")).parse().ok()?;
-        Some(Self { tokens, compiled, is_lossless })
+        let pattern = format!("{flags}{}", render(&tokens, r"\n?$"));
+        let size = compiled_size(&pattern);
+        budget.hold(size + 64 * tokens.len());
+        budget.step(size / 16);
+        let compiled = Rc::new(pattern.parse().ok()?);
+        Some(Self { tokens: tokens.into(), compiled, budget: budget.clone(), is_lossless })
     }
 
     /// Returns the pattern for paths, which may contain line breaks.
@@ -83,10 +95,11 @@ impl Regex {
     }
 
     pub(super) fn is_match(&self, text: &str) -> bool {
-        self.compiled.is_match(text.as_bytes())
+        self.budget.step(1 + text.len() / 16) && self.compiled.is_match(text.as_bytes())
     }
 
     pub(super) fn split(&self) -> Split {
+        self.budget.step(self.tokens.len());
         let is_anchored = self.tokens.first() == Some(&Token::Syntax("^".to_owned()));
         let tokens = &self.tokens[usize::from(is_anchored)..];
         let literal: String = tokens
@@ -104,6 +117,18 @@ impl Regex {
         let Split { is_anchored, literal, rest } = self.split();
         let is_prefix = self.is_lossless && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
         is_prefix.then_some(literal)
+    }
+
+    /// Returns text that all matching paths start with. It may be shorter than possible.
+    pub(super) fn common_prefix(&self) -> String {
+        let Split { is_anchored, mut literal, rest } = self.split();
+        if !is_anchored || rest.contains('|') {
+            return String::new();
+        }
+        if rest.starts_with(['?', '*', '{']) {
+            literal.pop();
+        }
+        literal
     }
 
     /// Returns the pattern for the header values that this one does not match, if this one lists
@@ -134,11 +159,12 @@ impl Regex {
         }
         lexer.syntax("^");
         lexer.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>(), is_whole);
-        Self::compile(lexer.tokens, true)
+        Self::compile(lexer.tokens, true, &self.budget)
     }
 
     /// Whether a path that matches can stop matching when text is appended.
     pub(super) fn depends_on_end(&self) -> bool {
+        self.budget.step(self.tokens.len() / 16);
         self.tokens.iter().any(|token| match token {
             Token::Syntax(syntax) => matches!(&**syntax, "$" | r"\b" | r"\B"),
             other => *other == Token::End,
@@ -149,6 +175,7 @@ impl Regex {
     /// bytes of `tail`. For example, `\.html$` may end in `/index.html`. There may be false
     /// positives, but no false negatives.
     pub(super) fn may_end_in(&self, tail: &str, skip: usize) -> bool {
+        self.budget.step(4 * tail.len() + compiled_size(self.as_str()) / 8);
         let any = [Token::Class(".".to_owned()), Token::Syntax("*".to_owned())];
         // A final `.*` extends a match, but never causes one.
         let tokens = self.tokens.strip_suffix(&any).unwrap_or(&self.tokens);
@@ -169,6 +196,20 @@ impl Regex {
                 .ok()
                 .is_none_or(|pattern| pattern.is_match(tail.as_bytes()))
     }
+}
+
+/// Estimates the memory of a compiled pattern in bytes.
+pub(super) fn compiled_size(pattern: &str) -> usize {
+    // Only counted repetition lets a short pattern grow to the proxy's limit of 1 MiB.
+    let automaton = if pattern.contains('{') {
+        let fits = |limit: &usize| {
+            RegexBuilder::new(pattern).unicode(false).size_limit(*limit).build().is_ok()
+        };
+        [4 << 10, 64 << 10].into_iter().find(fits).unwrap_or(1 << 20)
+    } else {
+        32 * pattern.len()
+    };
+    8 * 1024 + 3 * automaton
 }
 
 struct Lexer<'a> {
@@ -446,7 +487,7 @@ mod tests {
             (r"^/[]a-c-e]{2}[[:digit:]]", &["/]-1", "/be2"], &["/dd1"]),
             (r"^/(?<name>é)(?i)b\Q.*\E", &["/éB.*"], &["/éBx"]),
         ] {
-            let regex = Regex::new(pcre, false);
+            let regex = Regex::new(pcre, false, &Budget::default());
             assert!(regex.is_lossless, "{pcre}");
             assert!(matching.iter().all(|path| regex.is_match(path)), "{}", regex.as_str());
             assert!(!other.iter().any(|path| regex.is_match(path)), "{}", regex.as_str());
@@ -457,14 +498,14 @@ mod tests {
     fn a_complement_matches_exactly_the_other_texts() {
         let long = format!("^{}$", "a".repeat(MAX_NEGATED_LEN));
         for pcre in ["^ab$", "^(a|ab|b)$", "^ab", "^$", "^(?:aB|Ac)$", &long] {
-            let regex = Regex::new(pcre, pcre.contains('B'));
+            let regex = Regex::new(pcre, pcre.contains('B'), &Budget::default());
             let complement = regex.complement().unwrap();
             for text in ["", "a", "ab", "AB", "ac", "abc", "b", "ba", &long[1..=MAX_NEGATED_LEN]] {
                 assert_ne!(regex.is_match(text), complement.is_match(text), "{pcre} {text}");
             }
         }
         for pcre in ["a", "^a|b", "^a+$", "^(a)|(b)$", "^"] {
-            assert!(Regex::new(pcre, false).complement().is_none(), "{pcre}");
+            assert!(Regex::new(pcre, false, &Budget::default()).complement().is_none(), "{pcre}");
         }
     }
 
@@ -479,7 +520,7 @@ mod tests {
             (r"(?x) ^/a \h", "/a "),
             (r"^/(?!a).*\.css", "/b.css"),
         ] {
-            let regex = Regex::new(pcre, false);
+            let regex = Regex::new(pcre, false, &Budget::default());
             assert!(!regex.is_lossless && regex.is_match(matching), "{pcre}");
         }
     }
@@ -496,14 +537,27 @@ mod tests {
             (r"^/(build|tests)($|/)", false),
             (r"^/private/.*", false),
         ] {
-            assert_eq!(Regex::new(pcre, false).may_end_in("/index.html", 1), expected, "{pcre}");
+            assert_eq!(
+                Regex::new(pcre, false, &Budget::default()).may_end_in("/index.html", 1),
+                expected,
+                "{pcre}"
+            );
+        }
+    }
+
+    #[test]
+    fn all_matches_start_with_the_common_prefix() {
+        for (pcre, expected) in
+            [("^/a.b", "/a"), ("^/ab?", "/a"), ("^/ab{0}", "/a"), ("^/a|/b", ""), ("/a", "")]
+        {
+            assert_eq!(Regex::new(pcre, false, &Budget::default()).common_prefix(), expected);
         }
     }
 
     proptest::proptest! {
         #[test]
         fn arbitrary_patterns_do_not_panic(pcre in r"[a1é(){}\[\]?!<=*+|^$.:,\\xQ-]{0,16}") {
-            Regex::new(&pcre, true).may_end_in("/a", 1);
+            Regex::new(&pcre, true, &Budget::default()).may_end_in("/a", 1);
         }
     }
 }

@@ -8,31 +8,35 @@
 //! A script is the list of `return`, `rewrite`, `if`, `set` and `break` directives of a server or
 //! a location.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use super::action::{Action, Case, Rewrite};
-use super::condition::{PathTest, RequestTest};
+use super::budget::Budget;
+use super::condition::{MAX_METHODS, PathTest, RequestTest};
 use super::content::Handlers;
 use super::directives::Context;
 use super::location::{Kind, Location};
 use super::notes::Note;
 use super::pcre::Regex;
-use super::route_table::{Entry, Matcher, intersect};
+use super::route_table::{Entry, Matcher, RouteTable, intersect};
 use super::script::{Effect, LOSSY_PATTERN, Rule, Script};
 use super::syntax::Directive;
 use crate::config::RoutePath;
 use crate::http::path;
+use crate::prefix_map::PrefixMap;
 
 /// Returns the routes of a server. There is always one for the prefix `/`.
 pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> Vec<Entry<'a>> {
     handlers.report_error_pages(&handlers.root.scope);
-    let mut flattener = Flattener { handlers, tests: Vec::new(), priority_patterns: Vec::new() };
-    for rule in &script.rules {
+    let budget = &handlers.notes.budget;
+    let mut flattener =
+        Flattener { handlers, budget, tests: Vec::new(), priority_patterns: Vec::new() };
+    for rule in script.rules.iter().take_while(|_| budget.check().is_ok()) {
         match rule {
             Rule::Request(test, action) => flattener.tests.push((test.clone(), action.clone())),
             Rule::Path(test, _, Effect::Answer(action)) => {
                 let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
-                flattener.priority_patterns.extend(pattern_entry("/", test, cases));
+                flattener.priority_patterns.extend(pattern_entry("/", test, cases, budget));
             }
             // Only locations have this effect.
             Rule::Path(_, _, Effect::Rewrite(_)) => {}
@@ -56,40 +60,49 @@ pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> V
 
 struct Flattener<'a, 'b> {
     handlers: &'b Handlers<'a, 'b>,
+    budget: &'b Budget,
     /// The server's `if` blocks that test a method or a header.
     tests: Vec<(RequestTest, Action<'a>)>,
     /// Patterns that take precedence over all locations.
     priority_patterns: Vec<Entry<'a>>,
 }
 
-/// The patterns that are limited to one prefix, each with the location that it comes from.
+/// The patterns that are limited to one prefix.
 struct Group<'a> {
     path: &'a str,
-    /// `None` marks a pattern that longer prefixes never share.
-    patterns: Vec<(Option<&'a Directive>, Vec<Entry<'a>>)>,
+    /// The blocks whose patterns these are. `None` marks patterns that longer prefixes never share.
+    levels: Vec<Option<&'a Directive>>,
+    patterns: Vec<Entry<'a>>,
 }
 
 impl<'a> Flattener<'a, '_> {
     fn locations(mut self) -> Vec<Entry<'a>> {
         let root = self.handlers.root;
+        let budget = self.budget;
         let locations = root.descendants();
+        let affordable = || locations.iter().copied().take_while(|_| budget.check().is_ok());
+        let priority = RouteTable::new(&self.priority_patterns, budget);
         // These come first, because they hide the exact locations of inner levels.
-        let mut entries: Vec<_> =
-            locations.iter().filter_map(|location| self.slash_redirect(location)).collect();
-        for &location in &locations {
+        let mut entries: Vec<_> = affordable()
+            .filter_map(|location| self.slash_redirect(location))
+            .filter(|redirect| priority.find(&redirect.path).is_none())
+            .collect();
+        let mut refusals = Vec::new();
+        for location in affordable() {
             if let Kind::Exact(path) = location.kind
                 && std::ptr::eq(root.find(path), location)
-                && !self.priority_patterns.iter().any(|entry| entry.matches(path))
+                && priority.find(path).is_none()
             {
                 let (_, cases) = self.translate(location, path, &Matcher::Exact);
                 if is_route_path(path) {
                     entries.push(Entry { path: path.to_owned(), matcher: Matcher::Exact, cases });
                 } else {
-                    self.priority_patterns
-                        .push(self.unsupported_path(location, Regex::equal_to(path)));
+                    refusals.push(self.unsupported_path(location, Regex::equal_to(path, budget)));
                 }
             }
         }
+        drop(priority);
+        self.priority_patterns.append(&mut refusals);
 
         let prefixes = locations.iter().filter_map(|location| match location.kind {
             Kind::Prefix { path, .. } => Some(path).filter(|path| path.starts_with('/')),
@@ -97,29 +110,41 @@ impl<'a> Flattener<'a, '_> {
         });
         // A prefix sorts before the longer ones that start with it.
         let paths: BTreeSet<_> = prefixes.chain(["/"]).collect();
-        let unsupported: Vec<_> = paths.iter().filter(|path| !is_route_path(path)).collect();
-        let mut groups = Vec::new();
-        for &path in &paths {
-            let may_skip = !unsupported.iter().any(|other| other.starts_with(path))
-                && !self
-                    .priority_patterns
-                    .iter()
-                    .any(|entry| intersect(&entry.path, path).is_some());
-            let (entry, group) = self.prefix(path, &groups, may_skip);
+        let unsupported = paths.iter().copied().filter(|path| !is_route_path(path));
+        let unsupported = PrefixMap::from_indexed(unsupported.enumerate());
+        let priority = self.priority_patterns.iter().map(|entry| entry.path.as_str());
+        let priority = PrefixMap::from_indexed(priority.enumerate());
+        let mut groups: Vec<Group<'a>> = Vec::new();
+        // The indexes of the groups of shorter prefixes.
+        let mut enclosing: Vec<usize> = Vec::new();
+        for &path in paths.iter().take_while(|_| budget.check().is_ok()) {
+            let bytes = path.as_bytes();
+            let may_skip = unsupported.starting_with(bytes).next().is_none()
+                && priority
+                    .starting_with(bytes)
+                    .chain(priority.prefixes_of(bytes))
+                    .next()
+                    .is_none();
+            while enclosing.pop_if(|index| !path.starts_with(groups[*index].path)).is_some() {}
+            let outer = enclosing.iter().rev().flat_map(|&index| &groups[index].levels);
+            let outer: Vec<_> = outer.copied().collect();
+            budget.step(enclosing.len());
+            let (entry, group) = self.prefix(path, &outer, may_skip);
             entries.extend(entry);
+            enclosing.extend(group.is_some().then_some(groups.len()));
             groups.extend(group);
         }
         entries.append(&mut self.priority_patterns);
-        let patterns = groups.into_iter().rev().flat_map(|group| group.patterns);
-        entries.extend(patterns.flat_map(|(_, entries)| entries));
+        entries.extend(groups.into_iter().rev().flat_map(|group| group.patterns));
         entries
     }
 
-    /// Returns the route and the patterns for the requests whose longest prefix is `path`.
+    /// Returns the route and the patterns for the requests whose longest prefix is `path`. `outer`
+    /// has the levels of the groups of shorter prefixes, the longest prefix first.
     fn prefix(
         &self,
         path: &'a str,
-        groups: &[Group<'a>],
+        outer: &[Option<&'a Directive>],
         may_skip: bool,
     ) -> (Option<Entry<'a>>, Option<Group<'a>>) {
         let root = self.handlers.root;
@@ -130,41 +155,41 @@ impl<'a> Flattener<'a, '_> {
             return (None, None);
         }
         if !is_route_path(path) {
-            let refusal = self.unsupported_path(location, Regex::starting_with(path));
-            return (None, Some(Group { path, patterns: vec![(None, vec![refusal])] }));
+            let refusal = self.unsupported_path(location, Regex::starting_with(path, self.budget));
+            return (None, Some(Group { path, levels: vec![None], patterns: vec![refusal] }));
         }
         let (script_patterns, cases) =
             self.translate(location, path, &Matcher::Prefix { skips_patterns: None });
-        let mut wanted = Location::patterns(&chain);
-        let outer = groups.iter().rev().filter(|group| path.starts_with(group.path));
-        let outer: Vec<_> =
-            outer.flat_map(|group| &group.patterns).map(|(from, _)| *from).collect();
-        // If `wanted` ends with the patterns of the shorter prefixes, their groups supply those.
-        // This is then the number of patterns that precede them.
+        let mut wanted = Location::pattern_levels(&chain);
+        // If `wanted` ends with the levels of the shorter prefixes, their groups supply those
+        // patterns. This is then the number of levels that precede them.
         let own_count = wanted.len().checked_sub(outer.len()).filter(|&own| {
             let is_same = |(wanted, outer): (&&Location<'a>, &Option<&Directive>)| {
                 outer.is_some_and(|outer| std::ptr::eq(outer, wanted.directive))
             };
             (script_patterns.is_empty() || outer.is_empty())
-                && wanted[own..].iter().zip(&outer).all(is_same)
+                && wanted[own..].iter().zip(outer).all(is_same)
         });
         let skips =
             own_count.is_none() && wanted.is_empty() && script_patterns.is_empty() && may_skip;
         wanted.truncate(own_count.unwrap_or(wanted.len()));
-        let patterns =
-            wanted.iter().map(|pattern| (Some(pattern.directive), self.pattern(pattern, path)));
-        let mut patterns: Vec<_> = patterns.collect();
+        let mut levels: Vec<_> = wanted.iter().map(|level| Some(level.directive)).collect();
+        let own = wanted.into_iter().flat_map(Location::nested_patterns);
+        let mut patterns: Vec<_> = own.flat_map(|pattern| self.pattern(pattern, path)).collect();
         if !script_patterns.is_empty() {
-            patterns.push((None, script_patterns));
+            levels.push(None);
+            patterns.extend(script_patterns);
         }
         if own_count.is_none() && !skips {
-            let rest = pattern_entry(path, &PathTest::Prefix(path.to_owned()), cases.clone());
-            patterns.push((None, rest.into_iter().collect()));
+            let all = PathTest::Prefix(path.to_owned());
+            levels.push(None);
+            patterns.extend(pattern_entry(path, &all, cases.clone(), self.budget));
         }
         let has_patterns =
-            !(outer.is_empty() && patterns.is_empty() && self.priority_patterns.is_empty());
+            !(outer.is_empty() && levels.is_empty() && self.priority_patterns.is_empty());
         let matcher = Matcher::Prefix { skips_patterns: has_patterns.then_some(skips) };
-        (Some(Entry { path: path.to_owned(), matcher, cases }), Some(Group { path, patterns }))
+        let entry = Entry { path: path.to_owned(), matcher, cases };
+        (Some(entry), Some(Group { path, levels, patterns }))
     }
 
     /// Returns the routes of a regex location, for the paths with this prefix.
@@ -172,6 +197,7 @@ impl<'a> Flattener<'a, '_> {
         let Kind::Regex(regex) = &location.kind else { return Vec::new() };
         let matcher = Matcher::Pattern(regex.clone());
         let refuse = |reason| {
+            self.budget.hold(4 * (path.len() + regex.as_str().len()));
             let cases = self.refusal(location.directive, Note::refused(location.directive, reason));
             vec![Entry { path: path.to_owned(), matcher: matcher.clone(), cases }]
         };
@@ -189,6 +215,7 @@ impl<'a> Flattener<'a, '_> {
         }
         let mut entries: Vec<_> =
             location.nested_patterns().flat_map(|nested| self.pattern(nested, path)).collect();
+        self.budget.hold(4 * (path.len() + regex.as_str().len()));
         let (script_patterns, cases) = self.translate(location, path, &matcher);
         entries.extend(script_patterns);
         entries.push(Entry { path: path.to_owned(), matcher, cases });
@@ -228,7 +255,7 @@ impl<'a> Flattener<'a, '_> {
                 None => content(None),
             };
             let tests = other_methods.iter().chain(tests);
-            let mut cases = after_tests(tests, vec![Case::new(action)]);
+            let mut cases = after_tests(tests, vec![Case::new(action)], self.budget);
             for case in &mut cases {
                 handlers.limit_body(&mut case.action, scope);
             }
@@ -236,18 +263,15 @@ impl<'a> Flattener<'a, '_> {
         };
         let mut tests = Vec::new();
         let mut script_patterns = Vec::new();
-        for rule in &script.rules {
+        for rule in script.rules.iter().take_while(|_| self.budget.hold(4 * path.len())) {
             match rule {
                 Rule::Request(test, action) => tests.push((test.clone(), action.clone())),
                 Rule::Path(test, source, effect) => match overlap(test, path, matcher) {
                     Overlap::None => {}
                     Overlap::All => return (script_patterns, cases(&tests, Some(effect))),
                     Overlap::Some => {
-                        script_patterns.extend(pattern_entry(
-                            path,
-                            test,
-                            cases(&tests, Some(effect)),
-                        ));
+                        let cases = cases(&tests, Some(effect));
+                        script_patterns.extend(pattern_entry(path, test, cases, self.budget));
                     }
                     Overlap::Unknown => {
                         let reason = "its pattern can't be combined with the location's";
@@ -273,6 +297,9 @@ impl<'a> Flattener<'a, '_> {
         scope.check()?;
         let mut methods: Vec<_> =
             directive.arguments().into_iter().map(str::to_ascii_uppercase).collect();
+        if methods.len() > MAX_METHODS {
+            return Err(Note::invalid(directive));
+        }
         let has = |name: &str| methods.iter().any(|method| method == name);
         if has("GET") && !has("HEAD") {
             methods.push("HEAD".to_owned());
@@ -289,17 +316,16 @@ impl<'a> Flattener<'a, '_> {
         let has_upstream = ["proxy_pass", "grpc_pass", "fastcgi_pass", "scgi_pass", "uwsgi_pass"]
             .iter()
             .any(|name| !location.scope.own(name).is_empty());
-        if !has_upstream || self.priority_patterns.iter().any(|entry| entry.matches(path)) {
+        if !has_upstream {
             return None;
         }
         let is_parent = |level: &&Location<'a>| {
-            level.children.iter().any(|child| std::ptr::eq(child, location))
+            level.children_at(directory).any(|child| std::ptr::eq(child, location))
         };
         let chain = root.prefix_chain(path);
         let (parent, outer) = chain[..=chain.iter().position(is_parent)?].split_last()?;
-        let mut outer = outer.iter().flat_map(|level| &level.children);
-        if parent.children.iter().any(|sibling| sibling.kind.path() == Some(path))
-            || outer.any(|other| matches!(other.kind, Kind::Exact(own) if own == path))
+        if parent.children_at(path).next().is_some()
+            || outer.iter().any(|level| level.exact(path).is_some())
         {
             return None;
         }
@@ -316,11 +342,14 @@ impl<'a> Flattener<'a, '_> {
     }
 
     fn refusal(&self, source: &'a Directive, reason: Note) -> Vec<Case<'a>> {
-        vec![Case::new(Action::refusal(source, reason, self.handlers.notes))]
+        let case = Case::new(Action::refusal(source, reason, self.handlers.notes));
+        self.budget.hold(case.size());
+        vec![case]
     }
 
     fn after_server_tests(&self, cases: Vec<Case<'a>>) -> Vec<Case<'a>> {
-        after_tests(self.tests.iter(), cases)
+        self.budget.hold(cases.iter().map(Case::size).sum());
+        after_tests(self.tests.iter(), cases, self.budget)
     }
 }
 
@@ -350,12 +379,17 @@ fn overlap(test: &PathTest, path: &str, matcher: &Matcher) -> Overlap {
 }
 
 /// Returns a pattern for the paths that have the prefix `path` and pass `test`.
-fn pattern_entry<'a>(path: &str, test: &PathTest, cases: Vec<Case<'a>>) -> Option<Entry<'a>> {
+fn pattern_entry<'a>(
+    path: &str,
+    test: &PathTest,
+    cases: Vec<Case<'a>>,
+    budget: &Budget,
+) -> Option<Entry<'a>> {
     let (path, regex) = match test {
         PathTest::Prefix(prefix) if is_route_path(prefix) => {
-            (intersect(path, prefix)?, Regex::starting_with("/"))
+            (intersect(path, prefix)?, Regex::starting_with("/", budget))
         }
-        PathTest::Prefix(prefix) => (path, Regex::starting_with(prefix)),
+        PathTest::Prefix(prefix) => (path, Regex::starting_with(prefix, budget)),
         PathTest::Regex(regex) => (path, regex.clone()),
     };
     Some(Entry { path: path.to_owned(), matcher: Matcher::Pattern(regex), cases })
@@ -365,8 +399,13 @@ fn pattern_entry<'a>(path: &str, test: &PathTest, cases: Vec<Case<'a>>) -> Optio
 fn after_tests<'a: 'b, 'b>(
     tests: impl DoubleEndedIterator<Item = &'b (RequestTest, Action<'a>)>,
     cases: Vec<Case<'a>>,
+    budget: &Budget,
 ) -> Vec<Case<'a>> {
-    tests.rev().fold(cases, |otherwise, (test, action)| test.branch(action.clone(), otherwise))
+    let mut cases = VecDeque::from(cases);
+    for (test, action) in tests.rev().take_while(|_| budget.check().is_ok()) {
+        test.branch(action.clone(), &mut cases, budget);
+    }
+    cases.into()
 }
 
 /// Removes the redirects from `/app` to `/app/` that the proxy sends without a route.

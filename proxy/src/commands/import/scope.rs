@@ -4,11 +4,13 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
+use super::budget::Budget;
 use super::directives::{self, Context};
 use super::notes::Note;
 use super::syntax::Directive;
 
-/// A block, and the blocks that enclose it.
+/// A block, and the blocks that enclose it. Reading directives is charged to the budget, and finds
+/// none once that is exhausted.
 #[derive(Clone)]
 pub(super) struct Scope<'a>(Rc<Level<'a>>);
 
@@ -16,24 +18,26 @@ struct Level<'a> {
     parent: Option<Scope<'a>>,
     context: Context,
     block: &'a [Directive],
-    by_name: HashMap<&'a str, Vec<&'a Directive>>,
+    /// The directives of each name, and the steps that reading them takes.
+    by_name: HashMap<&'a str, (Vec<&'a Directive>, usize)>,
     /// The path of an exact or prefix location.
     path: Option<&'a str>,
     unsupported: Option<Note>,
+    budget: Budget,
 }
 
 impl<'a> Scope<'a> {
-    pub(super) fn http(block: &'a [Directive]) -> Self {
-        Self::new(None, block, Context::Http, None)
+    pub(super) fn http(block: &'a [Directive], budget: &Budget) -> Self {
+        Self::new(None, block, Context::Http, None, budget)
     }
 
     /// Returns the scope of a `server`, `if` or `limit_except` block within this one.
     pub(super) fn enter(&self, directive: &'a Directive, context: Context) -> Self {
-        Self::new(Some(self.clone()), directive.children(), context, self.path())
+        Self::new(Some(self.clone()), directive.children(), context, self.path(), self.budget())
     }
 
     pub(super) fn enter_location(&self, location: &'a Directive, path: Option<&'a str>) -> Self {
-        Self::new(Some(self.clone()), location.children(), Context::Location, path)
+        Self::new(Some(self.clone()), location.children(), Context::Location, path, self.budget())
     }
 
     fn new(
@@ -41,13 +45,29 @@ impl<'a> Scope<'a> {
         block: &'a [Directive],
         context: Context,
         path: Option<&'a str>,
+        budget: &Budget,
     ) -> Self {
-        let mut by_name = HashMap::<_, Vec<_>>::new();
-        for directive in block {
-            by_name.entry(&*directive.name).or_default().push(directive);
+        let fits = budget.step(10 * block.len()) && budget.hold(768 + 8 * block.len());
+        let block = if fits { block } else { &[] };
+        let mut by_name = HashMap::<_, (Vec<_>, usize)>::new();
+        for directive in block.iter().take_while(|_| budget.check().is_ok()) {
+            let (all, steps) = by_name.entry(&*directive.name).or_insert_with(|| {
+                budget.hold(128);
+                (Vec::new(), 0)
+            });
+            all.push(directive);
+            *steps += directive.steps();
+            if directive.name == "types" {
+                *steps += directive.children().iter().map(Directive::steps).sum::<usize>();
+            }
         }
         let unsupported = directives::unsupported(block, context);
-        Self(Rc::new(Level { parent, context, block, by_name, path, unsupported }))
+        let budget = budget.clone();
+        Self(Rc::new(Level { parent, context, block, by_name, path, unsupported, budget }))
+    }
+
+    pub(super) fn budget(&self) -> &Budget {
+        &self.0.budget
     }
 
     /// Fails if this block or an enclosing one has an unsupported directive.
@@ -60,7 +80,7 @@ impl<'a> Scope<'a> {
     }
 
     pub(super) fn block(&self) -> &'a [Directive] {
-        self.0.block
+        if self.budget().step(self.0.block.len()) { self.0.block } else { &[] }
     }
 
     /// Returns the path of the innermost location, unless it has a pattern or a name.
@@ -70,7 +90,10 @@ impl<'a> Scope<'a> {
 
     /// Returns the directives of this name in the block itself.
     pub(super) fn own(&self, name: &str) -> &[&'a Directive] {
-        self.0.by_name.get(name).map_or(&[], Vec::as_slice)
+        match self.0.by_name.get(name) {
+            Some((all, steps)) if self.budget().step(*steps) => all,
+            _ => &[],
+        }
     }
 
     /// Returns the directives of this name in the innermost block that has one.

@@ -61,7 +61,7 @@ impl<'a> Interpreter<'a, '_> {
             if let Err(reason) = result {
                 script.last = Some(Effect::Answer(Action::refusal(directive, reason, self.notes)));
             }
-            if script.last.is_some() {
+            if script.last.is_some() || !self.scope.budget().step(directive.steps()) {
                 break;
             }
         }
@@ -107,8 +107,9 @@ impl<'a> Interpreter<'a, '_> {
     ) -> Result<Option<Action<'a>>, Note> {
         scope.check()?;
         let is_step = |directive: &&Directive| DIRECTIVES.contains(&&*directive.name);
-        let script = Interpreter { scope, ..*self }.run(variables.clone());
-        if let (true, Some(Effect::Answer(action))) = (script.rules.is_empty(), script.last) {
+        // The script's variables are dropped at once, so that ours can be changed in place.
+        let Script { rules, last, .. } = Interpreter { scope, ..*self }.run(variables.clone());
+        if let (true, Some(Effect::Answer(action))) = (rules.is_empty(), last) {
             return Ok(Some(action));
         }
         let steps = scope.block().iter().filter(is_step).filter(|step| step.name != "set");
@@ -163,7 +164,7 @@ impl<'a> Interpreter<'a, '_> {
             [pattern, replacement, flag] => (pattern, replacement, flag),
             _ => return Err(Note::invalid(directive)),
         };
-        let regex = Regex::new(pattern, false);
+        let regex = Regex::new(pattern, false, self.scope.budget());
         let status = match flag {
             "permanent" => Some(301),
             _ => (flag == "redirect" || is_url(replacement)).then_some(302),

@@ -1,5 +1,6 @@
 //! A `server` block: its addresses, names and TLS settings.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -9,19 +10,23 @@ use super::document::KeyFile;
 use super::listen::Listen;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
-use super::syntax::Directive;
+use super::syntax::{self, Directive};
 use crate::config::HostPattern;
 
 pub(super) struct Server<'a> {
     pub(super) directive: &'a Directive,
     pub(super) scope: Scope<'a>,
     pub(super) listens: Vec<Listen<'a>>,
+    /// The arguments of its `auth_request` directives, at any depth.
+    pub(super) auth_paths: HashSet<&'a str>,
 }
 
 impl<'a> Server<'a> {
     pub(super) fn new(directive: &'a Directive, http: &Scope<'a>) -> Self {
         let scope = http.enter(directive, Context::Server);
-        Self { directive, listens: Listen::all(directive, &scope), scope }
+        let auth = syntax::find_all(vec![scope.block()], &["auth_request"]);
+        let auth_paths = auth.into_iter().map(Directive::value).collect();
+        Self { directive, listens: Listen::all(directive, &scope), scope, auth_paths }
     }
 
     pub(super) fn listens_on(&self, address: SocketAddr) -> bool {
@@ -45,6 +50,9 @@ impl<'a> Server<'a> {
         let mut is_complete = true;
         for directive in self.scope.own("server_name") {
             for name in directive.arguments() {
+                if !notes.budget.hold(512 + 8 * name.len()) {
+                    break;
+                }
                 let name = name.to_ascii_lowercase();
                 let names = match name.strip_prefix('.') {
                     Some(domain) => vec![domain.to_owned(), format!("*{name}")],
@@ -74,6 +82,7 @@ impl<'a> Server<'a> {
             return Err(Note::refused(reject, "the server is left out, so its handshakes fail"));
         }
         let certificates = scope.all("ssl_certificate");
+        let keys = scope.all("ssl_certificate_key");
         if certificates.is_empty() {
             return Err(Note::refused(self.directive, "it is left out: it has no ssl_certificate"));
         }
@@ -87,7 +96,7 @@ impl<'a> Server<'a> {
             let reason = "the server is left out: its certificate must be a fixed file";
             Ok(KeyFile {
                 certificate: path(certificate).ok_or_else(|| Note::refused(certificate, reason))?,
-                key: scope.all("ssl_certificate_key").get(index).and_then(|key| path(key)),
+                key: keys.get(index).and_then(|key| path(key)),
             })
         };
         certificates.iter().enumerate().map(key_file).collect()

@@ -1,6 +1,8 @@
 //! Turns the routes of a server into its `[[site]]` and `[[route]]` tables.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+
+use toml::Value;
 
 use super::action::{Action, Case, Keys};
 use super::document::Table;
@@ -29,9 +31,9 @@ const SHARED_KEYS: &[(&[&str], bool)] = &[
 /// The parts of a site that don't depend on its routes.
 pub(super) struct Site<'a, 'b> {
     pub(super) server: &'a Directive,
-    /// The first host, by which routes refer to the site.
-    pub(super) name: &'b str,
-    /// `host`, `cert` and the TLS settings.
+    /// The first host is the one by which routes refer to the site.
+    pub(super) hosts: &'b [String],
+    /// `cert` and the TLS settings.
     pub(super) keys: Keys,
     /// The `[proxy]` table, whose ports matter for detecting redirect loops.
     pub(super) proxy: &'b Table,
@@ -47,14 +49,18 @@ struct Route<'a> {
 impl<'a> Site<'a, '_> {
     pub(super) fn tables(&self, entries: Vec<Entry<'a>>) -> Vec<Table> {
         let mut routes = Vec::new();
-        for entry in entries {
-            for case in separate_head(entry.cases.clone()) {
-                routes.push(self.route(&entry, case));
+        let hosts: HashSet<_> = self.hosts.iter().map(String::as_str).collect();
+        for mut entry in entries {
+            for case in separate_head(std::mem::take(&mut entry.cases)) {
+                if self.notes.budget.check().is_err() {
+                    return Vec::new();
+                }
+                routes.push(self.route(&entry, case, &hosts));
             }
         }
         let shared = take_shared_keys(&mut routes);
         let site = |action: &Action<'_>| {
-            let mut table = self.site_table(action);
+            let mut table = self.site_table(self.hosts.to_vec(), action);
             table.keys.extend(shared.clone());
             table
         };
@@ -77,18 +83,20 @@ impl<'a> Site<'a, '_> {
         std::iter::once(site).chain(routes.iter().map(route_table)).collect()
     }
 
-    fn site_table(&self, action: &Action<'_>) -> Table {
-        let mut table = Table::new("[[site]]", self.server, self.keys.clone());
+    fn site_table(&self, hosts: Vec<String>, action: &Action<'_>) -> Table {
+        let mut table = Table::new("[[site]]", self.server, Keys::default());
+        table.keys.set("host", one_or_more(hosts));
+        table.keys.extend(self.keys.clone());
         table.comments.extend(action.refusal.as_ref().map(ToString::to_string));
         table.keys.extend(action.keys.clone());
         table
     }
 
     /// Creates the route for a case. It refuses its requests if the proxy rejects its settings.
-    fn route(&self, entry: &Entry<'a>, case: Case<'a>) -> Route<'a> {
+    fn route(&self, entry: &Entry<'a>, case: Case<'a>, hosts: &HashSet<&str>) -> Route<'a> {
         let Case { methods, headers, mut action } = case;
         let mut selector = Keys::default();
-        selector.set("site", self.name);
+        selector.set("site", self.hosts[0].as_str());
         if entry.path != "/" || !entry.is_pattern() {
             selector.set("path", &*entry.path);
         }
@@ -116,8 +124,15 @@ impl<'a> Site<'a, '_> {
                 None => result = Err(Note::refused(action.source, "this path can't be rewritten")),
             }
         }
+        self.notes.budget.hold(2 * selector.size());
+        // The site's other hosts matter only if the route redirects to them.
+        let to = action.to().to_ascii_lowercase();
+        let words = to.split(|c: char| !c.is_ascii_alphanumeric() && !"*-._".contains(c));
+        let named = words.filter(|word| hosts.contains(*word)).chain([self.hosts[0].as_str()]);
+        let named: BTreeSet<_> = named.map(str::to_owned).collect();
+        let site =
+            self.site_table(named.into_iter().collect(), &Action::new(self.server, "respond:404"));
         let mut route = Route { selector, action };
-        let site = self.site_table(&Action::new(self.server, "respond:404"));
         let result =
             result.and_then(|()| self.validate(&site, Some(&route_table(&route)), &route.action));
         if let Err(reason) = result {
@@ -134,6 +149,11 @@ impl<'a> Site<'a, '_> {
         route: Option<&Table>,
         action: &Action<'_>,
     ) -> Result<(), Note> {
+        let size = self.proxy.size() + site.size() + route.map_or(0, Table::size);
+        let budget = &self.notes.budget;
+        if !budget.scoped(|| budget.hold(size)) || !budget.step(size / 16) {
+            return Ok(());
+        }
         let mut text = format!("{}{site}", self.proxy);
         text.extend(route.map(ToString::to_string));
         for name in action.keys.upstream_names().collect::<BTreeSet<_>>() {
@@ -143,6 +163,10 @@ impl<'a> Site<'a, '_> {
             .map(drop)
             .map_err(|error| Note::refused(action.source, error.message()))
     }
+}
+
+pub(super) fn one_or_more(mut values: Vec<String>) -> Value {
+    if values.len() == 1 { values.remove(0).into() } else { values.into() }
 }
 
 fn route_table(Route { selector, action }: &Route<'_>) -> Table {

@@ -4,8 +4,17 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::budget::Budget;
+
 /// The maximum depth of blocks and included files together.
 pub(super) const MAX_DEPTH: usize = 64;
+
+/// The maximum length of a name or an argument in bytes. nginx accepts 4 KiB.
+const MAX_WORD_LEN: usize = 64 * 1024;
+
+/// The memory of a directive and of each of its words, with spare capacity and temporary copies.
+const DIRECTIVE_SIZE: usize = 256;
+const WORD_SIZE: usize = 96;
 
 /// A directive with its arguments, from which quotes and escapes are removed.
 #[derive(Debug, Clone)]
@@ -26,11 +35,8 @@ pub(super) struct Position {
 
 /// Input that can't be read, or that nginx would reject.
 #[derive(Debug, thiserror::Error)]
-#[error("{position}: {problem}")]
-pub(crate) struct InputError {
-    position: Position,
-    problem: String,
-}
+#[error("{0}")]
+pub(crate) struct InputError(String);
 
 impl Directive {
     pub(super) fn arguments(&self) -> Vec<&str> {
@@ -46,6 +52,11 @@ impl Directive {
         self.block.as_deref().unwrap_or_default()
     }
 
+    /// Returns the steps that reading its arguments takes.
+    pub(super) fn steps(&self) -> usize {
+        4 + self.arguments.iter().map(|argument| 4 + argument.len() / 16).sum::<usize>()
+    }
+
     /// Whether this directive, or one at any depth in its block, satisfies `predicate`.
     pub(super) fn contains(&self, predicate: &dyn Fn(&Self) -> bool) -> bool {
         predicate(self) || self.children().iter().any(|child| child.contains(predicate))
@@ -53,8 +64,15 @@ impl Directive {
 }
 
 impl Position {
+    /// Fails at this position if `budget` is exhausted.
+    pub(super) fn check(&self, budget: &Budget) -> Result<(), InputError> {
+        budget.check().map_err(|exceeded| self.error(exceeded.to_string()))
+    }
+
     pub(super) fn error(&self, problem: impl Into<String>) -> InputError {
-        InputError { position: self.clone(), problem: problem.into() }
+        InputError(
+            format!("{self}: {}", problem.into()).replace(keycore_files::is_unprintable, "?"),
+        )
     }
 }
 
@@ -68,13 +86,28 @@ impl fmt::Display for Position {
 }
 
 /// Parses the content of `file`. `include` is returned like any other directive.
-pub(super) fn parse(text: &str, file: &Path) -> Result<Vec<Directive>, InputError> {
-    Parser { rest: text, position: Position { file: file.into(), line: 1 } }.block(None, 0)
+pub(super) fn parse(
+    text: &str,
+    file: &Path,
+    budget: &Budget,
+) -> Result<Vec<Directive>, InputError> {
+    Parser { rest: text, position: Position { file: file.into(), line: 1 }, budget }.block(None, 0)
+}
+
+/// Returns the directives with these names at any depth in `blocks`.
+pub(super) fn find_all<'a>(mut blocks: Vec<&'a [Directive]>, names: &[&str]) -> Vec<&'a Directive> {
+    let mut found = Vec::new();
+    while let Some(block) = blocks.pop() {
+        found.extend(block.iter().filter(|directive| names.contains(&&*directive.name)));
+        blocks.extend(block.iter().map(Directive::children));
+    }
+    found
 }
 
 struct Parser<'a> {
     rest: &'a str,
     position: Position,
+    budget: &'a Budget,
 }
 
 impl Parser<'_> {
@@ -95,6 +128,7 @@ impl Parser<'_> {
                 (None, Some(opened)) => return Err(opened.error("this block has no closing }")),
                 (Some('}'), Some(_)) => {
                     self.advance(1);
+                    directives.shrink_to_fit();
                     return Ok(directives);
                 }
                 (Some(c @ ('}' | '{' | ';')), _) => {
@@ -107,6 +141,7 @@ impl Parser<'_> {
 
     fn directive(&mut self, depth: usize) -> Result<Directive, InputError> {
         let position = self.position.clone();
+        self.budget.hold(DIRECTIVE_SIZE);
         let name = self.word()?;
         let mut arguments = Vec::new();
         let terminator = loop {
@@ -154,12 +189,19 @@ impl Parser<'_> {
                 _ if Some(c) == quote => break,
                 _ => word.push(c),
             }
+            if word.len() > MAX_WORD_LEN {
+                let limit = MAX_WORD_LEN / 1024;
+                return Err(start.error(format!("this word or quote is longer than {limit} KiB")));
+            }
         }
         if quote.is_some() && self.peek().is_some_and(|c| !is_space(c) && !";{)".contains(c)) {
             return Err(self.position.error("a space or ; must follow the closing quote"));
         }
         if word.contains(char::REPLACEMENT_CHARACTER) {
             return Err(start.error("this line is not UTF-8: convert the file with iconv"));
+        }
+        if !self.budget.hold(WORD_SIZE + word.capacity()) {
+            return Err(start.error("there are too many directives: import fewer at a time"));
         }
         Ok(word)
     }
@@ -240,7 +282,7 @@ mod tests {
     use super::*;
 
     fn parse_text(text: &str) -> Result<Vec<Directive>, String> {
-        parse(text, Path::new("f")).map_err(|error| error.to_string())
+        parse(text, Path::new("f"), &Budget::default()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod fail_closed;
 mod files;
+mod growth;
 mod requests;
 mod servers;
 
@@ -114,7 +115,9 @@ fn outcome(site: &Site, request: &str) -> String {
         builder = builder.header(name, value);
     }
     let (mut parts, ()) = builder.body(()).unwrap().into_parts();
-    let Ok(Selection { entry, path }) = site.routes.find(&parts) else { return "400".to_owned() };
+    let Ok(Selection { entry, path, .. }) = site.routes.find(&parts) else {
+        return "400".to_owned();
+    };
     let rewritten = match path {
         PathAction::Redirect(path) => return format!("301 {path}"),
         PathAction::Rewrite(path) => Some(path),

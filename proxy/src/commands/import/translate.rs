@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::path::Path;
-
-use toml::Value;
+use std::rc::Rc;
 
 use super::action::{Action, Case, Keys};
 use super::content::Handlers;
@@ -19,7 +18,7 @@ use super::route_table::{Entry, Matcher};
 use super::scope::Scope;
 use super::script::Interpreter;
 use super::server::Server;
-use super::site::Site;
+use super::site::{Site, one_or_more};
 use super::syntax::{Directive, InputError};
 use super::upstream::Upstreams;
 use super::variables::Variables;
@@ -35,9 +34,10 @@ pub(super) fn translate(
     input: &Input,
     address: Option<SocketAddr>,
 ) -> Result<Document, InputError> {
-    let notes = Notes::default();
+    let budget = &input.budget;
+    let notes = Notes::new(budget);
     let http_block = input.directives.iter().find(|directive| directive.name == "http");
-    let http = Scope::http(http_block.map_or(&input.directives, Directive::children));
+    let http = Scope::http(http_block.map_or(&input.directives, Directive::children), budget);
     for directive in input.directives.iter().filter(|_| http_block.is_some()) {
         match &*directive.name {
             "http" => {}
@@ -48,14 +48,17 @@ pub(super) fn translate(
         }
     }
     directives::report(http.block(), Context::Http, &notes);
-    let servers: Vec<_> =
-        http.own("server").iter().map(|server| Server::new(server, &http)).collect();
+    let blocks = http.own("server").iter().take_while(|_| budget.check().is_ok());
+    let servers: Vec<_> = blocks.map(|server| Server::new(server, &http)).collect();
+    input.file.check(budget)?;
     if servers.is_empty() {
         return Err(input
             .file
             .error("it has no `server` block: name nginx.conf, or a site's file"));
     }
-    let mut selection = Selection::new(&servers, address, &notes).ok_or_else(|| {
+    let selection = Selection::new(&servers, address, &notes);
+    input.file.check(budget)?;
+    let mut selection = selection.ok_or_else(|| {
         input.file.error("no server has `listen … ssl` for the address of --address")
     })?;
     let scopes: Vec<_> = selection.servers.iter().map(|server| &server.scope).collect();
@@ -81,7 +84,8 @@ pub(super) fn translate(
     // In a site's file, the first server is probably not the first of the whole configuration.
     let first = selection.servers.first().map(|server| server.directive);
     let default = selection.default_server().or(first.filter(|_| http_block.is_some()));
-    let Sites { tables: sites, key_files, tls } = translator.sites(&selection.servers, default);
+    let Sites { tables: sites, key_files, tls } = translator.sites(&selection.servers, default)?;
+    input.file.check(budget)?;
 
     let used: HashSet<_> = sites.iter().flat_map(|table| table.keys.upstream_names()).collect();
     let upstreams = upstreams.tables(|name| used.contains(name));
@@ -122,22 +126,25 @@ impl<'a, 'b> Selection<'a, 'b> {
             listens.filter(|listen| listen.has("ssl") || server.scope.is_on("ssl"))
         });
         let tls: BTreeSet<_> = tls.filter_map(Listen::tcp_address).collect();
-        let count = |address| all.iter().filter(|server| server.listens_on(address)).count();
+        let by_address = servers_by_address(all);
         let tls: BTreeMap<_, _> =
-            tls.into_iter().map(|address| (address, count(address))).collect();
+            tls.into_iter().map(|own| (own, by_address[&own].len())).collect();
         if wanted.is_some_and(|address| !tls.contains_key(&address)) {
             return None;
         }
+        let shadowing = shadowing_addresses(all, &by_address);
         let (shadowed, tls): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            tls.into_iter().partition(|(address, _)| shadowing_address(all, *address).is_some());
+            tls.into_iter().partition(|(address, _)| shadowing.contains_key(address));
         let address = match wanted {
             Some(wanted) => Some(wanted).filter(|address| tls.contains_key(address)),
             None => listen::primary_address(&tls),
         };
         let is_selected = |server: &&Server<'_>| address.is_some_and(|own| server.listens_on(own));
         let servers: Vec<_> = all.iter().filter(is_selected).collect();
-        let is_shared = |own: &SocketAddr| servers.iter().all(|server| server.listens_on(*own));
-        let shared: Vec<_> = tls.keys().copied().filter(is_shared).collect();
+        let is_shared = |own: &SocketAddr| {
+            address.is_none_or(|address| by_address[&address].is_subset(&by_address[own]))
+        };
+        let shared: BTreeSet<_> = tls.keys().copied().filter(is_shared).collect();
 
         let mut redirects = BTreeSet::new();
         let mut redirect_port = None;
@@ -146,24 +153,25 @@ impl<'a, 'b> Selection<'a, 'b> {
             if is_imported {
                 directives::report(server.scope.block(), Context::Server, notes);
             }
+            let redirect = server.https_redirect();
+            let mut is_redirected = false;
             for listen in server.listens.iter().filter(|listen| !listen.has("quic")) {
                 let refuse = |reason: &str| notes.add(Note::refused(listen.directive, reason));
-                match (listen.address, server.https_redirect()) {
+                match (listen.address, redirect) {
                     (None, _) => refuse("only IP addresses and ports are supported"),
                     (Some(own), _) if is_imported && shared.contains(&own) => {}
                     (Some(own), _) if shadowed.contains_key(&own) => refuse(&format!(
                         "{own} is not served, because nginx has other servers on {}: write the \
                          addresses that this server should have",
-                        shadowing_address(all, own).unwrap_or(own)
+                        shadowing[&own]
                     )),
                     (Some(own), _) if tls.contains_key(&own) => refuse(&format!(
                         "all sites share the proxy's addresses, so {own} is not served: import it \
                          with --address for another proxy"
                     )),
-                    (Some(own), Some(redirect)) => {
+                    (Some(own), Some(_)) => {
                         redirects.insert(own);
-                        let port = redirect_target(server, redirect, is_imported, notes);
-                        redirect_port = redirect_port.or(port);
+                        is_redirected = true;
                     }
                     (Some(own), None) if is_imported => {
                         redirects.insert(own);
@@ -171,6 +179,10 @@ impl<'a, 'b> Selection<'a, 'b> {
                     }
                     (Some(_), None) => refuse("the server is left out: plain HTTP is not served"),
                 }
+            }
+            if let Some(redirect) = redirect.filter(|_| is_redirected) {
+                let port = redirect_target(server, redirect, is_imported, notes);
+                redirect_port = redirect_port.or(port);
             }
         }
 
@@ -181,7 +193,6 @@ impl<'a, 'b> Selection<'a, 'b> {
         if selection.listen_with("quic").is_some() {
             selection.proxy.set("http3", true);
         }
-        let redirects: Vec<_> = redirects.into_iter().collect();
         selection.proxy.set_list("redirect-listen", listen::to_strings(&redirects));
         let port = redirect_port.or(address.map(|address| address.port()));
         if let Some(port) = port.filter(|&port| port != HTTPS_PORT && !redirects.is_empty()) {
@@ -207,15 +218,36 @@ impl<'a, 'b> Selection<'a, 'b> {
     }
 }
 
-/// Returns an address within `wildcard` on which nginx does not serve all servers of the wildcard.
-/// A specific `listen` takes all connections to its address, but the proxy would serve them there.
-fn shadowing_address(all: &[Server<'_>], wildcard: SocketAddr) -> Option<SocketAddr> {
-    let addresses = all.iter().flat_map(|server| &server.listens).filter_map(Listen::tcp_address);
-    let mut included = addresses
-        .filter(|address| listen::includes(wildcard, *address) && !address.ip().is_loopback());
-    included.find(|address| {
-        all.iter().any(|server| server.listens_on(wildcard) && !server.listens_on(*address))
-    })
+/// Returns the indexes of the servers that listen on each TCP address.
+fn servers_by_address(all: &[Server<'_>]) -> BTreeMap<SocketAddr, BTreeSet<usize>> {
+    let mut by_address = BTreeMap::<_, BTreeSet<_>>::new();
+    for (index, server) in all.iter().enumerate() {
+        for address in server.listens.iter().filter_map(Listen::tcp_address) {
+            by_address.entry(address).or_default().insert(index);
+        }
+    }
+    by_address
+}
+
+/// Maps wildcard addresses to an address within them on which nginx does not serve all of their
+/// servers. A specific `listen` takes all connections to its address, but the proxy would serve
+/// those servers there.
+fn shadowing_addresses(
+    all: &[Server<'_>],
+    by_address: &BTreeMap<SocketAddr, BTreeSet<usize>>,
+) -> BTreeMap<SocketAddr, SocketAddr> {
+    let mut shadowing = BTreeMap::new();
+    let mut seen = HashSet::new();
+    for address in all.iter().flat_map(|server| &server.listens).filter_map(Listen::tcp_address) {
+        if let Some(wildcard) = listen::wildcard(address)
+            && !address.ip().is_loopback()
+            && seen.insert(address)
+            && by_address.get(&wildcard).is_some_and(|it| !it.is_subset(&by_address[&address]))
+        {
+            shadowing.entry(wildcard).or_insert(address);
+        }
+    }
+    shadowing
 }
 
 /// Returns the port to which a plain HTTP server redirects, and reports how `redirect-listen`
@@ -256,8 +288,7 @@ fn redirect_target(
 
 /// Returns the variables of all servers. A `map` may hide a variable of the request.
 fn defined_variables(http: &Scope<'_>, port: Option<u16>) -> Variables {
-    let mut variables = Variables::default();
-    variables.port = port;
+    let mut variables = Variables::new(port, http.budget());
     variables.set("scheme", "https");
     variables.set("https", "on");
     for directive in ["map", "geo", "split_clients"].iter().flat_map(|name| http.own(name)) {
@@ -286,8 +317,13 @@ struct Sites {
 }
 
 impl<'a> Translator<'a, '_> {
-    fn sites(&self, servers: &[&Server<'a>], default: Option<&Directive>) -> Sites {
+    fn sites(
+        &self,
+        servers: &[&Server<'a>],
+        default: Option<&Directive>,
+    ) -> Result<Sites, InputError> {
         let mut sites = Sites::default();
+        let mut listed_files = HashSet::new();
         let mut claimed = HashSet::new();
         // The names of servers that are left out, and the certificates of wildcard names.
         let mut omitted = Vec::new();
@@ -298,15 +334,18 @@ impl<'a> Translator<'a, '_> {
             |server: &Server<'_>| default.is_some_and(|own| std::ptr::eq(own, server.directive));
         // A default server without a name can only use one that no other server has.
         let mut servers = servers.to_vec();
-        servers.sort_by_key(|server| is_default(server) && server.hosts(self.notes).0.is_empty());
+        servers.sort_by_cached_key(|server| {
+            is_default(server) && server.hosts(self.notes).0.is_empty()
+        });
         for server in servers {
             let is_default = is_default(server);
             let (mut hosts, is_complete) = server.hosts(self.notes);
             has_all_names &= is_complete || is_default;
             // Like nginx, give a name to the first server that has it.
             hosts.retain(|host| claimed.insert(host.clone()));
-            let key_files = match server.key_files(self.directory) {
-                Ok(key_files) => key_files,
+            server.directive.position.check(&self.notes.budget)?;
+            let key_files: Rc<[KeyFile]> = match server.key_files(self.directory) {
+                Ok(key_files) => key_files.into(),
                 // Without a default site, the handshakes for unknown names fail.
                 Err(_) if hosts.is_empty() && server.scope.is_on("ssl_reject_handshake") => {
                     continue;
@@ -335,17 +374,15 @@ impl<'a> Translator<'a, '_> {
                 default_site = Some((server.directive, hosts[0].clone()));
             }
             for suffix in hosts.iter().filter_map(|host| host.strip_prefix("*.")) {
-                wildcards.insert(suffix.to_owned(), key_files.clone());
+                wildcards.insert(suffix.to_owned(), Rc::clone(&key_files));
             }
             // With a site for each name, `$host` is constant.
             for hosts in hosts.chunks(if has_host_condition { 1 } else { hosts.len() }) {
-                sites.tables.extend(self.site(server, hosts, has_host_condition, &key_files));
+                let tables = || self.site(server, hosts, has_host_condition, &key_files);
+                sites.tables.extend(self.within_budget(server, tables)?);
             }
-            for files in key_files {
-                if !sites.key_files.contains(&files) {
-                    sites.key_files.push(files);
-                }
-            }
+            let new = key_files.iter().filter(|&files| listed_files.insert(files.clone()));
+            sites.key_files.extend(new.cloned());
         }
         // The requests for a server that is left out must not reach a wildcard or the default site.
         for (host, server, reason) in omitted {
@@ -353,7 +390,8 @@ impl<'a> Translator<'a, '_> {
             {
                 let hosts = [host];
                 let site = self.new_site(server, &hosts, key_files);
-                sites.tables.extend(site.tables(self.refuse_all(server, reason)));
+                let tables = || site.tables(self.refuse_all(server, reason));
+                sites.tables.extend(self.within_budget(server, tables)?);
             }
         }
         match default_site {
@@ -364,7 +402,19 @@ impl<'a> Translator<'a, '_> {
             ),
             None => {}
         }
-        sites
+        Ok(sites)
+    }
+
+    /// Runs the translation of a site, and charges its tables to the budget.
+    fn within_budget(
+        &self,
+        server: &Server<'a>,
+        translate: impl FnOnce() -> Vec<Table>,
+    ) -> Result<Vec<Table>, InputError> {
+        let budget = &self.notes.budget;
+        let tables = budget.scoped(translate);
+        budget.output(tables.iter().map(Table::size).sum());
+        server.directive.position.check(budget).map(|()| tables)
     }
 
     /// Returns a host for a server that has no name: one of its certificate that is not `claimed`.
@@ -408,15 +458,8 @@ impl<'a> Translator<'a, '_> {
     ) -> Site<'a, 'c> {
         let certificates = key_files.iter().map(|files| files.certificate.display().to_string());
         let mut keys = Keys::default();
-        keys.set("host", one_or_more(hosts.to_vec()));
         keys.set("cert", one_or_more(certificates.collect()));
-        Site {
-            server: server.directive,
-            name: &hosts[0],
-            keys,
-            proxy: self.proxy,
-            notes: self.notes,
-        }
+        Site { server: server.directive, hosts, keys, proxy: self.proxy, notes: self.notes }
     }
 
     fn entries(
@@ -445,6 +488,7 @@ impl<'a> Translator<'a, '_> {
         let script = Interpreter { scope, origin, notes: self.notes }.run(variables);
         let handlers = Handlers {
             root: &root,
+            auth_paths: &server.auth_paths,
             variables: &script.variables,
             origin,
             directory: self.directory,
@@ -469,8 +513,4 @@ impl<'a> Translator<'a, '_> {
 
 fn is_host_variable(word: &str) -> bool {
     word.trim_matches(['(', ')']).eq_ignore_ascii_case("$host")
-}
-
-fn one_or_more(mut values: Vec<String>) -> Value {
-    if values.len() == 1 { values.remove(0).into() } else { values.into() }
 }

@@ -1,7 +1,7 @@
 //! The addresses in `proxy_pass` and `grpc_pass`, and `upstream` blocks.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use super::action::Keys;
@@ -30,8 +30,18 @@ pub(super) struct Target<'a> {
 pub(super) struct Upstreams<'a> {
     blocks: HashMap<String, &'a Directive>,
     directory: &'a Path,
+    tables: RefCell<Tables>,
+}
+
+#[derive(Default)]
+struct Tables {
     /// Each table with its name. The `name` key is added only when the table is printed.
-    tables: RefCell<Vec<(String, Table)>>,
+    all: Vec<(String, Table)>,
+    /// The names by the text of the keys.
+    by_keys: HashMap<String, String>,
+    names: HashSet<String>,
+    /// For each start of a name, the lowest number that may be unused.
+    numbers: HashMap<String, usize>,
 }
 
 impl<'a> Target<'a> {
@@ -118,13 +128,13 @@ impl<'a> Upstreams<'a> {
             return target.url(&target.authority);
         }
         let source = block.unwrap_or(target.directive);
-        self.add(&target.authority, Table::new("[[upstream]]", source, keys), source)
+        self.add(&target.authority, Table::new("[[upstream]]", source, keys), source, notes)
     }
 
     /// Returns the tables for which `is_used` returns `true`.
     pub(super) fn tables(&self, is_used: impl Fn(&str) -> bool) -> Vec<Table> {
         let tables = self.tables.borrow();
-        let used = tables.iter().filter(|(name, _)| is_used(name));
+        let used = tables.all.iter().filter(|(name, _)| is_used(name));
         used.map(|(name, table)| with_name(name, table)).collect()
     }
 
@@ -133,23 +143,36 @@ impl<'a> Upstreams<'a> {
     }
 
     /// Adds a table unless an equal one exists, and returns its name.
-    fn add(&self, authority: &str, table: Table, source: &Directive) -> Result<String, Note> {
-        let mut tables = self.tables.borrow_mut();
-        if let Some((name, _)) = tables.iter().find(|(_, other)| other.keys == table.keys) {
+    fn add(
+        &self,
+        authority: &str,
+        table: Table,
+        source: &Directive,
+        notes: &Notes,
+    ) -> Result<String, Note> {
+        let Tables { all, by_keys, names, numbers } = &mut *self.tables.borrow_mut();
+        let keys = format!("{:?}", table.keys);
+        notes.budget.step(keys.len() / 4);
+        if let Some(name) = by_keys.get(&keys) {
             return Ok(name.clone());
         }
         let base = authority.to_ascii_lowercase();
-        let base = base.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
-        let mut name = format!("{base:.56}");
-        for number in 2.. {
-            if tables.iter().all(|(other, _)| *other != name) {
-                break;
-            }
-            name = format!("{base:.56}-{number}");
+        let mut base = base.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+        base.truncate(56);
+        let numbered =
+            |number: usize| if number == 1 { base.clone() } else { format!("{base}-{number}") };
+        let number = numbers.entry(base.clone()).or_insert(1);
+        while names.contains(&numbered(*number)) {
+            *number += 1;
         }
-        Config::parse(&with_name(&name, &table).to_string())
-            .map_err(|error| Note::refused(source, error.message()))?;
-        tables.push((name.clone(), table));
+        let name = numbered(*number);
+        if notes.budget.output(table.size()) {
+            Config::parse(&with_name(&name, &table).to_string())
+                .map_err(|error| Note::refused(source, error.message()))?;
+            all.push((name.clone(), table));
+            by_keys.insert(keys, name.clone());
+            names.insert(name.clone());
+        }
         Ok(name)
     }
 
@@ -161,9 +184,10 @@ impl<'a> Upstreams<'a> {
             return Ok(keys);
         };
         let mut servers: Vec<(String, u32)> = Vec::new();
+        let mut positions = HashMap::<String, usize>::new();
         let mut settings = Keys::default();
         settings.set("balance", "round-robin");
-        for directive in block.children() {
+        for directive in block.children().iter().take_while(|it| notes.budget.step(it.steps())) {
             match (&*directive.name, &directive.arguments()[..]) {
                 ("server", [address, parameters @ ..]) => {
                     let Some(weight) = server(directive, parameters, &mut settings, notes) else {
@@ -173,7 +197,8 @@ impl<'a> Upstreams<'a> {
                     let has_port = address.rsplit(']').next().is_some_and(|end| end.contains(':'));
                     let url =
                         target.url(&format!("{address}{}", if has_port { "" } else { ":80" }))?;
-                    match servers.iter_mut().find(|(other, _)| *other == url) {
+                    let position = *positions.entry(url.clone()).or_insert(servers.len());
+                    match servers.get_mut(position) {
                         Some((_, total)) => *total = total.saturating_add(weight),
                         None => servers.push((url, weight)),
                     }

@@ -1,43 +1,63 @@
 //! Translates text with nginx's variables to the proxy's templates.
 
 use std::collections::HashMap;
+use std::rc::Rc;
 
+use super::budget::Budget;
 use super::notes::Note;
 use super::syntax::Directive;
 use crate::config::Variable;
 
-/// The maximum length of a variable's value, which `set` could otherwise double repeatedly.
+/// The maximum length of a variable's value, and of all values that are inserted into one text.
 const MAX_VALUE_LEN: usize = 64 * 1024;
 
 /// Variables whose values are known before a request arrives.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct Variables {
     /// Templates in which all variables have braces. `None` if the value depends on a condition.
-    values: HashMap<String, Option<String>>,
+    /// Clones share these maps, and set their own values in a further one.
+    layers: Vec<Rc<HashMap<String, Option<String>>>>,
+    pub(super) budget: Budget,
     /// The port of all imported addresses, for conditions. The proxy's `$server_port` is the one in
     /// the Host header.
     pub(super) port: Option<u16>,
 }
 
-/// A variable that the proxy does not have.
+/// A variable that can't be inserted.
 #[derive(Debug, thiserror::Error)]
-#[error("the variable ${0} is not available")]
-pub(super) struct UnknownVariable(String);
+pub(super) enum VariableError {
+    #[error("the variable ${0} is not available")]
+    Unknown(String),
+    #[error("its variables are longer than {} KiB", MAX_VALUE_LEN / 1024)]
+    TooLong,
+}
 
 impl Variables {
+    pub(super) fn new(port: Option<u16>, budget: &Budget) -> Self {
+        Self { layers: Vec::new(), budget: budget.clone(), port }
+    }
+
     /// Gives a variable the value of `text`, or an unknown value if that can't be translated.
     pub(super) fn set(&mut self, name: &str, text: &str) {
         let value = self.substitute(text).ok().filter(|value| value.len() <= MAX_VALUE_LEN);
-        self.values.insert(name.to_ascii_lowercase(), value);
+        self.insert(name, value);
     }
 
     pub(super) fn set_unknown(&mut self, name: &str) {
-        self.values.insert(name.to_ascii_lowercase(), None);
+        self.insert(name, None);
+    }
+
+    fn insert(&mut self, name: &str, value: Option<String>) {
+        let name = name.to_ascii_lowercase();
+        match self.layers.last_mut().and_then(Rc::get_mut) {
+            Some(own) => drop(own.insert(name, value)),
+            None => self.layers.push(Rc::new(HashMap::from([(name, value)]))),
+        }
     }
 
     /// Returns the template for `text`, with known values filled in. It contains `$` only if it has
     /// variables.
-    pub(super) fn expand(&self, text: &str) -> Result<String, UnknownVariable> {
+    pub(super) fn expand(&self, text: &str) -> Result<String, VariableError> {
         let braced = self.substitute(text)?;
         let mut parts = braced.split("${");
         let mut template = parts.next().unwrap_or_default().to_owned();
@@ -64,19 +84,26 @@ impl Variables {
             .ok_or_else(|| Note::refused(directive, "its value depends on the request"))
     }
 
-    fn substitute(&self, text: &str) -> Result<String, UnknownVariable> {
+    fn substitute(&self, text: &str) -> Result<String, VariableError> {
         let mut parts = text.split('$');
         let mut result = parts.next().unwrap_or_default().to_owned();
+        let mut inserted = 0;
         for part in parts {
             let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
             let plain = || part.split_at(part.find(|c| !is_name(c)).unwrap_or(part.len()));
             let (name, rest) = braced.unwrap_or_else(plain);
             let name = name.to_ascii_lowercase();
-            match self.values.get(&name) {
-                Some(Some(value)) => result += value,
+            match self.layers.iter().rev().find_map(|layer| layer.get(&name)) {
+                Some(Some(value)) => {
+                    inserted += value.len();
+                    if inserted > MAX_VALUE_LEN || !self.budget.hold(2 * value.len()) {
+                        return Err(VariableError::TooLong);
+                    }
+                    result += value;
+                }
                 None if name == "document_uri" => result += "${uri}",
                 None if is_built_in(&name) => result.extend(["${", &name, "}"]),
-                _ => return Err(UnknownVariable(name)),
+                _ => return Err(VariableError::Unknown(name)),
             }
             result += rest;
         }
