@@ -29,11 +29,11 @@ pub(crate) struct BackupDirectory {
 }
 
 impl BackupDirectory {
-    /// Starts the helper of replica `index`, if a backup directory is configured. Must be called on
-    /// the main thread, before the replica is confined. A failure is reported by each operation.
-    pub(crate) fn open(config: &Config, index: u16) -> Option<Self> {
+    /// Starts the helper, if a backup directory is configured. Must be called on the main thread,
+    /// before the replica is confined. A failure is reported by each operation.
+    pub(crate) fn open(config: &Config) -> Option<Self> {
         let path = config.backup.directory.clone()?;
-        let helper = Arc::new(Helper::start(&path, index, config.sandbox).map(Mutex::new));
+        let helper = Arc::new(Helper::start(&path, config.sandbox).map(Mutex::new));
         Some(Self { path, helper })
     }
 

@@ -86,8 +86,6 @@ enum Command {
     /// Access the backup directory for a replica, which starts this process.
     #[command(hide = true)]
     BackupHelper {
-        #[arg(long, value_name = "N")]
-        index: u16,
         #[arg(long)]
         unconfined: bool,
         directory: PathBuf,
@@ -115,8 +113,8 @@ pub fn run(cli: &Cli) -> ExitCode {
             Some(status) => return status,
             None => with_config(command.config(), |loaded| command.run(&loaded)),
         },
-        Command::BackupHelper { index, unconfined, directory } => {
-            backups::helper::run(directory.clone(), *index, *unconfined)
+        Command::BackupHelper { unconfined, directory } => {
+            backups::helper::run(directory.clone(), *unconfined)
         }
         Command::ResetAdmin(command) => with_config(&command.config, |loaded| command.run(&loaded)),
         Command::Manual(manual) => return manual.run::<Cli>(),

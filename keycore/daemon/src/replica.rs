@@ -53,7 +53,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     if index >= config.replicas {
         return Err(StartError::NoSuchReplica { index, replicas: config.replicas });
     }
-    let backups = BackupDirectory::open(config, index);
+    let backups = BackupDirectory::open(config);
     lock_down(index, config.max_connections.get());
     directory::all(config).try_for_each(|directory| directory.prepare())?;
     let overflow_uid = peer::overflow_uid();

@@ -1,6 +1,7 @@
-//! The file operations in the backup directory, which the replicas share.
+//! The file operations in the backup directory, which replicas, machines and clusters may share.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -14,18 +15,22 @@ use crate::directory::Directory;
 /// With less free space than this, in bytes, the file system counts as full.
 const MIN_FREE_SPACE: u64 = 64 * 1024;
 
+/// The start of the name of a backup that is being written.
+const PARTIAL_PREFIX: &str = ".unfinished-";
+
 /// One replica's access to the backup directory.
 pub(super) struct BackupFiles {
     directory: PathBuf,
-    /// The path of a backup that is being written. Each replica uses one fixed name, so a new
-    /// process removes the file that a killed process left behind.
+    /// The path of a backup that is being written. It is random, so that no replica can publish
+    /// another's file.
     partial_path: PathBuf,
     partial: Option<File>,
 }
 
 impl BackupFiles {
-    pub(super) fn new(directory: PathBuf, replica: u16) -> Self {
-        let partial_path = directory.join(format!(".unfinished-{replica}"));
+    pub(super) fn new(directory: PathBuf) -> Self {
+        let number = RandomState::new().hash_one(());
+        let partial_path = directory.join(format!("{PARTIAL_PREFIX}{number}"));
         Self { directory, partial_path, partial: None }
     }
 
@@ -47,9 +52,29 @@ impl BackupFiles {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+        self.remove_abandoned()?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(0o600);
-        self.partial = Some(options.open(&self.partial_path)?);
+        let file = options.open(&self.partial_path)?;
+        // Without the lock, a concurrent backup deletes the file, and this one reports a failure.
+        let _best_effort = file.try_lock();
+        self.partial = Some(file);
+        Ok(())
+    }
+
+    /// Deletes the unfinished backups of killed processes, which are those without a lock.
+    fn remove_abandoned(&self) -> io::Result<()> {
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            if entry.file_name().as_encoded_bytes().starts_with(PARTIAL_PREFIX.as_bytes())
+                && let Ok(file) = open_without_links(&entry.path())
+                && !matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
+            {
+                // NFS only renames a file that is open.
+                drop(file);
+                let _best_effort = fs::remove_file(entry.path());
+            }
+        }
         Ok(())
     }
 
@@ -81,16 +106,9 @@ impl BackupFiles {
         Ok(names)
     }
 
-    /// Opens a backup. A symbolic link is refused, because it could lead out of the sandbox.
+    /// Opens a backup.
     pub(super) fn open(&self, name: &str) -> io::Result<File> {
-        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
-        let mut options = OpenOptions::new();
-        options.read(true).custom_flags(flags.bits().cast_signed());
-        let file = options.open(self.path_of(name)?)?;
-        if file.metadata()?.is_file() {
-            return Ok(file);
-        }
-        Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"))
+        open_without_links(&self.path_of(name)?)
     }
 
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
@@ -132,6 +150,16 @@ pub(super) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec
     Ok(bytes)
 }
 
+/// Opens a regular file. A symbolic link is refused, because it could lead out of the sandbox.
+fn open_without_links(path: &Path) -> io::Result<File> {
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
+    let file = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)?;
+    if file.metadata()?.is_file() {
+        return Ok(file);
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"))
+}
+
 /// Whether `name` is the name of a backup. A replica gets access to no other file.
 fn is_backup(name: &str) -> bool {
     name.starts_with("hsm-")
@@ -148,7 +176,7 @@ mod tests {
     #[test]
     fn only_regular_files_with_the_name_of_a_backup_are_accessible() {
         let root = tempfile::tempdir().unwrap();
-        let backups = BackupFiles::new(root.path().to_owned(), 0);
+        let backups = BackupFiles::new(root.path().to_owned());
         rustix::fs::mkfifoat(rustix::fs::CWD, root.path().join("hsm-1.age"), 0o600.into()).unwrap();
         assert_eq!(backups.open("hsm-1.age").unwrap_err().to_string(), "it is not a regular file");
         fs::write(root.path().join("other"), "x").unwrap();
@@ -163,7 +191,7 @@ mod tests {
     fn a_backup_gets_its_name_only_when_complete() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("backups");
-        let mut backups = BackupFiles::new(directory.clone(), 3);
+        let mut backups = BackupFiles::new(directory.clone());
         backups.create().unwrap();
         backups.discard().unwrap();
         assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
@@ -173,6 +201,7 @@ mod tests {
         backups.partial().unwrap().write_all_at(b"whole", 0).unwrap();
         backups.publish("hsm-1.age").unwrap();
         assert_eq!(backups.names().unwrap(), ["hsm-1.age"]);
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
         let path = directory.join("hsm-1.age");
         assert_eq!(fs::read(&path).unwrap(), b"whole");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -182,5 +211,22 @@ mod tests {
         backups.publish("../hsm-2.age").unwrap_err();
         backups.remove("hsm-1.age").unwrap();
         assert_eq!(backups.names().unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn machines_that_share_a_directory_publish_only_their_own_files() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("backups");
+        let mut machines = ["hsm-1.age", "hsm-2.age", "hsm-failed.age"].map(|name| {
+            let mut backups = BackupFiles::new(directory.clone());
+            backups.create().unwrap();
+            backups.partial().unwrap().write_all_at(name.as_bytes(), 0).unwrap();
+            (name, backups)
+        });
+        machines[2].1.discard().unwrap();
+        for (name, backups) in &mut machines[..2] {
+            backups.publish(name).unwrap();
+            assert_eq!(fs::read_to_string(directory.join(*name)).unwrap(), *name);
+        }
     }
 }

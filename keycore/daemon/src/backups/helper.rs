@@ -70,11 +70,11 @@ pub(super) struct Helper {
 
 impl Helper {
     /// Starts the process. Must be called on the main thread, before the replica is confined.
-    pub(super) fn start(directory: &Path, index: u16, sandbox: Sandbox) -> io::Result<Self> {
+    pub(super) fn start(directory: &Path, sandbox: Sandbox) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
         let child = Command::new("/proc/self/exe")
             .arg0("hsm-engine")
-            .args(["backup-helper", "--index", &index.to_string()])
+            .arg("backup-helper")
             .args((sandbox == Sandbox::Off).then_some("--unconfined"))
             .arg("--")
             .arg(directory)
@@ -146,7 +146,7 @@ fn read_replies(mut socket: UnixStream) -> io::Result<Receiver<Reply>> {
 /// # Errors
 ///
 /// If standard input can't be used.
-pub(crate) fn run(directory: PathBuf, index: u16, unconfined: bool) -> Result<(), StartError> {
+pub(crate) fn run(directory: PathBuf, unconfined: bool) -> Result<(), StartError> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let _best_effort = rustix::thread::set_name(c"hsm-backups");
     // A helper that is blocked in the file system would not see the end of its input.
@@ -156,7 +156,7 @@ pub(crate) fn run(directory: PathBuf, index: u16, unconfined: bool) -> Result<()
     if !unconfined {
         sandbox::confine_helper();
     }
-    let mut files = BackupFiles::new(directory, index);
+    let mut files = BackupFiles::new(directory);
     // A failure is reported with the next request.
     let _best_effort = files.prepare();
     while let Ok(request) = read_message(&mut socket) {

@@ -227,20 +227,21 @@ fn killing_an_engine_leaves_no_partial_backup() {
     let installation = start("the unseal secret of these engines\n", &backup);
     initialize(&installation);
     installation.generate_keys(400);
+    let unfinished = || -> Vec<_> {
+        let paths = fs::read_dir(&backups).unwrap().map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.to_string_lossy().contains("/.unfinished-")).collect()
+    };
     let mut interrupted_backups = 0;
     for round in 0..8 {
+        let abandoned = unfinished();
         let arguments = ["--user", "alice", "--password-file", "alice", "backup", "create"];
         let mut create = installation.hsm_at(&[0, 1], &arguments);
         let mut create = create.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let started = Instant::now();
         // The file grows during a backup, so in each round the engine is killed at another size.
         let size = || {
-            let unfinished =
-                [0, 1].into_iter().map(|replica| backups.join(format!(".unfinished-{replica}")));
-            unfinished
-                .filter_map(|path| fs::metadata(path).ok())
-                .map(|metadata| metadata.len())
-                .max()
+            let files = unfinished().into_iter().filter(|path| !abandoned.contains(path));
+            files.filter_map(|path| fs::metadata(path).ok()).map(|metadata| metadata.len()).max()
         };
         while size().is_none_or(|size| size < round * 30_000)
             && started.elapsed() < Duration::from_secs(10)
@@ -258,6 +259,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
         }
     }
     let complete = installation.json("alice", "backup create");
+    assert!(unfinished().is_empty(), "{:?}", unfinished());
     let listed = installation.json("alice", "backup list");
     assert_eq!(listed["damaged"].as_array().map(Vec::len), Some(0), "{listed}");
     for backup in listed["backups"].as_array().unwrap() {
