@@ -65,7 +65,7 @@ pub(crate) fn serve(state_dir: &Path, engine: &Engine, now: Now) {
         return;
     }
     // The command was interrupted, so nobody expects the password to change.
-    if let Ok(Some(_lock)) = Lock::try_acquire(&state_dir.join(LOCK)) {
+    if !Lock::is_held(&state_dir.join(LOCK)) {
         let _best_effort = fs::remove_file(&pending);
         return;
     }
