@@ -129,7 +129,7 @@ pub(super) fn start(
         service.account.ensure_directory(state, 0o700)?;
         service.account.ensure_directory(&sockets, 0o750)?;
         let mut check = command(&service.program);
-        run(check.args(["check", "--config"]).arg(path), "fix that, and run hsm setup again")?;
+        run(check.args(["check", "--config"]).arg(path), "fix that, and run this command again")?;
     }
     // Every step uses the first replica that responds, so that it sees the previous step's changes.
     // After a start, wait for replica 0 so that this choice does not change halfway.
@@ -359,7 +359,7 @@ impl Settings {
             Err(CliError::setup(
                 CliError::REFUSED,
                 problem,
-                format!("{step}, then hsm setup again"),
+                format!("{step}, then this command again"),
             ))
         };
         match engine.hello().state {

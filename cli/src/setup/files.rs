@@ -133,7 +133,7 @@ pub(super) fn missing_settings(path: &Path, problem: &str, lines: &str) -> CliEr
     CliError::setup(
         CliError::WRITE,
         format!("{} {problem}, and was left alone", path.display()),
-        format!("add these lines to it, and run hsm setup again:\n\n{}", lines.trim_end()),
+        format!("add these lines to it, and run this command again:\n\n{}", lines.trim_end()),
     )
 }
 

@@ -10,7 +10,7 @@ use keycore_wire::{BackupEndBy, ClusterInfo, ClusterState};
 use super::account::Account;
 use super::cluster::Cluster;
 use super::engines::{self, Engines, Requirements, Settings};
-use super::link::{self, Link};
+use super::link::Link;
 use super::program::{self, command, has_systemd, run};
 use super::report::Report;
 use super::saved::Archive;
@@ -72,9 +72,7 @@ impl Restore<'_> {
         // No saved file may reach a machine that has another cluster.
         let started = has_store.then(start).transpose()?;
         if let Some(archive) = &archive {
-            let add_link = || Account::ensure(link::PROGRAM, Some(&engine_account), report);
-            let link_account = archive.has_devices.then(add_link).transpose()?;
-            archive.install(&proxy_account, link_account.as_ref(), report)?;
+            archive.install(&engine_account, &proxy_account, report)?;
             if has_systemd() {
                 // The archive may have units or drop-ins.
                 run(command("systemctl").arg("daemon-reload"), "run this command again")?;
@@ -188,8 +186,8 @@ impl Restore<'_> {
         }
         if engines.settings.has_cluster_table() {
             report.warn(format_args!(
-                "a restored store is not shared: check `link-uid` in {ENGINE_CONFIGURATION}, and \
-                 see \"Change or repair the cluster\" in docs/machines.md"
+                "a restored store is not shared: check [cluster] in {ENGINE_CONFIGURATION}, and \
+                 see \"Restore a backup\" in docs/machines.md"
             ));
         }
         Ok(())

@@ -29,8 +29,7 @@ const RETRY_ADVICE: &str = "fix that, and run this command again";
 /// An archive whose paths are relative to `/`.
 pub(super) struct Archive {
     path: PathBuf,
-    /// Whether it has the configuration of a device link.
-    pub(super) has_devices: bool,
+    members: Vec<PathBuf>,
 }
 
 impl Archive {
@@ -40,25 +39,37 @@ impl Archive {
         let resolved = Owners::operators().check(path, Kind::File)?;
         let resolved = resolved.ok_or_else(|| unreadable(rustix::io::Errno::NOENT.into()))?;
         let listing = run(command("tar").arg("-tf").arg(&resolved), ARCHIVE_ADVICE)?;
-        let members: Vec<_> = listing.lines().map(|line| Path::new("/").join(line)).collect();
-        let has = |wanted: &str| members.iter().any(|member| member.starts_with(wanted));
+        let members = listing.lines().map(|line| Path::new("/").join(line)).collect();
+        let archive = Self { path: resolved, members };
         let required = [ENGINE_CONFIGURATION, PROXY_CONFIGURATION];
-        if let Some(missing) = required.into_iter().find(|file| !has(file)) {
+        if let Some(missing) = required.into_iter().find(|file| !archive.contains(file)) {
             let problem = format!("it does not contain {missing}");
             let advice = Some(ARCHIVE_ADVICE.to_owned());
             return Err(CliError::Content { path: path.to_owned(), problem, advice });
         }
-        Ok(Self { path: resolved, has_devices: has(link::CONFIGURATION_DIRECTORY) })
+        Ok(archive)
     }
 
-    /// Installs the files that this machine lacks. The services' users must exist, because tar
-    /// finds a file's owner by name.
+    fn contains(&self, path: &str) -> bool {
+        self.members.iter().any(|member| member.starts_with(path))
+    }
+
+    /// Installs the files that this machine lacks, and creates the users of the other services.
     pub(super) fn install(
         &self,
+        engine: &Account,
         proxy: &Account,
-        link: Option<&Account>,
         report: &Report,
     ) -> Result<(), CliError> {
+        // tar gives the files of an unknown user its old uid, which may be another user's here.
+        let ensure_user = |name| {
+            let is_saved = self.contains(&format!("/etc/{name}"));
+            is_saved.then(|| Account::ensure(name, Some(engine), report)).transpose()
+        };
+        let device_link = ensure_user(link::PROGRAM)?;
+        let store_link = ensure_user("hsm-store-link")?;
+        ensure_user("hsm-kms")?;
+
         let staging = Scratch::create(STAGING.into())?;
         // One level down, because the archive may set the mode of its top directory.
         let root = staging.0.join("root");
@@ -74,7 +85,13 @@ impl Archive {
             return Err(CliError::Content { path: self.path.clone(), problem, advice });
         }
         let settings: Settings = files::read_toml(&configuration)?;
-        let text = with_local_uids(&configuration, proxy, link, report)?;
+        let text = with_local_uids(
+            &configuration,
+            proxy,
+            device_link.as_ref(),
+            store_link.as_ref(),
+            report,
+        )?;
         file::write(&configuration, text.as_bytes(), files::PUBLIC, true)?;
         for path in settings.replaced_by_restore().iter().map(|path| staged(path)) {
             // Never delete through a link in the archive, which may lead out of it.
@@ -174,12 +191,13 @@ impl Drop for Scratch {
 #[serde(default, rename_all = "kebab-case")]
 struct Uids {
     allow_uids: Option<Spanned<Vec<u32>>>,
-    device: Vec<DeviceUid>,
+    device: Vec<LinkUid>,
+    cluster: Option<LinkUid>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct DeviceUid {
+struct LinkUid {
     link_uid: Option<Spanned<u32>>,
 }
 
@@ -188,7 +206,8 @@ struct DeviceUid {
 fn with_local_uids(
     path: &Path,
     proxy: &Account,
-    link: Option<&Account>,
+    device_link: Option<&Account>,
+    store_link: Option<&Account>,
     report: &Report,
 ) -> Result<String, CliError> {
     let mut text = files::read_text(path)?.to_string();
@@ -204,8 +223,9 @@ fn with_local_uids(
         }
         edits.push((allowed.span(), format!("[{}]", proxy.uid), proxy.name));
     }
-    if let Some(link) = link {
-        let spans = uids.device.iter().filter_map(|device| Some(device.link_uid.as_ref()?.span()));
+    for (link, tables) in [(device_link, &uids.device[..]), (store_link, uids.cluster.as_slice())] {
+        let Some(link) = link else { continue };
+        let spans = tables.iter().filter_map(|table| Some(table.link_uid.as_ref()?.span()));
         edits.extend(spans.map(|span| (span, link.uid.to_string(), link.name)));
     }
     // From the end, so that the remaining positions stay valid.

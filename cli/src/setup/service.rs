@@ -148,7 +148,10 @@ impl<'a> Service<'a> {
     fn enable_unit(&self, report: &Report) -> Result<(), CliError> {
         let name = &self.name;
         if query("systemctl", &["is-enabled", name]).is_none() {
-            run(command("systemctl").args(["enable", name]), "fix that, and run hsm setup again")?;
+            run(
+                command("systemctl").args(["enable", name]),
+                "fix that, and run this command again",
+            )?;
             report.created(format_args!("autostart entry for {name}"));
         }
         Ok(())
@@ -256,7 +259,7 @@ impl<'a> Service<'a> {
         let lines: Vec<_> = lines.filter(|line| !line.contains("handshake failed")).collect();
         let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         let advice = format!(
-            "see {} and {}, then run hsm setup again",
+            "see {} and {}, then run this command again",
             self.log_location(),
             self.configuration.display()
         );

@@ -94,7 +94,7 @@ pub(super) fn ensure_tpm_credential(
              DeviceAllow=/dev/tpmrm0 rw\n"
         ))
     })?;
-    run(command("systemctl").arg("daemon-reload"), "fix that, and run hsm setup again").map(drop)
+    run(command("systemctl").arg("daemon-reload"), "fix that, and run this command again").map(drop)
 }
 
 /// Pipes `input` through `systemd-creds`, and returns its output and its warnings.
@@ -173,8 +173,8 @@ fn not_wrapped(link: &Link) -> CliError {
         CliError::REFUSED,
         format!("the device can't unseal the engines: {} is missing", link.unseal_file().display()),
         format!(
-            "run hsm device wrap-unseal {} with the custodians' shares, then hsm setup again. If \
-             nobody has them, see \"Lost shares\" in docs/auto-unseal.md",
+            "run hsm device wrap-unseal {} with the custodians' shares, then this command again. \
+             If nobody has them, see \"Lost shares\" in docs/auto-unseal.md",
             link.name
         ),
     )

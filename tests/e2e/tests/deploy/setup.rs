@@ -511,17 +511,37 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     let certificate = "openssl s_client -connect 127.0.0.1:443 -servername www.example.org \
                        </dev/null | openssl x509";
     let before = machine.run(certificate).success();
+    // The lost machine was one of a cluster. Here, its address is gone and its link's uid is taken.
+    let listen = "listen-tcp = ['203.0.113.1:2223', '203.0.113.1:2224']\n";
+    write(
+        &machine,
+        ENGINE,
+        &[listen, &read(&machine, ENGINE), "[cluster]\nlink-uid = 500\n"].concat(),
+    );
     let lose = format!(
-        "tar -cf /root/saved.tar /etc/hsm-* /var/lib/hsm-*; cp /var/lib/copies/*.age /root/backup
+        "useradd --system --uid 500 hsm-store-link
+         install -D -o hsm-store-link -m 600 /dev/null /etc/hsm-store-link/link.key
+         tar -cf /root/saved.tar /etc/hsm-* /var/lib/hsm-*; cp /var/lib/copies/*.age /root/backup
+         userdel hsm-store-link; useradd --system --uid 500 other
          {stop}; rm -r /etc/hsm-* /var/lib/hsm-* /var/lib/copies /run/own"
     );
     machine.run(&lose).success();
     let restore =
         "hsm setup --restore /root/backup --saved /root/saved.tar --identity /root/identity";
-    let restored = machine.run(restore);
-    for made in ["made    /etc/hsm-engine/unseal", "made    cluster ", "created /var/lib/copies"] {
-        assert!(restored.stderr.contains(made), "{restored:?}");
+    let stopped = machine.run(restore);
+    for text in ["made    /etc/hsm-engine/unseal", "created /var/lib/copies", "see listen-tcp"] {
+        assert!(stopped.stderr.contains(text), "{stopped:?}");
     }
+    assert_fails(&stopped, 1, "run this command again");
+    write(&machine, ENGINE, &read(&machine, ENGINE).replace("203.0.113.1", "127.0.0.1"));
+    let restored = machine.run(restore);
+    for text in ["made    cluster ", "a restored store is not shared"] {
+        assert!(restored.stderr.contains(text), "{restored:?}");
+    }
+    let owner = machine.run("stat -c %U /etc/hsm-store-link/link.key").success();
+    assert_eq!(owner, "hsm-store-link\n");
+    let uid = machine.run("id -u hsm-store-link").success();
+    assert!(read(&machine, ENGINE).ends_with(&format!("link-uid = {uid}")));
     assert_eq!(restored.success(), "serving https://www.example.org/\n");
     assert_eq!(machine.run(certificate).success(), before);
     assert_served(&machine, "root", "www.example.org:443");
