@@ -2,6 +2,7 @@
 //! library, have no monitoring of their own.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use keycore_service::expiry::Expiry;
@@ -12,29 +13,32 @@ const RETENTION: i64 = 3_600;
 /// Maximum number of tracked certificates.
 const MAX_TRACKED: usize = 10_000;
 
-/// The certificates of the clients that are connected or were connected recently, by subject and
-/// expiry.
+/// The last certificate of each client that is connected or was connected recently, by subject and
+/// address.
 #[derive(Default)]
-pub(crate) struct ClientCertificates(Mutex<HashMap<(String, i64), Tracked>>);
+pub(crate) struct ClientCertificates(Mutex<HashMap<(String, IpAddr), Tracked>>);
 
 struct Tracked {
+    expiry: Expiry,
     /// Each connection holds a clone.
-    expiry: Arc<Expiry>,
+    connections: Arc<()>,
     last_connected: Option<i64>,
 }
 
 impl ClientCertificates {
-    /// Tracks a client's certificate. The connection must keep the result while it is open.
-    pub(crate) fn track(&self, expiry: Expiry) -> Option<Arc<Expiry>> {
+    /// Tracks a client's certificate. The connection must keep the result while it is open. A
+    /// renewed certificate also replaces that of the client's older connections.
+    pub(crate) fn track(&self, expiry: Expiry, address: IpAddr) -> Option<Arc<()>> {
         let mut tracked = self.lock();
-        if tracked.len() >= MAX_TRACKED {
-            return None;
-        }
-        let entry = tracked
-            .entry((expiry.subject().to_owned(), expiry.expires_at()))
-            .or_insert_with(|| Tracked { expiry: Arc::new(expiry), last_connected: None });
-        entry.last_connected = None;
-        Some(Arc::clone(&entry.expiry))
+        let client = (expiry.subject().to_owned(), address);
+        let connections = match tracked.get(&client) {
+            Some(entry) => Arc::clone(&entry.connections),
+            None if tracked.len() < MAX_TRACKED => Arc::default(),
+            None => return None,
+        };
+        let entry = Tracked { expiry, connections: Arc::clone(&connections), last_connected: None };
+        tracked.insert(client, entry);
+        Some(connections)
     }
 
     /// Returns the warnings, earliest expiry first. Forgets the certificates that have no
@@ -42,13 +46,13 @@ impl ClientCertificates {
     pub(crate) fn warnings(&self, now: i64) -> Vec<String> {
         let mut tracked = self.lock();
         let mut newest = HashMap::<String, i64>::new();
-        for (subject, expires_at) in tracked.keys() {
-            let latest = newest.entry(subject.clone()).or_insert(*expires_at);
-            *latest = (*latest).max(*expires_at);
+        for ((subject, _), entry) in tracked.iter() {
+            let latest = newest.entry(subject.clone()).or_insert(i64::MIN);
+            *latest = (*latest).max(entry.expiry.expires_at());
         }
-        tracked.retain(|(subject, expires_at), entry| {
-            Arc::strong_count(&entry.expiry) > 1
-                || newest.get(subject) == Some(expires_at)
+        tracked.retain(|(subject, _), entry| {
+            Arc::strong_count(&entry.connections) > 1
+                || newest.get(subject) == Some(&entry.expiry.expires_at())
                     && now - *entry.last_connected.get_or_insert(now) < RETENTION
         });
         let mut warnings: Vec<_> = tracked
@@ -56,10 +60,11 @@ impl ClientCertificates {
             .filter_map(|entry| Some((entry.expiry.expires_at(), entry.expiry.warning(now)?)))
             .collect();
         warnings.sort_unstable();
+        warnings.dedup();
         warnings.into_iter().map(|(_, warning)| warning).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(String, i64), Tracked>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(String, IpAddr), Tracked>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -71,13 +76,23 @@ mod tests {
     #[test]
     fn a_warning_lasts_until_the_certificate_is_renewed_or_unused() {
         let clients = ClientCertificates::default();
-        let connect = |name: &str, until| clients.track(Expiry::new(name.to_owned(), None, until));
-        let old = connect("a", 10);
-        drop(connect("b", 20));
-        let _renewed = connect("a", i64::MAX);
+        let connect = |name: &str, host, until| {
+            clients.track(Expiry::new(name.to_owned(), None, until), [192, 0, 2, host].into())
+        };
+        let old = connect("a", 1, 10);
+        drop(connect("b", 1, 20));
+        let _other_host = connect("a", 2, i64::MAX);
         assert_eq!(clients.warnings(0), ["a expires within a day", "b expires within a day"]);
         drop(old);
         assert_eq!(clients.warnings(RETENTION - 1), ["b has expired"]);
         assert_eq!(clients.warnings(RETENTION), [""; 0]);
+
+        // A client that stays connected presents its renewal on another connection.
+        let _old = connect("c", 1, 10);
+        drop(connect("c", 1, i64::MAX - 1));
+        for now in [0, RETENTION] {
+            assert_eq!(clients.warnings(now), [""; 0]);
+        }
+        assert!(clients.warnings(i64::MAX).contains(&"c has expired".to_owned()));
     }
 }

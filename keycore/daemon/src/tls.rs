@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use keycore_engine::{CertificateSha256, ClusterIdentity};
@@ -199,7 +200,7 @@ pub(crate) struct TlsStream {
     socket: TcpStream,
     tls: ServerConnection,
     /// Keeps the client's certificates tracked while the connection is open.
-    tracked: Vec<Arc<Expiry>>,
+    tracked: Vec<Arc<()>>,
 }
 
 impl TlsStream {
@@ -242,11 +243,11 @@ impl TlsStream {
     }
 
     /// Tracks the expiry of the client's certificate and its issuer, after the handshake.
-    pub(crate) fn track_expiry(&mut self, clients: &ClientCertificates) {
+    pub(crate) fn track_expiry(&mut self, clients: &ClientCertificates, address: IpAddr) {
         let chain = self.tls.peer_certificates().unwrap_or_default().iter().take(2);
         let expiries =
             chain.filter_map(|der| Expiry::from_certificate("a client's certificate", der));
-        self.tracked.extend(expiries.filter_map(|expiry| clients.track(expiry)));
+        self.tracked.extend(expiries.filter_map(|expiry| clients.track(expiry, address)));
     }
 
     /// Whether encrypted bytes are waiting for the socket to become writable.

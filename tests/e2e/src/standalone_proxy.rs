@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use rustls::client::Resumption;
@@ -40,6 +40,19 @@ impl StandaloneProxy {
 
     /// Starts the proxy with these further tables, and waits until it listens.
     pub fn start(&mut self, engines: &[PathBuf], password_file: &Path, tables: &str) {
+        let log = File::create(self.directory.join("proxy.log")).expect("a writable directory");
+        self.start_with_stderr(engines, password_file, tables, log.into());
+    }
+
+    /// Like [`Self::start`], with another destination for the log. Ends a proxy that is running.
+    pub fn start_with_stderr(
+        &mut self,
+        engines: &[PathBuf],
+        password_file: &Path,
+        tables: &str,
+        stderr: Stdio,
+    ) {
+        self.program = None;
         let Self { tls, admin, .. } = self;
         let text = format!(
             "[proxy]\nlisten = ['{tls}']\nredirect-listen = []\nadmin-listen = '{admin}'\n\
@@ -48,8 +61,7 @@ impl StandaloneProxy {
              [timeouts]\nsign = '50s'\nhandshake = '60s'\n{tables}"
         );
         fs::write(self.directory.join("proxy.toml"), text).expect("a writable directory");
-        let log = File::create(self.directory.join("proxy.log")).expect("a writable directory");
-        self.program = Some(Program::start(self.command("run").stderr(log)));
+        self.program = Some(Program::start(self.command("run").stderr(stderr)));
         address::await_port("the proxy", self.admin);
         wait::eventually("the proxy is ready", || self.page("/readyz").contains("\"up\":true"));
     }

@@ -5,17 +5,24 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::backoff::Backoff;
 use super::dispatch::Dispatch;
 use crate::connection_error::ConnectionError;
+use crate::endpoint::Endpoint;
 use crate::stream::AsyncStream;
 
 /// The maximum number of reads before yielding to other tasks.
 const MAX_READS_PER_POLL: usize = 16;
+
+/// How often a remote connection checks whether the client's certificate was renewed.
+const RENEWAL_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps the pool connected to one engine, until the engine is removed.
 pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
@@ -24,9 +31,19 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
     let mut backoff = Backoff::new();
     while !dispatch.borrow_mut().finish_removal(index) {
         dispatch.borrow_mut().on_connecting(index);
+        let chain = client_chain(&endpoint);
         let cause = match timeout(connect_timeout, AsyncStream::connect(&endpoint)).await {
             Ok(Ok(mut stream)) => {
                 dispatch.borrow_mut().on_connected(index, Instant::now());
+                // The task ends with the connection.
+                let mut renewals = JoinSet::new();
+                if chain.is_some() {
+                    renewals.spawn_local(present_renewals(
+                        endpoint.clone(),
+                        chain,
+                        connect_timeout,
+                    ));
+                }
                 poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), index, cx)).await
             }
             Ok(Err(error)) => ConnectionError::Connect(error),
@@ -42,6 +59,30 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
             sleep(delay).await;
         }
     }
+}
+
+/// Makes one handshake with each new client certificate. Otherwise the engine would warn of the old
+/// one's expiry for as long as the connection is open.
+async fn present_renewals(
+    endpoint: Endpoint,
+    mut presented: Option<Vec<CertificateDer<'static>>>,
+    connect_timeout: Duration,
+) {
+    loop {
+        sleep(RENEWAL_POLL_INTERVAL).await;
+        let chain = client_chain(&endpoint);
+        if chain != presented
+            && let Ok(Ok(_)) = timeout(connect_timeout, AsyncStream::connect(&endpoint)).await
+        {
+            presented = chain;
+        }
+    }
+}
+
+/// Returns the certificates that a new connection presents; `None` for a local engine.
+fn client_chain(endpoint: &Endpoint) -> Option<Vec<CertificateDer<'static>>> {
+    let Endpoint::Tcp(engine) = endpoint else { return None };
+    Some(engine.tls.config().client_auth_cert_resolver.resolve(&[], &[])?.cert.clone())
 }
 
 /// Reads and writes until the connection closes.

@@ -222,7 +222,7 @@ impl Handshakes {
         let mut pending = self.remove(slot)?;
         // The verifier requires a certificate, so there is one.
         let certificate = pending.stream.certificate()?;
-        pending.stream.track_expiry(&self.client_certificates);
+        pending.stream.track_expiry(&self.client_certificates, pending.address.ip());
         registry.deregister(pending.stream.source()).ok()?;
         Some((Box::new(pending.stream), Peer::Remote { address: pending.address, certificate }))
     }

@@ -1,7 +1,10 @@
 //! Readiness, warnings and alerts follow what really works, also without client traffic.
 
 use std::fs;
+use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -266,7 +269,7 @@ fn every_input_warns_before_it_expires() {
         .success();
     stack.await_warning("a client's certificate (CN=proxy-1) expires within 5 days");
     stack.await_ready(true);
-    assert_the_gateway_warns(&stack.engines);
+    let _gateway = start_gateway_that_warns(&stack.engines);
 
     // An outdated list rejects every client.
     replace(&crl, fs::read(stack.engines.path("1.crl")).unwrap());
@@ -284,9 +287,14 @@ fn every_input_warns_before_it_expires() {
     stack.await_text("/metrics", series);
     OpensslAuthority::open(&openssl, &stack.engines.path("")).sign("client", "clientAuth", &[]);
     wait::eventually("the warning ends", || !stack.proxy.page("/metrics").contains(series));
+    // So does the engines' warning, although the gateway keeps its connections.
+    wait::eventually("the engines' warning ends", || {
+        !stack.engines.hsm("cluster info").success().contains("a client's certificate")
+    });
 }
 
-fn assert_the_gateway_warns(engines: &Installation) {
+/// Starts a gateway with `client.crt`, and waits until it is connected and warns of its expiry.
+fn start_gateway_that_warns(engines: &Installation) -> Program {
     const WARNING: &str = "client.crt (CN=proxy-1) expires within 5 days";
     let [metrics] = address::free();
     let config = format!(
@@ -300,13 +308,41 @@ fn assert_the_gateway_warns(engines: &Installation) {
     let checked = run(&mut gateway("check")).success();
     assert!(checked.contains(WARNING), "{checked}");
     let log = engines.path("kms.log");
-    let _gateway = Program::start(gateway("run").stderr(fs::File::create(&log).unwrap()));
+    let program = Program::start(gateway("run").stderr(fs::File::create(&log).unwrap()));
     wait::eventually("the gateway warns", || {
         let mut curl = Command::new(tool::require("curl"));
         let page = run(curl.args(["--noproxy", "*", &format!("http://{metrics}/metrics")])).stdout;
         page.contains("\nhsm_kms_expiring_certificates 2\n")
+            && page.contains("\nhsm_kms_usable_engines 2\n")
             && fs::read_to_string(&log).unwrap().contains(WARNING)
     });
+    program
+}
+
+#[test]
+fn the_proxy_serves_while_standard_error_is_full_closed_or_blocked() {
+    let mut stack = Monitored::new(InstallationOptions::default());
+    let full = fs::File::options().write(true).open("/dev/full").unwrap();
+    let (closed, _) = UnixStream::pair().unwrap();
+    let (mut blocked, _unread) = UnixStream::pair().unwrap();
+    blocked.set_nonblocking(true).unwrap();
+    while blocked.write(&[0]).is_ok() {}
+    blocked.set_nonblocking(false).unwrap();
+    let streams: [(OwnedFd, bool); 3] =
+        [(full.into(), true), (closed.into(), true), (blocked.into(), false)];
+
+    let sockets = [0, 1].map(|replica| stack.engines.socket(replica));
+    let site = stack.proxy.site("localhost");
+    for (stderr, drops_lines) in streams {
+        stack.proxy.start_with_stderr(&sockets, &stack.engines.path("web"), &site, stderr.into());
+        // The only worker logs this handshake.
+        stack.proxy.connect("unknown", &stack.engines.path("localhost.pem")).unwrap_err();
+        stack.assert_serves();
+        wait::eventually("dropped lines are counted", || {
+            let page = stack.proxy.page("/metrics");
+            page.contains("\nhsm_proxy_log_lines_dropped_total 0\n") != drops_lines
+        });
+    }
 }
 
 #[test]
