@@ -120,7 +120,8 @@ pub(crate) async fn run<T: Send + Sync + 'static>(
         return std::future::pending().await;
     }
     thread::run(move || {
-        let (keys, challenges) = (Arc::clone(&keys), Arc::clone(&challenges));
+        let keys = Arc::clone(&keys);
+        let challenges = Arc::clone(&challenges);
         follow_plans(configurations.clone(), current, keys, challenges, Arc::clone(&metrics))
     })
     .await

@@ -152,7 +152,7 @@ impl SharedResources {
             site_certificates,
             client_certs,
             directories,
-            dependencies: Dependency::of_outgoing_connections(config),
+            dependencies: Dependency::load_outgoing(config),
             known_keys: Arc::clone(&self.known_keys),
             health: CurrentHealth::default(),
             staples,

@@ -97,7 +97,7 @@ impl Monitor {
 
     /// Records that the file's `parts` have unsealed a replica.
     pub(super) fn on_unsealed(&mut self, parts: &[Secret]) {
-        self.content = Some(Content::of(parts));
+        self.content = Some(Content::from_parts(parts));
         self.problem = None;
         self.next_comparison = Instant::now();
         self.next_opening = Instant::now() + OPEN_INTERVAL;
@@ -116,7 +116,7 @@ impl Monitor {
         if now >= self.next_opening {
             match source.open(file) {
                 Ok(parts) => {
-                    self.content.get_or_insert_with(|| Content::of(&parts));
+                    self.content.get_or_insert_with(|| Content::from_parts(&parts));
                     self.problem = None;
                     self.next_opening = now + OPEN_INTERVAL;
                     self.retry_delay = COMPARE_INTERVAL;
@@ -154,7 +154,7 @@ impl Monitor {
 }
 
 impl Content {
-    fn of(parts: &[Secret]) -> Self {
+    fn from_parts(parts: &[Secret]) -> Self {
         match parts.first().map(|part| Share::parse(SharePurpose::Unseal, part.expose())) {
             Some(Ok(share)) => Self::Shares { split_id: share.split_id(), count: parts.len() },
             _ => Self::Secret { id: None },

@@ -40,8 +40,14 @@ impl EarlySites {
         hosts: Arc<ClusterHosts>,
     ) -> Self {
         let listing = Some(ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE });
-        let (without_key, sites) = Default::default();
-        Self { client, objects, hosts, listing, without_key, sites }
+        Self {
+            client,
+            objects,
+            hosts,
+            listing,
+            without_key: BTreeSet::new(),
+            sites: BTreeMap::new(),
+        }
     }
 
     /// Adds the sites that have lost their key, and continues the listing. Blocks.

@@ -24,7 +24,7 @@ impl Dependency {
 
     /// Reads the files for the proxy's own connections. Returns each dependency with the name of
     /// its table.
-    pub(crate) fn of_outgoing_connections(config: &Config) -> Vec<(Box<str>, Self)> {
+    pub(crate) fn load_outgoing(config: &Config) -> Vec<(Box<str>, Self)> {
         let upstreams = config.upstreams.iter().filter(|upstream| upstream.tls_ca.is_some());
         let upstreams = upstreams
             .map(|upstream| (format!("upstream {}", upstream.name), &upstream.tls_ca, None));

@@ -18,7 +18,7 @@ pub(super) fn reports(config: &Config, now: OffsetDateTime) -> Vec<SiteReport> {
         let problems = policy.client_certificates.iter().flat_map(|clients| clients.problems(now));
         reports.extend(problems.map(|problem| report(hosts(site), &problem)));
     }
-    for (table, dependency) in Dependency::of_outgoing_connections(config) {
+    for (table, dependency) in Dependency::load_outgoing(config) {
         reports.extend(dependency.problem(now).map(|problem| report(table.into(), &problem)));
     }
     reports
