@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use hsm_e2e::{Token, write_private};
 use proptest::prelude::*;
-use proptest::test_runner::{Config, RngSeed, TestRunner};
+use proptest::test_runner::{Config, TestRunner};
 use windows_sys::Win32::Foundation::{
     NTE_DEVICE_NOT_READY, NTE_FAIL, NTE_INCORRECT_PASSWORD, NTE_INVALID_HANDLE,
     NTE_INVALID_PARAMETER, NTE_NOT_SUPPORTED, NTE_PERM, NTE_PROVIDER_DLL_FAIL,
@@ -232,12 +232,7 @@ fn arbitrary_arguments_do_not_panic() {
                 SmartCardKeyCertificate|SHA1|SHA256|SHA512|PUBLICBLOB|\\PC{0,300}";
     let length = prop_oneof![Just(4), Just(32), Just(64), Just(256), 0..600_usize];
     let bytes = length.prop_flat_map(|length| prop::collection::vec(any::<u8>(), length));
-    let config = Config {
-        cases: 200,
-        rng_seed: RngSeed::Fixed(26),
-        failure_persistence: None,
-        ..Config::default()
-    };
+    let config = Config { cases: 200, failure_persistence: None, ..Config::default() };
     let cases = (name, bytes, 0..2_usize, any::<u32>());
     let result = TestRunner::new(config).run(&cases, |(name, bytes, index, number)| {
         let key = keys[index];

@@ -93,7 +93,6 @@ fn write_field(name: &str, value: &[u8], out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use proptest::test_runner::{Config, RngSeed};
 
     use super::*;
 
@@ -148,12 +147,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(Config {
-            rng_seed: RngSeed::Fixed(3),
-            failure_persistence: None,
-            ..Config::default()
-        })]
-
         #[test]
         fn encoding_round_trips(
             status in 100_u16..600,
