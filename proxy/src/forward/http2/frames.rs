@@ -152,8 +152,14 @@ impl FrameHeader {
         if self.kind == CONTINUATION {
             return Some(payload);
         }
+        payload.get(self.block_offset()..self.block_end(payload)?)
+    }
+
+    /// The offset of the padding in a `HEADERS` payload, of which the first byte is enough. `None`
+    /// if the payload is too short for its padding.
+    pub(super) fn block_end(&self, payload: &[u8]) -> Option<usize> {
         let padding = if self.flags & PADDED != 0 { *payload.first()? } else { 0 };
-        payload.get(self.block_offset()..payload.len().checked_sub(padding.into())?)
+        (self.length as usize).checked_sub(padding.into())
     }
 
     /// Whether `HEADERS` or `CONTINUATION` is the last frame of its header block.

@@ -24,7 +24,7 @@ pub(crate) struct Path {
 pub(crate) enum PathSearch {
     /// A quick check found no bytes that h2 rejects, or the path is not a literal.
     Plain,
-    /// The path may contain bytes that h2 rejects.
+    /// The path may contain bytes that h2 rejects, or equal a placeholder.
     Suspicious(Path),
     /// The block ends before the path does.
     Truncated,
@@ -56,6 +56,7 @@ pub(crate) fn find_path(block: &[u8]) -> PathSearch {
                     has_long_code(value)
                 } else {
                     crate::forward::raw_target::may_need_encoding(value)
+                        || super::raw_paths::may_be_short_placeholder(value)
                 };
                 if !suspicious {
                     return PathSearch::Plain;

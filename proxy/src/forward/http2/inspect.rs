@@ -117,8 +117,9 @@ impl Http2Inspector {
             let payload = start + frames::FRAME_HEADER_LEN;
             let end = input.len().min(payload + head.length as usize);
             let block = payload + head.block_offset();
-            let search = if block < end {
-                hpack::find_path(&input[block..end])
+            let block_end = end.min(payload + head.block_end(&input[payload..]).unwrap_or(0));
+            let search = if block < block_end {
+                hpack::find_path(&input[block..block_end])
             } else {
                 PathSearch::Truncated
             };

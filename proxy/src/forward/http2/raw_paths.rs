@@ -26,6 +26,9 @@ const PREFIX: &[u8] = "/\u{80}".as_bytes();
 /// Shorter paths have no space for the prefix and a number.
 const MIN_PREFIXED_LEN: usize = PREFIX.len() + 6;
 
+/// The digits of a placeholder's number. Their Huffman codes make a path suspicious.
+const DIGITS: [u8; 3] = [b'|', b'^', b'\\'];
+
 /// Paths that h2 rejects although common clients send them, such as `/?key="abc"`.
 ///
 /// h2 receives a placeholder instead. It has the same length, because the dynamic tables of the
@@ -50,11 +53,20 @@ struct Entry {
 impl RawPaths {
     /// Returns the placeholder that h2 receives for this path, or `None` if the path is valid or
     /// can't be repaired. `is_indexed` is whether the path is added to the dynamic table.
+    ///
+    /// If the request could otherwise get another request's path, returns a path that h2 rejects.
     pub(crate) fn placeholder_for(&self, text: &[u8], is_indexed: bool) -> Option<Vec<u8>> {
         let marker = if text.starts_with(PREFIX) { 1..PREFIX.len() } else { 0..0 };
         let raw = illegal_positions(text, false, true).filter(|index| !marker.contains(index));
         let raw: Vec<usize> = marker.clone().chain(raw).collect();
-        if raw.is_empty() || text.first() != Some(&b'/') || memchr::memchr(b'#', text).is_some() {
+        let is_ambiguous = !marker.is_empty() || may_be_short_placeholder(text);
+        let rejected = || vec![b' '; text.len()];
+        if memchr::memchr(b'#', text).is_some() {
+            // h2 drops the fragment, and the rest may be a placeholder.
+            return is_ambiguous.then(rejected);
+        }
+        let needs_placeholder = !raw.is_empty() || (is_ambiguous && text.len() < MIN_PREFIXED_LEN);
+        if !needs_placeholder || text.first() != Some(&b'/') {
             return None;
         }
         let path = PathAndQuery::try_from(percent_encode(text, raw)).ok()?;
@@ -85,7 +97,7 @@ impl RawPaths {
         let free = (0..2 * MAX_PATHS)
             .map(|index| next.wrapping_add(index))
             .find(|&number| is_free(&make_placeholder(number)));
-        let number = free.unwrap_or(next);
+        let Some(number) = free else { return Some(rejected()) };
         let placeholder = make_placeholder(number);
         known.push_back(Entry {
             number,
@@ -118,6 +130,12 @@ impl RawPaths {
     }
 }
 
+/// Whether a path starts like a placeholder without [`PREFIX`]. Such a path is valid, but is also
+/// replaced, so that it is not mistaken for another.
+pub(super) fn may_be_short_placeholder(path: &[u8]) -> bool {
+    matches!(path, [b'/', b'|' | b'^' | b'\\', ..])
+}
+
 /// Evicts the oldest indexed or non-indexed paths until one of `length` bytes fits.
 fn evict(known: &mut VecDeque<Entry>, is_indexed: bool, length: usize) {
     while let Some(oldest) = next_to_evict(known, is_indexed, length) {
@@ -143,7 +161,6 @@ fn next_to_evict(known: &VecDeque<Entry>, is_indexed: bool, length: usize) -> Op
 
 /// Returns a placeholder path of `length` bytes that encodes `number`.
 fn make_placeholder(mut number: usize, length: usize) -> Vec<u8> {
-    const DIGITS: [u8; 3] = [b'|', b'^', b'\\'];
     let mut placeholder = if length < MIN_PREFIXED_LEN { b"/".to_vec() } else { PREFIX.to_vec() };
     placeholder.resize_with(length, || {
         let digit = DIGITS[number % DIGITS.len()];
@@ -244,5 +261,17 @@ mod tests {
         let other = paths.placeholder_for(&secret, false).unwrap();
         let path = paths.restore(&Uri::try_from(other).unwrap()).unwrap();
         assert!(path.path().starts_with("/%C2%80|"), "{path}");
+        // h2 would drop the fragment.
+        let with_fragment = paths.placeholder_for(&[&secret[..], b"#"].concat(), false).unwrap();
+        assert!(Uri::try_from(with_fragment).is_err());
+    }
+
+    #[test]
+    fn two_paths_never_share_a_placeholder() {
+        let paths = RawPaths::default();
+        let uri = |text: &[u8]| Uri::try_from(paths.placeholder_for(text, true).unwrap());
+        let uris = [b"/<", b"/>", b"/`"].map(|text| uri(text).unwrap());
+        assert!(uri(b"/\xe9").is_err(), "there are only three placeholders of this length");
+        assert_eq!(uris.map(|uri| paths.restore(&uri).unwrap()), ["/%3C", "/%3E", "/%60"]);
     }
 }

@@ -74,6 +74,26 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
     assert_eq!(forwarded(&sent, sent.len(), &paths), expected);
 }
 
+#[test]
+fn padding_is_not_mistaken_for_the_rest_of_a_path() {
+    let first = frame(frames::HEADERS, 8 | END_STREAM, 1, b"\x02\x82\x87\x04\x05/ab\"\"");
+    let rest = frame(frames::CONTINUATION, END_HEADERS, 1, b"cd\x41\x01a");
+    let sent = [PREFACE, &first, &rest].concat();
+    for size in 1..=sent.len() {
+        assert_eq!(forwarded(&sent, size, &RawPaths::default()), sent, "pieces of {size}");
+    }
+}
+
+#[test]
+fn a_path_that_equals_a_short_placeholder_is_replaced_too() {
+    let paths = RawPaths::default();
+    let placeholder = paths.placeholder_for(b"/<", true).unwrap();
+    let sent = [PREFACE, &frame(frames::HEADERS, END_HEADERS, 1, &fields(&placeholder))].concat();
+    let start = PREFACE.len() + frames::FRAME_HEADER_LEN + 4;
+    let uri = http::Uri::try_from(&forwarded(&sent, sent.len(), &paths)[start..start + 2]).unwrap();
+    assert_eq!(paths.restore(&uri).unwrap().path().as_bytes(), placeholder);
+}
+
 /// A frame can announce 16 MiB and never send its path.
 #[test]
 fn oversized_frames_are_not_buffered() {
