@@ -41,6 +41,9 @@ pub(crate) enum HeaderError {
     /// The header is longer than any valid one.
     #[error("the PROXY header is longer than {0} bytes")]
     TooLong(usize),
+    /// The header violates the protocol in a way that ppp does not detect.
+    #[error("bad PROXY header: {0}")]
+    Invalid(&'static str),
     /// The header violates version 1 of the protocol.
     #[error("bad PROXY header: {0}")]
     InvalidV1(#[from] ppp::v1::BinaryParseError),

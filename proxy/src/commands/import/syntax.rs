@@ -177,7 +177,7 @@ impl Parser<'_> {
                 break;
             }
             let c = self.take().ok_or_else(|| start.error("this quote is not closed"))?;
-            follows_dollar = c == '$';
+            follows_dollar = c == '$' || (follows_dollar && c == '{');
             match c {
                 '\\' => match self.take() {
                     Some(escaped @ ('"' | '\'' | '\\')) => word.push(escaped),
@@ -292,6 +292,7 @@ mod tests {
             (r#"a "\"\\\n" \.php$ x\;y;"#, &["\"\\\n", r"\.php$", r"x\;y"]),
             ("a b#c d}e f\"g # h;\r\n i;", &["b#c", "d}e", "f\"g", "i"]),
             ("a ${b}c $d{}", &["${b}c", "$d"]),
+            ("a ${{b;", &["${{b"]),
             (r#"if ($a = "b"){}"#, &["($a", "=", "b", ")"]),
         ] {
             assert_eq!(parse_text(text).unwrap()[0].arguments(), expected, "{text}");

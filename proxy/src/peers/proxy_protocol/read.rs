@@ -72,11 +72,16 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Endpoints>, He
 }
 
 fn parse_v1(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
+    // ppp accepts a space instead of the CR.
+    let line =
+        header.strip_suffix(b"\r\n").ok_or(HeaderError::Invalid("it must end with CR LF"))?;
     // The rest of such a line must be ignored (section 2.1).
-    if let Some(b" " | b"\r") = header.strip_prefix(b"PROXY UNKNOWN").and_then(|rest| rest.get(..1))
-        && header.ends_with(b"\r\n")
-    {
+    if let Some([] | [b' ' | b'\r', ..]) = line.strip_prefix(b"PROXY UNKNOWN") {
         return Ok(None);
+    }
+    // ppp accepts a port with a sign.
+    if line.contains(&b'+') {
+        return Err(HeaderError::Invalid("it contains a plus sign"));
     }
     let parsed = v1::Header::try_from(header)?;
     Ok(match parsed.addresses {

@@ -131,8 +131,10 @@ fn take_trailers(buffer: &mut BytesMut) -> Result<Option<Frame<Bytes>>, Upstream
     else {
         return Err(invalid());
     };
-    let trailers = header_map(headers.iter()).filter(|_| bytes[..length].ends_with(b"\r\n\r\n"));
-    let trailers = trailers.ok_or_else(invalid)?;
+    // httparse accepts a bare LF, unlike hyper's decoder.
+    let mut lines = bytes[..length].split_inclusive(|&byte| byte == b'\n');
+    let has_bare_lf = lines.any(|line| !line.ends_with(b"\r\n"));
+    let trailers = header_map(headers.iter()).filter(|_| !has_bare_lf).ok_or_else(invalid)?;
     buffer.advance(length);
     Ok(Some(Frame::trailers(trailers)))
 }

@@ -7,7 +7,7 @@ use http_body_util::BodyExt;
 use hyper::ext::ReasonPhrase;
 use proptest::prelude::*;
 use proptest::sample::select;
-use proptest::test_runner::{Config, RngSeed, TestRunner};
+use proptest::test_runner::{Config, TestRunner};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
@@ -186,8 +186,7 @@ fn responses() -> impl Strategy<Value = Vec<u8>> {
 
 #[test]
 fn direct_exchanges_agree_with_hyper() {
-    let config = Config { cases: 1500, rng_seed: RngSeed::Fixed(1), ..Config::default() };
-    let config = Config { failure_persistence: None, ..config };
+    let config = Config { cases: 1500, failure_persistence: None, ..Config::default() };
     let methods = select(&["GET", "GET", "DELETE", "HEAD"][..]);
     let targets = select(&["/", "/a%20b?c=d", "/?", "*"][..]);
     let cases = (methods, targets, responses(), select(&[1, 7, 1000, 1000][..]));
@@ -201,6 +200,14 @@ fn direct_exchanges_agree_with_hyper() {
     };
     TestRunner::new(config).run(&cases, compare).unwrap();
     assert!(reused.get() > 50, "too few responses are valid: {reused:?}");
+}
+
+#[test]
+fn trailers_with_a_bare_line_feed_are_refused() {
+    let response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\na: b\nc: d\r\n\r\n";
+    for uses_hyper in [false, true] {
+        assert_eq!(run(outcome(uses_hyper, "GET", "/", response, 1000)).body, None);
+    }
 }
 
 #[test]
