@@ -72,6 +72,8 @@ use metered::{Inspection, Metered, RefusalReporter};
 use recorder::Recorder;
 use reload::{ReloadStatus, ReloadTracker, Settings, SettingsSource};
 use tunnel::Tunnel;
+#[cfg(any(test, feature = "fuzzing"))]
+pub use {http1::fuzz::HTTP1_REQUEST, http2::fuzz::HTTP2, http3::fuzz::HTTP3};
 
 /// hyper's default limit on the number of headers in a request.
 const HYPER_MAX_HEADERS: usize = 100;

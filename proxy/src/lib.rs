@@ -19,6 +19,11 @@ mod file_io;
 mod file_loader;
 mod files;
 mod forward;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzz;
+#[cfg(any(test, feature = "fuzzing"))]
+mod fuzz_target;
 mod generation;
 mod header_name;
 mod http;

@@ -50,6 +50,8 @@ pub(crate) use connect::connect_to;
 pub(crate) use executor::Executor;
 pub use group::ServerGroup;
 pub(crate) use groups::ServerGroups;
+#[cfg(any(test, feature = "fuzzing"))]
+pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};
 pub(crate) use probe::UpstreamProbe;
 pub(crate) use resolve::AddressCache;

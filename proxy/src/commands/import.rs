@@ -10,6 +10,8 @@ mod condition;
 mod content;
 mod directives;
 mod document;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz;
 mod globals;
 mod headers;
 mod include;

@@ -49,7 +49,7 @@ impl ClientStream for TcpStream {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 impl ClientStream for tokio::io::DuplexStream {
     fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())

@@ -1,6 +1,8 @@
 //! Serves HTTP/1 connections, and hibernates them while they are idle. hyper's connection and its
 //! buffers exist only from the first byte of a request until shortly after the response.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 pub(super) mod inspect;
 pub(super) mod refusal;
 

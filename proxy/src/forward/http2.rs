@@ -6,6 +6,8 @@
 
 pub(super) mod flood;
 mod frames;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 pub(super) mod hpack;
 pub(super) mod inspect;
 mod pacer;

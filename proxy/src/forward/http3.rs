@@ -5,6 +5,8 @@ mod control;
 mod error;
 mod flood;
 mod frames;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 mod head;
 mod qpack;
 mod request;

@@ -1,6 +1,8 @@
 //! The PROXY protocol (HAProxy's `doc/proxy-protocol.txt`), in which a load balancer or proxy
 //! prefixes a relayed connection with a header that carries the client's address.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz;
 mod read;
 mod write;
 

@@ -4,6 +4,8 @@
 //! it. So a request is refused if an upstream could read its path as that of another route.
 
 mod entry;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzz;
 mod patterns;
 mod prefixes;
 mod restricted;

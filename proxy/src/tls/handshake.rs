@@ -29,6 +29,8 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 pub(crate) use error::HandshakeError;
 pub(crate) use failure_log::FailureLog;
 pub(crate) use handshake_io::HandshakeIo;
+#[cfg(any(test, feature = "fuzzing"))]
+pub use quic::fuzz::QUIC_PADDING;
 pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{INTERNAL_ERROR, MISSING_EXTENSION, UNRECOGNIZED_NAME, refuse};

@@ -7,6 +7,8 @@
 
 mod decode;
 mod direct;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 mod head;
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use quinn_proto::coding::Codec;
 
 use super::error::{Code, Error};
 use crate::http::body::StallTimer;
-use crate::quic::{Delivery, RecvStream, SendStream};
+use crate::quic::{Delivery, RecvStream, SendStream, StreamError};
 
 pub(super) const DATA: u64 = 0;
 pub(super) const HEADERS: u64 = 1;
@@ -36,8 +36,8 @@ pub(super) fn is_known(kind: u64) -> bool {
 }
 
 /// Reads a stream frame by frame, and buffers only what the caller asks for.
-pub(super) struct Reader {
-    stream: RecvStream,
+pub(super) struct Reader<S = RecvStream> {
+    stream: S,
     buffered: Bytes,
     /// A partial varint sequence, or a partial payload that is being collected.
     partial: Vec<u8>,
@@ -46,10 +46,6 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(stream: RecvStream) -> Self {
-        Self { stream, buffered: Bytes::new(), partial: Vec::new(), left: 0 }
-    }
-
     /// Sets the error code with which the stream is stopped when this is dropped.
     pub(super) fn set_stop_code(&mut self, code: Code) {
         self.stream.set_stop_code(code as u32);
@@ -58,6 +54,12 @@ impl Reader {
     /// See [`RecvStream::reserve_credit`].
     pub(super) fn reserve_credit(&mut self, length: Option<u64>) {
         self.stream.reserve_credit(length);
+    }
+}
+
+impl<S: Source> Reader<S> {
+    pub(super) fn new(stream: S) -> Self {
+        Self { stream, buffered: Bytes::new(), partial: Vec::new(), left: 0 }
     }
 
     /// Returns the length of the payload that is about to be read, or an error if it is longer than
@@ -142,6 +144,18 @@ impl Reader {
             self.buffered = bytes;
         }
         Poll::Ready(Ok(true))
+    }
+}
+
+/// The input of a [`Reader`]. The fuzz target has no QUIC connection.
+pub(super) trait Source {
+    /// Returns the next bytes, or `None` at the end of the stream.
+    fn poll_read(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>>;
+}
+
+impl Source for RecvStream {
+    fn poll_read(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
+        Self::poll_read(self, cx)
     }
 }
 

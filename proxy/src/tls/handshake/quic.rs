@@ -1,5 +1,7 @@
 //! QUIC handshakes (RFC 9001). They share sites, tickets and the signing budget with TCP.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
 mod keys;
 mod padding;
 mod session;
