@@ -8,6 +8,7 @@
 
 mod access;
 mod activity;
+mod admission;
 mod budget;
 mod buffering;
 mod client_stream;

@@ -16,6 +16,7 @@ use tracing::debug;
 
 use super::access::{self, AccessRequest, Decision, Grant};
 use super::activity::InFlight;
+use super::admission::{Admission, admit};
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect::redirect;
@@ -24,7 +25,7 @@ use super::stream::content_length;
 use super::target::{Target, add_missing_host, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
-use super::{Client, Forwarder, Role, buffering, no_content};
+use super::{Client, Role, buffering, no_content};
 use crate::config::Redirect;
 use crate::files::Outcome;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
@@ -35,9 +36,8 @@ use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
-use crate::sites::routes::{PathAction, RouteEntry, Selection};
+use crate::sites::routes::{PathAction, RouteEntry};
 use crate::sites::{Site, Upstream};
-use crate::throttle::SharedBucket;
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse};
 
 /// Answers one request.
@@ -136,9 +136,7 @@ async fn forward(
         identity.remove_except_credentials(&mut parts.headers);
         body = body.without_trailers(identity);
     }
-    let selection = site.routes.find(&parts);
-    let route = selection.as_ref().ok().and_then(|selection| selection.entry);
-    let policy = route.and_then(|route| route.policy.as_ref()).unwrap_or(&site.http);
+    let Admission { route, policy, body_limit, path } = admit(client, site, &parts);
     if parts.headers.contains_key(UPGRADE)
         && !body.is_end_stream()
         && listed_upgrade(policy, &parts).is_none()
@@ -175,12 +173,12 @@ async fn forward(
         site,
         route,
         policy,
+        body_limit,
         info: &info,
         servers: servers.as_deref(),
         record,
         grant: &grant,
     };
-    let path = selection.map(|Selection { path, .. }| path);
     let mut response = match route_request(&context, path, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
@@ -230,6 +228,8 @@ struct RequestContext<'a> {
     route: Option<&'a RouteEntry>,
     /// The route's policy, or else the site's.
     policy: &'a HttpPolicy,
+    /// The maximum length of the request's body in bytes.
+    body_limit: u64,
     info: &'a RequestInfo<'a>,
     /// Records which servers were tried, for logs and traces. `None` if neither needs it.
     servers: Option<&'a UpstreamRecord>,
@@ -238,15 +238,8 @@ struct RequestContext<'a> {
     grant: &'a OnceCell<Box<Grant>>,
 }
 
-impl RequestContext<'_> {
-    /// The maximum length of the request's body in bytes.
-    fn body_limit(&self) -> u64 {
-        self.policy.body_bytes.unwrap_or(self.site.body_bytes)
-    }
-}
-
-/// Applies the limits and access control, and gets the response from the request's upstream or
-/// handler. `path` is an error if no route could be selected.
+/// Applies the size limit and access control, and gets the response from the request's upstream or
+/// handler. `path` is an error if the request was not admitted.
 async fn route_request(
     context: &RequestContext<'_>,
     path: Result<PathAction, ForwardError>,
@@ -255,13 +248,12 @@ async fn route_request(
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, route, policy, info, .. } = *context;
-    let accepted = policy.compression.accepted(&mut parts.headers);
-    check_rate_limits(context)?;
+    let path = path?;
     // If the declared length is too large, reject the body before the client sends any of it.
-    if body.size_hint().lower() > context.body_limit() {
+    if body.size_hint().lower() > context.body_limit {
         return Err(ForwardError::BodyTooLarge);
     }
-    let path = path?;
+    let accepted = policy.compression.accepted(&mut parts.headers);
     let destination = route.map_or(&site.upstream, |entry| &entry.route.upstream);
     if let Some(access) = route.map_or(&site.access, |route| &route.access) {
         let merges_slashes = matches!(path, PathAction::Rewrite(_))
@@ -333,18 +325,6 @@ fn compressed(
     }
 }
 
-/// Applies the rate limits of the client, the route and the site.
-fn check_rate_limits(context: &RequestContext<'_>) -> Result<(), ForwardError> {
-    let RequestContext { client, site, route, .. } = *context;
-    let Forwarder { clients, limits, .. } = &*client.forwarder;
-    let take = |bucket: Option<&SharedBucket>| bucket.map_or(Ok(()), SharedBucket::take);
-    clients
-        .request(client.connection.remote.ip(), limits)
-        .and_then(|()| take(route.and_then(|route| route.max_requests.as_deref())))
-        .and_then(|()| take(site.max_requests.as_deref()))
-        .map_err(ForwardError::TooManyRequests)
-}
-
 /// Logs why a request was not forwarded, and returns the most specific error known.
 fn log_failure(client: &Client, failure: ForwardError) -> ForwardError {
     let failure = match (failure, client.activity.violation()) {
@@ -384,7 +364,7 @@ async fn to_upstream(
         && upgrade.is_none()
         && buffering::request::is_allowed(&parts.headers, upstream)
     {
-        let limit = context.body_limit();
+        let limit = context.body_limit;
         body = Box::pin(buffering::request::buffer(client, &mut parts.headers, body, stall, limit))
             .await?;
     }
@@ -418,7 +398,7 @@ async fn to_upstream(
     } else {
         let continue_gate = expects_continue.then(ContinueGate::default);
         let (body, progress) =
-            RequestBody::streaming(body, stall, context.body_limit(), continue_gate.clone());
+            RequestBody::streaming(body, stall, context.body_limit, continue_gate.clone());
         Outgoing {
             request: Box::new(Request::from_parts(*parts, body)),
             progress: Some(progress),

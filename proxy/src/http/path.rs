@@ -3,15 +3,18 @@
 //! Servers disagree about `%2F`, backslashes, `;` parameters, null bytes, dot segments and repeated
 //! slashes. An *interpretation* is the decoded path that one combination of those choices leads to.
 
+mod budget;
+mod folded;
+
 use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-/// The maximum number of interpretations of one path. Real paths have a handful.
-const MAX_INTERPRETATIONS: usize = 256;
+pub(crate) use budget::{Budget, TooManyInterpretations};
+pub(crate) use folded::{Folded, fold_non_ascii};
 
-/// The limit for all interpretations of one path together, in bytes.
-const MAX_INTERPRETATIONS_SIZE: usize = 512 * 1024;
+/// The first letters of the extensions of scripts, such as `php5`, `phtml` and `aspx`.
+const SCRIPT_EXTENSIONS: [&[u8; 3]; 5] = [b"php", b"pht", b"cgi", b"asp", b"jsp"];
 
 /// The characters that can't appear in a path without percent-encoding (RFC 3986, section 3.3).
 const NOT_IN_PATH: &AsciiSet = &CONTROLS
@@ -28,82 +31,143 @@ const NOT_IN_PATH: &AsciiSet = &CONTROLS
     .add(b'}');
 
 /// The distinct interpretations of a path. The first one makes none of the optional changes.
-pub(crate) struct Interpretations(Vec<Vec<u8>>);
+pub(crate) struct Interpretations<'a>(Vec<Cow<'a, [u8]>>);
 
-/// A path has too many interpretations to compare them all.
-#[derive(Debug)]
-pub(crate) struct TooManyInterpretations;
+/// A change that servers make to a path.
+#[derive(Clone, Copy)]
+struct Step {
+    /// A quick test that is true of every path that `apply` would change.
+    applies: fn(&[u8]) -> bool,
+    apply: fn(&[u8]) -> Vec<u8>,
+}
 
-impl Interpretations {
+const DECODE_ORDINARY: Step = Step {
+    applies: |path| path.contains(&b'%'),
+    apply: |path| decode(path, |byte| !is_special(byte)),
+};
+const REMOVE_AUTHORITY: Step =
+    Step { applies: |path| path.starts_with(b"//"), apply: remove_authority };
+const MERGE_SLASHES: Step =
+    Step { applies: |path| follows_slash(path, b'/'), apply: merge_slashes };
+const REMOVE_DOTS: Step = Step { applies: |path| follows_slash(path, b'.'), apply: remove_dots };
+const REMOVE_PARAMETERS: Step =
+    Step { applies: |path| path.contains(&b';'), apply: remove_parameters };
+const REPLACE_BACKSLASHES: Step =
+    Step { applies: |path| path.contains(&b'\\'), apply: replace_backslashes };
+const DECODE_SLASHES: Step =
+    Step { applies: |path| path.contains(&b'%'), apply: |path| decode(path, |byte| byte == b'/') };
+const DECODE_BACKSLASHES: Step = Step {
+    applies: |_| true,
+    apply: |path| replace_backslashes(&decode(path, |byte| byte == b'\\')),
+};
+const DECODE_REST: Step = Step {
+    applies: |path| path.contains(&b'%'),
+    apply: |path| decode(path, |byte| byte != b'/' && is_special(byte)),
+};
+const CUT_AT_NULL: Step = Step {
+    applies: |path| path.contains(&0),
+    apply: |path| path.split(|&byte| byte == 0).next().unwrap_or_default().to_vec(),
+};
+
+impl<'a> Interpretations<'a> {
     /// Returns the interpretations of servers that resolve dot segments and merge slashes after
     /// decoding.
-    pub(crate) fn normalized(path: &str) -> Result<Self, TooManyInterpretations> {
-        let mut interpretations = Self(vec![decode(path.as_bytes(), |byte| !is_special(byte))]);
-        interpretations.add_separators()?;
-        interpretations.map(|path| remove_dots(&merge_slashes(path)));
+    pub(crate) fn normalized(
+        path: &'a str,
+        budget: &Budget,
+    ) -> Result<Self, TooManyInterpretations> {
+        let mut interpretations = Self(vec![path.as_bytes().into()]);
+        interpretations.map(DECODE_ORDINARY, budget)?;
+        interpretations.add_separators(budget)?;
+        interpretations.map(MERGE_SLASHES, budget)?;
+        interpretations.map(REMOVE_DOTS, budget)?;
         Ok(interpretations)
     }
 
     /// Returns the interpretations of servers that normalize a path partly, or not at all.
-    pub(crate) fn unnormalized(path: &str) -> Result<Self, TooManyInterpretations> {
-        let mut interpretations = Self(vec![path.into()]);
+    pub(crate) fn unnormalized(
+        path: &'a str,
+        budget: &Budget,
+    ) -> Result<Self, TooManyInterpretations> {
+        let mut interpretations = Self(vec![path.as_bytes().into()]);
         if is_plain(path) {
             return Ok(interpretations);
         }
-        interpretations.branch(remove_dots)?;
-        interpretations.map(|path| decode(path, |byte| !is_special(byte)));
-        interpretations.branch(remove_dots)?;
-        interpretations.add_separators()?;
-        interpretations.branch(remove_authority)?;
-        interpretations.branch(merge_slashes)?;
-        interpretations.branch(remove_dots)?;
+        interpretations.branch(REMOVE_DOTS, budget)?;
+        interpretations.map(DECODE_ORDINARY, budget)?;
+        interpretations.branch(REMOVE_DOTS, budget)?;
+        interpretations.add_separators(budget)?;
+        interpretations.branch(REMOVE_AUTHORITY, budget)?;
+        interpretations.branch(MERGE_SLASHES, budget)?;
+        interpretations.branch(REMOVE_DOTS, budget)?;
         Ok(interpretations)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.iter().map(Vec::as_slice)
+        self.0.iter().map(|path| &**path)
     }
 
     /// Adds interpretations that were derived elsewhere.
     pub(crate) fn extend(&mut self, interpretations: impl Iterator<Item = Vec<u8>>) {
-        interpretations.for_each(|interpretation| self.insert(interpretation));
+        interpretations.for_each(|interpretation| self.insert(interpretation.into()));
     }
 
     /// Adds the interpretations that differ in which characters end a segment, and completes the
     /// decoding.
-    fn add_separators(&mut self) -> Result<(), TooManyInterpretations> {
-        self.branch(remove_parameters)?;
-        self.branch(|path| decode(path, |byte| byte == b'/'))?;
-        self.branch(replace_backslashes)?;
-        self.branch(|path| replace_backslashes(&decode(path, |byte| byte == b'\\')))?;
-        self.map(|path| decode(path, |byte| byte != b'/' && is_special(byte)));
-        self.branch(remove_parameters)?;
-        self.branch(|path| path.split(|&byte| byte == 0).next().unwrap_or_default().to_vec())
+    fn add_separators(&mut self, budget: &Budget) -> Result<(), TooManyInterpretations> {
+        // The other interpretations have only lost segments of the first.
+        let escaped = escaped_bytes(&self.0[0]);
+        let is_escaped = |byte: u8| escaped >> byte & 1 == 1;
+        self.branch(REMOVE_PARAMETERS, budget)?;
+        if is_escaped(b'/') {
+            self.branch(DECODE_SLASHES, budget)?;
+        }
+        self.branch(REPLACE_BACKSLASHES, budget)?;
+        if is_escaped(b'\\') {
+            self.branch(DECODE_BACKSLASHES, budget)?;
+        }
+        if [b'\\', b';', b'%', 0].into_iter().any(is_escaped) {
+            self.map(DECODE_REST, budget)?;
+        }
+        self.branch(REMOVE_PARAMETERS, budget)?;
+        self.branch(CUT_AT_NULL, budget)
     }
 
     /// Applies a step that every server takes.
-    fn map(&mut self, step: impl Fn(&[u8]) -> Vec<u8>) {
-        for path in std::mem::take(&mut self.0) {
-            self.insert(step(&path));
-        }
-    }
-
-    /// Applies a step that only some servers take.
-    fn branch(&mut self, step: impl Fn(&[u8]) -> Vec<u8>) -> Result<(), TooManyInterpretations> {
-        for index in 0..self.0.len() {
-            self.insert(step(&self.0[index]));
-        }
-        let size: usize = self.0.iter().map(Vec::len).sum();
-        if self.0.len() > MAX_INTERPRETATIONS || size > MAX_INTERPRETATIONS_SIZE {
-            return Err(TooManyInterpretations);
+    fn map(&mut self, step: Step, budget: &Budget) -> Result<(), TooManyInterpretations> {
+        if self.iter().any(step.applies) {
+            for path in std::mem::take(&mut self.0) {
+                self.insert(step.run(&path, budget)?.map_or(path, Cow::Owned));
+            }
         }
         Ok(())
     }
 
-    fn insert(&mut self, path: Vec<u8>) {
+    /// Applies a step that only some servers take.
+    fn branch(&mut self, step: Step, budget: &Budget) -> Result<(), TooManyInterpretations> {
+        for index in 0..self.0.len() {
+            if let Some(changed) = step.run(&self.0[index], budget)? {
+                self.insert(changed.into());
+            }
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, path: Cow<'a, [u8]>) {
         if !self.0.contains(&path) {
             self.0.push(path);
         }
+    }
+}
+
+impl Step {
+    /// Returns the changed path, or `None` if the step does not apply.
+    fn run(self, path: &[u8], budget: &Budget) -> Result<Option<Vec<u8>>, TooManyInterpretations> {
+        if !(self.applies)(path) {
+            return Ok(None);
+        }
+        budget.charge_pass(path)?;
+        Ok(Some((self.apply)(path)))
     }
 }
 
@@ -133,7 +197,7 @@ pub(crate) fn may_have_dot_segments(path: &str) -> bool {
         path.split(|&byte| byte == b'/').any(|segment| matches!(segment, b"." | b".."))
     };
     !is_plain(path)
-        && !Interpretations::unnormalized(path)
+        && !Interpretations::unnormalized(path, &Budget::new(path))
             .is_ok_and(|interpretations| !interpretations.iter().any(has_dots))
 }
 
@@ -145,9 +209,11 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     }
     let segments: Vec<&str> = path
         .split('/')
-        .map(|segment| match &*decode(segment.as_bytes(), |byte| byte == b'.') {
-            b"." => ".",
-            b".." => "..",
+        .map(|segment| match segment.as_bytes() {
+            [b'%', b'2', b'e' | b'E'] => ".",
+            [b'.', b'%', b'2', b'e' | b'E']
+            | [b'%', b'2', b'e' | b'E', b'.']
+            | [b'%', b'2', b'e' | b'E', b'%', b'2', b'e' | b'E'] => "..",
             _ => segment,
         })
         .collect();
@@ -156,25 +222,20 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&normalized).into_owned())
 }
 
-/// Folds an interpretation as Windows does: converts it to lower case, and removes the dots and
-/// white space at the end of each segment.
-pub(crate) fn fold(path: &[u8]) -> Cow<'_, [u8]> {
-    let is_folded = path.iter().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
-        && !path.split(|&byte| byte == b'/').any(|segment| segment.ends_with(b"."));
-    if is_folded {
-        return Cow::Borrowed(path);
-    }
-    // Converting to upper case first maps characters such as U+017F to ASCII letters.
-    let text = String::from_utf8_lossy(path).to_uppercase().to_lowercase();
-    let is_ignored = |c: char| c == '.' || c.is_whitespace() || c.is_control();
-    let segments: Vec<&str> = text
-        .split('/')
-        .map(|segment| match segment.trim_end_matches(is_ignored) {
-            "" => segment,
-            trimmed => trimmed,
-        })
-        .collect();
-    Cow::Owned(segments.join("/").into_bytes())
+/// Returns the prefixes of an interpretation that a server could run as a script, with the rest in
+/// `PATH_INFO` (RFC 3875, section 4.1.5): `/a.php` for `/a.php/b`.
+pub(crate) fn scripts(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let is_script = |extension: &[u8]| {
+        let start = extension.first_chunk::<3>().map(|start| start.map(|byte| byte | 0x20));
+        start.is_some_and(|start| SCRIPT_EXTENSIONS.contains(&&start))
+    };
+    // Most paths have no dot before their last slash.
+    let end = memchr::memrchr(b'/', path).filter(|&slash| path[..slash].contains(&b'.'));
+    let mut has_extension = false;
+    path[..end.map_or(0, |slash| slash + 1)].iter().enumerate().filter_map(move |(index, &byte)| {
+        has_extension |= byte == b'.' && is_script(&path[index + 1..]);
+        (byte == b'/' && std::mem::take(&mut has_extension)).then(|| &path[..index])
+    })
 }
 
 /// Percent-encodes a configured path.
@@ -218,6 +279,19 @@ fn escape_at(text: &[u8]) -> Option<u8> {
     u8::try_from(digit(high)? << 4 | digit(low)?).ok()
 }
 
+/// Returns the ASCII characters that are percent-encoded in a path, as a bit set.
+fn escaped_bytes(path: &[u8]) -> u128 {
+    let start = memchr::memchr(b'%', path).unwrap_or(path.len());
+    let escaped = path[start..].windows(3).filter_map(escape_at).filter(u8::is_ascii);
+    escaped.fold(0, |set, byte| set | 1 << byte)
+}
+
+/// Whether a segment starts with `byte`. Without an early exit, the loop is vectorized.
+fn follows_slash(path: &[u8], byte: u8) -> bool {
+    let pairs = path.iter().zip(path.get(1..).unwrap_or_default());
+    pairs.fold(false, |found, (&first, &second)| found | ((first == b'/') & (second == byte)))
+}
+
 fn replace_backslashes(path: &[u8]) -> Vec<u8> {
     path.iter().map(|&byte| if byte == b'\\' { b'/' } else { byte }).collect()
 }
@@ -234,9 +308,6 @@ fn remove_parameters(path: &[u8]) -> Vec<u8> {
 
 /// Removes `//host`, as a server does that parses the target as a URL reference.
 fn remove_authority(path: &[u8]) -> Vec<u8> {
-    if !path.starts_with(b"//") {
-        return path.to_vec();
-    }
     let rest = path.iter().skip_while(|&&byte| byte == b'/').skip_while(|&&byte| byte != b'/');
     std::iter::once(b'/').chain(rest.skip(1).copied()).collect()
 }
@@ -272,8 +343,12 @@ mod tests {
 
     use super::*;
 
-    fn texts(interpretations: &Interpretations) -> Vec<String> {
-        interpretations.iter().map(|path| String::from_utf8_lossy(path).into_owned()).collect()
+    fn texts<'a>(paths: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
+        paths.map(|path| String::from_utf8_lossy(path).into_owned()).collect()
+    }
+
+    fn normalized(path: &str) -> Vec<String> {
+        texts(Interpretations::normalized(path, &Budget::new(path)).unwrap().iter())
     }
 
     #[test]
@@ -294,11 +369,12 @@ mod tests {
 
     #[test]
     fn each_choice_of_a_server_gives_a_reading() {
-        let normalized = |path| texts(&Interpretations::normalized(path).unwrap());
         assert_eq!(normalized("/a%20b/%252F"), ["/a b/%2F"]);
         assert_eq!(normalized("/a%2Fb;c"), ["/a%2Fb;c", "/a%2Fb", "/a/b;c", "/a/b"]);
         assert!(normalized("/a%2f..\\b;c/d").contains(&"/b/d".to_owned()));
-        let unnormalized = texts(&Interpretations::unnormalized("//h/a//../b").unwrap());
+        let path = "//h/a//../b";
+        let unnormalized =
+            texts(Interpretations::unnormalized(path, &Budget::new(path)).unwrap().iter());
         for interpretation in ["//h/a//../b", "//h/a/b", "/h/b", "/a/b", "/b"] {
             assert!(
                 unnormalized.contains(&interpretation.to_owned()),
@@ -309,8 +385,16 @@ mod tests {
 
     #[test]
     fn the_work_for_one_path_is_limited() {
-        assert!(Interpretations::unnormalized(&"/a%20b%2Fc".repeat(6000)).is_ok());
-        assert!(Interpretations::normalized(&"/a%2Fb\\c%5Cd%3Be;f".repeat(3000)).is_err());
+        let is_read = |path: &str| Interpretations::unnormalized(path, &Budget::new(path)).is_ok();
+        assert!(is_read(&"/a%20b%2Fc".repeat(6000)));
+        assert!(!is_read(&("/a".repeat(9000) + "/x%2Fb\\c%5Cd%3Be;f/g/../h/%2e%2e//i%00")));
+    }
+
+    #[test]
+    fn a_script_ends_at_the_next_slash() {
+        let scripts = |path: &str| texts(scripts(path.as_bytes()));
+        assert_eq!(scripts("/a.PHP5/b.c/d.aspx./e.php"), ["/a.PHP5", "/a.PHP5/b.c/d.aspx."]);
+        assert_eq!(scripts("/v1.0/php/a.php"), [""; 0]);
     }
 
     proptest! {
@@ -329,7 +413,7 @@ mod tests {
         #[test]
         fn a_plain_path_is_its_only_normalized_reading(path in "/[ab./%;\\\\]{0,6}") {
             if is_plain(&path) {
-                prop_assert_eq!(texts(&Interpretations::normalized(&path).unwrap()), [path]);
+                prop_assert_eq!(normalized(&path), [path]);
             }
         }
     }

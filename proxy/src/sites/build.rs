@@ -85,6 +85,9 @@ impl SiteBuilder<'_> {
             let mut entry = RouteEntry::from_rule(route, rule, settings.restrictions());
             entry.policy = Some(self.policy(&settings));
             entry.access = self.access(&settings);
+            let site_limit = site.body_bytes.or(self.config.limits.body_bytes);
+            let is_lower = |size: &usize| site_limit.is_none_or(|limit| *size < limit);
+            entry.lower_body_limit = settings.body_bytes.filter(is_lower).map(|size| size as u64);
             entry.max_requests = rule.max_requests.map(|rate| {
                 let previous = limiters.as_ref().and_then(|find| find(&entry));
                 rate_limiter(rate, previous.as_ref())

@@ -2,6 +2,9 @@
 //!
 //! Routes match the decoded and normalized path, but the upstream gets the path as the client sent
 //! it. So a request is refused if an upstream could read its path as that of another route.
+//!
+//! [`Routes::find`] is the only way to a route. It compares every kind of condition with the same
+//! interpretations, and a [`Budget`] bounds that work.
 
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -9,18 +12,21 @@ pub(crate) mod fuzz;
 mod patterns;
 mod prefixes;
 mod restricted;
+mod rivals;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Method;
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 
+use entry::Acceptance;
 pub use entry::Route;
 pub(crate) use entry::RouteEntry;
 use patterns::Patterns;
@@ -28,12 +34,15 @@ use prefixes::PrefixMap;
 use restricted::RestrictedRoutes;
 
 use crate::config::{PathMatch, Restrictions};
-use crate::http::path::{self, Interpretations, TooManyInterpretations};
+use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
 
 const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous");
+
+/// The length in bytes up to which [`Routes::find_cheaply`] looks at a path.
+const MAX_CHEAP_PATH_LEN: usize = 256;
 
 /// The routes of one site.
 #[derive(Default)]
@@ -41,7 +50,7 @@ pub struct Routes {
     entries: Vec<RouteEntry>,
     paths: PrefixMap<PathRoutes>,
     patterns: Patterns,
-    /// Present only if some requests of the site are restricted differently from others.
+    /// Present only if some requests of the site are restricted or limited differently from others.
     restricted: Option<RestrictedRoutes>,
     /// The restrictions of requests that match no route.
     site_restrictions: Restrictions,
@@ -60,6 +69,8 @@ struct PathRoutes {
 pub(crate) struct Selection<'a> {
     pub(crate) entry: Option<&'a RouteEntry>,
     pub(crate) path: PathAction,
+    /// The [`rivals`] that have limits.
+    limited: Vec<&'a RouteEntry>,
 }
 
 pub(crate) enum PathAction {
@@ -77,7 +88,14 @@ struct Lookup<'a, 'r> {
     request: &'r Parts,
     /// Whether the request meets the conditions of a route. Each interpretation of the path needs
     /// this.
-    accepted: RefCell<BTreeMap<usize, bool>>,
+    acceptances: RefCell<BTreeMap<usize, Acceptance>>,
+}
+
+/// One interpretation of a path.
+struct Reading<'p> {
+    path: &'p [u8],
+    /// The routes whose pattern matches, so that the path is scanned at most once.
+    patterns: OnceCell<Vec<usize>>,
 }
 
 impl Routes {
@@ -96,7 +114,9 @@ impl Routes {
             .iter()
             .enumerate()
             .filter_map(|(index, entry)| Some((index, entry.selector.regex.clone()?)));
-        let is_uniform = entries.iter().all(|entry| entry.restrictions == site_restrictions);
+        let is_uniform = entries
+            .iter()
+            .all(|entry| entry.restrictions == site_restrictions && !entry.has_limits());
         Ok(Self {
             paths: index_paths(&entries),
             patterns: Patterns::new(regexes.collect())?,
@@ -115,9 +135,19 @@ impl Routes {
     #[inline]
     pub(crate) fn find(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
         if self.entries.is_empty() {
-            return Ok(Selection { entry: None, path: PathAction::Keep });
+            return Ok(self.selection(None, PathAction::Keep));
         }
-        Lookup { routes: self, request, accepted: RefCell::default() }.select()
+        Lookup::new(self, request).select()
+    }
+
+    /// Returns the route whose headers and error pages suit the response to a request that is
+    /// already refused. `None` unless the path is short and plain.
+    #[cold]
+    pub(crate) fn find_cheaply(&self, request: &Parts) -> Option<&RouteEntry> {
+        let raw = request.uri.path();
+        let raw = Some(raw).filter(|raw| raw.len() <= MAX_CHEAP_PATH_LEN && path::is_plain(raw))?;
+        let index = Lookup::new(self, request).route_of(&Reading::new(raw.as_bytes()))?;
+        Some(&self.entries[index])
     }
 
     /// Returns the rate limiter of the route that matches the same requests as `entry`.
@@ -148,66 +178,137 @@ impl Routes {
         pattern.restrictions.refuses || is_nested || !has_own_restrictions
     }
 
-    /// Whether a path matches the path and the pattern of a route, whichever route wins.
-    fn matches(&self, index: usize, path: &[u8]) -> bool {
+    /// Whether a reading matches the path and the pattern of a route, whichever route wins.
+    fn matches(&self, index: usize, reading: &Reading<'_>) -> bool {
         let entry = &self.entries[index];
-        entry.matches_path(path)
-            && (entry.selector.regex.is_none() || self.patterns.matching(path).contains(&index))
+        entry.matches_path(reading.path)
+            && (entry.selector.regex.is_none() || self.patterns_of(reading).contains(&index))
+    }
+
+    fn patterns_of<'p>(&self, reading: &'p Reading<'_>) -> &'p [usize] {
+        reading.patterns.get_or_init(|| self.patterns.matching(reading.path))
     }
 
     fn restrictions(&self, index: Option<usize>) -> &Restrictions {
         index.map_or(&self.site_restrictions, |index| &self.entries[index].restrictions)
     }
+
+    fn selection(&self, index: Option<usize>, path: PathAction) -> Selection<'_> {
+        Selection { entry: index.map(|index| &self.entries[index]), path, limited: Vec::new() }
+    }
 }
 
-impl<'a> Lookup<'a, '_> {
+impl<'a> Selection<'a> {
+    /// Counts the request for the rate limits of all routes that it could belong to. If one is
+    /// exceeded, returns the time until the next request is allowed.
+    #[inline]
+    pub(crate) fn count_request(&self) -> Result<(), Duration> {
+        let routes = self.entry.iter().chain(&self.limited);
+        routes.filter_map(|route| route.max_requests.as_deref()).try_for_each(SharedBucket::take)
+    }
+
+    /// Returns the lowest limit on the body's length among the other routes that the request could
+    /// belong to.
+    #[inline]
+    pub(crate) fn other_body_limit(&self) -> Option<u64> {
+        self.limited.iter().filter_map(|route| route.lower_body_limit).min()
+    }
+
+    /// Applies the limits of another route, if it has any.
+    fn add_limits(&mut self, route: &'a RouteEntry) {
+        let mut routes = self.entry.iter().chain(&self.limited);
+        if route.has_limits() && !routes.any(|other| std::ptr::eq(*other, route)) {
+            self.limited.push(route);
+        }
+    }
+}
+
+impl<'a, 'r> Lookup<'a, 'r> {
+    fn new(routes: &'a Routes, request: &'r Parts) -> Self {
+        Self { routes, request, acceptances: RefCell::default() }
+    }
+
     fn select(&self) -> Result<Selection<'a>, ForwardError> {
         let Self { routes, request, .. } = *self;
-        // `OPTIONS *` has no path.
-        let raw = Some(request.uri.path()).filter(|path| path.starts_with('/'));
-        let Some(raw) = raw else { return Ok(Selection { entry: None, path: PathAction::Keep }) };
+        let raw = request.uri.path();
+        if !raw.starts_with('/') {
+            return Ok(self.select_without_path());
+        }
+        let budget = &Budget::new(raw);
         let interpretations =
-            (!path::is_plain(raw)).then(|| Interpretations::normalized(raw)).transpose()?;
+            (!path::is_plain(raw)).then(|| Interpretations::normalized(raw, budget)).transpose()?;
         let mut interpretations = interpretations.iter().flat_map(Interpretations::iter);
-        let path = interpretations.next().unwrap_or(raw.as_bytes());
-        let index = self.route_of(path);
-        if interpretations.any(|other| self.route_of(other) != index) {
-            return Err(AMBIGUOUS);
+        let reading = Reading::new(interpretations.next().unwrap_or(raw.as_bytes()));
+        let index = self.route_of(&reading);
+        for other in interpretations {
+            budget.charge_pass(other)?;
+            if self.route_of(&Reading::new(other)) != index {
+                return Err(AMBIGUOUS);
+            }
         }
-        let selection = |index: Option<usize>, path| Selection {
-            entry: index.map(|index| &routes.entries[index]),
-            path,
-        };
+        let mut selection = routes.selection(index, PathAction::Keep);
         if routes.restrictions(index).refuses {
-            return Ok(selection(index, PathAction::Keep));
+            return Ok(selection);
         }
-        let entry = index.map(|index| &routes.entries[index]);
-        let action = entry.map(|entry| path_action(entry, raw, path, request)).transpose()?;
-        let action = action.unwrap_or(PathAction::Keep);
-        let Some(restricted) = &routes.restricted else { return Ok(selection(index, action)) };
+        if let Some(entry) = selection.entry {
+            selection.path = path_action(entry, raw, reading.path, request, budget)?;
+        }
+        let Some(restricted) = &routes.restricted else { return Ok(selection) };
 
-        let mut interpretations = Interpretations::unnormalized(raw)?;
-        if let (Some(entry), PathAction::Rewrite(target)) = (entry, &action) {
+        let mut interpretations = Interpretations::unnormalized(raw, budget)?;
+        if let (Some(entry), PathAction::Rewrite(target)) = (selection.entry, &selection.path) {
             // The upstream reads the rewritten path, which may be ambiguous in new ways.
-            let rewritten = Interpretations::unnormalized(target.path())?;
+            let rewritten = Interpretations::unnormalized(target.path(), budget)?;
             interpretations.extend(
                 rewritten.iter().filter_map(|interpretation| entry.undo_rewrite(interpretation)),
             );
         }
         for interpretation in interpretations.iter() {
-            if let Some(bypassed) = self.bypassed(restricted, index, path, interpretation).next() {
-                let is_refusal = routes.restrictions(bypassed).refuses;
-                return is_refusal.then(|| selection(bypassed, PathAction::Keep)).ok_or(AMBIGUOUS);
+            for rival in self.rivals(restricted, index, &reading, interpretation, budget)? {
+                let restrictions = routes.restrictions(rival);
+                if restrictions.refuses {
+                    return Ok(routes.selection(rival, PathAction::Keep));
+                }
+                if ![&Restrictions::default(), routes.restrictions(index)].contains(&restrictions) {
+                    return Err(AMBIGUOUS);
+                }
+                if let Some(rival) = rival {
+                    selection.add_limits(&routes.entries[rival]);
+                }
             }
         }
-        Ok(selection(index, action))
+        Ok(selection)
+    }
+
+    /// Selects the route of `OPTIONS *`. The request belongs to the site, but must not bypass the
+    /// restrictions or limits of `/`.
+    #[cold]
+    fn select_without_path(&self) -> Selection<'a> {
+        let routes = self.routes;
+        let root = self.route_of(&Reading::new(b"/"));
+        let is_restricted = ![&Restrictions::default(), &routes.site_restrictions]
+            .contains(&routes.restrictions(root));
+        let mut selection = routes.selection(root.filter(|_| is_restricted), PathAction::Keep);
+        if let Some(root) = root {
+            selection.add_limits(&routes.entries[root]);
+        }
+        selection
+    }
+
+    fn route_of(&self, reading: &Reading<'_>) -> Option<usize> {
+        self.route_among(reading, |index| self.acceptance(index).is_accepted)
     }
 
     /// Returns the route for one interpretation of a path, in nginx's order: an exact path, the
-    /// first pattern, the longest prefix.
-    fn route_of(&self, path: &[u8]) -> Option<usize> {
-        let Routes { entries, paths, patterns, .. } = self.routes;
-        let accepts = |index: &usize| self.accepts(*index);
+    /// first pattern, the longest prefix. Only the routes that `is_candidate` accepts take part.
+    fn route_among(
+        &self,
+        reading: &Reading<'_>,
+        is_candidate: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let Routes { entries, paths, .. } = self.routes;
+        let path = reading.path;
+        let accepts = |index: &usize| is_candidate(*index);
         let matches = |index: &usize| entries[*index].matches_path(path) && accepts(index);
         let mut prefixes = paths.prefixes_of(path);
         if let Some((_, routes)) = prefixes.clone().next().filter(|(key, _)| *key == path) {
@@ -220,44 +321,22 @@ impl<'a> Lookup<'a, '_> {
         }
         let longest = prefixes.find_map(|(_, routes)| routes.prefix.iter().copied().find(matches));
         let wins = |index: &usize| longest.is_none_or(|other| self.routes.overrides(*index, other));
-        patterns.matching(path).into_iter().filter(wins).find(matches).or(longest)
+        self.routes.patterns_of(reading).iter().copied().filter(wins).find(matches).or(longest)
     }
 
-    /// Returns the routes whose restrictions the request would bypass on an upstream that reads its
-    /// path as `interpretation`. The request has the normalized `path`, and the route `selected`.
-    fn bypassed(
-        &self,
-        restricted: &RestrictedRoutes,
-        selected: Option<usize>,
-        path: &[u8],
-        interpretation: &[u8],
-    ) -> impl Iterator<Item = Option<usize>> {
-        let routes = self.routes;
-        let is_selected_exactly = interpretation == path
-            && selected.is_some_and(|index| routes.entries[index].route.path.as_bytes() == path);
-        let mut loose_matches = if is_selected_exactly {
-            Vec::new()
-        } else {
-            restricted.matching(&routes.entries, interpretation)
-        };
-        loose_matches.retain(|&index| {
-            // A route that matches both paths literally has already lost on precedence.
-            let lost_on_precedence =
-                routes.matches(index, path) && routes.matches(index, interpretation);
-            !lost_on_precedence && self.accepts(index)
-        });
-        let winner = (interpretation != path).then(|| self.route_of(interpretation));
-        winner.into_iter().chain(loose_matches.into_iter().map(Some)).filter(move |&other| {
-            let restrictions = routes.restrictions(other);
-            ![&Restrictions::default(), routes.restrictions(selected)].contains(&restrictions)
-        })
+    fn acceptance(&self, index: usize) -> Acceptance {
+        let entry = &self.routes.entries[index];
+        if !entry.selector.is_conditional() {
+            return Acceptance::certain(true);
+        }
+        let evaluate = || entry.acceptance(self.request);
+        *self.acceptances.borrow_mut().entry(index).or_insert_with(evaluate)
     }
+}
 
-    fn accepts(&self, index: usize) -> bool {
-        let RouteEntry { selector, restrictions, .. } = &self.routes.entries[index];
-        let evaluate = || selector.accepts(self.request, *restrictions != Restrictions::default());
-        !selector.is_conditional()
-            || *self.accepted.borrow_mut().entry(index).or_insert_with(evaluate)
+impl<'p> Reading<'p> {
+    fn new(path: &'p [u8]) -> Self {
+        Self { path, patterns: OnceCell::new() }
     }
 }
 
@@ -295,6 +374,7 @@ fn path_action(
     raw: &str,
     path: &[u8],
     request: &Parts,
+    budget: &Budget,
 ) -> Result<PathAction, ForwardError> {
     let route = &entry.route;
     let with_query = |path: String| {
@@ -317,9 +397,8 @@ fn path_action(
         return with_query(directory).map(PathAction::Redirect);
     }
     match &route.rewrite {
-        Some(rewrite) => {
-            with_query(entry.rewritten(rewrite, raw).ok_or(AMBIGUOUS)?).map(PathAction::Rewrite)
-        }
+        Some(rewrite) => with_query(entry.rewritten(rewrite, raw, budget).ok_or(AMBIGUOUS)?)
+            .map(PathAction::Rewrite),
         None => Ok(PathAction::Keep),
     }
 }

@@ -60,6 +60,12 @@ impl SharedBucket {
         let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
         bucket.take(self.rate, self.start.elapsed())
     }
+
+    /// Like [`Self::take`], but counts nothing.
+    pub(crate) fn peek(&self) -> Result<(), Duration> {
+        let arrival_time = self.bucket.lock().unwrap_or_else(PoisonError::into_inner).arrival_time;
+        Bucket { arrival_time }.take(self.rate, self.start.elapsed())
+    }
 }
 
 #[cfg(test)]

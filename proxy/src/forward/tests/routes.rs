@@ -129,6 +129,59 @@ fn a_route_has_its_own_limits() {
 }
 
 #[test]
+fn the_limits_of_a_route_cover_other_spellings() {
+    on_worker(async {
+        let proxy = Proxy::from_config(
+            "to = 'respond:200'
+            [[route]]
+            path = '/login'
+            max-requests = '2/h'
+            [[route]]
+            path = '/form'
+            body-bytes = '1B'",
+        );
+        for (request, status) in [
+            ("GET /LOGIN", 200),
+            ("GET /login", 200),
+            ("GET /Login/", 429),
+            ("GET /login/../x", 429),
+            ("GET /logins", 200),
+            ("PUT /FORM\nContent-Length: 4", 413),
+            ("PUT /forms\nContent-Length: 4\n\n", 200),
+        ] {
+            let response = send(&proxy, request).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {response}");
+        }
+    });
+}
+
+#[test]
+fn a_request_beyond_the_limit_of_its_site_is_not_routed() {
+    on_worker(async {
+        let proxy = Proxy::from_config(
+            "to = 'respond:200'
+            max-requests = '2/h'
+            [[route]]
+            path = '/api'
+            max-requests = '1/h'
+            add-headers = ['X-Route: api']",
+        );
+        for (path, status, route) in [
+            ("/api", 200, &["api"][..]),
+            // This one does not count for the site.
+            ("/api", 429, &["api"]),
+            ("/", 200, &[]),
+            ("/api", 429, &["api"]),
+            ("/x/../api", 429, &[]),
+        ] {
+            let response = send(&proxy, &format!("GET {path}")).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response}");
+            assert_eq!(values(&response, "x-route"), route, "{path}");
+        }
+    });
+}
+
+#[test]
 fn a_reused_connection_has_the_timeout_of_each_request() {
     on_worker(async {
         // Answers two requests on each connection.

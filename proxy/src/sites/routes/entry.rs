@@ -4,13 +4,14 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderValue;
-use http::header::{COOKIE, HOST};
+use http::header::{CONNECTION, COOKIE, HOST};
 use http::request::Parts;
 
 use crate::access::AccessControl;
 use crate::config::{HeaderCondition, MethodCondition, PathMatch, Restrictions, RouteRule};
-use crate::http::headers::is_same_name;
-use crate::http::path::{self, Interpretations};
+use crate::http::authority::host_and_port;
+use crate::http::headers::{is_connection_specific, is_same_name, tokens};
+use crate::http::path::{self, Budget, Interpretations};
 use crate::http::policy::HttpPolicy;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
@@ -36,7 +37,9 @@ pub(crate) struct RouteEntry {
     /// The route's checks, including those that it inherits from the site.
     pub(crate) access: Option<Box<AccessControl>>,
     /// Applies in addition to the site's rate limit.
-    pub(crate) max_requests: Option<Arc<SharedBucket>>,
+    pub(in crate::sites) max_requests: Option<Arc<SharedBucket>>,
+    /// The route's limit on the length of a body, if it is lower than the site's.
+    pub(in crate::sites) lower_body_limit: Option<u64>,
     /// The value of `X-Forwarded-Prefix`, if the route strips its prefix.
     pub(crate) forwarded_prefix: Option<HeaderValue>,
 }
@@ -51,6 +54,15 @@ pub(super) struct Selector {
     pub(super) skip_patterns: Option<bool>,
     methods: Vec<MethodCondition>,
     headers: Vec<HeaderCondition>,
+}
+
+/// Whether a request has the method and the headers that a route requires.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Acceptance {
+    pub(super) is_accepted: bool,
+    /// Whether an upstream could conclude the opposite, because it reads only one of a header's
+    /// values, or only one spelling of its name.
+    pub(super) is_ambiguous: bool,
 }
 
 impl RouteEntry {
@@ -84,6 +96,82 @@ impl RouteEntry {
             policy: None,
             access: None,
             max_requests: None,
+            lower_body_limit: None,
+        }
+    }
+
+    /// Whether the route limits requests more than its site does.
+    pub(super) fn has_limits(&self) -> bool {
+        self.max_requests.is_some() || self.lower_body_limit.is_some()
+    }
+
+    /// Whether a client could gain something by avoiding the route.
+    pub(super) fn is_guarded(&self) -> bool {
+        self.restrictions != Restrictions::default() || self.has_limits()
+    }
+
+    /// Compares a request with the route's methods and headers.
+    pub(super) fn acceptance(&self, request: &Parts) -> Acceptance {
+        let Selector { methods, headers, .. } = &self.selector;
+        let has_method = |condition: &MethodCondition| condition.matches(&request.method);
+        if !methods.is_empty() && !methods.iter().any(has_method) {
+            return Acceptance::certain(false);
+        }
+        let mut all = Acceptance::certain(true);
+        for condition in headers {
+            let one = self.header_acceptance(condition, request);
+            if one == Acceptance::certain(false) {
+                return one;
+            }
+            all.is_accepted &= one.is_accepted;
+            all.is_ambiguous |= one.is_ambiguous;
+        }
+        all
+    }
+
+    /// Compares a request with one of the route's headers.
+    ///
+    /// If the header has several values, one must match if the route is restricted, and otherwise
+    /// all. So a client gains nothing by adding a value to one that a load balancer has set.
+    fn header_acceptance(&self, condition: &HeaderCondition, request: &Parts) -> Acceptance {
+        let is_host = condition.name == HOST;
+        let is_match = |value: &[u8]| {
+            condition.value.is_match(value)
+                || (is_host && self.is_guarded() && matches_canonical_host(condition, value))
+        };
+        // HTTP/2 and HTTP/3 have the host in the request's target.
+        if let Some(authority) = request.uri.authority().filter(|_| is_host) {
+            return Acceptance::certain(is_match(authority.as_str().as_bytes()));
+        }
+        let mut count = 0;
+        let mut matching = 0;
+        let mut has_exact_name = false;
+        for (name, value) in &request.headers {
+            if is_same_name(name, &condition.name) {
+                count += 1;
+                matching += usize::from(is_match(value.as_bytes()));
+                has_exact_name |= *name == condition.name;
+            }
+        }
+        if count == 0 {
+            return Acceptance::certain(is_match(b""));
+        }
+        if condition.name == COOKIE {
+            // HTTP/2 splits the cookies over several headers.
+            return Acceptance::certain(matching > 0);
+        }
+        // Most servers ignore other spellings of the name, and none gets a header that `Connection`
+        // lists.
+        let is_listed = |token: &str| token.eq_ignore_ascii_case(condition.name.as_str());
+        let is_dropped = tokens(&request.headers, CONNECTION).any(is_listed)
+            && !is_connection_specific(&condition.name);
+        let absent = (!has_exact_name || is_dropped).then(|| is_match(b""));
+        let may_match = matching > 0 || absent == Some(true);
+        let may_differ = matching < count || absent == Some(false);
+        let is_restricted = self.restrictions != Restrictions::default();
+        Acceptance {
+            is_accepted: if is_restricted { may_match } else { matching == count },
+            is_ambiguous: may_match && may_differ,
         }
     }
 
@@ -102,7 +190,12 @@ impl RouteEntry {
 
     /// Returns the upstream's path for a request that matches this route. `None` if a server could
     /// read it as a path outside of `rewrite`.
-    pub(super) fn rewritten(&self, rewrite: &str, requested: &str) -> Option<String> {
+    pub(super) fn rewritten(
+        &self,
+        rewrite: &str,
+        requested: &str,
+        budget: &Budget,
+    ) -> Option<String> {
         let normalized = path::normalize(requested);
         let rest = path::strip_prefix(&normalized, &self.route.path)?;
         let (rewritten, boundary) = match self.selector.path_match {
@@ -114,7 +207,7 @@ impl RouteEntry {
         let is_inside =
             |interpretation: &[u8]| boundary.matches(rewrite.as_bytes(), interpretation);
         let stays_inside = path::is_plain(&rewritten)
-            || Interpretations::normalized(&rewritten).ok()?.iter().all(is_inside);
+            || Interpretations::normalized(&rewritten, budget).ok()?.iter().all(is_inside);
         stays_inside.then_some(rewritten)
     }
 }
@@ -124,33 +217,11 @@ impl Selector {
     pub(super) fn is_conditional(&self) -> bool {
         !self.methods.is_empty() || !self.headers.is_empty()
     }
+}
 
-    /// Whether the request has the method and the headers that the route requires.
-    ///
-    /// If a header has several values, one must match if the route `is_restricted`, and otherwise
-    /// all. So a client gains nothing by adding a value to one that a load balancer has set.
-    pub(super) fn accepts(&self, request: &Parts, is_restricted: bool) -> bool {
-        let has_header = |condition: &HeaderCondition| {
-            // HTTP/2 and HTTP/3 have the host in the request's target.
-            if let Some(authority) = request.uri.authority().filter(|_| condition.name == HOST) {
-                return condition.value.is_match(authority.as_str().as_bytes());
-            }
-            let headers = request.headers.iter();
-            let values = headers.filter(|(name, _)| is_same_name(name, &condition.name));
-            let mut matches =
-                values.map(|(_, value)| condition.value.is_match(value.as_bytes())).peekable();
-            if matches.peek().is_none() {
-                condition.value.is_match(b"")
-            } else if is_restricted || condition.name == COOKIE {
-                // HTTP/2 splits the cookies over several headers.
-                matches.any(|is_match| is_match)
-            } else {
-                matches.all(|is_match| is_match)
-            }
-        };
-        let has_method = |condition: &MethodCondition| condition.matches(&request.method);
-        (self.methods.is_empty() || self.methods.iter().any(has_method))
-            && self.headers.iter().all(has_header)
+impl Acceptance {
+    pub(super) fn certain(is_accepted: bool) -> Self {
+        Self { is_accepted, is_ambiguous: false }
     }
 }
 
@@ -171,7 +242,8 @@ impl Route {
     /// Converts a public path to the upstream's path. Returns `None` if the path is ambiguous.
     pub(crate) fn to_upstream_path(&self, public_path: &str) -> Option<String> {
         let normalized = path::normalize(public_path);
-        if Interpretations::normalized(&normalized).ok()?.iter().count() > 1 {
+        let budget = Budget::new(public_path);
+        if Interpretations::normalized(&normalized, &budget).ok()?.iter().count() > 1 {
             return None;
         }
         Some(match (&self.rewrite, self.rest_of(&normalized)) {
@@ -185,6 +257,16 @@ impl Route {
         let rest = path::strip_prefix(encoded, &self.path)?;
         (self.path.ends_with('/') || rest.is_empty() || rest.starts_with('/')).then_some(rest)
     }
+}
+
+/// Whether a condition matches an authority in lower case and without a final dot, with or without
+/// its port. Upstreams treat all of these as one host.
+fn matches_canonical_host(condition: &HeaderCondition, authority: &[u8]) -> bool {
+    let authority = String::from_utf8_lossy(authority).to_ascii_lowercase();
+    let (host, port) = host_and_port(&authority);
+    let host = host.trim_end_matches(['.', ':']);
+    condition.value.is_match(host.as_bytes())
+        || port.is_some_and(|port| condition.value.is_match(format!("{host}:{port}").as_bytes()))
 }
 
 /// Appends `rest`, the end of `requested`, to `prefix` with one slash between them.

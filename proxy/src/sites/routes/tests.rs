@@ -47,7 +47,7 @@ fn outcome(routes: &Routes, request: &str) -> String {
         builder = builder.header(name, value);
     }
     let (parts, ()) = builder.body(()).unwrap().into_parts();
-    let Ok(Selection { entry, path }) = routes.find(&parts) else { return "400".to_owned() };
+    let Ok(Selection { entry, path, .. }) = routes.find(&parts) else { return "400".to_owned() };
     let is_selected = |other: &RouteEntry| entry.is_some_and(|entry| std::ptr::eq(entry, other));
     let route = routes.entries.iter().position(is_selected);
     let route = route.map_or_else(|| "site".to_owned(), |index| index.to_string());
@@ -268,7 +268,7 @@ fn patterns_and_exceptions_do_not_lift_a_refusal() {
         ("/Api/index.php", "3"),
         ("/uploads/a.sh", "4"),
         ("/other/a.sh", "site"),
-        ("/xy", "site"),
+        ("/xy", "6"),
         ("/appadmin", "9"),
         ("/apps/admin", "8 /s/admin"),
         ("https://public.example/host", "10"),
@@ -278,6 +278,112 @@ fn patterns_and_exceptions_do_not_lift_a_refusal() {
     assert_outcomes(&routes("http://b", &rules), &cases);
     let rules = ["path = '/admin', to = 'respond:403'", "suffix = ['.jpg'], to = 'http://b'"];
     assert_outcomes(&routes("respond:404", &rules), &[("/admin/a.jpg", "0"), ("/a.jpg", "1")]);
+}
+
+#[test]
+fn a_pattern_covers_the_same_spellings_as_a_path() {
+    let rules = [
+        "pattern = '^/users/[0-9]+/resetPassword$', to = 'respond:403'",
+        "pattern = '^/Reports/[a-z]+|^/lists/[^A-Z]', to = 'respond:403'",
+        "pattern = '^/(admin|internal)/', to = 'respond:403'",
+        "pattern = '^/Ärger$', to = 'respond:403'",
+        "suffix = ['/edit/'], allow = []",
+    ];
+    let cases = [
+        ("/USERS/1/resetpassword", "0"),
+        ("/users/1/resetPassword/", "0"),
+        ("/users/x/resetPassword", "site"),
+        ("/reports/a", "1"),
+        ("/LISTS/a", "1"),
+        ("/Admin", "2"),
+        ("/admins", "site"),
+        ("/%C3%A4RGER/", "3"),
+        ("/a/edit", "400"),
+    ];
+    assert_outcomes(&routes("http://b", &rules), &cases);
+}
+
+#[test]
+fn patterns_about_case_or_the_slash_keep_their_meaning() {
+    for (pattern, refused, served) in [
+        ("[A-Z]", "/A", "/a"),
+        ("[^a-z/]", "/A", "/a"),
+        ("(?-i)^/docs/.*[A-Z]", "/docs/A", "/docs/a"),
+        ("/$", "/a/", "/a"),
+        ("\\.php/", "/a.PHP/", "/a.php"),
+    ] {
+        let routes = routes("http://b", &[&format!("pattern = '{pattern}', to = 'respond:403'")]);
+        assert_outcomes(&routes, &[(refused, "0"), (served, "site")]);
+    }
+}
+
+#[test]
+fn path_info_does_not_hide_a_script() {
+    let rules = [
+        "suffix = ['.php'], to = 'respond:403'",
+        "path = '/index.php', match = 'exact'",
+        "path = '/api.php/public'",
+    ];
+    let cases = [
+        ("/a.php/x", "0"),
+        ("/a.php/index.php/x", "0"),
+        ("/index.php/x", "site"),
+        ("/api.php/public/x", "2"),
+        ("/api.php/x", "0"),
+    ];
+    assert_outcomes(&routes("http://b", &rules), &cases);
+    let routes = routes("respond:404", &["suffix = ['.css'], to = 'http://b'"]);
+    assert_outcomes(&routes, &[("/a/b.css", "0"), ("/a.php/b.css", "site")]);
+}
+
+#[test]
+fn no_spelling_of_a_header_avoids_a_restriction() {
+    let rules = [
+        "path = '/absent', match-headers = ['X-Mode: ^$'], to = 'respond:403'",
+        "path = '/host', match-headers = ['Host: ^a\\.example$'], to = 'respond:403'",
+        "path = '/open', to = 'respond:403'",
+        "path = '/open', match-headers = ['X-Mode: ^public$']",
+        "path = '/lan', allow = []",
+        "path = '/lan', match-headers = ['X-Mode: ^public$'], deny = ['10.0.0.1']",
+    ];
+    let cases = [
+        ("GET /absent x-mode:a", "site"),
+        ("GET /absent x_mode:a", "0"),
+        ("GET /host host:A.example.:1", "1"),
+        ("https://A.example/host", "1"),
+        ("GET /host host:b.example", "site"),
+        ("GET /open x-mode:public", "3"),
+        ("GET /open x_mode:public", "2"),
+        ("GET /open x-mode:public connection:X-Mode", "2"),
+        ("GET /lan x-mode:public", "5"),
+        ("GET /lan x-mode:private x-mode:public", "400"),
+    ];
+    assert_outcomes(&routes("http://b", &rules), &cases);
+}
+
+#[test]
+fn a_request_without_a_path_has_the_restrictions_of_the_root() {
+    assert_eq!(outcome(&routes("http://b", &["path = '/', allow = []"]), "OPTIONS *"), "0");
+    let open_root = routes("respond:404", &["path = '/', to = 'http://b'"]);
+    assert_eq!(outcome(&open_root, "OPTIONS *"), "site");
+}
+
+#[test]
+fn the_budget_admits_real_paths_and_refuses_costly_ones() {
+    let rules = ["path = '/admin', allow = []", "path = '/app', strip-prefix = true"];
+    let routes = routes("http://b", &rules);
+    let costly = "/x%2Fb\\c%5Cd%3Be;f/g/../h/%2e%2e//i%00";
+    for (path, is_refused) in [
+        ("/bucket/dir%5Ca%3Bb%2Fc//d.txt".to_owned(), false),
+        ("/app/fit/https:%2F%2Fe.org%2Fa.png;v=1".to_owned(), false),
+        (format!("/app{}", "/a%2Fb%D0%96".repeat(5000)), false),
+        (format!("{};c", "/a%2Fb".repeat(5000)), false),
+        (costly.to_owned(), true),
+        (format!("{}{costly}", "/%C4.".repeat(600)), true),
+        ("/a.php".repeat(600), true),
+    ] {
+        assert_eq!(outcome(&routes, &path) == "400", is_refused, "{path:.60}");
+    }
 }
 
 #[test]

@@ -226,9 +226,14 @@ proptest! {
         for path in paths() {
             let actual = outcome(&site, &path);
             let expected = expected(&nodes, &path).unwrap();
+            // The proxy refuses `/c.php/a` if it refuses `/c.php`.
+            let is_refused_script = actual == "404"
+                && path
+                    .match_indices(".php/")
+                    .any(|(dot, _)| outcome(&site, &path[..dot + ".php".len()]) == "404");
             // The proxy also redirects to the slash of a nested location that another one hides.
             prop_assert!(
-                actual == expected || actual == format!("301 {path}/"),
+                actual == expected || actual == format!("301 {path}/") || is_refused_script,
                 "{path}: {actual}, not {expected}\n{}\n{}", format(&nodes), imported.text
             );
         }

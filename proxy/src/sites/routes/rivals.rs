@@ -1,0 +1,71 @@
+//! Finds the *rivals* of a request's route: the other routes that the request matches as some
+//! upstream reads it. Their restrictions and limits must not be bypassed.
+
+use super::entry::Acceptance;
+use super::restricted::RestrictedRoutes;
+use super::{Lookup, Reading};
+use crate::http::path::{self, Budget, Folded, TooManyInterpretations};
+
+impl Lookup<'_, '_> {
+    /// Returns the rivals on an upstream that reads the path as `interpretation`. The request has
+    /// the path `normalized`, and the route `selected`.
+    pub(super) fn rivals(
+        &self,
+        restricted: &RestrictedRoutes,
+        selected: Option<usize>,
+        normalized: &Reading<'_>,
+        interpretation: &[u8],
+        budget: &Budget,
+    ) -> Result<Vec<Option<usize>>, TooManyInterpretations> {
+        let routes = self.routes;
+        let mut rivals = Vec::new();
+        // Adds the winner for a reading, and the routes that match it leniently. A route that
+        // matches both it and `decided` literally has already lost on precedence.
+        let mut add = |reading: &Reading<'_>, winner: Option<usize>, decided: &Reading<'_>| {
+            rivals.extend(Some(winner).filter(|&winner| winner != selected));
+            if winner.is_some_and(|winner| self.acceptance(winner).is_ambiguous) {
+                let is_certain = |index| self.acceptance(index) == Acceptance::certain(true);
+                rivals.push(self.route_among(reading, is_certain));
+            }
+            if reading.path == decided.path && self.is_named_by(winner, reading) {
+                return;
+            }
+            for index in restricted.matching(&Folded::new(reading.path)) {
+                let Acceptance { is_accepted, is_ambiguous } = self.acceptance(index);
+                let has_lost = || routes.matches(index, decided) && routes.matches(index, reading);
+                let is_rival = if is_accepted { !has_lost() } else { is_ambiguous };
+                rivals.extend(is_rival.then_some(Some(index)));
+            }
+        };
+        budget.charge_comparison(interpretation)?;
+        if interpretation == normalized.path {
+            add(normalized, selected, normalized);
+        } else {
+            let reading = &Reading::new(interpretation);
+            add(reading, self.route_of(reading), normalized);
+        }
+        for script in path::scripts(interpretation) {
+            budget.charge_comparison(script)?;
+            let script = &Reading::new(script);
+            if !selected.is_some_and(|selected| self.is_below_script(selected, script)) {
+                add(script, self.route_of(script), script);
+            }
+        }
+        Ok(rivals)
+    }
+
+    /// Whether a route is configured for exactly this spelling of a path, and is certain to win.
+    fn is_named_by(&self, route: Option<usize>, reading: &Reading<'_>) -> bool {
+        route.is_some_and(|index| self.routes.entries[index].route.path.as_bytes() == reading.path)
+            && !self.acceptances.borrow().values().any(|acceptance| acceptance.is_ambiguous)
+    }
+
+    /// Whether a route is meant for a part of a script, as `/index.php/public` is. A route for
+    /// `.css` is not, and so does not open `/admin.php/a.css`.
+    fn is_below_script(&self, index: usize, script: &Reading<'_>) -> bool {
+        let entry = &self.routes.entries[index];
+        let conditions = [Some(&*entry.route.path), entry.selector.regex.as_deref()];
+        let names_script = |text: &str| path::scripts(text.as_bytes()).next().is_some();
+        conditions.into_iter().flatten().any(names_script) && !self.routes.matches(index, script)
+    }
+}
