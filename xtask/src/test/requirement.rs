@@ -7,7 +7,7 @@ use hsm_hosts::tool::find;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::tools::{self, conda, pypi};
+use crate::tools::{self, conda, npm, pypi};
 
 /// Something that a test needs and a machine may lack.
 #[derive(Debug, PartialEq)]
@@ -35,6 +35,8 @@ enum Kind {
     KmsClients,
     /// Packages of conda-forge with their versions, in `target/NAME`.
     Conda(&'static [(&'static str, &'static str)]),
+    /// The version of the npm package with the requirement's name, in `target/NAME`.
+    Npm(&'static str),
     Root,
     /// Root that may create namespaces, unlike the root of most containers.
     Privileged,
@@ -66,6 +68,8 @@ static SECOND_TIER: &[Requirement] = &[
             ("terraform-provider-vault", "5.9.0"),
         ]),
     },
+    // Debian's package depends on about 240 others.
+    Requirement { name: "express", kind: Kind::Npm("5.1.0") },
     modules("django", &["python3-django", "python3-gunicorn"], &["django", "gunicorn"]),
     modules("pykcs11", &["python3-pykcs11"], &["PyKCS11"]),
     modules("python-grpc", &["python3-grpcio"], &["grpc"]),
@@ -114,6 +118,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("p11-kit", &["p11-kit", "p11-kit-modules"], &["p11-kit", "pkcs11/p11-kit-client.so"]),
     programs("pebble", &["pebble"], &["pebble", "pebble-challtestsrv"]),
     programs("pgbouncer", &["pgbouncer"], &["pgbouncer"]),
+    programs("php", &["php-cli"], &["php"]),
     programs("pkcs11-engine", &["libengine-pkcs11-openssl"], &["engines-3/pkcs11.so"]),
     programs("pkcs11-provider", &["pkcs11-provider"], &["ossl-modules/pkcs11.so"]),
     programs("postgresql", &["postgresql"], &["pg_createcluster"]),
@@ -207,6 +212,7 @@ impl Requirement {
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
             Kind::Conda(packages) => conda::is_installed(workspace.target(), self.name, packages),
+            Kind::Npm(version) => npm::is_installed(workspace.target(), self.name, version),
             Kind::Root => is_root(),
             Kind::Privileged => is_root() && namespaces::can_create(),
             Kind::Namespaces if namespaces::can_create() => true,
@@ -240,6 +246,7 @@ impl Requirement {
             Kind::Pypi => "needs Python 3.12 or later with venv, and access to PyPI".into(),
             Kind::KmsClients => "needs Python 3.11 or later with venv, and access to PyPI".into(),
             Kind::Conda(_) => "needs micromamba, and access to conda-forge".into(),
+            Kind::Npm(_) => "needs Node.js 18 or later, and access to the npm registry".into(),
             Kind::Privileged => "needs root, outside a container or in a privileged one".into(),
             Kind::Root => "this user is not root".into(),
             Kind::Namespaces | Kind::UserNamespaces => "this user may not create them".into(),
@@ -253,6 +260,7 @@ impl Requirement {
             Kind::Programs { programs, .. } => programs.to_vec(),
             Kind::Modules { modules, .. } => modules.to_vec(),
             Kind::KmsClients => vec!["pypi-kms"],
+            Kind::Npm(_) => vec!["node"],
             Kind::Privileged => vec!["root", self.name],
             _ => vec![self.name],
         }
@@ -261,6 +269,7 @@ impl Requirement {
     fn packages(&self) -> &'static [&'static str] {
         match self.kind {
             Kind::Programs { packages, .. } | Kind::Modules { packages, .. } => packages,
+            Kind::Npm(_) if find("npm").is_none() => &["npm"],
             _ => &[],
         }
     }
@@ -286,6 +295,7 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
             Kind::Conda(packages) if conda::is_available() => {
                 report(conda::install(workspace.target(), need.name, packages));
             }
+            Kind::Npm(version) => report(npm::install(workspace.target(), need.name, version)),
             _ => {}
         }
     }

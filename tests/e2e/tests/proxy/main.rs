@@ -11,6 +11,7 @@ mod differential;
 mod failover;
 mod foreign_clients;
 mod from_nginx;
+mod guards;
 mod http3;
 mod main_job;
 mod monitoring;

@@ -4,6 +4,7 @@ mod client;
 mod echo;
 mod message;
 mod observation;
+mod random;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -20,6 +21,7 @@ pub(crate) use client::{Client, Request, Version};
 pub(crate) use echo::{Echo, Role};
 pub(crate) use message::{Message, filler};
 pub(crate) use observation::{ABSENT, Observation, Pattern};
+pub(crate) use random::Random;
 
 /// An htpasswd file: `ann` has the password `secret` (bcrypt), and `bob` has `pä:ss` (apr1).
 pub(crate) const USERS: &str = include_str!("testbed/users.htpasswd");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use crate::testbed::{Request, Version, filler};
+use crate::testbed::{Random, Request, Version, filler};
 
 /// The contents of `requests.toml`, which describes the fields.
 #[derive(Deserialize)]
@@ -142,30 +142,7 @@ impl Iterator for Generator<'_> {
     }
 }
 
-/// SplitMix64. Unlike a library's generator, it can't change with an update and leave rules unused.
-struct Random(u64);
-
 impl Random {
-    fn mix(&self, value: u64) -> u64 {
-        let mut mixed = self.0.wrapping_add(value);
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        (self.mix(0) % bound as u64) as usize
-    }
-
-    fn one_in(&mut self, count: usize) -> bool {
-        self.below(count) == 0
-    }
-
-    fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
-        &items[self.below(items.len())]
-    }
-
     /// Picks an entry from about one in `count` groups, and splits it into its headers.
     fn sample(&mut self, groups: &[Vec<String>], count: usize) -> Vec<String> {
         let mut headers = Vec::new();
