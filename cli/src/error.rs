@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use keycore_audit::VerifyError;
-use keycore_client::{EngineFailure, Error as ClientError, NoSocket, TlsError};
+use keycore_client::{EngineFailure, Error as ClientError, FailureKind, NoSocket, TlsError};
 use keycore_wire::{Blame, QuorumToken, Refusal, RefusalCode};
 use serde_json::{Value, json};
 
@@ -282,29 +282,26 @@ const SHARED_STORE_ADVICE: &str = "run this on another machine, or name one with
 
 /// Returns whether an engine accepted a connection and closed it without replying.
 pub(crate) fn any_closed_connection(engines: &[EngineFailure]) -> bool {
-    let patterns = ["Connection reset", "Broken pipe", "closed the connection"];
-    engines.iter().any(|engine| patterns.iter().any(|pattern| engine.reason.contains(pattern)))
+    engines.iter().any(|engine| engine.kind() == FailureKind::Closed)
 }
 
 /// Returns advice on connecting. Errors from engines that responded take precedence, because they
 /// are more specific.
 fn connection_advice(engines: &[EngineFailure]) -> &'static str {
-    let any = |patterns: &[&str]| {
-        engines.iter().any(|engine| patterns.iter().any(|pattern| engine.reason.contains(pattern)))
-    };
-    if any(&["invalid peer certificate"]) {
+    let any = |kind| engines.iter().any(|engine| engine.kind() == kind);
+    if any(FailureKind::UntrustedCertificate) {
         "is --tls-ca the trust anchor of this cluster, and is its certificate for the name in \
          --engine, or in --tls-name?"
-    } else if any(&["received fatal alert"]) {
+    } else if any(FailureKind::TlsAlert) {
         "the engine rejected the client certificate: --tls-certificate must be issued by the \
          cluster's trust anchor"
-    } else if any(&["may not connect"]) {
+    } else if any(FailureKind::UidNotAllowed) {
         "run hsm as a user that the engine allows, or add this user's id (id -u) to allow-uids \
          in its configuration"
-    } else if any_closed_connection(engines) {
+    } else if any(FailureKind::Closed) {
         "an engine listens there and closed the connection: see its log; it may not allow this \
          uid (allow-uids)"
-    } else if any(&["Permission denied"]) {
+    } else if any(FailureKind::PermissionDenied) {
         SOCKET_ACCESS_ADVICE
     } else {
         "is hsm-engine running, and may you open its socket? Specify the socket with --engine \
@@ -440,7 +437,7 @@ mod tests {
             ("can't connect: invalid peer certificate: UnknownIssuer", "--tls-ca"),
             ("the connection broke: received fatal alert: UnknownCA", "--tls-certificate"),
             ("the connection broke: Connection reset by peer (os error 104)", "allow-uids"),
-            ("a process of user id 1001 may not connect to this engine", "id -u"),
+            ("access denied: a process of user id 1001 may not connect to this engine", "id -u"),
             ("can't connect: Permission denied (os error 13)", "socket-access"),
             ("can't connect: Connection refused (os error 111)", "is hsm-engine running"),
         ] {

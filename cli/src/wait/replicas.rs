@@ -4,7 +4,7 @@ use core::slice;
 use std::time::Duration;
 
 use keycore_client::blocking::Client;
-use keycore_client::{Endpoint, Error, sockets_in};
+use keycore_client::{Endpoint, Error, FailureKind, sockets_in};
 use keycore_wire::{ClusterInfo, ClusterState, ClusterStatus};
 
 use super::Pending;
@@ -56,9 +56,6 @@ pub(super) fn pending(remaining: &mut Vec<Endpoint>, target: &ClusterStatus) -> 
 fn is_not_running(error: &Error) -> bool {
     let Error::NoEngine { engines } = error else { return false };
     engines.iter().all(|engine| {
-        matches!(engine.endpoint, Endpoint::Unix(_))
-            && ["Connection refused", "No such file"]
-                .iter()
-                .any(|pattern| engine.reason.contains(pattern))
+        matches!(engine.endpoint, Endpoint::Unix(_)) && engine.kind() == FailureKind::NotListening
     })
 }

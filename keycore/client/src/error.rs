@@ -4,6 +4,7 @@ use core::fmt;
 
 use keycore_wire::Refusal;
 
+use crate::connection_error::FailureKind;
 use crate::endpoint::Endpoint;
 use crate::identity::IdentityError;
 
@@ -61,6 +62,13 @@ pub struct EngineFailure {
     pub endpoint: Endpoint,
     /// The reason, on one line.
     pub reason: String,
+}
+
+impl EngineFailure {
+    /// Returns the kind of the failure. Match on this, because the wording of `reason` may change.
+    pub fn kind(&self) -> FailureKind {
+        FailureKind::from_message(&self.reason)
+    }
 }
 
 impl fmt::Display for EngineFailure {

@@ -48,6 +48,7 @@ mod stream;
 mod system;
 mod tls;
 
+pub use connection_error::FailureKind;
 #[cfg(feature = "pool")]
 pub use credential_files::CredentialFiles;
 pub use discovery::{NoSocket, SOCKET_DIRECTORY, expand_directories, parse_engine_list};

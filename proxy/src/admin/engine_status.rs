@@ -169,7 +169,9 @@ impl EngineStatus {
                     existing.timed_answers += signer.timed_answers;
                     existing.answer_time += signer.answer_time;
                     if existing.up && !signer.up {
-                        (existing.up, existing.state) = (false, signer.state);
+                        existing.up = false;
+                        existing.state = signer.state;
+                        existing.cause = signer.cause;
                     }
                 }
             }
@@ -191,6 +193,7 @@ mod tests {
             name: name.to_owned(),
             up,
             state: format!("{up}"),
+            cause: None,
             answers: 3,
             losses: 1,
             outages: 1,

@@ -230,6 +230,8 @@ pub struct SignerStatus {
     pub up: bool,
     /// Its state in one line, with the reason if it gets no requests.
     pub state: String,
+    /// The cause of a failed connection or login in a few words, such as `connection refused`.
+    pub cause: Option<String>,
     /// The number of responses.
     pub answers: u64,
     /// The number of lost connections.

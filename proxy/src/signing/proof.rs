@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use aws_lc_rs::rand;
+use keycore_client::FailureKind;
 use keycore_wire::{RefusalCode, SignatureScheme};
 use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs as provider};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
@@ -116,12 +117,14 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
             _ => return None,
         }),
         keycore_client::Error::NoEngine { engines } => {
-            let failed =
-                engines.iter().find(|engine| engine.reason.starts_with("can't connect"))?;
-            Some(if failed.reason.contains("Permission denied") {
-                SOCKET_ACCESS_HINT
-            } else {
-                "is hsm-engine running, and is `engines` in [hsm] correct?"
+            engines.iter().find_map(|engine| match engine.kind() {
+                FailureKind::PermissionDenied => Some(SOCKET_ACCESS_HINT),
+                FailureKind::NotListening
+                | FailureKind::Unreachable
+                | FailureKind::UntrustedCertificate => {
+                    Some("is hsm-engine running, and is `engines` in [hsm] correct?")
+                }
+                _ => None,
             })
         }
         _ => None,
@@ -208,7 +211,9 @@ mod tests {
                 engines: vec![EngineFailure { endpoint, reason: reason.to_owned() }],
             })
         };
-        assert!(unreachable("can't connect: No such file").contains("is hsm-engine running"));
-        assert!(unreachable("can't connect: Permission denied").contains("socket-access"));
+        let missing = unreachable("can't connect: No such file (os error 2)");
+        assert!(missing.contains("is hsm-engine running"), "{missing}");
+        let denied = unreachable("can't connect: Permission denied (os error 13)");
+        assert!(denied.contains("socket-access"), "{denied}");
     }
 }

@@ -83,11 +83,8 @@ impl Sampler {
             let lost = before.is_some_and(|before| signer.losses > before.losses);
             match (was_up, signer.up) {
                 (true, false) => {
-                    events.add_event(
-                        EventKind::EngineDown,
-                        &signer.name,
-                        outage_reason(&signer.state),
-                    );
+                    let cause = signer.cause.as_ref().unwrap_or(&signer.state);
+                    events.add_event(EventKind::EngineDown, &signer.name, cause.clone());
                 }
                 (false, true) => events.add_event(EventKind::EngineUp, &signer.name, String::new()),
                 (true, true) if lost => {
@@ -139,18 +136,6 @@ impl Events<'_> {
             let text = String::new();
             self.history.add_event(Event { timestamp: self.timestamp, kind, subject, text, count });
         }
-    }
-}
-
-/// Reduces an engine's state to the cause of its outage: `down for 0 s: can't connect: Connection
-/// refused (os error 111)` becomes `connection refused`.
-fn outage_reason(state: &str) -> String {
-    let since_down = state.strip_prefix("down for ").and_then(|rest| rest.split_once(": "));
-    let reason = since_down.map_or(state, |(_, reason)| reason);
-    let reason = reason.strip_prefix("connecting: ").unwrap_or(reason);
-    match reason.split_once(" (os error ") {
-        Some((error, _)) => error.strip_prefix("can't connect: ").unwrap_or(error).to_lowercase(),
-        None => reason.to_owned(),
     }
 }
 
@@ -209,7 +194,7 @@ mod tests {
         let signer = |&(name, up, losses): &(&str, bool, u64)| SignerStatus {
             name: name.to_owned(),
             up,
-            state: if up { "connected" } else { "down for 0 s: no connection yet" }.to_owned(),
+            cause: (!up).then(|| "connection refused".to_owned()),
             losses,
             ..SignerStatus::default()
         };
@@ -244,26 +229,7 @@ mod tests {
                 (4, EventKind::EngineUp, "0"),
             ]
         );
-        assert_eq!(history.events(0).next().unwrap().text, "no connection yet");
-    }
-
-    #[test]
-    fn an_outage_is_described_by_its_cause() {
-        for (state, reason) in [
-            (
-                "down for 0 s: can't connect: Connection refused (os error 111)",
-                "connection refused",
-            ),
-            ("connecting: can't connect: Connection refused (os error 111)", "connection refused"),
-            (
-                "down for 1 s: the connection broke: Broken pipe (os error 32)",
-                "the connection broke: broken pipe",
-            ),
-            ("down for 12 s: login refused: wrong password", "login refused: wrong password"),
-            ("silent: requests are unanswered", "silent: requests are unanswered"),
-        ] {
-            assert_eq!(outage_reason(state), reason);
-        }
+        assert_eq!(history.events(0).next().unwrap().text, "connection refused");
     }
 
     #[test]

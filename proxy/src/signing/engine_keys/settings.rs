@@ -99,6 +99,10 @@ fn directory(settings: &HsmSettings) -> Option<&Path> {
 
 /// Describes an engine's status as the readiness page shows it.
 pub(super) fn signer_status(engine: EngineStatus) -> SignerStatus {
+    let cause = match engine.state {
+        EngineState::Connected { .. } | EngineState::Suspect { .. } => None,
+        EngineState::Connecting | EngineState::Down { .. } => engine.last_error_summary(),
+    };
     let state = match engine.state {
         EngineState::Connected { .. } => "connected".to_owned(),
         EngineState::Suspect { .. } => "silent: requests are unanswered".to_owned(),
@@ -116,6 +120,7 @@ pub(super) fn signer_status(engine: EngineStatus) -> SignerStatus {
         name: engine.endpoint.to_string(),
         up: engine.state.is_usable(),
         state,
+        cause,
         answers: engine.counters.answers,
         losses: engine.counters.losses,
         outages: engine.counters.losses,
@@ -160,11 +165,11 @@ mod tests {
                 counters: EngineCounters::default(),
                 last_error: last_error.map(str::to_owned),
             })
-            .state
         };
-        assert_eq!(status(None), "connecting");
+        assert_eq!(status(None).state, "connecting");
         let refused = "login refused: wrong user name or password";
-        assert_eq!(status(Some(refused)), format!("connecting: {refused}"));
+        assert_eq!(status(Some(refused)).state, format!("connecting: {refused}"));
+        assert_eq!(status(Some(refused)).cause.as_deref(), Some(refused));
     }
 
     #[test]
