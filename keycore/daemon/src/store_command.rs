@@ -118,7 +118,7 @@ impl StoreCommand {
                 "{path} belongs to user {owner}: run this as that user"
             )));
         }
-        let message = match self {
+        let Completion { message, .. } = match self {
             Self::Publish { replace: false, .. } => execute(config, StoreAction::Publish)?,
             Self::Publish { replace: true, .. } => execute(config, StoreAction::Replace)?,
             Self::Accept { .. } => execute(config, StoreAction::Accept)?,
@@ -133,13 +133,20 @@ impl StoreCommand {
     }
 }
 
-fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
+/// The result of a successful request.
+struct Completion {
+    message: String,
+    /// Whether `message` only lists what the confirmed request would discard.
+    needs_confirmation: bool,
+}
+
+fn follow(config: &Config, yes: bool) -> Result<Completion, StartError> {
     let listing = execute(config, StoreAction::Follow { confirmed: false })?;
-    if !listing.contains('\n') {
+    if !listing.needs_confirmation {
         return Ok(listing);
     }
     // Standard output may be closed.
-    let _ignored = writeln!(io::stdout(), "{listing}");
+    let _ignored = writeln!(io::stdout(), "{}", listing.message);
     if !yes {
         print!("Discard them, and use the shared store's records? [y/N] ");
         let mut answer = String::new();
@@ -151,8 +158,8 @@ fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
     execute(config, StoreAction::Follow { confirmed: true })
 }
 
-/// Submits a request to the engines, prints its progress, and returns the final message.
-fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
+/// Submits a request to the engines, prints its progress, and returns the result.
+fn execute(config: &Config, action: StoreAction) -> Result<Completion, StartError> {
     let requests = RequestFiles::new(&config.state_dir);
     let lock = Lock::try_acquire(&requests.lock_path())?;
     let Some(_lock) = lock else {
@@ -175,7 +182,11 @@ fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
             Some(outcome) => match outcome.progress {
                 Progress::Done(message) => {
                     requests.clear();
-                    return Ok(message);
+                    return Ok(Completion { message, needs_confirmation: false });
+                }
+                Progress::Unconfirmed(message) => {
+                    requests.clear();
+                    return Ok(Completion { message, needs_confirmation: true });
                 }
                 Progress::Failed(reason) => {
                     requests.clear();

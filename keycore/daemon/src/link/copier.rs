@@ -270,7 +270,7 @@ impl Copier {
         }
         let progress = match self.execute(request, &lock) {
             Ok(None) => return Ok(()),
-            Ok(Some(message)) => Progress::Done(message),
+            Ok(Some(progress)) => progress,
             Err(error) => Progress::Failed(error.to_string()),
         };
         self.write_status();

@@ -47,6 +47,9 @@ pub(crate) struct Outcome {
     /// The number of the request.
     pub(crate) number: u64,
     pub(crate) progress: Progress,
+    /// Whether `Done` in the file stands for [`Progress::Unconfirmed`]. Earlier releases neither
+    /// write nor read this field; they distinguish the two by a newline in the message.
+    is_unconfirmed: Option<bool>,
 }
 
 /// The state of a request, with a message for the operator.
@@ -55,6 +58,9 @@ pub(crate) struct Outcome {
 pub(crate) enum Progress {
     Working(String),
     Done(String),
+    /// Nothing was changed. The message lists what the confirmed request would discard.
+    #[serde(skip)]
+    Unconfirmed(String),
     Failed(String),
 }
 
@@ -88,13 +94,24 @@ impl RequestFiles {
 
     /// Returns the latest report of an engine.
     pub(crate) fn outcome(&self) -> Option<Outcome> {
-        json_file::read(&self.outcome)
+        let mut outcome: Outcome = json_file::read(&self.outcome)?;
+        if let Progress::Done(message) = &outcome.progress
+            && outcome.is_unconfirmed.unwrap_or_else(|| message.contains('\n'))
+        {
+            outcome.progress = Progress::Unconfirmed(message.trim_end().to_owned());
+        }
+        Some(outcome)
     }
 
     /// Reports the progress of request `number` to the command. A finished request is deleted.
     pub(crate) fn report(&self, number: u64, progress: Progress) -> io::Result<()> {
         let is_finished = !matches!(progress, Progress::Working(_));
-        json_file::write(&self.outcome, &Outcome { number, progress })?;
+        let is_unconfirmed = Some(matches!(progress, Progress::Unconfirmed(_)));
+        let progress = match progress {
+            Progress::Unconfirmed(listing) => Progress::Done(listing + "\n"),
+            other => other,
+        };
+        json_file::write(&self.outcome, &Outcome { number, progress, is_unconfirmed })?;
         // The command may already have seen the outcome and removed its request, and the next
         // command may have submitted a new one.
         if !is_finished || self.pending().is_some_and(|request| request.number != number) {
@@ -130,6 +147,32 @@ mod tests {
     }
 
     #[test]
+    fn the_need_for_confirmation_does_not_depend_on_the_message() {
+        let dir = tempfile::tempdir().unwrap();
+        let requests = RequestFiles::new(dir.path());
+        for progress in [Progress::Done("a\nb".into()), Progress::Unconfirmed("a".into())] {
+            requests.report(7, progress.clone()).unwrap();
+            assert_eq!(requests.outcome().unwrap().progress, progress);
+        }
+    }
+
+    #[test]
+    fn earlier_releases_agree_on_the_need_for_confirmation() {
+        let dir = tempfile::tempdir().unwrap();
+        let requests = RequestFiles::new(dir.path());
+        requests.report(7, Progress::Unconfirmed("a".into())).unwrap();
+        let written: serde_json::Value = json_file::read(&requests.outcome).unwrap();
+        assert_eq!(written["progress"]["done"], "a\n");
+        for (message, progress) in
+            [("a", Progress::Done("a".into())), ("a\nb", Progress::Unconfirmed("a\nb".into()))]
+        {
+            let released = serde_json::json!({ "number": 7, "progress": { "done": message } });
+            json_file::write(&requests.outcome, &released).unwrap();
+            assert_eq!(requests.outcome().unwrap().progress, progress);
+        }
+    }
+
+    #[test]
     fn a_request_is_pending_until_it_finishes() {
         let dir = tempfile::tempdir().unwrap();
         let requests = RequestFiles::new(dir.path());
@@ -141,7 +184,8 @@ mod tests {
         let done = Progress::Done("all of it".into());
         requests.report(7, done.clone()).unwrap();
         assert_eq!(requests.pending(), None);
-        assert_eq!(requests.outcome(), Some(Outcome { number: 7, progress: done }));
+        let outcome = requests.outcome().unwrap();
+        assert_eq!((outcome.number, outcome.progress), (7, done));
         requests.clear();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -23,23 +23,24 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LISTED_COMMITS: usize = 20;
 
 impl Copier {
-    /// Executes a request and returns the message for the operator. Returns `None` if the request
-    /// is still pending, as across a restart of this process.
+    /// Executes a request and returns its result. Returns `None` if the request is still pending,
+    /// as across a restart of this process.
     pub(super) fn execute(
         &mut self,
         request: StoreRequest,
         lock: &Lock,
-    ) -> Result<Option<String>, CopyError> {
-        match request.action {
-            StoreAction::Publish => self.publish(request.number, false).map(Some),
-            StoreAction::Replace => self.publish(request.number, true).map(Some),
-            StoreAction::Accept => self.accept().map(Some),
-            StoreAction::Join => self.join(request.number, lock),
-            StoreAction::Leave { last } => self.leave(last).map(Some),
+    ) -> Result<Option<Progress>, CopyError> {
+        let message = match request.action {
+            StoreAction::Publish => Some(self.publish(request.number, false)?),
+            StoreAction::Replace => Some(self.publish(request.number, true)?),
+            StoreAction::Accept => Some(self.accept()?),
+            StoreAction::Join => self.join(request.number, lock)?,
+            StoreAction::Leave { last } => Some(self.leave(last)?),
             StoreAction::Follow { confirmed } => {
-                self.follow(request.number, confirmed, lock).map(Some)
+                return self.follow(request.number, confirmed, lock).map(Some);
             }
-        }
+        };
+        Ok(message.map(Progress::Done))
     }
 
     fn join(&mut self, request_id: u64, lock: &Lock) -> Result<Option<String>, CopyError> {
@@ -177,7 +178,7 @@ impl Copier {
         request_id: u64,
         confirmed: bool,
         lock: &Lock,
-    ) -> Result<String, CopyError> {
+    ) -> Result<Progress, CopyError> {
         let shared = self.shared_head()?;
         let ReplicationState::Shared { machine, mark, head } = self.copy.replication_state()?
         else {
@@ -194,31 +195,30 @@ impl Copier {
         };
         let Some(shared) = shared.filter(|_| is_blocked) else {
             self.check_no_problem()?;
-            return Ok(
-                "this machine and the shared store agree: there is nothing to discard".into()
-            );
+            let message = "this machine and the shared store agree: there is nothing to discard";
+            return Ok(Progress::Done(message.to_owned()));
         };
         if confirmed {
             self.report_progress(request_id, "copying all records".to_owned());
             let records = self.copy_all((machine, mark), Purpose::Requested, lock, |_| {})?;
-            return Ok(format!(
+            return Ok(Progress::Done(format!(
                 "this machine follows the shared store again, with {records} records"
-            ));
+            )));
         }
         if sync_status == Some(SyncStatus::TooOld) {
-            return Ok("This machine is sealed, and can't verify the shared store's records.\n\
-                       Its own records would be discarded."
-                .to_owned());
+            let listing = "This machine is sealed, and can't verify the shared store's records.\n\
+                           Its own records would be discarded.";
+            return Ok(Progress::Unconfirmed(listing.to_owned()));
         }
         if sync_status == Some(SyncStatus::Older) {
             let count = head.revision.0.saturating_sub(shared.revision.0);
-            return Ok(format!(
+            return Ok(Progress::Unconfirmed(format!(
                 "At least {count} changes are only on this machine: the shared store ends at \
                  change {}.\nKeys made since then would be lost, and keys deleted since then \
                  would work again. To keep the changes, answer no and run `hsm-engine store \
                  publish --replace`.",
                 shared.revision
-            ));
+            )));
         }
         let local_commits = self.copy.commits(Revision(0))?;
         let shared_heads = match local_commits.first() {
@@ -227,7 +227,7 @@ impl Copier {
             }
             None => Vec::new(),
         };
-        Ok(describe_fork(&local_commits, &shared_heads))
+        Ok(Progress::Unconfirmed(describe_fork(&local_commits, &shared_heads)))
     }
 
     pub(super) fn check_no_problem(&self) -> Result<(), CopyError> {
