@@ -82,16 +82,16 @@ impl Condition {
             defects.report(unknown());
         }
         let if_exists = name.ends_with("IfExists");
-        let matcher = match name.strip_suffix("IfExists").unwrap_or(name) {
-            "StringEquals" | "StringNotEquals" => Matcher::Equals(values),
-            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => {
-                Matcher::ignoring_case(&values)
-            }
-            "StringLike" | "StringNotLike" => Matcher::Like(parse_all(&values)?),
-            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => {
-                Matcher::from_arns(&key, &values, defects)?
-            }
-            "Bool" => Matcher::from_booleans(&key, &values, defects),
+        let (matcher, is_negated) = match name.strip_suffix("IfExists").unwrap_or(name) {
+            "StringEquals" => (Matcher::Equals(values), false),
+            "StringNotEquals" => (Matcher::Equals(values), true),
+            "StringEqualsIgnoreCase" => (Matcher::ignoring_case(&values), false),
+            "StringNotEqualsIgnoreCase" => (Matcher::ignoring_case(&values), true),
+            "StringLike" => (Matcher::Like(parse_all(&values)?), false),
+            "StringNotLike" => (Matcher::Like(parse_all(&values)?), true),
+            "ArnEquals" | "ArnLike" => (Matcher::from_arns(&key, &values, defects)?, false),
+            "ArnNotEquals" | "ArnNotLike" => (Matcher::from_arns(&key, &values, defects)?, true),
+            "Bool" => (Matcher::from_booleans(&key, &values, defects), false),
             other => {
                 Matcher::comparing(other, &key, &values)?.ok_or_else(|| malformed(unknown()))?
             }
@@ -103,7 +103,6 @@ impl Condition {
                 "{operator} does not apply to a number or a time; use a Numeric or Date operator"
             )));
         }
-        let is_negated = name.contains("Not");
         let (match_all, if_absent) = match (set, key.multivalued_name(), key.family_name()) {
             ("", Some(key), _) => {
                 defects.report(format!(
@@ -223,19 +222,22 @@ impl Matcher {
         Ok(Self::ArnLike(patterns))
     }
 
-    /// Parses a `Numeric` or `Date` operator. Returns `None` for any other.
+    /// Parses a `Numeric` or `Date` operator into its matcher and whether that is negated. Returns
+    /// `None` for any other operator.
     fn comparing(
         operator: &str,
         key: &ConditionKey,
         values: &[String],
-    ) -> Result<Option<Self>, MalformedPolicy> {
+    ) -> Result<Option<(Self, bool)>, MalformedPolicy> {
         let is_date = operator.starts_with("Date");
-        let accepts = match operator.strip_prefix(if is_date { "Date" } else { "Numeric" }) {
-            Some("Equals" | "NotEquals") => Ordering::is_eq,
-            Some("LessThan") => Ordering::is_lt,
-            Some("LessThanEquals") => Ordering::is_le,
-            Some("GreaterThan") => Ordering::is_gt,
-            Some("GreaterThanEquals") => Ordering::is_ge,
+        let comparison = operator.strip_prefix(if is_date { "Date" } else { "Numeric" });
+        let (accepts, is_negated): (fn(Ordering) -> bool, _) = match comparison {
+            Some("Equals") => (Ordering::is_eq, false),
+            Some("NotEquals") => (Ordering::is_eq, true),
+            Some("LessThan") => (Ordering::is_lt, false),
+            Some("LessThanEquals") => (Ordering::is_le, false),
+            Some("GreaterThan") => (Ordering::is_gt, false),
+            Some("GreaterThanEquals") => (Ordering::is_ge, false),
             _ => return Ok(None),
         };
         let (parse, expected): (fn(&str) -> _, _) = match (is_date, key.value_type()) {
@@ -245,7 +247,7 @@ impl Matcher {
         };
         let limits = values.iter().map(|value| parse(value)).collect::<Option<_>>();
         let limits = limits.ok_or_else(|| malformed(format!("{operator} requires {expected}")))?;
-        Ok(Some(Self::Compare(limits, accepts)))
+        Ok(Some((Self::Compare(limits, accepts), is_negated)))
     }
 
     fn matches(&self, value: &str) -> bool {
