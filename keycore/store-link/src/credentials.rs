@@ -74,7 +74,10 @@ impl Tls {
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        let stream = stream.map_err(|error| io::Error::other(tls::explain(&error)))?;
+        let stream = stream.map_err(|error| {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+            io::Error::other(cause.map_or_else(|| error.to_string(), tls::explain))
+        })?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         if let Some(expiry) = earliest_expiry(&format!("the certificate of {host}"), chain) {
             lock(&self.servers).insert(host.to_owned(), expiry);

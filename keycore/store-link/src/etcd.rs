@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 
 pub use self::endpoint::{Endpoint, InvalidEndpoint};
 
-use self::channel::{CallError, Channel, OTHER_CLUSTER, Rpc, Status};
+use self::channel::{CallError, Channel, Rpc, Status, StatusKind};
 use self::layout::{
     Keys, decode_commit, decode_head, decode_machine, decode_record, encode_head, encode_machine,
     encode_record,
@@ -153,7 +153,9 @@ impl Etcd {
         let mut missing = Vec::new();
         for (transaction, flag) in [many_operations, large_value].into_iter().zip(REQUIRED_FLAGS) {
             match self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await {
-                Err(CallError::Refused(status)) if status.is_limit() => missing.push(flag),
+                Err(CallError::Refused(status)) if status.kind() == StatusKind::Limit => {
+                    missing.push(flag)
+                }
                 // A full etcd also refuses this. Later writes report that with better advice.
                 Ok(_) | Err(CallError::Refused(_)) => {}
                 Err(error) => return Err(Unreachable::from(error).into()),
@@ -184,20 +186,20 @@ impl Etcd {
         let pinned = self.control.cluster_id();
         if pinned == 0 {
             self.identify().await?;
-            return self.poll_once().await;
+            return Ok(self.poll_once().await?);
         }
         let result = self.poll_once().await;
         let needs_probe = match &result {
             Ok(result) => result.head.is_none(),
-            Err(Unreachable(reason)) => reason.contains(OTHER_CLUSTER),
+            Err(error) => matches!(error, CallError::OtherCluster(_)),
         };
         if needs_probe {
             self.identify().await?;
         }
-        if self.control.cluster_id() == pinned { result } else { self.poll_once().await }
+        Ok(if self.control.cluster_id() == pinned { result? } else { self.poll_once().await? })
     }
 
-    async fn poll_once(&self) -> Result<PollResult, Unreachable> {
+    async fn poll_once(&self) -> Result<PollResult, CallError> {
         let (_, end) = self.keys.all("machine");
         let range =
             RangeRequest { first: &self.keys.head, end: Some(&end), ..RangeRequest::default() }
@@ -206,12 +208,12 @@ impl Etcd {
         let response = timeout(limit, self.control.call(Rpc::Range, &range, MEMBER_POLL_TIMEOUT))
             .await
             .map_err(|_| {
-                Unreachable(format!("etcd did not answer within {} s", limit.as_secs()))
+                CallError::Unanswered(format!("etcd did not answer within {} s", limit.as_secs()))
             })??;
         let mut result = PollResult { head: None, machines: Vec::new() };
-        for entry in RangeResponse::decode(&response).map_err(CallError::from)?.entries {
+        for entry in RangeResponse::decode(&response)?.entries {
             if entry.key == self.keys.head.as_bytes() {
-                result.head = Some(decode_head(entry.value).map_err(CallError::from)?);
+                result.head = Some(decode_head(entry.value)?);
             } else if let Ok(machine) = decode_machine(entry.value) {
                 // An entry written by a newer version must not hide the others.
                 result.machines.push(machine);
@@ -668,31 +670,22 @@ impl SharedStore for Etcd {
 }
 
 impl Status {
-    /// Whether a limit of etcd's configuration is too low.
-    fn is_limit(&self) -> bool {
-        ["too many operations", "request is too large", "larger than max"]
-            .iter()
-            .any(|reason| self.message.contains(reason))
-    }
-
-    /// Whether etcd's storage quota is exhausted. It still answers reads.
-    fn is_full(&self) -> bool {
-        self.message.contains("database space exceeded")
-    }
-
     /// Returns the message with advice for the operator.
     fn advice(&self) -> String {
-        if self.is_full() {
-            "etcd is full and rejects writes: raise --quota-backend-bytes or run etcdctl compact \
-             and defrag, then run etcdctl alarm disarm"
-                .to_owned()
-        } else if self.message.contains("permission denied") {
-            let message = &self.message;
-            format!("{message}: grant this machine's etcd role readwrite on the prefix /hsm/")
-        } else if self.is_limit() {
-            format!("{}: start each member with {}", self.message, REQUIRED_FLAGS.join(" "))
-        } else {
-            self.message.clone()
+        let message = &self.message;
+        match self.kind() {
+            StatusKind::Full => {
+                "etcd is full and rejects writes: raise --quota-backend-bytes or run etcdctl \
+                 compact and defrag, then run etcdctl alarm disarm"
+                    .to_owned()
+            }
+            StatusKind::PermissionDenied => {
+                format!("{message}: grant this machine's etcd role readwrite on the prefix /hsm/")
+            }
+            StatusKind::Limit => {
+                format!("{message}: start each member with {}", REQUIRED_FLAGS.join(" "))
+            }
+            StatusKind::Other => message.clone(),
         }
     }
 }
@@ -700,7 +693,7 @@ impl Status {
 impl From<CallError> for Unreachable {
     fn from(error: CallError) -> Self {
         Self(match error {
-            CallError::Unanswered(reason) => reason,
+            CallError::Unanswered(reason) | CallError::OtherCluster(reason) => reason,
             CallError::Refused(status) => format!("etcd refuses: {}", status.advice()),
         })
     }

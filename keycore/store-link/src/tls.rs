@@ -1,6 +1,5 @@
 //! Loads the trust anchors, the client certificate and the password from files.
 
-use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use keycore_service::expiry::Expiry;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
 /// The PEM files for TLS to a shared store.
@@ -157,30 +156,34 @@ pub(crate) fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError>
     Ok(password)
 }
 
-/// Describes a certificate error in an operator's terms. rustls has no variant for some of them,
-/// so they are recognized by their text.
-pub(crate) fn explain(error: &impl Display) -> String {
+/// Describes a TLS error, with advice for the common mistakes in certificates.
+pub(crate) fn explain(error: &rustls::Error) -> String {
     const RECIPE: &str = "see \"Certificates\" in docs/shared-stores.md";
-    let text = error.to_string();
-    if text.contains("CaUsedAsEndEntity") {
-        format!(
-            "the server presents a CA certificate, such as a self-signed one: issue it a \
-             certificate with basicConstraints=CA:FALSE ({RECIPE})"
-        )
-    } else if text.contains("UnsupportedCertVersion") {
-        format!(
-            "the certificate is X.509 version 1, which `openssl x509 -req` makes if no extension \
-             is given: issue it again with -extfile, or by `openssl req -x509 -CA` ({RECIPE})"
-        )
-    } else if text.contains("not valid for name") || text.contains("NotValidForName") {
-        format!(
-            "{text}: the name or address in link.toml must be in the certificate's \
-             subjectAltName; a common name is not enough ({RECIPE})"
-        )
-    } else if text.contains("UnknownIssuer") {
-        "the server's certificate was not issued by a CA in the file `ca` of link.toml".to_owned()
-    } else {
-        text
+    let rustls::Error::InvalidCertificate(reason) = error else { return error.to_string() };
+    match reason {
+        CertificateError::Other(other) => match other.0.downcast_ref::<webpki::Error>() {
+            Some(webpki::Error::CaUsedAsEndEntity) => format!(
+                "the server presents a CA certificate, such as a self-signed one: issue it a \
+                 certificate with basicConstraints=CA:FALSE ({RECIPE})"
+            ),
+            Some(webpki::Error::UnsupportedCertVersion) => format!(
+                "the certificate is X.509 version 1, which `openssl x509 -req` makes if no \
+                 extension is given: issue it again with -extfile, or by `openssl req -x509 -CA` \
+                 ({RECIPE})"
+            ),
+            _ => error.to_string(),
+        },
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            format!(
+                "{error}: the name or address in link.toml must be in the certificate's \
+                 subjectAltName; a common name is not enough ({RECIPE})"
+            )
+        }
+        CertificateError::UnknownIssuer => {
+            "the server's certificate was not issued by a CA in the file `ca` of link.toml"
+                .to_owned()
+        }
+        _ => error.to_string(),
     }
 }
 

@@ -36,9 +36,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The HTTP/2 flow-control window per stream, in bytes.
 const WINDOW_SIZE: u32 = 2 << 20;
 
-/// The reason for rejecting a member whose cluster id differs.
-pub(super) const OTHER_CLUSTER: &str = "it belongs to a different etcd cluster";
-
 /// Maximum response size in bytes.
 const MAX_RESPONSE_SIZE: usize = 256 << 20;
 
@@ -89,8 +86,18 @@ struct Connection {
 pub(super) enum CallError {
     /// No member gave a usable response. The request may or may not have been applied.
     Unanswered(String),
+    /// Like `Unanswered`, and at least one member does not belong to the pinned etcd cluster.
+    OtherCluster(String),
     /// A member returned an error that the other members would return too.
     Refused(Status),
+}
+
+/// A member's cluster id differs from the pinned one.
+#[derive(Debug, thiserror::Error)]
+#[error("it belongs to a different etcd cluster (id {actual:x} instead of {pinned:x})")]
+struct ClusterMismatch {
+    actual: u64,
+    pinned: u64,
 }
 
 /// The status of a gRPC call.
@@ -98,6 +105,17 @@ pub(super) enum CallError {
 pub(super) struct Status {
     code: u32,
     pub(super) message: String,
+}
+
+/// The reason why etcd refused a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StatusKind {
+    /// The storage quota is exhausted. etcd still answers reads.
+    Full,
+    /// A limit of etcd's configuration is too low.
+    Limit,
+    PermissionDenied,
+    Other,
 }
 
 impl Channel {
@@ -176,15 +194,26 @@ impl Channel {
     ) -> Result<Bytes, CallError> {
         let message = frame(message)?;
         let mut reasons: Vec<String> = Vec::new();
+        let mut has_other_cluster = false;
         // One attempt more than there are endpoints, because the open connection may be stale.
         for _ in 0..=self.targets.len() {
-            match self.attempt(rpc, &message, time_limit).await {
-                Err(CallError::Unanswered(reason)) if reasons.contains(&reason) => {}
-                Err(CallError::Unanswered(reason)) => reasons.push(reason),
+            let reason = match self.attempt(rpc, &message, time_limit).await {
+                Err(CallError::Unanswered(reason)) => reason,
+                Err(CallError::OtherCluster(reason)) => {
+                    has_other_cluster = true;
+                    reason
+                }
                 outcome => return outcome,
+            };
+            if !reasons.contains(&reason) {
+                reasons.push(reason);
             }
         }
-        Err(CallError::Unanswered(reasons.join("; ")))
+        let reasons = reasons.join("; ");
+        Err(match has_other_cluster {
+            true => CallError::OtherCluster(reasons),
+            false => CallError::Unanswered(reasons),
+        })
     }
 
     async fn attempt(
@@ -197,21 +226,20 @@ impl Channel {
         let endpoint = &self.target(number).endpoint;
         let time_limit = self.timeouts.scale(time_limit);
         let response = timeout(time_limit, exchange(sender, endpoint, rpc, message.clone())).await;
-        let reason = match response {
+        let error = match response {
             Ok(Ok(Ok(response))) => match self.check_cluster(&response) {
                 Ok(()) => return Ok(response),
-                Err(error) => error.to_string(),
+                Err(error) => error,
             },
             Ok(Ok(Err(status))) if !status.is_retryable() => {
                 return Err(CallError::Refused(status));
             }
-            Ok(Ok(Err(status))) => status.message,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer within {} ms", time_limit.as_millis()),
+            Ok(Ok(Err(status))) => io::Error::other(status.message),
+            Ok(Err(error)) => error,
+            Err(_) => io::Error::other(format!("no answer within {} ms", time_limit.as_millis())),
         };
-        let reason = format!("{endpoint}: {reason}");
         self.close(number).await;
-        Err(CallError::Unanswered(reason))
+        Err(CallError::from_member(endpoint, &error))
     }
 
     /// Returns the open connection, or connects to the next endpoint.
@@ -227,9 +255,8 @@ impl Channel {
         *open = None;
         // Increment first, so that if this call is cancelled, the next one tries another member.
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let (sender, task) = self.connect(number).await.map_err(|error| {
-            CallError::Unanswered(format!("{}: {error}", self.target(number).endpoint))
-        })?;
+        let failed = |error| CallError::from_member(&self.target(number).endpoint, &error);
+        let (sender, task) = self.connect(number).await.map_err(failed)?;
         *open =
             Some(Connection { number, sender: sender.clone(), last_used: Instant::now(), task });
         Ok((number, sender))
@@ -277,15 +304,32 @@ impl Channel {
 
     fn check_cluster(&self, response: &[u8]) -> io::Result<()> {
         match (self.cluster_id(), cluster_id(response)) {
-            (pinned @ 1.., Ok(actual)) if actual != pinned => Err(io::Error::other(format!(
-                "{OTHER_CLUSTER} (id {actual:x} instead of {pinned:x})"
-            ))),
+            (pinned @ 1.., Ok(actual)) if actual != pinned => {
+                Err(io::Error::other(ClusterMismatch { actual, pinned }))
+            }
             _ => Ok(()),
         }
     }
 }
 
 impl Status {
+    /// Classifies the status. etcd uses the codes `INVALID_ARGUMENT` and `RESOURCE_EXHAUSTED` for
+    /// several errors each, which differ only in their message.
+    pub(super) fn kind(&self) -> StatusKind {
+        const PERMISSION_DENIED: u32 = 7;
+        const LIMITS: [&str; 3] =
+            ["too many operations", "request is too large", "larger than max"];
+        if self.code == PERMISSION_DENIED {
+            StatusKind::PermissionDenied
+        } else if self.message.contains("database space exceeded") {
+            StatusKind::Full
+        } else if LIMITS.iter().any(|limit| self.message.contains(limit)) {
+            StatusKind::Limit
+        } else {
+            StatusKind::Other
+        }
+    }
+
     /// Whether the error is specific to this member, such as a lost quorum, so that another member
     /// may succeed. The codes are `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`, `INTERNAL` and
     /// `UNAVAILABLE`.
@@ -301,10 +345,20 @@ impl Status {
     }
 }
 
+impl CallError {
+    fn from_member(endpoint: &Endpoint, error: &io::Error) -> Self {
+        let reason = format!("{endpoint}: {error}");
+        match error.get_ref() {
+            Some(cause) if cause.is::<ClusterMismatch>() => Self::OtherCluster(reason),
+            _ => Self::Unanswered(reason),
+        }
+    }
+}
+
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unanswered(reason) => f.write_str(reason),
+            Self::Unanswered(reason) | Self::OtherCluster(reason) => f.write_str(reason),
             Self::Refused(status) => f.write_str(&status.message),
         }
     }

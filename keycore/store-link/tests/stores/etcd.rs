@@ -138,6 +138,22 @@ async fn etcd_is_killed_and_comes_back() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
+async fn a_new_etcd_cluster_at_the_same_address_is_identified() {
+    let mut members = Members::start::<1>(&FLAGS);
+    let store = members.open("web");
+    store.look().await.unwrap();
+    publish(&store, &[]).await;
+    members.running.clear();
+    std::fs::remove_dir_all(members.directory.path().join("m0")).unwrap();
+    // The token determines the cluster id.
+    members.flags.push("--initial-cluster-token=new".to_owned());
+    let replacement = members.run(0);
+    members.running.push(replacement);
+    assert_eq!(store.look().await.unwrap().head, None);
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
 async fn an_etcd_that_answers_slowly_is_used() {
     let members = Members::start::<1>(&FLAGS);
     let direct = members.open("web");
