@@ -1,6 +1,10 @@
 //! Extracts what the operator must know from the proxy's check report and log.
 
 use hsm_certs::DnsName;
+use keycore_service::proxy_output::{
+    ADDRESS_IN_USE, NO_CERTIFICATE_YET, NO_INTERMEDIATES, ORDER_FAILED, ORDER_SUCCEEDED,
+    SITE_WARNING, WARNING,
+};
 
 /// The start of the name of each private CA that setup creates.
 pub(super) const CA_NAME: &str = "hsm-proxy CA";
@@ -12,11 +16,11 @@ pub(super) fn warnings(report: &str) -> Vec<String> {
     let mut lines = report.lines().peekable();
     while let Some(line) = lines.next() {
         // The warnings about a site are indented below its line.
-        if let Some(warning) = line.strip_prefix("        warning: ") {
+        if let Some(warning) = line.strip_prefix(SITE_WARNING) {
             if !is_expected(warning) {
                 warnings.push(format!("{site}: {warning}"));
             }
-        } else if let Some(text) = line.strip_prefix("warning ") {
+        } else if let Some(text) = line.strip_prefix(WARNING) {
             if lines.peek().is_some_and(|next| next.starts_with(' ')) {
                 site = text.split_once(": ").map_or(text, |(hosts, _)| hosts);
             } else if !is_expected(text) {
@@ -29,20 +33,21 @@ pub(super) fn warnings(report: &str) -> Vec<String> {
 
 fn is_expected(warning: &str) -> bool {
     // Either the proxy itself holds these ports, or starting it will report the conflict.
-    warning.contains("in use now")
+    warning.contains(ADDRESS_IN_USE)
         // Setup waits for the order, and reports its outcome.
-        || warning.contains("no certificate yet")
+        || warning.contains(NO_CERTIFICATE_YET)
         // The private CA is a root, which clients trust directly.
-        || (warning.contains("no intermediate certificates") && warning.contains(CA_NAME))
+        || (warning.contains(NO_INTERMEDIATES) && warning.contains(CA_NAME))
 }
 
 /// Returns the reason why the latest ACME order for one of `hosts` failed, if it did.
 pub(super) fn order_failure<'a>(log: &'a str, hosts: &[DnsName]) -> Option<&'a str> {
     let fields: Vec<_> = hosts.iter().map(|host| format!(" site=\"{host}\"")).collect();
     let latest = log.lines().rfind(|line| {
-        line.contains("new certificate") && fields.iter().any(|field| line.contains(field))
+        (line.contains(ORDER_SUCCEEDED) || line.contains(ORDER_FAILED))
+            && fields.iter().any(|field| line.contains(field))
     })?;
-    let (_, rest) = latest.split_once("no new certificate")?.1.split_once(" error=")?;
+    let (_, rest) = latest.split_once(ORDER_FAILED)?.1.split_once(" error=")?;
     Some(rest.rsplit_once(" failures=").map_or(rest, |(reason, _)| reason))
 }
 

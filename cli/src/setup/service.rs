@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use keycore_service::proxy_output::HANDSHAKE_FAILED;
 use keycore_wire::DeviceName;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
@@ -256,7 +257,7 @@ impl<'a> Service<'a> {
         let log = self.recent_log();
         // Omit the failed probe handshakes, which would crowd out the cause.
         let lines = log.iter().flat_map(|log| log.lines());
-        let lines: Vec<_> = lines.filter(|line| !line.contains("handshake failed")).collect();
+        let lines: Vec<_> = lines.filter(|line| !line.contains(HANDSHAKE_FAILED)).collect();
         let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
         let advice = format!(
             "see {} and {}, then run this command again",

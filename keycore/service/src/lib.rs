@@ -8,6 +8,7 @@
 //! * [`expiry`]: warnings before certificates expire
 //! * [`metrics`]: the Prometheus text format
 //! * [`manual`]: man pages, shell completions and `--version`
+//! * [`proxy_output`]: the messages of the proxy that `hsm setup` reads
 //!
 //! Both the proxy and the engine link this crate, so it must depend neither on an engine crate nor
 //! on an async runtime.
@@ -20,6 +21,7 @@ pub mod log;
 pub mod manual;
 pub mod metrics;
 pub mod notify;
+pub mod proxy_output;
 mod stale_socket;
 mod throttle;
 

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use hsm_certs::ServerNames;
 use keycore_client::Error;
+use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
 use keycore_wire::{Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -349,15 +350,14 @@ impl AcmeClient {
             Ok(chain) => tracing::info!(
                 site = &*site.name,
                 not_after = %chain.not_after(),
-                "obtained a new certificate"
+                "{ORDER_SUCCEEDED}"
             ),
             // These attempts are repeated every few seconds.
             Err(AcmeError::Unprepared(_)) if progress.failure == last_failure => {}
             Err(error) => {
                 let retry_in = progress.pause(SystemTime::now()).as_secs();
                 let failures = progress.failures;
-                tracing::error!(site = &*site.name, %error, failures, retry_in, "no new \
-                    certificate");
+                tracing::error!(site = &*site.name, %error, failures, retry_in, "{ORDER_FAILED}");
             }
         }
         outcome.map(drop)

@@ -7,6 +7,7 @@ use keycore_files::{
     FileFormat, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
 };
 use keycore_service::expiry::Expiry;
+use keycore_service::proxy_output::NO_INTERMEDIATES;
 use keycore_wire::SpkiSha256;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use time::OffsetDateTime;
@@ -237,8 +238,8 @@ pub(crate) fn missing_intermediates(leaf: &X509Certificate<'_>) -> Option<String
     let issuer = leaf.issuer();
     (issuer.as_raw() != leaf.subject().as_raw()).then(|| {
         format!(
-            "the file contains no intermediate certificates: append the certificate of the \
-             issuer, \"{issuer}\", unless clients trust it directly"
+            "{NO_INTERMEDIATES}: append the certificate of the issuer, \"{issuer}\", unless \
+             clients trust it directly"
         )
     })
 }

@@ -13,6 +13,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use keycore_service::proxy_output::{NO_CERTIFICATE_YET, SITE_WARNING, WARNING};
 use time::OffsetDateTime;
 
 use crate::certs::chain::Chain;
@@ -204,7 +205,7 @@ fn check_certificate(
         report.errors.push(error.to_string());
     }
     if site.cert.is_acme() && !path.exists() {
-        report.warnings.push("there is no certificate yet: it will be ordered".to_owned());
+        report.warnings.push(format!("{NO_CERTIFICATE_YET}: it will be ordered"));
         return report;
     }
     let chain = match Chain::load(path) {
@@ -234,7 +235,7 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.sites.iter().try_for_each(|site| site.fmt(f))?;
-        self.warnings.iter().try_for_each(|warning| writeln!(f, "{:8}{warning}", "warning"))
+        self.warnings.iter().try_for_each(|warning| writeln!(f, "{WARNING}{warning}"))
     }
 }
 
@@ -243,7 +244,7 @@ impl fmt::Display for SiteReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = match (&self.errors[..], &self.warnings[..]) {
             ([], []) => "ok",
-            ([], _) => "warning",
+            ([], _) => WARNING,
             _ => "FAILED",
         };
         write!(f, "{verdict:8}{}", self.hosts)?;
@@ -264,7 +265,7 @@ impl fmt::Display for SiteReport {
         }
         writeln!(f)?;
         self.errors.iter().try_for_each(|error| writeln!(f, "        error: {error}"))?;
-        self.warnings.iter().try_for_each(|warning| writeln!(f, "        warning: {warning}"))
+        self.warnings.iter().try_for_each(|warning| writeln!(f, "{SITE_WARNING}{warning}"))
     }
 }
 

@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use keycore_service::proxy_output::ADDRESS_IN_USE;
 use rustix::fs::{Access, OFlags, access};
 use rustix::process::geteuid;
 
@@ -151,8 +152,8 @@ pub(super) fn addresses(
         match (holder(transport, address, occasion), kind) {
             (Some(Holder::Proxy), _) => {}
             (None | Some(Holder::Unknown), io::ErrorKind::AddrInUse) => warnings.push(format!(
-                "in use now: {address}. That is expected if this proxy is already running; any \
-                 other program must release the port before the proxy starts"
+                "{ADDRESS_IN_USE}: {address}. That is expected if this proxy is already running; \
+                 any other program must release the port before the proxy starts"
             )),
             // The service may have a capability that this process lacks.
             (_, io::ErrorKind::PermissionDenied) if occasion == Occasion::Start => {

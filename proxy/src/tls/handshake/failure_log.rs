@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use keycore_service::proxy_output::HANDSHAKE_FAILED;
+
 use super::error::{Category, HandshakeError};
 use crate::throttle::Throttle;
 
@@ -35,12 +37,12 @@ impl FailureLog {
         if category.is_server_fault() {
             tracing::warn!(
                 category = name, %client, sni, %error, held_back = suppressed,
-                "handshake failed"
+                "{HANDSHAKE_FAILED}"
             );
         } else {
             tracing::info!(
                 category = name, %client, sni, %error, held_back = suppressed,
-                "handshake failed"
+                "{HANDSHAKE_FAILED}"
             );
         }
     }
