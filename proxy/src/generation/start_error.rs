@@ -75,7 +75,7 @@ pub enum StartError {
         source: TrustError,
     },
     /// A TCP address can't be bound.
-    #[error("can't listen on {address}: {source}{}", listen_hint(.source))]
+    #[error("can't listen on {address}: {source}{}", listen_hint(.source, "-ltnp"))]
     Listen {
         /// The address.
         address: SocketAddr,
@@ -90,7 +90,7 @@ pub enum StartError {
     },
     /// A UDP address for HTTP/3 can't be bound.
     #[error("proxy.http3: can't listen on {address} (UDP): {source}{}",
-            listen_hint(.source).replace("ss -ltnp", "ss -lunp"))]
+            listen_hint(.source, "-lunp"))]
     ListenUdp {
         /// The address.
         address: SocketAddr,
@@ -122,16 +122,19 @@ pub enum StartError {
 }
 
 /// Returns a hint to append to a bind error.
-fn listen_hint(error: &io::Error) -> &'static str {
+fn listen_hint(error: &io::Error, ss_options: &str) -> String {
     match error.kind() {
-        io::ErrorKind::AddrInUse => ": another program is using the port; `ss -ltnp` shows which",
+        io::ErrorKind::AddrInUse => {
+            format!(": another program is using the port; `ss {ss_options}` shows which")
+        }
         io::ErrorKind::AddrNotAvailable => {
-            ": this machine has no such address; `ip address` lists its addresses"
+            ": this machine has no such address; `ip address` lists its addresses".to_owned()
         }
         io::ErrorKind::PermissionDenied => {
             ": the service lacks permission (systemd: AmbientCapabilities=CAP_NET_BIND_SERVICE)"
+                .to_owned()
         }
-        _ => "",
+        _ => String::new(),
     }
 }
 

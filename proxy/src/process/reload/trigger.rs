@@ -27,27 +27,27 @@ pub(crate) async fn watch_config(
 ) -> Infallible {
     let mut backoff: Option<Backoff> = None;
     loop {
-        let why = tokio::select! {
-            Some(()) = hangup.recv() => SIGHUP,
+        let trigger = tokio::select! {
+            Some(()) = hangup.recv() => Trigger::Signal,
             () = sleep(watched.referenced.interval) => {
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
                 let Ok((changed, returned)) = polled else { return std::future::pending().await };
                 watched = returned;
                 let is_due = backoff.as_ref().is_some_and(Backoff::is_due);
                 match (changed, is_due) {
-                    (true, _) => "a file has changed",
-                    (false, true) => RETRY,
+                    (true, _) => Trigger::FileChange,
+                    (false, true) => Trigger::Retry,
                     (false, false) => continue,
                 }
             }
         };
-        if why != RETRY {
+        if trigger != Trigger::Retry {
             backoff = None;
             announce_reload();
         }
         let reloading = reloader.clone();
         let reload = move || {
-            let outcome = reload(&reloading, &mut watched, why);
+            let outcome = reload(&reloading, &mut watched, trigger);
             (outcome, watched)
         };
         let Ok((outcome, returned)) = tokio::task::spawn_blocking(reload).await else {
@@ -58,17 +58,30 @@ pub(crate) async fn watch_config(
         watched = returned;
         let before = backoff.take();
         backoff = outcome.is_temporary.then(|| before.map_or_else(Backoff::new, Backoff::doubled));
-        if why != RETRY || !outcome.is_temporary {
+        if trigger != Trigger::Retry || !outcome.is_temporary {
             notify(&format!("READY=1\nSTATUS={}", outcome.status.replace('\n', " ")));
         }
     }
 }
 
-/// The logged reason for a reload that the operator has requested.
-const SIGHUP: &str = "SIGHUP";
+/// The cause of a reload.
+#[derive(Clone, Copy, PartialEq)]
+enum Trigger {
+    /// The operator has requested it.
+    Signal,
+    FileChange,
+    Retry,
+}
 
-/// The logged reason for a retry.
-const RETRY: &str = "retrying after a transient failure";
+impl Trigger {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Signal => "SIGHUP",
+            Self::FileChange => "a file has changed",
+            Self::Retry => "retrying after a transient failure",
+        }
+    }
+}
 
 /// The initial delay before retrying after a transient failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
@@ -135,8 +148,9 @@ impl WatchedConfig {
 
 /// Reloads the configuration file. File states are recorded before reading, so that no change is
 /// missed.
-fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcome {
-    let is_requested = why == SIGHUP;
+fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) -> Outcome {
+    let why = trigger.description();
+    let is_requested = trigger == Trigger::Signal;
     if is_requested {
         watched.configuration.mark_loaded();
     }
@@ -159,8 +173,11 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
         }
         Ok(config) => {
             watched.referenced = referenced(&config);
-            let reloaded =
-                if why == RETRY { reloader.retry(&config) } else { reloader.reload(&config) };
+            let reloaded = if trigger == Trigger::Retry {
+                reloader.retry(&config)
+            } else {
+                reloader.reload(&config)
+            };
             reloaded.map_err(|error| {
                 is_temporary = !error.is_configuration();
                 previous_paths = paths(&reloader.configuration());
@@ -192,14 +209,14 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
             format!("reloaded; the change of {keys} requires a restart")
         }
         Err(error) => {
-            if why != RETRY {
+            if trigger != Trigger::Retry {
                 // Renewed certificates must not have to wait for the configuration to be fixed.
                 watched.referenced.add(previous_paths);
                 if let Err(error) = reloader.reload_files() {
                     tracing::error!(%error, "can't reload the files of the previous configuration");
                 }
             }
-            if is_temporary && why != RETRY {
+            if is_temporary && trigger != Trigger::Retry {
                 tracing::error!(
                     why, %error,
                     "not reloaded yet: keeping the previous configuration and retrying the new \

@@ -184,6 +184,7 @@ mod tests {
                 "line 2: put a path with",
             ),
             (MINIMAL.replace("'ca.pem'", r#""C:\temp\new.pem""#), "in single quotes"),
+            (MINIMAL.replace("'ca.pem'", r#""C:\Users\ca.pem""#), "in single quotes"),
         ] {
             let reason = read_bytes(directory.path(), text.as_bytes()).unwrap_err().reason;
             assert!(reason.contains(expected), "{reason}");
