@@ -6,14 +6,13 @@ use clap::{Args, Subcommand, ValueEnum};
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use hsm_kms_records::{AccessKey, AccessKeyId, Credential, PrincipalName, Record, XksPrefix};
 use keycore_wire::{
-    Attribute, Attributes, DeleteKey, DeleteObject, ImportKey, KeyId, KeyTemplate, PlainKey,
-    RefusalCode, Secret,
+    Attribute, Attributes, DeleteKey, ImportKey, KeyId, KeyTemplate, PlainKey, RefusalCode, Secret,
 };
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::principal::Permissions;
-use super::records::{self, error_with_advice, ignore_refusal};
+use super::records::{self, Labelled, error_with_advice, ignore_refusal};
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::file::ReservedFile;
@@ -66,16 +65,17 @@ impl AccessKeyCommand {
             Self::Create(new) => new.run(connection),
             Self::List => connection.as_user(list),
             Self::Delete { id, yes } => connection.as_user(|engine| {
-                let stored = records::find::<AccessKey>(engine, id.as_str())?.ok_or_else(|| {
+                let found = Labelled::<AccessKey>::find(engine, id.as_str())?.ok_or_else(|| {
                     error_with_advice("there is no such access key", "see hsm kms access-key list")
                 })?;
+                let stored = &found.stored;
                 let description = format!("the access key {id} of {}", stored.record.principal);
                 connection.confirm(*yes, &format!("Delete {description}? Type yes: "))?;
                 // Delete the record last, so that an interrupted command can be repeated.
                 if let Some(key) = stored.record.credential.secret() {
                     ignore_refusal(RefusalCode::NotFound, engine.call(&DeleteKey { key }))?;
                 }
-                engine.call(&DeleteObject { object: stored.object })?;
+                found.delete(engine)?;
                 Ok(Output::new(format!("deleted {description}"), to_json(&stored.record)))
             }),
         }

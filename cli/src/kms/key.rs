@@ -14,7 +14,7 @@ use keycore_wire::{
 use serde_json::json;
 
 use super::import_vault::ImportVault;
-use super::records::{self, error_with_advice, ignore_refusal};
+use super::records::{self, Labelled, error_with_advice, ignore_refusal};
 use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::output::{Output, printable, table, timestamp};
@@ -56,20 +56,20 @@ impl KmsKeyCommand {
             Self::Adopt { label, alias, force } => adopt(engine, label, alias.as_ref(), *force),
             Self::ImportVault(import) => import.run(engine),
             Self::CancelTrim { id } => {
-                let mut stored = find(engine, *id)?;
-                if stored.record.options.pending_trim.take().is_none() {
+                let mut found = find(engine, *id)?;
+                if found.stored.record.options.pending_trim.take().is_none() {
                     let advice = "a trim can be undone for seven days";
                     return Err(error_with_advice("this key has no pending trim", advice));
                 }
-                engine.call(&stored.replacement())?;
+                found.replace(engine)?;
                 let message =
                     "the trim is undone; lower min_decryption_version to use the versions";
                 Ok(Output::new(message.to_owned(), json!({ "key_id": id })))
             }
             Self::ResetPolicy { id } => {
-                let mut stored = find(engine, *id)?;
-                let old = stored.record.key.policy.take();
-                engine.call(&stored.replacement())?;
+                let mut found = find(engine, *id)?;
+                let old = found.stored.record.key.policy.take();
+                found.replace(engine)?;
                 let message = format!("the KMS key {id} has the default policy");
                 Ok(Output::new(message, json!({ "key_id": id, "old_policy": old })))
             }
@@ -77,8 +77,8 @@ impl KmsKeyCommand {
     }
 }
 
-fn find(engine: &UserClient, id: Uuid) -> Result<Stored<KeyEntry>, CliError> {
-    records::find(engine, &id.to_string())?
+fn find(engine: &UserClient, id: Uuid) -> Result<Labelled<KeyEntry>, CliError> {
+    Labelled::find(engine, &id.to_string())?
         .ok_or_else(|| error_with_advice("there is no such KMS key", "see hsm kms key list"))
 }
 

@@ -5,10 +5,9 @@ use hsm_kms_records::{
     AccessKey, ActionPattern, KeyEntry, KeyPattern, Pattern, Policy, Principal, PrincipalName,
     Record,
 };
-use keycore_wire::DeleteObject;
 use serde_json::json;
 
-use super::records::{self, error_with_advice};
+use super::records::{self, Labelled, error_with_advice};
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::output::{Output, printable, table};
@@ -80,23 +79,25 @@ impl Permissions {
         name: &PrincipalName,
         may_replace: bool,
     ) -> Result<Principal, CliError> {
-        let Some(mut stored) = records::find::<Principal>(engine, name.as_str())? else {
+        let Some(mut found) = Labelled::<Principal>::find(engine, name.as_str())? else {
             return self.create(engine, name);
         };
-        let before = json!(stored.record);
-        let Principal { actions, keys, aws_principals, via_services, .. } = &mut stored.record;
+        let before = json!(found.stored.record);
+        let Principal { actions, keys, aws_principals, via_services, .. } =
+            &mut found.stored.record;
         replace_if_given(actions, &self.actions);
         replace_if_given(keys, &self.keys);
         replace_if_given(aws_principals, &self.aws_principals);
         replace_if_given(via_services, &self.via_services);
-        if json!(stored.record) != before {
-            if !may_replace {
-                let advice = "choose another name, or change them with hsm kms principal set";
-                return Err(error_with_advice("this principal has different permissions", advice));
-            }
-            engine.call(&stored.replacement())?;
+        let is_changed = json!(found.stored.record) != before;
+        if is_changed && !may_replace {
+            let advice = "choose another name, or change them with hsm kms principal set";
+            return Err(error_with_advice("this principal has different permissions", advice));
         }
-        Ok(stored.record)
+        if may_replace && (is_changed || found.has_duplicates()) {
+            found.replace(engine)?;
+        }
+        Ok(found.stored.record)
     }
 
     fn create(&self, engine: &UserClient, name: &PrincipalName) -> Result<Principal, CliError> {
@@ -124,7 +125,7 @@ fn replace_if_given<T: Clone>(old: &mut Vec<T>, new: &[T]) {
 }
 
 fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError> {
-    let stored = records::find::<Principal>(engine, name.as_str())?.ok_or_else(|| {
+    let found = Labelled::<Principal>::find(engine, name.as_str())?.ok_or_else(|| {
         error_with_advice("there is no such principal", "see hsm kms principal list")
     })?;
     // Remaining access keys would be valid for the next principal with this name.
@@ -143,8 +144,8 @@ fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError>
             )));
         }
     }
-    engine.call(&DeleteObject { object: stored.object })?;
-    Ok(Output::new(format!("deleted the principal {name}"), stored.record))
+    found.delete(engine)?;
+    Ok(Output::new(format!("deleted the principal {name}"), found.stored.record))
 }
 
 fn describe(principals: &[Principal]) -> String {

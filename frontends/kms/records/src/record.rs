@@ -48,6 +48,12 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
         Self::EXTENDED_KIND.map(|kind| ObjectFilter::WithLabel(label(kind, name)))
     }
 
+    /// Selects all objects with a label of this name. Labels need not be unique: if the filters are
+    /// listed in this order, the last record is the one in effect, and the others are duplicates.
+    fn all_named(name: &str) -> Vec<ObjectFilter> {
+        Self::extended_named(name).into_iter().chain([Self::named(name)]).collect()
+    }
+
     /// Returns the filter that selects the records of a group.
     fn in_group(group: &str) -> ObjectFilter {
         ObjectFilter::WithId(given_id::<Self>(group))
@@ -75,6 +81,9 @@ pub struct Stored<R> {
 
 impl<R: Record> Stored<R> {
     /// Parses the records of this kind in `objects`, and skips other objects.
+    ///
+    /// A record under the label of another name is skipped too, because deleting it by name would
+    /// not reach it.
     pub fn from_objects(
         objects: &[ObjectInfo],
     ) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
@@ -82,11 +91,17 @@ impl<R: Record> Stored<R> {
             let has_kind = |kind: &str| object.content.label.as_str().starts_with(kind);
             has_kind(R::KIND) || R::EXTENDED_KIND.is_some_and(has_kind)
         });
-        let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
-            Ok(record) => Ok(Self { object: object.id, version: object.version, record }),
-            Err(source) => Err(UnreadableRecord { label: object.content.label.clone(), source }),
-        };
-        matching.map(read)
+        matching.filter_map(|object| match serde_json::from_slice::<R>(&object.content.value) {
+            Ok(record) => {
+                let filter = ObjectFilter::WithLabel(object.content.label.clone());
+                let has_its_label = R::all_named(&record.name()).contains(&filter);
+                let stored = Self { object: object.id, version: object.version, record };
+                has_its_label.then_some(Ok(stored))
+            }
+            Err(source) => {
+                Some(Err(UnreadableRecord { label: object.content.label.clone(), source }))
+            }
+        })
     }
 
     /// The former name of [`Self::from_objects`].

@@ -118,19 +118,32 @@ impl Cluster<'_> {
         check_size(&creation.content)?;
         let created = self.send(&creation).await;
         self.gateway.records.clear();
-        match created.none_if(Kind::AlreadyExists)? {
-            Some(created) if created.content == creation.content => Ok(()),
-            _ => Err(Kind::AlreadyExists.error(format!("{} already exists.", record.name()))),
+        let exists = || Kind::AlreadyExists.error(format!("{} already exists.", record.name()));
+        let created = created.none_if(Kind::AlreadyExists)?;
+        let created = created.filter(|it| it.content == creation.content).ok_or_else(exists)?;
+        // The engines don't detect a record that another program created with another idempotency
+        // key. An engine that lists the new object is recent enough to tell.
+        let objects = self.objects_of(record).await?;
+        if objects.contains(&created.id) && objects.iter().any(|object| *object != created.id) {
+            self.delete_object(created.id).await?;
+            return Err(exists());
         }
+        Ok(())
     }
 
-    /// Updates a record. `edit` must be idempotent: it runs again after a conflicting change or the
-    /// loss of an engine.
+    /// Updates a record, and deletes its duplicates. `edit` must be idempotent: it runs again after
+    /// a conflicting change or the loss of an engine.
     pub(crate) async fn update<R: Record>(
         self,
         stored: &Stored<R>,
         edit: impl Fn(&mut R) -> Result<()>,
     ) -> Result<()> {
+        // The object in effect stays even if it is not `stored`, so that two gateways can't each
+        // delete the other's.
+        let objects = self.objects_of(&stored.record).await?;
+        for object in objects.iter().filter(|object| Some(*object) != objects.last()) {
+            self.delete_object(*object).await?;
+        }
         let mut changed = stored.clone();
         loop {
             edit(&mut changed.record)?;
@@ -158,9 +171,30 @@ impl Cluster<'_> {
         }
     }
 
-    pub(crate) async fn delete<R>(self, stored: &Stored<R>) -> Result<()> {
+    /// Deletes a record, after the duplicates that would take its place.
+    pub(crate) async fn delete<R: Record>(self, stored: &Stored<R>) -> Result<()> {
+        let objects = self.objects_of(&stored.record).await?;
+        // If the record is already gone, its name may belong to a new one.
+        let position = objects.iter().position(|object| *object == stored.object).unwrap_or(0);
+        for object in &objects[..position] {
+            self.delete_object(*object).await?;
+        }
+        self.delete_object(stored.object).await
+    }
+
+    /// Returns the objects that hold a record of this name. The last is the one in effect.
+    async fn objects_of<R: Record>(self, record: &R) -> Result<Vec<ObjectId>> {
+        let mut objects = Vec::new();
+        for selector in R::all_named(&record.name()) {
+            let (found, _) = self.page::<R>(selector, None, usize::MAX).await?;
+            objects.extend(found.iter().map(|stored| stored.object));
+        }
+        Ok(objects)
+    }
+
+    async fn delete_object(self, object: ObjectId) -> Result<()> {
         loop {
-            let deleted = self.send(&DeleteObject { object: stored.object }).await;
+            let deleted = self.send(&DeleteObject { object }).await;
             self.gateway.records.clear();
             match deleted {
                 Err(error) if error.is_interrupted_change() => {}

@@ -11,26 +11,32 @@ const PLAINTEXT: &str = "YSBzZWNyZXQ=";
 const OTHER_DATA: &str = "YW5vdGhlcg==";
 
 /// A gateway and an access key for one of its APIs.
-struct Client {
+pub(crate) struct Client {
     gateway: Gateway,
-    key: AccessKey,
-    cluster: Cluster,
+    pub(crate) key: AccessKey,
+    pub(crate) cluster: Cluster,
 }
 
 impl Client {
-    fn start(api: &str) -> Self {
+    pub(crate) fn start(api: &str) -> Self {
         let cluster = Cluster::start();
         Self { key: cluster.access_key("smoke", api), gateway: cluster.gateway("kms"), cluster }
     }
 
     /// Returns the status and the body of the response.
-    fn post(&self, path: &str, options: &[&str], body: &Value) -> (u16, Value) {
+    pub(crate) fn post(&self, path: &str, options: &[&str], body: &Value) -> (u16, Value) {
         let mut curl = self.cluster.command(&tool::require("curl"));
         curl.args(["--silent", "--show-error", "--write-out", "\n%{http_code}"]).args(options);
         curl.args(["--data", &body.to_string()]).arg(format!("{}{path}", self.gateway.url));
         let output = run(&mut curl).success();
         let (body, status) = output.rsplit_once('\n').unwrap();
         (status.parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
+    }
+
+    /// Calls an operation of the KMS API.
+    pub(crate) fn kms(&self, operation: &str, body: &Value) -> (u16, Value) {
+        let target = format!("X-Amz-Target: TrentService.{operation}");
+        self.post_signed("kms", "/", &["Content-Type: application/x-amz-json-1.1", &target], body)
     }
 
     /// Like [`Self::post`], signed with Signature Version 4 for `service`.
@@ -50,7 +56,7 @@ impl Client {
 }
 
 #[track_caller]
-fn ok((status, body): (u16, Value)) -> Value {
+pub(crate) fn ok((status, body): (u16, Value)) -> Value {
     assert_eq!(status, 200, "{body}");
     body
 }
@@ -58,15 +64,7 @@ fn ok((status, body): (u16, Value)) -> Value {
 #[test]
 fn kms_decryption_requires_the_same_encryption_context() {
     let client = Client::start("kms");
-    let call = |operation: &str, body: Value| {
-        let target = format!("X-Amz-Target: TrentService.{operation}");
-        client.post_signed(
-            "kms",
-            "/",
-            &["Content-Type: application/x-amz-json-1.1", &target],
-            &body,
-        )
-    };
+    let call = |operation: &str, body: Value| client.kms(operation, &body);
     let key = ok(call("CreateKey", json!({})))["KeyMetadata"]["KeyId"].take();
     let context = json!({ "table": "orders" });
     let request = json!({ "KeyId": key, "Plaintext": PLAINTEXT, "EncryptionContext": context });
