@@ -10,7 +10,6 @@ mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod patterns;
-mod prefixes;
 mod restricted;
 mod rivals;
 #[cfg(test)]
@@ -30,12 +29,12 @@ use entry::Acceptance;
 pub use entry::Route;
 pub(crate) use entry::RouteEntry;
 use patterns::Patterns;
-use prefixes::PrefixMap;
 use restricted::RestrictedRoutes;
 
 use crate::config::{PathMatch, Restrictions};
 use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
+use crate::prefix_map::PrefixMap;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
 

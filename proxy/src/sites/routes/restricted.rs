@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use super::entry::RouteEntry;
 use super::patterns::Patterns;
-use super::prefixes::PrefixMap;
 use crate::config::PathMatch;
 use crate::http::path::{self, Folded};
+use crate::prefix_map::PrefixMap;
 
 /// An index of the routes that refuse requests, or have access control or limits.
 pub(super) struct RestrictedRoutes {
