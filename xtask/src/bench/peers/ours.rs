@@ -88,6 +88,11 @@ fn program_command(settings: &Settings<'_>, program: &Path, out_file: &Path) -> 
     let Some(valgrind) = &settings.valgrind else { return Command::new(program) };
     let mut command = Command::new(valgrind);
     command.args(["--tool=callgrind", "--vgdb-prefix=vgdb"]).current_dir(settings.scratch);
+    // These threads of the engine work by the clock, so a slower machine would count more of them.
+    for thread in ["follow", "write_checkpoints"] {
+        command.arg(format!("--toggle-collect=hsm_engine::replica::periodic_tasks::{thread}"));
+    }
+    command.arg("--collect-atstart=yes");
     command.arg(format!("--callgrind-out-file={}", out_file.display())).arg(program);
     command
 }
