@@ -154,7 +154,7 @@ impl Etcd {
         for (transaction, flag) in [many_operations, large_value].into_iter().zip(REQUIRED_FLAGS) {
             match self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await {
                 Err(CallError::Refused(status)) if status.kind() == StatusKind::Limit => {
-                    missing.push(flag)
+                    missing.push(flag);
                 }
                 // A full etcd also refuses this. Later writes report that with better advice.
                 Ok(_) | Err(CallError::Refused(_)) => {}

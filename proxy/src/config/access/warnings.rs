@@ -56,7 +56,7 @@ fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> 
         }
         let rivals = Rivals::new(routes, check);
         for (index, outer) in protected {
-            for other in rivals.of(outer) {
+            for other in rivals.candidates(outer) {
                 if comparisons == MAX_COMPARISONS || warnings.len() == MAX_WARNINGS {
                     warnings.push(format!(
                         "site {}: too many routes overlap, so more of them may take requests from \
@@ -105,7 +105,7 @@ impl Rivals {
     }
 
     /// Returns the indexes of the routes that may take requests from `outer`.
-    fn of<'a>(&'a self, outer: &'a Route<'_>) -> impl Iterator<Item = usize> {
+    fn candidates<'a>(&'a self, outer: &'a Route<'_>) -> impl Iterator<Item = usize> {
         let is_pattern = outer.regex.is_some();
         let map = if is_pattern { &self.of_patterns } else { &self.by_path };
         let prefix = outer.common_prefix().as_bytes();

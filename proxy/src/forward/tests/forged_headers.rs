@@ -1,4 +1,4 @@
-//! What routes, variables and upstreams see of the headers that a peer has no right to send.
+//! Tests that routes, variables and upstreams see no forged headers.
 
 use super::access::{OK, status};
 use super::routes::{send, values};

@@ -1,4 +1,4 @@
-//! A connection is not reused after a response whose end is in doubt.
+//! A connection is not reused after a response with ambiguous framing.
 
 use super::access::{OK, status};
 use super::routes::send;
