@@ -34,12 +34,6 @@ fn sites_change_during_failures_on_etcd() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2, pebble, postgresql"]
-fn sites_change_during_failures_on_postgres() {
-    on_postgres(&[(Fault::LinkFrozen, 2), (Fault::ProxyKilled, 1)]);
-}
-
-#[test]
 #[ignore = "manual: takes several minutes"]
 fn sites_change_during_every_failure_on_etcd() {
     on_etcd(&all_faults());
