@@ -109,7 +109,7 @@ fn a_site_follows_its_settings_and_is_renewed_on_request() {
     proxy.program = None;
     proxy.start();
     proxy.await_success(HOST, 0);
-    assert_eq!(proxy.served(&root).as_ref(), Some(&served));
+    assert_eq!(proxy.await_new(&root, ""), served);
     production.set_address(&format!("www.{HOST}."), None);
     proxy.command(&["renew", HOST]).success();
     proxy.await_success(HOST, 1);
