@@ -67,7 +67,8 @@ fn a_sample_of_the_cells_follows_the_rules() {
 }
 
 #[test]
-#[ignore = "manual: takes half an hour, and needs what the sample needs"]
+#[ignore = "manual: takes half an hour; needs privileged, etcd, faketime, iproute2, knot, pebble, \
+            postgresql, promtool, softhsm"]
 fn all_cells_follow_the_rules() {
     let template = Template::create();
     let mut cells = template.cells();

@@ -34,13 +34,14 @@ fn sites_change_during_failures_on_etcd() {
 }
 
 #[test]
-#[ignore = "manual: takes several minutes"]
+#[ignore = "manual: takes several minutes; needs privileged, etcd, nftables, iproute2, pebble"]
 fn sites_change_during_every_failure_on_etcd() {
     on_etcd(&all_faults());
 }
 
 #[test]
-#[ignore = "manual: takes several minutes"]
+#[ignore = "manual: takes several minutes; needs privileged, etcd, nftables, iproute2, pebble, \
+            postgresql"]
 fn sites_change_during_every_failure_on_postgres() {
     on_postgres(&all_faults());
 }
