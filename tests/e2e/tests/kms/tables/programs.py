@@ -116,6 +116,9 @@ class Gateway:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
         atexit.register(self.kill)
         self.url = self.await_log(r'listening on ([^\s"]+)[\s"]')[1]
+        if clock:
+            # Otherwise its first round could rotate or trim keys that the test changes next.
+            self.await_log("maintenance round finished")
 
     def log(self):
         return self.file.with_suffix(".log").read_text()
