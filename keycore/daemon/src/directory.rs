@@ -199,7 +199,7 @@ impl Lock {
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
                     if !has_logged {
                         tracing::info!(
-                            "waiting for the previous {role}{} to end",
+                            "waiting for the previous {role}{} to exit",
                             describe_holder(path)
                         );
                         has_logged = true;

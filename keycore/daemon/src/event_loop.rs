@@ -497,7 +497,7 @@ impl EventLoop {
         if self.drain_until.is_some() {
             return;
         }
-        tracing::info!(connections = self.clients.len(), "engine ending");
+        tracing::info!(connections = self.clients.len(), "engine stopping");
         self.drain_until = Some(self.clock.mono() + Self::DRAIN_TIMEOUT);
         self.acceptor = None;
         self.handshakes = None;

@@ -12,6 +12,6 @@ pub(crate) const NICE: i32 = 10;
 /// not to a proxy.
 pub(crate) fn lower() {
     if let Err(error) = rustix::process::nice(NICE) {
-        tracing::warn!("a thread can't give way to others: {error}");
+        tracing::warn!("can't lower a thread's priority: {error}");
     }
 }

@@ -140,7 +140,7 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
         tracing::error!("the end of the audit log could not be written: {error}");
     }
     if let Err(error) = engine.record_lifecycle_event(LifecycleEvent::Stopped, clock.now()) {
-        tracing::error!("the end of the replica could not be recorded: {error}");
+        tracing::error!("the replica's shutdown could not be audited: {error}");
     }
     if let Err(error) = engine.checkpoint_audit(clock.now()) {
         tracing::error!("the end of the audit log could not be signed: {error}");
@@ -338,7 +338,7 @@ fn open_audit(dir: &Path, index: u16) -> Result<keycore_audit::Log, StartError> 
             segment = %torn_tail.segment.display(),
             bytes = torn_tail.length,
             kept_in = %torn_tail.kept_in.display(),
-            "the audit log ended in an incomplete record, as after a crash; it goes on before it"
+            "removed an incomplete record from the end of the audit log, as after a crash"
         );
     }
     Ok(keycore_audit::Log::new(chain, Box::new(sink)))

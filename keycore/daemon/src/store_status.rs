@@ -161,7 +161,7 @@ impl StoreStatus {
             _ => format!("Signing stops in {secs} s."),
         }));
         let problems = [
-            ("The shared store is out of reach:", &self.unreachable),
+            ("The shared store is unreachable:", &self.unreachable),
             ("Nothing can be changed:", &self.read_only),
             ("Changes fail, because", &self.write_failure),
         ];

@@ -206,7 +206,7 @@ impl Supervisor {
             }
             if events.iter().any(|event| event.token() == SHUTDOWN) {
                 shutdown::drain(self.shutdown.source());
-                tracing::info!("supervisor ending");
+                tracing::info!("supervisor stopping");
                 self.stop_all();
             }
             self.poll_ready();
@@ -302,7 +302,7 @@ impl Supervisor {
                     && let Err(error) = notify::send(notify::READY)
                 {
                     tracing::warn!(
-                        "can't tell the service manager that an engine is ready: {error}"
+                        "can't notify the service manager that an engine is ready: {error}"
                     );
                 }
                 self.ever_ready = true;
@@ -333,7 +333,7 @@ impl Supervisor {
             directory::remove_pid_file(&self.accepted.config.pid_path(index), pid);
             let exit_reason = describe(status);
             if self.kill_at.is_some() {
-                tracing::info!(replica = index, pid, how = exit_reason, "engine ended");
+                tracing::info!(replica = index, pid, how = exit_reason, "engine exited");
                 replica.state = State::Stopped;
                 continue;
             }
@@ -342,7 +342,7 @@ impl Supervisor {
                     replica = index,
                     pid,
                     how = exit_reason,
-                    "engine ended, to be started with the new configuration"
+                    "engine exited; restarting it with the new configuration"
                 );
                 replica.state = State::Waiting(Instant::now());
                 continue;
@@ -352,13 +352,14 @@ impl Supervisor {
                 if let Some(program) = self.previous_program.take() {
                     tracing::error!(
                         replica = index,
-                        "the new program did not start; back to the old one"
+                        "the new program did not start; reverting to the old one"
                     );
                     self.program = program;
                 } else {
                     tracing::error!(
                         replica = index,
-                        "an engine did not start with the new configuration; back to the old one"
+                        "an engine did not start with the new configuration; reverting to the old \
+                         one"
                     );
                 }
                 let failure = format!(
@@ -393,18 +394,12 @@ impl Supervisor {
         }
         match reload::load(&self.program, &self.accepted) {
             Ok(new) => {
-                tracing::info!(
-                    "the configuration is read again: the engines are started anew, one after the \
-                     other"
-                );
+                tracing::info!("configuration reloaded: restarting the engines one at a time");
                 self.reload_requests.extend(request);
                 self.begin_rolling_restart(new);
             }
             Err(reason) => {
-                tracing::error!(
-                    "the configuration is not read again, and the engines go on as they are: \
-                     {reason}"
-                );
+                tracing::error!("reload failed; keeping the previous configuration: {reason}");
                 if let Some(request) = request {
                     request.answer(Some(&format!("nothing was reloaded: {reason}")));
                 }
@@ -419,12 +414,12 @@ impl Supervisor {
             .and_then(|new| reload::load(&new, &self.accepted).map(|config| (new, config)));
         match checked {
             Ok((new, config)) => {
-                tracing::info!("the engines change to the new program, one after the other");
+                tracing::info!("upgrading the engines one at a time");
                 let previous = std::mem::replace(&mut self.program, new);
                 self.previous_program.get_or_insert(previous);
                 self.begin_rolling_restart(config);
             }
-            Err(reason) => tracing::error!("the engines go on with the old program: {reason}"),
+            Err(reason) => tracing::error!("upgrade failed; keeping the old program: {reason}"),
         }
     }
 
@@ -514,7 +509,7 @@ impl Supervisor {
                 }
             }
             Some(Step::Kill(index)) => {
-                tracing::error!(replica = index, "engine did not end; killed");
+                tracing::error!(replica = index, "engine did not exit; killed");
                 // Dropping the process kills it.
                 self.replicas[usize::from(index)].state = State::Waiting(Instant::now());
             }
@@ -538,7 +533,7 @@ impl Supervisor {
                 tracing::error!(
                     replica = replica.index,
                     pid = process.pid(),
-                    "engine did not end; killed"
+                    "engine did not exit; killed"
                 );
                 let pid = process.pid();
                 drop(process);

@@ -223,7 +223,7 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Marks the shared store as unreachable.
     fn mark_unreachable(&self, reason: &str) {
-        tracing::warn!("{} is out of reach: {reason}", self.info.store);
+        tracing::warn!("{} is unreachable: {reason}", self.info.store);
         self.own_entry.borrow_mut().clear_failure();
         self.view
             .send_modify(|view| view.unavailable = Some(Unavailable::Unreachable(reason.into())));
@@ -244,7 +244,7 @@ impl<S: SharedStore + 'static> Link<S> {
         let excluded = self.own_entry.borrow().excluded().map(Unavailable::Excluded);
         self.view.send_modify(|view| {
             if view.is_unreachable() || view.poll == 0 {
-                tracing::info!("{} answers", self.info.store);
+                tracing::info!("{} is reachable", self.info.store);
             }
             view.poll = number;
             view.poll_started_at = poll_started_at;

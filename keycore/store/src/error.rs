@@ -102,7 +102,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The shared store is unreachable. Nothing was changed.
-    #[error("the shared store is out of reach, so nothing is changed")]
+    #[error("the shared store is unreachable, so nothing is changed")]
     Unreachable,
     /// The shared store did not answer in time. The change may have been committed, or may be
     /// committed later.

@@ -115,7 +115,7 @@ impl Outbox {
         let start = self.bytes.len();
         self.append(id, result);
         if self.bytes.len() - start > frame::MAX_FRAME {
-            tracing::error!("a reply above the longest frame; it is replaced by a refusal");
+            tracing::error!("a reply exceeds the maximum frame size; sending an error instead");
             self.bytes[start..].zeroize();
             self.bytes.truncate(start);
             self.append(

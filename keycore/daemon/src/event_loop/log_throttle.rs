@@ -56,7 +56,7 @@ impl LogThrottle {
     /// Logs a failure of `accept`.
     pub(super) fn accept_failed(&mut self, error: &io::Error, now: Duration) {
         if let Some(suppressed) = self.accept.admit(now) {
-            tracing::error!(more = suppressed, "can't take connections: {error}; trying again");
+            tracing::error!(more = suppressed, "can't accept connections: {error}; trying again");
         }
     }
 

@@ -203,7 +203,7 @@ impl Copier {
     fn unreachable_error(&self) -> CopyError {
         let state = self.link.state();
         CopyError::Unreachable(match (&state.unreachable, &state.condition.write_error) {
-            (Some(reason), _) => format!("the shared store is out of reach: {reason}"),
+            (Some(reason), _) => format!("the shared store is unreachable: {reason}"),
             (None, Some(reason)) => format!("the shared store rejects writes: {reason}"),
             _ if state.reachable(self.link.0.clock.mono()).is_some() => {
                 "the shared store did not answer in time: see the log of hsm-store-link".to_owned()
@@ -232,7 +232,7 @@ impl Copier {
                     count,
                     from,
                     last,
-                    "the shared store had lost changes, and has them again"
+                    "the shared store had lost changes, which are now restored"
                 );
                 Ok(())
             }

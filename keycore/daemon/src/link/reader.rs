@@ -52,9 +52,7 @@ pub(super) fn start(
             reader.link.state().disconnect();
             reader.link.0.changed.notify_all();
             if was_connected {
-                tracing::warn!(
-                    "hsm-store-link is gone ({error}); nothing can be changed meanwhile"
-                );
+                tracing::warn!("hsm-store-link is disconnected ({error}); changes are refused");
             } else {
                 reader.log_error(&error);
             }
@@ -159,7 +157,7 @@ impl Reader {
             FromLink::Unreachable(reason) => {
                 let mut state = self.link.state();
                 if state.unreachable.is_none() {
-                    tracing::warn!("the shared store is out of reach: {reason}");
+                    tracing::warn!("the shared store is unreachable: {reason}");
                 }
                 state.unreachable = Some(reason);
                 state.refusal = None;
@@ -187,7 +185,7 @@ impl Reader {
         {
             let mut state = link.state();
             if state.unreachable.take().is_some() {
-                tracing::info!("the shared store is in reach again");
+                tracing::info!("the shared store is reachable again");
             }
             state.is_excluded = false;
             if let Some(history) = &mut state.history {

@@ -160,7 +160,7 @@ fn rest_of_period(now: Duration) -> Duration {
 }
 
 fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut failures = FailureLog::new("the store can't be followed");
+    let mut failures = FailureLog::new("changes in the store can't be applied");
     let mut pause = 0;
     let mut next_pause = 1;
     let mut has_logged_halt = false;
@@ -197,7 +197,7 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
             ),
             // The store was rolled back or has a forged change. An operator must intervene.
             Some(LeftBehind::PutBack(reason)) if !has_logged_halt => {
-                tracing::error!("this engine does nothing more until it is started anew: {reason}");
+                tracing::error!("this engine refuses requests until it is restarted: {reason}");
                 has_logged_halt = true;
             }
             _ => {}
@@ -208,7 +208,7 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
 /// Deletes expired keys. This has its own thread because its commits may block, which must not
 /// delay the follower.
 fn delete_expired(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut failures = FailureLog::new("keys whose time is over can't be deleted");
+    let mut failures = FailureLog::new("expired keys can't be deleted");
     while stopped.recv_timeout(PeriodicTasks::CLEANUP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         if !engine.is_zeroized() {
             failures.update(engine.run_maintenance(clock.now()).as_ref().err());
@@ -219,7 +219,7 @@ fn delete_expired(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
 /// Exits the process, whose memory may hold outdated keys, after a grace period for pending replies
 /// and a sync of the audit log.
 fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, reason: &str) -> ! {
-    tracing::warn!("{reason}; this engine ends, to be started anew");
+    tracing::warn!("{reason}; this engine exits and will be restarted");
     let deadline = Instant::now() + PeriodicTasks::RESTART_GRACE_PERIOD;
     let remaining = || deadline.saturating_duration_since(Instant::now());
     while stopped.recv_timeout(remaining()).is_ok() {}
@@ -246,8 +246,7 @@ fn write_audit_log(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) 
             failed_test = engine.failed_self_test();
             if let Some(test) = failed_test {
                 tracing::error!(
-                    "a self-test failed, this engine does nothing more until it is started anew: \
-                     {test}"
+                    "a self-test failed; this engine refuses requests until it is restarted: {test}"
                 );
             }
         }
@@ -326,7 +325,7 @@ fn back_up(
 
 /// Reseals records with the new cluster key during a rotation.
 fn reseal(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
-    let mut failures = FailureLog::new("the rotation of the cluster key does not go on");
+    let mut failures = FailureLog::new("the rotation of the cluster key is stalled");
     let mut pause = PeriodicTasks::ROTATION_CHECK_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         let resealed = engine.reseal(clock.now());

@@ -172,7 +172,7 @@ impl Engine {
 
     fn no_updates_reason(&self) -> String {
         self.link_problem().or_else(|| self.link_failure()).unwrap_or_else(|| {
-            "the shared store is out of reach; `hsm-engine store status` on its machine shows why"
+            "the shared store is unreachable; `hsm-engine store status` on its machine shows why"
                 .to_owned()
         })
     }

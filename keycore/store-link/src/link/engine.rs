@@ -178,7 +178,7 @@ impl<S: SharedStore + 'static> Link<S> {
             outcome = self.update_loop(&engine) => outcome,
         };
         self.engines.borrow_mut().retain(|other| !Rc::ptr_eq(other, &engine));
-        tracing::info!("engine {replica} is gone");
+        tracing::info!("engine {replica} is disconnected");
         outcome
     }
 
