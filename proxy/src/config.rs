@@ -85,6 +85,7 @@ pub use upstream::{
     Balance, CookieName, HashBy, HealthCheck, HealthStatus, ProxyProtocol, TlsName,
     UpstreamSettings,
 };
+pub(crate) use upstream_url::UpstreamProtocol;
 pub use upstream_url::{InvalidUpstream, UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use violation::Violation;
 

@@ -9,12 +9,14 @@ use http::uri::Authority;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// An upstream server: `http://host[:port]`, `https://…`, `h2c://…` (HTTP/2 without TLS) or
-/// `unix:/path` of a socket. The URL has no request path: requests keep their own.
+/// An upstream server: `http://host[:port]`, `https://…` (negotiates HTTP/2 or HTTP/1.1),
+/// `https+http1://…`, `https+http2://…`, `h2c://…` (HTTP/2 without TLS) or `unix:/path` of a
+/// socket. The URL has no request path: requests keep their own.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct UpstreamUrl {
     scheme: UpstreamScheme,
+    protocol: UpstreamProtocol,
     address: UpstreamAddress,
 }
 
@@ -23,10 +25,19 @@ pub struct UpstreamUrl {
 pub enum UpstreamScheme {
     /// HTTP/1.1.
     Http,
-    /// HTTP/2 or HTTP/1.1 over TLS, negotiated with ALPN.
+    /// HTTP/2 or HTTP/1.1 over TLS. ALPN negotiates the version, unless the URL names one.
     Https,
     /// HTTP/2 without TLS, with prior knowledge (RFC 9113, section 3.3).
     H2c,
+}
+
+/// The version of HTTP that is used with a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum UpstreamProtocol {
+    Http1,
+    Http2,
+    /// HTTP/2 if the server selects it in the TLS handshake, otherwise HTTP/1.1.
+    Negotiated,
 }
 
 /// Where an upstream listens.
@@ -70,6 +81,11 @@ impl UpstreamUrl {
     /// Returns the protocol that the server speaks.
     pub fn scheme(&self) -> UpstreamScheme {
         self.scheme
+    }
+
+    /// Returns the version of HTTP that the URL selects.
+    pub(crate) fn protocol(&self) -> UpstreamProtocol {
+        self.protocol
     }
 
     /// Returns where the server listens.
@@ -127,6 +143,7 @@ impl FromStr for UpstreamUrl {
         if let Some(path) = text.strip_prefix("unix:") {
             return Ok(Self {
                 scheme: UpstreamScheme::Http,
+                protocol: UpstreamProtocol::Http1,
                 address: Self::unix(path).map_err(invalid)?,
             });
         }
@@ -134,20 +151,32 @@ impl FromStr for UpstreamUrl {
             return Err(invalid("write a socket without http://, as in unix:/run/app.sock"));
         }
         let uri: Uri = text.parse().map_err(|_| invalid(SYNTAX_HINT))?;
-        let (scheme, port) = match uri.scheme_str() {
-            Some("http") => (UpstreamScheme::Http, 80),
-            Some("https") => (UpstreamScheme::Https, 443),
-            Some("h2c") => (UpstreamScheme::H2c, 80),
+        let (scheme, protocol, port) = match uri.scheme_str() {
+            Some("http") => (UpstreamScheme::Http, UpstreamProtocol::Http1, 80),
+            Some("https") => (UpstreamScheme::Https, UpstreamProtocol::Negotiated, 443),
+            Some("https+http1") => (UpstreamScheme::Https, UpstreamProtocol::Http1, 443),
+            Some("https+http2") => (UpstreamScheme::Https, UpstreamProtocol::Http2, 443),
+            Some("h2c") => (UpstreamScheme::H2c, UpstreamProtocol::Http2, 80),
+            Some(other) if other.starts_with("https+") => {
+                return Err(invalid("write https+http1:// or https+http2:// to choose a protocol"));
+            }
             _ => return Err(invalid(SYNTAX_HINT)),
         };
-        Ok(Self { scheme, address: Self::tcp(&uri, port).map_err(invalid)? })
+        Ok(Self { scheme, protocol, address: Self::tcp(&uri, port).map_err(invalid)? })
     }
 }
 
 impl fmt::Display for UpstreamUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = match (self.scheme, self.protocol) {
+            (UpstreamScheme::Https, UpstreamProtocol::Http1) => "+http1://",
+            (UpstreamScheme::Https, UpstreamProtocol::Http2) => "+http2://",
+            _ => "://",
+        };
         match &self.address {
-            UpstreamAddress::Tcp { authority, .. } => write!(f, "{}://{authority}", self.scheme),
+            UpstreamAddress::Tcp { authority, .. } => {
+                write!(f, "{}{separator}{authority}", self.scheme)
+            }
             UpstreamAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
@@ -181,11 +210,14 @@ mod tests {
             ("http://[::1]:8080", "[::1]:8080", 8080),
             ("http://[::1]", "[::1]", 80),
             ("https://backend", "backend", 443),
+            ("https+http1://backend", "backend", 443),
+            ("https+http2://backend:8443", "backend:8443", 8443),
             ("h2c://backend:50051", "backend:50051", 50051),
         ] {
             let url: UpstreamUrl = text.parse().unwrap();
             let UpstreamAddress::Tcp { authority, port } = url.address() else { panic!("{text}") };
             assert_eq!((authority.as_str(), *port), (host, expected_port), "{text}");
+            assert_eq!(url.to_string(), text.trim_end_matches('/'));
         }
         let url: UpstreamUrl = "unix:/run/app.sock".parse().unwrap();
         assert_eq!(url.address(), &UpstreamAddress::Unix("/run/app.sock".into()));
@@ -205,6 +237,7 @@ mod tests {
             ("http://backend:0", "port"),
             ("http://backend:65536", "port"),
             ("ftp://backend", "write it as"),
+            ("https+h2://backend", "https+http2://"),
             ("", "write it as"),
             ("unix:app.sock", "absolute"),
             (&long, "107 bytes"),

@@ -25,7 +25,7 @@ use http::{Request, Version};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use crate::config::{UpstreamAddress, UpstreamUrl};
+use crate::config::{UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::metrics::EngineTime;
 use crate::observe::access_log::Entry;
@@ -419,12 +419,13 @@ impl Drop for Attempt {
     }
 }
 
-/// Returns the upstream request's URL. A Unix socket appears as `localhost`, and `h2c` as `http`.
+/// Returns the upstream request's URL, with `http` or `https`. A Unix socket appears as `localhost`.
 fn upstream_url(server: &UpstreamUrl, path: &str) -> String {
     match server.address() {
         UpstreamAddress::Unix(_) => format!("http://localhost{path}"),
-        UpstreamAddress::Tcp { .. } => {
-            format!("{}{path}", server.to_string().replacen("h2c://", "http://", 1))
+        UpstreamAddress::Tcp { authority, .. } => {
+            let scheme = if server.scheme() == UpstreamScheme::Https { "https" } else { "http" };
+            format!("{scheme}://{authority}{path}")
         }
     }
 }

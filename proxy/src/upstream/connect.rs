@@ -27,7 +27,7 @@ use super::login::Login;
 use super::no_response::NoResponse;
 use super::resolve::AddressCache;
 use super::stream::{ExchangeTracker, Resettable, Stream};
-use crate::config::{UpstreamAddress, UpstreamScheme};
+use crate::config::{UpstreamAddress, UpstreamProtocol};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
 use crate::outgoing::trust::with_advice;
@@ -69,6 +69,8 @@ struct Inner {
     idle_limit: Cell<Option<Duration>>,
     /// Set after a response timeout. The connection then gets no further requests.
     is_retired: Cell<bool>,
+    /// Whether a response was completed.
+    is_reused: Cell<bool>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -85,7 +87,7 @@ impl Connection {
         permit: OwnedSemaphorePermit,
         only_http1: bool,
     ) -> Result<Self, ForwardError> {
-        if only_http1 && server.url.scheme() == UpstreamScheme::H2c {
+        if only_http1 && server.url.protocol() == UpstreamProtocol::Http2 {
             return Err(ForwardError::NoUpgrade);
         }
         let header = match (server.options.sends_proxy_header, client) {
@@ -97,7 +99,8 @@ impl Connection {
             timeout(settings.connect, connect(server, addresses, &header, only_http1)).await;
         let (stream, address) =
             connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
-        let is_http2 = server.url.scheme() == UpstreamScheme::H2c || stream.negotiated_http2();
+        let is_http2 =
+            server.url.protocol() == UpstreamProtocol::Http2 || stream.negotiated_http2();
         if is_http2 {
             stream.enable_keepalive();
         }
@@ -135,6 +138,7 @@ impl Connection {
             login: RefCell::default(),
             idle_limit: Cell::new(None),
             is_retired: Cell::new(false),
+            is_reused: Cell::new(false),
             _permit: permit,
         };
         Ok(Self { sender, inner: Rc::new(inner), response_timer: None })
@@ -203,6 +207,12 @@ impl Connection {
         matches!(&self.sender, Sender::Http1(sender) if sender.sends_directly(request))
     }
 
+    /// Whether the connection has completed a request before, so that the server may have closed it
+    /// in the meantime.
+    pub(super) fn is_reused(&self) -> bool {
+        self.inner.is_reused.get()
+    }
+
     /// Whether the connection uses HTTP/2.
     pub(super) fn is_http2(&self) -> bool {
         matches!(self.sender, Sender::Http2(_))
@@ -251,6 +261,7 @@ impl Connection {
 
     /// Records that the response was read completely.
     pub(super) fn request_done(&self) {
+        self.inner.is_reused.set(true);
         if let Sender::Http1(sender) = &self.sender {
             sender.request_done();
         }
@@ -280,10 +291,12 @@ async fn connect(
     let (stream, address) = connect_to(server.url.address(), addresses, header).await?;
     let stream = match (stream, &server.tls, server.url.address()) {
         (Stream::Tcp(stream), Some(tls), UpstreamAddress::Tcp { authority, .. }) => {
-            let tls = tls.connect(authority.host(), stream, only_http1).await;
+            let is_fallback = only_http1 && server.url.protocol() == UpstreamProtocol::Negotiated;
+            let offer = if is_fallback { UpstreamProtocol::Http1 } else { server.url.protocol() };
+            let tls = tls.connect(authority.host(), stream, offer).await;
             Stream::Tls(Box::new(tls.map_err(|error| match error {
                 // Lacking HTTP/1.1 must not count against the server's health.
-                error if only_http1 && is_alpn_mismatch(&error) => ForwardError::NoUpgrade,
+                error if is_fallback && is_alpn_mismatch(&error) => ForwardError::NoUpgrade,
                 error => ForwardError::UpstreamTls(with_advice(error)),
             })?))
         }

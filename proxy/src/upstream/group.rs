@@ -14,8 +14,8 @@ use super::health::{Health, HealthPolicy};
 use super::metrics::AbortedResponses;
 use super::tls::{ClientCertLoader, ClientTls};
 use crate::config::{
-    Balance, CookieName, HashBy, HostHeader, ProxyProtocol, UpstreamScheme, UpstreamSettings,
-    UpstreamUrl,
+    Balance, CookieName, HashBy, HostHeader, ProxyProtocol, UpstreamProtocol, UpstreamScheme,
+    UpstreamSettings, UpstreamUrl,
 };
 use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
@@ -209,7 +209,7 @@ impl ServerGroup {
 
     /// Whether any server may speak HTTP/2.
     pub(crate) fn may_use_http2(&self) -> bool {
-        self.members.iter().any(|member| member.server.url.scheme() != UpstreamScheme::Http)
+        self.members.iter().any(|member| member.server.url.protocol() != UpstreamProtocol::Http1)
     }
 
     /// Returns the hash of a request, if the group balances by hash.

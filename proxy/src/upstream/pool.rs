@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Response;
+use http::{Request, Response};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -17,8 +17,8 @@ use super::connect::Connection;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
 use super::resolve::AddressCache;
-use crate::config::UpstreamScheme;
-use crate::http::body::AbortReason;
+use crate::config::UpstreamProtocol;
+use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::throttle::Throttle;
@@ -77,7 +77,7 @@ impl Pool {
             addresses: AddressCache::new(server.options.resolve_interval),
             shared: RefCell::default(),
             connect_lock: RefCell::default(),
-            speaks_http2: Cell::new(server.url.scheme() == UpstreamScheme::H2c),
+            speaks_http2: Cell::new(server.url.protocol() == UpstreamProtocol::Http2),
             wants_http1: Cell::new(false),
             logins: Logins::default(),
             has_bound_connections: Rc::clone(has_bound_connections),
@@ -106,6 +106,7 @@ impl Pool {
     pub(super) fn take(
         &self,
         client: &Rc<ClientConnection>,
+        _request: &Request<RequestBody>,
         only_http1: bool,
     ) -> Option<Connection> {
         let serves = |connection: &Connection| connection.serves(client);
@@ -151,6 +152,7 @@ impl Pool {
         &self,
         settings: &Settings,
         client: &Rc<ClientConnection>,
+        _request: &Request<RequestBody>,
         credentials: Option<Credentials>,
         only_http1: bool,
     ) -> Option<Connection> {
@@ -199,9 +201,10 @@ impl Pool {
         self: &Rc<Self>,
         settings: &Settings,
         client: &Rc<ClientConnection>,
+        _request: &Request<RequestBody>,
         only_http1: bool,
     ) -> Result<Connection, ForwardError> {
-        if self.server.url.scheme() == UpstreamScheme::Https {
+        if self.server.url.protocol() == UpstreamProtocol::Negotiated {
             match self.open_new(settings, client, true, true).await {
                 Err(ForwardError::NoUpgrade) if !only_http1 => {}
                 opened => return opened,
@@ -216,6 +219,7 @@ impl Pool {
         self: &Rc<Self>,
         settings: &Settings,
         client: &Rc<ClientConnection>,
+        request: &Request<RequestBody>,
         only_http1: bool,
     ) -> Result<Connection, ForwardError> {
         if only_http1 || !self.speaks_http2.get() {
@@ -230,7 +234,7 @@ impl Pool {
                 connect_lock.map_err(|_| ForwardError::ConnectTimeout(settings.connect))?
             }
         };
-        match self.take(client, false) {
+        match self.take(client, request, false) {
             Some(connection) => Ok(connection),
             None => self.open_new(settings, client, false, false).await,
         }

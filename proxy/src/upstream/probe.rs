@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustls::{ClientConnection, ProtocolVersion};
 
 use super::tls::ClientTls;
-use crate::config::{ProxyProtocol, UpstreamScheme, UpstreamSettings};
+use crate::config::{ProxyProtocol, UpstreamProtocol, UpstreamScheme, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::outgoing::trust::{TrustError, with_advice};
 use crate::peers::proxy_protocol::local_header;
@@ -43,8 +43,8 @@ impl UpstreamProbe {
         })
     }
 
-    /// Probes a server whose URL has this `host` and `scheme`. Blocks for as long as the stream's
-    /// timeouts allow.
+    /// Probes a server whose URL has this `host`, `scheme` and `protocol`. Blocks for as long as
+    /// the stream's timeouts allow.
     ///
     /// # Errors
     ///
@@ -53,6 +53,7 @@ impl UpstreamProbe {
         &self,
         host: &str,
         scheme: UpstreamScheme,
+        protocol: UpstreamProtocol,
         mut stream: TcpStream,
     ) -> io::Result<()> {
         if self.sends_proxy_header {
@@ -61,7 +62,7 @@ impl UpstreamProbe {
         let Some(tls) = self.tls.as_ref().filter(|_| scheme == UpstreamScheme::Https) else {
             return Ok(());
         };
-        let (config, name) = tls.for_host(host)?;
+        let (config, name) = tls.for_host(host, protocol)?;
         let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
         while connection.is_handshaking() {
             connection.complete_io(&mut stream).map_err(with_advice)?;

@@ -64,17 +64,18 @@ pub(super) async fn send(
     let credentials = Credentials::from_headers(request.headers());
     let mut reused = if credentials.is_some() || pool.logins.has(client) {
         // This is rare, so the future is boxed: otherwise every request would need memory for it.
-        Box::pin(pool.take_bound(settings, client, credentials, only_http1)).await
+        Box::pin(pool.take_bound(settings, client, &request, credentials, only_http1)).await
     } else {
-        pool.take(client, only_http1)
+        pool.take(client, &request, only_http1)
     };
     let _reservation =
         (credentials == Some(Credentials::Initial)).then(|| pool.logins.reserve(client));
     if !pool.server().options.keeps_header_case {
         request.extensions_mut().clear();
     }
+    let mut is_first_attempt = true;
     loop {
-        let is_reused = reused.is_some();
+        let was_pooled = reused.is_some();
         let attempt = trace.map(|trace| trace.attempt(&mut request, &pool.server().url));
         let failed = |failure| {
             if let Some(attempt) = &attempt {
@@ -86,9 +87,9 @@ pub(super) async fn send(
             Some(connection) => connection,
             None => {
                 let opened = if credentials.is_some() {
-                    Box::pin(pool.open_for_login(settings, client, only_http1)).await
+                    Box::pin(pool.open_for_login(settings, client, &request, only_http1)).await
                 } else {
-                    Box::pin(pool.open(settings, client, only_http1)).await
+                    Box::pin(pool.open(settings, client, &request, only_http1)).await
                 };
                 match opened {
                     Ok(connection) => connection,
@@ -110,6 +111,8 @@ pub(super) async fn send(
         if credentials.is_some() {
             pool.record_credentials_sent(&connection, client);
         }
+        let is_reused = was_pooled || (is_first_attempt && connection.is_reused());
+        is_first_attempt = false;
         let is_http2 = connection.is_http2();
         let needs_copy = (is_reused || can_fail_over || is_http2) && !connection.keeps(&request);
         let copy = needs_copy.then(|| copy_for_retry(&request)).flatten();

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use crate::config::UpstreamProtocol;
 use crate::file_loader::FileLoader;
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
@@ -28,8 +29,10 @@ const MAX_SESSIONS: usize = 32;
 pub(super) struct ClientTls {
     /// Negotiates HTTP/2 if the server supports it.
     negotiating: Arc<ClientConfig>,
-    /// For requests that HTTP/2 can't carry.
+    /// Offers only HTTP/1.1.
     http1: Arc<ClientConfig>,
+    /// Offers only HTTP/2.
+    http2: Arc<ClientConfig>,
     /// The name in SNI and in the server's certificate. If absent, the host of the URL.
     name: Option<ServerName<'static>>,
     /// The hash of the settings, to compare them.
@@ -76,10 +79,12 @@ impl ClientTls {
         config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let http1 = Arc::new(config.clone());
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let http2 = Arc::new(config.clone());
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut hash = [0; 32];
         hash.copy_from_slice(digest(&SHA256, &fingerprint).as_ref());
-        Ok(Some(Self { negotiating: Arc::new(config), http1, name, fingerprint: hash }))
+        Ok(Some(Self { negotiating: Arc::new(config), http1, http2, name, fingerprint: hash }))
     }
 
     /// Returns the settings and the server name for a handshake. `host` is the host in the server's
@@ -87,6 +92,7 @@ impl ClientTls {
     pub(super) fn for_host(
         &self,
         host: &str,
+        protocol: UpstreamProtocol,
     ) -> io::Result<(Arc<ClientConfig>, ServerName<'static>)> {
         let name = match &self.name {
             Some(name) => name.clone(),
@@ -94,7 +100,12 @@ impl ClientTls {
                 ServerName::try_from(without_brackets(host).to_owned()).map_err(io::Error::other)?
             }
         };
-        Ok((Arc::clone(&self.negotiating), name))
+        let config = match protocol {
+            UpstreamProtocol::Http1 => &self.http1,
+            UpstreamProtocol::Http2 => &self.http2,
+            UpstreamProtocol::Negotiated => &self.negotiating,
+        };
+        Ok((Arc::clone(config), name))
     }
 
     /// Performs the handshake with a server. `host` is the host in its URL.
@@ -102,10 +113,9 @@ impl ClientTls {
         &self,
         host: &str,
         stream: TcpStream,
-        only_http1: bool,
+        protocol: UpstreamProtocol,
     ) -> io::Result<TlsStream<TcpStream>> {
-        let (negotiating, name) = self.for_host(host)?;
-        let config = if only_http1 { Arc::clone(&self.http1) } else { negotiating };
+        let (config, name) = self.for_host(host, protocol)?;
         // `connect` already generates the key shares, so it must be called inside the future.
         let handshake = async move { TlsConnector::from(config).connect(name, stream).await };
         upstream_handshake::in_fibers(Box::pin(handshake), host.into()).await?

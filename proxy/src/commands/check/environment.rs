@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use keycore_client::eyeballs::connect_blocking;
 
-use crate::config::{Config, Destination, UpstreamAddress, UpstreamScheme, UpstreamSettings};
+use crate::config::{
+    Config, Destination, UpstreamAddress, UpstreamProtocol, UpstreamScheme, UpstreamSettings,
+};
 use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
 use crate::upstream::UpstreamProbe;
@@ -31,6 +33,7 @@ const MAX_PROBED_SERVERS: usize = 128;
 struct Server {
     location: UpstreamAddress,
     scheme: UpstreamScheme,
+    protocol: UpstreamProtocol,
     /// The upstream that it belongs to; `None` for a passthrough.
     upstream: Option<Arc<UpstreamSettings>>,
 }
@@ -50,13 +53,14 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
             let location = url.address().clone();
             let scheme = url.scheme();
             let upstream = Some(Arc::clone(&upstream));
-            (url.to_string(), Server { location, scheme, upstream })
+            (url.to_string(), Server { location, scheme, protocol: url.protocol(), upstream })
         }));
     }
     servers.extend(config.passthroughs.iter().map(|passthrough| {
         let server = Server {
             location: passthrough.to.address().clone(),
             scheme: UpstreamScheme::Http,
+            protocol: UpstreamProtocol::Http1,
             upstream: None,
         };
         (passthrough.to.to_string(), server)
@@ -113,7 +117,9 @@ fn probe(server: &Server) -> Result<(), String> {
             let upstream_probe =
                 UpstreamProbe::from_settings(upstream).map_err(|error| error.to_string())?;
             stream.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
-            upstream_probe.run(authority.host(), server.scheme, stream).map_err(failed)
+            upstream_probe
+                .run(authority.host(), server.scheme, server.protocol, stream)
+                .map_err(failed)
         }
     }
 }

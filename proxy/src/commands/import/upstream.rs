@@ -54,7 +54,8 @@ impl<'a> Target<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("grpc", &url));
         let scheme = match (module, &*scheme.to_ascii_lowercase()) {
             ("proxy", "http") => "http",
-            ("proxy", "https") | ("grpc", "grpcs") => "https",
+            ("proxy", "https") => "https+http1",
+            ("grpc", "grpcs") => "https+http2",
             ("grpc", "grpc") => "h2c",
             _ => return Err(Note::invalid(directive)),
         };
@@ -80,11 +81,15 @@ impl<'a> Target<'a> {
 
     /// Returns nginx's `$proxy_host`, which is the default `Host` header.
     pub(super) fn proxy_host(&self) -> &str {
-        let default_port = if self.scheme == "https" { ":443" } else { ":80" };
+        let default_port = if self.has_tls() { ":443" } else { ":80" };
         match self.authority.starts_with("unix:") {
             true => "localhost",
             false => self.authority.strip_suffix(default_port).unwrap_or(&self.authority),
         }
+    }
+
+    fn has_tls(&self) -> bool {
+        self.scheme.starts_with("https")
     }
 
     /// Returns the URL of a server of this target.
@@ -121,7 +126,7 @@ impl<'a> Upstreams<'a> {
         if let Some(host) = host_header(target, scope, variables)? {
             keys.set("host-header", host);
         }
-        if target.scheme == "https" {
+        if target.has_tls() {
             keys.extend(self.tls(target, scope, variables, notes)?);
         }
         if block.is_none() && keys.iter().count() == 1 {

@@ -213,6 +213,25 @@ fn a_tls_upstream_is_verified_and_chooses_its_protocol() {
 }
 
 #[test]
+fn the_url_chooses_the_protocol() {
+    on_worker(async {
+        let directory = tempfile::tempdir().unwrap();
+        for (offered, scheme, expected) in [
+            (&["h2", "http/1.1"][..], "https+http1", "\r\n\r\none"),
+            (&["http/1.1", "h2"], "https+http2", "x-te: none"),
+            (&["h2"], "https+http1", "HTTP/1.1 502 "),
+            (&["http/1.1"], "https+http2", "HTTP/1.1 502 "),
+        ] {
+            let (server, trust) = tls(offered, &directory).await;
+            let settings = format!("{trust}tls-name = \"upstream.test\"\n");
+            let proxy = proxy(&server.replace("https", scheme), &settings);
+            let answer = proxy.raw(request_with_close("GET", "")).await;
+            assert!(answer.contains(expected), "{scheme} to {offered:?}: {answer}");
+        }
+    });
+}
+
+#[test]
 fn websockets_use_http1_even_if_http2_is_available() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();

@@ -185,6 +185,18 @@ fn timeouts_expiry_and_rates_are_translated() {
 }
 
 #[test]
+fn tls_upstreams_keep_the_protocol_that_nginx_used() {
+    for (pass, url) in [
+        ("proxy_pass https://b:443", "https+http1://b:443"),
+        ("grpc_pass grpcs://b:443", "https+http2://b:443"),
+    ] {
+        let table = Imported::server(&format!("location / {{ {pass}; }}")).table();
+        assert_eq!(table["upstream"][0]["servers"][0].as_str(), Some(url));
+        assert_eq!(table["upstream"][0]["host-header"].as_str(), Some("b"));
+    }
+}
+
+#[test]
 fn upstream_blocks_become_tables() {
     let imported = Imported::new(&format!(
         "upstream App {{ least_conn; server a weight=2 max_fails=3; server b:81; server c down;
