@@ -46,7 +46,7 @@ pub(super) fn admit<'a>(client: &Client, site: &'a Site, request: &Parts) -> Adm
     // The site's limit comes last, so that a flood at one route doesn't use it up.
     let counted =
         selection.count_request().and_then(|()| site_limit.map_or(Ok(()), SharedBucket::take));
-    let other_body_limit = selection.other_body_limit().unwrap_or(u64::MAX);
+    let other_body_limit = selection.other_body_limit;
     let path = counted.map(|()| selection.path).map_err(ForwardError::TooManyRequests);
     let admission = Admission::new(site, selection.entry, path);
     Admission { body_limit: admission.body_limit.min(other_body_limit), ..admission }

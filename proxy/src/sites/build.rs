@@ -85,16 +85,19 @@ impl SiteBuilder<'_> {
             let mut entry = RouteEntry::from_rule(route, rule, settings.restrictions());
             entry.policy = Some(self.policy(&settings));
             entry.access = self.access(&settings);
-            let site_limit = site.body_bytes.or(self.config.limits.body_bytes);
-            let is_lower = |size: &usize| site_limit.is_none_or(|limit| *size < limit);
-            entry.lower_body_limit = settings.body_bytes.filter(is_lower).map(|size| size as u64);
+            entry.body_limit = self.body_limit(&settings);
+            entry.lowers_body_limit = entry.body_limit < self.body_limit(site);
             entry.max_requests = rule.max_requests.map(|rate| {
                 let previous = limiters.as_ref().and_then(|find| find(&entry));
                 rate_limiter(rate, previous.as_ref())
             });
             entries.push(entry);
         }
-        Ok(Routes::from_entries(entries, site.restrictions())?)
+        Ok(Routes::from_entries(entries, site.restrictions(), self.body_limit(site))?)
+    }
+
+    fn body_limit(self, settings: &SiteSettings) -> u64 {
+        settings.body_bytes.or(self.config.limits.body_bytes).map_or(u64::MAX, |size| size as u64)
     }
 
     fn identity_headers(self, site: &SiteSettings) -> Option<IdentityHeaders> {

@@ -6,6 +6,7 @@
 //! [`Routes::find`] is the only way to a route. It compares every kind of condition with the same
 //! interpretations, and a [`Budget`] bounds that work.
 
+mod caseless;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
@@ -51,8 +52,13 @@ pub struct Routes {
     patterns: Patterns,
     /// Present only if some requests of the site are restricted or limited differently from others.
     restricted: Option<RestrictedRoutes>,
+    /// Replaces `restricted` for the routes that raise the site's body limit. To them, a route that
+    /// inherits that limit is restricted too.
+    restricted_for_uploads: Option<RestrictedRoutes>,
     /// The restrictions of requests that match no route.
     site_restrictions: Restrictions,
+    /// The maximum length of their bodies in bytes.
+    site_body_limit: u64,
 }
 
 /// The indexes of the routes for one path. Conditional routes come first.
@@ -68,8 +74,10 @@ struct PathRoutes {
 pub(crate) struct Selection<'a> {
     pub(crate) entry: Option<&'a RouteEntry>,
     pub(crate) path: PathAction,
-    /// The [`rivals`] that have limits.
+    /// The [`rivals`] that have rate limits.
     limited: Vec<&'a RouteEntry>,
+    /// The lowest limit on the body's length among the rivals.
+    pub(crate) other_body_limit: u64,
 }
 
 pub(crate) enum PathAction {
@@ -101,13 +109,14 @@ impl Routes {
     /// Creates routes that match by prefix. The longest one wins.
     pub fn new(routes: Vec<Route>) -> Self {
         let entries: Vec<_> = routes.into_iter().map(RouteEntry::new).collect();
-        Self { paths: index_paths(&entries), entries, ..Self::default() }
+        Self { paths: index_paths(&entries), entries, site_body_limit: u64::MAX, ..Self::default() }
     }
 
     /// Indexes the routes of a site, given in the order of the configuration.
     pub(super) fn from_entries(
         entries: Vec<RouteEntry>,
         site_restrictions: Restrictions,
+        site_body_limit: u64,
     ) -> Result<Self, regex::Error> {
         let regexes = entries
             .iter()
@@ -116,12 +125,21 @@ impl Routes {
         let is_uniform = entries
             .iter()
             .all(|entry| entry.restrictions == site_restrictions && !entry.has_limits());
+        let highest = entries.iter().map(|entry| entry.body_limit).max().unwrap_or(0);
+        let restricts_uploads =
+            |entry: &RouteEntry| entry.is_guarded() || entry.body_limit < highest;
         Ok(Self {
             paths: index_paths(&entries),
             patterns: Patterns::new(regexes.collect())?,
-            restricted: (!is_uniform).then(|| RestrictedRoutes::new(&entries)).transpose()?,
+            restricted: (!is_uniform)
+                .then(|| RestrictedRoutes::new(&entries, RouteEntry::is_guarded))
+                .transpose()?,
+            restricted_for_uploads: (highest > site_body_limit)
+                .then(|| RestrictedRoutes::new(&entries, restricts_uploads))
+                .transpose()?,
             entries,
             site_restrictions,
+            site_body_limit,
         })
     }
 
@@ -193,7 +211,8 @@ impl Routes {
     }
 
     fn selection(&self, index: Option<usize>, path: PathAction) -> Selection<'_> {
-        Selection { entry: index.map(|index| &self.entries[index]), path, limited: Vec::new() }
+        let entry = index.map(|index| &self.entries[index]);
+        Selection { entry, path, limited: Vec::new(), other_body_limit: u64::MAX }
     }
 }
 
@@ -206,17 +225,15 @@ impl<'a> Selection<'a> {
         routes.filter_map(|route| route.max_requests.as_deref()).try_for_each(SharedBucket::take)
     }
 
-    /// Returns the lowest limit on the body's length among the other routes that the request could
-    /// belong to.
-    #[inline]
-    pub(crate) fn other_body_limit(&self) -> Option<u64> {
-        self.limited.iter().filter_map(|route| route.lower_body_limit).min()
-    }
-
-    /// Applies the limits of another route, if it has any.
-    fn add_limits(&mut self, route: &'a RouteEntry) {
-        let mut routes = self.entry.iter().chain(&self.limited);
-        if route.has_limits() && !routes.any(|other| std::ptr::eq(*other, route)) {
+    /// Applies the limits of another route, or of the rest of the site.
+    fn add_limits(&mut self, routes: &'a Routes, index: Option<usize>) {
+        let route = index.map(|index| &routes.entries[index]);
+        let body_limit = route.map_or(routes.site_body_limit, |route| route.body_limit);
+        self.other_body_limit = self.other_body_limit.min(body_limit);
+        let mut counted = self.entry.iter().chain(&self.limited);
+        if let Some(route) = route.filter(|route| route.max_requests.is_some())
+            && !counted.any(|other| std::ptr::eq(*other, route))
+        {
             self.limited.push(route);
         }
     }
@@ -252,7 +269,11 @@ impl<'a, 'r> Lookup<'a, 'r> {
         if let Some(entry) = selection.entry {
             selection.path = path_action(entry, raw, reading.path, request, budget)?;
         }
-        let Some(restricted) = &routes.restricted else { return Ok(selection) };
+        let is_upload =
+            selection.entry.is_some_and(|entry| entry.body_limit > routes.site_body_limit);
+        let restricted =
+            if is_upload { &routes.restricted_for_uploads } else { &routes.restricted };
+        let Some(restricted) = restricted else { return Ok(selection) };
 
         let mut interpretations = Interpretations::unnormalized(raw, budget)?;
         if let (Some(entry), PathAction::Rewrite(target)) = (selection.entry, &selection.path) {
@@ -271,9 +292,7 @@ impl<'a, 'r> Lookup<'a, 'r> {
                 if ![&Restrictions::default(), routes.restrictions(index)].contains(&restrictions) {
                     return Err(AMBIGUOUS);
                 }
-                if let Some(rival) = rival {
-                    selection.add_limits(&routes.entries[rival]);
-                }
+                selection.add_limits(routes, rival);
             }
         }
         Ok(selection)
@@ -288,9 +307,7 @@ impl<'a, 'r> Lookup<'a, 'r> {
         let is_restricted = ![&Restrictions::default(), &routes.site_restrictions]
             .contains(&routes.restrictions(root));
         let mut selection = routes.selection(root.filter(|_| is_restricted), PathAction::Keep);
-        if let Some(root) = root {
-            selection.add_limits(&routes.entries[root]);
-        }
+        selection.add_limits(routes, root);
         selection
     }
 

@@ -156,6 +156,41 @@ fn the_limits_of_a_route_cover_other_spellings() {
 }
 
 #[test]
+fn a_raised_body_limit_applies_only_if_every_reading_has_it() {
+    on_worker(async {
+        let proxy = Proxy::from_config(
+            "to = 'respond:200'
+            body-bytes = '1B'
+            [[route]]
+            path = '/upload'
+            body-bytes = '4B'
+            [[route]]
+            path = '/upload/inherited'
+            hsts = 'off'
+            [[route]]
+            path = '/upload/less'
+            body-bytes = '3B'
+            [[route]]
+            suffix = ['.iso']
+            body-bytes = '4B'",
+        );
+        for (path, status) in [
+            ("/upload", 200),
+            ("/upload//A/../b.php/c", 200),
+            ("/a.iso", 200),
+            ("/x/../upload", 413),
+            ("/upload/INHERITED", 413),
+            ("/upload/LESS", 413),
+            ("/upload/less/../a", 413),
+            ("/a.php/a.iso", 413),
+        ] {
+            let response = send(&proxy, &format!("PUT {path}\nContent-Length: 4\n\n")).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response}");
+        }
+    });
+}
+
+#[test]
 fn a_request_beyond_the_limit_of_its_site_is_not_routed() {
     on_worker(async {
         let proxy = Proxy::from_config(

@@ -38,8 +38,10 @@ pub(crate) struct RouteEntry {
     pub(crate) access: Option<Box<AccessControl>>,
     /// Applies in addition to the site's rate limit.
     pub(in crate::sites) max_requests: Option<Arc<SharedBucket>>,
-    /// The route's limit on the length of a body, if it is lower than the site's.
-    pub(in crate::sites) lower_body_limit: Option<u64>,
+    /// The maximum length of a request's body in bytes, whether inherited or not.
+    pub(in crate::sites) body_limit: u64,
+    /// Whether `body_limit` is lower than the site's.
+    pub(in crate::sites) lowers_body_limit: bool,
     /// The value of `X-Forwarded-Prefix`, if the route strips its prefix.
     pub(crate) forwarded_prefix: Option<HeaderValue>,
 }
@@ -96,13 +98,14 @@ impl RouteEntry {
             policy: None,
             access: None,
             max_requests: None,
-            lower_body_limit: None,
+            body_limit: u64::MAX,
+            lowers_body_limit: false,
         }
     }
 
     /// Whether the route limits requests more than its site does.
     pub(super) fn has_limits(&self) -> bool {
-        self.max_requests.is_some() || self.lower_body_limit.is_some()
+        self.max_requests.is_some() || self.lowers_body_limit
     }
 
     /// Whether a client could gain something by avoiding the route.

@@ -51,7 +51,8 @@ static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
         let route = Route { path: rule.path().into(), upstream, rewrite };
         RouteEntry::from_rule(route, rule, rule.apply(site).restrictions())
     });
-    Routes::from_entries(entries.collect(), site.restrictions()).expect("the patterns are valid")
+    Routes::from_entries(entries.collect(), site.restrictions(), u64::MAX)
+        .expect("the patterns are valid")
 });
 
 fn check(bytes: &[u8], _: usize) -> bool {

@@ -26,6 +26,10 @@ impl Patterns {
         Ok(Self { set: Some(builder.build()?), indexes })
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.set.is_none()
+    }
+
     /// Returns the indexes of the routes whose pattern matches, in ascending order.
     pub(super) fn matching(&self, path: &[u8]) -> Vec<usize> {
         // `is_match` doesn't allocate, and most paths match no pattern.

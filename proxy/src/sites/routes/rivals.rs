@@ -4,7 +4,7 @@
 use super::entry::Acceptance;
 use super::restricted::RestrictedRoutes;
 use super::{Lookup, Reading};
-use crate::http::path::{self, Budget, Folded, TooManyInterpretations};
+use crate::http::path::{self, Budget, TooManyInterpretations};
 
 impl Lookup<'_, '_> {
     /// Returns the rivals on an upstream that reads the path as `interpretation`. The request has
@@ -30,7 +30,7 @@ impl Lookup<'_, '_> {
             if reading.path == decided.path && self.is_named_by(winner, reading) {
                 return;
             }
-            for index in restricted.matching(&Folded::new(reading.path)) {
+            for index in restricted.matching(reading.path) {
                 let Acceptance { is_accepted, is_ambiguous } = self.acceptance(index);
                 let has_lost = || routes.matches(index, decided) && routes.matches(index, reading);
                 let is_rival = if is_accepted { !has_lost() } else { is_ambiguous };

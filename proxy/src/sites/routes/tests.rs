@@ -33,7 +33,7 @@ fn routes(to: &str, rules: &[&str]) -> Routes {
         let route = Route { path: rule.path().into(), upstream, rewrite };
         RouteEntry::from_rule(route, rule, settings.restrictions())
     });
-    Routes::from_entries(entries.collect(), config.sites[0].restrictions()).unwrap()
+    Routes::from_entries(entries.collect(), config.sites[0].restrictions(), u64::MAX).unwrap()
 }
 
 /// Describes the outcome of a request like `/path`, `PUT /path` or `GET /path name:value`: the
@@ -288,6 +288,10 @@ fn a_pattern_covers_the_same_spellings_as_a_path() {
         "pattern = '^/(admin|internal)/', to = 'respond:403'",
         "pattern = '^/Ärger$', to = 'respond:403'",
         "suffix = ['/edit/'], allow = []",
+        "pattern = '^/Sums/[^A-Z]|^/Ids/[^a-z]|^/Top/[[:^upper:]]+$', to = 'respond:403'",
+        "pattern = '^/\\xc3\\x96l/|^/(Ü|É)+b', to = 'respond:403'",
+        "pattern = '\\.asp[. ]', to = 'respond:403'",
+        "pattern = '(?-i)^/Exact$', to = 'respond:403'",
     ];
     let cases = [
         ("/USERS/1/resetpassword", "0"),
@@ -299,6 +303,17 @@ fn a_pattern_covers_the_same_spellings_as_a_path() {
         ("/admins", "site"),
         ("/%C3%A4RGER/", "3"),
         ("/a/edit", "400"),
+        ("/sums/a", "5"),
+        ("/SUMS/A", "5"),
+        ("/ids/A", "5"),
+        ("/ids/a", "site"),
+        ("/top/a/", "5"),
+        ("/%C3%B6L/", "6"),
+        ("/%C3%BC%C3%A9B", "6"),
+        ("/a.ASP.", "7"),
+        ("/a.ASP", "site"),
+        ("/Exact/", "8"),
+        ("/exact", "site"),
     ];
     assert_outcomes(&routes("http://b", &rules), &cases);
 }
@@ -309,6 +324,9 @@ fn patterns_about_case_or_the_slash_keep_their_meaning() {
         ("[A-Z]", "/A", "/a"),
         ("[^a-z/]", "/A", "/a"),
         ("(?-i)^/docs/.*[A-Z]", "/docs/A", "/docs/a"),
+        ("^/Docs/|[A-Z]", "/docs/a", "/a"),
+        ("^/files/.*[^a-z/]", "/FILES/A", "/files/a"),
+        ("(?u)^/Ä", "/%C3%84", "/a"),
         ("/$", "/a/", "/a"),
         ("\\.php/", "/a.PHP/", "/a.php"),
     ] {
