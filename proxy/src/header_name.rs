@@ -1,7 +1,7 @@
 //! Compares header names as upstreams may, and lists the names that only the proxy may set.
 //!
 //! CGI turns `-` into `_`, PHP also `.`, and lighttpd all punctuation. To them, `X.Real.IP` is
-//! `X-Real-IP`. Code that sets, removes or trusts a request header must compare [`FoldedName`]s.
+//! `X-Real-IP`. All changes to a request go through `RequestHead`, which compares [`FoldedName`]s.
 
 use http::HeaderName;
 

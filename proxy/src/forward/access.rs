@@ -18,7 +18,7 @@ use super::response_body::Source;
 use crate::access::{AccessControl, BasicAuth, Credentials, ForwardAuth};
 use crate::http::authority::host_and_port;
 use crate::http::body::{RequestBody, StallTimer};
-use crate::http::headers::{self, Framing};
+use crate::http::headers::{self, Framing, RequestHead};
 use crate::http::path;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
@@ -44,8 +44,9 @@ pub(super) struct Grant {
 
 impl Grant {
     /// Adds the copied headers to a request that is otherwise ready for the upstream.
-    pub(super) fn add_to_request(&self, headers: &mut HeaderMap) {
-        headers.extend(self.request_headers.clone());
+    pub(super) fn add_to_request(&self, head: &mut RequestHead) {
+        self.request_headers.keys().for_each(|name| head.remove(name));
+        self.request_headers.iter().for_each(|(name, value)| head.append(name, value.clone()));
     }
 
     /// Adds the service's cookies, with which it refreshes sessions.
@@ -61,7 +62,7 @@ pub(super) struct AccessRequest<'a> {
     pub(super) client: &'a Client,
     pub(super) site: &'a Site,
     pub(super) info: &'a RequestInfo<'a>,
-    pub(super) head: &'a Parts,
+    pub(super) head: &'a RequestHead,
     pub(super) record: &'a RequestRecord,
     /// Whether the proxy merges the path's slashes, to rewrite it or to find a file.
     pub(super) merges_slashes: bool,
@@ -106,17 +107,16 @@ fn subrequest(
     let AccessRequest { client, head, .. } = *request;
     let authority = canonical_authority(request)?;
     let target = &canonical_target(request)?;
-    let mut headers = head.headers.clone();
-    headers::prepare_request(&mut headers, Framing::AsSent, false);
+    let mut subrequest = head.subrequest(service.target.clone());
+    subrequest.prepare(Framing::AsSent, false, client.forwarding.headers_for(&authority)?, false);
     for name in [CONTENT_LENGTH, EXPECT, TRAILER] {
-        headers.remove(name);
+        subrequest.remove(&name);
     }
-    client.forwarding.headers_for(&authority)?.write(&mut headers, false);
     if let Some(identity) = &client.connection.identity {
-        identity.write(&mut headers);
+        subrequest.write_certificate(identity);
     }
     if let Some(host) = service.servers.host() {
-        headers.insert(HOST, host.0.clone());
+        subrequest.set(HOST, host.0.clone());
     }
     let method = head.method.as_str();
     // Services read either the `X-Forwarded` or the `X-Original` headers, so both must be ours.
@@ -131,13 +131,9 @@ fn subrequest(
         let name = HeaderName::from_static(name);
         let value = HeaderValue::from_str(value)
             .map_err(|_| ForwardError::BadRequest("the path is not valid"))?;
-        headers::remove_all_spellings(&mut headers, &name);
-        headers.insert(name, value);
+        subrequest.set(name, value);
     }
-    let mut subrequest = Request::new(RequestBody::empty());
-    *subrequest.uri_mut() = service.target.clone();
-    *subrequest.headers_mut() = headers;
-    Ok(subrequest)
+    Ok(subrequest.into_request(RequestBody::empty()))
 }
 
 /// Returns the host and port in the spelling that the service's rules expect.

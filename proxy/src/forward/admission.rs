@@ -1,8 +1,7 @@
 //! Applies the rate limits to a request, and selects its route.
 
-use http::request::Parts;
-
 use super::{Client, Forwarder};
+use crate::http::headers::RequestHead;
 use crate::http::policy::HttpPolicy;
 use crate::http::respond::ForwardError;
 use crate::sites::Site;
@@ -24,7 +23,7 @@ pub(super) struct Admission<'a> {
 ///
 /// Routing is the costly part, so a request that exceeds the first two limits never reaches it.
 #[inline]
-pub(super) fn admit<'a>(client: &Client, site: &'a Site, request: &Parts) -> Admission<'a> {
+pub(super) fn admit<'a>(client: &Client, site: &'a Site, request: &RequestHead) -> Admission<'a> {
     let Forwarder { clients, limits, .. } = &*client.forwarder;
     let site_limit = site.max_requests.as_deref();
     let within_limits = clients

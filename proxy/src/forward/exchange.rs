@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ALLOW, ALT_SVC, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE};
+use http::header::{
+    ALLOW, ALT_SVC, AUTHORIZATION, COOKIE, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE,
+};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use hyper::body::Body;
@@ -30,7 +32,7 @@ use crate::config::Redirect;
 use crate::files::Outcome;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
-use crate::http::headers::{self, Framing};
+use crate::http::headers::{self, Framing, RequestHead};
 use crate::http::policy::HttpPolicy;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
@@ -126,14 +128,15 @@ async fn forward(
     let forwarded = client.forwarding.headers_for(target.authority)?;
     let host_is_sent = target.host_is_sent;
     // This comes first, so that neither routes nor variables see forged values.
-    client.forgery_filter.apply(&mut parts);
+    let mut parts = client.forgery_filter.apply(parts);
     if site.matches_certificate_headers
         && let Some(identity) = &client.connection.identity
     {
-        identity.write(&mut parts.headers);
+        parts.write_certificate(identity);
     }
     if let Some(identity) = &site.identity_headers {
-        identity.remove_except_credentials(&mut parts.headers);
+        // Access control has yet to check the credentials.
+        parts.remove_identity(identity, &[AUTHORIZATION, COOKIE]);
         body = body.without_trailers(identity);
     }
     let Admission { route, policy, body_limit, path } = admit(client, site, &parts);
@@ -154,17 +157,20 @@ async fn forward(
     let info = RequestInfo::new(&client.connection, authority, site.name());
     let expanded = policy.expand(&info, &parts);
     let grant = OnceCell::<Box<Grant>>::new();
-    let add_headers = |headers: &mut HeaderMap| {
-        forwarded.write(headers, host_is_sent);
+    let add_headers = |head: &mut RequestHead, framing: Framing, upgrade: Option<&Upgrade>| {
+        head.prepare(framing, upgrade.is_some(), forwarded, host_is_sent);
+        if let Some(upgrade) = upgrade {
+            head.set(UPGRADE, upgrade.protocol.clone());
+        }
         if let Some(prefix) = route.and_then(|route| route.forwarded_prefix.as_ref()) {
-            headers.insert(headers::X_FORWARDED_PREFIX, prefix.clone());
+            head.set(headers::X_FORWARDED_PREFIX, prefix.clone());
         }
         if let Some(identity) = &client.connection.identity {
-            identity.write(headers);
+            head.write_certificate(identity);
         }
-        policy.rewrite_request(headers, &expanded);
+        policy.rewrite_request(head, &expanded);
         if let Some(grant) = grant.get() {
-            grant.add_to_request(headers);
+            grant.add_to_request(head);
         }
     };
     let servers = record.upstream();
@@ -243,9 +249,9 @@ struct RequestContext<'a> {
 async fn route_request(
     context: &RequestContext<'_>,
     path: Result<PathAction, ForwardError>,
-    mut parts: Box<Parts>,
+    mut parts: RequestHead,
     body: ClientBody,
-    add_headers: impl FnOnce(&mut HeaderMap),
+    add_headers: impl FnOnce(&mut RequestHead, Framing, Option<&Upgrade>),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, route, policy, info, .. } = *context;
     let path = path?;
@@ -253,7 +259,7 @@ async fn route_request(
     if body.size_hint().lower() > context.body_limit {
         return Err(ForwardError::BodyTooLarge);
     }
-    let accepted = policy.compression.accepted(&mut parts.headers);
+    let accepted = policy.compression.accepted(&mut parts);
     let destination = route.map_or(&site.upstream, |entry| &entry.route.upstream);
     if let Some(access) = route.map_or(&site.access, |route| &route.access) {
         let merges_slashes = matches!(path, PathAction::Rewrite(_))
@@ -266,7 +272,7 @@ async fn route_request(
         }
     }
     if let Some(identity) = &site.identity_headers {
-        identity.remove(&mut parts.headers);
+        parts.remove_identity(identity, &[]);
     }
     let rewritten = match path {
         PathAction::Keep => None,
@@ -281,7 +287,8 @@ async fn route_request(
             Upstream::Http(upstream) => upstream,
             Upstream::Handler(handler) => {
                 let Some(files) = handler.file_server() else {
-                    let response = handler.respond(info, policy, &mut parts, rewritten);
+                    let response =
+                        handler.respond(info, policy, &mut parts.into_parts(), rewritten);
                     break 'response response.map(Source::local);
                 };
                 let cache = &client.forwarder.files;
@@ -292,7 +299,7 @@ async fn route_request(
             }
         };
         if let Some(target) = rewritten {
-            parts.uri = target.into();
+            *parts.uri_mut() = target.into();
         }
         to_upstream(context, upstream, parts, body, add_headers).await?
     };
@@ -344,16 +351,16 @@ fn log_failure(client: &Client, failure: ForwardError) -> ForwardError {
 async fn to_upstream(
     context: &RequestContext<'_>,
     upstream: &Arc<ServerGroup>,
-    mut parts: Box<Parts>,
+    mut parts: RequestHead,
     mut body: ClientBody,
-    add_headers: impl FnOnce(&mut HeaderMap),
+    add_headers: impl FnOnce(&mut RequestHead, Framing, Option<&Upgrade>),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, route, policy, info, servers, .. } = *context;
     let timeouts = &client.forwarder.timeouts;
     let url_rewriting = policy.addresses;
     let route = route.map(|entry| &entry.route);
     let rewriter = UrlRewriter { site: info.authority, route, host_header: upstream.host() };
-    let upgrade = parts.extensions.remove::<OnUpgrade>().and_then(|client| {
+    let upgrade = parts.take_upgrade().and_then(|client| {
         let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
         let protocol = websocket.or_else(|| listed_upgrade(policy, &parts))?;
         Some(Upgrade { client, protocol, idle: policy.tunnel_idle_timeout(timeouts) })
@@ -365,32 +372,23 @@ async fn to_upstream(
         && buffering::request::is_allowed(&parts.headers, upstream)
     {
         let limit = context.body_limit;
-        body = Box::pin(buffering::request::buffer(client, &mut parts.headers, body, stall, limit))
-            .await?;
+        body = Box::pin(buffering::request::buffer(client, &mut parts, body, stall, limit)).await?;
     }
     let expects_continue = !body.is_end_stream() && headers::expects_continue(&parts.headers);
-    headers::prepare_request(
-        &mut parts.headers,
-        framing_of(&parts.method, &body),
-        upgrade.is_some(),
-    );
-    if let Some(Upgrade { protocol, .. }) = &upgrade {
-        parts.headers.insert(UPGRADE, protocol.clone());
-    }
     if url_rewriting.rewrites_destination {
-        rewriter.rewrite_destination(&mut parts.headers, upstream.has_tls());
+        rewriter.rewrite_destination(&mut parts, upstream.has_tls());
     }
-    add_headers(&mut parts.headers);
+    let framing = framing_of(&parts.method, &body);
+    add_headers(&mut parts, framing, upgrade.as_ref());
     if let Some(host) = upstream.host() {
-        parts.headers.insert(HOST, host.0.clone());
+        parts.set(HOST, host.0.clone());
     }
-    parts.uri = origin_form(std::mem::take(&mut parts.uri));
-    parts.version = Version::HTTP_11;
+    *parts.uri_mut() = origin_form(std::mem::take(parts.uri_mut()));
 
     let timeout = policy.response_timeout(timeouts);
     let outgoing = if body.is_end_stream() {
         Outgoing {
-            request: Box::new(Request::from_parts(*parts, RequestBody::empty())),
+            request: Box::new(parts.into_request(RequestBody::empty())),
             progress: None,
             continue_gate: None,
             timeout,
@@ -400,7 +398,7 @@ async fn to_upstream(
         let (body, progress) =
             RequestBody::streaming(body, stall, context.body_limit, continue_gate.clone());
         Outgoing {
-            request: Box::new(Request::from_parts(*parts, body)),
+            request: Box::new(parts.into_request(body)),
             progress: Some(progress),
             continue_gate,
             timeout,

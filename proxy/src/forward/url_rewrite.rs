@@ -7,6 +7,7 @@ use http::header::{CONTENT_LOCATION, HeaderMap, HeaderName, HeaderValue, LOCATIO
 
 use crate::config::{HostHeader, UpstreamAddress, UpstreamUrl};
 use crate::http::authority::host_and_port;
+use crate::http::headers::RequestHead;
 use crate::sites::routes::Route;
 
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
@@ -45,8 +46,8 @@ impl UrlRewriter<'_> {
 
     /// Rewrites `Destination` to the scheme and path that the upstream knows. Web servers compare
     /// it with the request's own address (RFC 4918, section 9.8.5).
-    pub(crate) fn rewrite_destination(self, headers: &mut HeaderMap, upstream_has_tls: bool) {
-        self.rewrite(headers, DESTINATION, |url| {
+    pub(crate) fn rewrite_destination(self, head: &mut RequestHead, upstream_has_tls: bool) {
+        let rewritten = changed(head.headers.get(DESTINATION), |url| {
             let url = Url::parse(url)?;
             if !url.host().eq_ignore_ascii_case(host_and_port(self.site).0) {
                 return None;
@@ -59,6 +60,9 @@ impl UrlRewriter<'_> {
             let authority = self.host_header.map_or(url.authority, HostHeader::as_str);
             Some(format!("{scheme}://{authority}{path}{}", url.rest))
         });
+        if let Some(value) = rewritten {
+            head.set(DESTINATION, value);
+        }
     }
 
     fn rewrite(
@@ -67,10 +71,8 @@ impl UrlRewriter<'_> {
         name: HeaderName,
         change: impl Fn(&str) -> Option<String>,
     ) {
-        let Some(value) = headers.get(&name) else { return };
-        let changed = std::str::from_utf8(value.as_bytes()).ok().and_then(change);
-        if let Some(changed) = changed.and_then(|changed| HeaderValue::try_from(changed).ok()) {
-            headers.insert(name, changed);
+        if let Some(value) = changed(headers.get(&name), change) {
+            headers.insert(name, value);
         }
     }
 
@@ -152,6 +154,14 @@ impl<'a> Url<'a> {
         let default = if self.has_tls { 443 } else { 80 };
         host_and_port(self.authority).1.map_or(Some(default), |port| port.parse().ok())
     }
+}
+
+/// Applies `change` to a header's value. `None` if the header stays as it is.
+fn changed(
+    value: Option<&HeaderValue>,
+    change: impl Fn(&str) -> Option<String>,
+) -> Option<HeaderValue> {
+    change(std::str::from_utf8(value?.as_bytes()).ok()?)?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -279,9 +289,9 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(DESTINATION, HeaderValue::from_static(destination));
-            UrlRewriter { site, route, host_header: None }
-                .rewrite_destination(&mut headers, has_tls);
-            assert_eq!(headers[DESTINATION], expected, "{destination}");
+            let mut head = RequestHead::from(headers);
+            UrlRewriter { site, route, host_header: None }.rewrite_destination(&mut head, has_tls);
+            assert_eq!(head.headers[DESTINATION], expected, "{destination}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use http::header::{
     ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE,
-    ETAG, Entry, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, VARY,
+    ETAG, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, VARY,
 };
 use http::{HeaderMap, StatusCode};
 
@@ -17,6 +17,7 @@ pub(crate) use encoder::Encoder;
 pub(crate) use negotiation::rank;
 
 use crate::config::Coding;
+use crate::http::headers::RequestHead;
 
 /// How many responses a worker compresses at the same time. Each needs up to about a megabyte of
 /// memory. Further responses are sent uncompressed.
@@ -67,19 +68,18 @@ impl Drop for CompressorSlot {
 impl Compression {
     /// Negotiates the coding for a request, or returns `None` if the site has compression disabled.
     /// Restores the upstream's entity tags in the conditional headers of `request`.
-    pub(crate) fn accepted(&self, request: &mut HeaderMap) -> Option<AcceptedCoding> {
+    pub(crate) fn accepted(&self, request: &mut RequestHead) -> Option<AcceptedCoding> {
         if self.codings.is_empty() {
             return None;
         }
-        let coding = if has_no_transform(request) {
+        let coding = if has_no_transform(&request.headers) {
             None
         } else {
-            negotiation::choose(&self.codings, request)
+            negotiation::choose(&self.codings, &request.headers)
         };
-        let if_none_match = request.get(IF_NONE_MATCH).cloned();
+        let if_none_match = request.headers.get(IF_NONE_MATCH).cloned();
         for name in [IF_MATCH, IF_NONE_MATCH] {
-            let Entry::Occupied(mut fields) = request.entry(name) else { continue };
-            for tags in fields.iter_mut() {
+            for tags in request.values_mut(name) {
                 if let Some(restored) = with_upstream_tags(tags) {
                     *tags = restored;
                 }
@@ -259,7 +259,7 @@ mod tests {
     ) -> (HeaderMap, bool) {
         let site = site();
         let mut headers = map(response);
-        let accepted = site.accepted(&mut map(request)).unwrap();
+        let accepted = site.accepted(&mut map(request).into()).unwrap();
         let status = StatusCode::from_u16(status).unwrap();
         let encoder =
             site.apply(&accepted, status, &mut headers, length, &CompressorSlots::default());
@@ -320,7 +320,7 @@ mod tests {
         }
         let request = [("accept-encoding", "gzip"), ("cache-control", "no-transform")];
         assert!(!applied(&request, 200, &[html], None).1);
-        assert!(Compression::default().accepted(&mut map(ACCEPTS_GZIP)).is_none());
+        assert!(Compression::default().accepted(&mut map(ACCEPTS_GZIP).into()).is_none());
     }
 
     #[test]
@@ -346,14 +346,18 @@ mod tests {
             (";z", ";z"),
         ] {
             for name in ["if-match", "if-none-match"] {
-                let mut request = map(&[(name, client_tags)]);
+                let mut request = RequestHead::from(map(&[(name, client_tags)]));
                 site().accepted(&mut request).unwrap();
-                assert_eq!(request[name], restored, "{client_tags}");
+                assert_eq!(request.headers[name], restored, "{client_tags}");
             }
         }
-        let mut request = map(&[("if-match", r#""a""#), ("if-match", r#"W/"x;z""#)]);
+        let tags = map(&[("if-match", r#""a""#), ("if-match", r#"W/"x;z""#)]);
+        let mut request = RequestHead::from(tags);
         site().accepted(&mut request).unwrap();
-        assert_eq!(request.get_all("if-match").iter().collect::<Vec<_>>(), [r#""a""#, r#""x""#]);
+        assert_eq!(
+            request.headers.get_all("if-match").iter().collect::<Vec<_>>(),
+            [r#""a""#, r#""x""#]
+        );
         assert!(
             compressed_tag(&HeaderValue::from_static(r#"W/"x""#)).is_none(),
             "a weak tag stays unchanged"
@@ -364,7 +368,7 @@ mod tests {
     fn concurrent_compressors_are_limited() {
         let site = site();
         let slots = CompressorSlots::default();
-        let accepted = site.accepted(&mut map(ACCEPTS_GZIP)).unwrap();
+        let accepted = site.accepted(&mut map(ACCEPTS_GZIP).into()).unwrap();
         let one = || {
             site.apply(
                 &accepted,

@@ -8,6 +8,7 @@
 mod forgery;
 mod identity;
 mod load_balancers;
+mod request_head;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ use crate::peers::connection::ClientConnection;
 pub(crate) use forgery::{ClaimedAddresses, ForgeryFilter};
 pub(crate) use identity::IdentityHeaders;
 pub(crate) use load_balancers::LoadBalancers;
+pub(crate) use request_head::RequestHead;
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -104,7 +106,7 @@ impl ForwardedHeaders {
     }
 
     /// Writes `Forwarded` and `X-Forwarded-*`, and also `Host` unless `host_is_sent`.
-    pub(crate) fn write(self, headers: &mut HeaderMap, host_is_sent: bool) {
+    fn write(self, headers: &mut HeaderMap, host_is_sent: bool) {
         if !host_is_sent {
             headers.insert(HOST, self.authority.clone());
         }
@@ -142,7 +144,7 @@ pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
 
 /// Prepares a request's headers for the upstream, except for those that [`ForwardedHeaders::write`]
 /// adds.
-pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
+fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
     let trailers = accepts_trailers(headers);
     remove_where(headers, |name| is_reserved(FoldedName::new(name)) && name != CONTENT_LENGTH);
     match framing {

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
-    CACHE_CONTROL, CONTENT_TYPE, EXPIRES, HeaderMap, HeaderValue, LINK, SET_COOKIE,
-    STRICT_TRANSPORT_SECURITY, VARY,
+    CACHE_CONTROL, CONTENT_TYPE, EXPIRES, HeaderValue, LINK, SET_COOKIE, STRICT_TRANSPORT_SECURITY,
+    VARY,
 };
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
@@ -20,6 +20,7 @@ use crate::config::{AddedField, SiteSettings, Timeouts, UpgradeProtocol};
 use crate::file_io;
 use crate::file_loader::FileLoader;
 use crate::http::compression::Compression;
+use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
 
@@ -137,8 +138,8 @@ impl HttpPolicy {
     }
 
     /// Changes the headers of a request that is otherwise ready for the upstream.
-    pub(crate) fn rewrite_request(&self, headers: &mut HeaderMap, expanded: &ExpandedValues) {
-        self.request.apply(headers, expanded);
+    pub(crate) fn rewrite_request(&self, head: &mut RequestHead, expanded: &ExpandedValues) {
+        self.request.apply_to_request(head, expanded);
     }
 
     /// Changes the headers of a response that is otherwise ready for the client, whether it comes
@@ -287,7 +288,7 @@ mod tests {
             ..site()
         };
         let policy = HttpPolicy::from_settings(&settings).unwrap();
-        let mut headers = HeaderMap::new();
+        let mut headers = http::HeaderMap::new();
         for (name, value) in
             [("x-a", "old"), ("server", "s"), ("strict-transport-security", "max-age=0")]
         {

@@ -15,6 +15,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use crate::forward::Client;
 use crate::forward::activity::Activity;
 use crate::http::body::{BodyError, ClientBody, RequestBody};
+use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
 use crate::spool::{Spool, SpoolFull};
 use crate::upstream::ServerGroup;
@@ -34,11 +35,11 @@ pub(in crate::forward) fn is_allowed(headers: &HeaderMap, upstream: &ServerGroup
     !(super::is_grpc(headers) && upstream.may_use_http2())
 }
 
-/// Receives `body`, and returns a replacement of known length. Changes `headers` to match it.
+/// Receives `body`, and returns a replacement of known length. Changes `head` to match it.
 /// `limit` is `body-bytes`, or `u64::MAX` if that is not set. Trailers are dropped.
 pub(in crate::forward) async fn buffer(
     client: &Client,
-    headers: &mut HeaderMap,
+    head: &mut RequestHead,
     body: ClientBody,
     stall: Duration,
     limit: u64,
@@ -65,9 +66,9 @@ pub(in crate::forward) async fn buffer(
         spool.push(data).map_err(|SpoolFull| ForwardError::BufferFull)?;
         poll_fn(|cx| spool.poll_flush(cx)).await.map_err(|_| ForwardError::BufferFull)?;
     }
-    headers.remove(EXPECT);
-    headers.remove(TRAILER);
-    headers.insert(CONTENT_LENGTH, length.into());
+    head.remove(&EXPECT);
+    head.remove(&TRAILER);
+    head.set(CONTENT_LENGTH, length.into());
     let activity = Arc::clone(&client.activity);
     Ok(ClientBody::from_buffer(BufferedBody { spool, remaining: length, activity }))
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use http::HeaderName;
 use http::request::Parts;
 
-use super::{LoadBalancers, X_FORWARDED_FOR, joined, remove_matching};
+use super::{LoadBalancers, RequestHead, X_FORWARDED_FOR, joined, remove_matching};
 use crate::header_name::FoldedName;
 
 /// The filter for the requests of one peer. No peer may describe a client certificate, and only a
@@ -30,10 +30,16 @@ impl ForgeryFilter {
     }
 
     /// Removes the forged headers of a request.
-    pub(crate) fn apply(&self, request: &mut Parts) {
-        if !request.headers.keys().any(|name| self.is_forged(name)) {
-            return;
+    #[inline]
+    pub(crate) fn apply(&self, mut request: Box<Parts>) -> RequestHead {
+        if request.headers.keys().any(|name| self.is_forged(name)) {
+            self.remove_forged(&mut request);
         }
+        RequestHead(request)
+    }
+
+    #[cold]
+    fn remove_forged(&self, request: &mut Parts) {
         if !self.is_load_balancer {
             let addresses = joined(&request.headers, &X_FORWARDED_FOR);
             request.extensions.insert(ClaimedAddresses(addresses));

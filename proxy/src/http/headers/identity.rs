@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use http::header::{AUTHORIZATION, COOKIE};
 use http::{HeaderMap, HeaderName};
 
 use super::{is_same_name, remove_matching};
@@ -26,12 +25,7 @@ impl IdentityHeaders {
         self.remove_except(headers, &[]);
     }
 
-    /// Like [`Self::remove`], but keeps the credentials that access control has yet to check.
-    pub(crate) fn remove_except_credentials(&self, headers: &mut HeaderMap) {
-        self.remove_except(headers, &[AUTHORIZATION, COOKIE]);
-    }
-
-    fn remove_except(&self, headers: &mut HeaderMap, kept: &[HeaderName]) {
+    pub(super) fn remove_except(&self, headers: &mut HeaderMap, kept: &[HeaderName]) {
         remove_matching(headers, |name| {
             self.0.iter().any(|identity| is_same_name(identity, name)) && !kept.contains(name)
         });

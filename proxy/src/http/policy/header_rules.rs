@@ -4,7 +4,7 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 
 use crate::config::{AddedField, RemovedField, Template};
-use crate::http::headers::remove_all_spellings;
+use crate::http::headers::{RequestHead, remove_all_spellings};
 use crate::http::variables::RequestInfo;
 
 /// Headers to remove, followed by headers to add.
@@ -70,15 +70,30 @@ impl HeaderRules {
         for name in &self.removed {
             remove_all_spellings(headers, name);
         }
-        for (name, value) in &self.added {
-            let value = match value {
-                Value::Fixed(value) => Some(value),
-                Value::Expanded(index) => expanded.0.get(*index).and_then(Option::as_ref),
-            };
-            if let Some(value) = value {
-                headers.append(name, value.clone());
-            }
+        for (name, value) in self.added(expanded) {
+            headers.append(name, value.clone());
         }
+    }
+
+    #[inline]
+    pub(super) fn apply_to_request(&self, head: &mut RequestHead, expanded: &ExpandedValues) {
+        for name in &self.removed {
+            head.remove(name);
+        }
+        for (name, value) in self.added(expanded) {
+            head.append(name, value.clone());
+        }
+    }
+
+    #[inline]
+    fn added<'a>(
+        &'a self,
+        expanded: &'a ExpandedValues,
+    ) -> impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)> {
+        self.added.iter().filter_map(|(name, value)| match value {
+            Value::Fixed(value) => Some((name, value)),
+            Value::Expanded(index) => Some((name, expanded.0.get(*index)?.as_ref()?)),
+        })
     }
 }
 

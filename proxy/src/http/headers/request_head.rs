@@ -1,0 +1,145 @@
+//! The head of a request between the forgery filter and the upstream.
+
+use std::ops::Deref;
+
+use http::request::Parts;
+use http::{HeaderName, HeaderValue, Request, Uri, Version};
+use hyper::upgrade::OnUpgrade;
+
+use super::{
+    ForwardedHeaders, Framing, IdentityHeaders, is_same_name, prepare_request,
+    remove_all_spellings, remove_matching,
+};
+use crate::peers::client_identity::ClientIdentity;
+
+/// A request head without forged headers. Only a [`ForgeryFilter`](super::ForgeryFilter) creates
+/// one.
+///
+/// It has no mutable access to the header map. Each method that sets or removes a header also
+/// removes the [other spellings](is_same_name) of its name.
+pub(crate) struct RequestHead(pub(super) Box<Parts>);
+
+impl RequestHead {
+    /// Returns the head of a GET request for `uri` with the same headers.
+    pub(crate) fn subrequest(&self, uri: Uri) -> Self {
+        let (mut head, ()) = Request::new(()).into_parts();
+        head.uri = uri;
+        head.headers = self.headers.clone();
+        Self(Box::new(head))
+    }
+
+    pub(crate) fn set(&mut self, name: HeaderName, value: HeaderValue) {
+        self.remove_other_spellings(&name);
+        self.0.headers.insert(name, value);
+    }
+
+    pub(crate) fn append(&mut self, name: &HeaderName, value: HeaderValue) {
+        self.remove_other_spellings(name);
+        self.0.headers.append(name, value);
+    }
+
+    pub(crate) fn remove(&mut self, name: &HeaderName) {
+        remove_all_spellings(&mut self.0.headers, name);
+    }
+
+    /// Returns the values of a header, to change them in place.
+    pub(crate) fn values_mut(
+        &mut self,
+        name: HeaderName,
+    ) -> impl Iterator<Item = &mut HeaderValue> {
+        self.0
+            .headers
+            .iter_mut()
+            .filter_map(move |(other, value)| (*other == name).then_some(value))
+    }
+
+    /// Removes the headers that only an authentication service may set, except for `kept`.
+    pub(crate) fn remove_identity(&mut self, identity: &IdentityHeaders, kept: &[HeaderName]) {
+        identity.remove_except(&mut self.0.headers, kept);
+    }
+
+    /// Describes the client's certificate. The filter has removed all spellings of these headers.
+    pub(crate) fn write_certificate(&mut self, identity: &ClientIdentity) {
+        identity.write(&mut self.0.headers);
+    }
+
+    /// Removes the headers that an upstream must get only from the proxy, and writes the framing
+    /// and forwarding headers. `Host` is written too, unless `host_is_sent`.
+    #[inline]
+    pub(crate) fn prepare(
+        &mut self,
+        framing: Framing,
+        is_upgrade: bool,
+        forwarded: ForwardedHeaders,
+        host_is_sent: bool,
+    ) {
+        prepare_request(&mut self.0.headers, framing, is_upgrade);
+        forwarded.write(&mut self.0.headers, host_is_sent);
+    }
+
+    #[inline]
+    pub(crate) fn uri_mut(&mut self) -> &mut Uri {
+        &mut self.0.uri
+    }
+
+    #[inline]
+    pub(crate) fn take_upgrade(&mut self) -> Option<OnUpgrade> {
+        self.0.extensions.remove()
+    }
+
+    /// Returns the head for a handler that answers the request itself.
+    #[inline]
+    pub(crate) fn into_parts(self) -> Box<Parts> {
+        self.0
+    }
+
+    /// Returns the request for the upstream.
+    #[inline]
+    pub(crate) fn into_request<B>(mut self, body: B) -> Request<B> {
+        self.0.version = Version::HTTP_11;
+        Request::from_parts(*self.0, body)
+    }
+
+    fn remove_other_spellings(&mut self, name: &HeaderName) {
+        remove_matching(&mut self.0.headers, |other| is_same_name(other, name) && other != name);
+    }
+}
+
+impl Deref for RequestHead {
+    type Target = Parts;
+
+    #[inline]
+    fn deref(&self) -> &Parts {
+        &self.0
+    }
+}
+
+#[cfg(test)]
+impl From<http::HeaderMap> for RequestHead {
+    fn from(headers: http::HeaderMap) -> Self {
+        let (mut head, ()) = Request::new(()).into_parts();
+        head.headers = headers;
+        Self(Box::new(head))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_change_leaves_another_spelling() {
+        const NAME: HeaderName = HeaderName::from_static("x-a");
+        const VALUE: HeaderValue = HeaderValue::from_static("proxy");
+        let values_after = |change: fn(&mut RequestHead)| {
+            let field = |name| (HeaderName::from_static(name), HeaderValue::from_static(name));
+            let headers = http::HeaderMap::from_iter(["x_a", "x-a", "x.a"].map(field));
+            let mut head = RequestHead::from(headers);
+            change(&mut head);
+            head.headers.values().cloned().collect::<Vec<_>>()
+        };
+        assert_eq!(values_after(|head| head.set(NAME, VALUE)), ["proxy"]);
+        assert_eq!(values_after(|head| head.append(&NAME, VALUE)), ["x-a", "proxy"]);
+        assert!(values_after(|head| head.remove(&NAME)).is_empty());
+    }
+}
