@@ -59,7 +59,7 @@ pub(crate) use send::Outgoing;
 pub(crate) use stream::Stream;
 
 use balance::{Affinity, Balancer};
-use budget::RetryBudget;
+use budget::{Failover, RetryBudget};
 use group::Server;
 use pool::Pool;
 use send::SendError;
@@ -170,9 +170,9 @@ impl Upstreams {
     /// Sends a client's request to a server of `upstream`, and waits for the head of the response.
     /// Dropping the future closes the connection.
     ///
-    /// If a server does not respond, another one is tried. This requires that nothing of the
-    /// request was sent, or that the request has no body and is idempotent (RFC 9110, section
-    /// 9.2.2). It is also limited by the group's `retries` and the worker's retry budget.
+    /// If a server does not respond, another one is tried, as far as [`Failover`] allows. This
+    /// requires that the server has not processed the request, or that the request has no body and
+    /// is idempotent (RFC 9110, section 9.2.2).
     ///
     /// Also returns a `Set-Cookie` value that pins the client to the same server, if the group is
     /// sticky and the client does not have that cookie yet.
@@ -200,14 +200,15 @@ impl Upstreams {
             sticky_server: self.authenticated_server(&group, client).or(by_cookie),
         };
         let mut tried = Vec::new();
+        let mut failover = Failover::new(upstream.retries, self.settings.response);
         let mut last_error = ForwardError::NoServer;
         while let Some(index) = group
             .balancer
             .choose(upstream, affinity, &tried, |index| group.pools[index].in_flight())
         {
             let pool = &group.pools[index];
-            let can_fail_over =
-                tried.len() < upstream.retries && tried.len() + 1 < group.pools.len();
+            let has_other = tried.len() + 1 < group.pools.len();
+            let can_fail_over = has_other && failover.may_repeat();
             if let Some(record) = record {
                 record.begin(&pool.server().url);
             }
@@ -232,9 +233,10 @@ impl Upstreams {
                         &failure,
                         path.as_ref().map_or("", PathAndQuery::path),
                     );
-                    match retry {
-                        Some(retry) if can_fail_over && group.budget.withdraw() => outgoing = retry,
-                        _ => return Err(failure),
+                    let retry = retry.filter(|_| has_other);
+                    match retry.and_then(|retry| failover.admit(retry, &group.budget)) {
+                        Some(retry) => outgoing = retry,
+                        None => return Err(failure),
                     }
                     tried.push(index);
                     last_error = failure;

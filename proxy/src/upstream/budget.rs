@@ -1,12 +1,62 @@
 //! Limits how many requests are retried.
 
 use std::cell::Cell;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::send::{Outgoing, Retry};
 
 /// How much each request adds to the budget: five requests allow one retry.
 const RETRY_RATIO: f64 = 0.2;
 
-/// The maximum budget, and the initial one. It is small, so that retries can't become a flood.
-const MAX_BALANCE: f64 = 10.0;
+/// The budget before the first request.
+const INITIAL_BALANCE: f64 = 10.0;
+
+/// The maximum budget. It covers the requests that a restarting server drops at once, but keeps
+/// retries from becoming a flood.
+const MAX_BALANCE: f64 = 100.0;
+
+/// Decides whether one request is sent to a further server.
+pub(super) struct Failover {
+    /// The group's `retries`.
+    limit: usize,
+    /// How many servers may have processed the request.
+    repeats: usize,
+    /// How long after the first failure further servers are tried.
+    timeout: Duration,
+    first_failure: Option<Instant>,
+}
+
+impl Failover {
+    pub(super) fn new(retries: usize, timeout: Duration) -> Self {
+        Self { limit: retries, repeats: 0, timeout, first_failure: None }
+    }
+
+    /// Whether `retries` allows another server if the current one may have processed the request.
+    pub(super) fn may_repeat(&self) -> bool {
+        self.repeats < self.limit
+    }
+
+    /// Returns the request if another server may get it.
+    ///
+    /// An unprocessed request has added no load, so it costs neither budget nor one of `retries`.
+    /// Only the timeout limits it, since each of many servers could take a connect timeout.
+    /// `retries = 0` turns all failover off.
+    pub(super) fn admit(&mut self, retry: Retry, budget: &RetryBudget) -> Option<Outgoing> {
+        match retry {
+            Retry::Unprocessed(outgoing) => {
+                let elapsed = self.first_failure.get_or_insert_with(Instant::now).elapsed();
+                (self.limit > 0 && elapsed < self.timeout).then_some(outgoing)
+            }
+            Retry::Idempotent(outgoing) => {
+                let is_allowed = self.may_repeat() && budget.withdraw();
+                self.repeats += 1;
+                is_allowed.then_some(outgoing)
+            }
+        }
+    }
+}
 
 /// How many requests may be retried. Without a limit, retries would multiply the load of an
 /// upstream that fails.
@@ -14,7 +64,7 @@ pub(super) struct RetryBudget(Cell<f64>);
 
 impl RetryBudget {
     pub(super) fn new() -> Self {
-        Self(Cell::new(MAX_BALANCE))
+        Self(Cell::new(INITIAL_BALANCE))
     }
 
     pub(super) fn deposit(&self) {
@@ -22,7 +72,7 @@ impl RetryBudget {
     }
 
     /// Whether another retry is allowed. If so, it is subtracted from the budget.
-    pub(super) fn withdraw(&self) -> bool {
+    fn withdraw(&self) -> bool {
         let balance = self.0.get() - 1.0;
         if balance >= 0.0 {
             self.0.set(balance);

@@ -39,9 +39,16 @@ pub(crate) struct Outgoing {
 /// A request that got no response.
 pub(super) struct SendError {
     pub(super) failure: ForwardError,
-    /// The request, if it can be retried on another server because it was not sent or is
-    /// idempotent.
-    pub(super) retry: Option<Outgoing>,
+    /// The request, if it is safe to send it to another server.
+    pub(super) retry: Option<Retry>,
+}
+
+/// A request that may be sent to another server.
+pub(super) enum Retry {
+    /// The server has certainly not processed it.
+    Unprocessed(Outgoing),
+    /// The server may have processed it, but it is idempotent and has no body.
+    Idempotent(Outgoing),
 }
 
 /// Sends a request to one server, on the most recently used idle connection or on a new one.
@@ -94,7 +101,8 @@ pub(super) async fn send(
                 match opened {
                     Ok(connection) => connection,
                     Err(failure) => {
-                        let retry = Some(Outgoing { request, progress, continue_gate, timeout });
+                        let outgoing = Outgoing { request, progress, continue_gate, timeout };
+                        let retry = Some(Retry::Unprocessed(outgoing));
                         return Err(SendError { failure: failed(failure), retry });
                     }
                 }
@@ -157,6 +165,7 @@ pub(super) async fn send(
         let wants_http1 = is_http2 && !only_http1 && error.wants_http1();
         let may_retry = wants_http1 || ((is_reused || can_fail_over) && error.is_closed());
         let NoResponse { error, unsent, repeatable } = error;
+        let kind = if unsent.is_some() { Retry::Unprocessed } else { Retry::Idempotent };
         let unsent = unsent.or(repeatable.or(copy).filter(|_| may_retry));
         let failure = failed(classify_error(error, progress.as_deref()));
         if wants_http1 {
@@ -169,7 +178,7 @@ pub(super) async fn send(
             unsent => {
                 let retry =
                     unsent.map(|request| Outgoing { request, progress, continue_gate, timeout });
-                return Err(SendError { failure, retry });
+                return Err(SendError { failure, retry: retry.map(kind) });
             }
         }
     }
