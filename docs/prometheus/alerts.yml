@@ -46,6 +46,15 @@ groups:
         expr: hsm_proxy_upstream_up == 0
         labels: {severity: critical}
         annotations: {summary: An upstream server receives no requests.}
+      - alert: UpstreamAddressDown
+        expr: hsm_proxy_upstream_address_state{state=~"ejected|down"} == 1
+        labels: {severity: warning}
+        annotations: {summary: An address of an upstream's name receives no requests.}
+      - alert: UpstreamLookupFailing
+        expr: hsm_proxy_upstream_lookup_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: An upstream's name does not resolve. Its addresses may be outdated.}
       - alert: UpstreamResponsesBroken
         expr: rate(hsm_proxy_upstream_broken_responses_total[5m]) > 0
         labels: {severity: warning}

@@ -1,14 +1,16 @@
 //! One worker's connections to the upstream servers: HTTP/1.1 and HTTP/2, with or without TLS. They
 //! are kept alive, and never shared with another thread.
 //!
-//! All workers share the [`ServerGroup`]s. These never change, apart from the health of their
-//! servers, which consists of a few atomics.
+//! All workers share the [`ServerGroup`]s. These never change, apart from the addresses of
+//! their servers and the health of each address. A request chooses a server, then an address.
 
+mod addresses;
 mod balance;
 mod body;
 mod budget;
 mod checks;
 mod connect;
+mod endpoint;
 mod executor;
 mod framing;
 mod group;
@@ -18,17 +20,20 @@ mod health;
 mod http1;
 mod lease;
 mod login;
+mod lookup;
 mod metrics;
 mod no_response;
 mod pool;
 mod probe;
 mod resolve;
 mod send;
+mod server_pools;
 mod stream;
 mod tls;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -43,10 +48,10 @@ use crate::config::{Limits, Timeouts};
 use crate::http::respond::ForwardError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
+use crate::throttle::Throttle;
 
 pub(crate) use body::UpstreamBody;
 pub(crate) use checks::check_health;
-pub(crate) use connect::connect_to;
 pub(crate) use executor::Executor;
 pub use group::ServerGroup;
 pub(crate) use groups::ServerGroups;
@@ -54,15 +59,16 @@ pub(crate) use groups::ServerGroups;
 pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};
 pub(crate) use probe::UpstreamProbe;
-pub(crate) use resolve::AddressCache;
 pub(crate) use send::Outgoing;
 pub(crate) use stream::Stream;
 
 use balance::{Affinity, Balancer};
 use budget::{Failover, RetryBudget};
-use group::Server;
+use endpoint::Rank;
+use group::{Server, Sticky};
 use pool::Pool;
-use send::SendError;
+use send::{Retry, SendError};
+use server_pools::{Pinned, ServerPools};
 
 /// Maximum size of the read and write buffers of an upstream connection.
 const BUFFER_SIZE: usize = 128 * 1024;
@@ -90,12 +96,16 @@ const PING_INTERVAL: Duration = Duration::from_secs(5 * 60 + 10);
 /// How long the response to a ping may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How often a request returns to a name's addresses because one that it has tried accepts
+/// connections after all.
+const MAX_EXTRA_ROUNDS: u8 = 3;
+
 /// All upstreams of one worker.
 pub(crate) struct Upstreams {
-    settings: Settings,
+    settings: Rc<Settings>,
     /// Whether any connection is bound to a single client.
     has_bound_connections: Rc<Cell<bool>>,
-    pools: RefCell<HashMap<u64, Rc<Pool>>>,
+    pools: RefCell<HashMap<u64, Rc<ServerPools>>>,
     groups: RefCell<HashMap<*const ServerGroup, Rc<Group>>>,
     /// The number of groups at which those of earlier configurations are removed next.
     next_cleanup: Cell<usize>,
@@ -146,9 +156,70 @@ impl Settings {
 struct Group {
     /// Keeps the allocation alive, so that its address stays unique as a map key.
     shared: Weak<ServerGroup>,
-    pools: Vec<Rc<Pool>>,
+    servers: Vec<Rc<ServerPools>>,
     balancer: Balancer,
     budget: RetryBudget,
+    log_throttle: Throttle,
+}
+
+impl Group {
+    /// Chooses the server for the next attempt.
+    fn choose(&self, upstream: &ServerGroup, affinity: Affinity, tried: &Tried) -> Option<usize> {
+        if self.servers.len() == 1 {
+            return tried.servers.is_empty().then_some(0);
+        }
+        let candidate = |index: usize| {
+            let member = &upstream.members[index];
+            let candidate = self.servers[index].candidate(member, affinity, &tried.pools);
+            candidate.filter(|_| !tried.servers.contains(&index))
+        };
+        if let Some(index) = tried.preferred {
+            let rank = candidate(index).map(|candidate| candidate.rank);
+            if rank == Some(Rank::Up) || upstream.retries == 0 {
+                return rank.map(|_| index);
+            }
+        }
+        self.balancer.choose(upstream.balance, affinity, (0..self.servers.len()).map(candidate))
+    }
+
+    /// Logs that no server could be tried. Other failures are logged with their server.
+    fn log_if_no_server(&self, upstream: &ServerGroup, failure: &ForwardError) {
+        if matches!(failure, ForwardError::NoServer)
+            && let Some(suppressed) = self.log_throttle.admit()
+        {
+            tracing::warn!(
+                upstream = upstream.name(),
+                reason = "all servers fail their health checks or have no address",
+                more_before = suppressed,
+                "request failed"
+            );
+        }
+    }
+}
+
+/// The failed attempts of a request.
+#[derive(Default)]
+struct Tried {
+    pools: Vec<Rc<Pool>>,
+    /// The servers that turned out to have no usable address.
+    servers: Vec<usize>,
+    /// The server whose other addresses come first, because the last one was unreachable.
+    preferred: Option<usize>,
+    extra_rounds: u8,
+}
+
+impl Tried {
+    /// Records that the address of `pool` failed.
+    fn add(&mut self, server: &ServerPools, pool: &Rc<Pool>, failure: &ForwardError) {
+        self.pools.push(Rc::clone(pool));
+        let is_slower = matches!(failure,
+            ForwardError::Unreachable(error) if error.kind() == io::ErrorKind::TimedOut);
+        if is_slower && self.extra_rounds < MAX_EXTRA_ROUNDS && !server.has_untried(&self.pools) {
+            self.extra_rounds += 1;
+            self.pools.retain(|other| other.server().id != server.server.id);
+            self.pools.push(Rc::clone(pool));
+        }
+    }
 }
 
 /// The head of an upstream's response, and the connection over which its body will arrive.
@@ -157,7 +228,7 @@ pub(crate) type UpstreamResponse = (Response<UpstreamBody>, Lease);
 impl Upstreams {
     /// Creates the worker's upstreams, without any connections.
     pub(crate) fn new(limits: &Limits, timeouts: &Timeouts) -> Self {
-        let settings = Settings::new(limits, timeouts);
+        let settings = Rc::new(Settings::new(limits, timeouts));
         Self {
             settings,
             has_bound_connections: Rc::default(),
@@ -194,20 +265,47 @@ impl Upstreams {
         group.budget.deposit();
         let path = outgoing.request.uri().path_and_query().cloned();
         let headers = outgoing.request.headers();
-        let by_cookie = upstream.sticky_server(headers);
+        let by_cookie = upstream.sticky(headers);
+        let login = self.authenticated_server(&group, client);
         let affinity = Affinity {
             hash: upstream.hash_of(headers, client.remote.ip()),
-            sticky_server: self.authenticated_server(&group, client).or(by_cookie),
+            sticky_server: login.map(|login| login.0).or(by_cookie.map(|sticky| sticky.server)),
         };
-        let mut tried = Vec::new();
+        let mut tried = Tried::default();
         let mut failover = Failover::new(upstream.retries, self.settings.response);
         let mut last_error = ForwardError::NoServer;
-        while let Some(index) = group
-            .balancer
-            .choose(upstream, affinity, &tried, |index| group.pools[index].in_flight())
-        {
-            let pool = &group.pools[index];
-            let has_other = tried.len() + 1 < group.pools.len();
+        loop {
+            let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
+            let Some(index) = group.choose(upstream, affinity, &tried) else {
+                group.log_if_no_server(upstream, &last_error);
+                return Err(last_error);
+            };
+            let server = &group.servers[index];
+            if server.is_unresolved() {
+                if let Some(record) = record {
+                    record.begin(&server.server.url);
+                }
+                // This is rare, so the future is boxed.
+                if let Err(failure) = Box::pin(server.resolve()).await {
+                    last_error = failure;
+                    tried.servers.push(index);
+                }
+                tried.preferred = Some(index);
+                continue;
+            }
+            let cookie = by_cookie.filter(|sticky| sticky.server == index);
+            let pinned = match (login, cookie) {
+                (Some((server, pinned)), _) if server == index => Some(pinned),
+                (_, Some(sticky)) => Some(sticky.address.map_or(Pinned::Oldest, Pinned::Address)),
+                _ => (upstream.sticky_cookie.is_some() && server.is_one_host())
+                    .then_some(Pinned::Oldest),
+            };
+            let Some(pool) = &server.choose(upstream.balance, affinity.hash, pinned, &tried.pools)
+            else {
+                tried.servers.push(index);
+                continue;
+            };
+            let has_other = tried.pools.len() + 1 < addresses;
             let can_fail_over = has_other && failover.may_repeat();
             if let Some(record) = record {
                 record.begin(&pool.server().url);
@@ -220,30 +318,35 @@ impl Upstreams {
                     {
                         pool.server().response_times.observe(latency);
                     }
-                    pool.server().health.succeeded();
+                    pool.endpoint().health.succeeded();
                     response.1.path = path;
-                    let has_cookie = by_cookie == Some(index);
-                    let cookie = if has_cookie { None } else { upstream.set_cookie(index) };
-                    return Ok((response, cookie));
+                    return Ok((response, new_cookie(upstream, index, server, pool, cookie)));
                 }
                 Err(SendError { failure, retry }) => {
-                    record_failure(
-                        upstream,
-                        pool,
-                        &failure,
-                        path.as_ref().map_or("", PathAndQuery::path),
-                    );
-                    let retry = retry.filter(|_| has_other);
-                    match retry.and_then(|retry| failover.admit(retry, &group.budget)) {
-                        Some(retry) => outgoing = retry,
-                        None => return Err(failure),
+                    server.update();
+                    tried.add(server, pool, &failure);
+                    let has_sibling = server.has_untried(&tried.pools);
+                    let falls_back = has_sibling && matches!(failure, ForwardError::Unreachable(_));
+                    let endpoint = pool.endpoint();
+                    let is_routine = falls_back && (endpoint.is_standby() || endpoint.is_gone());
+                    if !is_routine {
+                        let path = path.as_ref().map_or("", PathAndQuery::path);
+                        record_failure(upstream, pool, &failure, path, addresses > 1);
                     }
-                    tried.push(index);
+                    let retry = match retry.filter(|_| has_other || has_sibling) {
+                        // `retries = 0` excludes other servers, but not a name's other addresses.
+                        Some(Retry::Unprocessed(retry)) if falls_back && upstream.retries == 0 => {
+                            Some(retry)
+                        }
+                        retry => retry.and_then(|retry| failover.admit(retry, &group.budget)),
+                    };
+                    let Some(retry) = retry else { return Err(failure) };
+                    outgoing = retry;
+                    tried.preferred = falls_back.then_some(index);
                     last_error = failure;
                 }
             }
         }
-        Err(last_error)
     }
 
     /// Closes the connections that were bound to a client that has disconnected.
@@ -253,13 +356,18 @@ impl Upstreams {
         }
     }
 
-    /// Returns the server to which this client has an authenticated connection. Another server
+    /// Returns the server and address to which this client has an authenticated connection. Others
     /// would require a new login.
-    fn authenticated_server(&self, group: &Group, client: &Rc<ClientConnection>) -> Option<usize> {
-        if group.pools.len() == 1 || !self.has_bound_connections.get() {
+    fn authenticated_server(
+        &self,
+        group: &Group,
+        client: &Rc<ClientConnection>,
+    ) -> Option<(usize, Pinned)> {
+        if !self.has_bound_connections.get() {
             return None;
         }
-        group.pools.iter().position(|pool| pool.logins.has(client))
+        let mut servers = group.servers.iter().enumerate();
+        servers.find_map(|(index, server)| Some((index, server.login_of(client)?)))
     }
 
     fn group(&self, shared: &Arc<ServerGroup>) -> Rc<Group> {
@@ -273,40 +381,65 @@ impl Upstreams {
         // The group is new. After a reload, others may have disappeared.
         if groups.len() >= self.next_cleanup.get() {
             groups.retain(|_, group| group.shared.strong_count() > 0);
-            let used = groups.values().flat_map(|group| &group.pools).map(|pool| pool.server().id);
+            let used = groups.values().flat_map(|group| &group.servers).map(|used| used.server.id);
             let used: HashSet<_> = used.chain(servers.iter().map(|server| server.id)).collect();
             pools.retain(|id, _| used.contains(id));
             // The interval grows with the number of groups, which amortizes the cost.
             self.next_cleanup.set(groups.len() + groups.len() / 16);
         }
         let pool = |server: &&Arc<Server>| {
-            let new = || {
-                Rc::new(Pool::new(Arc::clone(server), &self.settings, &self.has_bound_connections))
-            };
+            let new = || ServerPools::new(server, &self.settings, &self.has_bound_connections);
             Rc::clone(pools.entry(server.id).or_insert_with(new))
         };
         let group = Rc::new(Group {
             shared: Arc::downgrade(shared),
-            pools: servers.iter().map(pool).collect(),
-            balancer: Balancer::new(shared),
+            servers: servers.iter().map(pool).collect(),
+            balancer: Balancer::new(),
             budget: RetryBudget::new(),
+            log_throttle: Throttle::new(),
         });
         groups.insert(Arc::as_ptr(shared), Rc::clone(&group));
         group
     }
 }
 
-/// Logs an upstream error, and counts it against the server's health if appropriate.
-fn record_failure(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, path: &str) {
+/// Returns the `Set-Cookie` value for the address of `pool`, unless the client's `cookie` for the
+/// server at `index` leads there already.
+fn new_cookie(
+    upstream: &ServerGroup,
+    index: usize,
+    server: &ServerPools,
+    pool: &Pool,
+    cookie: Option<Sticky>,
+) -> Option<String> {
+    upstream.sticky_cookie.as_ref()?;
+    let hash = pool.endpoint().hash;
+    let address = (!server.is_one_host()).then_some(hash);
+    if cookie.is_some_and(|sticky| [address, Some(hash)].contains(&sticky.address)) {
+        return None;
+    }
+    upstream.set_cookie(Sticky { server: index, address })
+}
+
+/// Logs an upstream error, and counts it against the address's health if appropriate.
+fn record_failure(
+    upstream: &ServerGroup,
+    pool: &Pool,
+    failure: &ForwardError,
+    path: &str,
+    has_others: bool,
+) {
     if failure.is_upstream_error() {
         pool.log_failure(failure, path);
     }
     if !failure.affects_health() {
         return;
     }
-    let ejected = pool.server().health.failed();
-    if let Some(time) = ejected.filter(|_| upstream.members.len() > 1) {
+    let ejected = pool.endpoint().health.failed();
+    if let Some(time) = ejected.filter(|_| has_others) {
         let server = &pool.server().url;
-        tracing::warn!(upstream = upstream.name(), %server, ?time, reason = %failure, "ejected");
+        let address = pool.server().addresses.name().and(pool.endpoint().address);
+        tracing::warn!(upstream = upstream.name(), %server,
+            address = address.map(tracing::field::display), ?time, reason = %failure, "ejected");
     }
 }

@@ -41,11 +41,10 @@ use crate::quic::{self, Port};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::signing::SigningBudget;
 use crate::signing::keys::KeySource;
-use crate::sites::passthrough::Passthrough;
 use crate::throttle::Throttle;
 use crate::tls::TicketKeys;
 use crate::tls::handshake::{FailureLog, Handshaker};
-use crate::upstream::{AddressCache, check_health};
+use crate::upstream::check_health;
 
 use client::ListenerInfo;
 use datagrams::QuicLoad;
@@ -177,7 +176,7 @@ async fn wipe_own_stack() {
     }
 }
 
-/// Runs the health checks of the current generation until the worker ends.
+/// Runs the health checks and DNS lookups of the current generation until the worker ends.
 async fn follow_health_checks(mut generations: watch::Receiver<Arc<Generation>>) {
     loop {
         let mut checks = {
@@ -248,8 +247,6 @@ struct WorkerGeneration {
     quic: Arc<quinn_proto::TransportConfig>,
     /// Tells open connections that a reload has replaced this generation.
     replaced_signal: ShutdownHandle,
-    /// The cached addresses of passthrough targets.
-    addresses: RefCell<HashMap<*const Passthrough, Rc<AddressCache>>>,
 }
 
 impl WorkerGeneration {
@@ -283,7 +280,7 @@ impl WorkerGeneration {
             reverification: Mutex::default(),
         });
         let quic = quic::transport_settings(&generation.limits, &generation.timeouts);
-        Self { generation, settings, quic, replaced_signal, addresses: RefCell::default() }
+        Self { generation, settings, quic, replaced_signal }
     }
 }
 

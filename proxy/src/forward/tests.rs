@@ -15,6 +15,7 @@ mod http2_streams;
 mod http2_upstreams;
 mod lifetime;
 mod logins;
+mod names;
 mod odd_clients;
 mod odd_servers;
 mod pool;

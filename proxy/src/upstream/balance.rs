@@ -1,9 +1,9 @@
-//! Load balancing within a server group.
+//! Load balancing among the servers of a group, and among the addresses of a server.
 
 use std::cell::{Cell, RefCell};
 use std::hash::{BuildHasher, RandomState};
 
-use super::group::ServerGroup;
+use super::endpoint::{Endpoint, Rank};
 use crate::config::Balance;
 
 /// The load factor of bounded-load hashing: a server with more than this multiple of its share in
@@ -14,6 +14,8 @@ const MAX_LOAD_FACTOR: f64 = 1.25;
 pub(super) struct Balancer {
     /// The credit of each server, for smooth weighted round robin.
     credit: RefCell<Vec<f64>>,
+    /// Kept between requests to avoid an allocation.
+    candidates: RefCell<Vec<Candidate>>,
     random: Random,
 }
 
@@ -28,14 +30,42 @@ pub(super) struct Affinity {
 
 /// A server that may be chosen.
 #[derive(Debug, Clone, Copy)]
-struct Candidate {
+pub(super) struct Candidate {
+    /// Set by [`Balancer::choose`].
     index: usize,
+    pub(super) rank: Rank,
     weight: f64,
     hash: u64,
     in_flight: u32,
 }
 
 impl Candidate {
+    /// Describes a server by its best address. Each comes with this worker's number of requests to
+    /// it. Returns `None` if all fail their health checks.
+    pub(super) fn new<'a>(
+        weight: u32,
+        hash: u64,
+        endpoints: impl IntoIterator<Item = (&'a Endpoint, u32)>,
+    ) -> Option<Self> {
+        let mut best: Option<(Rank, f64)> = None;
+        let mut in_flight = 0;
+        for (endpoint, requests) in endpoints {
+            in_flight += requests;
+            let Some(rank) = endpoint.rank() else { continue };
+            let factor = endpoint.health.weight_factor();
+            if best.is_none_or(|best| (rank, -factor) < (best.0, -best.1)) {
+                best = Some((rank, factor));
+            }
+        }
+        let (rank, factor) = best?;
+        Some(Self { index: 0, rank, weight: f64::from(weight) * factor, hash, in_flight })
+    }
+
+    /// Describes a server whose addresses are not known yet.
+    pub(super) fn idle(rank: Rank, weight: u32, hash: u64) -> Self {
+        Self { index: 0, rank, weight: f64::from(weight), hash, in_flight: 0 }
+    }
+
     /// The server's weighted load if it got one more request.
     fn load(&self) -> f64 {
         (f64::from(self.in_flight) + 1.0) / self.weight
@@ -43,51 +73,36 @@ impl Candidate {
 }
 
 impl Balancer {
-    pub(super) fn new(group: &ServerGroup) -> Self {
-        Self { credit: RefCell::new(vec![0.0; group.members.len()]), random: Random::new() }
+    pub(super) fn new() -> Self {
+        Self { credit: RefCell::default(), candidates: RefCell::default(), random: Random::new() }
     }
 
-    /// Chooses a server that is not in `tried`, preferring healthy servers to ejected ones. Returns
-    /// `None` if all servers were tried or fail their health checks. `in_flight` returns this
-    /// worker's number of requests to a server.
+    /// Chooses among the `servers` with the best rank, and returns its position. Those that are
+    /// `None` can't be chosen.
     pub(super) fn choose(
         &self,
-        group: &ServerGroup,
+        balance: Balance,
         affinity: Affinity,
-        tried: &[usize],
-        in_flight: impl Fn(usize) -> u32,
+        servers: impl ExactSizeIterator<Item = Option<Candidate>>,
     ) -> Option<usize> {
-        if group.members.len() == 1 {
-            let is_down = group.members[0].server.health.is_down();
-            return (tried.is_empty() && !is_down).then_some(0);
-        }
-        let candidates = |is_up: bool| -> Vec<Candidate> {
-            let members = group.members.iter().enumerate();
-            let untried = members.filter(|(index, member)| {
-                !tried.contains(index) && !member.server.health.is_down()
-            });
-            untried
-                .filter(|(_, member)| member.server.health.is_up() == is_up)
-                .map(|(index, member)| Candidate {
-                    index,
-                    weight: f64::from(member.weight) * member.server.health.weight_factor(),
-                    hash: member.hash,
-                    in_flight: in_flight(index),
-                })
-                .collect()
-        };
-        let mut candidates =
-            Some(candidates(true)).filter(|up| !up.is_empty()).unwrap_or_else(|| candidates(false));
+        self.credit.borrow_mut().resize(servers.len(), 0.0);
+        let mut candidates = self.candidates.borrow_mut();
+        candidates.clear();
+        candidates.extend(
+            servers.enumerate().filter_map(|(index, server)| Some(Candidate { index, ..server? })),
+        );
+        let best = candidates.iter().map(|candidate| candidate.rank).min()?;
+        candidates.retain(|candidate| candidate.rank == best);
         if let Some(sticky_server) = affinity.sticky_server
             && candidates.iter().any(|candidate| candidate.index == sticky_server)
         {
             return Some(sticky_server);
         }
-        match (group.balance, affinity.hash) {
+        match (balance, affinity.hash) {
             (Balance::RoundRobin, _) => self.round_robin(&candidates),
-            (Balance::LeastConnections, _) => self.least_busy(&candidates),
+            (Balance::LeastConnections, _) => self.least_busy(&mut candidates),
             (Balance::Hash, Some(hash)) => by_hash(&mut candidates, hash),
-            (Balance::PowerOfTwo | Balance::Hash, _) => self.power_of_two(candidates),
+            (Balance::PowerOfTwo | Balance::Hash, _) => self.power_of_two(&mut candidates),
         }
     }
 
@@ -105,16 +120,15 @@ impl Balancer {
     }
 
     /// Chooses the least busy server. Equally busy ones take turns.
-    fn least_busy(&self, candidates: &[Candidate]) -> Option<usize> {
+    fn least_busy(&self, candidates: &mut Vec<Candidate>) -> Option<usize> {
         let min_load = candidates.iter().map(Candidate::load).min_by(f64::total_cmp)?;
-        let least_loaded: Vec<_> =
-            candidates.iter().filter(|candidate| candidate.load() <= min_load).copied().collect();
-        self.round_robin(&least_loaded)
+        candidates.retain(|candidate| candidate.load() <= min_load);
+        self.round_robin(candidates)
     }
 
-    fn power_of_two(&self, mut candidates: Vec<Candidate>) -> Option<usize> {
-        let first = candidates.swap_remove(self.random_index(&candidates)?);
-        let second = self.random_index(&candidates).map(|index| candidates[index]);
+    fn power_of_two(&self, candidates: &mut Vec<Candidate>) -> Option<usize> {
+        let first = candidates.swap_remove(self.random_index(candidates)?);
+        let second = self.random_index(candidates).map(|index| candidates[index]);
         Some(second.filter(|second| second.load() < first.load()).unwrap_or(first).index)
     }
 

@@ -11,10 +11,12 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::Settings;
+use super::addresses::Endpoints;
 use super::connect::Connection;
+use super::endpoint::Endpoint;
 use super::group::Server;
 use super::groups::ServerGroups;
-use super::resolve::AddressCache;
+use super::resolve::follow_names;
 use super::send::adapt_request;
 use crate::config::{HealthCheck, Limits, Timeouts, UpstreamAddress};
 use crate::http::body::RequestBody;
@@ -48,13 +50,15 @@ enum CheckError {
     ConnectionFailed(UpstreamError),
 }
 
-/// Runs health checks until the returned set is dropped. Only one worker may call this.
+/// Runs health checks and DNS lookups until the returned set is dropped. Only one worker may call
+/// this.
 pub(crate) fn check_health(
     upstreams: &ServerGroups,
     limits: &Limits,
     timeouts: &Timeouts,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
+    follow_names(upstreams, &mut tasks);
     let settings = Rc::new(Settings::new(limits, timeouts));
     for (name, server) in upstreams.servers() {
         if let Some(check) = server.options.check.clone() {
@@ -66,8 +70,41 @@ pub(crate) fn check_health(
     tasks
 }
 
-async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings: Rc<Settings>) {
-    let addresses = AddressCache::new(server.options.resolve_interval);
+/// Checks each address that the server has or gains.
+async fn monitor(upstream: Rc<str>, server: Arc<Server>, check: Check, settings: Rc<Settings>) {
+    let mut changes = server.addresses.subscribe();
+    let mut tasks = JoinSet::new();
+    let mut checked = Endpoints::default();
+    loop {
+        let endpoints = changes.borrow_and_update().clone().unwrap_or_default();
+        for endpoint in endpoints.iter() {
+            if !checked.iter().any(|other| Arc::ptr_eq(other, endpoint)) {
+                tasks.spawn_local(monitor_address(
+                    Rc::clone(&upstream),
+                    Arc::clone(&server),
+                    Arc::clone(endpoint),
+                    check.clone(),
+                    Rc::clone(&settings),
+                ));
+            }
+        }
+        checked = endpoints;
+        while tasks.try_join_next().is_some() {}
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Checks an address until it is gone.
+async fn monitor_address(
+    upstream: Rc<str>,
+    server: Arc<Server>,
+    endpoint: Arc<Endpoint>,
+    check: Check,
+    settings: Rc<Settings>,
+) {
+    let address = server.addresses.name().and(endpoint.address).map(tracing::field::display);
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The number of consecutive results that contradict the server's current state.
@@ -75,21 +112,30 @@ async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings
     loop {
         ticks.tick().await;
         let result =
-            match timeout(check.timeout, probe(&server, &addresses, &check, &settings)).await {
+            match timeout(check.timeout, probe(&server, &endpoint, &check, &settings)).await {
                 Ok(result) => result,
                 Err(_elapsed) => Err(CheckError::Timeout(check.timeout)),
             };
-        let is_down = server.health.is_down();
+        if endpoint.is_gone() {
+            return;
+        }
+        if result.is_err() && !endpoint.is_reachable() {
+            // An attempt to connect that timed out is not recorded yet.
+            server.addresses.record_unreachable(&endpoint);
+        }
+        let is_down = endpoint.health.is_down();
         streak = if result.is_ok() == is_down { streak + 1 } else { 0 };
         match result {
             Ok(()) if streak >= check.rise => {
-                server.health.mark_up();
-                tracing::info!(%upstream, server = %server.url, "up again: health check passed");
+                endpoint.health.mark_up();
+                tracing::info!(%upstream, server = %server.url, address,
+                    "up again: health check passed");
             }
+            Err(_) if streak >= check.fall && endpoint.is_standby() => endpoint.health.mark_down(),
             Err(reason) if streak >= check.fall => {
-                server.health.mark_down();
-                tracing::warn!(%upstream, server = %server.url, %reason, "down: health check \
-                    failed");
+                endpoint.health.mark_down();
+                tracing::warn!(%upstream, server = %server.url, address, %reason,
+                    "down: health check failed");
             }
             _ => continue,
         }
@@ -101,13 +147,13 @@ async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings
 /// connections.
 async fn probe(
     server: &Server,
-    addresses: &AddressCache,
+    endpoint: &Endpoint,
     check: &Check,
     settings: &Settings,
 ) -> Result<(), CheckError> {
     let limit_reached = |_| ForwardError::ConnectionLimit(check.timeout);
     let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.map_err(limit_reached)?;
-    let mut connection = Connection::open(server, addresses, settings, None, permit, false).await?;
+    let mut connection = Connection::open(server, endpoint, settings, None, permit, false).await?;
     let HealthCheck::Http(path) = &check.kind else { return Ok(()) };
     let mut request = Request::new(RequestBody::empty());
     *request.uri_mut() = Uri::from(path.clone());

@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -11,9 +10,7 @@ use std::time::Duration;
 use http::{Request, Response};
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioIo;
-use keycore_client::eyeballs;
 use tokio::io::AsyncWriteExt;
-use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{Instant, Sleep, timeout};
@@ -21,11 +18,11 @@ use tracing::debug;
 
 use super::Settings;
 use super::body::UpstreamBody;
+use super::endpoint::Endpoint;
 use super::group::Server;
 use super::http1::Http1;
 use super::login::Login;
 use super::no_response::NoResponse;
-use super::resolve::AddressCache;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::config::{UpstreamAddress, UpstreamProtocol};
 use crate::http::body::RequestBody;
@@ -56,8 +53,6 @@ enum Sender {
 
 /// State shared by all handles of a connection. Dropping it closes the connection.
 struct Inner {
-    /// The server's address, if the connection uses TCP.
-    address: Option<SocketAddr>,
     task: AbortHandle,
     /// When the last request on this connection ended.
     last_used: Cell<Instant>,
@@ -75,13 +70,13 @@ struct Inner {
 }
 
 impl Connection {
-    /// Connects to the first address of the server that accepts, within the connect timeout. The
+    /// Connects to one address of the server, within the connect timeout. The
     /// connection holds `permit` until it is closed. `only_http1` is for requests that HTTP/2 can't
     /// carry. If the server expects a PROXY header, the header names `client`, or uses the `LOCAL`
     /// command if there is none.
     pub(super) async fn open(
         server: &Server,
-        addresses: &AddressCache,
+        endpoint: &Endpoint,
         settings: &Settings,
         client: Option<&Rc<ClientConnection>>,
         permit: OwnedSemaphorePermit,
@@ -95,10 +90,10 @@ impl Connection {
             (true, Some(client)) => client.proxy_header().map_err(ForwardError::Unreachable)?,
             (true, None) => local_header().map_err(ForwardError::Unreachable)?,
         };
-        let connected =
-            timeout(settings.connect, connect(server, addresses, &header, only_http1)).await;
-        let (stream, address) =
-            connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
+        // A health check has no client, and must judge its own address.
+        let connecting = connect(server, endpoint, client.is_some(), &header, only_http1);
+        let connected = timeout(settings.connect, connecting).await;
+        let stream = connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
         let is_http2 =
             server.url.protocol() == UpstreamProtocol::Http2 || stream.negotiated_http2();
         if is_http2 {
@@ -131,7 +126,6 @@ impl Connection {
         let last_used = Cell::new(Instant::now());
         let client = client.filter(|_| server.options.sends_proxy_header).map(Rc::downgrade);
         let inner = Inner {
-            address,
             task: task.abort_handle(),
             last_used,
             client,
@@ -235,10 +229,6 @@ impl Connection {
         Rc::strong_count(&self.inner) - 1
     }
 
-    pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.inner.address
-    }
-
     pub(super) fn last_used(&self) -> Instant {
         self.inner.last_used.get()
     }
@@ -284,11 +274,15 @@ impl Drop for Inner {
 
 async fn connect(
     server: &Server,
-    addresses: &AddressCache,
+    endpoint: &Endpoint,
+    can_fall_back: bool,
     header: &[u8],
     only_http1: bool,
-) -> Result<(Stream, Option<SocketAddr>), ForwardError> {
-    let (stream, address) = connect_to(server.url.address(), addresses, header).await?;
+) -> Result<Stream, ForwardError> {
+    let connected = server.addresses.connect(endpoint, can_fall_back).await;
+    let mut stream = connected.map_err(ForwardError::Unreachable)?;
+    // The PROXY header precedes TLS, because it is meant for the program that accepts.
+    stream.write_all(header).await.map_err(ForwardError::Unreachable)?;
     let stream = match (stream, &server.tls, server.url.address()) {
         (Stream::Tcp(stream), Some(tls), UpstreamAddress::Tcp { authority, .. }) => {
             let is_fallback = only_http1 && server.url.protocol() == UpstreamProtocol::Negotiated;
@@ -302,34 +296,7 @@ async fn connect(
         }
         (stream, ..) => stream,
     };
-    Ok((stream, address))
-}
-
-/// Connects to the first address of `target` that accepts, and sends the PROXY `header`. It
-/// precedes TLS, because it is meant for the program that accepts the connection.
-pub(crate) async fn connect_to(
-    target: &UpstreamAddress,
-    addresses: &AddressCache,
-    header: &[u8],
-) -> Result<(Stream, Option<SocketAddr>), ForwardError> {
-    let (mut stream, address) = match target {
-        UpstreamAddress::Unix(path) => {
-            let stream = UnixStream::connect(path).await.map_err(ForwardError::Unreachable)?;
-            (Stream::Unix(stream), None)
-        }
-        UpstreamAddress::Tcp { authority, port } => {
-            let resolved = addresses.find(authority, *port).await?;
-            let (stream, address) =
-                eyeballs::connect(&resolved).await.map_err(ForwardError::Unreachable)?;
-            addresses.record_winner(&resolved, address);
-            // Otherwise Nagle's algorithm delays a small request until the previous one is
-            // acknowledged.
-            let _ = stream.set_nodelay(true);
-            (Stream::Tcp(stream), Some(address))
-        }
-    };
-    stream.write_all(header).await.map_err(ForwardError::Unreachable)?;
-    Ok((stream, address))
+    Ok(stream)
 }
 
 /// Whether a handshake failed because the server supports none of the offered protocols (RFC 7301,

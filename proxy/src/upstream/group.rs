@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use http::HeaderMap;
 use http::header::COOKIE;
 
+use super::addresses::Addresses;
 use super::checks::Check;
-use super::health::{Health, HealthPolicy};
+use super::endpoint::hash;
+use super::health::HealthPolicy;
 use super::metrics::AbortedResponses;
 use super::tls::{ClientCertLoader, ClientTls};
 use crate::config::{
@@ -21,8 +22,8 @@ use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
 use crate::outgoing::trust::TrustError;
 
-/// The servers of an `[[upstream]]`, which share the requests of some sites. It never changes, and
-/// all workers use the same one.
+/// The servers of an `[[upstream]]`, which share the requests of some sites. All workers use the
+/// same one. Only the addresses of its servers and their health change.
 pub struct ServerGroup {
     /// The upstream's name, or the only server's URL.
     pub(super) name: Box<str>,
@@ -47,7 +48,7 @@ pub(super) struct Server {
     /// Unique among the servers of this process.
     pub(super) id: u64,
     pub(super) url: Arc<UpstreamUrl>,
-    pub(super) health: Health,
+    pub(super) addresses: Arc<Addresses>,
     pub(super) options: Options,
     /// Counts incomplete responses. Survives a reload as long as the URL stays the same.
     pub(super) aborted: Arc<AbortedResponses>,
@@ -55,7 +56,15 @@ pub(super) struct Server {
     pub(super) response_times: Arc<RequestTimes>,
     /// Only for `https://`.
     pub(super) tls: Option<Arc<ClientTls>>,
-    policy: HealthPolicy,
+}
+
+/// The content of a sticky cookie.
+#[derive(Clone, Copy)]
+pub(super) struct Sticky {
+    /// The server's index in its group.
+    pub(super) server: usize,
+    /// The hash of the address, if the server's name stands for several hosts.
+    pub(super) address: Option<u64>,
 }
 
 /// Connection settings of a server.
@@ -169,7 +178,9 @@ impl ServerGroup {
                 .map(|member| &member.server);
             let existing = existing.find(|server| *server.url == *url);
             let is_same = |server: &&Arc<Server>| {
-                server.tls.as_ref() == tls && server.policy == policy && server.options == options
+                server.tls.as_ref() == tls
+                    && server.addresses.policy == policy
+                    && server.options == options
             };
             let server = match existing.filter(is_same) {
                 Some(server) => Arc::clone(server),
@@ -178,7 +189,13 @@ impl ServerGroup {
                     response_times: existing
                         .map(|server| Arc::clone(&server.response_times))
                         .unwrap_or_default(),
-                    ..Server::new(url.clone(), policy.clone(), options.clone(), tls.cloned())
+                    ..Server::new(
+                        url.clone(),
+                        policy.clone(),
+                        options.clone(),
+                        tls.cloned(),
+                        existing,
+                    )
                 }),
             };
             Member {
@@ -200,6 +217,11 @@ impl ServerGroup {
     /// The `Host` header that the servers get instead of the client's.
     pub(crate) fn host(&self) -> Option<&HostHeader> {
         self.members.first()?.server.options.host.as_ref()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn addresses(&self, server: usize) -> &Addresses {
+        &self.members[server].server.addresses
     }
 
     /// Whether the servers are reached by TLS.
@@ -229,24 +251,22 @@ impl ServerGroup {
         Some(key_hash.unwrap_or_else(hash_client))
     }
 
-    /// Returns the server that the client's sticky cookie names.
-    pub(super) fn sticky_server(&self, headers: &HeaderMap) -> Option<usize> {
-        let value = cookie(headers, self.sticky_cookie.as_ref()?)?;
-        self.members.iter().position(|member| member.cookie().as_bytes() == value)
+    /// Reads the client's sticky cookie: the hash of a server's URL, optionally followed by that of
+    /// an address.
+    pub(super) fn sticky(&self, headers: &HeaderMap) -> Option<Sticky> {
+        let value = str::from_utf8(cookie(headers, self.sticky_cookie.as_ref()?)?).ok()?;
+        let (server, address) = value.split_at_checked(16)?;
+        let hash = u64::from_str_radix(server, 16).ok()?;
+        let server = self.members.iter().position(|member| member.hash == hash)?;
+        Some(Sticky { server, address: u64::from_str_radix(address, 16).ok() })
     }
 
     /// Returns the `Set-Cookie` value that pins the client to this server.
-    pub(super) fn set_cookie(&self, index: usize) -> Option<String> {
+    pub(super) fn set_cookie(&self, sticky: Sticky) -> Option<String> {
         let name = self.sticky_cookie.as_ref()?.as_str();
-        let value = self.members.get(index)?.cookie();
-        Some(format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax"))
-    }
-}
-
-impl Member {
-    /// The value of a sticky cookie that names this server.
-    fn cookie(&self) -> String {
-        format!("{:016x}", self.hash)
+        let server = self.members.get(sticky.server)?.hash;
+        let address = sticky.address.map(|hash| format!("{hash:016x}")).unwrap_or_default();
+        Some(format!("{name}={server:016x}{address}; Path=/; Secure; HttpOnly; SameSite=Lax"))
     }
 }
 
@@ -256,28 +276,22 @@ impl Server {
         policy: HealthPolicy,
         options: Options,
         tls: Option<Arc<ClientTls>>,
+        previous: Option<&Arc<Self>>,
     ) -> Self {
         static IDS: AtomicU64 = AtomicU64::new(0);
         let id = IDS.fetch_add(1, Relaxed);
-        let health = Health::new(policy.clone());
+        let previous = previous.map(|previous| &*previous.addresses);
+        let addresses = Arc::new(Addresses::new(url.address(), policy, previous));
         Self {
             id,
             url: Arc::new(url),
-            health,
+            addresses,
             options,
             aborted: Arc::default(),
             response_times: Arc::default(),
             tls,
-            policy,
         }
     }
-}
-
-/// The first eight bytes of the SHA-256. Unlike the hashes of the standard library, it is the same
-/// in every process and version.
-fn hash(bytes: &[u8]) -> u64 {
-    let digest = digest(&SHA256, bytes);
-    digest.as_ref().iter().take(8).fold(0, |hash, &byte| (hash << 8) | u64::from(byte))
 }
 
 fn cookie<'a>(headers: &'a HeaderMap, name: &CookieName) -> Option<&'a [u8]> {

@@ -1,17 +1,33 @@
 //! All upstreams of a configuration.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::addresses::Addresses;
 use super::group::{Server, ServerGroup};
-use super::health::ServerState;
-use crate::config::{Config, Destination, UpstreamSettings, UpstreamUrl};
+use super::health::{HealthPolicy, ServerState};
+use crate::config::{
+    Config, Destination, PassthroughSettings, PassthroughTarget, UpstreamSettings, UpstreamUrl,
+};
 
-/// The upstreams of one configuration, by name. A server that a site names directly is stored under
-/// its URL, which can't be an upstream's name.
+/// The time between DNS lookups for a passthrough.
+const PASSTHROUGH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A passthrough tries an address last after one failure.
+const PASSTHROUGH_POLICY: HealthPolicy =
+    HealthPolicy { max_failures: 1, eject: Duration::from_secs(10), slow_start: Duration::ZERO };
+
+/// The upstreams of one configuration.
 #[derive(Default)]
-pub(crate) struct ServerGroups(HashMap<Box<str>, Arc<ServerGroup>>);
+pub(crate) struct ServerGroups {
+    /// By name. A server that a site names directly is stored under its URL, which can't be an
+    /// upstream's name.
+    groups: HashMap<Box<str>, Arc<ServerGroup>>,
+    /// The servers of passthroughs, by URL.
+    pub(super) passthroughs: BTreeMap<String, Arc<Addresses>>,
+}
 
 impl ServerGroups {
     /// Calls `create` for every `[[upstream]]` and for every server that sites name directly, with
@@ -29,12 +45,17 @@ impl ServerGroups {
         for settings in config.upstreams.iter().cloned().chain(standalone) {
             let label: Box<str> = settings.label().into();
             let previous =
-                previous.and_then(|previous| previous.0.get(&label)).map(|group| &**group);
+                previous.and_then(|previous| previous.groups.get(&label)).map(|group| &**group);
             if let Entry::Vacant(vacant) = groups.entry(label) {
                 vacant.insert(create(&settings, previous));
             }
         }
-        Self(groups)
+        let passthroughs = config.passthroughs.iter().map(|PassthroughSettings { to, .. }| {
+            let kept = previous.and_then(|previous| previous.passthrough(to)).cloned();
+            let new = || Arc::new(Addresses::new(to.address(), PASSTHROUGH_POLICY, None));
+            (to.to_string(), kept.unwrap_or_else(new))
+        });
+        Self { groups, passthroughs: passthroughs.collect() }
     }
 
     #[cfg(test)]
@@ -44,13 +65,25 @@ impl ServerGroups {
 
     /// Returns each server with the name of its upstream.
     pub(super) fn servers(&self) -> impl Iterator<Item = (&str, &Arc<Server>)> {
-        let groups = self.0.values();
+        let groups = self.groups.values();
         groups.flat_map(|group| group.members.iter().map(|member| (group.name(), &member.server)))
+    }
+
+    /// Returns the addresses of each server and passthrough, with the time between their lookups.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = (&Arc<Addresses>, Duration)> {
+        let servers =
+            self.servers().map(|(_, server)| (&server.addresses, server.options.resolve_interval));
+        servers.chain(self.passthroughs.values().map(|addresses| (addresses, PASSTHROUGH_INTERVAL)))
+    }
+
+    /// Returns the addresses of a passthrough of the same configuration.
+    pub(crate) fn passthrough(&self, to: &PassthroughTarget) -> Option<&Arc<Addresses>> {
+        self.passthroughs.get(&to.to_string())
     }
 
     /// Returns the upstream, URL and state of each server, in no particular order.
     pub(crate) fn states(&self) -> impl Iterator<Item = (&str, &UpstreamUrl, ServerState)> {
-        self.servers().map(|(name, server)| (name, &*server.url, server.health.state()))
+        self.servers().map(|(name, server)| (name, &*server.url, server.addresses.state()))
     }
 
     /// Whether any server needs header names in their original case.
@@ -62,8 +95,8 @@ impl ServerGroups {
     /// the group is empty.
     pub(crate) fn get(&self, destination: &Destination) -> Arc<ServerGroup> {
         let group = match destination {
-            Destination::Server(url) => self.0.get(url.to_string().as_str()),
-            Destination::Upstream(name) => self.0.get(name.as_str()),
+            Destination::Server(url) => self.groups.get(url.to_string().as_str()),
+            Destination::Upstream(name) => self.groups.get(name.as_str()),
             _ => None,
         };
         group.map_or_else(ServerGroup::empty, Arc::clone)
@@ -72,8 +105,6 @@ impl ServerGroups {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::metrics::{Collector, Page};
 
@@ -86,8 +117,12 @@ mod tests {
             let mut servers = groups.servers().map(|(_, server)| server);
             servers.find(|server| server.url.to_string().contains(host)).unwrap()
         };
-        while server("b.example").health.failed().is_none() {}
-        server("c.example").health.mark_down();
+        let endpoint = |host: &str| {
+            server(host).addresses.replace(vec![([127, 0, 0, 1], 80).into()]);
+            Arc::clone(&server(host).addresses.all()[0])
+        };
+        while endpoint("b.example").health.failed().is_none() {}
+        endpoint("c.example").health.mark_down();
         server("c.example").response_times.observe(Duration::from_millis(1_200));
         let mut page = Page::default();
         groups.write(&mut page);

@@ -13,7 +13,7 @@ const MAX_EJECTION: Duration = Duration::from_secs(300);
 /// The fraction of its weight that a server has at the beginning of slow start.
 const MIN_WEIGHT_FACTOR: f64 = 0.1;
 
-/// The health of a server, as seen by the requests of all workers. It is read for each request, but
+/// The health of a server's address, as seen by all workers. It is read for each request, but
 /// written only when something changes.
 pub(super) struct Health {
     policy: HealthPolicy,
@@ -40,7 +40,7 @@ pub(super) struct HealthPolicy {
 }
 
 labels! {
-    /// Whether a server gets requests, and why not.
+    /// Whether a server gets requests, and why not. Better states come first.
     pub(crate) enum ServerState {
         /// The server gets its share of requests.
         Up = "up",
@@ -48,7 +48,7 @@ labels! {
         SlowStart = "slow-start",
         /// The server gets no requests, because some have failed.
         Ejected = "ejected",
-        /// The server gets no requests, because its health check has failed.
+        /// The server gets no requests, because its health check has failed or it has no address.
         Down = "down",
     }
 }

@@ -20,16 +20,49 @@ impl Collector for ServerGroups {
             "Whether the server gets requests: neither ejected nor down.",
         );
         for (upstream, url, server) in &servers {
-            let is_up = server.health.state().is_up();
+            let is_up = server.addresses.state().is_up();
             up.series(&[("upstream", upstream), ("server", url)], u8::from(is_up));
         }
         let mut states =
             page.gauge("hsm_proxy_upstream_state", "1 for the state that the server is in.");
         for (upstream, url, server) in &servers {
-            let current = server.health.state();
+            let current = server.addresses.state();
             for state in ServerState::ALL {
                 let labels = [("upstream", *upstream), ("server", url), ("state", state.label())];
                 states.series(&labels, u8::from(state == current));
+            }
+        }
+        let names = || servers.iter().filter(|(_, _, server)| server.addresses.name().is_some());
+        let mut addresses = page.gauge(
+            "hsm_proxy_upstream_address_state",
+            "1 for the state of each address that a server's name has.",
+        );
+        for (upstream, url, server) in names() {
+            for endpoint in server.addresses.all().iter() {
+                let Some(address) = endpoint.address.map(|address| address.to_string()) else {
+                    continue;
+                };
+                let state =
+                    if endpoint.is_standby() { "standby" } else { endpoint.health.state().label() };
+                let labels = [
+                    ("upstream", *upstream),
+                    ("server", url),
+                    ("address", &address),
+                    ("state", state),
+                ];
+                addresses.series(&labels, 1_u8);
+            }
+        }
+        let mut lookups = page.gauge(
+            "hsm_proxy_upstream_lookup_failed",
+            "Whether the last DNS lookup of the server's name failed.",
+        );
+        let passthroughs = self.passthroughs.iter().map(|(url, addresses)| ("", url, addresses));
+        let all = names().map(|(upstream, url, server)| (*upstream, url, &server.addresses));
+        for (upstream, url, addresses) in all.chain(passthroughs) {
+            if addresses.name().is_some() {
+                let has_failed = u8::from(addresses.has_lookup_failed());
+                lookups.series(&[("upstream", upstream), ("server", url)], has_failed);
             }
         }
         let mut aborted = page.counter(

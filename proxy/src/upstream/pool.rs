@@ -14,9 +14,9 @@ use tracing::warn;
 
 use super::Settings;
 use super::connect::Connection;
+use super::endpoint::Endpoint;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
-use super::resolve::AddressCache;
 use crate::config::UpstreamProtocol;
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
@@ -26,10 +26,10 @@ use crate::throttle::Throttle;
 /// How many characters of a path are logged. The path may have 64 KiB.
 const MAX_LOGGED_PATH_CHARS: usize = 200;
 
-/// One worker's connections to one server.
+/// One worker's connections to one address of a server.
 pub(super) struct Pool {
     server: Arc<Server>,
-    addresses: AddressCache,
+    endpoint: Arc<Endpoint>,
     /// HTTP/2 connections, each of which serves many requests.
     shared: RefCell<Vec<Connection>>,
     /// Held while an HTTP/2 connection is being opened, so that new requests wait and then share
@@ -66,6 +66,7 @@ struct Idle {
 impl Pool {
     pub(super) fn new(
         server: Arc<Server>,
+        endpoint: Arc<Endpoint>,
         settings: &Settings,
         has_bound_connections: &Rc<Cell<bool>>,
     ) -> Self {
@@ -74,7 +75,7 @@ impl Pool {
         }
         let connections = server.options.max_connections.unwrap_or(settings.connections);
         Self {
-            addresses: AddressCache::new(server.options.resolve_interval),
+            endpoint,
             shared: RefCell::default(),
             connect_lock: RefCell::default(),
             speaks_http2: Cell::new(server.url.protocol() == UpstreamProtocol::Http2),
@@ -95,6 +96,16 @@ impl Pool {
 
     pub(super) fn server(&self) -> &Arc<Server> {
         &self.server
+    }
+
+    pub(super) fn endpoint(&self) -> &Arc<Endpoint> {
+        &self.endpoint
+    }
+
+    /// Closes the connections to an address that is gone. Those in use close after their requests.
+    pub(super) fn drain(&self) {
+        self.idle.borrow_mut().clear();
+        self.shared.borrow_mut().clear();
     }
 
     pub(super) fn in_flight(&self) -> u32 {
@@ -287,9 +298,9 @@ impl Pool {
             }
         };
         let server = &self.server;
-        let addresses = &self.addresses;
+        let endpoint = &self.endpoint;
         let connection =
-            Connection::open(server, addresses, settings, Some(client), permit, only_http1).await?;
+            Connection::open(server, endpoint, settings, Some(client), permit, only_http1).await?;
         if for_login {
             // This must be done before the connection is shared.
             self.record_credentials_sent(&connection, client);
@@ -370,12 +381,11 @@ impl Pool {
         let may_close = !connection.has_login(|_| true)
             || (self.waiting.get() > 0 && !connection.has_login(Login::is_in_progress));
         let is_full = may_close && self.permits.available_permits() == 0;
-        let is_address_stale =
-            connection.address().is_some_and(|address| !self.addresses.contains(&address));
+        let is_address_stale = self.endpoint.is_gone();
         if connection.is_http2() {
             if is_address_stale {
                 // The connection gets no further requests, but its current ones continue.
-                self.shared.borrow_mut().retain(|shared| shared.address() != connection.address());
+                self.drain();
             }
             return;
         }

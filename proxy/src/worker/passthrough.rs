@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
@@ -16,10 +15,7 @@ use crate::metrics::PassthroughResult;
 use crate::observe::access_log::PassthroughEntry;
 use crate::peers::proxy_protocol::{Endpoints, encode_header};
 use crate::sites::passthrough::Passthrough;
-use crate::upstream::{AddressCache, Stream, connect_to};
-
-/// How long the addresses of a server's host name are used before it is looked up again.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+use crate::upstream::Stream;
 
 /// A connection that is about to be passed through.
 pub(super) struct PassthroughConnection {
@@ -113,20 +109,11 @@ async fn connect(
     } else {
         Vec::new()
     };
-    let addresses = serving.addresses_of(to);
-    let (mut server, _) = connect_to(to.to.address(), &addresses, &header).await?;
+    let addresses = serving.generation.upstreams.passthrough(&to.to);
+    let mut server = addresses.ok_or(ForwardError::NoServer)?.connect_any().await?;
+    server.write_all(&header).await.map_err(ForwardError::Unreachable)?;
     server.write_all(first_bytes).await.map_err(ForwardError::Unreachable)?;
     Ok(server)
-}
-
-impl WorkerGeneration {
-    /// Returns this worker's address cache for a passthrough target.
-    fn addresses_of(&self, to: &Arc<Passthrough>) -> Rc<AddressCache> {
-        let mut caches = self.addresses.borrow_mut();
-        let new = || Rc::new(AddressCache::new(RESOLVE_INTERVAL));
-        // The generation keeps all passthroughs, so their addresses in memory are unique.
-        Rc::clone(caches.entry(Arc::as_ptr(to)).or_insert_with(new))
-    }
 }
 
 impl Drop for Record<'_> {

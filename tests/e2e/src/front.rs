@@ -70,7 +70,13 @@ impl ProxyProcess {
         Self::run(Command::new(binary("hsm-proxy")), address, stack, directory, &text)
     }
 
-    fn run(
+    /// Starts `command` with a complete [`configuration`], whose certificate is `localhost.pem` in
+    /// `directory`.
+    ///
+    /// # Panics
+    ///
+    /// If it isn't ready in time.
+    pub fn run(
         mut command: Command,
         address: SocketAddr,
         stack: &Stack,

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Affinity, Balancer};
+use super::{Affinity, Balancer, Candidate};
 use crate::config::{Config, UpstreamSettings};
+use crate::upstream::endpoint::Endpoint;
 use crate::upstream::group::ServerGroup;
 
 fn settings(config_lines: &str, servers: usize) -> UpstreamSettings {
@@ -17,16 +18,35 @@ fn group(config_lines: &str, servers: usize) -> Arc<ServerGroup> {
     ServerGroup::from_settings(&settings(config_lines, servers), None).unwrap()
 }
 
+fn endpoint(group: &ServerGroup, index: usize) -> Arc<Endpoint> {
+    Arc::clone(&group.members[index].server.addresses.all()[0])
+}
+
+fn choose(
+    balancer: &Balancer,
+    group: &ServerGroup,
+    affinity: Affinity,
+    tried: &[usize],
+    in_flight: impl Fn(usize) -> u32,
+) -> Option<usize> {
+    let servers = group.members.iter().enumerate().map(|(index, member)| {
+        let endpoint = endpoint(group, index);
+        Candidate::new(member.weight, member.hash, [(&*endpoint, in_flight(index))])
+            .filter(|_| !tried.contains(&index))
+    });
+    balancer.choose(group.balance, affinity, servers)
+}
+
 fn counts(
     group: &ServerGroup,
     requests: u64,
     affinity: impl Fn(u64) -> Affinity,
     busy: &[u32],
 ) -> Vec<u32> {
-    let balancer = Balancer::new(group);
+    let balancer = Balancer::new();
     let mut counts = vec![0; group.members.len()];
     for request in 0..requests {
-        counts[balancer.choose(group, affinity(request), &[], |index| busy[index]).unwrap()] += 1;
+        counts[choose(&balancer, group, affinity(request), &[], |index| busy[index]).unwrap()] += 1;
     }
     counts
 }
@@ -41,18 +61,19 @@ fn hashed(request: u64) -> Affinity {
 
 fn eject(group: &ServerGroup, index: usize) {
     for _ in 0..5 {
-        group.members[index].server.health.failed();
+        endpoint(group, index).health.failed();
     }
-    assert!(!group.members[index].server.health.is_up());
+    assert!(!endpoint(group, index).health.is_up());
 }
 
 #[tokio::test]
 async fn round_robin_respects_weights_and_interleaves_servers() {
     let group = group("balance = \"round-robin\"\nweights = [2, 1, 1]", 3);
     assert_eq!(counts(&group, 400, no_affinity, &[0; 3]), [200, 100, 100]);
-    let balancer = Balancer::new(&group);
-    let order: Vec<_> =
-        (0..4).map(|_| balancer.choose(&group, Affinity::default(), &[], |_| 0).unwrap()).collect();
+    let balancer = Balancer::new();
+    let order: Vec<_> = (0..4)
+        .map(|_| choose(&balancer, &group, Affinity::default(), &[], |_| 0).unwrap())
+        .collect();
     assert_eq!(order, [0, 1, 2, 0]);
 }
 
@@ -79,12 +100,12 @@ async fn hashing_moves_only_the_requests_of_a_lost_server() {
     let group = group("balance = \"hash\"\nweights = [1, 1, 2]", 3);
     let spread = counts(&group, 10_000, hashed, &[0; 3]);
     assert!((2200..2800).contains(&spread[0]) && (4700..5300).contains(&spread[2]), "{spread:?}");
-    let balancer = Balancer::new(&group);
-    let choose = |request| balancer.choose(&group, hashed(request), &[], |_| 0).unwrap();
-    let before: Vec<_> = (0..1000).map(choose).collect();
+    let balancer = Balancer::new();
+    let server_of = |request| choose(&balancer, &group, hashed(request), &[], |_| 0).unwrap();
+    let before: Vec<_> = (0..1000).map(server_of).collect();
     eject(&group, 1);
     for (request, index) in (0..).zip(before) {
-        let after = choose(request);
+        let after = server_of(request);
         assert!(after != 1 && (index == 1 || after == index), "{request}: {index} {after}");
     }
 }
@@ -114,14 +135,14 @@ async fn an_ejected_server_is_skipped_unless_all_are_ejected() {
         eject(&group, 2);
         assert_eq!(counts(&group, 300, hashed, &[0; 3]).iter().sum::<u32>(), 300, "{balance}");
         assert_eq!(counts(&group, 3, sticky, &[0; 3])[0], 3, "{balance}");
-        let balancer = Balancer::new(&group);
+        let balancer = Balancer::new();
         assert_eq!(
-            balancer.choose(&group, Affinity::default(), &[2, 0], |_| 0),
+            choose(&balancer, &group, Affinity::default(), &[2, 0], |_| 0),
             Some(1),
             "{balance}"
         );
         assert_eq!(
-            balancer.choose(&group, Affinity::default(), &[2, 0, 1], |_| 0),
+            choose(&balancer, &group, Affinity::default(), &[2, 0, 1], |_| 0),
             None,
             "{balance}"
         );
@@ -132,12 +153,13 @@ async fn an_ejected_server_is_skipped_unless_all_are_ejected() {
 async fn a_down_server_is_skipped_even_if_all_are_down() {
     for servers in 1..=3 {
         let group = group("", servers);
-        let balancer = Balancer::new(&group);
+        let balancer = Balancer::new();
         for index in 0..servers {
-            assert!(balancer.choose(&group, Affinity::default(), &[], |_| 0).is_some());
-            group.members[index].server.health.mark_down();
+            assert!(choose(&balancer, &group, Affinity::default(), &[], |_| 0).is_some());
+            endpoint(&group, index).health.mark_down();
             for _ in 0..20 {
-                let chosen = balancer.choose(
+                let chosen = choose(
+                    &balancer,
                     &group,
                     Affinity { hash: None, sticky_server: Some(0) },
                     &[],
@@ -146,7 +168,7 @@ async fn a_down_server_is_skipped_even_if_all_are_down() {
                 assert!(chosen.is_none_or(|chosen| chosen > index), "{chosen:?}");
             }
         }
-        assert_eq!(balancer.choose(&group, Affinity::default(), &[], |_| 0), None);
+        assert_eq!(choose(&balancer, &group, Affinity::default(), &[], |_| 0), None);
     }
 }
 
@@ -156,11 +178,8 @@ async fn a_reload_keeps_unchanged_servers() {
     eject(&before, 1);
     let after =
         ServerGroup::from_settings(&settings("weights = [1, 2, 3, 4]", 4), Some(&before)).unwrap();
-    assert!(!after.members[1].server.health.is_up(), "the server is reused");
+    assert!(!endpoint(&after, 1).health.is_up(), "the server is reused");
     assert_eq!(after.members[1].weight, 2);
     let other = ServerGroup::from_settings(&settings("max-pending = 1", 3), Some(&before)).unwrap();
-    assert!(
-        other.members[1].server.health.is_up(),
-        "changed connection settings create a new server"
-    );
+    assert!(endpoint(&other, 1).health.is_up(), "changed connection settings create a new server");
 }

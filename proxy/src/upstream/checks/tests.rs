@@ -60,7 +60,7 @@ fn on_worker(test: impl Future<Output = ()>) {
     LocalSet::new().block_on(&runtime, bounded);
 }
 
-fn start(group: &ServerGroup) -> Arc<Server> {
+fn start(group: &ServerGroup) -> Arc<Endpoint> {
     let settings = Rc::new(Settings::new(&Limits::default(), &Timeouts::default()));
     let server = Arc::clone(&group.members[0].server);
     spawn_local(monitor(
@@ -69,7 +69,7 @@ fn start(group: &ServerGroup) -> Arc<Server> {
         server.options.check.clone().unwrap(),
         settings,
     ));
-    server
+    Arc::clone(&server.addresses.all()[0])
 }
 
 #[test]

@@ -15,6 +15,7 @@ mod guards;
 mod http3;
 mod main_job;
 mod monitoring;
+mod names;
 mod ocsp;
 mod operator_drill;
 mod passthrough;

@@ -21,6 +21,8 @@ tests:
       - {series: 'hsm_kms_log_lines_dropped_total', values: 3x180}
       - {series: 'hsm_kms_expiring_certificates', values: 0x180}
       - {series: hsm_proxy_upstream_up, values: 1x180}
+      - {series: 'hsm_proxy_upstream_address_state{state="standby"}', values: 1x180}
+      - {series: hsm_proxy_upstream_lookup_failed, values: 0x180}
       - {series: hsm_proxy_upstream_broken_responses_total, values: 3x180}
       - {series: hsm_proxy_config_behind, values: 0x180}
       - {series: hsm_proxy_stale_certificates, values: 0x180}
@@ -63,6 +65,8 @@ tests:
       - {series: 'hsm_kms_log_lines_dropped_total', values: 0+1x180}
       - {series: 'hsm_kms_expiring_certificates', values: 1x180}
       - {series: hsm_proxy_upstream_up, values: 0x180}
+      - {series: 'hsm_proxy_upstream_address_state{state="down"}', values: 1x180}
+      - {series: hsm_proxy_upstream_lookup_failed, values: 1x180}
       - {series: hsm_proxy_upstream_broken_responses_total, values: 0+1x180}
       - {series: hsm_proxy_config_behind, values: 0x180}
       - {series: hsm_proxy_stale_certificates, values: 1x180}
@@ -87,4 +91,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 32}]
+        exp_samples: [{value: 34}]
