@@ -12,6 +12,7 @@ mod checks;
 mod connect;
 mod endpoint;
 mod executor;
+mod frames;
 mod framing;
 mod group;
 mod groups;
@@ -28,6 +29,7 @@ mod probe;
 mod resolve;
 mod send;
 mod server_pools;
+mod sharing;
 mod stream;
 mod tls;
 
@@ -84,9 +86,9 @@ const MAX_HEADER_BYTES: u32 = 256 * 1024;
 /// HTTP/1.1 the limit is [`BUFFER_SIZE`].
 const STREAM_WINDOW: u32 = 512 * 1024;
 
-/// The same limit for all responses of one connection together. It is much higher, so that a slow
-/// client does not hold up the others.
-const CONNECTION_WINDOW: u32 = 16 << 20;
+/// The same limit for all responses of one connection together. Stalled streams can't use it up,
+/// so they don't hold up the others.
+const CONNECTION_WINDOW: u32 = (sharing::MAX_STREAMS + 1) * STREAM_WINDOW;
 
 /// The ping interval of an HTTP/2 connection with active requests. gRPC servers close connections
 /// that are pinged more than once in five minutes (`too_many_pings`). TCP keepalive detects a dead

@@ -13,6 +13,7 @@ mod forward_auth;
 mod groups;
 mod http2_streams;
 mod http2_upstreams;
+mod isolation;
 mod lifetime;
 mod logins;
 mod names;

@@ -19,21 +19,24 @@ use tracing::debug;
 use super::Settings;
 use super::body::UpstreamBody;
 use super::endpoint::Endpoint;
+use super::frames::{GoAway, Observed};
 use super::group::Server;
 use super::http1::Http1;
 use super::login::Login;
 use super::no_response::NoResponse;
+use super::sharing::{Demand, Scope, Sharing};
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::config::{UpstreamAddress, UpstreamProtocol};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
+use crate::http::upstream_error::UpstreamError;
 use crate::outgoing::trust::with_advice;
 use crate::peers::connection::ClientConnection;
 use crate::peers::proxy_protocol::local_header;
 
-/// The maximum number of simultaneous requests on an HTTP/2 connection. If a server allows fewer,
-/// the others wait.
-const MAX_STREAMS: u32 = 100;
+/// The age from which a connection gets no further requests, as in nginx. Otherwise a busy one
+/// would never move to a new server behind a load balancer.
+const MAX_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// An open connection: the handle for sending requests, and the task that reads and writes its
 /// bytes.
@@ -48,7 +51,19 @@ pub(super) struct Connection {
 enum Sender {
     Http1(Http1),
     /// Each request has a clone of it, since HTTP/2 can handle many at once.
-    Http2(Box<http2::SendRequest<RequestBody>>),
+    Http2(Box<Http2>),
+}
+
+struct Http2 {
+    sender: http2::SendRequest<RequestBody>,
+    /// Whether a request is in progress, so that dropping the handle resets its stream.
+    is_open: bool,
+}
+
+impl Sender {
+    fn http2(sender: http2::SendRequest<RequestBody>) -> Self {
+        Self::Http2(Box::new(Http2 { sender, is_open: false }))
+    }
 }
 
 /// State shared by all handles of a connection. Dropping it closes the connection.
@@ -66,7 +81,12 @@ struct Inner {
     is_retired: Cell<bool>,
     /// Whether a response was completed.
     is_reused: Cell<bool>,
-    _permit: OwnedSemaphorePermit,
+    /// Whether the server has selected a protocol in the TLS handshake.
+    has_alpn: bool,
+    expires: Instant,
+    /// Only for HTTP/2.
+    sharing: Option<Sharing>,
+    permit: Cell<Option<OwnedSemaphorePermit>>,
 }
 
 impl Connection {
@@ -82,9 +102,6 @@ impl Connection {
         permit: OwnedSemaphorePermit,
         only_http1: bool,
     ) -> Result<Self, ForwardError> {
-        if only_http1 && server.url.protocol() == UpstreamProtocol::Http2 {
-            return Err(ForwardError::NoUpgrade);
-        }
         let header = match (server.options.sends_proxy_header, client) {
             (false, _) => Vec::new(),
             (true, Some(client)) => client.proxy_header().map_err(ForwardError::Unreachable)?,
@@ -105,17 +122,19 @@ impl Connection {
                 debug!(upstream = %url, %error, "upstream connection ended");
             }
         };
-        let (sender, task) = if is_http2 {
+        let has_alpn =
+            matches!(&stream, Stream::Tls(tls) if tls.get_ref().1.alpn_protocol().is_some());
+        let sharing = is_http2.then(Sharing::default);
+        let (sender, task) = if let Some(sharing) = &sharing {
             if only_http1 {
                 return Err(ForwardError::NoUpgrade);
             }
-            let handshake = settings
-                .http2
-                .handshake(TokioIo::new(Resettable::new(stream, ExchangeTracker::default())))
-                .await;
+            let stream = Resettable::new(stream, ExchangeTracker::default());
+            let stream = Observed::new(stream, Rc::clone(&sharing.peer));
+            let handshake = settings.http2.handshake(TokioIo::new(stream)).await;
             let (sender, http) =
                 handshake.map_err(|error| ForwardError::UpstreamConnection(error.into()))?;
-            (Sender::Http2(Box::new(sender)), spawn_local(async move { log(http.await) }))
+            (Sender::http2(sender), spawn_local(async move { log(http.await) }))
         } else {
             let keeps_case = server.options.keeps_header_case;
             let builder =
@@ -124,6 +143,7 @@ impl Connection {
             (Sender::Http1(sender), spawn_local(async move { log(http.await) }))
         };
         let last_used = Cell::new(Instant::now());
+        let expires = last_used.get() + MAX_LIFETIME;
         let client = client.filter(|_| server.options.sends_proxy_header).map(Rc::downgrade);
         let inner = Inner {
             task: task.abort_handle(),
@@ -133,7 +153,10 @@ impl Connection {
             idle_limit: Cell::new(None),
             is_retired: Cell::new(false),
             is_reused: Cell::new(false),
-            _permit: permit,
+            has_alpn,
+            expires,
+            sharing,
+            permit: Cell::new(Some(permit)),
         };
         Ok(Self { sender, inner: Rc::new(inner), response_timer: None })
     }
@@ -141,20 +164,72 @@ impl Connection {
     pub(super) fn is_closed(&self) -> bool {
         match &self.sender {
             Sender::Http1(sender) => sender.is_closed(),
-            Sender::Http2(sender) => sender.is_closed(),
+            Sender::Http2(stream) => stream.sender.is_closed(),
         }
     }
 
-    /// Whether the connection can take a request now.
-    pub(super) fn is_ready(&self) -> bool {
-        match &self.sender {
-            Sender::Http1(sender) => sender.is_ready(),
-            Sender::Http2(sender) => {
-                sender.is_ready()
-                    && self.streams() < MAX_STREAMS as usize
-                    && !self.inner.is_retired.get()
-            }
+    /// Waits until an HTTP/2 server has announced its limits and allows a request, at most for
+    /// `limit` after `start`.
+    pub(super) async fn established(
+        &self,
+        start: Instant,
+        limit: Duration,
+    ) -> Result<(), ForwardError> {
+        let Some(Sharing { peer, .. }) = self.sharing() else { return Ok(()) };
+        match timeout(limit.saturating_sub(start.elapsed()), peer.established()).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(UpstreamError::Protocol(reason))) => Err(ForwardError::UpstreamProtocol(reason)),
+            Ok(Err(error)) => Err(ForwardError::UpstreamConnection(error)),
+            Err(_) if peer.limits().is_none() => Err(ForwardError::ConnectTimeout(limit)),
+            Err(_) => Err(ForwardError::UpstreamConnection(UpstreamError::Io(io::Error::other(
+                "it allows no requests (SETTINGS_MAX_CONCURRENT_STREAMS is 0)",
+            )))),
         }
+    }
+
+    /// Whether this is an HTTP/1.1 connection that can take a request now.
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(&self.sender, Sender::Http1(sender) if sender.is_ready())
+    }
+
+    /// Whether this is an HTTP/2 connection with room for a request. It may be
+    /// [retired](Self::release_if_retired).
+    pub(super) fn admits(&self, demand: Demand, scope: Scope) -> bool {
+        self.sharing().is_some_and(|sharing| sharing.admits(demand, scope, self.streams()))
+    }
+
+    /// Whether the server has confirmed the protocol, with ALPN or with a response.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.inner.has_alpn || self.is_reused()
+    }
+
+    /// Whether the connection has reached its maximum age. One with a login lasts as long as its
+    /// client's connection, because a new one would need another login.
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        now >= self.inner.expires && self.inner.login.borrow().is_none()
+    }
+
+    /// Returns whether an HTTP/2 connection must not get further requests. If so, it also stops
+    /// counting against the connection limit: one long stream could otherwise block its successor.
+    pub(super) fn release_if_retired(&self, now: Instant) -> bool {
+        let is_retired = self.inner.is_retired.get()
+            || self.is_closed()
+            || self.is_expired(now)
+            || self.sharing().is_some_and(Sharing::is_exhausted);
+        if is_retired {
+            self.inner.permit.set(None);
+        }
+        is_retired
+    }
+
+    /// The state of an HTTP/2 connection.
+    pub(super) fn sharing(&self) -> Option<&Sharing> {
+        self.inner.sharing.as_ref()
+    }
+
+    /// Returns the last GOAWAY frame that an HTTP/2 server has sent.
+    pub(super) fn goaway(&self) -> Option<GoAway> {
+        self.sharing()?.peer.goaway()
     }
 
     /// Whether the connection may carry this client's requests.
@@ -213,13 +288,17 @@ impl Connection {
     }
 
     /// Returns another handle of an HTTP/2 connection, for another request. `None` for HTTP/1.
-    pub(super) fn share(&self) -> Option<Self> {
-        match &self.sender {
-            Sender::Http1(..) => None,
-            Sender::Http2(sender) => {
-                let sender = Sender::Http2(sender.clone());
-                Some(Self { sender, inner: Rc::clone(&self.inner), response_timer: None })
-            }
+    pub(super) fn share(&self, demand: Demand) -> Option<Self> {
+        let Sender::Http2(stream) = &self.sender else { return None };
+        self.sharing()?.add(demand, self.streams());
+        let sender = Sender::http2(stream.sender.clone());
+        Some(Self { sender, inner: Rc::clone(&self.inner), response_timer: None })
+    }
+
+    /// Records that the request and the response of an HTTP/2 stream are complete.
+    pub(super) fn end_stream(&mut self) {
+        if let Sender::Http2(stream) = &mut self.sender {
+            stream.is_open = false;
         }
     }
 
@@ -242,8 +321,9 @@ impl Connection {
     ) -> Result<Response<UpstreamBody>, NoResponse> {
         match &mut self.sender {
             Sender::Http1(sender) => sender.send(request).await,
-            Sender::Http2(sender) => {
-                let response = Box::pin(sender.try_send_request(*request));
+            Sender::Http2(stream) => {
+                stream.is_open = true;
+                let response = Box::pin(stream.sender.try_send_request(*request));
                 Ok(response.await?.map(UpstreamBody::Hyper))
             }
         }
@@ -261,6 +341,11 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.inner.last_used.set(Instant::now());
+        if matches!(&self.sender, Sender::Http2(stream) if stream.is_open)
+            && let Some(sharing) = self.sharing()
+        {
+            sharing.record_reset();
+        }
     }
 }
 

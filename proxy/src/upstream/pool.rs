@@ -1,5 +1,8 @@
 //! The connection pool of one upstream server.
 
+mod open;
+mod queue;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::rc::{Rc, Weak};
@@ -7,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::task::spawn_local;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use super::Settings;
@@ -17,11 +20,17 @@ use super::connect::Connection;
 use super::endpoint::Endpoint;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
+use super::sharing::{Demand, MAX_SAFE_HEADER_LIST, Scope};
 use crate::config::UpstreamProtocol;
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::throttle::Throttle;
+
+use queue::Queue;
+
+/// The number of HTTP/2 connections from which clients share them.
+const MAX_UNSHARED_CONNECTIONS: usize = 256;
 
 /// How many characters of a path are logged. The path may have 64 KiB.
 const MAX_LOGGED_PATH_CHARS: usize = 200;
@@ -33,10 +42,15 @@ pub(super) struct Pool {
     /// HTTP/2 connections, each of which serves many requests.
     shared: RefCell<Vec<Connection>>,
     /// Held while an HTTP/2 connection is being opened, so that new requests wait and then share
-    /// it. There is one lock for all clients, or one per client if connections are bound to
-    /// clients.
+    /// it. There is one lock per client, or one for all if clients share connections.
     connect_lock: RefCell<HashMap<*const ClientConnection, Weak<Mutex<()>>>>,
+    /// The number of connections that are being opened.
+    opening: Cell<usize>,
     speaks_http2: Cell<bool>,
+    /// Whether the server is known to speak only HTTP/2.
+    lacks_http1: Cell<bool>,
+    /// The size of the largest header list that is safe on an HTTP/2 connection.
+    header_limit: Cell<usize>,
     /// Whether the server has refused an HTTP/2 request and demanded HTTP/1.1 for it.
     pub(super) wants_http1: Cell<bool>,
     /// Connection-based logins.
@@ -46,6 +60,7 @@ pub(super) struct Pool {
     /// The number of requests for this server, including those that wait for a connection.
     in_flight: Cell<u32>,
     waiting: Cell<usize>,
+    queue: Queue,
     /// Idle HTTP/1.1 connections. The most recently used one is at the back and is taken first, so
     /// that surplus ones expire at the front.
     idle: RefCell<VecDeque<Idle>>,
@@ -78,13 +93,17 @@ impl Pool {
             endpoint,
             shared: RefCell::default(),
             connect_lock: RefCell::default(),
+            opening: Cell::new(0),
             speaks_http2: Cell::new(server.url.protocol() == UpstreamProtocol::Http2),
+            lacks_http1: Cell::new(server.url.protocol() == UpstreamProtocol::Http2),
+            header_limit: Cell::new(MAX_SAFE_HEADER_LIST),
             wants_http1: Cell::new(false),
             logins: Logins::default(),
             has_bound_connections: Rc::clone(has_bound_connections),
             server,
             in_flight: Cell::new(0),
             waiting: Cell::new(0),
+            queue: Queue::default(),
             idle: RefCell::default(),
             permits: Arc::new(Semaphore::new(connections)),
             max_idle: settings.idle_connections,
@@ -112,32 +131,78 @@ impl Pool {
         self.in_flight.get()
     }
 
-    /// Takes a connection that is ready for a request of `client`: an HTTP/2 connection, or else
-    /// the HTTP/1.1 connection that was used last.
+    /// Takes a connection that is ready for a request of `client`: an HTTP/2 connection if the
+    /// server speaks it, or else the HTTP/1.1 connection that was used last.
     pub(super) fn take(
         &self,
         client: &Rc<ClientConnection>,
-        _request: &Request<RequestBody>,
+        request: &Request<RequestBody>,
         only_http1: bool,
     ) -> Option<Connection> {
-        let serves = |connection: &Connection| connection.serves(client);
-        if self.speaks_http2.get()
-            && !only_http1
-            && let Some(connection) = self.take_shared(serves)
-        {
-            return Some(connection);
-        }
-        self.take_idle(serves)
+        self.take_suitable(client, request, only_http1, |connection| connection.serves(client))
     }
 
-    /// Returns a suitable HTTP/2 connection.
-    fn take_shared(&self, is_suitable: impl Fn(&Connection) -> bool) -> Option<Connection> {
+    fn take_suitable(
+        &self,
+        client: &Rc<ClientConnection>,
+        request: &Request<RequestBody>,
+        only_http1: bool,
+        is_suitable: impl Fn(&Connection) -> bool,
+    ) -> Option<Connection> {
+        if self.speaks_http2.get() && !only_http1 {
+            let demand = Demand::new(client, request);
+            if !self.avoids_http2(demand) {
+                return self.take_shared(demand, is_suitable);
+            }
+        }
+        self.take_idle(is_suitable)
+    }
+
+    /// Whether a request should use HTTP/1.1 because of its large headers. The server can then
+    /// refuse it with a response, instead of closing the connection.
+    fn avoids_http2(&self, demand: Demand) -> bool {
+        demand.exceeds(self.header_limit.get()) && !demand.is_grpc && !self.lacks_http1.get()
+    }
+
+    /// Whether clients must share HTTP/2 connections, because there are too many for one each.
+    fn is_crowded(&self) -> bool {
+        self.shared.borrow().len() + self.opening.get() >= MAX_UNSHARED_CONNECTIONS
+            || self.permits.available_permits() == 0
+    }
+
+    /// Returns a stream of a suitable HTTP/2 connection that no other client is using. If there is
+    /// none and the pool is crowded, uses the connection with the fewest streams.
+    fn take_shared(
+        &self,
+        demand: Demand,
+        is_suitable: impl Fn(&Connection) -> bool,
+    ) -> Option<Connection> {
+        self.find_shared(demand, Scope::SameClient, &is_suitable).or_else(|| {
+            self.is_crowded().then(|| self.find_shared(demand, Scope::AnyClient, &is_suitable))?
+        })
+    }
+
+    fn find_shared(
+        &self,
+        demand: Demand,
+        scope: Scope,
+        is_suitable: impl Fn(&Connection) -> bool,
+    ) -> Option<Connection> {
         let mut shared = self.shared.borrow_mut();
-        shared.retain(|connection| !connection.is_closed());
-        shared
-            .iter()
-            .find(|connection| is_suitable(connection) && connection.is_ready())
-            .and_then(Connection::share)
+        loop {
+            let mut candidates = shared.iter().enumerate().filter(|(_, connection)| {
+                connection.admits(demand, scope) && is_suitable(connection)
+            });
+            let (index, connection) = match scope {
+                // The first one, so that surplus connections expire.
+                Scope::SameClient => candidates.next(),
+                Scope::AnyClient => candidates.min_by_key(|(_, connection)| connection.streams()),
+            }?;
+            if !connection.release_if_retired(Instant::now()) {
+                return connection.share(demand);
+            }
+            shared.remove(index);
+        }
     }
 
     /// Returns the suitable HTTP/1.1 connection that was used last.
@@ -163,7 +228,7 @@ impl Pool {
         &self,
         settings: &Settings,
         client: &Rc<ClientConnection>,
-        _request: &Request<RequestBody>,
+        request: &Request<RequestBody>,
         credentials: Option<Credentials>,
         only_http1: bool,
     ) -> Option<Connection> {
@@ -188,7 +253,9 @@ impl Pool {
             let should_wait = self.logins.should_wait(client, credentials);
             if credentials != Some(Credentials::Initial) || !should_wait {
                 let is_bound = |connection: &Connection| connection.has_login(is_suitable);
-                let bound = if only_http1 { None } else { self.take_shared(is_bound) };
+                let shared =
+                    || self.find_shared(Demand::for_login(client), Scope::AnyClient, is_bound);
+                let bound = if only_http1 { None } else { shared() };
                 if let Some(bound) = bound.or_else(|| self.take_idle(is_bound)) {
                     return Some(bound);
                 }
@@ -201,162 +268,7 @@ impl Pool {
             connection.serves(client)
                 && (is_http1_client || !connection.has_login(Login::is_in_progress))
         };
-        let may_share = credentials.is_none() && !only_http1 && self.speaks_http2.get();
-        let shared = if may_share { self.take_shared(is_free) } else { None };
-        shared.or_else(|| self.take_idle(is_free))
-    }
-
-    /// Opens a connection that is bound to `client` for a login. It uses HTTP/1.1 if possible,
-    /// because servers support connection-based authentication only there.
-    pub(super) async fn open_for_login(
-        self: &Rc<Self>,
-        settings: &Settings,
-        client: &Rc<ClientConnection>,
-        _request: &Request<RequestBody>,
-        only_http1: bool,
-    ) -> Result<Connection, ForwardError> {
-        if self.server.url.protocol() == UpstreamProtocol::Negotiated {
-            match self.open_new(settings, client, true, true).await {
-                Err(ForwardError::NoUpgrade) if !only_http1 => {}
-                opened => return opened,
-            }
-        }
-        self.open_new(settings, client, only_http1, true).await
-    }
-
-    /// Opens a connection for `client` as soon as the limits allow it. The result may also be an
-    /// HTTP/2 connection that another request has opened.
-    pub(super) async fn open(
-        self: &Rc<Self>,
-        settings: &Settings,
-        client: &Rc<ClientConnection>,
-        request: &Request<RequestBody>,
-        only_http1: bool,
-    ) -> Result<Connection, ForwardError> {
-        if only_http1 || !self.speaks_http2.get() {
-            return self.open_new(settings, client, only_http1, false).await;
-        }
-        let connect_lock = self.connect_lock(client);
-        let _guard = match connect_lock.try_lock() {
-            Ok(connect_lock) => connect_lock,
-            Err(_) => {
-                let _waiting = self.register_waiter()?;
-                let connect_lock = timeout(settings.connect, connect_lock.lock()).await;
-                connect_lock.map_err(|_| ForwardError::ConnectTimeout(settings.connect))?
-            }
-        };
-        match self.take(client, request, false) {
-            Some(connection) => Ok(connection),
-            None => self.open_new(settings, client, false, false).await,
-        }
-    }
-
-    fn connect_lock(&self, client: &Rc<ClientConnection>) -> Rc<Mutex<()>> {
-        let key = if self.server.options.sends_proxy_header {
-            Rc::as_ptr(client)
-        } else {
-            std::ptr::null()
-        };
-        let mut locks = self.connect_lock.borrow_mut();
-        if let Some(connect_lock) = locks.get(&key).and_then(Weak::upgrade) {
-            return connect_lock;
-        }
-        locks.retain(|_, connect_lock| connect_lock.strong_count() > 0);
-        let connect_lock = Rc::default();
-        locks.insert(key, Rc::downgrade(&connect_lock));
-        connect_lock
-    }
-
-    /// Counts a request that waits for a connection.
-    ///
-    /// # Errors
-    ///
-    /// [`ForwardError::QueueFull`] if `max-pending` requests are already waiting.
-    fn register_waiter(&self) -> Result<Waiting<'_>, ForwardError> {
-        if self.waiting.get() >= self.server.options.max_pending {
-            return Err(ForwardError::QueueFull);
-        }
-        Ok(Waiting::begin(&self.waiting))
-    }
-
-    async fn open_new(
-        self: &Rc<Self>,
-        settings: &Settings,
-        client: &Rc<ClientConnection>,
-        only_http1: bool,
-        for_login: bool,
-    ) -> Result<Connection, ForwardError> {
-        let limit_reached = || ForwardError::ConnectionLimit(settings.connect);
-        let permit = match self.try_acquire_permit() {
-            Some(permit) => permit,
-            None => {
-                let _waiting = self.register_waiter()?;
-                timeout(settings.connect, Arc::clone(&self.permits).acquire_owned())
-                    .await
-                    .map_err(|_| limit_reached())?
-                    .map_err(|_| limit_reached())?
-            }
-        };
-        let server = &self.server;
-        let endpoint = &self.endpoint;
-        let connection =
-            Connection::open(server, endpoint, settings, Some(client), permit, only_http1).await?;
-        if for_login {
-            // This must be done before the connection is shared.
-            self.record_credentials_sent(&connection, client);
-        }
-        if !only_http1 {
-            self.speaks_http2.set(connection.is_http2());
-        }
-        if let Some(shared) = connection.share().filter(|_| self.max_idle > 0) {
-            self.shared.borrow_mut().push(shared);
-            self.start_sweeping();
-        }
-        Ok(connection)
-    }
-
-    /// Acquires a connection permit without waiting. If connections are bound to clients, this may
-    /// close another client's idle connection.
-    fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let try_acquire = || Arc::clone(&self.permits).try_acquire_owned().ok();
-        try_acquire().or_else(|| {
-            if self.has_bound() && self.evict() {
-                return try_acquire();
-            }
-            None
-        })
-    }
-
-    /// Whether any connection is bound to a single client.
-    fn has_bound(&self) -> bool {
-        self.server.options.sends_proxy_header || !self.logins.is_empty()
-    }
-
-    /// Closes an unused connection: the oldest HTTP/1.1 one, or else the oldest HTTP/2 one. Returns
-    /// whether there was one.
-    fn evict(&self) -> bool {
-        let mut idle = self.idle.borrow_mut();
-        let oldest = idle.iter().position(|idle| !idle.connection.has_login(Login::is_in_progress));
-        oldest.and_then(|oldest| idle.remove(oldest)).is_some() || self.evict_shared()
-    }
-
-    fn evict_shared(&self) -> bool {
-        let mut shared = self.shared.borrow_mut();
-        let unused = shared.iter().enumerate().filter(|(_, connection)| connection.streams() == 0);
-        let Some((oldest, _)) = unused.min_by_key(|(_, connection)| connection.last_used()) else {
-            return false;
-        };
-        shared.swap_remove(oldest);
-        true
-    }
-
-    /// Closes an idle HTTP/2 connection if another request is waiting for a permit and connections
-    /// are bound to clients.
-    fn request_ended(&self) {
-        let has_waiters = self.waiting.get() > 0 && self.permits.available_permits() == 0;
-        if has_waiters && self.has_bound() {
-            self.evict_shared();
-        }
+        self.take_suitable(client, request, only_http1 || credentials.is_some(), is_free)
     }
 
     /// Closes the connections that were kept for a client that has disconnected.
@@ -374,27 +286,28 @@ impl Pool {
     }
 
     /// Returns a connection to the pool, or closes it if it should not be reused.
-    pub(super) fn put(self: &Rc<Self>, connection: Connection) {
-        // If no permits are left, close the connection, because requests may be waiting for its
-        // permit. That would end a login, so close an authenticated connection only if a request is
-        // really waiting, and never during a login.
-        let may_close = !connection.has_login(|_| true)
-            || (self.waiting.get() > 0 && !connection.has_login(Login::is_in_progress));
-        let is_full = may_close && self.permits.available_permits() == 0;
+    pub(super) fn put(self: &Rc<Self>, mut connection: Connection) {
         let is_address_stale = self.endpoint.is_gone();
         if connection.is_http2() {
+            connection.end_stream();
             if is_address_stale {
                 // The connection gets no further requests, but its current ones continue.
                 self.drain();
             }
             return;
         }
+        let now = Instant::now();
         if self.max_idle == 0
-            || is_full
             || is_address_stale
+            || connection.is_expired(now)
             || connection.is_closed()
             || connection.is_orphaned()
         {
+            return;
+        }
+        // During a login, only the client's next request may get the connection.
+        if !self.queue.is_empty() && !connection.has_login(Login::is_in_progress) {
+            self.hand_over(connection);
             return;
         }
         let mut idle = self.idle.borrow_mut();
@@ -402,7 +315,7 @@ impl Pool {
             idle.pop_front();
         }
         let is_logged_in = connection.has_login(|_| true);
-        idle.push_back(Idle { connection, since: Instant::now() });
+        idle.push_back(Idle { connection, since: now });
         drop(idle);
         if is_logged_in {
             self.logins.changed.notify_waiters();
@@ -479,22 +392,6 @@ fn truncate_path(path: &str) -> &str {
     path.char_indices().nth(MAX_LOGGED_PATH_CHARS).map_or(path, |(end, _)| &path[..end])
 }
 
-/// Guard that counts a request as waiting for a connection.
-struct Waiting<'a>(&'a Cell<usize>);
-
-impl<'a> Waiting<'a> {
-    fn begin(count: &'a Cell<usize>) -> Self {
-        count.set(count.get() + 1);
-        Self(count)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
-    }
-}
-
 /// Guard that counts a request as in flight until the end of its response.
 pub(super) struct InFlight(Rc<Pool>);
 
@@ -512,7 +409,9 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.in_flight.set(self.0.in_flight.get() - 1);
-        self.0.request_ended();
+        if !self.0.queue.is_empty() {
+            self.0.serve_waiters();
+        }
     }
 }
 
@@ -531,11 +430,15 @@ async fn sweep(pool: Weak<Pool>, max_age: Duration) {
             !connection.is_closed() && (is_in_use || now < idle.since + max_age)
         });
         let mut shared = pool.shared.borrow_mut();
-        let is_alive = |connection: &Connection| {
+        let mut unused = 0;
+        let mut is_alive = |connection: &Connection| {
+            unused += usize::from(connection.streams() == 0);
             connection.streams() > 0
-                || (now < connection.last_used() + max_age && !connection.is_orphaned())
+                || (now < connection.last_used() + max_age
+                    && !connection.is_orphaned()
+                    && unused <= pool.max_idle)
         };
-        shared.retain(|connection| !connection.is_closed() && is_alive(connection));
+        shared.retain(|connection| !connection.release_if_retired(now) && is_alive(connection));
         if idle.is_empty() && shared.is_empty() {
             pool.sweeping.set(false);
             return;

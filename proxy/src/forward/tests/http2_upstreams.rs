@@ -57,7 +57,7 @@ async fn h2c() -> (String, Rc<Cell<u32>>) {
 
 /// An upstream with TLS for the name `upstream.test` and these protocols, and the configuration
 /// settings that make the proxy trust it.
-async fn tls(
+pub(super) async fn tls(
     protocols: &'static [&'static str],
     directory: &tempfile::TempDir,
 ) -> (String, String) {
@@ -100,7 +100,7 @@ async fn tls(
     (format!("https://{address}"), format!("tls-ca = {ca:?}\n"))
 }
 
-fn proxy(server: &str, settings: &str) -> Proxy {
+pub(super) fn proxy(server: &str, settings: &str) -> Proxy {
     let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{settings}");
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     let group = ServerGroup::from_settings(&settings, None).unwrap();

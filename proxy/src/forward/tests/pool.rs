@@ -225,13 +225,46 @@ fn upstream_connections_are_limited() {
                 assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
                 answers.add_permits(1);
             } else {
-                // This request gets the permit of the first one's connection.
+                // This request gets the first one's connection.
                 answers.add_permits(2);
                 let answer = waiting.await.unwrap();
                 assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
             }
             assert!(first.await.unwrap().starts_with("HTTP/1.1 200 "));
         }
+    });
+}
+
+#[test]
+fn a_saturated_pool_hands_its_connections_to_requests_in_order() {
+    on_worker(async {
+        let seen = Rc::new(RefCell::new(Vec::new()));
+        let recorded = Rc::clone(&seen);
+        let upstream = upstream_with(move |mut stream| {
+            let seen = Rc::clone(&recorded);
+            async move {
+                while let Some(request) = read_request(&mut stream).await {
+                    let path = request.split(' ').nth(1).unwrap().to_owned();
+                    seen.borrow_mut().push((stream.peer_addr().unwrap(), path));
+                    stream.write_all(OK.as_bytes()).await.unwrap();
+                }
+            }
+        })
+        .await;
+        let limits = Limits { upstream_connections: 1, ..Limits::default() };
+        let proxy = Proxy::limited(upstream, &Timeouts::default(), &limits);
+        let mut client = proxy.http2().await;
+        let send = |number: usize| {
+            let body = Full::<Bytes>::from(["", "x", "x"][number % 3]);
+            let request = http::Request::post(format!("https://example.org/{number}"));
+            client.send_request(request.body(body).unwrap())
+        };
+        for response in (0..20).map(send).collect::<Vec<_>>() {
+            assert_eq!(text(response.await.unwrap()).await, "hi");
+        }
+        let connection = seen.borrow()[0].0;
+        let expected: Vec<_> = (0..20).map(|number| (connection, format!("/{number}"))).collect();
+        assert_eq!(*seen.borrow(), expected);
     });
 }
 
@@ -262,35 +295,14 @@ fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
             &timeouts,
             &Limits::default(),
         );
-        let requests: Vec<_> = (0..6).map(|_| proxy.raw(request_with_close("GET", ""))).collect();
+        let mut client = proxy.http2().await;
+        let requests: Vec<_> =
+            (0..6).map(|_| client.send_request(get("https://example.org/"))).collect();
         let mut statuses = Vec::new();
-        for answer in join_all(requests).await {
-            statuses.push(answer[9..12].to_owned());
+        for response in requests {
+            statuses.push(response.await.unwrap().status().as_u16());
         }
         statuses.sort();
-        assert_eq!(statuses, ["503", "503", "503", "504", "504", "504"]);
+        assert_eq!(statuses, [503, 503, 503, 504, 504, 504]);
     });
-}
-
-/// Runs all futures at once, and returns their results.
-async fn join_all(all: Vec<impl Future<Output = String>>) -> Vec<String> {
-    let mut all: Vec<_> = all.into_iter().map(Box::pin).map(Some).collect();
-    let mut done = Vec::new();
-    std::future::poll_fn(|cx| {
-        for slot in &mut all {
-            if let Some(future) = slot
-                && let std::task::Poll::Ready(output) = future.as_mut().poll(cx)
-            {
-                done.push(output);
-                *slot = None;
-            }
-        }
-        if all.iter().all(Option::is_none) {
-            std::task::Poll::Ready(())
-        } else {
-            std::task::Poll::Pending
-        }
-    })
-    .await;
-    done
 }

@@ -101,6 +101,21 @@ fn idle_connections_of_other_clients_are_evicted_at_the_limit() {
 }
 
 #[test]
+fn a_connection_is_not_handed_to_another_waiting_client() {
+    on_worker(async {
+        let seen = Connections::default();
+        let proxy = proxy(&tcp(&seen).await, "max-connections = 1");
+        let clients = [proxy.http1().await, proxy.http1().await, proxy.http1().await];
+        let requests =
+            clients.map(|mut client| spawn_local(async move { send_request(&mut client).await }));
+        for request in requests {
+            request.await.unwrap();
+        }
+        assert_eq!(seen.borrow().len(), 3);
+    });
+}
+
+#[test]
 fn unix_sockets_get_the_header_too() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
