@@ -140,10 +140,6 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_client.borrow().is_empty()
-    }
-
     /// Whether a connection was bound to this client.
     pub(super) fn has(&self, client: &Rc<ClientConnection>) -> bool {
         self.any(client, |_| true)

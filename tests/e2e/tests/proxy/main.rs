@@ -12,6 +12,7 @@ mod failover;
 mod foreign_clients;
 mod from_nginx;
 mod guards;
+mod http2_upstreams;
 mod http3;
 mod main_job;
 mod monitoring;
