@@ -167,11 +167,18 @@ fn is_compressible(content_type: &HeaderValue) -> bool {
                 | "application/javascript"
                 | "application/x-javascript"
                 | "application/xml"
+                | "application/xml-dtd"
+                | "application/sql"
+                | "application/toml"
+                | "application/yaml"
+                | "application/vnd.apple.mpegurl"
                 | "application/wasm"
                 | "application/vnd.ms-fontobject"
                 | "font/ttf"
                 | "font/otf"
+                | "font/collection"
                 | "image/bmp"
+                | "image/vnd.microsoft.icon"
                 | "image/x-icon"
         )
 }
