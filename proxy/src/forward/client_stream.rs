@@ -19,11 +19,18 @@ pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
 
     /// Hints that the stream is about to be shut down.
     fn prepare_shutdown(&mut self) {}
+
+    /// Hints that the client may wait for an acknowledgement before it sends more.
+    fn acknowledge(&mut self) {}
 }
 
 impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
     fn prepare_shutdown(&mut self) {
         self.get_mut().0.get_mut().prepare_shutdown();
+    }
+
+    fn acknowledge(&mut self) {
+        self.get_mut().0.get_mut().acknowledge();
     }
 
     /// EOF means that the client sent `close_notify`. The underlying TCP connection stays open

@@ -55,6 +55,8 @@ pub(super) struct Metered<IO> {
     released: Vec<u8>,
     /// Whether an HTTP/1 client has finished sending but still waits for a response.
     half_closed: bool,
+    /// Whether the kernel may delay ACKs, as it does after a write.
+    delays_acks: bool,
     closing: Closing,
 }
 
@@ -94,6 +96,7 @@ impl<IO> Metered<IO> {
             withheld: Vec::new(),
             released: Vec::new(),
             half_closed: false,
+            delays_acks: true,
             closing: Closing::No,
         }
     }
@@ -237,6 +240,7 @@ impl<IO> Metered<IO> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(count @ 1..)) = written {
+            self.delays_acks = true;
             self.activity.record_transfer(false);
             self.activity.mark_written();
             if let Inspection::Http2(inspection, reporter) = &mut self.inspection {
@@ -342,6 +346,12 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
                     continue;
                 }
                 return read;
+            }
+            if read.is_pending() && self.activity.is_within_request() && self.delays_acks {
+                // With Nagle's algorithm, the client holds back the rest of its request until the
+                // start is acknowledged. A delayed ACK would take 40 ms.
+                self.delays_acks = false;
+                self.io.acknowledge();
             }
             if let (Poll::Ready(Ok(())), Inspection::Http1(_)) = (&read, &self.inspection)
                 && buffer.remaining() > 0

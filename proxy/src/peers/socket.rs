@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
+use rustix::net::sockopt::set_tcp_quickack;
 use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
@@ -28,6 +29,13 @@ impl Socket {
         let ready = pin!(self.tcp.ready(Interest::READABLE));
         let ready = ready.poll(&mut Context::from_waker(Waker::noop()));
         matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed())
+    }
+
+    /// Sends a delayed ACK now, and delays no others until the next write (`TCP_QUICKACK`, see
+    /// `tcp(7)`).
+    pub(crate) fn acknowledge(&self) {
+        // On failure, the ACK is only late.
+        let _ = set_tcp_quickack(&self.tcp, true);
     }
 
     /// Makes the kernel hold back partial packets until the connection is shut down (`MSG_MORE`,

@@ -1,4 +1,4 @@
-//! Limits for the length of a request's body.
+//! Request bodies: limits for their length, and waiting for them.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -6,6 +6,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use hyper::body::{Body, Frame};
+use tokio::io::BufReader;
+use tokio::sync::watch;
 
 use super::*;
 
@@ -119,5 +121,44 @@ fn http2_bodies_are_limited_with_and_without_content_length() {
             assert_eq!(client.send_request(without_length).await.unwrap().status(), status);
         }
         assert!(seen.all().iter().all(|request| !request.contains("0123456789a")));
+    });
+}
+
+thread_local! {
+    static ACKNOWLEDGEMENTS: watch::Sender<usize> = watch::Sender::new(0);
+}
+
+impl ClientStream for BufReader<DuplexStream> {
+    fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
+
+    fn acknowledge(&mut self) {
+        ACKNOWLEDGEMENTS.with(|count| count.send_modify(|count| *count += 1));
+    }
+}
+
+#[test]
+fn a_head_is_acknowledged_at_once_if_its_body_is_missing() {
+    on_worker(async {
+        let (upstream, _) = mock_upstream(OK).await;
+        let proxy = Proxy::to(upstream);
+        let (mut client, server) = tokio::io::duplex(PIPE_CAPACITY);
+        let connection = connection_from("192.0.2.7:4711", Protocol::Http1);
+        proxy.serve(BufReader::new(server), Role::Forward, connection);
+        let mut count = ACKNOWLEDGEMENTS.with(watch::Sender::subscribe);
+        let head = "POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: 1\r\n\r\n";
+        for round in 1..=2 {
+            client.write_all(head.as_bytes()).await.unwrap();
+            count.wait_for(|&count| count == round).await.unwrap();
+            for rest in ["a".to_owned(), format!("{head}a")] {
+                client.write_all(rest.as_bytes()).await.unwrap();
+                let mut response = Vec::new();
+                while !response.ends_with(b"\r\n\r\nhi") {
+                    response.push(client.read_u8().await.unwrap());
+                }
+            }
+            assert_eq!(*count.borrow(), round, "a complete request needs no acknowledgement");
+        }
     });
 }
