@@ -60,6 +60,7 @@ pub(crate) use groups::ServerGroups;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};
+pub(crate) use login::is_connection_based;
 pub(crate) use probe::UpstreamProbe;
 pub(crate) use send::Outgoing;
 pub(crate) use stream::Stream;

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
-    CACHE_CONTROL, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, SET_COOKIE, TRAILER,
+    CACHE_CONTROL, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, IF_MATCH,
+    IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, PROXY_AUTHENTICATE,
+    PROXY_AUTHORIZATION, RANGE, SET_COOKIE, TRAILER,
 };
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode, Version};
@@ -23,7 +25,7 @@ use crate::http::path;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::sites::Site;
-use crate::upstream::Outgoing;
+use crate::upstream::{Outgoing, is_connection_based};
 
 /// The size limit of the body of an authentication service's response, in bytes.
 const MAX_BODY_SIZE: usize = 256 * 1024;
@@ -112,6 +114,17 @@ fn subrequest(
     for name in [CONTENT_LENGTH, EXPECT, TRAILER] {
         subrequest.remove(&name);
     }
+    // These refer to the client's resource, not to the service's.
+    for name in [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE, RANGE] {
+        subrequest.remove(&name);
+    }
+    // The service authenticates for this hop, so unlike the upstream it gets these credentials.
+    // Other clients share its connections, so NTLM would log them in as well.
+    for credentials in head.headers.get_all(PROXY_AUTHORIZATION) {
+        if !is_connection_based(credentials) {
+            subrequest.append(&PROXY_AUTHORIZATION, credentials.clone());
+        }
+    }
     if let Some(identity) = &client.connection.identity {
         subrequest.write_certificate(identity);
     }
@@ -180,12 +193,16 @@ async fn send(
     let ((response, lease), sticky_cookie) =
         upstreams.send(&service.servers, &client.connection, outgoing, None).await?;
     let (mut head, incoming) = response.into_parts();
+    let challenges: Vec<_> = head.headers.get_all(PROXY_AUTHENTICATE).iter().cloned().collect();
     let prepared = if head.status.is_informational() {
         Err(ForwardError::UpstreamProtocol("it switched to a protocol that was not requested"))
     } else {
         headers::prepare_response(&mut head.headers, incoming.size_hint().exact(), false)
     };
     let length = prepared.inspect_err(|failure| lease.log_failure(failure))?;
+    for challenge in challenges {
+        head.headers.append(PROXY_AUTHENTICATE, challenge);
+    }
     headers::detach(&mut head.headers);
     head.version = Version::HTTP_11;
     if let Some(cookie) = sticky_cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {

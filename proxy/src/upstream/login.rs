@@ -34,7 +34,7 @@ pub(super) enum Credentials {
 }
 
 impl Credentials {
-    /// Finds the credentials in a request to an upstream. `Proxy-Authorization` is removed earlier.
+    /// Finds the credentials in a request to an upstream. None are sent in `Proxy-Authorization`.
     pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         // If there are several headers, it is unknown which one the server uses. So any of them
         // counts.
@@ -73,6 +73,11 @@ impl RequiredAuth {
         let is_challenge = !first.is_empty() || tokens.any(|token| !token.is_empty());
         Some(if is_challenge { Self::ChallengeResponse } else { Self::Login })
     }
+}
+
+/// Whether a server may apply these credentials to later requests on the same connection.
+pub(crate) fn is_connection_based(credentials: &HeaderValue) -> bool {
+    token(credentials.as_bytes()).is_some()
 }
 
 /// Returns the token after the scheme name, or `None` if the scheme is not connection-based. As in

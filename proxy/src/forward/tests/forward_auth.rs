@@ -55,6 +55,37 @@ fn the_service_gets_a_description_of_the_request_and_the_upstream_gets_the_body(
 }
 
 #[test]
+fn proxy_credentials_are_for_the_service_and_preconditions_for_the_upstream() {
+    on_worker(async {
+        let conditions = [
+            "if-match",
+            "if-none-match",
+            "if-modified-since",
+            "if-unmodified-since",
+            "if-range",
+            "range",
+        ];
+        let headers = conditions.map(|name| format!("{name}: *")).join("\n");
+        let credentials = "Proxy-Authorization: Basic eA==\nProxy-Authorization: NTLM eA==";
+        let request = format!("PUT /\n{credentials}\n{headers}");
+        let (proxy, auth_requests, seen) = proxy_with(ALLOWED, "").await;
+        assert_eq!(status(&send(&proxy, &request).await), 200);
+        let [asked, seen] = [auth_requests.last(), seen.last()];
+        assert_eq!(values(&asked, "proxy-authorization"), ["Basic eA=="]);
+        assert!(values(&seen, "proxy-authorization").is_empty(), "{seen}");
+        for name in conditions {
+            assert_eq!((values(&asked, name), values(&seen, name)), (vec![], vec!["*"]), "{name}");
+        }
+
+        let refusal = "HTTP/1.1 407 X\r\nProxy-Authenticate: Basic\r\n\
+                       Proxy-Authenticate: Bearer\r\nContent-Length: 0\r\n\r\n";
+        let response = send(&proxy_with(refusal, "").await.0, "GET /").await;
+        assert_eq!(status(&response), 407);
+        assert_eq!(values(&response, "proxy-authenticate"), ["Basic", "Bearer"]);
+    });
+}
+
+#[test]
 fn only_the_service_sets_identity_headers() {
     on_worker(async {
         let config_lines = "forward-auth-headers = \
