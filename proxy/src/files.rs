@@ -11,6 +11,7 @@ mod lookup;
 mod media_type;
 mod response;
 mod root;
+mod validators;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -72,6 +73,8 @@ pub(crate) struct FileServer {
 /// The result of a request for a file.
 pub(crate) enum Outcome<'a> {
     Response(Response<FileBody>),
+    /// The response has an index or fallback page, whose decoded path from the root is given.
+    Page(Response<FileBody>, Vec<u8>),
     /// The request must be forwarded to this upstream.
     Forward(&'a Arc<ServerGroup>),
 }
@@ -108,6 +111,10 @@ impl FileServer {
         }
     }
 
+    pub(crate) fn root(&self) -> &Path {
+        &self.directory.root
+    }
+
     /// Answers a request, whose route may have `rewritten` its target.
     pub(crate) async fn respond(
         &self,
@@ -134,8 +141,9 @@ impl FileServer {
             Some(path) => self.find(cache, &path, &codings).await,
             None => Err(LookupError::NotFound),
         };
+        let mut fallback = None;
         match (&found, &self.fallback_upstream, &self.fallback_page) {
-            (Ok(file), ..) if file.is_index => {
+            (Ok(file), ..) if file.index_path.is_some() => {
                 if let Some(redirect) = directory_redirect(request) {
                     return Outcome::Response(redirect.map(FileBody::Complete));
                 }
@@ -145,13 +153,19 @@ impl FileServer {
             }
             (Err(LookupError::NotFound), _, Some(page)) => {
                 found = self.find(cache, page.as_bytes(), &codings).await;
+                fallback = Some(page.as_bytes());
             }
             _ => {}
         }
-        Outcome::Response(match found {
-            Ok(file) => response::for_file(&file, request, policy, self.precompressed),
-            Err(error) => response::error(error.status(), policy),
-        })
+        let file = match found {
+            Ok(file) => file,
+            Err(error) => return Outcome::Response(response::error(error.status(), policy)),
+        };
+        let response = response::for_file(&file, request, policy, self.precompressed);
+        match file.index_path.as_deref().or(fallback) {
+            Some(page) => Outcome::Page(response, [b"/", page].concat()),
+            None => Outcome::Response(response),
+        }
     }
 
     /// Returns the file for a path below the root, in the first of `codings` that exists.

@@ -17,10 +17,6 @@ const MAX_SIZE: usize = 4 * 1024 * 1024;
 /// The approximate size of an entry without its content and paths.
 const ENTRY_OVERHEAD: usize = 512;
 
-/// How long a file must have been unchanged, in seconds. Timestamps are coarse, so a second change
-/// of a new file might not alter its [`Version`].
-const MIN_AGE: u64 = 3;
-
 /// One worker's cache. All times are Unix times in seconds.
 #[derive(Default)]
 pub(crate) struct FileCache(RefCell<Entries>);
@@ -58,8 +54,7 @@ impl FileCache {
         let Content::Small(content) = &file.content else { return };
         let mut entries = self.0.borrow_mut();
         let size = entries.size + content.len() + 2 * key.bytes.len() + ENTRY_OVERHEAD;
-        let is_old_enough = file.version.changed.0 <= now.saturating_sub(MIN_AGE).cast_signed();
-        if is_old_enough && size <= MAX_SIZE && entries.second == now {
+        if file.version.is_settled(now) && size <= MAX_SIZE && entries.second == now {
             entries.size = size;
             entries.files.insert(key.bytes, (Arc::clone(key.directory), Rc::clone(file)));
         }

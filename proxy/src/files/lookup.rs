@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
@@ -15,11 +15,16 @@ use rustix::io::Errno;
 
 use super::media_type;
 use super::root::{IoMode, Root};
+use super::validators;
 use crate::config::Coding;
 use crate::disk;
 
 /// Files up to this size are read during the lookup.
 const MAX_SMALL_FILE: u64 = 32 * 1024;
+
+/// How long a file must have been unchanged, in seconds. Timestamps are coarse, so a second change
+/// of a new file might not alter its [`Version`].
+const MIN_AGE: u64 = 3;
 
 /// The settings that determine which file a path leads to.
 pub(super) struct Directory {
@@ -32,12 +37,12 @@ pub(super) struct Representation {
     pub(super) path: PathBuf,
     pub(super) version: Version,
     pub(super) content: Content,
-    /// Whether the request named the file's directory.
-    pub(super) is_index: bool,
+    /// The uncompressed file's path relative to the root, if the request named its directory.
+    pub(super) index_path: Option<Vec<u8>>,
     pub(super) coding: Option<Coding>,
-    /// The time of `last_modified`.
-    pub(super) modified: SystemTime,
-    pub(super) last_modified: HeaderValue,
+    /// The time of `last_modified`. Both are `None` if the file's time is a placeholder.
+    pub(super) modified: Option<SystemTime>,
+    pub(super) last_modified: Option<HeaderValue>,
     pub(super) etag: HeaderValue,
     pub(super) content_type: HeaderValue,
     pub(super) content_length: HeaderValue,
@@ -49,7 +54,7 @@ pub(super) enum Content {
 }
 
 /// Identifies a file and its state. Any change of its content or permissions changes this.
-#[derive(PartialEq, Eq)]
+#[derive(PartialEq, Eq, Hash)]
 pub(super) struct Version {
     device: u64,
     inode: u64,
@@ -93,6 +98,7 @@ impl Directory {
             None => self.open_index(&root, &mut path)?,
         };
         let content_type = media_type::for_path(&path);
+        let index_path = is_index.then(|| path.clone());
         let mut coding = None;
         for &candidate in codings {
             let compressed = [&path[..], extension(candidate).as_bytes()].concat();
@@ -107,18 +113,19 @@ impl Directory {
             }
         }
         let (file, metadata) = opened;
-        // `Last-Modified` must not be in the future (RFC 9110, section 8.8.2.1).
-        let seconds = u64::try_from(metadata.mtime()).unwrap_or(0).min(now);
-        let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let content = Content::new(file, metadata.len(), mode)?;
+        let modified = validators::modified(&metadata, now);
+        let suffix = coding.map_or("", extension);
+        let etag = validators::entity_tag(&metadata, &content, suffix, mode, now)?;
         Ok(Representation {
             path: self.root.join(OsStr::from_bytes(&path)),
             version: Version::new(&metadata),
-            content: Content::new(file, metadata.len(), mode)?,
-            is_index,
+            content,
+            index_path,
             coding,
             modified,
-            last_modified: header_value(httpdate::fmt_http_date(modified))?,
-            etag: header_value(entity_tag(&metadata, coding))?,
+            last_modified: modified.map(httpdate::fmt_http_date).map(header_value).transpose()?,
+            etag: header_value(etag)?,
             content_type,
             content_length: metadata.len().into(),
         })
@@ -165,6 +172,11 @@ impl Version {
             length: metadata.len(),
             changed: (metadata.ctime(), metadata.ctime_nsec()),
         }
+    }
+
+    /// Whether any change after the Unix time `now` gives another version.
+    pub(super) fn is_settled(&self, now: u64) -> bool {
+        self.changed.0 <= now.saturating_sub(MIN_AGE).cast_signed()
     }
 }
 
@@ -235,14 +247,6 @@ fn extension(coding: Coding) -> &'static str {
     }
 }
 
-/// Returns a tag of the file's time and size. It omits the inode, so that copies on several
-/// machines have the same tag.
-fn entity_tag(metadata: &Metadata, coding: Option<Coding>) -> String {
-    let seconds = metadata.mtime();
-    let nanoseconds = metadata.mtime_nsec();
-    format!("\"{seconds:x}.{nanoseconds:x}-{:x}{}\"", metadata.len(), coding.map_or("", extension))
-}
-
 fn header_value(text: String) -> io::Result<HeaderValue> {
     HeaderValue::try_from(text).map_err(io::Error::other)
 }
@@ -274,7 +278,7 @@ mod tests {
             set_capabilities(None, sets).unwrap();
             ["a", "private"].map(|name| {
                 let found = directory.find(name.as_bytes(), &[], IoMode::Blocking, 0);
-                found.map(|file| file.is_index).map_err(|error| error.status())
+                found.map(|file| file.index_path.is_some()).map_err(|error| error.status())
             })
         });
         assert_eq!(unprivileged.join().unwrap(), [Ok(true), Err(StatusCode::FORBIDDEN)]);

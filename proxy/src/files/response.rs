@@ -1,8 +1,8 @@
 //! Builds the response for a file, with preconditions and ranges (RFC 9110, sections 13 and 14).
 
+use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use http::header::{
@@ -40,7 +40,9 @@ pub(super) fn for_file(
     let headers = response.headers_mut();
     headers.reserve(8);
     headers.insert(ETAG, file.etag.clone());
-    headers.insert(LAST_MODIFIED, file.last_modified.clone());
+    if let Some(last_modified) = &file.last_modified {
+        headers.insert(LAST_MODIFIED, last_modified.clone());
+    }
     if varies {
         headers.insert(VARY, const { HeaderValue::from_static("accept-encoding") });
     }
@@ -99,7 +101,10 @@ fn fails_precondition(file: &Representation, request: &HeaderMap) -> bool {
     if request.contains_key(IF_MATCH) {
         return !tags(request, IF_MATCH).any(|tag| tag == b"*" || tag == file.etag.as_bytes());
     }
-    request.get(IF_UNMODIFIED_SINCE).and_then(date).is_some_and(|date| file.modified > date)
+    request
+        .get(IF_UNMODIFIED_SINCE)
+        .and_then(|date| compare(file, date))
+        .is_some_and(Ordering::is_gt)
 }
 
 fn is_not_modified(file: &Representation, request: &HeaderMap) -> bool {
@@ -108,14 +113,15 @@ fn is_not_modified(file: &Representation, request: &HeaderMap) -> bool {
             tag == b"*" || tag.strip_prefix(b"W/").unwrap_or(tag) == file.etag.as_bytes()
         });
     }
-    request.get(IF_MODIFIED_SINCE).and_then(date).is_some_and(|date| file.modified <= date)
+    request.get(IF_MODIFIED_SINCE).and_then(|date| compare(file, date)).is_some_and(Ordering::is_le)
 }
 
 /// Evaluates `Range` and `If-Range`. A request for several ranges or an invalid one gets the whole
 /// file, as RFC 9110 allows.
 fn requested(file: &Representation, request: &Parts) -> Requested {
-    let is_current =
-        |validator: &HeaderValue| *validator == file.etag || date(validator) == Some(file.modified);
+    let is_current = |validator: &HeaderValue| {
+        *validator == file.etag || compare(file, validator) == Some(Ordering::Equal)
+    };
     let header = request.headers.get(RANGE).filter(|_| {
         request.method == Method::GET && request.headers.get(IF_RANGE).is_none_or(is_current)
     });
@@ -144,6 +150,7 @@ fn tags(request: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     values.flat_map(|value| value.as_bytes().split(|&byte| byte == b',')).map(<[u8]>::trim_ascii)
 }
 
-fn date(value: &HeaderValue) -> Option<SystemTime> {
-    httpdate::parse_http_date(value.to_str().ok()?).ok()
+/// Compares a file's modification time with a date. `None` if either is unknown.
+fn compare(file: &Representation, date: &HeaderValue) -> Option<Ordering> {
+    Some(file.modified?.cmp(&httpdate::parse_http_date(date.to_str().ok()?).ok()?))
 }

@@ -1,5 +1,7 @@
 //! Forwards a request to its site's upstream, and returns the response.
 
+mod page;
+
 use std::cell::OnceCell;
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -33,7 +35,7 @@ use crate::files::Outcome;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
 use crate::http::headers::{self, Framing, RequestHead};
-use crate::http::policy::HttpPolicy;
+use crate::http::policy::{ExpandedValues, HttpPolicy};
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::observe::upstream_record::UpstreamRecord;
@@ -173,6 +175,7 @@ async fn forward(
             grant.add_to_request(head);
         }
     };
+    let page_rules = OnceCell::new();
     let servers = record.upstream();
     let context = RequestContext {
         client,
@@ -184,6 +187,7 @@ async fn forward(
         servers: servers.as_deref(),
         record,
         grant: &grant,
+        page_rules: &page_rules,
     };
     let mut response = match route_request(&context, path, parts, body, add_headers).await {
         Ok(response) => response,
@@ -199,7 +203,9 @@ async fn forward(
     if let Some(grant) = grant.get() {
         grant.add_to_response(response.headers_mut());
     }
-    policy.rewrite_response(&mut response, &expanded);
+    let (policy, expanded) =
+        page_rules.get().map_or((policy, &expanded), |rules| (rules.0, &rules.1));
+    policy.rewrite_response(&mut response, expanded);
     Ok(response)
 }
 
@@ -242,6 +248,8 @@ struct RequestContext<'a> {
     record: &'a RequestRecord,
     /// Set when access control has allowed the request.
     grant: &'a OnceCell<Box<Grant>>,
+    /// Set if the response is an index or fallback page that has another route's header rules.
+    page_rules: &'a OnceCell<Box<(&'a HttpPolicy, ExpandedValues)>>,
 }
 
 /// Applies the size limit and access control, and gets the response from the request's upstream or
@@ -271,9 +279,6 @@ async fn route_request(
             Decision::Respond(response) => return Ok(response.map(Source::local)),
         }
     }
-    if let Some(identity) = &site.identity_headers {
-        parts.remove_identity(identity, &[]);
-    }
     let rewritten = match path {
         PathAction::Keep => None,
         PathAction::Rewrite(target) => Some(target),
@@ -287,17 +292,26 @@ async fn route_request(
             Upstream::Http(upstream) => upstream,
             Upstream::Handler(handler) => {
                 let Some(files) = handler.file_server() else {
+                    remove_identity(site, &mut parts);
                     let response =
                         handler.respond(info, policy, &mut parts.into_parts(), rewritten);
                     break 'response response.map(Source::local);
                 };
                 let cache = &client.forwarder.files;
                 match Box::pin(files.respond(cache, policy, &parts, rewritten.as_ref())).await {
-                    Outcome::Response(response) => break 'response response.map(Source::file),
+                    Outcome::Page(response, path) if !site.routes.is_empty() => {
+                        let response = response.map(Source::file);
+                        let routed = page::apply_route(context, files, &parts, &path, response);
+                        break 'response Box::pin(routed).await?;
+                    }
+                    Outcome::Response(response) | Outcome::Page(response, _) => {
+                        break 'response response.map(Source::file);
+                    }
                     Outcome::Forward(upstream) => upstream,
                 }
             }
         };
+        remove_identity(site, &mut parts);
         if let Some(target) = rewritten {
             *parts.uri_mut() = target.into();
         }
@@ -307,6 +321,15 @@ async fn route_request(
         Some(accepted) => compressed(client, policy, &accepted, response),
         None => response,
     })
+}
+
+/// Removes the client's credentials if the authentication service replaces them. Access control
+/// needs them, so this must come after it.
+#[inline]
+fn remove_identity(site: &Site, head: &mut RequestHead) {
+    if let Some(identity) = &site.identity_headers {
+        head.remove_identity(identity, &[]);
+    }
 }
 
 fn compressed(

@@ -10,6 +10,7 @@ mod caseless;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod page;
 mod patterns;
 mod restricted;
 mod rivals;
@@ -29,6 +30,7 @@ use http::uri::PathAndQuery;
 use entry::Acceptance;
 pub use entry::Route;
 pub(crate) use entry::RouteEntry;
+pub(crate) use page::PageRoute;
 use patterns::Patterns;
 use restricted::RestrictedRoutes;
 

@@ -191,18 +191,9 @@ impl<'a> Origin<'a, '_, '_> {
             Some(rewrite) => rewrite.apply(path),
             None => Some(path.clone()),
         });
-        let headers = |action: &Action<'_>| action.keys.list("add-headers");
-        let has_headers = |target: &Entry<'_>| {
-            target.cases.iter().any(|case| headers(&case.action) == headers(action))
-        };
         if page.is_none() {
             let reason = format!("missing files get 404, because another location handles {path}");
             notes.changed(try_files, reason);
-        } else if !target.is_some_and(has_headers) {
-            notes.changed(
-                try_files,
-                format!("{path} gets the headers of this location, not its own"),
-            );
         }
         page
     }

@@ -9,6 +9,7 @@ use http::{Request, Response};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tempfile::TempDir;
 
+use super::access::{basic, password_file};
 use super::*;
 
 const MODIFIED: &str = "Sun, 09 Sep 2001 01:46:40 GMT";
@@ -30,10 +31,15 @@ impl Tree {
     }
 
     fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        self.write_at(name, content, 1_000_000_000);
+    }
+
+    /// Writes a file whose modification time is the Unix time `seconds`.
+    fn write_at(&self, name: &str, content: impl AsRef<[u8]>, seconds: u64) {
         let path = self.path(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, content).unwrap();
-        let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
+        let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         File::open(path).unwrap().set_modified(modified).unwrap();
     }
 
@@ -196,6 +202,166 @@ fn missing_files_get_the_fallback_or_the_error_page() {
         ];
         check(&proxy, &cases).await;
         assert!(seen.last().starts_with("GET //x%2Fy?z "), "{}", seen.last());
+    });
+}
+
+#[test]
+fn a_fallback_or_index_page_has_the_headers_of_its_own_route() {
+    on_worker(async {
+        let tree = Tree::new(&[
+            "www/index.html",
+            "www/assets/a.js",
+            "www/ä?/index.html",
+            "app/index.html",
+            "app/start/index.html",
+        ]);
+        let proxy = tree.proxy(
+            "fallback = '/index.html'
+            [[route]]
+            path = '/assets'
+            add-headers = ['Cache-Control: immutable']
+            [[route]]
+            suffix = ['.html']
+            add-headers = ['Cache-Control: no-cache, uri=$request_uri']
+            [[route]]
+            path = '/app'
+            to = 'files:TOP/app'
+            strip-prefix = true
+            fallback = '/start/'
+            [[route]]
+            path = '/app/start/index.html'
+            match = 'exact'
+            add-headers = ['Cache-Control: start']
+            [[route]]
+            path = '/unlisted'
+            to = 'files:TOP/app'
+            fallback = '/index.html'
+            add-headers = ['Cache-Control: unlisted']",
+        );
+        for (path, body, expected) in [
+            ("/assets/a.js", "www/assets/a.js", "immutable"),
+            ("/assets/gone.js", "www/index.html", "no-cache, uri=/assets/gone.js"),
+            ("/deep/link?a", "www/index.html", "no-cache, uri=/deep/link?a"),
+            ("/", "www/index.html", "no-cache, uri=/"),
+            ("/%C3%A4%3F/", "www/ä?/index.html", "no-cache, uri=/%C3%A4%3F/"),
+            ("/app/a", "app/start/index.html", "start"),
+            ("/unlisted/a", "app/index.html", "unlisted"),
+        ] {
+            let response = send(&proxy, &format!("GET {path}")).await;
+            assert_eq!(response.body(), body, "{path}");
+            assert_eq!(header(&response, "cache-control"), expected, "{path}");
+            let tag = header(&response, "etag");
+            let response = send(&proxy, &format!("GET {path}\nIf-None-Match: {tag}")).await;
+            let found = (response.status().as_u16(), header(&response, "cache-control"));
+            assert_eq!(found, (304, expected), "{path}");
+        }
+    });
+}
+
+#[test]
+fn a_fallback_or_index_page_has_the_restrictions_of_its_own_route() {
+    on_worker(async {
+        let tree = Tree::new(&[
+            "www/index.html",
+            "www/public/a",
+            "www/public/gone/index.html",
+            "www/public/lan/index.html",
+            "www/public/sso/index.html",
+            "app/index.html",
+        ]);
+        let passwords = password_file();
+        let (service, asked) = mock_upstream("HTTP/1.1 403 X\r\nContent-Length: 0\r\n\r\n").await;
+        let proxy = tree.proxy(&format!(
+            "fallback = '/index.html'
+            basic-auth = {:?}
+            [[route]]
+            path = '/public'
+            basic-auth = 'off'
+            [[route]]
+            path = '/public/gone/index.html'
+            basic-auth = 'off'
+            to = 'respond:410'
+            [[route]]
+            path = '/public/lan/index.html'
+            basic-auth = 'off'
+            allow = ['10.0.0.0/8']
+            [[route]]
+            path = '/public/sso/index.html'
+            basic-auth = 'off'
+            forward-auth = 'http://{service}/'
+            forward-auth-headers = ['Authorization']
+            [[route]]
+            path = '/app'
+            basic-auth = 'off'
+            to = 'files:TOP/app'
+            fallback = '/index.html'",
+            passwords.path()
+        ));
+        let cases = [
+            ("GET /public/a", "200 www/public/a"),
+            ("GET /public/missing", "401"),
+            ("GET /public/missing\nIf-None-Match: *", "401"),
+            (&format!("GET /public/missing\n{}", basic("ann:secret")), "200 www/index.html"),
+            ("GET /public/gone/", "410"),
+            ("GET /public/lan/", "403"),
+            ("GET /public/sso/?a", "403"),
+            ("GET /app/missing", "200 app/index.html"),
+        ];
+        check(&proxy, &cases).await;
+        assert!(asked.last().contains("x-forwarded-uri: /public/sso/index.html?a\r\n"));
+    });
+}
+
+#[test]
+fn validators_follow_the_content_if_releases_have_the_same_time() {
+    on_worker(async {
+        let [tree, copy] = [Tree::new(&[]), Tree::new(&[])];
+        let proxy = tree.proxy("");
+        for (length, seconds) in
+            [(10, 1), (10, 1_000_000_000), (99_999, 1), (99_999, 1_000_000_000)]
+        {
+            for tree in [&tree, &copy] {
+                tree.write_at("www/a", vec![b'1'; length], seconds);
+            }
+            let old = send(&proxy, "GET /a").await;
+            let tag = header(&old, "etag");
+            assert_eq!(old.body().len(), length);
+            assert_eq!(header(&old, "last-modified"), if seconds == 1 { "" } else { MODIFIED });
+            check(&copy.proxy(""), &[(&format!("HEAD /a\nIf-None-Match: {tag}"), "304")]).await;
+            tree.write_at("www/a", [&vec![b'1'; length - 1][..], b"2"].concat(), seconds);
+            check(&proxy, &[(&format!("HEAD /a\nIf-None-Match: {tag}"), "200")]).await;
+        }
+
+        tree.write_at("www/a", "new", 1);
+        let date = "Thu, 01 Jan 1970 00:00:01 GMT";
+        for headers in ["If-Modified-Since", "Range: bytes=0-0\nIf-Range"] {
+            check(&proxy, &[(&format!("GET /a\n{headers}: {date}"), "200 new")]).await;
+        }
+
+        // These files are too large for a checksum.
+        let mut tags = Vec::new();
+        for name in ["1", "2"] {
+            let file = File::create(tree.path("www").join(name)).unwrap();
+            file.set_len(1 << 30).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            tags.push(header(&send(&proxy, &format!("HEAD /{name}")).await, "etag").to_owned());
+        }
+        assert_ne!(tags[0], tags[1]);
+    });
+}
+
+#[test]
+fn text_and_uncompressed_fonts_are_compressed() {
+    on_worker(async {
+        let tree = Tree::new(&[]);
+        let proxy = tree.proxy("compress = ['gzip']");
+        for extension in ["otf", "ttf", "ttc", "eot", "ico", "m3u8", "yaml", "toml", "dtd", "xslt"]
+        {
+            tree.write(&format!("www/a.{extension}"), "text ".repeat(1000));
+            let response =
+                send(&proxy, &format!("GET /a.{extension}\nAccept-Encoding: gzip")).await;
+            assert_eq!(header(&response, "content-encoding"), "gzip", "{extension}");
+        }
     });
 }
 

@@ -28,6 +28,13 @@ impl RequestHead {
         Self(Box::new(head))
     }
 
+    /// Returns a copy of this head with another URI.
+    pub(crate) fn with_uri(&self, uri: Uri) -> Self {
+        let mut head = self.0.clone();
+        head.uri = uri;
+        Self(head)
+    }
+
     pub(crate) fn set(&mut self, name: HeaderName, value: HeaderValue) {
         self.remove_other_spellings(&name);
         self.0.headers.insert(name, value);
