@@ -86,6 +86,16 @@ impl ServerGroups {
         self.servers().map(|(name, server)| (name, &*server.url, server.addresses.state()))
     }
 
+    /// Returns how many addresses of a server's name are ejected or down.
+    pub(crate) fn failing_addresses(&self, upstream: &str, url: &UpstreamUrl) -> usize {
+        let members = self.groups.get(upstream).into_iter().flat_map(|group| &group.members);
+        let mut names =
+            members.map(|member| &member.server).filter(|server| server.addresses.name().is_some());
+        let Some(server) = names.find(|server| *server.url == *url) else { return 0 };
+        let all = server.addresses.all();
+        all.iter().filter(|endpoint| !endpoint.is_standby() && !endpoint.health.is_up()).count()
+    }
+
     /// Whether any server needs header names in their original case.
     pub(crate) fn keep_header_case(&self) -> bool {
         self.servers().any(|(_, server)| server.options.keeps_header_case)

@@ -45,12 +45,13 @@ async fn follow(name: &str, servers: &[Arc<Addresses>], interval: Duration) {
     loop {
         let has_failed = servers.iter().any(|addresses| addresses.has_lookup_failed());
         let result = lookup(name, has_failed).await;
-        match (&result, retry_delay) {
-            (Err(error), None) => {
-                tracing::warn!(host = name, %error,
-                    "DNS lookup failed: any known addresses stay in use");
+        // The first failure after each reload is logged.
+        match &result {
+            Err(error) if retry_delay.is_none() => tracing::warn!(host = name, %error,
+                "DNS lookup failed: any known addresses stay in use"),
+            Ok(_) if has_failed || retry_delay.is_some() => {
+                tracing::info!(host = name, "DNS lookup succeeded again");
             }
-            (Ok(_), Some(_)) => tracing::info!(host = name, "DNS lookup succeeded again"),
             _ => {}
         }
         servers.iter().for_each(|addresses| addresses.apply(&result));

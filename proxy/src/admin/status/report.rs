@@ -158,11 +158,13 @@ struct SiteRow<'a> {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
 struct Server<'a> {
     upstream: &'a str,
     url: String,
     up: bool,
     state: &'static str,
+    failing_addresses: usize,
 }
 
 impl<'a> Report<'a> {
@@ -329,6 +331,7 @@ fn servers(generation: &Generation) -> (usize, Vec<Server<'_>>) {
             url: url.to_string(),
             up: state.is_up(),
             state: state.label(),
+            failing_addresses: generation.upstreams.failing_addresses(upstream, url),
         })
         .collect();
     listed.sort_by(|one, other| (one.upstream, &one.url).cmp(&(other.upstream, &other.url)));

@@ -149,6 +149,8 @@ fn requests_follow_the_answers_and_the_health_of_each_address() {
     setup.await_address("127.0.0.2", "down");
     setup.await_log(&format!("address=127.0.0.2:{} reason=unexpected status 503", setup.port));
     setup.await_server("up", 1);
+    let status = run(setup.curl().arg(format!("http://{}/status.json", setup.admin))).json();
+    assert_eq!(status["servers"][0]["failing-addresses"], 1);
     assert_eq!(setup.answers(), "3333");
 
     // A failed lookup keeps the addresses and their health, also through a reload.
@@ -157,7 +159,7 @@ fn requests_follow_the_answers_and_the_health_of_each_address() {
     setup.await_server("lookup_failed", 1);
     setup.reload();
     assert_eq!(setup.answers(), "3333");
-    assert!(setup.log().contains("DNS lookup failed"));
+    setup.await_log("DNS lookup failed");
 }
 
 #[test]
@@ -175,11 +177,14 @@ fn a_reload_looks_up_names_and_an_unused_address_family_is_no_failure() {
 
     setup.serve(3);
     setup.set_hosts(&["127.0.0.3"]);
-    setup.reload();
-    setup.await_address("127.0.0.3", "up");
+    // A reload can join a lookup that started before the change.
+    wait::eventually("a reload finds the new address", || {
+        setup.reload();
+        setup.metrics().contains("address=\"127.0.0.3:")
+    });
     assert_eq!(setup.answers(), "3333");
 
-    // So does a passthrough.
+    // A passthrough follows the name too.
     let listener = TcpListener::bind(("127.0.0.4", setup.port)).unwrap();
     listener.set_nonblocking(true).unwrap();
     setup.set_hosts(&["127.0.0.4"]);
