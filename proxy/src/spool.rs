@@ -191,11 +191,22 @@ impl Spool {
                 return Poll::Ready(Ok(chunk));
             }
         }
+        Poll::Ready(Ok(self.take_tail()))
+    }
+
+    /// Removes the bytes that are in memory. They follow those in the file.
+    pub(crate) fn take_tail(&mut self) -> Option<Bytes> {
         if self.tail.bytes.is_empty() {
-            return Poll::Ready(Ok(None));
+            return None;
         }
-        let tail = mem::replace(&mut self.tail, Memory::new(&self.storage));
-        Poll::Ready(Ok(Some(Bytes::from_owner(tail))))
+        Some(Bytes::from_owner(mem::replace(&mut self.tail, Memory::new(&self.storage))))
+    }
+
+    /// Makes the bytes in the file readable again.
+    pub(crate) fn rewind_file(&mut self) {
+        if let Some(reader) = &mut self.reader {
+            *reader = FileReader::new(Arc::clone(reader.file()), 0);
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -1,6 +1,8 @@
 //! Rate limiting of log lines, connections and requests.
 
 mod bucket;
+mod by_reason;
 
 pub(crate) use bucket::{Bucket, SharedBucket};
+pub(crate) use by_reason::ReasonThrottle;
 pub(crate) use keycore_service::Throttle;

@@ -46,7 +46,7 @@ pub struct UpstreamSettings {
     pub hash_by: HashBy,
     /// A cookie that routes a client to the same server as before. Disabled by default.
     pub sticky_cookie: Option<CookieName>,
-    /// Maximum number of other servers on which a request is retried.
+    /// Maximum number of other servers for a request that may have been processed. 0: no failover.
     #[serde(default = "units::number::<2, usize>")]
     pub retries: usize,
     /// Consecutive failures that eject a server; 0 disables ejection.

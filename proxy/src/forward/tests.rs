@@ -22,6 +22,7 @@ mod odd_servers;
 mod pool;
 mod proxy_protocol;
 mod redirects;
+mod retries;
 mod reuse;
 mod routes;
 mod rules;

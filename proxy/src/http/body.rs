@@ -3,10 +3,11 @@
 
 mod client;
 mod gate;
+mod replay;
 mod request;
 mod stall;
 
-pub(crate) use client::{ClientBody, MAX_DISCARD_TIME};
+pub(crate) use client::{ClientBody, MAX_DISCARD_TIME, StoredBody};
 pub(crate) use gate::ContinueGate;
 pub(crate) use request::{Progress, RequestBody};
 pub(crate) use stall::StallTimer;

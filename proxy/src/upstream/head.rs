@@ -9,6 +9,10 @@ pub(super) fn diagnose(head: &[u8]) -> &'static str {
         [0x15 | 0x16, 3, ..] => return "it speaks TLS: write https:// in its URL",
         [_, _, _, 4, _, 0, 0, 0, 0, ..] => return "it speaks HTTP/2: write h2c:// in its URL",
         _ if !head.starts_with(b"HTTP/1.") => return "its response does not begin with HTTP/1",
+        [_, _, _, _, _, _, _, b'2'..=b'9', ..] => return "its version is not HTTP/1.0 or HTTP/1.1",
+        _ if head.get(8..12).is_some_and(|code| !is_status_code(code)) => {
+            return "its status line lacks a status code after a single space";
+        }
         _ => {}
     }
     for line in head.split(|&byte| byte == b'\n').skip(1) {
@@ -32,6 +36,10 @@ pub(super) fn diagnose(head: &[u8]) -> &'static str {
         }
     }
     NOT_HTTP
+}
+
+fn is_status_code(bytes: &[u8]) -> bool {
+    matches!(bytes, [b' ', b'1'..=b'9', b'0'..=b'9', b'0'..=b'9'])
 }
 
 #[cfg(test)]

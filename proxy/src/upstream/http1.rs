@@ -27,6 +27,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub(crate) use direct::DirectBody;
+use head::HeadReader;
 
 use super::body::UpstreamBody;
 use super::head::diagnose;
@@ -120,9 +121,13 @@ impl Http1 {
         if !is_direct {
             return Box::pin(self.send_with_hyper(request)).await;
         }
-        direct::exchange(&self.shared, &request)
-            .await
-            .map_err(|error| NoResponse::sent(error, request))
+        if !request.method().is_idempotent()
+            && let State::Direct(stream) = &self.shared.borrow().state
+            && let Err(error) = stream.check_open()
+        {
+            return Err(NoResponse::unsent(error.into(), request));
+        }
+        direct::exchange(&self.shared, request).await
     }
 
     /// Records that the response was read completely.
@@ -148,15 +153,20 @@ impl Http1 {
                 }
                 Ok(response.map(UpstreamBody::Hyper))
             }
-            Err(error) if error.error().is_parse() => {
-                let reason = if error.error().is_parse_too_large() {
-                    head::TOO_LARGE
-                } else {
-                    diagnose(&tracker.last_head())
-                };
-                Err(UpstreamError::Protocol(reason).into())
+            Err(error) if error.error().is_parse_too_large() => {
+                Err(UpstreamError::Protocol(head::TOO_LARGE).into())
             }
-            Err(error) => Err(error.into()),
+            Err(error) => {
+                // hyper's errors lack details, so parse the response again.
+                let received = tracker.last_head();
+                let mut reader = HeadReader::new(&Method::GET);
+                let parsed = reader.push(&received);
+                if error.error().is_parse() {
+                    let unknown = || UpstreamError::Protocol(diagnose(&received));
+                    return Err(parsed.err().unwrap_or_else(unknown).into());
+                }
+                Err(NoResponse { has_partial_head: reader.has_begun(), ..error.into() })
+            }
         }
     }
 

@@ -132,7 +132,9 @@ impl Lease {
                 (AbortReason::Stalled, format!("the upstream sent no more data for {stall:?}"))
             }
             Interruption::Closed(error) => {
-                let is_unclean = self.end != BodyEnd::Framed && is_unclean_end(error);
+                // TCP was closed without a TLS `close_notify`.
+                let is_unclean = self.end != BodyEnd::Framed
+                    && error.io().is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof);
                 if is_unclean && self.end == BodyEnd::Http10Close {
                     return None;
                 }
@@ -144,10 +146,10 @@ impl Lease {
                 } else {
                     ""
                 };
-                (
-                    AbortReason::Closed,
-                    format!("the upstream closed early{missing}: {}{hint}", cause(error)),
-                )
+                let goaway = self.connection.goaway().map(|goaway| format!("; {goaway}"));
+                let goaway = goaway.unwrap_or_default();
+                let reason = format!("the response ended early{missing}: {error}{goaway}{hint}");
+                (AbortReason::Closed, reason)
             }
         };
         self.in_flight.pool().record_abort(abort_reason, &reason, self.path());
@@ -187,25 +189,4 @@ fn has_certain_end(response: &Response<impl Body>) -> bool {
     }
     // A length is ignored if there is also a transfer coding.
     response.body().size_hint().exact().is_some() || !headers.contains_key(CONTENT_LENGTH)
-}
-
-/// Returns the innermost cause of an error.
-fn cause(error: &UpstreamError) -> String {
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
-}
-
-/// Whether TCP was closed without a TLS `close_notify`.
-fn is_unclean_end(error: &UpstreamError) -> bool {
-    let mut cause: Option<&dyn std::error::Error> = Some(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return error.kind() == io::ErrorKind::UnexpectedEof;
-        }
-        cause = error.source();
-    }
-    false
 }

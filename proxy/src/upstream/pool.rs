@@ -25,7 +25,7 @@ use crate::config::UpstreamProtocol;
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
 use crate::peers::connection::{ClientConnection, Protocol};
-use crate::throttle::Throttle;
+use crate::throttle::ReasonThrottle;
 
 use queue::Queue;
 
@@ -70,7 +70,7 @@ pub(super) struct Pool {
     max_age: Duration,
     sweeping: Cell<bool>,
     /// Rate-limits log messages about failed requests.
-    log_throttle: Throttle,
+    log_throttle: ReasonThrottle,
 }
 
 struct Idle {
@@ -109,7 +109,7 @@ impl Pool {
             max_idle: settings.idle_connections,
             max_age: settings.idle,
             sweeping: Cell::new(false),
-            log_throttle: Throttle::new(),
+            log_throttle: ReasonThrottle::new(),
         }
     }
 
@@ -329,9 +329,9 @@ impl Pool {
         }
     }
 
-    /// Logs that a request for this path failed, at most once a second.
+    /// Logs that a request for this path failed, at most once a second for each reason.
     pub(super) fn log_failure(&self, failure: &ForwardError, path: &str) {
-        if let Some(suppressed) = self.log_throttle.admit() {
+        if let Some(suppressed) = self.log_throttle.admit(&failure.to_string()) {
             let path = truncate_path(path);
             warn!(
                 upstream = %self.server.url,
@@ -346,7 +346,7 @@ impl Pool {
     /// Counts and logs a response that the server did not finish.
     pub(super) fn record_abort(&self, abort_reason: AbortReason, reason: &str, path: &str) {
         self.server.aborted.count(abort_reason);
-        if let Some(suppressed) = self.log_throttle.admit() {
+        if let Some(suppressed) = self.log_throttle.admit(reason) {
             let path = truncate_path(path);
             warn!(
                 upstream = %self.server.url,

@@ -11,6 +11,7 @@ use hyper::body::Body;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::connect::Connection;
+use super::frames::GoAway;
 use super::lease::{BodyEnd, Lease};
 use super::login::Credentials;
 use super::no_response::{NoResponse, is_repeatable};
@@ -23,6 +24,13 @@ use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 use crate::observe::traces::RequestTrace;
 use crate::peers::connection::ClientConnection;
+
+/// How often a request is sent to the same server again, before the next server is tried.
+const MAX_RESENDS: u8 = 3;
+
+/// The same limit for [routine](GoAway::is_routine) closes. Each connection then serves some of the
+/// waiting requests, but possibly only one.
+const MAX_ROUTINE_RESENDS: u8 = 100;
 
 /// A request that is ready to be sent to an upstream.
 pub(crate) struct Outgoing {
@@ -51,11 +59,44 @@ pub(super) enum Retry {
     Idempotent(Outgoing),
 }
 
+/// Counts how often a request was sent to one server again.
+#[derive(Default)]
+struct Resends {
+    routine: u8,
+    other: u8,
+    /// Whether the server may have processed an earlier attempt.
+    may_be_processed: bool,
+}
+
+impl Resends {
+    /// Counts a failed attempt, and returns whether the server gets another.
+    fn admit(&mut self, is_unprocessed: bool, goaway: Option<&GoAway>) -> bool {
+        if !is_unprocessed {
+            !std::mem::replace(&mut self.may_be_processed, true)
+        } else if goaway.is_some_and(GoAway::is_routine) {
+            self.routine += 1;
+            self.routine <= MAX_ROUTINE_RESENDS
+        } else {
+            self.other += 1;
+            self.other <= MAX_RESENDS
+        }
+    }
+
+    /// Returns the request for the next server.
+    fn retry(&self, outgoing: Outgoing) -> Retry {
+        match self.may_be_processed {
+            true => Retry::Idempotent(outgoing),
+            false => Retry::Unprocessed(outgoing),
+        }
+    }
+}
+
 /// Sends a request to one server, on the most recently used idle connection or on a new one.
 ///
-/// If an idle connection turns out to be closed, the request is retried on a new one. This requires
-/// that nothing of it was sent, or that it has no body and is idempotent (RFC 9110, section 9.2.2).
-/// If `can_fail_over` is set, a retryable request is returned with the error, for the next server.
+/// The request is sent again if the server has not processed it and its body is still available.
+/// If an idle connection turns out to be closed, it is also repeated once if it has no body and is
+/// idempotent (RFC 9110, section 9.2.2). Otherwise it is returned with the error, for the next
+/// server; one that may have been processed only if `can_fail_over` is set.
 /// Each attempt is recorded in the request's trace, if there is one.
 pub(super) async fn send(
     pool: &Rc<Pool>,
@@ -80,7 +121,7 @@ pub(super) async fn send(
     if !pool.server().options.keeps_header_case {
         request.extensions_mut().clear();
     }
-    let mut is_first_attempt = true;
+    let mut resends = Resends::default();
     loop {
         let was_pooled = reused.is_some();
         let attempt = trace.map(|trace| trace.attempt(&mut request, &pool.server().url));
@@ -102,7 +143,7 @@ pub(super) async fn send(
                     Ok(connection) => connection,
                     Err(failure) => {
                         let outgoing = Outgoing { request, progress, continue_gate, timeout };
-                        let retry = Some(Retry::Unprocessed(outgoing));
+                        let retry = Some(resends.retry(outgoing));
                         return Err(SendError { failure: failed(failure), retry });
                     }
                 }
@@ -119,11 +160,16 @@ pub(super) async fn send(
         if credentials.is_some() {
             pool.record_credentials_sent(&connection, client);
         }
-        let is_reused = was_pooled || (is_first_attempt && connection.is_reused());
-        is_first_attempt = false;
+        let is_reused = was_pooled || connection.is_reused();
         let is_http2 = connection.is_http2();
-        let needs_copy = (is_reused || can_fail_over || is_http2) && !connection.keeps(&request);
-        let copy = needs_copy.then(|| copy_for_retry(&request)).flatten();
+        let needs_copy = is_http2
+            || ((is_reused || can_fail_over)
+                && !connection.keeps(&request)
+                && is_repeatable(&request));
+        let copy = needs_copy.then(|| copy_head(&request));
+        if is_http2 && let Some(progress) = &progress {
+            progress.keep_body();
+        }
         let mut lease = Lease::new(connection, in_flight, continue_gate.clone(), progress.clone());
         if let Some(continue_gate) = continue_gate.clone() {
             hyper::ext::on_informational(&mut request, move |response| {
@@ -142,6 +188,9 @@ pub(super) async fn send(
         lease.connection().response_timer = Some(timer);
         let error = match sent {
             Ok(Ok(response)) => {
+                if let Some(progress) = &progress {
+                    progress.release_body();
+                }
                 if let Some(continue_gate) = &continue_gate {
                     continue_gate.on_response_head();
                 }
@@ -161,25 +210,41 @@ pub(super) async fn send(
                 return Err(SendError { failure: failed(failure), retry: None });
             }
         };
+        let goaway = lease.connection().goaway();
+        let is_unprocessed = error.is_unprocessed();
+        // One refusal may just mean that the server has lowered its stream limit.
+        if goaway.is_some() || !error.is_stream_error() || (is_unprocessed && resends.other > 0) {
+            lease.connection().retire();
+        }
         in_flight = lease.release();
         let wants_http1 = is_http2 && !only_http1 && error.wants_http1();
-        let may_retry = wants_http1 || ((is_reused || can_fail_over) && error.is_closed());
-        let NoResponse { error, unsent, repeatable } = error;
-        let kind = if unsent.is_some() { Retry::Unprocessed } else { Retry::Idempotent };
-        let unsent = unsent.or(repeatable.or(copy).filter(|_| may_retry));
-        let failure = failed(classify_error(error, progress.as_deref()));
+        let may_repeat = wants_http1 || ((is_reused || can_fail_over) && error.is_closed());
+        let stage = error.stage();
+        let NoResponse { error, unsent, repeatable, .. } = error;
+        let again = if is_unprocessed {
+            unsent.or_else(|| restore_body(copy?, progress.as_ref()))
+        } else {
+            let copy = copy.filter(|copy| progress.is_none() && is_repeatable(copy));
+            repeatable.or(copy).filter(|_| may_repeat)
+        };
+        let frame = goaway.as_ref().map(GoAway::to_string);
+        let is_body_lost = is_unprocessed && again.is_none();
+        let lost = is_body_lost.then_some("its body was too large to keep for a retry");
+        let notes = [Some(stage), frame.as_deref(), lost];
+        let failure = failed(classify_error(error, notes, progress.as_deref()));
         if wants_http1 {
             pool.wants_http1.set(true);
+            only_http1 = true;
         }
-        match unsent {
-            Some(unsent) if wants_http1 => (request, only_http1) = (unsent, true),
-            // The upstream may have closed an idle connection without any error.
-            Some(unsent) if is_reused => request = unsent,
-            unsent => {
-                let retry =
-                    unsent.map(|request| Outgoing { request, progress, continue_gate, timeout });
-                return Err(SendError { failure, retry: retry.map(kind) });
-            }
+        let Some(again) = again else { return Err(SendError { failure, retry: None }) };
+        request = again;
+        // The upstream may have closed an idle connection without any error.
+        let is_transient = is_reused || (is_http2 && is_unprocessed);
+        let is_resent =
+            wants_http1 || (resends.admit(is_unprocessed, goaway.as_ref()) && is_transient);
+        if !is_resent {
+            let retry = resends.retry(Outgoing { request, progress, continue_gate, timeout });
+            return Err(SendError { failure, retry: Some(retry) });
         }
     }
 }
@@ -202,18 +267,27 @@ pub(super) fn adapt_request(
     framing::for_http2(request, scheme)
 }
 
-/// Copies a request for a retry. Returns `None` if it is not idempotent or has a body.
-fn copy_for_retry(request: &Request<RequestBody>) -> Option<Box<Request<RequestBody>>> {
-    is_repeatable(request).then(|| {
-        let mut copy = Box::new(Request::new(RequestBody::empty()));
-        *copy.method_mut() = request.method().clone();
-        *copy.uri_mut() = request.uri().clone();
-        *copy.headers_mut() = request.headers().clone();
-        *copy.version_mut() = request.version();
-        // They hold the original case of the header names, if it is preserved.
-        *copy.extensions_mut() = request.extensions().clone();
-        copy
-    })
+/// Copies a request without its body.
+fn copy_head(request: &Request<RequestBody>) -> Box<Request<RequestBody>> {
+    let mut copy = Box::new(Request::new(RequestBody::empty()));
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.headers_mut() = request.headers().clone();
+    *copy.version_mut() = request.version();
+    // They hold the original case of the header names, if it is preserved.
+    *copy.extensions_mut() = request.extensions().clone();
+    copy
+}
+
+/// Adds the body to a [copied head](copy_head). Returns `None` if it is no longer available.
+fn restore_body(
+    mut copy: Box<Request<RequestBody>>,
+    progress: Option<&Rc<Progress>>,
+) -> Option<Box<Request<RequestBody>>> {
+    if let Some(progress) = progress {
+        *copy.body_mut() = RequestBody::rewind(progress)?;
+    }
+    Some(copy)
 }
 
 /// Waits for the response head. The timeout restarts whenever the request body makes progress, and
@@ -281,11 +355,18 @@ fn parse_idle_limit(value: &HeaderValue) -> Option<Duration> {
     Some(timeout.saturating_sub(Duration::from_secs(1)).max(timeout / 2))
 }
 
-fn classify_error(error: UpstreamError, progress: Option<&Progress>) -> ForwardError {
+fn classify_error(
+    error: UpstreamError,
+    notes: [Option<&str>; 3],
+    progress: Option<&Progress>,
+) -> ForwardError {
     match (progress.and_then(Progress::failure), error) {
         (Some(failure), _) => failure,
         (None, UpstreamError::Protocol(reason)) => ForwardError::UpstreamProtocol(reason),
-        (None, error) => ForwardError::UpstreamConnection(error),
+        (None, error) => {
+            let noted = notes.into_iter().flatten().fold(error, UpstreamError::with_note);
+            ForwardError::UpstreamConnection(noted)
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The byte stream of a connection to an upstream.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -44,6 +45,17 @@ impl Stream {
             .with_retries(3);
         // If this fails, the next request detects the dead host.
         let _ = SockRef::from(tcp).set_tcp_keepalive(&probes);
+    }
+
+    /// Asks the kernel for a byte without removing it. Unlike a read, this also sees what has
+    /// arrived since the runtime last polled for events.
+    fn peek(&self) -> io::Result<usize> {
+        let socket = match self {
+            Self::Tcp(tcp) => SockRef::from(tcp),
+            Self::Tls(tls) => SockRef::from(tls.get_ref().0),
+            Self::Unix(unix) => SockRef::from(unix),
+        };
+        socket.peek(&mut [MaybeUninit::uninit()])
     }
 
     /// Makes the kernel reset the connection when it is closed, without sending the remaining data.
@@ -176,6 +188,18 @@ impl Resettable {
         }
     }
 
+    /// Fails if the server has closed an HTTP/1 connection before the current exchange. This costs
+    /// a system call, so it is only for requests that can't be repeated once they are written.
+    pub(super) fn check_open(&self) -> io::Result<()> {
+        match self.stream.peek() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            Err(error) => Err(error),
+            // A new connection gets TLS session tickets. Later bytes precede a close.
+            Ok(1..) if self.tracker.0.exchange.load(Relaxed) == 1 => Ok(()),
+            Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
+        }
+    }
+
     /// Returns the stream, for I/O that needs no record of the response's first bytes.
     pub(super) fn inner(&mut self) -> &mut Stream {
         &mut self.stream
@@ -220,6 +244,8 @@ impl Drop for Resettable {
         if self.tracker.0.is_busy.load(Relaxed) {
             self.stream.reset_when_closed();
         }
+        // Discards the head of an earlier exchange.
+        self.capture_head(&[]);
         *self.tracker.0.last_head.lock().unwrap_or_else(PoisonError::into_inner) =
             std::mem::take(&mut self.head);
     }
@@ -233,7 +259,14 @@ impl AsyncRead for Resettable {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
+        if Pin::new(&mut this.stream).poll_read(cx, buffer)?.is_pending() {
+            // hyper reads just before it writes a request, and returns the request after an error.
+            let exchange = this.tracker.0.exchange.load(Relaxed);
+            if exchange > 0 && this.written != exchange {
+                this.check_open()?;
+            }
+            return Poll::Pending;
+        }
         this.capture_head(&buffer.filled()[before..]);
         Poll::Ready(Ok(()))
     }

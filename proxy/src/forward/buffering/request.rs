@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use crate::forward::Client;
 use crate::forward::activity::Activity;
-use crate::http::body::{BodyError, ClientBody, RequestBody};
+use crate::http::body::{BodyError, ClientBody, RequestBody, StoredBody};
 use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
 use crate::spool::{Spool, SpoolFull};
@@ -23,6 +23,9 @@ use crate::upstream::ServerGroup;
 /// A body that was received in full.
 struct BufferedBody {
     spool: Spool,
+    /// The bytes that follow the spool's file.
+    tail: Option<Bytes>,
+    length: u64,
     remaining: u64,
     activity: Arc<Activity>,
 }
@@ -70,7 +73,15 @@ pub(in crate::forward) async fn buffer(
     head.remove(&TRAILER);
     head.set(CONTENT_LENGTH, length.into());
     let activity = Arc::clone(&client.activity);
-    Ok(ClientBody::from_buffer(BufferedBody { spool, remaining: length, activity }))
+    let tail = spool.take_tail();
+    Ok(ClientBody::from_buffer(BufferedBody { spool, tail, length, remaining: length, activity }))
+}
+
+impl StoredBody for BufferedBody {
+    fn rewind(&mut self) {
+        self.spool.rewind_file();
+        self.remaining = self.length;
+    }
 }
 
 impl Body for BufferedBody {
@@ -82,6 +93,7 @@ impl Body for BufferedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let chunk = ready!(self.spool.poll_pop(cx)).map_err(BodyError::File)?;
+        let chunk = chunk.or_else(|| self.tail.clone().filter(|_| self.remaining > 0));
         self.remaining -= chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
         // The client's connection is silent meanwhile, but must not time out.
         self.activity.record_transfer(false);

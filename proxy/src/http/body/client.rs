@@ -12,6 +12,7 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::BodyError;
+use super::replay::{Recording, Replay};
 use super::stall::StallTimer;
 use crate::http::headers::IdentityHeaders;
 
@@ -36,7 +37,8 @@ enum Source {
     #[default]
     Empty,
     Http1(Incoming),
-    Buffered(BoxBody),
+    Buffered(Box<dyn StoredBody>),
+    Replay(Box<Replay>),
     /// Another body, from whose trailers these headers are removed.
     Filtered(Box<(ClientBody, IdentityHeaders)>),
     Stream {
@@ -49,6 +51,12 @@ enum Source {
 
 type BoxBody = Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>;
 
+/// A body that can be read more than once.
+pub(crate) trait StoredBody: Body<Data = Bytes, Error = BodyError> + Unpin {
+    /// Returns to the first byte.
+    fn rewind(&mut self);
+}
+
 impl ClientBody {
     /// The body of an HTTP/1 request. hyper sends `100 Continue` when it is first read.
     pub(crate) fn from_http1(incoming: Incoming) -> Self {
@@ -56,8 +64,8 @@ impl ClientBody {
     }
 
     /// A body that the proxy has already received in full.
-    pub(crate) fn from_buffer(body: impl Body<Data = Bytes, Error = BodyError> + 'static) -> Self {
-        Self(Source::Buffered(Box::pin(body)))
+    pub(crate) fn from_buffer(body: impl StoredBody + 'static) -> Self {
+        Self(Source::Buffered(Box::new(body)))
     }
 
     /// The body of an HTTP/2 or HTTP/3 stream. `on_first_poll` is notified when it is first polled.
@@ -75,6 +83,21 @@ impl ClientBody {
             return self;
         }
         Self(Source::Filtered(Box::new((self, identity.clone()))))
+    }
+
+    /// Whether the body can be rewound without a recording.
+    pub(super) fn is_stored(&self) -> bool {
+        matches!(self.0, Source::Buffered(_))
+    }
+
+    /// Returns the body from its first byte. Unless it [is stored](Self::is_stored), `recording`
+    /// must have all frames that were read.
+    pub(super) fn rewind(mut self, recording: Recording) -> Self {
+        if let Source::Buffered(body) = &mut self.0 {
+            body.rewind();
+            return self;
+        }
+        Self(Source::Replay(Box::new(recording.replay(self))))
     }
 }
 
@@ -98,7 +121,8 @@ impl Body for ClientBody {
                 })
             }
             Source::Http1(incoming) => Pin::new(incoming).poll_frame(cx).map_err(BodyError::from),
-            Source::Buffered(body) => body.as_mut().poll_frame(cx),
+            Source::Buffered(body) => Pin::new(&mut **body).poll_frame(cx),
+            Source::Replay(body) => Pin::new(&mut **body).poll_frame(cx),
             Source::Stream { body, on_first_poll } => {
                 if let Some(on_first_poll) = on_first_poll.take() {
                     // The response may have begun meanwhile.
@@ -119,7 +143,9 @@ impl Body for ClientBody {
             Source::Empty => true,
             Source::Filtered(filtered) => filtered.0.is_end_stream(),
             Source::Http1(incoming) => incoming.is_end_stream(),
-            Source::Buffered(body) | Source::Stream { body, .. } => body.is_end_stream(),
+            Source::Buffered(body) => body.is_end_stream(),
+            Source::Replay(body) => body.is_end_stream(),
+            Source::Stream { body, .. } => body.is_end_stream(),
             Source::Failed => false,
         }
     }
@@ -129,8 +155,10 @@ impl Body for ClientBody {
             Source::Empty => SizeHint::with_exact(0),
             Source::Filtered(filtered) => filtered.0.size_hint(),
             Source::Http1(incoming) => incoming.size_hint(),
-            Source::Buffered(body) | Source::Stream { body, .. } => body.size_hint(),
-            Source::Failed => SizeHint::default(),
+            Source::Buffered(body) => body.size_hint(),
+            Source::Stream { body, .. } => body.size_hint(),
+            // A known length is in the request's headers.
+            Source::Replay(_) | Source::Failed => SizeHint::default(),
         }
     }
 }

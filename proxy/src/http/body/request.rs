@@ -12,6 +12,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use super::replay::Recording;
 use super::stall::StallTimer;
 use super::{BodyError, ClientBody, ContinueGate};
 use crate::http::headers;
@@ -32,6 +33,8 @@ struct Stream {
     /// How many more bytes are allowed.
     remaining: u64,
     progress: Rc<Progress>,
+    /// The value of [`Progress::attempt`] for which this stream may read the body.
+    attempt: u32,
     continue_gate: Option<(ContinueGate, Pin<Box<Sleep>>)>,
 }
 
@@ -40,9 +43,17 @@ pub(crate) struct Progress {
     /// `None` once the upload has ended. It is kept here so that it can be released while hyper
     /// still holds the [`RequestBody`].
     incoming: RefCell<Option<ClientBody>>,
-    /// Notified when the [`RequestBody`] is dropped.
+    /// Set while the body can be [sent again](RequestBody::rewind).
+    recording: RefCell<Option<Box<Recording>>>,
+    /// How often the body was rewound. hyper may still hold an earlier [`RequestBody`].
+    attempt: Cell<u32>,
+    /// Whether the current [`RequestBody`] was dropped.
+    is_dropped: Cell<bool>,
+    /// Notified when the [`RequestBody`] is dropped, and the body will not be sent again.
     ended: Notify,
     stall: Duration,
+    /// The maximum length in bytes.
+    max: u64,
     last_progress: Cell<Instant>,
     /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
@@ -72,18 +83,39 @@ impl RequestBody {
     ) -> (Self, Rc<Progress>) {
         let progress = Rc::new(Progress {
             incoming: RefCell::new(Some(incoming)),
+            recording: RefCell::new(None),
+            attempt: Cell::new(0),
+            is_dropped: Cell::new(false),
             ended: Notify::new(),
             stall,
+            max,
             last_progress: Cell::new(Instant::now()),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
-        let continue_gate =
-            continue_gate.map(|continue_gate| (continue_gate, Box::pin(sleep(CONTINUE_TIMEOUT))));
-        let stall = StallTimer::new(stall);
-        let stream =
-            Stream { stall, remaining: max, progress: Rc::clone(&progress), continue_gate };
-        (Self(Some(Box::new(stream))), progress)
+        (Self::new(&progress, continue_gate), progress)
+    }
+
+    /// Returns the body again from its first byte, and makes the previous one fail. Returns `None`
+    /// if it was not [kept](Progress::keep_body), has exceeded the limits for that, or has failed.
+    pub(crate) fn rewind(progress: &Rc<Progress>) -> Option<Self> {
+        let recording = progress.recording.take().filter(|_| progress.failed.get().is_none())?;
+        let incoming = progress.incoming.take()?;
+        progress.incoming.replace(Some(incoming.rewind(*recording)));
+        progress.attempt.set(progress.attempt.get() + 1);
+        progress.is_dropped.set(false);
+        progress.awaits_client.set(false);
+        Some(Self::new(progress, None))
+    }
+
+    fn new(progress: &Rc<Progress>, continue_gate: Option<ContinueGate>) -> Self {
+        Self(Some(Box::new(Stream {
+            stall: StallTimer::new(progress.stall),
+            remaining: progress.max,
+            progress: Rc::clone(progress),
+            attempt: progress.attempt.get(),
+            continue_gate: continue_gate.map(|gate| (gate, Box::pin(sleep(CONTINUE_TIMEOUT)))),
+        })))
     }
 
     /// Whether the request has no body.
@@ -93,6 +125,38 @@ impl RequestBody {
 }
 
 impl Progress {
+    /// Keeps the body for [`RequestBody::rewind`]. The current [`RequestBody`] must be unread.
+    pub(crate) fn keep_body(&self) {
+        self.recording.replace(Some(Box::default()));
+    }
+
+    /// Releases what was kept of the body.
+    pub(crate) fn release_body(&self) {
+        if self.recording.take().is_some() && self.is_dropped.get() {
+            self.end();
+        }
+    }
+
+    fn end(&self) {
+        self.incoming.take();
+        self.ended.notify_one();
+    }
+
+    /// Reads the next frame from the client, and records it if the body is kept.
+    fn poll_incoming(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let mut incoming = self.incoming.borrow_mut();
+        let Some(incoming) = &mut *incoming else {
+            return Poll::Ready(Some(Err(BodyError::Unwanted)));
+        };
+        let frame = ready!(Pin::new(&mut *incoming).poll_frame(cx));
+        self.recording.borrow_mut().take_if(|recording| match frame.as_ref().map(Result::as_ref) {
+            Some(Err(_)) => true,
+            _ if incoming.is_stored() => false,
+            frame => !recording.push(frame.and_then(Result::ok)),
+        });
+        Poll::Ready(frame)
+    }
+
     /// When the last chunk was sent. `None` while waiting for the client, which has its own
     /// timeout.
     pub(crate) fn last_progress(&self) -> Option<Instant> {
@@ -129,6 +193,11 @@ impl Progress {
 }
 
 impl Stream {
+    /// Whether this stream may still read the client's body.
+    fn is_current(&self) -> bool {
+        self.attempt == self.progress.attempt.get() && self.progress.incoming.borrow().is_some()
+    }
+
     fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         let Some((continue_gate, timer)) = &mut self.continue_gate else {
             return Poll::Ready(Ok(()));
@@ -144,8 +213,12 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.progress.incoming.take();
-        self.progress.ended.notify_one();
+        if self.attempt == self.progress.attempt.get() {
+            self.progress.is_dropped.set(true);
+            if self.progress.recording.borrow().is_none() {
+                self.progress.end();
+            }
+        }
     }
 }
 
@@ -159,12 +232,11 @@ impl Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(stream) = &mut self.get_mut().0 else { return Poll::Ready(None) };
         ready!(stream.poll_gate(cx))?;
+        if !stream.is_current() {
+            return Poll::Ready(Some(Err(BodyError::Unwanted)));
+        }
         let progress = &stream.progress;
-        let polled = match &mut *progress.incoming.borrow_mut() {
-            Some(incoming) => Pin::new(incoming).poll_frame(cx),
-            None => return Poll::Ready(Some(Err(BodyError::Unwanted))),
-        };
-        match polled {
+        match progress.poll_incoming(cx) {
             Poll::Ready(frame) => {
                 stream.stall.reset();
                 progress.last_progress.set(Instant::now());
@@ -197,7 +269,7 @@ impl Body for RequestBody {
 
     fn is_end_stream(&self) -> bool {
         let Some(stream) = &self.0 else { return true };
-        stream.progress.incoming.borrow().as_ref().is_some_and(Body::is_end_stream)
+        stream.is_current() && stream.progress.has_ended()
     }
 
     fn size_hint(&self) -> SizeHint {

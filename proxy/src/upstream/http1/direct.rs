@@ -21,6 +21,7 @@ use crate::http::headers;
 use crate::http::upstream_error::UpstreamError;
 use crate::upstream::BUFFER_SIZE;
 use crate::upstream::body::UpstreamBody;
+use crate::upstream::no_response::NoResponse;
 
 /// The size of a read for the head, and the smallest read for a body.
 const MIN_READ_SIZE: usize = 8 * 1024;
@@ -33,11 +34,12 @@ thread_local! {
 /// Sends a request, and reads the head of its final response.
 pub(super) async fn exchange(
     shared: &Rc<RefCell<Shared>>,
-    request: &Request<RequestBody>,
-) -> Result<Response<UpstreamBody>, UpstreamError> {
+    request: Box<Request<RequestBody>>,
+) -> Result<Response<UpstreamBody>, NoResponse> {
     let mut unsent = SPARE_BUFFER.take();
-    head::encode(request, &mut unsent);
+    head::encode(&request, &mut unsent);
     let mut is_sent = false;
+    let mut is_truncated = false;
     let mut reader = HeadReader::new(request.method());
     let closes = headers::closes_connection(request.headers());
     poll_fn(|cx| {
@@ -56,6 +58,7 @@ pub(super) async fn exchange(
             let polled = stream.as_mut().poll_read(cx, &mut read);
             if read.filled().is_empty() {
                 if let Some(error) = write_error {
+                    is_truncated = true;
                     return Poll::Ready(Err(error.into()));
                 }
                 ready!(polled)?;
@@ -72,6 +75,10 @@ pub(super) async fn exchange(
         }
     })
     .await
+    .map_err(|error| match reader.has_begun() {
+        false if is_truncated => NoResponse::unsent(error, request),
+        has_partial_head => NoResponse { has_partial_head, ..NoResponse::sent(error, request) },
+    })
 }
 
 /// Writes and flushes `unsent`, and releases its memory.

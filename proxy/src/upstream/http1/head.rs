@@ -59,6 +59,11 @@ impl HeadReader {
         Self { partial: Vec::new(), interim_responses: 0, is_head_request: method == Method::HEAD }
     }
 
+    /// Whether a part of a head has arrived.
+    pub(super) fn has_begun(&self) -> bool {
+        !self.partial.is_empty()
+    }
+
     /// Adds bytes. Once the head is complete, returns it with the bytes that follow it.
     pub(super) fn push(&mut self, new: &[u8]) -> Result<Option<(Head, BytesMut)>, UpstreamError> {
         let before = self.partial.len();

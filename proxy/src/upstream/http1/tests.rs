@@ -265,6 +265,21 @@ fn an_unread_last_response_does_not_reset_the_connection() {
 }
 
 #[test]
+fn a_post_is_not_written_after_a_close_that_the_runtime_has_not_seen() {
+    for uses_hyper in [false, true] {
+        run(async {
+            let (mut connection, server) = connect(uses_hyper);
+            let served = serve(server, OK.to_vec(), 1000);
+            connection.send(request("GET", "/")).await.ok().unwrap().collect().await.unwrap();
+            let server = served.await.unwrap().1;
+            // Unlike a close, this lets the write succeed, as over TCP.
+            socket2::SockRef::from(&server).shutdown(std::net::Shutdown::Write).unwrap();
+            assert!(connection.send(request("POST", "/")).await.err().unwrap().unsent.is_some());
+        });
+    }
+}
+
+#[test]
 fn unrequested_bytes_close_an_idle_connection() {
     run(async {
         let (mut connection, server) = connect(false);

@@ -36,4 +36,5 @@ mod tickets;
 mod trust;
 mod upgrade;
 mod upgrade_in_container;
+mod upstream_failures;
 mod upstream_identity;
