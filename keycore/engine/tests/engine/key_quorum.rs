@@ -94,19 +94,18 @@ pub(crate) fn body<T: Operation>(operation: &T) -> Vec<u8> {
 
 /// Returns the table in docs/quorum.md: each key operation and the quorum that it needs.
 fn documented() -> Vec<(String, Option<QuorumService>)> {
-    let (_, table) =
-        QUORUM_DOCS.split_once("| operation | value of the key |\n|---|---|\n").unwrap();
+    let (_, table) = QUORUM_DOCS.split_once("| quorum | operations |\n|---|---|\n").unwrap();
     table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))
-        .map(|(operation, value)| {
+        .flat_map(|(value, operations)| {
             let value = match value {
                 "management" => Some(QuorumService::KeyManagement),
                 "usage" => Some(QuorumService::KeyUsage),
-                "–" => None,
-                other => panic!("{operation}: {other:?} is not a value"),
+                "none" => None,
+                other => panic!("{other:?} is not a quorum"),
             };
-            (operation.to_owned(), value)
+            operations.split(", ").map(move |operation| (operation.to_owned(), value))
         })
         .collect()
 }
@@ -181,12 +180,12 @@ impl Keys {
                 grace_secs: 60,
             }),
             "DeleteKey" => body(&DeleteKey { key: self.pair.id }),
-            "WrapKey, of the key that is wrapped" => body(&WrapKey {
+            "WrapKey (of the key that is wrapped)" => body(&WrapKey {
                 wrapping: self.without_quorum.id,
                 key: self.secret.id,
                 mechanism: WrapMechanism::AesKwp,
             }),
-            "WrapKey, of the key that wraps" => body(&WrapKey {
+            "WrapKey (of the key that wraps)" => body(&WrapKey {
                 wrapping: self.wrapping.id,
                 key: self.secret.id,
                 mechanism: WrapMechanism::AesKwp,
@@ -246,7 +245,7 @@ impl Keys {
             "RotateAndKeep" => body(&rotate_and_keep(self.base.id)),
             "AddKeyVersion" => body(&crate::migration::add_version(self.base.id, None)),
             "DecryptWithSubkey" => body(&DecryptWithSubkey { context, request: from, info: b"" }),
-            "ReEncryptFromSubkey, of both keys" => {
+            "ReEncryptFromSubkey (of both keys)" => {
                 let request = ReEncrypt { context, from, to: key, mechanism: GCM };
                 body(&ReEncryptFromSubkey { request, info: b"" })
             }
@@ -255,7 +254,7 @@ impl Keys {
             "EncryptInContext" => body(&EncryptInContext { context, request: encrypt(key) }),
             "DecryptInContext" => body(&DecryptInContext { context, request: from }),
             "GenerateDataKey" => body(&data_key(key, 32, true)),
-            "ReEncrypt, of both keys" => {
+            "ReEncrypt (of both keys)" => {
                 body(&ReEncrypt { context, from, to: key, mechanism: GCM })
             }
             "VerifyInContext" => {
@@ -295,9 +294,9 @@ impl Keys {
                 change.private.set(0x101, b"subject");
                 body(&change)
             }
-            "WrapKeyFor, of the key that is wrapped" => wrap(self.without_quorum.id),
-            "WrapKeyFor, of the key that wraps" => wrap(self.wrapping.id),
-            "CreateKey, of the key that unwraps" => create(KeySource::Unwrap(UnwrapKey {
+            "WrapKeyFor (of the key that is wrapped)" => wrap(self.without_quorum.id),
+            "WrapKeyFor (of the key that wraps)" => wrap(self.wrapping.id),
+            "CreateKey (of the key that unwraps)" => create(KeySource::Unwrap(UnwrapKey {
                 idempotency_key,
                 unwrapping: self.wrapping.id,
                 mechanism: WrapMechanism::AesKwp,
@@ -305,7 +304,7 @@ impl Keys {
                 wrapped: &[7; 24],
                 template,
             })),
-            "CreateKey, of the key that derives" => create(KeySource::Derive(DeriveKey {
+            "CreateKey (of the key that derives)" => create(KeySource::Derive(DeriveKey {
                 idempotency_key,
                 key: self.base.id,
                 mechanism: DeriveMechanism::CounterKdf {

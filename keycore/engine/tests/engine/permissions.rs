@@ -1,5 +1,5 @@
-//! Checks the table of `docs/permissions.md` cell by cell: a live engine must answer each role as
-//! the table says.
+//! Checks the table of `docs/permissions.md` operation by operation: a live engine must answer each
+//! role as the table says.
 
 use std::collections::BTreeMap;
 
@@ -15,32 +15,28 @@ use crate::harness::{Client, PASSWORD, World, name, secret};
 const TABLE: &str = include_str!("../../../../docs/permissions.md");
 const SAMPLES: &str = include_str!("../../../../docs/wire-samples.md");
 
-/// The table's columns.
-const COLUMNS: [&str; 5] = ["nobody", "pre-officer", "admin", "crypto user", "appliance user"];
+/// The roles, in the order of [`allowed_roles`].
+const ROLES: [&str; 5] = ["anonymous", "pre-officer", "admin", "crypto user", "appliance user"];
 
 /// Row names for the two variants of `UserChangePassword`.
-const OWN_PASSWORD: &str = "UserChangePassword, own";
-const OTHERS_PASSWORD: &str = "UserChangePassword, another's";
+const OWN_PASSWORD: &str = "UserChangePassword (own)";
+const OTHERS_PASSWORD: &str = "UserChangePassword (another's)";
 
-/// Returns the documented cells: for each row and column, yes or no.
+/// Returns the documented operations, and for each role whether it may use them.
 fn documented() -> BTreeMap<String, [bool; 5]> {
-    let mut lines = TABLE.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"));
-    let head: Vec<_> = lines.next().unwrap().split(" | ").collect();
-    assert_eq!(head[1..], COLUMNS);
-    lines
-        .map(|line| {
-            let (row, cells) = line.split_once(" | ").unwrap();
-            let cells: Vec<_> = cells
-                .split(" | ")
-                .map(|cell| match cell {
-                    "yes" => true,
-                    "no" => false,
-                    other => panic!("{row}: {other:?} is neither yes nor no"),
-                })
-                .collect();
-            (row.to_owned(), cells.try_into().unwrap())
-        })
-        .collect()
+    let (_, table) = TABLE.split_once("| roles | operations |\n|---|---|\n").unwrap();
+    let mut documented = BTreeMap::new();
+    for line in table.lines() {
+        let (roles, operations) = line.trim_matches(['|', ' ']).split_once(" | ").unwrap();
+        let roles = if roles == "all" { ROLES.to_vec() } else { roles.split(", ").collect() };
+        assert!(roles.iter().all(|role| ROLES.contains(role)), "unknown role in {roles:?}");
+        let allowed = ROLES.map(|role| roles.contains(&role));
+        for operation in operations.split(", ") {
+            let previous = documented.insert(operation.to_owned(), allowed);
+            assert_eq!(previous, None, "{operation} is listed twice");
+        }
+    }
+    documented
 }
 
 /// Returns the body of an operation's request from `docs/wire-samples.md`.
@@ -67,33 +63,33 @@ fn requests() -> BTreeMap<String, Vec<u8>> {
     encode_request(&others, &mut body).unwrap();
     requests.insert(OTHERS_PASSWORD.to_owned(), body);
     let others = requests.remove("SessionList").unwrap();
-    requests.insert("SessionList, another's".to_owned(), others);
+    requests.insert("SessionList (another's)".to_owned(), others);
     let mut body = Vec::new();
     encode_request(&SessionList { of: SessionFilter::Own, after: None, limit: 64 }, &mut body)
         .unwrap();
-    requests.insert("SessionList, own".to_owned(), body);
+    requests.insert("SessionList (own)".to_owned(), body);
     let another = requests.remove("SetAttribute").unwrap();
-    requests.insert("SetAttribute, another".to_owned(), another);
+    requests.insert("SetAttribute (another)".to_owned(), another);
     let mut body = Vec::new();
     let change = AttributeChange::Set(Attribute::Trusted, true);
     encode_request(&SetAttribute { key: KeyId([1; 16]), change }, &mut body).unwrap();
-    requests.insert("SetAttribute, trusted".to_owned(), body);
+    requests.insert("SetAttribute (trusted)".to_owned(), body);
     let service = requests.remove("QuorumPropose").unwrap();
-    requests.insert("QuorumPropose, a service's".to_owned(), service);
+    requests.insert("QuorumPropose (a service's)".to_owned(), service);
     let mut inner = Vec::new();
     let mut body = Vec::new();
     encode_request(&DeleteKey { key: KeyId([1; 16]) }, &mut inner).unwrap();
     encode_request(&QuorumPropose { operation: Secret::new(inner) }, &mut body).unwrap();
-    requests.insert("QuorumPropose, a key's".to_owned(), body);
+    requests.insert("QuorumPropose (a key's)".to_owned(), body);
     let approval = requests.remove("UserRegisterKey").unwrap();
-    requests.insert("UserRegisterKey, for approvals".to_owned(), approval);
+    requests.insert("UserRegisterKey (for approvals)".to_owned(), approval);
     let purpose = KeyPurpose::SecondFactor;
     let proof = Vec::new();
     let current = Some(secret(PASSWORD));
     let mut body = Vec::new();
     encode_request(&UserRegisterKey { purpose, spki: vec![0x30, 0x00], proof, current }, &mut body)
         .unwrap();
-    requests.insert("UserRegisterKey, second factor".to_owned(), body);
+    requests.insert("UserRegisterKey (second factor)".to_owned(), body);
     requests
 }
 
@@ -148,22 +144,21 @@ fn the_documented_permission_table_matches_the_engine() {
     let documented = documented();
     let requests = requests();
     let missing: Vec<_> = requests.keys().filter(|row| !documented.contains_key(*row)).collect();
-    assert!(missing.is_empty(), "docs/permissions.md has no row for {missing:?}");
+    assert!(missing.is_empty(), "docs/permissions.md does not list {missing:?}");
     let mut mismatches = Vec::new();
     for (row, cells) in &documented {
         let body = requests.get(row).unwrap_or_else(|| panic!("{row} is not an operation"));
         let allowed_roles = allowed_roles(row, body);
-        for ((column, documented_answer), answered) in COLUMNS.iter().zip(cells).zip(allowed_roles)
-        {
+        for ((role, documented_answer), answered) in ROLES.iter().zip(cells).zip(allowed_roles) {
             if *documented_answer != answered {
                 mismatches.push(format!(
-                    "{row} by {column}: documented {documented_answer}, answered {answered}"
+                    "{row} by {role}: documented {documented_answer}, answered {answered}"
                 ));
             }
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
-    println!("{} operations × {} roles agree", documented.len(), COLUMNS.len());
+    println!("{} operations × {} roles agree", documented.len(), ROLES.len());
 }
 
 #[test]

@@ -385,7 +385,8 @@ mod tests {
     #[test]
     fn the_documentation_has_the_table() {
         let classes = ["data", "certificate", "public", "private", "secret"];
-        let mut table = String::new();
+        // Attributes with the same classes and handling share a row.
+        let mut rows: Vec<(String, Vec<&str>)> = Vec::new();
         for rule in RULES {
             let names = classes.iter().enumerate().filter(|(bit, _)| rule.classes >> bit & 1 == 1);
             let names: Vec<_> = names.map(|(_, name)| *name).collect();
@@ -394,7 +395,15 @@ mod tests {
                 Handling::NoCall => "–".to_owned(),
                 other => format!("{other:?}").to_lowercase(),
             });
-            writeln!(table, "| `{}` | {names} | {} |", rule.name, cells.join(" | ")).unwrap();
+            let cells = format!("{names} | {}", cells.join(" | "));
+            match rows.iter_mut().find(|(other, _)| *other == cells) {
+                Some((_, attributes)) => attributes.push(rule.name),
+                None => rows.push((cells, vec![rule.name])),
+            }
+        }
+        let mut table = String::new();
+        for (cells, attributes) in rows {
+            writeln!(table, "| `{}` | {cells} |", attributes.join("`, `")).unwrap();
         }
         let page = include_str!("../../../../../docs/pkcs11-attributes.md");
         assert!(page.contains(&table), "docs/pkcs11-attributes.md should have:\n{table}");

@@ -86,8 +86,8 @@ fn the_documentation_lists_the_supported_mechanisms() {
     assert!(PAGE.contains(&table), "docs/mechanisms.md should have this table:\n{table}");
 }
 
-/// Writes a row for each mechanism that some key algorithm supports. HASH stands for one of its
-/// hashes.
+/// Lists each mechanism that some key algorithm supports. HASH stands for one of its hashes.
+/// Mechanisms with the same keys and hashes share a row.
 fn rows<T: Copy>(
     operation: &str,
     all: impl Iterator<Item = T>,
@@ -118,10 +118,16 @@ fn rows<T: Copy>(
             None => rows.push((generic_name, keys, Vec::from_iter(hash))),
         }
     }
-    rows.into_iter().fold(String::new(), |mut text, (name, keys, hashes)| {
-        let keys = keys.join(", ");
-        let hashes = hashes.join(", ");
-        let _ = writeln!(text, "| {operation} | `{name}` | {keys} | {hashes} |");
+    let mut groups: Vec<(String, Vec<String>)> = Vec::new();
+    for (name, keys, hashes) in rows {
+        let cells = format!("{} | {}", keys.join(", "), hashes.join(", "));
+        match groups.iter_mut().find(|(other, _)| *other == cells) {
+            Some((_, names)) => names.push(name),
+            None => groups.push((cells, vec![name])),
+        }
+    }
+    groups.into_iter().fold(String::new(), |mut text, (cells, names)| {
+        let _ = writeln!(text, "| {operation} | `{}` | {cells} |", names.join("`, `"));
         text
     })
 }
