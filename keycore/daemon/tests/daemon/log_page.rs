@@ -70,14 +70,19 @@ fn logged() -> BTreeSet<(String, String)> {
     logged
 }
 
-/// Returns level and message of each row of the page's tables.
+/// Returns level and message of each entry of the page. Each level has its own section.
 fn documented() -> BTreeSet<(String, String)> {
-    PAGE.lines()
-        .filter_map(|line| {
-            let (level, rest) = line.strip_prefix("| ")?.split_once(" | `")?;
-            Some((level.to_owned(), rest.split_once("` |")?.0.to_owned()))
-        })
-        .collect()
+    let mut documented = BTreeSet::new();
+    for (level, section) in ["error", "warn", "info"].into_iter().zip(PAGE.split("\n## ").skip(1)) {
+        for line in
+            section.lines().filter(|line| line.starts_with("| `") || line.starts_with("* `"))
+        {
+            let first_cell = line[2..].split(" | ").next().unwrap();
+            let messages = first_cell.split("<br>").map(|message| message.trim_matches('`'));
+            documented.extend(messages.map(|message| (level.to_owned(), message.to_owned())));
+        }
+    }
+    documented
 }
 
 #[test]
