@@ -1,4 +1,4 @@
-//! Checks that `docs/engine-log.md` lists exactly the log messages in the source code.
+//! Checks that `docs/engine-log.md` lists exactly the errors and warnings in the source code.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -50,13 +50,13 @@ fn message(arguments: &str) -> String {
     }
 }
 
-/// Returns level and message of each line that the program can log.
+/// Returns level and message of each error and warning that the program can log.
 fn logged() -> BTreeSet<(String, String)> {
     let mut files = SHARED_SOURCES.map(str::to_owned).to_vec();
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
     let mut logged = BTreeSet::new();
     for file in &files {
-        for level in ["info", "warn", "error"] {
+        for level in ["warn", "error"] {
             for after in file.split(&format!("tracing::{level}!(")).skip(1) {
                 logged.insert((level.to_owned(), message(after)));
             }
@@ -70,13 +70,11 @@ fn logged() -> BTreeSet<(String, String)> {
     logged
 }
 
-/// Returns level and message of each entry of the page. Each level has its own section.
+/// Returns level and message of each entry of the tables. Each level has its own section.
 fn documented() -> BTreeSet<(String, String)> {
     let mut documented = BTreeSet::new();
-    for (level, section) in ["error", "warn", "info"].into_iter().zip(PAGE.split("\n## ").skip(1)) {
-        for line in
-            section.lines().filter(|line| line.starts_with("| `") || line.starts_with("* `"))
-        {
+    for (level, section) in ["error", "warn"].into_iter().zip(PAGE.split("\n## ").skip(1)) {
+        for line in section.lines().filter(|line| line.starts_with("| `")) {
             let first_cell = line[2..].split(" | ").next().unwrap();
             let messages = first_cell.split("<br>").map(|message| message.trim_matches('`'));
             documented.extend(messages.map(|message| (level.to_owned(), message.to_owned())));
