@@ -86,7 +86,7 @@ impl Machine {
     }
 
     /// Boots a machine and follows the guides until programs can use keys. It then has engines, the
-    /// logged-in admin alice, and the PKCS#11 library.
+    /// logged-in user `admin`, and the PKCS#11 library.
     ///
     /// # Panics
     ///

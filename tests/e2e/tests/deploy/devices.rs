@@ -434,7 +434,7 @@ fn a_device_is_added_to_a_running_cluster_and_takes_over_unsealing() {
     let wrap = "hsm device wrap-unseal main";
     assert_fails(&machine.run(&format!("{wrap} --share-file /root/pin")), 2, "give --secret-file");
     let heading = "### In an existing cluster";
-    machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("hsm --user alice", ADMIN)]);
+    machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("hsm --user admin", ADMIN)]);
     let share = "--share-file /media/safe/unseal-1.share";
     assert_fails(&machine.run(&format!("{wrap} {share}")), 2, "exactly 2");
     assert_fails(&machine.run(&format!("{wrap} {share} {share}")), 2, "2");

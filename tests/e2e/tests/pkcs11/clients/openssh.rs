@@ -24,7 +24,7 @@ fn openssh_certifies_users_and_logs_them_in() {
             machine.log()
         );
     };
-    login("-i alice");
+    login("-i operator");
 
     machine.follow_doc_section(&DOC_PAGES, "### Logins", &[]);
     machine

@@ -70,7 +70,7 @@ fn change_password(machine: &Machine) {
     machine.run(&format!("{workers} && systemctl restart nginx")).success();
     load(machine, "handshakes --count 50");
     let change = "(umask 077; head -c 24 /dev/urandom | base64 > /etc/hsm/www.password) && hsm \
-                  --user alice user change-password www --new-password-file /etc/hsm/www.password";
+                  --user admin user change-password www --new-password-file /etc/hsm/www.password";
     machine.run(change).success();
     let handshakes =
         || machine.run(&format!("target/shipped/hsm-loadtest handshakes --count 64 {LOAD}")).code;

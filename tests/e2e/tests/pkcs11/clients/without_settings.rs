@@ -11,7 +11,7 @@ fn the_pin_names_the_user() {
     tool::require("pkcs11-tool");
     let machine = Machine::with_pkcs11_library();
     let prepare = "rm /etc/hsm/pkcs11.toml && (umask 077; echo with:a-colon-in-it > secret) && \
-                   hsm --user alice user create bob --role crypto-user --new-password-file secret";
+                   hsm --user admin user create bob --role crypto-user --new-password-file secret";
     machine.run(prepare).success();
     let bob = format!("{TOOL} --pin bob:with:a-colon-in-it");
     machine.run(&format!("{bob} --keypairgen --key-type EC:prime256v1 --label own")).success();
