@@ -1,7 +1,7 @@
 //! Checks index files and fallback pages.
 //!
-//! nginx reaches them by an internal redirect, so the restrictions of their own location apply. The
-//! proxy serves them within the original route. One is therefore kept only if its own location
+//! nginx reaches them by an internal redirect, so their own location handles them. The proxy takes
+//! only headers and restrictions from their route. One is therefore kept only if its own location
 //! would serve the same file to the same clients.
 
 use std::cell::RefCell;
