@@ -397,6 +397,11 @@ impl Bench {
             println!("{}", scenario.title);
             let comparison = self.comparison(scenario, &client, &mut peers)?;
             println!("\n{}", comparison.table());
+            if let Some(goal) = scenario.p99_goal()
+                && let Some(verdict) = comparison.p99_verdict(goal, self.seconds)
+            {
+                println!("{verdict}\n");
+            }
             results.comparisons.push(comparison);
         }
         // Write the results so far even if the tail measurement fails.

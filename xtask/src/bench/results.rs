@@ -17,6 +17,10 @@ use super::scenario::Scenario;
 use super::tail::Tail;
 use crate::error::Error;
 
+/// The shortest round whose p99 is compared. wrk delays its first requests by some 20 ms while it
+/// completes its other handshakes, which must be well below 1 % of the round.
+const MIN_P99_SECONDS: u16 = 10;
+
 /// The results of one run of the benchmark.
 #[derive(Debug, Serialize)]
 pub(crate) struct Results {
@@ -208,6 +212,28 @@ impl Comparison {
         }
         text
     }
+
+    /// Compares our p99 with nginx's in the same rounds of `seconds` each. `goal` is the maximum
+    /// ratio.
+    pub(crate) fn p99_verdict(&self, goal: f64, seconds: u16) -> Option<String> {
+        if seconds < MIN_P99_SECONDS {
+            return Some(format!(
+                "p99 is not compared, because it includes the handshakes: use --seconds \
+                 {MIN_P99_SECONDS}"
+            ));
+        }
+        let [ours, nginx] = [Kind::Ours, Kind::Nginx]
+            .map(|kind| self.servers.iter().find(|server| server.kind == kind));
+        let per_round: Vec<f64> = std::iter::zip(&ours?.rounds, &nginx?.rounds)
+            .map(|(ours, nginx)| Some(ours.latency?.p99_ms / nginx.latency?.p99_ms))
+            .collect::<Option<_>>()?;
+        let interval = Interval::of_median(per_round.clone());
+        let ratio = median(per_round);
+        let verdict = if ratio <= goal { "is met" } else { "is MISSED" };
+        Some(format!(
+            "p99: {ratio:.2} times nginx's ({interval}): the goal of at most {goal:.2} {verdict}"
+        ))
+    }
 }
 
 impl Results {
@@ -351,6 +377,21 @@ pub(crate) mod tests {
             ),
             "{table}"
         );
+    }
+
+    #[test]
+    fn the_p99_is_compared_only_for_long_rounds() {
+        let mut comparison = sample().comparisons.remove(0);
+        for (round, p99_ms) in comparison.servers[0].rounds.iter_mut().zip([9.0, 27.0, 18.0]) {
+            round.latency.as_mut().unwrap().p99_ms = p99_ms;
+        }
+        let verdict = |goal, seconds| comparison.p99_verdict(goal, seconds).unwrap();
+        assert_eq!(
+            verdict(1.5, 10),
+            "p99: 2.00 times nginx's (1.00 to 3.00): the goal of at most 1.50 is MISSED"
+        );
+        assert!(verdict(2.0, 10).ends_with("is met"));
+        assert!(verdict(2.0, 1).ends_with("use --seconds 10"));
     }
 
     #[test]

@@ -78,6 +78,11 @@ impl Scenario {
         self.goals.iter().find(|(kind, _)| *kind == other).map(|(_, goal)| *goal)
     }
 
+    /// Returns the maximum ratio of our p99 to nginx's, which only the small file has.
+    pub(crate) fn p99_goal(&self) -> Option<f64> {
+        matches!(self.driver, Driver::Wrk { path, .. } if path == files::SMALL.0).then_some(1.5)
+    }
+
     /// Returns whether this server takes part. The in-process proxy and SoftHSM have only one key,
     /// and SoftHSM is only compared on full handshakes. Debian's nginx and HAProxy have no QUIC.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
