@@ -162,6 +162,15 @@ impl FrameHeader {
         (self.length as usize).checked_sub(padding.into())
     }
 
+    /// Whether the start of a `HEADERS` payload makes the stream depend on itself.
+    pub(super) fn depends_on_itself(&self, payload: &[u8]) -> bool {
+        let dependency = payload.get(usize::from(self.flags & PADDED != 0)..);
+        self.flags & PRIORITY != 0
+            && dependency
+                .and_then(<[u8]>::first_chunk)
+                .is_some_and(|&id| u32::from_be_bytes(id) & 0x7fff_ffff == self.stream)
+    }
+
     /// Whether `HEADERS` or `CONTINUATION` is the last frame of its header block.
     pub(super) fn ends_headers(&self) -> bool {
         self.flags & END_HEADERS != 0

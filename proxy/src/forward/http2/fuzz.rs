@@ -106,7 +106,7 @@ fn check(input: &[u8], size: usize) -> bool {
         }
     }
 
-    let paths = paths_of(&wire);
+    let Some(paths) = paths_of(&wire) else { return false };
     for (stream, (method, uri, headers)) in &proxy.requests {
         let Some(path) = paths.get(stream).expect("h2 accepts only valid header blocks") else {
             continue;
@@ -222,12 +222,19 @@ impl Path {
     }
 }
 
-/// Returns the path of each stream, up to the first malformed header block.
-fn paths_of(wire: &[u8]) -> BTreeMap<u32, Option<Path>> {
+/// Returns the path of each stream, up to the first malformed header block. Returns `None` if there
+/// is a `PUSH_PROMISE`, which only servers may send.
+fn paths_of(wire: &[u8]) -> Option<BTreeMap<u32, Option<Path>>> {
     let mut paths = BTreeMap::new();
     let mut table = Vec::new();
     let mut block = Vec::new();
+    let mut has_promise = false;
     let _ = FrameScanner::for_client().scan(wire, |_, head, payload| {
+        has_promise |= head.kind == frames::PUSH_PROMISE;
+        if head.kind == frames::HEADERS {
+            // h2 expects no continuation of a fragment that it has refused.
+            decode(&std::mem::take(&mut block), false, &mut table).ok_or(())?;
+        }
         if matches!(head.kind, frames::HEADERS | frames::CONTINUATION) {
             block.extend_from_slice(head.block_fragment(payload).ok_or(())?);
             if head.ends_headers() {
@@ -238,7 +245,7 @@ fn paths_of(wire: &[u8]) -> BTreeMap<u32, Option<Path>> {
         }
         Ok::<_, ()>(())
     });
-    paths
+    (!has_promise).then_some(paths)
 }
 
 /// Decodes a header block (RFC 7541, section 6), and returns its path. `table` has an element for
@@ -287,4 +294,19 @@ fn decode(
 
 fn decoded(path: &[u8]) -> Bytes {
     percent_decode(path).collect()
+}
+
+/// Each input makes h2 reset a stream without a complete header block, and continues with a request
+/// that uses the dynamic table.
+#[test]
+fn refused_header_blocks_do_not_change_later_requests() {
+    for refused in [
+        &b"\x01\x25\x03\0\0\0\x03\x10\x82\x87\x44\x02/b\x01\x01a"[..],
+        b"\x01\x01\x03\x82\x82\x44\x02/b",
+        b"\x05\x04\x03\0\0\0\x02\x82\x82\x44\x02/b",
+    ] {
+        let first = b"\x01\x05\x01\x82\x87\x44\x02/a\x01\x01a~";
+        let input = [first, refused, b"~~\x01\x05\x05\x82\x87\xbe\x01\x01a"].concat();
+        assert!(!HTTP2.accepts(&input, 0), "{}", refused.escape_ascii());
+    }
 }

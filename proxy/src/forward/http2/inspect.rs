@@ -2,6 +2,7 @@
 //!
 //! * Closes connections that flood ([`FloodGuard`]).
 //! * Replaces paths that h2 would reject ([`RawPaths`]).
+//! * Closes the connection if h2 would skip a header block.
 //! * Reports malformed requests, which h2 resets without notifying the proxy.
 
 use super::flood::{Flood, FloodGuard};
@@ -78,15 +79,14 @@ impl Http2Inspector {
                 // h2 rejects an oversized frame anyway. Don't hold it back, because it could grow
                 // to 16 MiB.
                 let is_too_large = head.length > MAX_FRAME_SIZE;
-                match hpack::find_path(block) {
-                    PathSearch::Plain => {}
-                    _ if is_too_large => {}
-                    PathSearch::Truncated if !is_truncated => {}
-                    PathSearch::Truncated | PathSearch::Suspicious(_) => {
-                        let start =
-                            if offset == 0 && head_is_split { 0 } else { held_len + offset };
-                        requests.push((start, head));
-                    }
+                let needs_rewrite = match hpack::find_path(block) {
+                    PathSearch::Plain => false,
+                    PathSearch::Truncated => is_truncated,
+                    PathSearch::Suspicious(_) => true,
+                };
+                if (needs_rewrite || head.depends_on_itself(payload)) && !is_too_large {
+                    let start = if offset == 0 && head_is_split { 0 } else { held_len + offset };
+                    requests.push((start, head));
                 }
             }
         });
@@ -116,6 +116,14 @@ impl Http2Inspector {
         for &(start, head) in requests {
             let payload = start + frames::FRAME_HEADER_LEN;
             let end = input.len().min(payload + head.length as usize);
+            if head.depends_on_itself(&input[payload..end]) {
+                // h2 would reset the stream without decoding the block, and then misread later
+                // requests (RFC 9113, section 4.3). On stream 0, the frame closes the connection.
+                output.extend_from_slice(&input[copied..payload - 4]);
+                output.extend_from_slice(&[0; 4]);
+                copied = payload;
+                continue;
+            }
             let block = payload + head.block_offset();
             let block_end = end.min(payload + head.block_end(&input[payload..]).unwrap_or(0));
             let search = if block < block_end {

@@ -120,7 +120,8 @@ impl ConnectionState {
                 }
             }
             frames::WINDOW_UPDATE if head.stream == 0 => self.send_window += increment(payload),
-            frames::GOAWAY => self.is_unresumable = true,
+            // h2 decodes a malformed `PUSH_PROMISE` and continues, but its block is not tracked.
+            frames::GOAWAY | frames::PUSH_PROMISE => self.is_unresumable = true,
             _ => {}
         }
     }

@@ -75,6 +75,23 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
 }
 
 #[test]
+fn a_stream_that_depends_on_itself_becomes_a_connection_error() {
+    for (flags, before) in [(0x20, &b"\0\0\0\x01\x10"[..]), (0x28, b"\0\x80\0\0\x01\x10")] {
+        for block in [&fields(b"/")[..], b""] {
+            let payload = [before, block].concat();
+            let on_stream = |stream| {
+                [PREFACE, &frame(frames::HEADERS, END_HEADERS | flags, stream, &payload)].concat()
+            };
+            let paths = RawPaths::default();
+            for size in 1..=on_stream(1).len() {
+                assert_eq!(forwarded(&on_stream(1), size, &paths), on_stream(0), "{size}");
+                assert_eq!(forwarded(&on_stream(3), size, &paths), on_stream(3), "{size}");
+            }
+        }
+    }
+}
+
+#[test]
 fn padding_is_not_mistaken_for_the_rest_of_a_path() {
     let first = frame(frames::HEADERS, 8 | END_STREAM, 1, b"\x02\x82\x87\x04\x05/ab\"\"");
     let rest = frame(frames::CONTINUATION, END_HEADERS, 1, b"cd\x41\x01a");
