@@ -7,22 +7,22 @@ use bytes::Bytes;
 
 use super::Shared;
 use super::error::{Code, Error};
-use super::frames::{self, Reader, Writer, decode_varints, encode_varints};
+use super::frames::{self, Reader, Source, Writer, decode_varints, encode_varints};
 use crate::forward::http2::hpack::MAX_CONTINUATION_LEN;
 use crate::http::body::StallTimer;
 use crate::peers::abuse::Abuse;
 use crate::quic::RecvStream;
 
 /// The types of streams. The last two are QPACK's.
-const CONTROL: u64 = 0;
+pub(super) const CONTROL: u64 = 0;
 const PUSH: u64 = 1;
-const ENCODER: u64 = 2;
-const DECODER: u64 = 3;
+pub(super) const ENCODER: u64 = 2;
+pub(super) const DECODER: u64 = 3;
 
 const MAX_FIELD_SECTION_SIZE: u64 = 6;
 
 /// The maximum length of a `SETTINGS` frame. Browsers send about 30 bytes.
-const MAX_SETTINGS_LEN: usize = 4096;
+pub(super) const MAX_SETTINGS_LEN: usize = 4096;
 
 /// The maximum length of a varint.
 const MAX_VARINT_LEN: usize = 8;
@@ -49,11 +49,9 @@ pub(super) async fn read(shared: Rc<Shared>, stream: RecvStream) {
     // A stream may end before its type arrives.
     let kind = poll_fn(|cx| frames.poll_varints(cx)).await.ok().flatten();
     let outcome = match kind {
-        Some([kind @ (CONTROL | ENCODER | DECODER)]) if !shared.mark_opened(kind) => match kind {
-            CONTROL => read_control(&shared, &mut frames).await,
-            ENCODER => read_encoder(&shared, &mut frames).await,
-            _ => read_decoder(&shared, &mut frames).await,
-        },
+        Some([kind @ (CONTROL | ENCODER | DECODER)]) if !shared.mark_opened(kind) => {
+            read_critical(kind, &mut frames, || shared.charge(Abuse::NoopFrames)).await
+        }
         Some([CONTROL | PUSH | ENCODER | DECODER]) => {
             Err(Error::Connection(Code::StreamCreation, "a stream that the client may not open"))
         }
@@ -67,7 +65,21 @@ pub(super) async fn read(shared: Rc<Shared>, stream: RecvStream) {
     );
 }
 
-async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error> {
+/// Reads a control or QPACK stream after its type. Calls `charge` for each frame or instruction
+/// that has no effect.
+pub(super) async fn read_critical(
+    kind: u64,
+    stream: &mut Reader<impl Source>,
+    charge: impl Fn(),
+) -> Result<(), Error> {
+    match kind {
+        CONTROL => read_control(stream, charge).await,
+        ENCODER => read_encoder(stream, charge).await,
+        _ => read_decoder(stream, charge).await,
+    }
+}
+
+async fn read_control(frames: &mut Reader<impl Source>, charge: impl Fn()) -> Result<(), Error> {
     match poll_fn(|cx| frames.poll_frame(cx)).await? {
         Some(frames::SETTINGS) if frames.left() <= MAX_SETTINGS_LEN as u64 => {}
         Some(frames::SETTINGS) => {
@@ -110,13 +122,13 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
         } else if frames::is_known(kind) {
             return Err(frames::UNEXPECTED);
         }
-        shared.charge(Abuse::NoopFrames);
+        charge();
     }
     Ok(())
 }
 
 /// Reads a payload that consists of one push id.
-async fn read_push_id(frames: &mut Reader) -> Result<u64, Error> {
+async fn read_push_id(frames: &mut Reader<impl Source>) -> Result<u64, Error> {
     const INVALID: Error = Error::Connection(Code::Frame, "a frame must hold exactly one push id");
     frames.payload_len(MAX_VARINT_LEN).map_err(|_| INVALID)?;
     let payload = poll_fn(|cx| frames.poll_payload(cx)).await?;
@@ -127,20 +139,20 @@ async fn read_push_id(frames: &mut Reader) -> Result<u64, Error> {
 
 /// Reads QPACK's encoder stream. Without a dynamic table, the only valid instruction sets its
 /// capacity to 0 (RFC 9204, section 4.3).
-async fn read_encoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error> {
+async fn read_encoder(stream: &mut Reader<impl Source>, charge: impl Fn()) -> Result<(), Error> {
     const SET_CAPACITY_TO_ZERO: u8 = 0b0010_0000;
     while let Some(instruction) = stream.byte().await? {
         if instruction != SET_CAPACITY_TO_ZERO {
             return Err(Error::Connection(Code::EncoderStream, "there is no dynamic table"));
         }
-        shared.charge(Abuse::NoopFrames);
+        charge();
     }
     Ok(())
 }
 
 /// Reads QPACK's decoder stream. Without a dynamic table, the only valid instruction is Stream
 /// Cancellation (RFC 9204, section 4.4).
-async fn read_decoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error> {
+async fn read_decoder(stream: &mut Reader<impl Source>, charge: impl Fn()) -> Result<(), Error> {
     const STREAM_CANCELLATION: u8 = 0b01;
     const ID_PREFIX: u8 = 0b0011_1111;
     let invalid = |reason| Err(Error::Connection(Code::DecoderStream, reason));
@@ -155,7 +167,7 @@ async fn read_decoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error>
         if continues {
             return invalid("a stream id is too large");
         }
-        shared.charge(Abuse::NoopFrames);
+        charge();
     }
     Ok(())
 }

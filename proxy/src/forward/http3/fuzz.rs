@@ -1,5 +1,6 @@
-//! Fuzzes the frame reader and QPACK.
+//! Fuzzes the frame reader, QPACK and the unidirectional streams.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -7,14 +8,15 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http::Request;
 
+use super::control::{self, CONTROL, DECODER, ENCODER, MAX_SETTINGS_LEN};
 use super::error::Error;
 use super::frames::{self, Reader, Source, decode_varints};
 use super::{head, qpack};
-use crate::forward::http2::hpack::{write_integer, write_string};
+use crate::forward::http2::hpack::{self, write_integer, write_string};
 use crate::fuzz_target::{MAX_INPUT_LEN, Target, complete};
 use crate::quic::StreamError;
 
-/// The input is read both as a request stream and as a field section.
+/// The input is read as a request stream, as a field section and as a unidirectional stream.
 pub const HTTP3: Target = Target {
     check,
     seeds: &[
@@ -23,6 +25,9 @@ pub const HTTP3: Target = Target {
           \x2e\xa8\xeb\x10\x64\x9c\xbf\x03 x\t\x22te\x08trailers\xdd\x5f\x50\x01u",
         b"\0\x7f\x01\x27\0:method\x03PUT\xd6\x71\x02/\xe9\x24host\x05a:443\x55\x03a=b\x54\x010",
         b"\0\0\xcf\x50\x05a:443",
+        b"\0\x04\x05\x06\x44\0\x21\0\x0d\x01\x02\x21\x01x\x07\x02\x40\x08\x0d\x01\x03\x07\x01\x04",
+        b"\x02\x20\x20",
+        b"\x03\x44\x7f\x81\x80\x01\x40",
     ],
 };
 
@@ -50,12 +55,76 @@ impl Source for Reads {
 type Frame = (u64, Vec<u8>);
 
 fn check(bytes: &[u8], size: usize) -> bool {
-    let reads = bytes.chunks(size).map(Bytes::copy_from_slice).collect();
-    let read = complete(read_frames(Reader::new(Reads { reads, is_ready: true }))).ok();
+    let read = complete(read_frames(reader(bytes, size))).ok();
     assert_eq!(read, split_frames(bytes));
     let sections = read.iter().flatten().filter(|frame| frame.0 == frames::HEADERS);
     let sections = sections.map(|frame| &frame.1[..]).chain([bytes]);
-    sections.filter(|section| check_section(section)).count() > 0
+    let requests = sections.filter(|section| check_section(section)).count();
+    check_unidirectional(bytes, size) || requests > 0
+}
+
+fn reader(bytes: &[u8], size: usize) -> Reader<Reads> {
+    let reads = bytes.chunks(size).map(Bytes::copy_from_slice).collect();
+    Reader::new(Reads { reads, is_ready: true })
+}
+
+/// Returns whether the bytes are a valid control or QPACK stream. Each of its frames or
+/// instructions must be charged, except the settings.
+fn check_unidirectional(mut bytes: &[u8], size: usize) -> bool {
+    let Some([kind]) = decode_varints(&mut bytes) else { return false };
+    let expected = match kind {
+        CONTROL => count_control_frames(bytes),
+        ENCODER => bytes.iter().all(|&byte| byte == 0x20).then_some(bytes.len()),
+        DECODER => count_cancellations(bytes),
+        _ => return false,
+    };
+    let charges = Cell::new(0);
+    let charge = || charges.update(|count| count + 1);
+    let read = complete(control::read_critical(kind, &mut reader(bytes, size), charge));
+    assert!(matches!(read, Ok(()) | Err(Error::Connection(..))), "{read:?}");
+    assert_eq!(read.ok().map(|()| charges.get()), expected);
+    expected.is_some()
+}
+
+/// Counts the frames after `SETTINGS`. Returns `None` if the stream violates RFC 9114, section 7.2.
+fn count_control_frames(bytes: &[u8]) -> Option<usize> {
+    let split = split_frames(bytes)?;
+    let Some(((first, settings), rest)) = split.split_first() else { return Some(0) };
+    let numbers = varints(settings)?;
+    let mut goaway_ids = Vec::new();
+    let mut push_ids = Vec::new();
+    for (kind, payload) in rest.iter().filter(|frame| frames::is_known(frame.0)) {
+        match (*kind, &varints(payload)?[..]) {
+            (frames::GOAWAY, &[id]) => goaway_ids.push(id),
+            (frames::MAX_PUSH_ID, &[id]) => push_ids.push(id),
+            _ => return None,
+        }
+    }
+    let is_valid = *first == frames::SETTINGS
+        && settings.len() <= MAX_SETTINGS_LEN
+        && numbers.chunks(2).all(|setting| matches!(setting, [1 | 6.., _]))
+        && goaway_ids.iter().rev().is_sorted()
+        && push_ids.is_sorted();
+    is_valid.then_some(rest.len())
+}
+
+fn varints(mut rest: &[u8]) -> Option<Vec<u64>> {
+    let mut numbers = Vec::new();
+    while !rest.is_empty() {
+        numbers.extend(decode_varints::<1>(&mut rest)?);
+    }
+    Some(numbers)
+}
+
+/// Counts Stream Cancellation instructions. Returns `None` if there is anything else.
+fn count_cancellations(bytes: &[u8]) -> Option<usize> {
+    let mut rest = hpack::Reader::new(bytes);
+    let mut count = 0;
+    while let Some(first) = rest.peek() {
+        rest.skip_integer(6).filter(|()| first >> 6 == 1)?;
+        count += 1;
+    }
+    Some(count)
 }
 
 async fn read_frames(mut reader: Reader<Reads>) -> Result<Vec<Frame>, Error> {
