@@ -21,6 +21,8 @@ const MAX_GAP: usize = 32 * 1024;
 const MAX_WIPED_ALLOCATION: usize = 16 * 1024;
 
 /// An allocator that overwrites allocations of up to 16 KiB with zeros before `A` frees them.
+///
+/// `zeroizing-alloc` would also overwrite every body buffer, and copy it whenever it grows.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct WipingAllocator<A>(A);

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 mod handshake;
+mod wipe;
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
