@@ -41,6 +41,7 @@ mod signing;
 mod sites;
 mod slices;
 mod spool;
+mod stack_wipe;
 mod throttle;
 mod tls;
 mod trace_ids;

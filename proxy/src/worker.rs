@@ -41,6 +41,7 @@ use crate::quic::{self, Port};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::signing::SigningBudget;
 use crate::signing::keys::KeySource;
+use crate::stack_wipe::wipe_periodically;
 use crate::throttle::Throttle;
 use crate::tls::TicketKeys;
 use crate::tls::handshake::{FailureLog, Handshaker};
@@ -56,10 +57,6 @@ pub(crate) const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many stacks a worker keeps for the next burst of handshakes: 64 MiB of address space, of
 /// which about a sixth is in memory.
 const MAX_IDLE_STACKS: usize = 256;
-
-/// How much of its own stack a worker wipes, and how often. Threads have 2 MiB.
-const WIPED_STACK_LEN: usize = 256 * 1024;
-const WIPE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a worker stops accepting connections when there are no file descriptors left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -147,7 +144,7 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
         let WorkerSetup { number, commands, status_queries, admin } = setup;
         shared.keys.start_worker();
         tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys)));
-        tokio::task::spawn_local(wipe_own_stack());
+        tokio::task::spawn_local(wipe_periodically());
         if number == 0 {
             tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
             let tickets = Arc::clone(&shared.tickets);
@@ -165,15 +162,6 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
     drop(local);
     runtime.shutdown_timeout(BLOCKING_TIMEOUT);
     served
-}
-
-/// Wipes the part of the thread's stack on which other tasks run. Ciphers and key updates leave
-/// secrets there, and wiping after each record would cost too much.
-async fn wipe_own_stack() {
-    loop {
-        zeroize::zeroize_stack::<WIPED_STACK_LEN>();
-        sleep(WIPE_INTERVAL).await;
-    }
 }
 
 /// Runs the health checks and DNS lookups of the current generation until the worker ends.

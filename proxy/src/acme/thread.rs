@@ -9,6 +9,8 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use crate::stack_wipe::wipe_periodically;
+
 /// How long cancelled orders get to remove their DNS records. Their programs are then killed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(700);
 const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -51,6 +53,7 @@ impl Thread {
             runtime.block_on(async {
                 tokio::select! {
                     never = task() => match never {},
+                    never = wipe_periodically() => match never {},
                     _ = stopped => {}
                 }
                 let deadline = Instant::now() + CLEANUP_TIMEOUT;

@@ -21,6 +21,7 @@ use super::span::Span;
 use crate::config::{CollectorUrl, TraceSettings};
 use crate::metrics::{SpanResult, Spans};
 use crate::outgoing::http_client::{self, exchange, retry_after};
+use crate::stack_wipe::wipe_periodically;
 use crate::throttle::Throttle;
 
 /// No further batches are merged into a request once it has this many spans.
@@ -119,7 +120,12 @@ impl Sender {
         let (exit_guard, exited) = std::sync::mpsc::channel();
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             let _exit_guard = exit_guard;
-            runtime.block_on(self.run(spans));
+            runtime.block_on(async {
+                tokio::select! {
+                    () = self.run(spans) => {}
+                    never = wipe_periodically() => match never {},
+                }
+            });
         })?;
         Ok(exited)
     }
