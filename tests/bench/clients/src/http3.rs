@@ -10,7 +10,8 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use http::{Request, Response};
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256;
+use rustls::{ClientConfig, RootCertStore, Tls13CipherSuite};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -51,13 +52,16 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if no socket can be bound, or `tls` lacks TLS 1.3.
+    /// Fails if no socket can be bound.
     pub fn new(server: SocketAddr, mut tls: ClientConfig) -> Result<Self, Error> {
         if tls.alpn_protocols.is_empty() {
             tls.alpn_protocols = vec![b"h3".to_vec()];
         }
         let mut endpoint = quinn::Endpoint::client(local(server))?;
-        let crypto = Arc::new(QuicClientConfig::try_from(tls)?);
+        // Initial packets use this suite, even if `tls` does not offer it.
+        let initial = TLS13_AES_128_GCM_SHA256.tls13().and_then(Tls13CipherSuite::quic_suite);
+        let initial = initial.ok_or("AES-128-GCM does not support QUIC")?;
+        let crypto = Arc::new(QuicClientConfig::with_initial(Arc::new(tls), initial)?);
         endpoint.set_default_client_config(quinn::ClientConfig::new(crypto));
         Ok(Self { endpoint, server })
     }

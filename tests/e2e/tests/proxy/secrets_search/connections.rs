@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use hsm_bench_clients::http3;
-use hsm_e2e::{Orphan, ProxyProcess, Stack, memory, self_signed, tool, wait};
+use hsm_e2e::{Orphan, ProxyProcess, Stack, memory, run, self_signed, tool, wait};
 use rustix::process::Signal;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider};
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::tls13::OkmBlock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -25,7 +26,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// The number of concurrent clients for each transport and cipher suite.
-const CLIENTS: usize = 6;
+const CLIENTS: usize = 4;
 
 /// Only the last bytes of a secret are searched for, because allocators overwrite the first ones.
 type Tail = [u8; 16];
@@ -44,7 +45,7 @@ impl KeyLog for Log {
 }
 
 impl Log {
-    /// Moves the logged secrets to `secrets`, and the keys that `suite`, if any, derives.
+    /// Moves the logged secrets to `secrets`, and what `suite`, if any, derives from them.
     fn drain(&self, peer: &str, suite: Option<SupportedCipherSuite>, secrets: &mut Secrets) {
         let logged = std::mem::take(&mut *self.0.lock().unwrap());
         assert!(!logged.is_empty(), "{peer} has logged nothing");
@@ -52,9 +53,15 @@ impl Log {
             secrets.insert(*secret.last_chunk().unwrap(), format!("{label} of {peer}"));
             let Some(SupportedCipherSuite::Tls13(suite)) = suite else { continue };
             let expander = suite.hkdf_provider.expander_for_okm(&OkmBlock::new(&secret));
-            for name in ["tls13 key", "tls13 quic key"] {
+            let key_len = suite.aead_alg.key_len();
+            for (name, length) in [
+                ("tls13 key", key_len),
+                ("tls13 quic key", key_len),
+                ("tls13 traffic upd", secret.len()),
+                ("tls13 quic ku", secret.len()),
+            ] {
                 // HKDF-Expand-Label (RFC 8446, section 7.1).
-                let mut key = vec![0; suite.aead_alg.key_len()];
+                let mut key = vec![0; length];
                 let lengths = [0, key.len() as u8, name.len() as u8];
                 expander.expand_slice(&[&lengths, name.as_bytes(), &[0]], &mut key).unwrap();
                 secrets.insert(*key.last_chunk().unwrap(), format!("{name} of {label} of {peer}"));
@@ -73,13 +80,12 @@ struct Client {
 }
 
 impl Client {
-    fn new(ca: &Path, suite: SupportedCipherSuite, is_quic: bool) -> Self {
-        let mut cipher_suites = vec![suite];
-        // QUIC needs this one for its Initial packets.
-        cipher_suites.extend(is_quic.then_some(cipher_suite::TLS13_AES_128_GCM_SHA256));
+    fn new(anchors: &[PathBuf], suite: SupportedCipherSuite, is_quic: bool) -> Self {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-        let provider = CryptoProvider { cipher_suites, ..default_provider() };
+        for anchor in anchors {
+            roots.add(CertificateDer::from_pem_file(anchor).unwrap()).unwrap();
+        }
+        let provider = CryptoProvider { cipher_suites: vec![suite], ..default_provider() };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[suite.version()])
             .unwrap()
@@ -189,6 +195,17 @@ fn secrets_of_closed_connections_are_not_in_the_proxys_memory() {
     let (key, certificate) = self_signed(&openssl, directory.path(), "upstream");
     let upstream_log = Arc::new(Log::default());
     let port = runtime.block_on(start_upstream(&key, &certificate, Arc::clone(&upstream_log)));
+    let rsa = directory.path().join("rsa.pem");
+    let run_in_directory = |command: &mut Command, arguments: &str| {
+        run(command.current_dir(&directory).args(arguments.split(' '))).success()
+    };
+    run_in_directory(
+        &mut Command::new(&openssl),
+        "req -x509 -newkey rsa:2048 -nodes -keyout rsa.key -out rsa.pem -subj /CN=localhost \
+         -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE",
+    );
+    let import = "key import --label rsa --usage tls-server --file rsa.key";
+    run_in_directory(&mut stack.hsm_as("web"), import);
     let mut proxy = ProxyProcess::start_with(&stack, directory.path(), "inner", |text, _| {
         let tables = format!(
             "[[upstream]]\nname = 'inner'\nservers = ['https://localhost:{port}']\n\
@@ -196,21 +213,17 @@ fn secrets_of_closed_connections_are_not_in_the_proxys_memory() {
              header = '10m'\nidle = '10m'\n[proxy]\nworkers = 1\nhttp3 = true\n"
         );
         text.replace("[proxy]\n", &tables)
+            .replace("cert = ", &format!("cert = [{rsa:?}, "))
+            .replace("\nto = ", "]\nto = ")
     });
     let pid = proxy.program().pid().as_raw_pid();
     let address = proxy.address;
 
-    let new_client = |(suite, is_quic)| Client::new(&stack.ca(), suite, is_quic);
-    let kinds = [
-        (cipher_suite::TLS13_AES_128_GCM_SHA256, false),
-        (cipher_suite::TLS13_AES_256_GCM_SHA384, false),
-        (cipher_suite::TLS13_CHACHA20_POLY1305_SHA256, false),
-        (cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, false),
-        (cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, false),
-        (cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, false),
-        (cipher_suite::TLS13_AES_128_GCM_SHA256, true),
-        (cipher_suite::TLS13_CHACHA20_POLY1305_SHA256, true),
-    ];
+    let anchors = [stack.ca(), rsa];
+    let new_client = |(suite, is_quic)| Client::new(&anchors, suite, is_quic);
+    let suites = default_provider().cipher_suites.into_iter();
+    let mut kinds: Vec<_> = suites.flat_map(|suite| [(suite, false), (suite, true)]).collect();
+    kinds.retain(|(suite, is_quic)| !is_quic || suite.tls13().is_some());
     let clients: Vec<_> = kinds.repeat(CLIENTS).into_iter().map(new_client).collect();
     wait::eventually("the worker can sign", || {
         runtime.block_on(new_client(kinds[0]).connect(address)).is_ok()
