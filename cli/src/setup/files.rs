@@ -6,7 +6,7 @@ use std::path::Path;
 
 use data_encoding::BASE64;
 use keycore_files::TomlError;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use zeroize::Zeroizing;
 
 use super::report::Report;
@@ -121,10 +121,12 @@ pub(super) fn read_text(path: &Path) -> Result<Zeroizing<String>, CliError> {
 pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, CliError> {
     let invalid = |problem| CliError::Content { path: path.to_owned(), problem, advice: None };
     let text = read_text(path)?;
-    toml::from_str(&text).map_err(|error| match error.message() {
-        // A missing key is not on any line.
-        message if message.starts_with("missing field") => invalid(message.to_owned()),
-        _ => invalid(TomlError::new::<T>(&text, &error).to_string()),
+    toml::from_str(&text).map_err(|error| {
+        // An error of the whole document, such as a missing key, is not on any line.
+        if error.span() == Some(0..0) && toml::from_str::<IgnoredAny>(&text).is_ok() {
+            return invalid(error.message().to_owned());
+        }
+        invalid(TomlError::new::<T>(&text, &error).to_string())
     })
 }
 
@@ -139,4 +141,25 @@ pub(super) fn missing_settings(path: &Path, problem: &str, lines: &str) -> CliEr
 
 pub(super) fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> CliError {
     move |source| CliError::Write { path: path.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_key_is_reported_without_a_line() {
+        #[derive(Debug, serde::Deserialize)]
+        struct Settings {
+            #[serde(rename = "uri")]
+            _uri: String,
+        }
+        let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
+        for (text, expected) in [("other = 1", "missing field `uri`"), ("= 1", "line 1: ")] {
+            fs::write(&file, text).unwrap();
+            let error = read_toml::<Settings>(file.path()).unwrap_err();
+            let CliError::Content { problem, .. } = error else { panic!("{error}") };
+            assert!(problem.starts_with(expected), "{problem}");
+        }
+    }
 }

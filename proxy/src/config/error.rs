@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use keycore_files::{NotText, correction, key_on_line, nearest, unknown_key};
+use toml::de::DeTable;
 
 use super::{Config, foreign_directives};
 
@@ -23,7 +24,7 @@ impl ConfigError {
         let message = error.message();
         let span = error.span();
         let improved = unknown_key_hint(message)
-            .or_else(|| array_of_tables_hint(text, span.as_ref()?, message))
+            .or_else(|| array_of_tables_hint(text, span.as_ref()?))
             .or_else(|| {
                 correction(text, span.clone()?, message, |changed| {
                     let Err(error) = toml::from_str::<Config>(changed) else { return Ok(()) };
@@ -140,12 +141,14 @@ fn table_with(key: &str) -> Option<&'static str> {
 }
 
 /// Returns a hint if an array of tables (`[[site]]`) was written as a single table or a value.
-fn array_of_tables_hint(text: &str, value: &Range<usize>, message: &str) -> Option<String> {
+fn array_of_tables_hint(text: &str, value: &Range<usize>) -> Option<String> {
     let line = text.get(..value.start)?.rfind('\n').map_or(0, |newline| newline + 1);
     let key = text[line..].trim_start_matches(['[', ' ']).split([']', ' ', '=', '.']).next()?;
-    let is_array_of_tables = message.ends_with("expected a sequence")
-        && ["site", "route", "upstream", "passthrough"].contains(&key);
-    is_array_of_tables.then(|| {
+    let is_array_of_tables = ["site", "route", "upstream", "passthrough"].contains(&key);
+    // `site` is also a key of routes, so the error must be in the top-level value.
+    let document = DeTable::parse(text).ok().filter(|_| is_array_of_tables)?;
+    let found = document.get_ref().get(key)?;
+    (found.span() == *value && !found.get_ref().is_array()).then(|| {
         format!(
             "each {key} is a table of its own, headed [[{key}]], with its keys on the lines below"
         )

@@ -200,10 +200,13 @@ async fn missing_etcd_flags_are_reported() {
         // A commit that exceeds the limits gets the same advice.
         let head = publish(&store, &[]).await;
         let mut long = record(1, Revision(0));
-        long.sealed = vec![1; 3_000_000];
-        let refused = store.commit(&commit_on(head, vec![put(&long)])).await;
-        let Ok(WriteOutcome::Refused(reason)) = refused else { panic!("{refused:?}") };
-        assert!(reason.contains(&missing), "{reason}");
+        // These exceed the limits of etcd and of gRPC, whose messages differ.
+        for length in [1_800_000, 3_000_000] {
+            long.sealed = vec![1; length];
+            let refused = store.commit(&commit_on(head, vec![put(&long)])).await;
+            let Ok(WriteOutcome::Refused(reason)) = refused else { panic!("{refused:?}") };
+            assert!(reason.contains(&missing), "{reason}");
+        }
         assert_eq!(store.look().await.unwrap().head, Some(head));
     }
 }

@@ -18,7 +18,11 @@ pub(super) fn describe<T: DeserializeOwned>(text: &str, error: &toml::de::Error)
         return format!("line {}: a slot begins with [[slot]], and its label is a key", index + 1);
     }
     let described = TomlError::new::<T>(text, error);
-    if text.as_bytes()[..start].ends_with(b"\\") || error.message().contains("unicode value") {
+    // The error of a Unicode escape, as in "C:\Users", is at its first invalid digit.
+    let before = text.get(..start).unwrap_or_default();
+    let before_digits = before.trim_end_matches(|digit: char| digit.is_ascii_hexdigit());
+    if before.ends_with('\\') || [r"\u", r"\U", r"\x"].iter().any(|it| before_digits.ends_with(it))
+    {
         return format!("line {}: {BACKSLASH_ADVICE}", described.line());
     }
     described.to_string()
