@@ -32,6 +32,7 @@ use tracing::warn;
 
 pub(crate) use body::{FileBody, FileStream};
 pub(crate) use cache::FileCache;
+pub(crate) use exposed::ExposedFiles;
 use lookup::{Directory, LookupError, Representation};
 use root::IoMode;
 
@@ -85,6 +86,7 @@ impl FileServer {
         settings: &SiteSettings,
         upstreams: &ServerGroups,
         files: &FileLoader<'_>,
+        exposed: &ExposedFiles,
     ) -> Self {
         let fallback = settings.fallback.as_ref();
         let may_hang = files.read(root, is_remote).unwrap_or_else(|error| {
@@ -99,7 +101,11 @@ impl FileServer {
         Self {
             may_hang,
             blocking_lookups: Arc::new(Semaphore::new(MAX_BLOCKING_LOOKUPS)),
-            directory: Arc::new(Directory { root: root.into(), index: settings.index.clone() }),
+            directory: Arc::new(Directory {
+                root: root.into(),
+                index: settings.index.clone(),
+                blocklist: exposed.blocklist(root),
+            }),
             precompressed: settings.precompressed,
             dotfiles: settings.dotfiles,
             fallback_page: match fallback {
@@ -235,9 +241,9 @@ pub(crate) fn roots(config: &Config) -> BTreeSet<&Path> {
 
 /// Returns a warning for each root that this process can't read. That is no error, because a
 /// deployment may create the root later. Also warns about private files below a root.
-pub(crate) fn root_warnings(config: &Config) -> Vec<String> {
+pub(crate) fn root_warnings(config: &Config, exposed: &ExposedFiles) -> Vec<String> {
     let check = |root: &Path| Some(root_warning(root, &file_io::call(root, is_remote).err()?));
-    roots(config).into_iter().filter_map(check).chain(exposed::warnings(config)).collect()
+    roots(config).into_iter().filter_map(check).chain(exposed.warnings.iter().cloned()).collect()
 }
 
 /// Whether a root is on one of the [`REMOTE_FILE_SYSTEMS`]. Fails if it can't be entered.
@@ -335,7 +341,7 @@ mod tests {
             let root = directory.path().join(name);
             let text =
                 format!("[[site]]\nhost = 'a'\ncert = '/c'\nto = 'files:{}'", root.display());
-            let warnings = root_warnings(&Config::parse(&text).unwrap());
+            let warnings = root_warnings(&Config::parse(&text).unwrap(), &ExposedFiles::default());
             assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
             assert!(expected.is_none_or(|cause| warnings[0].contains(cause)), "{warnings:?}");
         }

@@ -71,7 +71,10 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         // The other checks have no timeouts.
         start_errors.push("a file does not respond, so the other checks were skipped".to_owned());
         let sites = error_report("start", start_errors).into_iter().collect();
-        return Report { sites, warnings: files::root_warnings(config) };
+        return Report {
+            sites,
+            warnings: files::root_warnings(config, &files::ExposedFiles::new(config)),
+        };
     }
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
@@ -111,7 +114,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(keys.query_warnings())
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config))
-        .chain(files::root_warnings(config))
+        .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))
         .chain(spool::directory_warning(config))
         .chain(Exporter::warning(&config.traces))
         .chain(acme::config_warnings(config))

@@ -86,7 +86,7 @@ mod tests {
     const LATER: u64 = 1 << 33;
 
     fn directory(root: &Path) -> Arc<Directory> {
-        Arc::new(Directory { root: root.to_owned(), index: Vec::new() })
+        Arc::new(Directory { root: root.to_owned(), index: Vec::new(), blocklist: None })
     }
 
     /// Looks up a file that is not cached, and returns whether it is cached afterwards.

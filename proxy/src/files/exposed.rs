@@ -1,8 +1,11 @@
-//! Finds the proxy's own private files below the roots that it serves.
+//! Finds the proxy's own private files below its roots, so that they are not served.
 //!
 //! File modes don't protect them, because the process that serves files must read them too.
 
-use std::collections::{BTreeSet, HashMap};
+use std::cell::LazyCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ffi::{OsStr, OsString};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,38 +16,72 @@ use super::{is_hidden, roots};
 use crate::config::{Config, Destination, SiteSettings};
 use crate::file_io;
 
-/// Returns a warning for each private file that a `files:` destination could serve.
-pub(super) fn warnings(config: &Config) -> Vec<String> {
-    let roots = roots(config);
-    if roots.is_empty() {
-        return Vec::new();
-    }
-    let mut by_target = HashMap::<_, Vec<_>>::new();
-    for (root, target) in resolve(roots.into_iter().map(Path::to_owned).collect()) {
-        by_target.entry(target).or_default().push(root);
-    }
-    let mut dotfile_roots = None;
-    let mut warnings = Vec::new();
-    for (file, target) in resolve(private_files(config).into_iter().collect()) {
-        let mut is_dotfile = false;
-        for (path, parent) in target.ancestors().zip(target.ancestors().skip(1)) {
-            is_dotfile |= path.file_name().is_some_and(|name| is_hidden(name.as_bytes()));
-            let serving = by_target.get(parent).into_iter().flatten().find(|root| {
-                !is_dotfile
-                    || dotfile_roots.get_or_insert_with(|| with_dotfiles(config)).contains(*root)
-            });
-            if let Some(root) = serving {
-                warnings.push(format!(
-                    "clients may be able to download {}, because it is below files:{}; move it \
-                     out of that directory, and replace any secrets in it",
+/// The private files below each root of a configuration.
+#[derive(Default)]
+pub(crate) struct ExposedFiles {
+    by_root: HashMap<PathBuf, Arc<Blocklist>>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// The files that one root must not serve.
+#[derive(Default)]
+pub(super) struct Blocklist {
+    /// Canonical paths relative to the root, in lower case, because a file system may ignore case.
+    /// Unlike inode numbers, they stay valid when a file or the root is replaced.
+    paths: HashSet<OsString>,
+}
+
+impl ExposedFiles {
+    pub(crate) fn new(config: &Config) -> Self {
+        let roots = roots(config);
+        if roots.is_empty() {
+            return Self::default();
+        }
+        let mut by_target = HashMap::<_, Vec<_>>::new();
+        for (root, target) in resolve(roots.into_iter().map(Path::to_owned).collect()) {
+            by_target.entry(target).or_default().push(root);
+        }
+        let dotfile_roots = LazyCell::new(|| with_dotfiles(config));
+        let mut by_root = HashMap::<_, Blocklist>::new();
+        let mut warnings = Vec::new();
+        for (file, target) in resolve(private_files(config).into_iter().collect()) {
+            let mut serving = None;
+            for parent in target.ancestors().skip(1) {
+                let Ok(below) = target.strip_prefix(parent) else { continue };
+                let is_dotfile = below.iter().any(|name| is_hidden(name.as_bytes()));
+                let roots = by_target.get(parent).into_iter().flatten();
+                for root in roots.filter(|root| !is_dotfile || dotfile_roots.contains(*root)) {
+                    let blocklist = by_root.entry(root.clone()).or_default();
+                    blocklist.paths.insert(below.as_os_str().to_ascii_lowercase());
+                    serving.get_or_insert(root);
+                }
+            }
+            warnings.extend(serving.map(|root| {
+                format!(
+                    "{} is below files:{}; the proxy does not serve it, but would serve a copy, \
+                     such as an editor's backup; move it out of that directory",
                     file.display(),
                     root.display()
-                ));
-                break;
-            }
+                )
+            }));
         }
+        let by_root = by_root.into_iter().map(|(root, list)| (root, Arc::new(list))).collect();
+        Self { by_root, warnings }
     }
-    warnings
+
+    pub(super) fn blocklist(&self, root: &Path) -> Option<Arc<Blocklist>> {
+        self.by_root.get(root).cloned()
+    }
+}
+
+impl Blocklist {
+    /// Whether a path relative to `root` leads to a private file, or out of the root. Blocks.
+    pub(super) fn contains(&self, root: &Path, relative: &[u8]) -> io::Result<bool> {
+        let root = root.canonicalize()?;
+        let target = root.join(OsStr::from_bytes(relative)).canonicalize()?;
+        let Ok(below) = target.strip_prefix(&root) else { return Ok(true) };
+        Ok(self.paths.contains(&below.as_os_str().to_ascii_lowercase()))
+    }
 }
 
 /// Returns the configuration file, and the files that it names which may contain secrets.
@@ -123,7 +160,11 @@ mod tests {
             let text =
                 format!("[[site]]\nhost = 'a'\ncert = '/c'\nto = 'files:TOP/current'\n{keys}");
             let config = Config::parse(&text.replace("TOP", top.path().to_str().unwrap())).unwrap();
-            assert_eq!(warnings(&config).len(), usize::from(is_reported), "{keys}");
+            assert_eq!(
+                ExposedFiles::new(&config).warnings.len(),
+                usize::from(is_reported),
+                "{keys}"
+            );
         }
     }
 }

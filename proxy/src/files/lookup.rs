@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use rustix::io::Errno;
 
+use super::exposed::Blocklist;
 use super::media_type;
 use super::root::{IoMode, Root};
 use super::validators;
@@ -30,6 +31,8 @@ const MIN_AGE: u64 = 3;
 pub(super) struct Directory {
     pub(super) root: PathBuf,
     pub(super) index: Vec<String>,
+    /// Present only if the root contains private files.
+    pub(super) blocklist: Option<Arc<Blocklist>>,
 }
 
 /// A file that was selected for a request, with the values of its headers.
@@ -97,6 +100,13 @@ impl Directory {
             Some(opened) => regular(opened)?,
             None => self.open_index(&root, &mut path)?,
         };
+        if let Some(blocklist) = &self.blocklist {
+            if mode == IoMode::Cached {
+                return Err(LookupError::WouldBlock);
+            } else if blocklist.contains(&self.root, &path)? {
+                return Err(LookupError::NotFound);
+            }
+        }
         let content_type = media_type::for_path(&path);
         let index_path = is_index.then(|| path.clone());
         let mut coding = None;
@@ -270,7 +280,8 @@ mod tests {
         fs::write(path("private"), "").unwrap();
         chmod("a", 0o100).unwrap();
         chmod("private", 0).unwrap();
-        let directory = Directory { root: top.path().to_owned(), index: vec!["index".into()] };
+        let directory =
+            Directory { root: top.path().to_owned(), index: vec!["index".into()], blocklist: None };
         let unprivileged = std::thread::spawn(move || {
             // Root would ignore the modes. This affects only the calling thread.
             let mut sets = capabilities(None).unwrap();

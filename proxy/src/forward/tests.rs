@@ -56,6 +56,7 @@ use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};
 use crate::file_loader::FileLoader;
+use crate::files::ExposedFiles;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::sites::build::SiteBuilder;
@@ -89,8 +90,16 @@ pub(crate) fn site_of(config: &Config, settings: &crate::SiteSettings) -> Site {
     let files = &FileLoader::default();
     let (_, rules) =
         &config.sites_with_routes().find(|(site, _)| site.host == settings.host).unwrap();
-    let builder =
-        SiteBuilder { config, rules, upstreams, passwords, files, handler: None, previous: None };
+    let builder = SiteBuilder {
+        config,
+        rules,
+        upstreams,
+        passwords,
+        files,
+        exposed: &ExposedFiles::new(config),
+        handler: None,
+        previous: None,
+    };
     builder.build(&mut site, settings).unwrap();
     site
 }
@@ -156,6 +165,7 @@ impl Proxy {
             upstreams,
             passwords,
             files,
+            exposed: &ExposedFiles::new(&config),
             handler: None,
             previous: None,
         };

@@ -106,8 +106,9 @@ impl SharedResources {
         let mut errors = Vec::new();
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let passwords = self.password_files.loader();
+        let exposed = files::ExposedFiles::new(config);
         let (sites, staples) =
-            self.sites(&mut loader, config, &upstreams, &passwords, &mut errors)?;
+            self.sites(&mut loader, config, &upstreams, &passwords, &exposed, &mut errors)?;
         let refusing = loader.sites.values().filter(|site| site.lacks_file()).count();
         let is_enough = match required {
             Required::AllFiles => false,
@@ -124,8 +125,9 @@ impl SharedResources {
             directories,
             ..
         } = loader;
-        let storage =
-            files::root_warnings(config).into_iter().chain(spool::directory_warning(config));
+        let storage = files::root_warnings(config, &exposed)
+            .into_iter()
+            .chain(spool::directory_warning(config));
         for warning in config.warnings().into_iter().chain(storage).chain(passwords.warnings()) {
             tracing::warn!("{warning}");
         }
@@ -168,12 +170,14 @@ impl SharedResources {
         config: &Config,
         upstreams: &ServerGroups,
         passwords: &PasswordLoader<'_>,
+        exposed: &files::ExposedFiles,
         errors: &mut Vec<StartError>,
     ) -> Result<(Arc<Sites>, Vec<Staple>), StartError> {
         let mut sites = Sites::new();
         let mut staples = Vec::new();
         for site in config.sites_with_routes() {
-            let (site, staple) = self.site(loader, config, site, upstreams, passwords, errors)?;
+            let (site, staple) =
+                self.site(loader, config, site, upstreams, (passwords, exposed), errors)?;
             sites.add(site);
             staples.extend(staple);
         }
@@ -199,8 +203,17 @@ impl SharedResources {
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let mut sites = Sites::new();
         let passwords = self.password_files.loader();
+        // These sites serve no requests.
+        let exposed = files::ExposedFiles::default();
         for site in config.sites_with_routes() {
-            match self.site(&mut loader, config, site, &upstreams, &passwords, &mut errors) {
+            match self.site(
+                &mut loader,
+                config,
+                site,
+                &upstreams,
+                (&passwords, &exposed),
+                &mut errors,
+            ) {
                 Ok((site, _)) => sites.add(site),
                 Err(error) => errors.push(error),
             }
@@ -216,7 +229,7 @@ impl SharedResources {
         config: &Config,
         (settings, rules): (&SiteSettings, Vec<Cow<'_, RouteRule>>),
         upstreams: &ServerGroups,
-        passwords: &PasswordLoader<'_>,
+        (passwords, exposed): (&PasswordLoader<'_>, &files::ExposedFiles),
         errors: &mut Vec<StartError>,
     ) -> Result<(Site, Option<Staple>), StartError> {
         let files = loader.loader;
@@ -243,6 +256,7 @@ impl SharedResources {
             upstreams,
             passwords,
             files,
+            exposed,
             handler: self.handler(settings),
             previous: previous.map(|site| &**site).filter(|site| site.name() == name),
         };

@@ -9,7 +9,7 @@ use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
 use crate::config::{Config, Destination, Rate, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
-use crate::files::FileServer;
+use crate::files::{ExposedFiles, FileServer};
 use crate::header_name::FoldedName;
 use crate::http::headers::IdentityHeaders;
 use crate::http::policy::{HttpPolicy, error_pages};
@@ -25,6 +25,7 @@ pub(crate) struct SiteBuilder<'a> {
     pub(crate) upstreams: &'a ServerGroups,
     pub(crate) passwords: &'a PasswordLoader<'a>,
     pub(crate) files: &'a FileLoader<'a>,
+    pub(crate) exposed: &'a ExposedFiles,
     /// Replaces the site's `to`.
     pub(crate) handler: Option<&'a Handler>,
     /// The same site before a reload.
@@ -118,7 +119,8 @@ impl SiteBuilder<'_> {
             }
             Destination::Respond(status) => Upstream::Handler(Handler::fixed(*status, settings)),
             Destination::Files(root) => {
-                let server = FileServer::new(root, settings, self.upstreams, self.files);
+                let server =
+                    FileServer::new(root, settings, self.upstreams, self.files, self.exposed);
                 Upstream::Handler(Handler::files(server))
             }
             Destination::Server(_) | Destination::Upstream(_) => {

@@ -464,3 +464,27 @@ fn large_files_are_streamed_and_aborted_if_they_shrink() {
         }
     });
 }
+
+#[test]
+fn the_proxys_own_credentials_are_not_served() {
+    on_worker(async {
+        let tree = Tree::new(&["www/public", "www/a/password", "www/a/index.html"]);
+        symlink("a", tree.path("www/alias")).unwrap();
+        let proxy = tree.proxy(
+            "[[route]]\npath = '/nested/'\nto = 'files:TOP/www/a'\nstrip-prefix = true\n\
+             [hsm]\npassword-file = 'TOP/www/a/password'",
+        );
+        let cases = [
+            ("GET /public", "200 www/public"),
+            ("GET /alias/", "200 www/a/index.html"),
+            ("GET /nested/", "200 www/a/index.html"),
+            ("GET /a/password", "404"),
+            ("GET /alias/%70assword", "404"),
+            ("GET /nested/password", "404"),
+        ];
+        check(&proxy, &cases).await;
+        tree.write("new", "another password");
+        fs::rename(tree.path("new"), tree.path("www/a/password")).unwrap();
+        check(&proxy, &cases).await;
+    });
+}
