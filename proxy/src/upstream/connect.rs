@@ -86,14 +86,14 @@ struct Inner {
     expires: Instant,
     /// Only for HTTP/2.
     sharing: Option<Sharing>,
-    permit: Cell<Option<OwnedSemaphorePermit>>,
+    permit: Cell<OwnedSemaphorePermit>,
 }
 
 impl Connection {
-    /// Connects to one address of the server, within the connect timeout. The
-    /// connection holds `permit` until it is closed. `only_http1` is for requests that HTTP/2 can't
-    /// carry. If the server expects a PROXY header, the header names `client`, or uses the `LOCAL`
-    /// command if there is none.
+    /// Connects to one address of the server, within the connect timeout. The connection holds
+    /// `permit` until it is closed. `only_http1` is for requests that HTTP/2 can't carry. If the
+    /// server expects a PROXY header, the header names `client`, or uses the `LOCAL` command if
+    /// there is none.
     pub(super) async fn open(
         server: &Server,
         endpoint: &Endpoint,
@@ -156,7 +156,7 @@ impl Connection {
             has_alpn,
             expires,
             sharing,
-            permit: Cell::new(Some(permit)),
+            permit: Cell::new(permit),
         };
         Ok(Self { sender, inner: Rc::new(inner), response_timer: None })
     }
@@ -193,7 +193,7 @@ impl Connection {
     }
 
     /// Whether this is an HTTP/2 connection with room for a request. It may be
-    /// [retired](Self::release_if_retired).
+    /// [retired](Self::is_retired).
     pub(super) fn admits(&self, demand: Demand, scope: Scope) -> bool {
         self.sharing().is_some_and(|sharing| sharing.admits(demand, scope, self.streams()))
     }
@@ -209,17 +209,17 @@ impl Connection {
         now >= self.inner.expires && self.inner.login.borrow().is_none()
     }
 
-    /// Returns whether an HTTP/2 connection must not get further requests. If so, it also stops
-    /// counting against the connection limit: one long stream could otherwise block its successor.
-    pub(super) fn release_if_retired(&self, now: Instant) -> bool {
-        let is_retired = self.inner.is_retired.get()
+    /// Whether an HTTP/2 connection must not get further requests.
+    pub(super) fn is_retired(&self, now: Instant) -> bool {
+        self.inner.is_retired.get()
             || self.is_closed()
             || self.is_expired(now)
-            || self.sharing().is_some_and(Sharing::is_exhausted);
-        if is_retired {
-            self.inner.permit.set(None);
-        }
-        is_retired
+            || self.sharing().is_some_and(Sharing::is_exhausted)
+    }
+
+    /// Releases the connection's permit, and holds `permit` instead.
+    pub(super) fn replace_permit(&self, permit: OwnedSemaphorePermit) {
+        self.inner.permit.set(permit);
     }
 
     /// The state of an HTTP/2 connection.

@@ -32,6 +32,9 @@ use queue::Queue;
 /// The number of HTTP/2 connections from which clients share them.
 const MAX_UNSHARED_CONNECTIONS: usize = 256;
 
+/// How many retired HTTP/2 connections may finish their requests outside the connection limit.
+const MAX_DRAINING_CONNECTIONS: usize = 64;
+
 /// How many characters of a path are logged. The path may have 64 KiB.
 const MAX_LOGGED_PATH_CHARS: usize = 200;
 
@@ -61,11 +64,15 @@ pub(super) struct Pool {
     in_flight: Cell<u32>,
     waiting: Cell<usize>,
     queue: Queue,
+    /// Held by the one waiting request that [rechecks](Self::recheck) the HTTP/2 connections.
+    recheck_lock: Mutex<()>,
     /// Idle HTTP/1.1 connections. The most recently used one is at the back and is taken first, so
     /// that surplus ones expire at the front.
     idle: RefCell<VecDeque<Idle>>,
     /// Limits the number of connections, both active and idle.
     permits: Arc<Semaphore>,
+    /// The permits that retired HTTP/2 connections get in exchange for theirs.
+    draining_permits: Arc<Semaphore>,
     max_idle: usize,
     max_age: Duration,
     sweeping: Cell<bool>,
@@ -104,8 +111,10 @@ impl Pool {
             in_flight: Cell::new(0),
             waiting: Cell::new(0),
             queue: Queue::default(),
+            recheck_lock: Mutex::default(),
             idle: RefCell::default(),
             permits: Arc::new(Semaphore::new(connections)),
+            draining_permits: Arc::new(Semaphore::new(MAX_DRAINING_CONNECTIONS)),
             max_idle: settings.idle_connections,
             max_age: settings.idle,
             sweeping: Cell::new(false),
@@ -198,11 +207,23 @@ impl Pool {
                 Scope::SameClient => candidates.next(),
                 Scope::AnyClient => candidates.min_by_key(|(_, connection)| connection.streams()),
             }?;
-            if !connection.release_if_retired(Instant::now()) {
+            if !self.release_if_retired(connection, Instant::now()) {
                 return connection.share(demand);
             }
             shared.remove(index);
         }
+    }
+
+    /// Returns whether an HTTP/2 connection is retired, in which case the caller must remove it.
+    ///
+    /// It then stops counting against the connection limit, since one long stream could otherwise
+    /// block its successor. Clients can retire connections at will, so this exemption is limited.
+    fn release_if_retired(&self, connection: &Connection, now: Instant) -> bool {
+        let is_retired = connection.is_retired(now);
+        if is_retired && let Ok(permit) = Arc::clone(&self.draining_permits).try_acquire_owned() {
+            connection.replace_permit(permit);
+        }
+        is_retired
     }
 
     /// Returns the suitable HTTP/1.1 connection that was used last.
@@ -438,7 +459,8 @@ async fn sweep(pool: Weak<Pool>, max_age: Duration) {
                     && !connection.is_orphaned()
                     && unused <= pool.max_idle)
         };
-        shared.retain(|connection| !connection.release_if_retired(now) && is_alive(connection));
+        shared
+            .retain(|connection| !pool.release_if_retired(connection, now) && is_alive(connection));
         if idle.is_empty() && shared.is_empty() {
             pool.sweeping.set(false);
             return;

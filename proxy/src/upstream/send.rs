@@ -17,7 +17,7 @@ use super::login::Credentials;
 use super::no_response::{NoResponse, is_repeatable};
 use super::pool::{InFlight, Pool};
 use super::{Settings, UpstreamBody, UpstreamResponse, framing};
-use crate::config::UpstreamScheme;
+use crate::config::{UpstreamProtocol, UpstreamScheme};
 use crate::http::body::{ContinueGate, Progress, RequestBody};
 use crate::http::headers;
 use crate::http::respond::ForwardError;
@@ -135,13 +135,17 @@ pub(super) async fn send(
             Some(connection) => connection,
             None => {
                 let opened = if credentials.is_some() {
-                    Box::pin(pool.open_for_login(settings, client, &request, only_http1)).await
+                    Box::pin(pool.open_for_login(settings, client, only_http1)).await
                 } else {
                     Box::pin(pool.open(settings, client, &request, only_http1)).await
                 };
                 match opened {
                     Ok(connection) => connection,
                     Err(failure) => {
+                        if matches!(failure, ForwardError::NoUpgrade) {
+                            // The server lacks HTTP/1.1, so all further requests would fail.
+                            pool.wants_http1.set(false);
+                        }
                         let outgoing = Outgoing { request, progress, continue_gate, timeout };
                         let retry = Some(resends.retry(outgoing));
                         return Err(SendError { failure: failed(failure), retry });
@@ -217,7 +221,8 @@ pub(super) async fn send(
             lease.connection().retire();
         }
         in_flight = lease.release();
-        let wants_http1 = is_http2 && !only_http1 && error.wants_http1();
+        let is_negotiated = pool.server().url.protocol() == UpstreamProtocol::Negotiated;
+        let wants_http1 = is_http2 && is_negotiated && !only_http1 && error.wants_http1();
         let may_repeat = wants_http1 || ((is_reused || can_fail_over) && error.is_closed());
         let stage = error.stage();
         let NoResponse { error, unsent, repeatable, .. } = error;

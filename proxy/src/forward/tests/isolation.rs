@@ -359,6 +359,78 @@ fn a_shared_connection_is_replaced_before_it_has_many_resets() {
 }
 
 #[test]
+fn a_client_that_retires_connections_can_exceed_the_limit_by_only_64() {
+    on_worker(async {
+        let server = Server::new(|_| {}).await;
+        let proxy = proxy(&server.url, "max-connections = 1\nmax-pending = 0");
+        let mut client = Client::new(&proxy).await;
+        let mut open = Vec::new();
+        loop {
+            let response = client.start(request("/open"), true).await.0.await.unwrap();
+            if response.status() == 503 {
+                break;
+            }
+            // The first stream of each connection stays open, and the others are cancelled.
+            if server.connections.get() > open.len() {
+                open.push(response);
+                assert!(open.len() <= 65);
+                client = Client::new(&proxy).await;
+            }
+        }
+        assert_eq!(server.connections.get(), 65);
+    });
+}
+
+#[test]
+fn requests_that_time_out_at_the_connection_limit_get_503() {
+    on_worker(async {
+        let server = Server::new(|server| _ = server.max_concurrent_streams(1)).await;
+        let proxy = proxy(&server.url, "max-connections = 1");
+        let client = Client::new(&proxy).await;
+        let _open = client.get("/open").await;
+        tokio::time::pause();
+        let mut responses = Vec::new();
+        for _ in 0..4 {
+            responses.push(client.start(request("/"), true).await.0);
+        }
+        for response in responses {
+            assert_eq!(response.await.unwrap().status(), 503);
+        }
+    });
+}
+
+#[test]
+fn a_waiting_request_proceeds_when_a_frame_makes_room() {
+    for is_goaway in [false, true] {
+        on_worker(async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("h2c://{}", listener.local_addr().unwrap());
+            let proxy = proxy(&url, "max-connections = 1");
+            let client = Client::new(&proxy).await;
+            let _first = client.start(request("/"), true).await;
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.set_nodelay(true).unwrap();
+            stream.read_exact(&mut [0; 24]).await.unwrap();
+            stream.write_all(&stream_limit(1)).await.unwrap();
+            expect_frame(&mut stream, 1).await;
+            let _second = client.start(request("/"), true).await;
+            // The second request joins the queue during these pings.
+            for _ in 0..5 {
+                stream.write_all(&frame(6, 0, 0, &[0; 8])).await.unwrap();
+                expect_frame(&mut stream, 6).await;
+            }
+            if is_goaway {
+                stream.write_all(&frame(7, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0])).await.unwrap();
+                listener.accept().await.unwrap();
+            } else {
+                stream.write_all(&stream_limit(10)).await.unwrap();
+                expect_frame(&mut stream, 1).await;
+            }
+        });
+    }
+}
+
+#[test]
 fn busy_connections_are_replaced_after_an_hour() {
     let test = async {
         let server = Server::new(|_| {}).await;

@@ -27,6 +27,9 @@ const INTERNAL_ERROR: u32 = 2;
 /// The error code `REFUSED_STREAM`.
 const REFUSED_STREAM: u32 = 7;
 
+/// The error code `HTTP_1_1_REQUIRED`.
+const HTTP_1_1_REQUIRED: u32 = 13;
+
 /// How an HTTP/2 server reacts to each request.
 #[derive(Debug, Clone, Copy)]
 enum Reaction {
@@ -204,6 +207,18 @@ fn a_server_that_keeps_refusing_is_left_for_the_next() {
             assert_eq!((server.failed.get(), seen.count()), (4, 1));
             assert!(seen.last().ends_with("\r\n\r\n4\r\nbody\r\n0\r\n\r\n"), "{}", seen.last());
             assert_eq!(status(&send(&server.proxy(""), request).await), 502);
+        }
+    });
+}
+
+#[test]
+fn a_demand_for_http1_does_not_disable_a_server_that_has_only_http2() {
+    on_worker(async {
+        let server = Server::start(Reaction::Reset(HTTP_1_1_REQUIRED), usize::MAX, 1).await;
+        let proxy = server.proxy("");
+        for count in 1..=2 {
+            assert_eq!(status(&send(&proxy, "POST /").await), 502);
+            assert_eq!(server.failed.get(), count);
         }
     });
 }

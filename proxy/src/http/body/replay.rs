@@ -15,7 +15,10 @@ use super::{BodyError, ClientBody};
 /// so it often covers all that was sent of a larger upload.
 const MAX_BODY_BYTES: usize = 256 * 1024;
 
-/// The most memory that a worker uses for all kept bodies.
+/// Bodies up to this size are always kept, so that stalled uploads can't make other requests fail.
+const MAX_SMALL_BODY_BYTES: usize = 16 * 1024;
+
+/// The most memory that a worker uses for all larger bodies.
 const MAX_WORKER_BYTES: usize = 32 << 20;
 
 thread_local! {
@@ -44,12 +47,13 @@ impl Recording {
         };
         let length = self.data.len() + data.len();
         let capacity = length.next_power_of_two();
-        let total = WORKER_BYTES.get() - self.reserved + capacity;
+        let reserved = if length > MAX_SMALL_BODY_BYTES { capacity } else { 0 };
+        let total = WORKER_BYTES.get() - self.reserved + reserved;
         if length > MAX_BODY_BYTES || total > MAX_WORKER_BYTES {
             return false;
         }
         WORKER_BYTES.set(total);
-        self.reserved = capacity;
+        self.reserved = reserved;
         // Copied, because a small frame can keep a large read buffer alive.
         self.data.reserve_exact(capacity - self.data.len());
         self.data.extend_from_slice(data);
@@ -116,7 +120,9 @@ mod tests {
             assert!(!recording.push(Some(&byte)));
             recordings.push(recording);
         }
-        assert!(!Recording::default().push(Some(&byte)));
+        let mut small = Recording::default();
+        assert!(small.push(Some(&Frame::data(Bytes::from(vec![0; MAX_SMALL_BODY_BYTES])))));
+        assert!(!small.push(Some(&byte)));
         recordings.pop();
         assert!(Recording::default().push(Some(&full)));
     }

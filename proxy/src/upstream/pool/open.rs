@@ -1,8 +1,10 @@
 //! Gets a connection for a request that found none in the pool.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::Request;
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
@@ -17,6 +19,9 @@ use crate::upstream::Settings;
 use crate::upstream::connect::Connection;
 use crate::upstream::login::Login;
 use crate::upstream::sharing::Demand;
+
+/// How often the HTTP/2 connections are checked while requests wait at the connection limit.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The kind of connection that a request needs.
 #[derive(Clone, Copy)]
@@ -37,7 +42,6 @@ impl Pool {
         self: &Rc<Self>,
         settings: &Settings,
         client: &Rc<ClientConnection>,
-        _request: &Request<RequestBody>,
         only_http1: bool,
     ) -> Result<Connection, ForwardError> {
         if self.server.url.protocol() == UpstreamProtocol::Negotiated {
@@ -98,7 +102,11 @@ impl Pool {
             Err(_) => {
                 let _waiting = self.register_waiter()?;
                 let connect_lock = timeout(settings.connect, connect_lock.lock()).await;
-                connect_lock.map_err(|_| ForwardError::ConnectTimeout(settings.connect))?
+                connect_lock.map_err(|_| match self.opening.get() {
+                    // The lock's holder waits at the limit, which is not the server's fault.
+                    0 => ForwardError::ConnectionLimit(settings.connect),
+                    _ => ForwardError::ConnectTimeout(settings.connect),
+                })?
             }
         };
         match self.take_shared(demand, |connection| is_free_for(connection, client)) {
@@ -163,6 +171,7 @@ impl Pool {
                     () = sleep(settings.connect) => {
                         return Err(ForwardError::ConnectionLimit(settings.connect));
                     }
+                    never = self.recheck(), if self.speaks_http2.get() => match never {},
                 }
             }
         };
@@ -186,6 +195,16 @@ impl Pool {
             self.serve_waiters();
         }
         Ok(stream)
+    }
+
+    /// Serves waiting requests periodically. A GOAWAY, SETTINGS or WINDOW_UPDATE frame can make
+    /// room for them although no request has ended.
+    async fn recheck(&self) -> Infallible {
+        let _guard = self.recheck_lock.lock().await;
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            self.serve_waiters();
+        }
     }
 
     /// Connects to the server and, for HTTP/2, waits for its limits.
@@ -239,7 +258,7 @@ impl Pool {
         let now = Instant::now();
         let mut shared = self.shared.borrow_mut();
         let before = shared.len();
-        shared.retain(|connection| !connection.release_if_retired(now));
+        shared.retain(|connection| !self.release_if_retired(connection, now));
         shared.len() < before
     }
 
