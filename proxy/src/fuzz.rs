@@ -6,7 +6,7 @@ pub use crate::fuzz_target::Target;
 pub use crate::peers::proxy_protocol::fuzz::PROXY_HEADER;
 pub use crate::sites::routes::fuzz::PATH;
 pub use crate::tls::handshake::QUIC_PADDING;
-pub use crate::upstream::UPSTREAM_RESPONSE;
+pub use crate::upstream::{UPSTREAM_FRAMES, UPSTREAM_RESPONSE};
 
 #[cfg(test)]
 mod tests {
@@ -55,6 +55,11 @@ mod tests {
     #[test]
     fn upstream_response() {
         mutate(&UPSTREAM_RESPONSE);
+    }
+
+    #[test]
+    fn upstream_frames() {
+        mutate(&UPSTREAM_FRAMES);
     }
 
     #[test]

@@ -55,6 +55,8 @@ use crate::throttle::Throttle;
 pub(crate) use body::UpstreamBody;
 pub(crate) use checks::check_health;
 pub(crate) use executor::Executor;
+#[cfg(any(test, feature = "fuzzing"))]
+pub use frames::fuzz::UPSTREAM_FRAMES;
 pub use group::ServerGroup;
 pub(crate) use groups::ServerGroups;
 #[cfg(any(test, feature = "fuzzing"))]

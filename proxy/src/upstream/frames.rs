@@ -1,5 +1,8 @@
 //! Follows the frames of an HTTP/2 connection, for the state that hyper does not expose.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) mod fuzz;
+
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::pin::Pin;
