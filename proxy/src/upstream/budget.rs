@@ -84,6 +84,7 @@ impl RetryBudget {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::body::RequestBody;
 
     #[test]
     fn retries_are_limited_to_a_fifth_plus_the_initial_balance() {
@@ -94,5 +95,24 @@ mod tests {
             retries += u32::from(budget.withdraw());
         }
         assert!((200..=211).contains(&retries), "{retries}");
+    }
+
+    #[test]
+    fn a_long_healthy_period_saves_at_most_a_hundred_retries() {
+        let budget = RetryBudget::new();
+        (0..10_000).for_each(|_| budget.deposit());
+        assert_eq!((0..1000).filter(|_| budget.withdraw()).count(), 100);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failover_ends_a_timeout_after_the_first_failure() {
+        let mut failover = Failover::new(1, Duration::from_secs(60));
+        for (seconds, is_admitted) in [(100, true), (30, true), (29, true), (1, false)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            let request = Box::new(http::Request::new(RequestBody::empty()));
+            let outgoing = Outgoing { request, progress: None, continue_gate: None, timeout: None };
+            let admitted = failover.admit(Retry::Unprocessed(outgoing), &RetryBudget::new());
+            assert_eq!(admitted.is_some(), is_admitted, "{seconds}");
+        }
     }
 }

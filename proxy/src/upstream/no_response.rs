@@ -105,3 +105,57 @@ impl fmt::Display for GoAway {
 pub(super) fn is_repeatable(request: &Request<RequestBody>) -> bool {
     request.method().is_idempotent() && request.body().is_empty()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use bytes::Bytes;
+    use h2::Reason;
+    use http_body_util::{BodyExt, Empty};
+    use hyper::client::conn::http2;
+    use hyper_util::rt::TokioIo;
+    use tokio::task::{LocalSet, spawn_local};
+
+    use super::*;
+    use crate::upstream::Executor;
+
+    /// Returns the failure of a request whose stream is reset by the server, or else by its body.
+    async fn reset(reason: Reason, is_by_server: bool) -> NoResponse {
+        let (client, server) = tokio::io::duplex(4096);
+        spawn_local(async move {
+            let mut connection = h2::server::handshake(server).await.unwrap();
+            let mut open = Vec::new();
+            while let Some(Ok((request, mut response))) = connection.accept().await {
+                if is_by_server {
+                    response.send_reset(reason);
+                }
+                open.push((request, response));
+            }
+        });
+        let (mut sender, connection) =
+            http2::handshake(Executor, TokioIo::new(client)).await.unwrap();
+        spawn_local(connection);
+        let body = Empty::<Bytes>::new().map_err(|never| -> h2::Error { match never {} });
+        let body = body.with_trailers(async move {
+            if is_by_server { pending().await } else { Some(Err(h2::Error::from(reason))) }
+        });
+        let request = Request::post("http://example.org/").body(body.boxed_unsync()).unwrap();
+        let error = UpstreamError::from(sender.send_request(request).await.unwrap_err());
+        assert_eq!(error.http2().and_then(h2::Error::reason), Some(reason));
+        error.into()
+    }
+
+    #[tokio::test]
+    async fn a_clients_reset_code_is_not_mistaken_for_the_servers() {
+        let test = async {
+            for is_by_server in [false, true] {
+                let failure = reset(Reason::HTTP_1_1_REQUIRED, is_by_server).await;
+                assert_eq!(failure.wants_http1(), is_by_server);
+                let failure = reset(Reason::REFUSED_STREAM, is_by_server).await;
+                assert_eq!(failure.is_unprocessed(), is_by_server);
+            }
+        };
+        LocalSet::new().run_until(test).await;
+    }
+}
