@@ -117,6 +117,7 @@ async fn forward(
 ) -> Result<Response<Source>, ForwardError> {
     let (mut parts, mut body) = request;
     headers::check_framing(&parts.headers)?;
+    headers::check_connection(&parts.headers)?;
     if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
         return Err(ForwardError::TooManyHeaders);
     }

@@ -35,6 +35,9 @@ const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host")
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
+/// The maximum length of a request's `Connection` headers in bytes.
+const MAX_CONNECTION_LEN: usize = 512;
+
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 pub(crate) const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
@@ -140,6 +143,15 @@ pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
         }
         _ => Err(ForwardError::BadRequest("Transfer-Encoding is not chunked")),
     }
+}
+
+/// Rejects a `Connection` header so long that removing the headers it lists would be costly.
+pub(crate) fn check_connection(headers: &HeaderMap) -> Result<(), ForwardError> {
+    if headers.get_all(CONNECTION).iter().map(HeaderValue::len).sum::<usize>() > MAX_CONNECTION_LEN
+    {
+        return Err(ForwardError::BadRequest("Connection is longer than 512 bytes"));
+    }
+    Ok(())
 }
 
 /// Prepares a request's headers for the upstream, except for those that [`ForwardedHeaders::write`]

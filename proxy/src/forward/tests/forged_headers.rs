@@ -40,6 +40,18 @@ fn routes_and_variables_see_the_true_certificate_headers() {
 }
 
 #[test]
+fn a_long_connection_header_is_refused() {
+    on_worker(async {
+        let proxy = Proxy::from_config("to = 'respond:200'");
+        for (count, expected) in [(200, 200), (300, 400)] {
+            let response =
+                send(&proxy, &format!("GET /\nConnection: {}", "a,".repeat(count))).await;
+            assert_eq!(status(&response), expected, "{response}");
+        }
+    });
+}
+
+#[test]
 fn only_a_load_balancer_may_send_forwarding_headers() {
     on_worker(async {
         let (upstream, seen) = mock_upstream(OK).await;

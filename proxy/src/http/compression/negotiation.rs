@@ -7,6 +7,9 @@ use http::header::ACCEPT_ENCODING;
 
 use crate::config::Coding;
 
+/// The number of elements of `Accept-Encoding` that are read. Browsers send about four.
+const MAX_CODINGS: usize = 32;
+
 /// Returns the coding of `offered` that the client prefers; among equals, the first. `None` if the
 /// client prefers an uncompressed response, or accepts no coding.
 pub(super) fn choose(offered: &[Coding], request: &HeaderMap) -> Option<Coding> {
@@ -19,8 +22,11 @@ pub(crate) fn rank(offered: &[Coding], request: &HeaderMap) -> Vec<Coding> {
         return Vec::new();
     }
     let values = request.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
-    let accepted: Vec<(&str, u16)> =
-        values.flat_map(|value| value.split(',')).filter_map(parse_weighted_coding).collect();
+    let accepted: Vec<(&str, u16)> = values
+        .flat_map(|value| value.split(','))
+        .take(MAX_CODINGS)
+        .filter_map(parse_weighted_coding)
+        .collect();
     let weight_of = |name: &str| {
         let entry = accepted.iter().find(|(accepted, _)| {
             accepted.eq_ignore_ascii_case(name)

@@ -7,6 +7,9 @@ use http::header::{FORWARDED, HeaderName};
 
 use crate::config::{Network, ProxySettings};
 
+/// The number of addresses that are read, from the last one.
+const MAX_HOPS: usize = 32;
+
 /// The trusted HTTP load balancers, and the header in which they report the client's address.
 pub(crate) struct LoadBalancers {
     networks: Box<[Network]>,
@@ -46,16 +49,16 @@ impl LoadBalancers {
     pub(crate) fn client(&self, headers: &HeaderMap) -> Option<IpAddr> {
         let is_standard = self.header == FORWARDED;
         let mut client = None;
-        for value in headers.get_all(&self.header).iter().rev() {
-            for element in split_reversed(value.as_bytes(), b',', is_standard) {
-                let address = if is_standard { forwarded_for(element) } else { address(element) };
-                // An element without a valid address ends the search: earlier ones can't be trusted
-                // either.
-                let Some(address) = address else { return client };
-                client = Some(address);
-                if !self.contains(address) {
-                    return client;
-                }
+        let values = headers.get_all(&self.header).into_iter().rev();
+        let elements = values.flat_map(|value| split_reversed(value.as_bytes(), b',', is_standard));
+        for element in elements.take(MAX_HOPS) {
+            let address = if is_standard { forwarded_for(element) } else { address(element) };
+            // An element without a valid address ends the search: earlier ones can't be trusted
+            // either.
+            let Some(address) = address else { break };
+            client = Some(address);
+            if !self.contains(address) {
+                break;
             }
         }
         client
@@ -138,6 +141,8 @@ mod tests {
             (&["192.0.2.7, unknown, 10.0.0.1"], Some("10.0.0.1")),
             (&["192.0.2.7, , "], Some("192.0.2.7")),
             (&["\", 192.0.2.7"], Some("192.0.2.7")),
+            (&["192.0.2.7", &"10.0.0.1,".repeat(MAX_HOPS - 1)], Some("192.0.2.7")),
+            (&["192.0.2.7", &"10.0.0.1,".repeat(MAX_HOPS)], Some("10.0.0.1")),
             (&["unknown"], None),
             (&[""], None),
             (&[], None),

@@ -149,11 +149,11 @@ impl RouteEntry {
         let mut count = 0;
         let mut matching = 0;
         let mut has_exact_name = false;
-        for (name, value) in &request.headers {
-            if is_same_name(name, &condition.name) {
+        for name in request.headers.keys().filter(|name| is_same_name(name, &condition.name)) {
+            has_exact_name |= *name == condition.name;
+            for value in request.headers.get_all(name) {
                 count += 1;
                 matching += usize::from(is_match(value.as_bytes()));
-                has_exact_name |= *name == condition.name;
             }
         }
         if count == 0 {

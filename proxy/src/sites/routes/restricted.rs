@@ -7,7 +7,7 @@ use super::caseless::caseless;
 use super::entry::RouteEntry;
 use super::patterns::Patterns;
 use crate::config::PathMatch;
-use crate::http::path::Folded;
+use crate::http::path::{Budget, Folded, TooManyInterpretations};
 use crate::prefix_map::PrefixMap;
 
 /// An index of the routes that refuse requests, or have access control or limits.
@@ -45,7 +45,11 @@ impl RestrictedRoutes {
     }
 
     /// Returns the indexes of the routes whose path and pattern match. An index may be repeated.
-    pub(super) fn matching(&self, path: &[u8]) -> Vec<usize> {
+    pub(super) fn matching(
+        &self,
+        path: &[u8],
+        budget: &Budget,
+    ) -> Result<Vec<usize>, TooManyInterpretations> {
         let folded = Folded::new(path);
         let mut found = Vec::new();
         if !self.patterns.is_empty() {
@@ -54,6 +58,9 @@ impl RestrictedRoutes {
             // A pattern may ask for what folding removes, as `[^a-z]` and `\.php\.` do.
             let unfolded = path.strip_suffix(b"/").unwrap_or(path);
             if unfolded != folded.without_slash() {
+                // One pass with the slash, and one without.
+                budget.charge_pass(path)?;
+                budget.charge_pass(path)?;
                 let with_slash = [unfolded, b"/"].concat();
                 found.extend(self.matching_patterns(&with_slash, is_slash_added));
             }
@@ -61,7 +68,7 @@ impl RestrictedRoutes {
         let prefixes = self.paths.prefixes_of(folded.without_slash());
         found.extend(prefixes.flat_map(|(_, indexes)| indexes));
         found.retain(|index| self.scopes[index].contains(&folded));
-        found
+        Ok(found)
     }
 
     /// Returns the routes whose pattern matches a path with or without its trailing slash.

@@ -28,27 +28,28 @@ impl Lookup<'_, '_> {
                 rivals.push(self.route_among(reading, is_certain));
             }
             if reading.path == decided.path && self.is_named_by(winner, reading) {
-                return;
+                return Ok(());
             }
-            for index in restricted.matching(reading.path) {
+            for index in restricted.matching(reading.path, budget)? {
                 let Acceptance { is_accepted, is_ambiguous } = self.acceptance(index);
                 let has_lost = || routes.matches(index, decided) && routes.matches(index, reading);
                 let is_rival = if is_accepted { !has_lost() } else { is_ambiguous };
                 rivals.extend(is_rival.then_some(Some(index)));
             }
+            Ok::<_, TooManyInterpretations>(())
         };
         budget.charge_comparison(interpretation)?;
         if interpretation == normalized.path {
-            add(normalized, selected, normalized);
+            add(normalized, selected, normalized)?;
         } else {
             let reading = &Reading::new(interpretation);
-            add(reading, self.route_of(reading), normalized);
+            add(reading, self.route_of(reading), normalized)?;
         }
         for script in path::scripts(interpretation) {
             budget.charge_comparison(script)?;
             let script = &Reading::new(script);
             if !selected.is_some_and(|selected| self.is_below_script(selected, script)) {
-                add(script, self.route_of(script), script);
+                add(script, self.route_of(script), script)?;
             }
         }
         Ok(rivals)
