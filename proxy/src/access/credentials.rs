@@ -23,7 +23,7 @@ impl Credentials {
         let mut values = headers.get_all(AUTHORIZATION).iter();
         let value = values.next().filter(|_| values.next().is_none())?;
         let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
-        if !scheme.eq_ignore_ascii_case("basic") {
+        if !scheme.eq_ignore_ascii_case("basic") || token.len() > 2 * MAX_LEN {
             return None;
         }
         let token = token.trim().trim_end_matches('=');

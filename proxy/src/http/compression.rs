@@ -17,7 +17,7 @@ pub(crate) use encoder::Encoder;
 pub(crate) use negotiation::rank;
 
 use crate::config::Coding;
-use crate::http::headers::RequestHead;
+use crate::http::headers::{RequestHead, tokens};
 
 /// How many responses a worker compresses at the same time. Each needs up to about a megabyte of
 /// memory. Further responses are sent uncompressed.
@@ -184,12 +184,7 @@ fn is_compressible(content_type: &HeaderValue) -> bool {
 }
 
 fn has_no_transform(headers: &HeaderMap) -> bool {
-    headers
-        .get_all(CACHE_CONTROL)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .any(|directive| directive.trim().eq_ignore_ascii_case("no-transform"))
+    tokens(headers, CACHE_CONTROL).any(|directive| directive.eq_ignore_ascii_case("no-transform"))
 }
 
 fn add_vary_header(headers: &mut HeaderMap) {

@@ -38,6 +38,9 @@ pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-for
 /// The maximum length of a request's `Connection` headers in bytes.
 const MAX_CONNECTION_LEN: usize = 512;
 
+/// The number of elements of a list header that are read, including empty ones.
+const MAX_TOKENS: usize = 1024;
+
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 pub(crate) const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
@@ -436,12 +439,14 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
+/// Returns the elements of a list header (RFC 9110, section 5.6.1), up to [`MAX_TOKENS`].
 pub(crate) fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     headers
         .get_all(name)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
+        .take(MAX_TOKENS)
         .map(str::trim)
         .filter(|token| !token.is_empty())
 }

@@ -263,78 +263,120 @@ fn is_special(byte: u8) -> bool {
 
 /// Decodes the bytes for which `should_decode` returns true. Invalid encodings stay as they are.
 fn decode(mut path: &[u8], should_decode: impl Fn(u8) -> bool) -> Vec<u8> {
-    let mut decoded = Vec::with_capacity(path.len());
-    while let Some(&first) = path.first() {
-        let escaped = escape_at(path).filter(|&byte| should_decode(byte));
-        decoded.push(escaped.unwrap_or(first));
-        path = &path[if escaped.is_some() { 3 } else { 1 }..];
+    let mut decoded = path.to_vec();
+    let buffer = decoded.as_mut_slice();
+    let mut len = 0;
+    while let [first, rest @ ..] = path {
+        (buffer[len], path) = match escape_at(path) {
+            Some(byte) if should_decode(byte) => (byte, &rest[2..]),
+            _ => (*first, rest),
+        };
+        len += 1;
     }
+    decoded.truncate(len);
     decoded
 }
 
 /// Returns the byte that is percent-encoded at the start of `text`.
+#[inline]
 fn escape_at(text: &[u8]) -> Option<u8> {
     let &[b'%', high, low, ..] = text else { return None };
-    let digit = |digit: u8| char::from(digit).to_digit(16);
-    u8::try_from(digit(high)? << 4 | digit(low)?).ok()
+    if !high.is_ascii_hexdigit() || !low.is_ascii_hexdigit() {
+        return None;
+    }
+    // Letters have bit 6 set, and count from 1 in their low bits.
+    let value = |digit: u8| (digit & 0xf) + 9 * (digit >> 6);
+    Some(value(high) << 4 | value(low))
 }
 
 /// Returns the ASCII characters that are percent-encoded in a path, as a bit set.
 fn escaped_bytes(path: &[u8]) -> u128 {
-    let start = memchr::memchr(b'%', path).unwrap_or(path.len());
-    let escaped = path[start..].windows(3).filter_map(escape_at).filter(u8::is_ascii);
-    escaped.fold(0, |set, byte| set | 1 << byte)
+    let escaped = memchr::memchr_iter(b'%', path).filter_map(|index| escape_at(&path[index..]));
+    escaped.filter(u8::is_ascii).fold(0, |set, byte| set | 1 << byte)
 }
 
-/// Whether a segment starts with `byte`. Without an early exit, the loop is vectorized.
+/// Whether a segment starts with `byte`.
 fn follows_slash(path: &[u8], byte: u8) -> bool {
-    let pairs = path.iter().zip(path.get(1..).unwrap_or_default());
-    pairs.fold(false, |found, (&first, &second)| found | ((first == b'/') & (second == byte)))
+    memchr::memmem::find(path, &[b'/', byte]).is_some()
 }
 
 fn replace_backslashes(path: &[u8]) -> Vec<u8> {
-    path.iter().map(|&byte| if byte == b'\\' { b'/' } else { byte }).collect()
+    let mut replaced = path.to_vec();
+    let mut rest = replaced.as_mut_slice();
+    while let [byte, tail @ ..] = rest {
+        *byte = if *byte == b'\\' { b'/' } else { *byte };
+        rest = tail;
+    }
+    replaced
 }
 
 /// Cuts each segment at `;`, as servlet containers do.
 fn remove_parameters(path: &[u8]) -> Vec<u8> {
     let mut in_parameters = false;
-    let is_kept = |byte: &u8| {
-        in_parameters = *byte == b';' || (in_parameters && *byte != b'/');
+    filter(path, |byte| {
+        in_parameters = (byte == b';') | (in_parameters & (byte != b'/'));
         !in_parameters
-    };
-    path.iter().copied().filter(is_kept).collect()
+    })
 }
 
 /// Removes `//host`, as a server does that parses the target as a URL reference.
 fn remove_authority(path: &[u8]) -> Vec<u8> {
-    let rest = path.iter().skip_while(|&&byte| byte == b'/').skip_while(|&&byte| byte != b'/');
-    std::iter::once(b'/').chain(rest.skip(1).copied()).collect()
+    let host = &path[path.iter().position(|&byte| byte != b'/').unwrap_or(path.len())..];
+    memchr::memchr(b'/', host).map_or(&b"/"[..], |end| &host[end..]).to_vec()
 }
 
 fn merge_slashes(path: &[u8]) -> Vec<u8> {
-    let mut merged = path.to_vec();
-    merged.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
-    merged
+    let mut follows_slash = false;
+    filter(path, |byte| {
+        let is_repeated = follows_slash & (byte == b'/');
+        follows_slash = byte == b'/';
+        !is_repeated
+    })
 }
 
 /// Resolves dot segments (RFC 3986, section 5.2.4).
 fn remove_dots(path: &[u8]) -> Vec<u8> {
-    let mut resolved = Vec::with_capacity(path.len());
-    let mut ends_with_dots = false;
-    for segment in path.split(|&byte| byte == b'/').skip(1) {
-        ends_with_dots = matches!(segment, b"." | b"..");
-        if segment == b".." {
-            resolved.truncate(resolved.iter().rposition(|&byte| byte == b'/').unwrap_or(0));
-        } else if !ends_with_dots {
-            resolved.push(b'/');
-            resolved.extend_from_slice(segment);
-        }
+    let mut rest = &path[memchr::memchr(b'/', path).unwrap_or(path.len())..];
+    let mut resolved = rest.to_vec();
+    let buffer = resolved.as_mut_slice();
+    let mut len = 0;
+    loop {
+        rest = match rest {
+            [] => break,
+            [b'/', b'.'] => b"/",
+            [b'/', b'.', b'/', ..] => &rest[2..],
+            [b'/', b'.', b'.', tail @ ..] if matches!(tail, [] | [b'/', ..]) => {
+                len = memchr::memrchr(b'/', &buffer[..len]).unwrap_or(0);
+                if tail.is_empty() { b"/" } else { tail }
+            }
+            [byte, tail @ ..] => {
+                buffer[len] = *byte;
+                len += 1;
+                tail
+            }
+        };
     }
-    if ends_with_dots || resolved.is_empty() {
+    resolved.truncate(len);
+    if resolved.is_empty() {
         resolved.push(b'/');
     }
     resolved
+}
+
+/// Returns the bytes for which `is_kept` returns true. The loop has no branch that depends on them,
+/// so that a pass costs the same for any path, as the [`Budget`] assumes.
+#[inline]
+fn filter(mut path: &[u8], mut is_kept: impl FnMut(u8) -> bool) -> Vec<u8> {
+    let mut kept = path.to_vec();
+    let buffer = kept.as_mut_slice();
+    let mut len = 0;
+    while let [byte, rest @ ..] = path {
+        buffer[len] = *byte;
+        len += usize::from(is_kept(*byte));
+        path = rest;
+    }
+    kept.truncate(len);
+    kept
 }
 
 #[cfg(test)]
@@ -408,6 +450,27 @@ mod tests {
                 "{once}"
             );
             prop_assert_eq!(normalize(&once).into_owned(), once.clone());
+        }
+
+        #[test]
+        fn dots_are_removed_by_segment(path in "/[a./]{0,12}") {
+            let mut segments = Vec::new();
+            for segment in path.split('/').skip(1) {
+                match segment {
+                    "." => {}
+                    ".." => drop(segments.pop()),
+                    _ => segments.push(segment),
+                }
+            }
+            segments.extend((path.ends_with("/.") || path.ends_with("/..")).then_some(""));
+            let expected = format!("/{}", segments.join("/"));
+            prop_assert_eq!(remove_dots(path.as_bytes()), expected.into_bytes());
+        }
+
+        #[test]
+        fn decoding_agrees_with_percent_encoding(path in "[%09afAFgG/]{0,12}") {
+            let expected: Vec<_> = percent_encoding::percent_decode_str(&path).collect();
+            prop_assert_eq!(decode(path.as_bytes(), |_| true), expected);
         }
 
         #[test]

@@ -3,10 +3,10 @@
 use std::cell::Cell;
 
 /// The allowance for each byte of a request's path. One unit is one pass over one byte.
-const UNITS_PER_BYTE: usize = 32;
+const UNITS_PER_BYTE: usize = 26;
 
 /// The allowance of any request, which lets short paths have more interpretations.
-const BASE_UNITS: usize = 8 * 1024;
+const BASE_UNITS: usize = 9 * 1024;
 
 /// The fixed cost of a pass, mostly for its allocation.
 const PASS_OVERHEAD: usize = 32;
@@ -15,7 +15,7 @@ const PASS_OVERHEAD: usize = 32;
 const COMPARISON_PASSES: usize = 3;
 
 /// The additional cost of folding a byte that is not ASCII.
-const NON_ASCII_UNITS: usize = 8;
+const NON_ASCII_UNITS: usize = 20;
 
 /// The work that is left for one request's path.
 ///
