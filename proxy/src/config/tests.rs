@@ -400,8 +400,9 @@ fn documented_keys() -> BTreeSet<(String, String)> {
     for line in manual.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             section = heading.trim_matches(|c| "`[]".contains(c)).to_owned();
-        } else if let Some(row) = line.strip_prefix("| `") {
-            documented.insert((section.clone(), row.split('`').next().unwrap().to_owned()));
+        } else if line.starts_with("| `") {
+            let keys = line.split('|').nth(1).unwrap().split('`').skip(1).step_by(2);
+            documented.extend(keys.map(|key| (section.clone(), key.to_owned())));
         }
     }
     documented

@@ -11,8 +11,9 @@ fn documented() -> BTreeSet<String> {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md"))
             .unwrap();
-    let first = manual.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-    first.filter(|name| name.starts_with("hsm_proxy_")).map(str::to_owned).collect()
+    let first_cells = manual.lines().filter_map(|line| line.strip_prefix("| ")?.split('|').next());
+    let words = first_cells.flat_map(|cell| cell.split(['`', '{']));
+    words.filter(|word| word.starts_with("hsm_proxy_")).map(str::to_owned).collect()
 }
 
 #[test]

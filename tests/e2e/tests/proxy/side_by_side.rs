@@ -25,12 +25,24 @@ fn outcomes(
     let mut outcomes = Vec::new();
     for (index, case) in cases.iter().enumerate() {
         let statuses = client.send(&case.bytes(), may_wait(index));
-        let seen = recorder.take();
-        let response = if statuses.is_empty() { "closed".to_owned() } else { statuses.join(", ") };
-        let seen = if seen.is_empty() { String::new() } else { format!(": {}", seen.join("; ")) };
-        outcomes.push(response + &seen);
+        outcomes.push(describe(statuses, recorder.take()));
     }
     outcomes
+}
+
+/// Formats an outcome. The follow-up request is left out if it was served after the case's own,
+/// and "only" marks that it did not reach the upstream.
+fn describe(mut statuses: Vec<String>, mut seen: Vec<String>) -> String {
+    let has_follow_up = seen.last().is_some_and(|request| request == "GET /after");
+    if has_follow_up && seen.len() > 1 && statuses.last().is_some_and(|status| status == "200") {
+        statuses.pop();
+        seen.pop();
+    }
+    let response = if statuses.is_empty() { "closed".to_owned() } else { statuses.join(", ") };
+    if seen.is_empty() {
+        return response;
+    }
+    format!("{response} ({}{})", if has_follow_up { "" } else { "only " }, seen.join("; "))
 }
 
 #[test]
@@ -45,15 +57,10 @@ fn the_documented_table_matches_the_observed_behaviour() {
         cases.len(),
         "the table is out of date; to update it: cargo xtask test --manual write_the_table"
     );
-    let may_wait = |index: usize| table[index].ours.contains("waits");
+    let may_wait = |index: usize| table[cases[index].name].contains("waits");
     let ours = outcomes(&proxy.client, &recorder, &cases, may_wait);
-    for ((case, seen), row) in cases.iter().zip(&ours).zip(&table) {
-        assert_eq!(
-            (case.name, seen.as_str()),
-            (row.name.as_str(), row.ours.as_str()),
-            "{:?}",
-            case.raw
-        );
+    for (case, seen) in cases.iter().zip(&ours) {
+        assert_eq!(*seen, table[case.name], "{}: {:?}", case.name, case.raw);
     }
 }
 

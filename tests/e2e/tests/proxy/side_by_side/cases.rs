@@ -17,22 +17,10 @@ impl Case {
     pub(crate) fn bytes(&self) -> Vec<u8> {
         [self.raw.as_bytes(), FOLLOW_UP_REQUEST.as_bytes()].concat()
     }
-
-    /// The request for the document: control characters as symbols, and cut if it is long.
-    pub(crate) fn shown(&self) -> String {
-        let control_picture = |c: char| match c {
-            '\0'..='\x1f' => char::from_u32(0x2400 + u32::from(c)).unwrap_or(c),
-            other => other,
-        };
-        let text = self.raw.replace("Host: localhost\r\n", "…");
-        let shown: String = text.chars().take(120).map(control_picture).collect();
-        let ellipsis = if text.chars().count() > 120 { "…" } else { "" };
-        format!("`{shown}{ellipsis}`")
-    }
 }
 
-const AMBIGUOUS: &str = "rejected: servers could parse it differently";
-const REENCODED: &str = "the request is re-encoded in one form";
+const AMBIGUOUS: &str = "ambiguous";
+const REENCODED: &str = "requests are encoded again";
 const HOST: &str = "Host: localhost\r\n";
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
 
@@ -46,7 +34,7 @@ pub(crate) fn cases() -> Vec<Case> {
     add("Chunks", chunks());
     add("Lines", lines());
     add("Targets and hosts", targets());
-    add("Fields", headers());
+    add("Headers", headers());
     all
 }
 
@@ -77,11 +65,7 @@ fn ordinary() -> Rows {
         ),
         ("HEAD", format!("HEAD /head HTTP/1.1\r\n{HOST}\r\n"), ""),
         ("POST with a length", post("Content-Length: 5\r\n", "hello"), ""),
-        (
-            "POST with chunks",
-            post(CHUNKED, "5\r\nhello\r\n0\r\n\r\n"),
-            "nginx buffers the body and sends its length",
-        ),
+        ("POST with chunks", post(CHUNKED, "5\r\nhello\r\n0\r\n\r\n"), "nginx buffers the body"),
         ("POST without a body", post("", ""), ""),
         ("GET with a body", get("Content-Length: 5\r\n") + "hello", ""),
         (
@@ -102,15 +86,14 @@ fn ordinary() -> Rows {
         (
             "trailers of a response",
             format!("GET /trailers HTTP/1.1\r\n{HOST}TE: trailers\r\nConnection: te\r\n\r\n"),
-            "nginx drops `TE: trailers`, which upstreams such as gRPC servers need \
-             to send trailers",
+            "gRPC servers need `TE: trailers`",
         ),
         ("two pipelined requests", get("") + &get(""), ""),
         ("Connection: close", get("Connection: close\r\n"), ""),
         (
             "an absolute target",
             format!("GET http://localhost/x HTTP/1.1\r\n{HOST}\r\n"),
-            "the upstream gets only the path, as RFC 9112 specifies for origin servers",
+            "RFC 9112 gives origin servers only the path",
         ),
     ]
 }
@@ -156,19 +139,15 @@ fn framing() -> Rows {
         (
             "chunked, identity",
             post("Transfer-Encoding: chunked, identity\r\n", "0\r\n\r\n"),
-            "400 and 501 both reject it",
+            "ambiguous",
         ),
         ("identity", post("Transfer-Encoding: identity\r\nContent-Length: 2\r\n", "hi"), AMBIGUOUS),
         ("chunked twice", post(&format!("{CHUNKED}{CHUNKED}"), "0\r\n\r\n"), AMBIGUOUS),
-        (
-            "xchunked",
-            post("Transfer-Encoding: xchunked\r\n", "0\r\n\r\n"),
-            "400 and 501 both reject it",
-        ),
+        ("xchunked", post("Transfer-Encoding: xchunked\r\n", "0\r\n\r\n"), "ambiguous"),
         (
             "a coding after a vertical tab",
             post("Transfer-Encoding: \x0bchunked\r\n", "0\r\n\r\n"),
-            "400 and 501 both reject it",
+            "ambiguous",
         ),
         (
             "an upgrade with a body",
@@ -230,7 +209,7 @@ fn lines() -> Rows {
             format!("GET / HTTP/2.0\r\n{HOST}\r\n"),
             "this version has no text form",
         ),
-        ("HTTP/0.9", "GET /\r\n".to_owned(), "HTTP/0.9 has no host, so it belongs to no site"),
+        ("HTTP/0.9", "GET /\r\n".to_owned(), "it has no host"),
         ("http/1.1 in lower case", format!("GET / http/1.1\r\n{HOST}\r\n"), ""),
     ]
 }
@@ -249,8 +228,7 @@ fn targets() -> Rows {
         (
             "an unknown Host",
             "GET / HTTP/1.1\r\nHost: other.example\r\n\r\n".to_owned(),
-            "421, because the certificate does not cover that host; the others \
-             accept any host here",
+            "the certificate does not cover that host",
         ),
         (
             "a Host with a user",
@@ -265,7 +243,7 @@ fn targets() -> Rows {
         (
             "CONNECT",
             "CONNECT localhost:443 HTTP/1.1\r\nHost: localhost\r\n\r\n".to_owned(),
-            "405, because a reverse proxy opens no tunnels",
+            "a reverse proxy opens no tunnels",
         ),
         (
             "TRACE",
@@ -281,7 +259,7 @@ fn targets() -> Rows {
         ("a target with ..", target("/a/../b"), "forwarded unchanged: the upstream resolves it"),
         ("a target with %2e%2e", target("/a/%2e%2e/b"), ""),
         ("a null byte in the target", target("/a\0b"), ""),
-        ("bytes beyond ASCII in the target", target("/ä"), "forwarded unchanged, as by nginx"),
+        ("bytes beyond ASCII in the target", target("/ä"), "forwarded unchanged"),
         ("a target of 40 kB", target(&long), "the limit is `limits.header-bytes`, 64 KiB"),
     ]
 }
@@ -309,11 +287,7 @@ fn headers() -> Rows {
             post("Content-Length: 2\r\nConnection: content-length\r\n", "hi"),
             "",
         ),
-        (
-            "Upgrade without Connection",
-            get("Upgrade: websocket\r\n"),
-            "a hop-by-hop header, which is not forwarded",
-        ),
+        ("Upgrade without Connection", get("Upgrade: websocket\r\n"), "a hop-by-hop header"),
         ("120 headers", get(&many), "the limit is `limits.headers`"),
         ("a header of 70 kB", get(&long), "the limit is `limits.header-bytes`"),
     ]
