@@ -24,10 +24,8 @@ pub(crate) struct Http2Inspector {
     held: Vec<u8>,
     /// The header of the frame in `held`, if it is complete.
     held_head: Option<FrameHeader>,
-    /// Ring buffer of the most recently answered streams. A reset of one of these is not a
-    /// rejection.
-    answered: [u32; 16],
-    next_answered: usize,
+    /// Later frames of these streams are trailers or resets, not rejections.
+    answered: AnsweredStreams,
 }
 
 /// The result of inspecting received bytes.
@@ -50,7 +48,7 @@ pub(crate) enum Refused {
 
 impl Http2Inspector {
     pub(crate) fn new(guard: FloodGuard) -> Self {
-        Self { guard, held: Vec::new(), held_head: None, answered: [0; 16], next_answered: 0 }
+        Self { guard, held: Vec::new(), held_head: None, answered: AnsweredStreams::default() }
     }
 
     pub(crate) fn guard(&self) -> &FloodGuard {
@@ -166,18 +164,17 @@ impl Http2Inspector {
 
     /// Inspects bytes sent to the client. Calls `refused` for each request that h2 rejects in them.
     pub(crate) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
-        let Self { guard, answered, next_answered, .. } = self;
+        let Self { guard, answered, .. } = self;
         guard.scan_sent(bytes, |head, payload| match head.kind {
             frames::HEADERS => {
-                answered[*next_answered] = head.stream;
-                *next_answered = (*next_answered + 1) % answered.len();
+                let is_head = answered.insert(head.stream);
                 // If a request's head is too long, h2 responds with a status only. All other
                 // responses have at least a date.
-                if head.ends_stream() && hpack::has_one_field(payload) {
+                if is_head && head.ends_stream() && hpack::has_one_field(payload) {
                     refused(Refused::TooLong);
                 }
             }
-            frames::RST_STREAM if payload == PROTOCOL_ERROR && !answered.contains(&head.stream) => {
+            frames::RST_STREAM if payload == PROTOCOL_ERROR && !answered.contains(head.stream) => {
                 refused(Refused::Malformed);
             }
             frames::GOAWAY => match payload.get(4..8) {
@@ -187,6 +184,36 @@ impl Http2Inspector {
             },
             _ => {}
         });
+    }
+}
+
+/// The streams whose response has begun. h2 rejects a request at once, so a stream that is older
+/// than the last 64 counts as answered.
+#[derive(Default)]
+struct AnsweredStreams {
+    /// The highest answered stream. Clients use only odd ids, so this is half of its id.
+    latest: u32,
+    /// Bit `n` is set if the stream `latest - n` is answered.
+    recent: u64,
+}
+
+impl AnsweredStreams {
+    fn contains(&self, stream: u32) -> bool {
+        let age = self.latest.checked_sub(stream / 2);
+        age.is_some_and(|age| self.recent.checked_shr(age).is_none_or(|bits| bits & 1 != 0))
+    }
+
+    /// Returns whether the stream was unanswered.
+    fn insert(&mut self, stream: u32) -> bool {
+        let index = stream / 2;
+        if index > self.latest {
+            self.recent = self.recent.checked_shl(index - self.latest).unwrap_or(0) | 1;
+            self.latest = index;
+            return true;
+        }
+        let before = self.recent;
+        self.recent |= 1_u64.checked_shl(self.latest - index).unwrap_or(0);
+        self.recent != before
     }
 }
 

@@ -130,6 +130,24 @@ fn oversized_frames_are_not_buffered() {
     assert!(inspector.held.is_empty());
 }
 
+/// `grpc-status` alone has the same encoding as the lone status with which h2 rejects a request.
+#[test]
+fn a_single_trailer_is_not_a_rejection() {
+    let head = |stream| frame(frames::HEADERS, END_HEADERS, stream, &[0x88, 0xbe]);
+    let one_field = |stream| frame(frames::HEADERS, END_HEADERS | END_STREAM, stream, &[0xbf]);
+    let mut inspector = inspector();
+    for (sent, expected) in [
+        ([head(1), head(5), one_field(5)], &[][..]),
+        ([head(7), one_field(3), one_field(7)], &[Refused::TooLong]),
+        // A long call outlasts many others.
+        ([head(255), one_field(1), one_field(255)], &[]),
+    ] {
+        let mut reported = Vec::new();
+        inspector.sent(&sent.concat(), |refused| reported.push(refused));
+        assert_eq!(reported, expected);
+    }
+}
+
 #[test]
 fn requests_rejected_by_h2_are_reported() {
     let mut inspector = inspector();
