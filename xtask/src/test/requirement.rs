@@ -112,6 +112,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
+    programs("node", &["nodejs"], &["node"]),
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
     programs("opensc", &["opensc"], &["pkcs11-tool"]),
     programs("openvpn", &["openvpn"], &["openvpn"]),

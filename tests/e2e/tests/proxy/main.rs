@@ -6,6 +6,7 @@ mod acme;
 mod browser;
 mod certificate_directory;
 mod certificate_health;
+mod concurrent;
 mod declined_upgrade;
 mod differential;
 mod failover;

@@ -31,7 +31,7 @@ pub(crate) struct Testbed {
     /// The same key as a file, for nginx.
     pub(crate) key: PathBuf,
     pub(crate) certificate: PathBuf,
-    stack: Stack,
+    pub(crate) stack: Stack,
     _directory: TempDir,
 }
 
