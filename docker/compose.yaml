@@ -10,9 +10,9 @@
 # Create the cluster, the proxy's passwordless user and the site's key (see docs/operations.md):
 #
 #   dc exec engine hsm cluster init
-#   dc exec engine hsm cluster activate --admin alice
-#   dc exec engine hsm login --user alice
-#   dc exec engine hsm --user alice user create web --role crypto-user --peer-uid 990
+#   dc exec engine hsm cluster activate --admin admin
+#   dc exec engine hsm login --user admin
+#   dc exec engine hsm --user admin user create web --role crypto-user --peer-uid 990
 #   dc exec --user 990 engine hsm --user web --peer key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server
 #   dc exec --user 990 engine hsm --user web --peer cert csr --key www --dns www.example.org > www.csr
 #
