@@ -111,7 +111,7 @@ impl Peer {
             _ if !frame.is_for_connection => {}
             (SETTINGS, ..) => self.apply_settings(frame.payload),
             (WINDOW_UPDATE, Some(increment), _) => {
-                self.change_window(without_flag(increment).into())
+                self.change_window(without_flag(increment).into());
             }
             (GOAWAY, Some(last_stream), Some(code)) => {
                 let debug = &frame.payload[8..frame.payload.len().min(8 + MAX_DEBUG_DATA)];
