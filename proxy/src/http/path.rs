@@ -99,7 +99,10 @@ impl<'a> Interpretations<'a> {
         interpretations.add_separators(budget)?;
         interpretations.branch(REMOVE_AUTHORITY, budget)?;
         interpretations.branch(MERGE_SLASHES, budget)?;
+        // A URL parser resolves dot segments, and a router may merge slashes after it.
+        let first_resolved = interpretations.0.len();
         interpretations.branch(REMOVE_DOTS, budget)?;
+        interpretations.branch_from(first_resolved, MERGE_SLASHES, budget)?;
         Ok(interpretations)
     }
 
@@ -145,7 +148,17 @@ impl<'a> Interpretations<'a> {
 
     /// Applies a step that only some servers take.
     fn branch(&mut self, step: Step, budget: &Budget) -> Result<(), TooManyInterpretations> {
-        for index in 0..self.0.len() {
+        self.branch_from(0, step, budget)
+    }
+
+    /// Like [`Self::branch`], for the interpretations from index `start` on.
+    fn branch_from(
+        &mut self,
+        start: usize,
+        step: Step,
+        budget: &Budget,
+    ) -> Result<(), TooManyInterpretations> {
+        for index in start..self.0.len() {
             if let Some(changed) = step.run(&self.0[index], budget)? {
                 self.insert(changed.into());
             }

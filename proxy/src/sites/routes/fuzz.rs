@@ -123,8 +123,9 @@ fn readings(path: &str) -> BTreeSet<Vec<u8>> {
     branch(&mut paths, |path| path.iter().map(|&b| if b == b'\\' { b'/' } else { b }).collect());
     branch(&mut paths, remove_parameters);
     branch(&mut paths, |path| path.iter().copied().take_while(|&byte| byte != 0).collect());
-    branch(&mut paths, |path| path.chunk_by(|a, b| [*a, *b] == *b"//").map(|run| run[0]).collect());
+    branch(&mut paths, merge_slashes);
     branch(&mut paths, remove_dots);
+    branch(&mut paths, merge_slashes);
     paths
 }
 
@@ -147,6 +148,10 @@ fn decode_segments(path: &[u8]) -> Vec<u8> {
     path.split(|&byte| byte == b'/').map(decode).collect::<Vec<_>>().join(&b'/')
 }
 
+fn merge_slashes(path: &[u8]) -> Vec<u8> {
+    path.chunk_by(|a, b| [*a, *b] == *b"//").map(|run| run[0]).collect()
+}
+
 fn remove_dots(path: &[u8]) -> Vec<u8> {
     let mut segments = Vec::new();
     for segment in path.split(|&byte| byte == b'/').skip(1) {
@@ -157,4 +162,11 @@ fn remove_dots(path: &[u8]) -> Vec<u8> {
         }
     }
     [b"/", &segments.join(&b'/')[..]].concat()
+}
+
+#[test]
+fn slashes_may_be_merged_after_dot_segments_are_resolved() {
+    for target in [r"/status//\..", "/status//%2F..", r"//secret/\..\x"] {
+        assert!(!check(target.as_bytes(), 0), "{target} is forwarded");
+    }
 }
