@@ -185,7 +185,8 @@ fn headers(size: usize) -> (Head, Vec<(String, Head)>) {
         costly.push(many(name, 90, size));
     }
     costly.push(many(&format!("x-{{}}{}", ".".repeat(size / 100)), 90, size));
-    let (name, mut credentials) = list("authorization", "YTph", size - 6);
+    // Without a colon, the credentials are decoded but not hashed. Hashing is costly by design.
+    let (name, mut credentials) = list("authorization", "YWFh", size - 6);
     credentials.headers[0].1.insert_str(0, "Basic ");
     costly.push((name, credentials));
     (list("x-filler", "a", size).1, costly)
