@@ -87,7 +87,7 @@ fn check_reports_private_files_below_a_root() {
     let report =
         run(Command::new(binary("hsm-proxy")).args(["check", "--config"]).arg(&proxy.file));
     for file in [&users, &proxy.file] {
-        let warning = format!("download {}, because it is below files:{root}", file.display());
+        let warning = format!("{} is below files:{root};", file.display());
         assert!(report.stdout.contains(&warning), "{}", report.stdout);
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that every program in the table of docs/pkcs11.md has a tested recipe.
+//! Checks that every program that docs/pkcs11.md lists has a tested recipe.
 
 use std::fs;
 
@@ -9,15 +9,15 @@ fn each_listed_program_has_a_tested_recipe() {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11/clients")).unwrap();
     let tests: String =
         files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
-    let table = DOC_PAGES[0].lines().skip_while(|line| !line.starts_with("| program | recipe |"));
-    let rows: Vec<_> = table.skip(2).take_while(|line| line.starts_with('|')).collect();
-    assert!(!rows.is_empty(), "the page has no table of programs");
-    for row in rows {
-        let (programs, link) = row.trim_start_matches("| ").split_once(" | [").unwrap();
-        let (title, _) = link.split_once(']').unwrap();
+    let mut sections = DOC_PAGES[0].split("\n## ");
+    let links: Vec<_> = sections.next().unwrap().split('[').skip(1).collect();
+    assert!(!links.is_empty(), "the introduction lists no programs");
+    let sections: Vec<_> = sections.map(|section| section.split_once('\n').unwrap()).collect();
+    for link in links {
+        let (programs, anchor) = link.split_once(')').unwrap().0.split_once("](#").unwrap();
+        let is_linked = |title: &str| title.to_lowercase().replace(' ', "-") == anchor;
+        let (title, recipe) = sections.iter().find(|(title, _)| is_linked(title)).expect(link);
         let heading = format!("## {title}");
-        let (_, rest) = DOC_PAGES[0].split_once(&format!("\n{heading}\n")).expect(row);
-        let recipe = rest.split("\n## ").next().unwrap();
         let parts = recipe.lines().filter(|line| line.starts_with("### "));
         for part in parts.chain([&*heading]) {
             assert!(tests.contains(&format!("\"{part}\"")), "no test follows {part}");
@@ -25,7 +25,7 @@ fn each_listed_program_has_a_tested_recipe() {
         // "Tomcat 10" is `tomcat10` in commands.
         let normalize = |text: &str| text.to_lowercase().replace(' ', "");
         let words = normalize(&format!("{title}\n{recipe}"));
-        for program in programs.split(", ") {
+        for program in programs.split(", ").flat_map(|names| names.split(" and ")) {
             assert!(words.contains(&normalize(program)), "{heading} says nothing of {program}");
         }
     }
