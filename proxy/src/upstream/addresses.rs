@@ -247,7 +247,7 @@ impl Addresses {
         }
     }
 
-    /// Records a failure to connect. The address goes on standby if none of its family is
+    /// Records a failure to connect. The address is put on standby if none of its family is
     /// reachable, and the other family is still in use.
     pub(super) fn record_unreachable(&self, endpoint: &Endpoint) {
         let all = self.all();
