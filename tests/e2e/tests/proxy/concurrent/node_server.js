@@ -47,6 +47,9 @@ async function respond(request, response, body) {
 function serve(request, response) {
   if (request.httpVersionMajor === 1) {
     const { socket } = request;
+    // Node still delivers a request that arrived with the end of the TLS handshake after
+    // `becomeIdle` has closed its socket. Executing it without a response would not be graceful.
+    if (socket.destroyed) return;
     idleSockets.delete(socket);
     if (isStopping) response.setHeader("connection", "close");
     response.on("finish", () => becomeIdle(socket));
