@@ -5,6 +5,7 @@ pub(crate) mod authority;
 pub(crate) mod body;
 pub(crate) mod compression;
 pub(crate) mod headers;
+pub(crate) mod http2_frames;
 pub(crate) mod path;
 pub(crate) mod policy;
 pub(crate) mod respond;

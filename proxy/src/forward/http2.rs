@@ -5,7 +5,6 @@
 //! The [`replay`] module restores the connection state in the new instance.
 
 pub(super) mod flood;
-mod frames;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 pub(super) mod hpack;
@@ -36,6 +35,7 @@ use super::client_stream::ClientStream;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use crate::config::Limits;
+use crate::http::http2_frames as frames;
 use request::NewStream;
 use shared_io::SharedIo;
 

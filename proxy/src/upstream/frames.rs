@@ -13,21 +13,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use super::stream::Resettable;
+use crate::http::http2_frames::{
+    DATA, FrameScanner, GOAWAY, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE,
+};
 use crate::http::upstream_error::UpstreamError;
 
-// RFC 9113, sections 3.4, 4.1 and 6.
-const PREFACE_LEN: usize = 24;
-const HEADER_LEN: usize = 9;
-const DATA: u8 = 0;
-const SETTINGS: u8 = 4;
-const GOAWAY: u8 = 7;
-const WINDOW_UPDATE: u8 = 8;
+// RFC 9113, sections 6.5.2 and 6.9.2.
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 const MAX_HEADER_LIST_SIZE: [u8; 2] = [0, 6];
 const INITIAL_WINDOW: i64 = 65_535;
-
-/// The largest frame that hyper accepts.
-const MAX_PAYLOAD: usize = 16_384;
 
 /// How many bytes of a GOAWAY's debug data are kept.
 const MAX_DEBUG_DATA: usize = 64;
@@ -102,19 +96,17 @@ impl Peer {
         self.goaway.borrow().clone()
     }
 
-    /// Applies a frame from the server. hyper closes the connection if it is malformed.
-    fn receive(&self, frame: Frame<'_>) {
-        let number = |offset: usize| {
-            frame.payload.get(offset..)?.first_chunk().copied().map(u32::from_be_bytes)
-        };
-        match (frame.kind, number(0), number(4)) {
-            _ if !frame.is_for_connection => {}
-            (SETTINGS, ..) => self.apply_settings(frame.payload),
+    /// Applies a frame of the connection. hyper closes the connection if it is malformed.
+    fn receive(&self, kind: u8, payload: &[u8]) {
+        let number =
+            |offset: usize| payload.get(offset..)?.first_chunk().copied().map(u32::from_be_bytes);
+        match (kind, number(0), number(4)) {
+            (SETTINGS, ..) => self.apply_settings(payload),
             (WINDOW_UPDATE, Some(increment), _) => {
                 self.change_window(without_flag(increment).into());
             }
             (GOAWAY, Some(last_stream), Some(code)) => {
-                let debug = &frame.payload[8..frame.payload.len().min(8 + MAX_DEBUG_DATA)];
+                let debug = &payload[8..payload.len().min(8 + MAX_DEBUG_DATA)];
                 self.goaway.replace(Some(GoAway {
                     last_stream: without_flag(last_stream),
                     reason: code.into(),
@@ -155,26 +147,19 @@ fn without_flag(number: u32) -> u32 {
 pub(super) struct Observed {
     stream: Resettable,
     peer: Rc<Peer>,
-    incoming: Scanner,
-    outgoing: Scanner,
+    incoming: Incoming,
+    outgoing: FrameScanner,
 }
 
 impl Observed {
     pub(super) fn new(stream: Resettable, peer: Rc<Peer>) -> Self {
-        // The client's preface is skipped like the payload of an unknown frame.
-        let outgoing = Scanner {
-            header: [u8::MAX; HEADER_LEN],
-            filled: HEADER_LEN,
-            remaining: PREFACE_LEN,
-            payload: Vec::new(),
-        };
-        Self { stream, peer, incoming: Scanner::default(), outgoing }
+        Self { stream, peer, incoming: Incoming::new(), outgoing: FrameScanner::for_client() }
     }
 
     fn record_written(&mut self, bytes: &[u8]) {
-        self.outgoing.feed(bytes, |frame| {
-            if frame.kind == DATA {
-                self.peer.change_window(-i64::from(frame.length));
+        self.outgoing.scan_payloads(bytes, |head, _, is_last| {
+            if is_last && head.kind == DATA {
+                self.peer.change_window(-i64::from(head.length));
             }
         });
     }
@@ -201,7 +186,7 @@ impl AsyncRead for Observed {
         let read = &buffer.filled()[before..];
         if !read.is_empty() {
             peer.has_sent_bytes.set(true);
-            incoming.feed(read, |frame| peer.receive(frame));
+            incoming.feed(read, peer);
         }
         Poll::Ready(Ok(()))
     }
@@ -248,62 +233,28 @@ impl AsyncWrite for Observed {
     }
 }
 
-/// Splits one direction of a connection into frames.
-#[derive(Default)]
-struct Scanner {
-    header: [u8; HEADER_LEN],
-    /// The number of valid bytes in `header`.
-    filled: usize,
-    /// The number of payload bytes that are still missing.
-    remaining: usize,
+/// Collects the server's frames that belong to the connection rather than to a stream.
+struct Incoming {
+    scanner: FrameScanner,
     payload: Vec<u8>,
 }
 
-#[derive(Clone, Copy)]
-struct Frame<'a> {
-    kind: u8,
-    length: u32,
-    is_for_connection: bool,
-    /// Empty if the frame belongs to a stream.
-    payload: &'a [u8],
-}
-
-impl Scanner {
-    /// Calls `on_frame` for each frame that ends in `bytes`.
-    fn feed(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(Frame<'_>)) {
-        while !bytes.is_empty() {
-            if self.filled < HEADER_LEN {
-                let (part, rest) = bytes.split_at(bytes.len().min(HEADER_LEN - self.filled));
-                self.header[self.filled..][..part.len()].copy_from_slice(part);
-                self.filled += part.len();
-                bytes = rest;
-                if self.filled < HEADER_LEN {
-                    return;
-                }
-                self.remaining = self.frame().length as usize;
-                self.payload.clear();
-            }
-            let (part, rest) = bytes.split_at(bytes.len().min(self.remaining));
-            if self.frame().is_for_connection && self.payload.len() + part.len() <= MAX_PAYLOAD {
-                self.payload.extend_from_slice(part);
-            }
-            self.remaining -= part.len();
-            bytes = rest;
-            if self.remaining == 0 {
-                self.filled = 0;
-                on_frame(self.frame());
-            }
-        }
+impl Incoming {
+    fn new() -> Self {
+        Self { scanner: FrameScanner::for_server(), payload: Vec::new() }
     }
 
-    fn frame(&self) -> Frame<'_> {
-        let [high, middle, low, kind, _flags, stream @ ..] = self.header;
-        Frame {
-            kind,
-            length: u32::from_be_bytes([0, high, middle, low]),
-            is_for_connection: without_flag(u32::from_be_bytes(stream)) == 0,
-            payload: &self.payload,
-        }
+    /// Applies each such frame that ends in `bytes` to `peer`.
+    fn feed(&mut self, bytes: &[u8], peer: &Peer) {
+        self.scanner.scan_payloads(bytes, |head, part, is_last| {
+            if head.stream == 0 && head.length <= MAX_FRAME_SIZE {
+                self.payload.extend_from_slice(part);
+                if is_last {
+                    peer.receive(head.kind, &self.payload);
+                    self.payload.clear();
+                }
+            }
+        });
     }
 }
 
@@ -330,9 +281,9 @@ mod tests {
         .concat();
         for length in 1..=bytes.len() {
             let peer = Peer::default();
-            let mut scanner = Scanner::default();
+            let mut incoming = Incoming::new();
             for chunk in bytes.chunks(length) {
-                scanner.feed(chunk, |frame| peer.receive(frame));
+                incoming.feed(chunk, &peer);
             }
             assert_eq!(peer.limits(), Some(Limits { streams: 8, header_bytes: 8192 }));
             assert_eq!(peer.send_window(), INITIAL_WINDOW + 1);

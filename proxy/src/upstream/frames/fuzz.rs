@@ -1,7 +1,8 @@
 //! Fuzzes the scanner of an HTTP/2 server's frames against a parser that sees all bytes at once.
 
-use super::{Frame, HEADER_LEN, Peer, Scanner};
+use super::{Incoming, Peer};
 use crate::fuzz_target::Target;
+use crate::http::http2_frames::{FRAME_HEADER_LEN, MAX_FRAME_SIZE};
 
 /// The input is the byte stream of an HTTP/2 server.
 pub const UPSTREAM_FRAMES: Target = Target {
@@ -16,24 +17,17 @@ pub const UPSTREAM_FRAMES: Target = Target {
 
 fn check(input: &[u8], size: usize) -> bool {
     let scanned = Peer::default();
-    let mut frames = Vec::new();
-    let mut scanner = Scanner::default();
-    for chunk in input.chunks(size) {
-        scanner.feed(chunk, |frame| {
-            frames.push((frame.kind, frame.length));
-            scanned.receive(frame);
-        });
-    }
+    let mut incoming = Incoming::new();
+    input.chunks(size).for_each(|chunk| incoming.feed(chunk, &scanned));
 
     let expected = Peer::default();
-    let mut frames = frames.into_iter();
     let mut rest = input;
-    while let Some((frame, after)) = split_frame(rest) {
-        assert_eq!(frames.next(), Some((frame.kind, frame.length)));
-        expected.receive(frame);
+    while let Some((header, payload, after)) = split_frame(rest) {
+        if matches!(header[5..], [0 | 0x80, 0, 0, 0]) && payload.len() <= MAX_FRAME_SIZE as usize {
+            expected.receive(header[3], payload);
+        }
         rest = after;
     }
-    assert_eq!(frames.next(), None);
     let state = |peer: &Peer| (peer.limits(), peer.send_window(), peer.goaway());
     assert_eq!(state(&scanned), state(&expected));
     // The server's debug data must not forge log lines.
@@ -41,11 +35,10 @@ fn check(input: &[u8], size: usize) -> bool {
     rest.is_empty()
 }
 
-/// Returns the first frame and the bytes after it, if it is complete.
-fn split_frame(bytes: &[u8]) -> Option<(Frame<'_>, &[u8])> {
-    let (header, rest) = bytes.split_first_chunk::<HEADER_LEN>()?;
+/// Returns the header and payload of the first frame, and the bytes after it, if it is complete.
+fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    let (header, rest) = bytes.split_first_chunk::<FRAME_HEADER_LEN>()?;
     let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
     let (payload, rest) = rest.split_at_checked(length as usize)?;
-    let is_for_connection = matches!(header[5..], [0 | 0x80, 0, 0, 0]);
-    Some((Frame { kind: header[3], length, is_for_connection, payload }, rest))
+    Some((header, payload, rest))
 }

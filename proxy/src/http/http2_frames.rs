@@ -3,42 +3,42 @@
 use std::convert::Infallible;
 
 /// The types of frames that the proxy distinguishes (RFC 9113, section 6).
-pub(super) const DATA: u8 = 0;
-pub(super) const HEADERS: u8 = 1;
-pub(super) const RST_STREAM: u8 = 3;
-pub(super) const SETTINGS: u8 = 4;
-pub(super) const PUSH_PROMISE: u8 = 5;
-pub(super) const PING: u8 = 6;
-pub(super) const GOAWAY: u8 = 7;
-pub(super) const WINDOW_UPDATE: u8 = 8;
-pub(super) const CONTINUATION: u8 = 9;
+pub(crate) const DATA: u8 = 0;
+pub(crate) const HEADERS: u8 = 1;
+pub(crate) const RST_STREAM: u8 = 3;
+pub(crate) const SETTINGS: u8 = 4;
+pub(crate) const PUSH_PROMISE: u8 = 5;
+pub(crate) const PING: u8 = 6;
+pub(crate) const GOAWAY: u8 = 7;
+pub(crate) const WINDOW_UPDATE: u8 = 8;
+pub(crate) const CONTINUATION: u8 = 9;
 
 /// The flag of `DATA` and `HEADERS` that ends the stream.
-pub(super) const END_STREAM: u8 = 1;
+pub(crate) const END_STREAM: u8 = 1;
 
 /// The flag of `HEADERS` and `CONTINUATION` that ends the header block.
-pub(super) const END_HEADERS: u8 = 4;
+pub(crate) const END_HEADERS: u8 = 4;
 
 /// The flag that marks `SETTINGS` or `PING` as an acknowledgement.
-pub(super) const ACK: u8 = 1;
+pub(crate) const ACK: u8 = 1;
 
 /// Flags of `HEADERS`: a pad length or priority precedes the header block fragment.
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
 
 /// The length of a frame header.
-pub(super) const FRAME_HEADER_LEN: usize = 9;
+pub(crate) const FRAME_HEADER_LEN: usize = 9;
 
 /// The largest frame payload that h2 accepts (`SETTINGS_MAX_FRAME_SIZE`).
-pub(super) const MAX_FRAME_SIZE: u32 = 16_384;
+pub(crate) const MAX_FRAME_SIZE: u32 = 16_384;
 
 /// The client connection preface (RFC 9113, section 3.4).
-pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Finds frame boundaries in one direction of an HTTP/2 connection. The cost per frame is
 /// independent of the payload length. Only frame headers are copied, so that they may be split
 /// across reads.
-pub(super) struct FrameScanner {
+pub(crate) struct FrameScanner {
     /// Bytes left until the next frame header.
     skip: u32,
     head: [u8; FRAME_HEADER_LEN],
@@ -48,38 +48,38 @@ pub(super) struct FrameScanner {
 
 /// A frame header (RFC 9113, section 4.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct FrameHeader {
-    pub(super) length: u32,
-    pub(super) kind: u8,
+pub(crate) struct FrameHeader {
+    pub(crate) length: u32,
+    pub(crate) kind: u8,
     flags: u8,
-    pub(super) stream: u32,
+    pub(crate) stream: u32,
 }
 
 impl FrameScanner {
     /// Creates a scanner for the bytes that the server sends.
-    pub(super) fn for_server() -> Self {
+    pub(crate) fn for_server() -> Self {
         Self { skip: 0, head: [0; FRAME_HEADER_LEN], filled: 0 }
     }
 
     /// Creates a scanner for the bytes that the client sends, including the preface.
-    pub(super) fn for_client() -> Self {
+    pub(crate) fn for_client() -> Self {
         Self { skip: PREFACE.len() as u32, ..Self::for_server() }
     }
 
     /// Whether the last frame is complete.
-    pub(super) fn is_at_boundary(&self) -> bool {
+    pub(crate) fn is_at_boundary(&self) -> bool {
         self.skip == 0 && self.filled == 0
     }
 
     /// The number of bytes received of the next frame header.
-    pub(super) fn partial_header_len(&self) -> usize {
+    pub(crate) fn partial_header_len(&self) -> usize {
         self.filled
     }
 
     /// Scans the next bytes. Calls `visit` for each frame with its offset (0 if it started in an
     /// earlier read), its header, and the part of its payload that is in `bytes`. Stops at the
     /// first error.
-    pub(super) fn scan<E>(
+    pub(crate) fn scan<E>(
         &mut self,
         bytes: &[u8],
         mut visit: impl FnMut(usize, FrameHeader, &[u8]) -> Result<(), E>,
@@ -110,7 +110,7 @@ impl FrameScanner {
 
     /// Like [`Self::scan`], but calls `visit` for each payload fragment, with a flag for the last
     /// one. The preface is reported as the payload of an empty `DATA` frame.
-    pub(super) fn scan_payloads(
+    pub(crate) fn scan_payloads(
         &mut self,
         bytes: &[u8],
         mut visit: impl FnMut(FrameHeader, &[u8], bool),
@@ -127,7 +127,7 @@ impl FrameScanner {
 }
 
 /// Appends a frame. Its payload must be shorter than 16 MiB.
-pub(super) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
     out.extend([kind, flags]);
     out.extend(stream.to_be_bytes());
@@ -142,13 +142,13 @@ impl FrameHeader {
     }
 
     /// The offset of the header block fragment in a `HEADERS` payload.
-    pub(super) fn block_offset(&self) -> usize {
+    pub(crate) fn block_offset(&self) -> usize {
         usize::from(self.flags & PADDED != 0) + if self.flags & PRIORITY != 0 { 5 } else { 0 }
     }
 
     /// Returns the header block fragment of a complete `HEADERS` or `CONTINUATION` payload, or
     /// `None` if the payload is too short for its padding.
-    pub(super) fn block_fragment<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn block_fragment<'a>(&self, payload: &'a [u8]) -> Option<&'a [u8]> {
         if self.kind == CONTINUATION {
             return Some(payload);
         }
@@ -157,13 +157,13 @@ impl FrameHeader {
 
     /// The offset of the padding in a `HEADERS` payload, of which the first byte is enough. `None`
     /// if the payload is too short for its padding.
-    pub(super) fn block_end(&self, payload: &[u8]) -> Option<usize> {
+    pub(crate) fn block_end(&self, payload: &[u8]) -> Option<usize> {
         let padding = if self.flags & PADDED != 0 { *payload.first()? } else { 0 };
         (self.length as usize).checked_sub(padding.into())
     }
 
     /// Whether the start of a `HEADERS` payload makes the stream depend on itself.
-    pub(super) fn depends_on_itself(&self, payload: &[u8]) -> bool {
+    pub(crate) fn depends_on_itself(&self, payload: &[u8]) -> bool {
         let dependency = payload.get(usize::from(self.flags & PADDED != 0)..);
         self.flags & PRIORITY != 0
             && dependency
@@ -172,17 +172,17 @@ impl FrameHeader {
     }
 
     /// Whether `HEADERS` or `CONTINUATION` is the last frame of its header block.
-    pub(super) fn ends_headers(&self) -> bool {
+    pub(crate) fn ends_headers(&self) -> bool {
         self.flags & END_HEADERS != 0
     }
 
     /// Whether a `SETTINGS` frame is an acknowledgement.
-    pub(super) fn is_acknowledgement(&self) -> bool {
+    pub(crate) fn is_acknowledgement(&self) -> bool {
         self.flags & ACK != 0
     }
 
     /// Whether the frame is the last of its stream.
-    pub(super) fn ends_stream(&self) -> bool {
+    pub(crate) fn ends_stream(&self) -> bool {
         matches!(self.kind, DATA | HEADERS) && self.flags & END_STREAM != 0
     }
 }
