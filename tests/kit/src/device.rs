@@ -26,6 +26,8 @@ pub const PIN: &str = "pin-271828";
 
 const OFFICER_PIN: &str = "12345678";
 const TPM_INTERFACE: &str = "tabrmd:bus_type=session";
+/// The default of tpm2-abrmd for the keys that a client can load.
+const MAX_TRANSIENTS: u8 = 27;
 const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
 
 /// A device with its own directory. Its servers are killed on drop.
@@ -65,6 +67,7 @@ impl TestDevice {
         fs::write(&source, include_str!("device/test_token.c")).expect("a new file");
         let mut compiler = Command::new(tool::require("cc"));
         compiler.args(["-shared", "-fPIC", "-pthread", "-Wall", &format!("-DSOFTHSM={SOFTHSM:?}")]);
+        compiler.arg(format!("-DPIN={PIN:?}"));
         run(compiler.arg(source).arg("-ldl").arg("-o").arg(&device.module)).success();
         device.start();
         device
@@ -75,7 +78,11 @@ impl TestDevice {
     /// tpm2-abrmd, on a bus of its own, takes the place of the kernel's resource manager. Without
     /// one, the TPM is full after two keys.
     pub fn blank_tpm() -> Self {
-        let mut device = Self::new(Kind::Tpm, tool::require("libtpm2_pkcs11.so.1"));
+        Self::blank_tpm_with(MAX_TRANSIENTS)
+    }
+
+    fn blank_tpm_with(transients: u8) -> Self {
+        let mut device = Self::new(Kind::Tpm { transients }, tool::require("libtpm2_pkcs11.so.1"));
         for directory in ["tpm", "store"] {
             fs::create_dir(device.path(directory)).expect("a new directory");
         }
@@ -96,7 +103,16 @@ impl TestDevice {
 
     /// swtpm with a token. Needs `swtpm` and `opensc`.
     pub fn tpm() -> Self {
-        let device = Self::blank_tpm();
+        Self::tpm_with(MAX_TRANSIENTS)
+    }
+
+    /// Like [`Self::tpm`], but a client can load only three keys, as with Linux's `/dev/tpmrm0`.
+    pub fn small_tpm() -> Self {
+        Self::tpm_with(3)
+    }
+
+    fn tpm_with(transients: u8) -> Self {
+        let device = Self::blank_tpm_with(transients);
         let officer = ["--so-pin", OFFICER_PIN];
         let create = ["--slot-index", "0", "--init-token", "--label", TOKEN];
         run(device.pkcs11_tool(&device.module).args(create).args(officer)).success();
@@ -231,11 +247,12 @@ impl TestDevice {
     fn start_servers(&self) -> Vec<Server> {
         match self.kind {
             Kind::Softhsm | Kind::TestToken => Vec::new(),
-            Kind::Tpm => {
+            Kind::Tpm { transients } => {
                 let tpm = "socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=tpm \
                            --server type=unixio,path=tpm.sock \
                            --ctrl type=unixio,path=tpm.sock.ctrl";
-                let manager = "--session --allow-root --tcti swtpm:path=tpm.sock";
+                let manager =
+                    format!("--session --allow-root --tcti swtpm:path=tpm.sock -r {transients}");
                 let servers = vec![
                     self.start_server("swtpm", tpm, Some("tpm.sock")),
                     self.start_server(
@@ -243,7 +260,7 @@ impl TestDevice {
                         "--nofork --config-file bus.conf",
                         Some("bus.sock"),
                     ),
-                    self.start_server("tpm2-abrmd", manager, None),
+                    self.start_server("tpm2-abrmd", &manager, None),
                 ];
                 wait::eventually("the TPM answers", || {
                     self.tpm2(&["getrandom", "1"]).code == Some(0)
@@ -280,7 +297,7 @@ impl TestDevice {
 enum Kind {
     Softhsm,
     TestToken,
-    Tpm,
+    Tpm { transients: u8 },
     P11Kit,
 }
 

@@ -3,7 +3,13 @@
  *
  * Its files are in $HSM_TEST_TOKEN. Each call appends its name to `calls`, and reads `faults`. The
  * first line of that file is "VERSION BOOT PRESENT": sessions don't survive a change of BOOT, and
- * the token is gone while PRESENT is 0. Each further line is "FUNCTION ACTION [A [B]] [once]".
+ * the token is gone while PRESENT is 0. Each further line is "FUNCTION ACTION [A [B]] [WHEN...]".
+ * The function `*` stands for all of them.
+ *
+ * Conditions:
+ *   once            for one call of all processes
+ *   chance=PERCENT  for this share of the calls
+ *   key=TEXT        for calls that use, generate or search a key whose label contains TEXT
  *
  * Actions for any function. A login for one key is called C_Login:key.
  *   delay MS        sleep
@@ -14,17 +20,29 @@
  *   poison CODE     return CODE from this and all later calls of the process
  *   leak MIB        allocate memory
  *
+ * Actions after a successful C_GenerateKeyPair, C_DestroyObject or C_SetAttributeValue:
+ *   then-fail CODE, then-crash
+ *
  * Actions for one function:
  *   C_GetTokenInfo sessions N       announce this limit
  *   C_GetTokenInfo flags BITS       add these flags
+ *   C_GetTokenInfo serial N         report this serial number
+ *   C_GetTokenInfo blank-clock      announce a clock, and leave its time blank
  *   C_OpenSession limit N CODE      count sessions in `sessions/`, where a crash leaves them
  *   C_OpenSession read-write        refuse read-only sessions
  *   C_Login already                 log in, but return CKR_USER_ALREADY_LOGGED_IN
+ *   C_Login keypad                  accept only a null PIN; announce that with `flags 0x100`
+ *   C_FindObjects late MS           hide a generated key for this time
+ *   C_FindObjects since-login       hide what other processes have made since this one logged in
  *   C_GetAttributeValue single      refuse to read several attributes at once
  *   C_GetAttributeValue refuse TYPE
  *   C_GetAttributeValue claim TYPE VALUE  report this value of a boolean
  *   C_GetAttributeValue bare-point  omit the OCTET STRING around CKA_EC_POINT
  *   C_GenerateKeyPair small         refuse CKA_DERIVE, and a label on the public key
+ *   C_GenerateKeyPair own-id        ignore CKA_ID, and assign one of two bytes
+ *   C_GenerateKeyPair capacity N    hold N objects; with one free, fail and leave the private key
+ *   C_DestroyObject ignore          report success, and keep the object
+ *   C_SignInit loaded N CODE        return CODE for more than N keys, until the next login
  *   C_SignInit refuse MECHANISM
  *   C_SignInit long-salt            use the longest PSS salt of RSA-2048
  *   C_SignInit other-key            use another private key
@@ -45,15 +63,28 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
+
+#define MAX_OBJECTS 1024
+#define MAX_SESSIONS 256
+#define LABEL_SIZE 256
 
 struct faults {
     unsigned long version, boot, present;
     char text[2048];
+    /* The label of the key that the call is about. */
+    const char *key;
 };
 
 struct rule {
     unsigned long a, b;
+};
+
+struct objects {
+    CK_OBJECT_HANDLE handles[MAX_OBJECTS];
+    CK_ULONG count;
 };
 
 static CK_FUNCTION_LIST real, wrapper;
@@ -61,6 +92,13 @@ static int directory = -1, calls = -1;
 static unsigned long boot;
 static _Atomic CK_RV poison;
 static atomic_int generating;
+static atomic_ulong draws;
+
+/* The key of each session's current operation. */
+static char session_keys[MAX_SESSIONS][LABEL_SIZE];
+
+static pthread_mutex_t objects_lock = PTHREAD_MUTEX_INITIALIZER;
+static struct objects known, loaded;
 
 static pthread_mutex_t turn_lock = PTHREAD_MUTEX_INITIALIZER;
 static pthread_cond_t turn_changed = PTHREAD_COND_INITIALIZER;
@@ -80,18 +118,34 @@ static void load(struct faults *faults) {
     sscanf(faults->text, "%lu %lu %lu", &faults->version, &faults->boot, &faults->present);
 }
 
+/* SplitMix64. */
+static unsigned long draw(void) {
+    unsigned long long x = ++draws * 0x9e3779b97f4a7c15;
+    x = (x ^ x >> 30) * 0xbf58476d1ce4e5b9;
+    x = (x ^ x >> 27) * 0x94d049bb133111eb;
+    return x ^ x >> 31;
+}
+
 /* Returns whether a rule applies. If `wanted` is not null, its first argument must equal that. */
 static int find(const struct faults *faults, const char *function, const char *action,
                 const unsigned long *wanted, struct rule *rule) {
-    char prefix[96];
-    int length = snprintf(prefix, sizeof prefix, "\n%s %s", function, action);
-    for (const char *at = faults->text; (at = strstr(at, prefix)); at += length) {
-        char line[96], *rest;
-        snprintf(line, sizeof line, "%.*s", (int)strcspn(at + length, "\n"), at + length);
-        struct rule found = {.a = strtoul(line, &rest, 0)};
+    for (const char *at = faults->text; (at = strchr(at, '\n')); at++) {
+        char line[LABEL_SIZE], its_function[32], its_action[32], key[LABEL_SIZE];
+        int length;
+        snprintf(line, sizeof line, "%.*s", (int)strcspn(at + 1, "\n"), at + 1);
+        if (sscanf(line, "%31s %31s%n", its_function, its_action, &length) < 2) continue;
+        if (strcmp(its_function, function) && strcmp(its_function, "*")) continue;
+        if (strcmp(its_action, action)) continue;
+        char *rest, *condition;
+        struct rule found = {.a = strtoul(line + length, &rest, 0)};
         found.b = strtoul(rest, &rest, 0);
         if (wanted && found.a != *wanted) continue;
-        if (strstr(rest, "once")) {
+        if ((condition = strstr(rest, " key=")) && sscanf(condition + 5, "%255s", key) == 1 &&
+            !(faults->key && strstr(faults->key, key)))
+            continue;
+        if ((condition = strstr(rest, " chance=")) && draw() % 100 >= strtoul(condition + 8, 0, 10))
+            continue;
+        if (strstr(rest, " once")) {
             /* A file, because the next process must know too. */
             snprintf(line, sizeof line, "used-%lu-%td", faults->version, at - faults->text);
             int marker = openat(directory, line, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
@@ -150,17 +204,83 @@ static CK_RV enter_device(struct faults *faults, const char *function) {
     return faults->boot != boot ? CKR_SESSION_HANDLE_INVALID : poison;
 }
 
-#define ENTER(function)                                   \
-    struct faults faults;                                 \
-    const char *name = function;                          \
-    CK_RV code = enter_device(&faults, name);             \
-    if (code != CKR_OK) return code
-#define HAS(action) find(&faults, name, action, NULL, NULL)
+/* Applies the actions that follow a call. */
+static CK_RV leave(const struct faults *faults, const char *function, CK_RV code) {
+    struct rule rule;
+    if (code != CKR_OK) return code;
+    if (find(faults, function, "then-crash", NULL, NULL)) raise(SIGKILL);
+    return find(faults, function, "then-fail", NULL, &rule) ? rule.a : CKR_OK;
+}
 
-static int has_attribute(CK_ATTRIBUTE_PTR template, CK_ULONG count, CK_ATTRIBUTE_TYPE type) {
-    while (count--)
-        if (template[count].type == type) return 1;
-    return 0;
+#define BEGIN(function, label)             \
+    struct faults faults = {.key = label}; \
+    const char *name = function;           \
+    CK_RV code = enter_device(&faults, name)
+#define ENTER_FOR(function, label) \
+    BEGIN(function, label);        \
+    if (code != CKR_OK) return code
+#define ENTER(function) ENTER_FOR(function, NULL)
+#define HAS(action) find(&faults, name, action, NULL, NULL)
+#define SESSION_KEY session_keys[session % MAX_SESSIONS]
+
+static CK_ATTRIBUTE_PTR attribute(CK_ATTRIBUTE_PTR template, CK_ULONG n, CK_ATTRIBUTE_TYPE type) {
+    while (n--)
+        if (template[n].type == type) return &template[n];
+    return NULL;
+}
+
+static char *object_label(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object, char *label) {
+    CK_ATTRIBUTE template = {CKA_LABEL, label, LABEL_SIZE - 1};
+    CK_RV code = real.C_GetAttributeValue(session, object, &template, 1);
+    label[code == CKR_OK ? template.ulValueLen : 0] = 0;
+    return label;
+}
+
+static char *template_label(CK_ATTRIBUTE_PTR template, CK_ULONG count, char *label) {
+    CK_ATTRIBUTE_PTR found = attribute(template, count, CKA_LABEL);
+    snprintf(label, LABEL_SIZE, "%.*s", found ? (int)found->ulValueLen : 0,
+             found ? (char *)found->pValue : "");
+    return label;
+}
+
+static void list_objects(CK_SESSION_HANDLE session, struct objects *objects) {
+    objects->count = 0;
+    if (real.C_FindObjectsInit(session, NULL, 0) != CKR_OK) return;
+    real.C_FindObjects(session, objects->handles, MAX_OBJECTS, &objects->count);
+    real.C_FindObjectsFinal(session);
+}
+
+/* Returns whether the set has the object, after adding it if there are fewer than `limit`. */
+static int admit(struct objects *set, CK_OBJECT_HANDLE object, CK_ULONG limit) {
+    CK_ULONG index = 0;
+    pthread_mutex_lock(&objects_lock);
+    while (index < set->count && set->handles[index] != object) index++;
+    if (index == set->count && index < limit) set->handles[set->count++] = object;
+    int is_member = index < set->count;
+    pthread_mutex_unlock(&objects_lock);
+    return is_member;
+}
+
+/* Opens the file whose time says when the key with this object's id was generated. */
+static int open_birth(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object, int flags) {
+    CK_BYTE id[64];
+    char path[8 + 2 * sizeof id] = "key-";
+    CK_ATTRIBUTE template = {CKA_ID, id, sizeof id};
+    if (real.C_GetAttributeValue(session, object, &template, 1) != CKR_OK) return -1;
+    for (CK_ULONG i = 0; i < template.ulValueLen; i++) sprintf(path + 4 + 2 * i, "%02x", id[i]);
+    return openat(directory, path, flags | O_CLOEXEC, 0600);
+}
+
+static int is_younger(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object, long milliseconds) {
+    struct stat birth;
+    struct timespec now;
+    int file = open_birth(session, object, O_RDONLY);
+    if (file < 0) return 0;
+    fstat(file, &birth);
+    close(file);
+    clock_gettime(CLOCK_REALTIME, &now);
+    long seconds = now.tv_sec - birth.st_mtim.tv_sec;
+    return seconds * 1000 + (now.tv_nsec - birth.st_mtim.tv_nsec) / 1000000 < milliseconds;
 }
 
 /* Returns the number of sessions of all processes, after removing those with this prefix. */
@@ -178,7 +298,7 @@ static unsigned long count_sessions(const char *removed) {
 }
 
 static CK_RV initialize(CK_VOID_PTR arguments) {
-    struct faults faults;
+    struct faults faults = {0};
     if (getenv("HSM_TEST_PRIVATE")) record("inherited");
     CK_RV code = enter(&faults, "C_Initialize");
     boot = faults.boot;
@@ -186,7 +306,7 @@ static CK_RV initialize(CK_VOID_PTR arguments) {
 }
 
 static CK_RV finalize(CK_VOID_PTR reserved) {
-    struct faults faults;
+    struct faults faults = {0};
     char prefix[32];
     CK_RV code = enter(&faults, "C_Finalize");
     snprintf(prefix, sizeof prefix, "%d-", getpid());
@@ -195,8 +315,9 @@ static CK_RV finalize(CK_VOID_PTR reserved) {
 }
 
 static CK_RV get_slot_list(CK_BBOOL with_token, CK_SLOT_ID_PTR slots, CK_ULONG_PTR count) {
-    struct faults faults;
-    load(&faults);
+    struct faults faults = {0};
+    CK_RV code = enter(&faults, "C_GetSlotList");
+    if (code != CKR_OK) return code;
     if (faults.present) return real.C_GetSlotList(with_token, slots, count);
     *count = 0;
     return CKR_OK;
@@ -208,6 +329,15 @@ static CK_RV get_token_info(CK_SLOT_ID slot, CK_TOKEN_INFO_PTR info) {
     code = real.C_GetTokenInfo(slot, info);
     if (find(&faults, name, "sessions", NULL, &rule)) info->ulMaxRwSessionCount = rule.a;
     if (find(&faults, name, "flags", NULL, &rule)) info->flags |= rule.a;
+    if (find(&faults, name, "serial", NULL, &rule)) {
+        char serial[32];
+        snprintf(serial, sizeof serial, "%-16lu", rule.a);
+        memcpy(info->serialNumber, serial, sizeof info->serialNumber);
+    }
+    if (HAS("blank-clock")) {
+        info->flags |= CKF_CLOCK_ON_TOKEN;
+        memset(info->utcTime, ' ', sizeof info->utcTime);
+    }
     return code;
 }
 
@@ -240,21 +370,73 @@ static CK_RV close_session(CK_SESSION_HANDLE session) {
 
 static CK_RV login(CK_SESSION_HANDLE session, CK_USER_TYPE user, CK_BYTE_PTR pin, CK_ULONG length) {
     ENTER(user == CKU_CONTEXT_SPECIFIC ? "C_Login:key" : "C_Login");
+    if (HAS("keypad")) {
+        if (pin) return CKR_ARGUMENTS_BAD;
+        pin = (CK_BYTE_PTR)PIN;
+        length = strlen(PIN);
+    }
     code = real.C_Login(session, user, pin, length);
+    if (code == CKR_OK && user == CKU_USER) {
+        pthread_mutex_lock(&objects_lock);
+        list_objects(session, &known);
+        loaded.count = 0;
+        pthread_mutex_unlock(&objects_lock);
+    }
     return code == CKR_OK && HAS("already") ? CKR_USER_ALREADY_LOGGED_IN : code;
 }
 
+static CK_RV logout(CK_SESSION_HANDLE session) {
+    ENTER("C_Logout");
+    return real.C_Logout(session);
+}
+
 static CK_RV find_objects_init(CK_SESSION_HANDLE session, CK_ATTRIBUTE_PTR template, CK_ULONG n) {
-    ENTER("C_FindObjectsInit");
-    if (!has_attribute(template, n, CKA_ID) && !has_attribute(template, n, CKA_LABEL))
-        record("listing");
+    ENTER_FOR("C_FindObjectsInit", template_label(template, n, SESSION_KEY));
+    if (!attribute(template, n, CKA_ID) && !attribute(template, n, CKA_LABEL)) record("listing");
     return real.C_FindObjectsInit(session, template, n);
+}
+
+static CK_RV find_objects(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE_PTR found, CK_ULONG limit,
+                          CK_ULONG_PTR count) {
+    struct rule late;
+    ENTER_FOR("C_FindObjects", SESSION_KEY);
+    int is_late = find(&faults, name, "late", NULL, &late);
+    int is_stale = HAS("since-login");
+    for (*count = 0; *count < limit;) {
+        CK_ULONG more;
+        code = real.C_FindObjects(session, &found[*count], 1, &more);
+        if (code != CKR_OK || !more) break;
+        if (is_late && is_younger(session, found[*count], late.a)) continue;
+        if (is_stale && !admit(&known, found[*count], 0)) continue;
+        ++*count;
+    }
+    return code;
+}
+
+static CK_RV find_objects_final(CK_SESSION_HANDLE session) {
+    CK_RV result = real.C_FindObjectsFinal(session);
+    ENTER_FOR("C_FindObjectsFinal", SESSION_KEY);
+    return result;
+}
+
+static CK_RV destroy_object(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object) {
+    char label[LABEL_SIZE];
+    ENTER_FOR("C_DestroyObject", object_label(session, object, label));
+    return HAS("ignore") ? CKR_OK : leave(&faults, name, real.C_DestroyObject(session, object));
+}
+
+static CK_RV set_attribute_value(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object,
+                                 CK_ATTRIBUTE_PTR template, CK_ULONG count) {
+    char label[LABEL_SIZE];
+    ENTER_FOR("C_SetAttributeValue", object_label(session, object, label));
+    return leave(&faults, name, real.C_SetAttributeValue(session, object, template, count));
 }
 
 static CK_RV get_attribute_value(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE object,
                                  CK_ATTRIBUTE_PTR template, CK_ULONG count) {
     struct rule rule;
-    ENTER("C_GetAttributeValue");
+    char label[LABEL_SIZE];
+    ENTER_FOR("C_GetAttributeValue", object_label(session, object, label));
     if (count > 1 && HAS("single")) return CKR_FUNCTION_FAILED;
     if (count && find(&faults, name, "refuse", &template->type, NULL)) return CKR_FUNCTION_FAILED;
     code = real.C_GetAttributeValue(session, object, template, count);
@@ -268,22 +450,48 @@ static CK_RV get_attribute_value(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE obj
     return CKR_OK;
 }
 
+static void assign_id(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE public,
+                      CK_OBJECT_HANDLE private) {
+    /* Unlike the process's own state, the length of the log never repeats. */
+    unsigned short id = lseek(calls, 0, SEEK_END);
+    CK_ATTRIBUTE template = {CKA_ID, &id, sizeof id};
+    real.C_SetAttributeValue(session, public, &template, 1);
+    real.C_SetAttributeValue(session, private, &template, 1);
+}
+
 static CK_RV generate_key_pair(CK_SESSION_HANDLE session, CK_MECHANISM_PTR mechanism,
                                CK_ATTRIBUTE_PTR public, CK_ULONG public_count,
                                CK_ATTRIBUTE_PTR private, CK_ULONG private_count,
                                CK_OBJECT_HANDLE_PTR public_key, CK_OBJECT_HANDLE_PTR private_key) {
-    struct faults faults;
-    const char *name = "C_GenerateKeyPair";
+    struct rule capacity;
+    struct objects all;
+    char label[LABEL_SIZE];
+    long space = 2;
     if (generating++) record("overlap");
-    CK_RV code = enter_device(&faults, name);
-    if (HAS("small") && (has_attribute(private, private_count, CKA_DERIVE) ||
-                         has_attribute(public, public_count, CKA_LABEL)))
+    BEGIN("C_GenerateKeyPair", template_label(private, private_count, label));
+    if (HAS("small") && (attribute(private, private_count, CKA_DERIVE) ||
+                         attribute(public, public_count, CKA_LABEL)))
         code = CKR_ATTRIBUTE_TYPE_INVALID;
+    if (code == CKR_OK && find(&faults, name, "capacity", NULL, &capacity)) {
+        list_objects(session, &all);
+        space = (long)capacity.a - (long)all.count;
+        if (space <= 0) code = CKR_DEVICE_MEMORY;
+    }
     if (code == CKR_OK)
         code = real.C_GenerateKeyPair(session, mechanism, public, public_count, private,
                                       private_count, public_key, private_key);
+    if (code == CKR_OK) {
+        if (HAS("own-id")) assign_id(session, *public_key, *private_key);
+        close(open_birth(session, *private_key, O_WRONLY | O_CREAT | O_TRUNC));
+        admit(&known, *public_key, MAX_OBJECTS);
+        admit(&known, *private_key, MAX_OBJECTS);
+        if (space == 1) {
+            real.C_DestroyObject(session, *public_key);
+            code = CKR_DEVICE_MEMORY;
+        }
+    }
     generating--;
-    return code;
+    return leave(&faults, name, code);
 }
 
 static CK_OBJECT_HANDLE other_key(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE key) {
@@ -300,7 +508,9 @@ static CK_OBJECT_HANDLE other_key(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE ke
 static CK_RV sign_init(CK_SESSION_HANDLE session, CK_MECHANISM_PTR asked, CK_OBJECT_HANDLE key) {
     CK_MECHANISM mechanism = *asked;
     CK_RSA_PKCS_PSS_PARAMS pss;
-    ENTER("C_SignInit");
+    struct rule rule;
+    ENTER_FOR("C_SignInit", object_label(session, key, SESSION_KEY));
+    if (find(&faults, name, "loaded", NULL, &rule) && !admit(&loaded, key, rule.a)) return rule.b;
     if (find(&faults, name, "refuse", &mechanism.mechanism, NULL)) return CKR_MECHANISM_INVALID;
     if (mechanism.ulParameterLen == sizeof pss && HAS("long-salt")) {
         memcpy(&pss, mechanism.pParameter, sizeof pss);
@@ -313,15 +523,25 @@ static CK_RV sign_init(CK_SESSION_HANDLE session, CK_MECHANISM_PTR asked, CK_OBJ
 static CK_RV sign(CK_SESSION_HANDLE session, CK_BYTE_PTR data, CK_ULONG data_length,
                   CK_BYTE_PTR signature, CK_ULONG_PTR length) {
     if (!signature) return real.C_Sign(session, data, data_length, NULL, length);
-    ENTER("C_Sign");
-    code = real.C_Sign(session, data, data_length, signature, length);
+    BEGIN("C_Sign", SESSION_KEY);
+    /* An error ends the operation too. */
+    CK_RV result = real.C_Sign(session, data, data_length, signature, length);
+    if (code == CKR_OK) code = result;
     if (code == CKR_OK && HAS("corrupt")) signature[*length - 1] ^= 1;
     return code;
 }
 
 static CK_RV decrypt_init(CK_SESSION_HANDLE session, CK_MECHANISM_PTR how, CK_OBJECT_HANDLE key) {
-    ENTER("C_DecryptInit");
+    ENTER_FOR("C_DecryptInit", object_label(session, key, SESSION_KEY));
     return real.C_DecryptInit(session, how, key);
+}
+
+static CK_RV decrypt(CK_SESSION_HANDLE session, CK_BYTE_PTR data, CK_ULONG data_length,
+                     CK_BYTE_PTR plaintext, CK_ULONG_PTR length) {
+    CK_RV result = real.C_Decrypt(session, data, data_length, plaintext, length);
+    if (!plaintext) return result;
+    ENTER_FOR("C_Decrypt", SESSION_KEY);
+    return result;
 }
 
 static CK_RV generate_random(CK_SESSION_HANDLE session, CK_BYTE_PTR bytes, CK_ULONG length) {
@@ -329,7 +549,7 @@ static CK_RV generate_random(CK_SESSION_HANDLE session, CK_BYTE_PTR bytes, CK_UL
     return real.C_GenerateRandom(session, bytes, length);
 }
 
-/* `SOFTHSM` is the path of that library, from the compiler's command line. */
+/* `SOFTHSM`, the path of that library, and `PIN` come from the compiler's command line. */
 CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list) {
     *list = &wrapper;
     if (calls >= 0) return CKR_OK;
@@ -341,6 +561,7 @@ CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list) {
     if (code != CKR_OK) return code;
     directory = open(path, O_RDONLY | O_CLOEXEC);
     calls = openat(directory, "calls", O_WRONLY | O_APPEND | O_CLOEXEC);
+    draws = lseek(calls, 0, SEEK_END);
     wrapper = real = *functions;
     wrapper.C_GetFunctionList = C_GetFunctionList;
     wrapper.C_Initialize = initialize;
@@ -351,12 +572,18 @@ CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list) {
     wrapper.C_OpenSession = open_session;
     wrapper.C_CloseSession = close_session;
     wrapper.C_Login = login;
+    wrapper.C_Logout = logout;
     wrapper.C_FindObjectsInit = find_objects_init;
+    wrapper.C_FindObjects = find_objects;
+    wrapper.C_FindObjectsFinal = find_objects_final;
+    wrapper.C_DestroyObject = destroy_object;
+    wrapper.C_SetAttributeValue = set_attribute_value;
     wrapper.C_GetAttributeValue = get_attribute_value;
     wrapper.C_GenerateKeyPair = generate_key_pair;
     wrapper.C_SignInit = sign_init;
     wrapper.C_Sign = sign;
     wrapper.C_DecryptInit = decrypt_init;
+    wrapper.C_Decrypt = decrypt;
     wrapper.C_GenerateRandom = generate_random;
     return calls < 0 ? CKR_GENERAL_ERROR : CKR_OK;
 }
