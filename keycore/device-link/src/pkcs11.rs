@@ -1,10 +1,11 @@
 //! The PKCS#11 back end: loads a vendor's library, selects a token and logs in.
 
 use std::collections::HashMap;
+use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use cryptoki::context::{CInitializeArgs, CInitializeFlags, Pkcs11};
+use cryptoki::context::{CInitializeFlags, Pkcs11};
 use cryptoki::error::{Error, RvError};
 use cryptoki::session::Session as Handle;
 use cryptoki::slot::Limit;
@@ -42,12 +43,12 @@ pub(crate) struct Token {
 impl Token {
     pub(crate) fn open(uri: &TokenUri, settings: &Settings) -> Result<Self, Fault> {
         let path = slots::library_path(&uri.module)?;
-        let library = Library::load(&path)?;
+        let library = Library::load(&path, uri.init_args.as_deref())?;
         let login = Login::new(settings)?;
         if settings.creates_token {
-            slots::create_token(&library.context, &uri.token, &login)?;
+            slots::create_token(&library.context, &path, &uri.token, &login)?;
         }
-        let token = slots::select(&library.context, &uri.token)?;
+        let token = slots::select(&library.context, &path, &uri.token)?;
         let session = open_session(&library.context, &token)?;
         login.log_in(&session, &token.info)?;
         let state = TokenState {
@@ -103,7 +104,7 @@ struct Library {
 }
 
 impl Library {
-    fn load(path: &Path) -> Result<Self, Fault> {
+    fn load(path: &Path, init_args: Option<&CStr>) -> Result<Self, Fault> {
         let context = Pkcs11::new(path).map_err(|error| {
             let reason = match error {
                 Error::LibraryLoading(error) => error.to_string(),
@@ -111,7 +112,7 @@ impl Library {
             };
             Fault::Device(format!("can't load the PKCS#11 library {}: {reason}", path.display()))
         })?;
-        let initialize = |flags| context.initialize(CInitializeArgs::new(flags));
+        let initialize = |flags| raw::initialize(&context, flags, init_args);
         let is_thread_safe = match initialize(CInitializeFlags::OS_LOCKING_OK) {
             Err(Error::Pkcs11(RvError::CantLock, _)) => {
                 initialize(CInitializeFlags::empty()).map(|()| false)
@@ -120,7 +121,10 @@ impl Library {
         };
         let is_thread_safe = is_thread_safe.map_err(|error| {
             let error = error::describe(&error);
-            Fault::Device(format!("{error}: check the device, and the library's settings in [env]"))
+            Fault::Device(format!(
+                "{error}: check the device, and the library's settings in [env] or in the URI's \
+                 init-args"
+            ))
         })?;
         Ok(Self { context, is_thread_safe })
     }
@@ -174,7 +178,7 @@ impl Session for TokenSession {
     }
 
     fn describe(&mut self, key: &str) -> Result<KeyDescription, Fault> {
-        objects::describe_signing_key(self, key)
+        objects::describe_signing_key(self, key).and_then(wrapping::refuse_unseal_key)
     }
 
     fn destroy(&mut self, key: &KeyReference) -> Result<(), Fault> {

@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Fault;
 use crate::pin::PinRecords;
 
+/// The label of the key that the link creates for unsealing if the operator names none.
+pub(crate) const UNSEAL_KEY_LABEL: &str = "hsm-unseal";
+
 /// The child's part of the configuration, apart from its environment.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Settings {

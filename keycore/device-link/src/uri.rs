@@ -1,6 +1,7 @@
 //! The URIs of devices and keys: PKCS#11 URIs (RFC 7512), and `aws-kms:REGION`.
 
 use std::collections::BTreeMap;
+use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -24,7 +25,7 @@ const TOKEN_ATTRIBUTES: [&str; 10] = [
     "library-version",
 ];
 const KEY_ATTRIBUTES: [&str; 3] = ["object", "id", "type"];
-const QUERY_ATTRIBUTES: [&str; 3] = ["module-path", "module-name", "pin-source"];
+const QUERY_ATTRIBUTES: [&str; 4] = ["module-path", "module-name", "pin-source", "init-args"];
 
 /// Everything but the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -64,6 +65,8 @@ pub(crate) struct TokenUri {
     pub(crate) module: Module,
     pub(crate) token: TokenFilter,
     pub(crate) pin_source: Option<PathBuf>,
+    /// The text for `pReserved` of `C_Initialize`, from which NSS reads its settings.
+    pub(crate) init_args: Option<CString>,
 }
 
 impl FromStr for TokenUri {
@@ -85,8 +88,10 @@ impl FromStr for TokenUri {
             let path = PathBuf::from(path.unwrap_or(&source));
             if path.is_absolute() { Ok(path) } else { Err(UriError::PinSource) }
         });
+        let init_args = take("init-args")?.map(CString::new).transpose();
         Ok(Self {
             module,
+            init_args: init_args.map_err(|_| UriError::InitArgs)?,
             pin_source: pin_source.transpose()?,
             token: TokenFilter::new(attributes)?,
         })
@@ -97,7 +102,7 @@ impl FromStr for TokenUri {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Module {
     Path(PathBuf),
-    /// The file name without `lib` and `.so`, in one of the system's directories.
+    /// The file name, with or without `lib` and `.so`, in one of the system's directories.
     Name(String),
 }
 
@@ -119,7 +124,7 @@ impl TokenFilter {
     fn new(attributes: Attributes) -> Result<Self, UriError> {
         let mut filter = BTreeMap::new();
         for (name, value) in attributes {
-            let mut value = utf8(name, value)?;
+            let mut value = unpadded(&utf8(name, value)?).to_owned();
             // RFC 7512, section 2.3: the minor version defaults to zero.
             if name == "library-version" && !value.contains('.') {
                 value += ".0";
@@ -179,6 +184,12 @@ pub(crate) fn escape(value: &str) -> String {
     percent_encode(value.as_bytes(), ESCAPED).to_string()
 }
 
+/// Removes the padding of a token's text. Some libraries, such as the TPM's, pad with NUL instead
+/// of spaces, and `p11tool` copies that into its URIs.
+pub(crate) fn unpadded(text: &str) -> &str {
+    text.trim_end_matches(['\0', ' '])
+}
+
 /// An invalid URI. No message repeats a value, which might be a PIN.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UriError {
@@ -202,6 +213,8 @@ pub(crate) enum UriError {
     PinValue,
     #[error("`pin-source` must be the absolute path of a file")]
     PinSource,
+    #[error("`init-args` must not contain %00")]
+    InitArgs,
     #[error("the URI must end with either `?module-path=/PATH/LIBRARY.so` or `?module-name=NAME`")]
     Module,
     #[error("the URI of a device selects a token, not a key: remove `{0}`")]

@@ -10,8 +10,9 @@ use data_encoding::BASE64URL_NOPAD;
 
 use super::error::device_fault;
 use super::login::{Login, NO_USER_PIN};
+use super::raw;
 use crate::failure::Fault;
-use crate::uri::{Module, TokenFilter, escape};
+use crate::uri::{Module, TokenFilter, escape, unpadded};
 
 /// A token in a slot.
 pub(super) struct Candidate {
@@ -43,22 +44,30 @@ pub(super) fn library_path(module: &Module) -> Result<PathBuf, Fault> {
     };
     let multiarch = format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
     let roots = [&multiarch, "/usr/lib64", "/usr/lib", "/usr/local/lib64", "/usr/local/lib"];
-    let files = [format!("{name}.so"), format!("lib{name}.so"), format!("lib{name}.so.1")];
+    let files: &[String] = match name.split('.').any(|part| part == "so") {
+        true => std::slice::from_ref(name),
+        false => &[format!("{name}.so"), format!("lib{name}.so"), format!("lib{name}.so.1")],
+    };
     let directories = ["pkcs11", "softhsm", ""]
         .into_iter()
         .flat_map(|directory| roots.map(|root| Path::new(root).join(directory)));
-    let mut paths = directories.flat_map(|path| files.each_ref().map(|file| path.join(file)));
+    let mut paths = directories.flat_map(|path| files.iter().map(move |file| path.join(file)));
     paths.find(|path| path.is_file()).ok_or_else(|| {
         Fault::Device(format!(
-            "there is no {name}.so or lib{name}.so in the system's library directories: install \
-             it, or use module-path"
+            "there is no {} in the system's library directories: install it, or use module-path",
+            files.join(" or ")
         ))
     })
 }
 
 /// Returns the only initialized token that matches.
-pub(super) fn select(context: &Pkcs11, filter: &TokenFilter) -> Result<Candidate, Fault> {
-    let initialized = list(context)?.into_iter().filter(|token| token.info.token_initialized());
+pub(super) fn select(
+    context: &Pkcs11,
+    path: &Path,
+    filter: &TokenFilter,
+) -> Result<Candidate, Fault> {
+    let initialized =
+        list(context, path)?.into_iter().filter(|token| token.info.token_initialized());
     let (mut matching, others): (Vec<_>, Vec<_>) =
         initialized.partition(|token| filter.matches(&token.attributes));
     let uris =
@@ -75,6 +84,7 @@ pub(super) fn select(context: &Pkcs11, filter: &TokenFilter) -> Result<Candidate
 /// The security officer's PIN is random and is not kept.
 pub(super) fn create_token(
     context: &Pkcs11,
+    path: &Path,
     filter: &TokenFilter,
     login: &Login,
 ) -> Result<(), Fault> {
@@ -83,14 +93,15 @@ pub(super) fn create_token(
     let pin = login.pin().and_then(|pin| std::str::from_utf8(pin.expose()).ok());
     let pin = pin.ok_or_else(|| Fault::refused("a new token needs a pin-file in UTF-8"))?;
     let find = |is_wanted: &dyn Fn(&TokenInfo) -> bool| {
-        let tokens = list(context)?;
+        let tokens = list(context, path)?;
         Ok::<_, Fault>(
             tokens.into_iter().find(|token| is_wanted(&token.info)).map(|token| token.slot),
         )
     };
     let has_label = |info: &TokenInfo| info.token_initialized() && unpadded(info.label()) == label;
     if let Some(slot) = find(&has_label)? {
-        let has_pin = context.get_token_info(slot).map_err(device_fault)?.user_pin_initialized();
+        let has_pin =
+            raw::token_info(context, path, slot).map_err(device_fault)?.user_pin_initialized();
         return if has_pin { Ok(()) } else { Err(Fault::refused(NO_USER_PIN)) };
     }
     let unused = find(&|info| !info.token_initialized())?;
@@ -107,15 +118,15 @@ pub(super) fn create_token(
     session.logout().map_err(device_fault)
 }
 
-fn list(context: &Pkcs11) -> Result<Vec<Candidate>, Fault> {
+fn list(context: &Pkcs11, path: &Path) -> Result<Vec<Candidate>, Fault> {
     let library = context.get_library_info().map_err(device_fault)?;
     let version = library.library_version();
     let mut tokens = Vec::new();
     let mut failure = None;
     for slot in context.get_slots_with_token().map_err(device_fault)? {
         // An unreadable card in another reader must not hide the token.
-        let both =
-            context.get_token_info(slot).and_then(|info| Ok((info, context.get_slot_info(slot)?)));
+        let both = raw::token_info(context, path, slot)
+            .and_then(|info| Ok((info, context.get_slot_info(slot)?)));
         let (info, slot_info) = match both {
             Ok(both) => both,
             Err(error) => {
@@ -142,9 +153,4 @@ fn list(context: &Pkcs11) -> Result<Vec<Candidate>, Fault> {
         Some(error) if tokens.is_empty() => Err(device_fault(error)),
         _ => Ok(tokens),
     }
-}
-
-/// Some libraries, such as the TPM's, pad with NUL instead of spaces.
-fn unpadded(text: &str) -> &str {
-    text.trim_end_matches(['\0', ' '])
 }

@@ -8,9 +8,7 @@ use super::file::{UnsealFile, Wrapping};
 use super::program::UnwrapProgram;
 use crate::config::Config;
 use crate::device::Device;
-
-/// The label of the key that the link creates in the device if the operator names none.
-const DEFAULT_KEY_LABEL: &str = "hsm-unseal";
+use crate::protocol::UNSEAL_KEY_LABEL;
 
 const FILE_KEY_LEN: usize = 32;
 
@@ -42,7 +40,7 @@ impl KeySource {
         self.device.wait_until_ready()?;
         let key = match key {
             Some(key) => key.to_owned(),
-            None => self.device.create_wrapping_key(DEFAULT_KEY_LABEL)?,
+            None => self.device.create_wrapping_key(UNSEAL_KEY_LABEL)?,
         };
         let mut file_key = Zeroizing::new(vec![0; FILE_KEY_LEN]);
         aws_lc_rs::rand::fill(&mut file_key).map_err(|_| UnsealError::NoRandom)?;

@@ -7,6 +7,7 @@ mod engines;
 mod fixture;
 mod keys;
 mod kms;
+mod opening;
 mod pins;
 mod recovery;
 mod sessions;

@@ -7,7 +7,7 @@ use hsm_e2e::KmsDevice;
 use hsm_hosts::device::{DeviceLink, TestDevice};
 use keycore_wire::KeyAlgorithm::Rsa2048;
 
-use crate::fixture::{connect, refusal};
+use crate::fixture::{ck, connect, refusal};
 
 /// `keys` are the names of the default unseal key, and of the signing key with the reference 1.
 fn wraps_only_with_a_key_that_cannot_sign(
@@ -46,6 +46,14 @@ fn with_token(device: &TestDevice, method: &str) {
 #[ignore = "needs softhsm"]
 fn softhsm_wraps_with_sha1() {
     with_token(&TestDevice::softhsm(), "rsa-oaep-sha1");
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_token_whose_rsa_keys_all_sign_wraps_with_the_links_own_key() {
+    let device = TestDevice::test_token();
+    device.faults(&format!("C_GetAttributeValue claim {} 1", ck::CKA_SIGN));
+    with_token(&device, "rsa-oaep-sha1");
 }
 
 #[test]
