@@ -38,8 +38,20 @@ pub(crate) trait Session: Send {
     /// Finds exactly one key. Refuses a key that can't sign.
     fn describe(&mut self, key: &str) -> Result<KeyDescription, Fault>;
 
-    /// Destroys a key from [`Self::generate`], if it exists.
+    /// Destroys a key from [`Self::generate`], and any duplicates of it. Succeeds only if it saw
+    /// the key and the device confirmed; a key that it does not see is [`Fault::KeyNotVisible`].
     fn destroy(&mut self, key: &KeyReference) -> Result<(), Fault>;
+
+    /// Returns one line that tells this token, or this account and region, from others. It must not
+    /// change between logins or releases, because the cluster stores it.
+    fn identity(&mut self) -> Result<Option<String>, Fault> {
+        Ok(None)
+    }
+
+    /// Returns the labels of the keys that `check` has generated and not destroyed.
+    fn temporary_keys(&mut self) -> Result<Vec<String>, Fault> {
+        Ok(Vec::new())
+    }
 
     /// Generates a key that can only decrypt, unless it exists. Returns its name.
     fn create_wrapping_key(&mut self, label: &str) -> Result<String, Fault>;

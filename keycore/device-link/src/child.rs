@@ -135,6 +135,8 @@ fn execute(session: &mut dyn Session, call: &Call) -> Result<Reply, Fault> {
         Call::Generate { key, algorithm } => session.generate(key, *algorithm).map(Reply::Key),
         Call::Describe { key } => session.describe(key).map(Reply::Key),
         Call::Destroy { key } => session.destroy(key).map(|()| Reply::Done),
+        Call::Identify => session.identity().map(Reply::Identity),
+        Call::ListTemporaryKeys => session.temporary_keys().map(Reply::Labels),
         Call::CreateWrappingKey { label } => {
             session.create_wrapping_key(label).map(Reply::WrappingKey)
         }

@@ -199,9 +199,7 @@ fn answer(reply: Reply) -> Result<Answer, Failure> {
             Ok(Answer::Key { key, spki, extractable })
         }
         Reply::Done => Ok(Answer::Done),
-        Reply::WrappingKey(_) | Reply::Wrapped(_) | Reply::Secret(_) => {
-            Err(Failure::Refused("the reply is not meant for an engine".into()))
-        }
+        _ => Err(Failure::Refused("the reply is not meant for an engine".into())),
     }
 }
 

@@ -48,6 +48,8 @@ pub(crate) enum Call {
     Destroy {
         key: KeyReference,
     },
+    Identify,
+    ListTemporaryKeys,
     CreateWrappingKey {
         label: String,
     },
@@ -81,6 +83,8 @@ pub(crate) struct SignRequest {
 pub(crate) enum Reply {
     Signature(#[serde(with = "serde_bytes")] Vec<u8>),
     Key(KeyDescription),
+    Identity(Option<String>),
+    Labels(Vec<String>),
     WrappingKey(String),
     Wrapped(Wrapped),
     Secret(Vec<u8>),
