@@ -25,6 +25,7 @@ pub mod containers;
 pub mod files;
 pub mod front;
 mod kms_device;
+mod kms_mock;
 mod load;
 mod machine;
 pub mod memory;
@@ -48,6 +49,7 @@ pub use hsm_hosts::{
     namespaces, run, tool, wait, write_private,
 };
 pub use kms_device::KmsDevice;
+pub use kms_mock::{KmsKey, KmsMock};
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
