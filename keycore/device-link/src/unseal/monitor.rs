@@ -10,12 +10,16 @@ use keycore_wire::{IdentifyUnseal, Secret, UnsealIdentity, UnsealMethod};
 
 use super::file::UnsealFile;
 use super::{KeySource, UnsealError, read_file};
+use crate::config::Config;
 
 /// How often the file is compared with the cluster's unseal method.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often the file is opened, to prove that the device still has its key.
-const OPEN_INTERVAL: Duration = Duration::from_hours(1);
+/// After this many probe intervals the file is opened again, to prove that the device still has
+/// its key.
+const PROBES_PER_OPENING: u32 = 60;
+
+const MAX_OPEN_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The longest delay after a failure to open the file. Such a failure can restart the library.
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(5);
@@ -23,13 +27,16 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(5);
 /// The unseal file, and what is known about it.
 pub(super) struct Monitor {
     path: PathBuf,
+    open_interval: Duration,
     stamp: Option<FileStamp>,
     /// The last version that could be parsed.
     file: Option<UnsealFile>,
     /// Why the current version can't be parsed.
     read_error: Option<UnsealError>,
-    /// Why `file` would not unseal a new replica.
-    problem: Option<UnsealError>,
+    /// Why `file` can't be opened.
+    open_error: Option<UnsealError>,
+    /// Why the content of `file` does not suit the cluster.
+    mismatch: Option<UnsealError>,
     content: Option<Content>,
     next_comparison: Instant,
     next_opening: Instant,
@@ -50,13 +57,20 @@ enum Content {
 }
 
 impl Monitor {
-    pub(super) fn new(path: PathBuf) -> Self {
+    pub(super) fn from_config(config: &Config) -> Self {
+        let interval = PROBES_PER_OPENING * config.timeouts.probe_interval;
+        Self::new(config.unseal_file.clone(), interval.min(MAX_OPEN_INTERVAL))
+    }
+
+    fn new(path: PathBuf, open_interval: Duration) -> Self {
         Self {
             path,
+            open_interval,
             stamp: None,
             file: None,
             read_error: None,
-            problem: None,
+            open_error: None,
+            mismatch: None,
             content: None,
             next_comparison: Instant::now(),
             next_opening: Instant::now(),
@@ -86,7 +100,8 @@ impl Monitor {
         let read = read_file(&self.path).map(|file| {
             let is_new = self.file.as_ref().is_none_or(|old| old.to_text() != file.to_text());
             if is_new {
-                *self = Self { stamp, file: Some(file), ..Self::new(self.path.clone()) };
+                let unchecked = Self::new(self.path.clone(), self.open_interval);
+                *self = Self { stamp, file: Some(file), ..unchecked };
             }
             is_new
         });
@@ -98,47 +113,54 @@ impl Monitor {
     /// Records that the file's `parts` have unsealed a replica.
     pub(super) fn on_unsealed(&mut self, parts: &[Secret]) {
         self.content = Some(Content::from_parts(parts));
-        self.problem = None;
+        self.mismatch = None;
         self.next_comparison = Instant::now();
-        self.next_opening = Instant::now() + OPEN_INTERVAL;
+        self.on_opened();
+    }
+
+    /// Opens the file, if that is due. This needs no engine.
+    pub(super) fn open(&mut self, source: &KeySource) {
+        let now = Instant::now();
+        let Some(file) = self.file.as_ref().filter(|_| now >= self.next_opening) else { return };
+        match source.open(file) {
+            Ok(parts) => {
+                self.content.get_or_insert_with(|| Content::from_parts(&parts));
+                self.on_opened();
+            }
+            // A device that is down is reported as such.
+            Err(UnsealError::Device(_)) if source.device().status().problem.is_some() => {
+                self.next_opening = now + COMPARE_INTERVAL;
+            }
+            Err(error) => {
+                self.open_error = Some(error);
+                self.next_opening = now + self.retry_delay;
+                self.retry_delay = (2 * self.retry_delay).min(MAX_RETRY_DELAY);
+            }
+        }
+    }
+
+    fn on_opened(&mut self) {
+        self.open_error = None;
+        self.next_opening = Instant::now() + self.open_interval;
         self.retry_delay = COMPARE_INTERVAL;
     }
 
-    /// Checks the file against an unsealed replica, if a check is due.
-    pub(super) fn verify(&mut self, source: &KeySource, engine: &mut Client) {
+    /// Compares the file with an unsealed replica, if that is due.
+    pub(super) fn compare(&mut self, source: &KeySource, engine: &mut Client) {
+        self.open(source);
         let now = Instant::now();
         let Some(file) = self.file.as_ref().filter(|_| now >= self.next_comparison) else { return };
         self.next_comparison = now + COMPARE_INTERVAL;
         if engine.hello().cluster != Some(file.cluster()) {
-            self.problem = Some(UnsealError::OtherCluster(file.cluster()));
+            self.mismatch = Some(UnsealError::OtherCluster(file.cluster()));
             return;
         }
-        if now >= self.next_opening {
-            match source.open(file) {
-                Ok(parts) => {
-                    self.content.get_or_insert_with(|| Content::from_parts(&parts));
-                    self.problem = None;
-                    self.next_opening = now + OPEN_INTERVAL;
-                    self.retry_delay = COMPARE_INTERVAL;
-                }
-                // A device that is down is reported as such.
-                Err(UnsealError::Device(_)) if source.device().status().problem.is_some() => return,
-                Err(error) => {
-                    self.problem = Some(error);
-                    self.next_opening = now + self.retry_delay;
-                    self.retry_delay = (2 * self.retry_delay).min(MAX_RETRY_DELAY);
-                }
-            }
-        }
-        let opens = matches!(
-            self.problem,
-            None | Some(UnsealError::Outdated | UnsealError::OtherCluster(_))
-        );
+        self.mismatch.take_if(|error| matches!(error, UnsealError::OtherCluster(_)));
         // Engines of earlier releases refuse the request.
-        if let Some(content) = self.content.as_mut().filter(|_| opens)
+        if let Some(content) = &mut self.content
             && let Ok(identity) = engine.call(&IdentifyUnseal::default())
         {
-            self.problem = (!content.unseals(identity)).then_some(UnsealError::Outdated);
+            self.mismatch = (!content.unseals(identity)).then_some(UnsealError::Outdated);
         }
     }
 
@@ -147,7 +169,7 @@ impl Monitor {
             Some(_) => format!("{error}; its last good version is used until the link restarts"),
             None => format!("the link can't unseal: {error}"),
         });
-        let problem = self.problem.as_ref();
+        let problem = self.mismatch.as_ref().or(self.open_error.as_ref());
         let problem = problem.map(|error| format!("a new replica would stay sealed: {error}"));
         unreadable.into_iter().chain(problem)
     }

@@ -49,7 +49,7 @@ impl Watcher {
     pub(crate) fn new(config: &Config, source: KeySource) -> Self {
         Self {
             source,
-            monitor: Monitor::new(config.unseal_file.clone()),
+            monitor: Monitor::from_config(config),
             socket_dir: config.socket_dir.clone(),
             engine_uid: config.engine_uid,
             failures: BTreeMap::new(),
@@ -61,6 +61,7 @@ impl Watcher {
         let mut reported = Vec::new();
         loop {
             self.poll();
+            self.monitor.open(&self.source);
             let warnings = self.warnings();
             if warnings != reported {
                 for new in self.monitor.warnings().filter(|warning| !reported.contains(warning)) {
@@ -91,7 +92,7 @@ impl Watcher {
                     if let Ok(mut engine) = other
                         && engine.hello().cluster.is_some()
                     {
-                        self.monitor.verify(&self.source, &mut engine);
+                        self.monitor.compare(&self.source, &mut engine);
                     }
                     continue;
                 }
