@@ -17,6 +17,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use crate::config::Config;
 use crate::device::Device;
 use crate::failure::{Failure, printable};
+use crate::kms;
 use crate::protocol::{KeyDescription, SignRequest};
 use crate::signature::key_algorithm;
 use crate::unseal::{self, KeySource};
@@ -88,10 +89,14 @@ pub(crate) fn run(mut config: Config, options: &CheckOptions) -> Result<(), Chec
         let mut check =
             Check { signer, duration, report: Report::new(&config.name, device.info()) };
         check.run(&keys, matches!(config.uri, DeviceUri::Pkcs11(_)));
-        // This is no error, because a replaced device is checked before it gets a new file.
         let source = KeySource::new(&config, device.clone());
         if let Err(error) = unseal::check(&source, &config.unseal_file) {
-            check.report.warnings.push(format!("the link can't unseal: {error}"));
+            check.report.fail(&format!("the link can't unseal: {error}"));
+        }
+        if let DeviceUri::AwsKms { new_keys, .. } = &config.uri
+            && let Err(fault) = kms::read_policy(new_keys)
+        {
+            check.report.fail(&fault.to_string());
         }
         check.report
     });

@@ -67,8 +67,8 @@ impl Parent {
 fn open(settings: &Settings) -> Result<Box<dyn Backend>, Fault> {
     match settings.uri.parse::<DeviceUri>().map_err(|error| Fault::Device(error.to_string()))? {
         DeviceUri::Pkcs11(uri) => Ok(Box::new(Token::open(&uri, settings)?)),
-        DeviceUri::AwsKms { region } => {
-            Ok(Box::new(Kms::open(region, settings.last_good_login.as_deref())?))
+        DeviceUri::AwsKms { region, new_keys } => {
+            Ok(Box::new(Kms::open(region, new_keys, settings)?))
         }
         DeviceUri::None => Ok(Box::new(NoDevice)),
     }

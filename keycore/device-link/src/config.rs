@@ -11,6 +11,7 @@ use keycore_wire::{DeviceName, InvalidName};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
+use crate::kms::{self, EnvironmentError};
 use crate::pin::PinRecords;
 use crate::protocol::Settings;
 use crate::uri::{DeviceUri, UriError};
@@ -54,7 +55,7 @@ impl Config {
         is_tpm(&self.uri)
     }
 
-    /// `variable` looks up the directories that systemd passes in the environment.
+    /// `variable` looks up what systemd or a container platform passes in the environment.
     fn parse(
         text: &str,
         path: &Path,
@@ -94,7 +95,7 @@ impl Config {
                 probe_interval: file.probe_interval,
             },
             max_memory: file.max_memory_mib << 20,
-            env: environment(file.env, &uri)?,
+            env: environment(file.env, &uri, &variable)?,
             child: Settings {
                 uri: uri_text,
                 pin_file: pin_file.or(credential.filter(|path| path.exists())),
@@ -103,6 +104,8 @@ impl Config {
                 sessions: file.sessions,
                 session_retry_interval: file.probe_interval,
                 exit_timeout: (file.call_timeout / 2).max(MIN_EXIT_TIMEOUT),
+                generate_timeout: file.generate_timeout,
+                search_timeout: file.start_timeout,
                 creates_token: false,
             },
             unseal_file: file.unseal_file.map_or_else(|| path.with_extension("unseal"), resolve),
@@ -146,11 +149,8 @@ pub(crate) enum ConfigError {
          out of space for keys and sessions: use \"device:/dev/tpmrm0\""
     )]
     NoResourceManager,
-    #[error(
-        "[env]: AWS credentials don't belong in this file: put them in a file that only the link \
-         can read, and set AWS_SHARED_CREDENTIALS_FILE"
-    )]
-    AwsSecret,
+    #[error("[env]: {0}")]
+    Aws(#[from] EnvironmentError),
     #[error("`unwrap-program` must be an array with a program's absolute path and its arguments")]
     UnwrapProgram,
 }
@@ -219,14 +219,16 @@ impl Default for File {
 fn environment(
     mut env: BTreeMap<String, String>,
     uri: &DeviceUri,
+    variable: impl Fn(&str) -> Option<PathBuf>,
 ) -> Result<BTreeMap<String, String>, ConfigError> {
     for (name, value) in &env {
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(ConfigError::Variable(name.clone()));
         }
     }
-    if matches!(uri, DeviceUri::AwsKms { .. }) && env.contains_key("AWS_SECRET_ACCESS_KEY") {
-        return Err(ConfigError::AwsSecret);
+    if let DeviceUri::AwsKms { region, .. } = uri {
+        let inherited = |name: &str| variable(name)?.into_os_string().into_string().ok();
+        kms::prepare_environment(&mut env, region, inherited)?;
     }
     if is_tpm(uri) {
         // The library's own default falls back to /dev/tpm0.

@@ -30,6 +30,10 @@ pub(crate) struct Settings {
     pub(crate) session_retry_interval: Duration,
     /// How long the child may take to finish its calls and finalize the library.
     pub(crate) exit_timeout: Duration,
+    /// How long the parent waits for a new key.
+    pub(crate) generate_timeout: Duration,
+    /// How long the parent waits for calls that neither sign nor generate.
+    pub(crate) search_timeout: Duration,
     /// Whether to create the token if it does not exist.
     pub(crate) creates_token: bool,
 }
@@ -104,6 +108,8 @@ pub(crate) struct KeyDescription {
 pub(crate) struct Wrapped {
     pub(crate) method: WrapMethod,
     pub(crate) ciphertext: Vec<u8>,
+    /// The permanent name of the key that has just wrapped it, if that may differ from the user's.
+    pub(crate) key: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,6 +10,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 
 use crate::failure::printable;
 
+mod new_keys;
+
+pub(crate) use new_keys::NewKeyOptions;
+
 const SCHEME: &str = "pkcs11:";
 
 const TOKEN_ATTRIBUTES: [&str; 10] = [
@@ -36,6 +40,7 @@ pub(crate) enum DeviceUri {
     Pkcs11(TokenUri),
     AwsKms {
         region: String,
+        new_keys: NewKeyOptions,
     },
     /// The link only unseals, with `unwrap-program`.
     None,
@@ -51,11 +56,17 @@ impl FromStr for DeviceUri {
         let Some(region) = text.strip_prefix("aws-kms:") else {
             return text.parse().map(Self::Pkcs11);
         };
+        let (region, new_keys) = match region.split_once('?') {
+            Some((region, query)) => {
+                (region, NewKeyOptions::parse(query).ok_or(UriError::KmsQuery)?)
+            }
+            None => (region, NewKeyOptions::default()),
+        };
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if !(1..=63).contains(&region.len()) || !region.chars().all(is_allowed) {
             return Err(UriError::Region);
         }
-        Ok(Self::AwsKms { region: region.to_owned() })
+        Ok(Self::AwsKms { region: region.to_owned(), new_keys })
     }
 }
 
@@ -197,6 +208,11 @@ pub(crate) enum UriError {
     Scheme,
     #[error("`aws-kms:` must be followed by a region, such as eu-west-1")]
     Region,
+    #[error(
+        "after `aws-kms:REGION?`, write `tag=KEY=VALUE` once for each tag, and `key-policy=/PATH`, \
+         separated by `&`"
+    )]
+    KmsQuery,
     #[error("each attribute of the URI must be NAME=VALUE; separate them by `;`, after `?` by `&`")]
     Syntax,
     #[error("the URI has the unknown attribute `{name}`{advice}")]

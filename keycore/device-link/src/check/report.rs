@@ -45,6 +45,13 @@ impl Report {
         self.ok = error.is_none();
         self.error = error;
     }
+
+    /// Adds an error to a finished report.
+    pub(super) fn fail(&mut self, error: &str) {
+        self.ok = false;
+        let earlier = self.error.take().map(|earlier| earlier + "; ");
+        self.error = Some(earlier.unwrap_or_default() + error);
+    }
 }
 
 impl fmt::Display for Report {

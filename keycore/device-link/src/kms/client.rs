@@ -1,16 +1,34 @@
 //! Calls of the KMS JSON API, and the meaning of their errors.
 
-use std::fmt;
 use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+use std::{fmt, thread};
 
-use http::{Method, StatusCode};
+use aws_config::provider_config::ProviderConfig;
+use aws_config::{BehaviorVersion, Region};
+use aws_credential_types::Credentials;
+use aws_sigv4::http_request::{SignableBody, SignableRequest, SigningSettings, sign};
+use aws_sigv4::sign::v4;
+use aws_smithy_runtime_api::box_error::BoxError;
+use aws_smithy_runtime_api::client::http::{SharedHttpConnector, http_client_fn};
+use aws_smithy_runtime_api::client::identity::Identity;
+use bytes::Bytes;
+use http::{Request, StatusCode};
+use http_body_util::Full;
 use serde_json::Value;
-use time::OffsetDateTime;
 
-use super::connection::{Connection, Endpoint};
+use super::connection::{Connection, Endpoint, Network, proxies};
 use super::credentials::CredentialSource;
-use super::sigv4;
+use super::environment::{
+    CA_BUNDLE, DUAL_STACK, FIPS, KMS_URL, NO_PROXY, PROXY, STS_URL, URL, is_true,
+};
 use crate::failure::{Failure, Fault};
+
+/// How often [`retry`] repeats a call that KMS throttles or fails.
+const MAX_RETRIES: u8 = 5;
+
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The exceptions that mean that no request with these credentials will succeed.
 const AUTHENTICATION_ERRORS: [&str; 6] = [
@@ -24,7 +42,7 @@ const AUTHENTICATION_ERRORS: [&str; 6] = [
 
 /// The address of KMS, and the credentials for it.
 pub(super) struct Service {
-    region: String,
+    pub(super) region: String,
     endpoint: Endpoint,
     credentials: CredentialSource,
 }
@@ -36,14 +54,60 @@ impl Service {
         last_good: Option<&[u8]>,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, Fault> {
-        let url = variable("AWS_ENDPOINT_URL_KMS").or_else(|| variable("AWS_ENDPOINT_URL"));
-        let url = url.unwrap_or_else(|| default_url(&region));
-        let endpoint = Endpoint::new(&url, variable("AWS_CA_BUNDLE").as_deref())?;
-        if !endpoint.is_confidential() {
-            let reason = "the KMS endpoint must use https, unless it is a loopback address";
-            return Err(Fault::Device(reason.into()));
+        let [proxy, exceptions] = [PROXY, NO_PROXY].map(|it| it.into_iter().find_map(&variable));
+        let proxies = proxy.and_then(|url| proxies(&url, &exceptions.unwrap_or_default()));
+        let network = Network { ca: variable(CA_BUNDLE), proxies: proxies.map(Arc::new) };
+        let confidential = |url: &str| {
+            let reason = "a KMS or STS endpoint must use https, unless it is a loopback address";
+            let endpoint = Some(Endpoint::new(url, &network)?).filter(Endpoint::is_confidential);
+            endpoint.ok_or_else(|| Fault::Device(reason.into()))
+        };
+        let [is_fips, is_dual_stack] = [FIPS, DUAL_STACK].map(|name| is_true(variable(name)));
+        let url = variable(KMS_URL).or_else(|| variable(URL));
+        let url = url.unwrap_or_else(|| default_url(&region, is_fips, is_dual_stack));
+        let endpoint = confidential(&url)?;
+        if let Some(url) = variable(STS_URL).or_else(|| variable(URL)) {
+            confidential(&url)?;
         }
-        Ok(Self { region, endpoint, credentials: CredentialSource::new(last_good, variable)? })
+        let sdk = ProviderConfig::without_region()
+            .with_region(Some(Region::new(region.clone())))
+            .with_behavior_version(Some(BehaviorVersion::latest()))
+            .with_use_fips(Some(is_fips))
+            .with_use_dual_stack(Some(is_dual_stack))
+            .with_http_client(http_client_fn(move |_, _| {
+                SharedHttpConnector::new(network.clone())
+            }));
+        Ok(Self { region, endpoint, credentials: CredentialSource::new(sdk, last_good, variable)? })
+    }
+
+    fn signed_request(
+        &self,
+        action: &str,
+        body: String,
+        credentials: Credentials,
+    ) -> Result<Request<Full<Bytes>>, BoxError> {
+        let target = format!("TrentService.{action}");
+        let headers = [
+            ("content-type", "application/x-amz-json-1.1"),
+            ("host", self.endpoint.authority()),
+            ("x-amz-target", target.as_str()),
+        ];
+        let identity = Identity::from(credentials);
+        let parameters = v4::SigningParams::builder()
+            .identity(&identity)
+            .region(&self.region)
+            .name("kms")
+            .time(SystemTime::now())
+            .settings(SigningSettings::default())
+            .build()?;
+        let content = SignableBody::Bytes(body.as_bytes());
+        let signable = SignableRequest::new("POST", "/", headers.into_iter(), content)?;
+        let (signature, _) = sign(signable, &parameters.into())?.into_parts();
+        let mut request = Request::post("/");
+        for (name, value) in headers.into_iter().chain(signature.headers()) {
+            request = request.header(name, value);
+        }
+        Ok(request.body(Full::new(Bytes::from(body)))?)
     }
 }
 
@@ -55,7 +119,7 @@ impl fmt::Display for Service {
 
 /// One connection to KMS.
 pub(super) struct Client {
-    service: Arc<Service>,
+    pub(super) service: Arc<Service>,
     connection: Connection,
 }
 
@@ -66,17 +130,13 @@ impl Client {
 
     /// Makes a call that may be sent twice, if the server has closed the idle connection.
     pub(super) fn call(&mut self, action: &str, parameters: &Value) -> Result<Value, ApiError> {
-        let Service { region, endpoint, credentials } = &*self.service;
-        let body = parameters.to_string();
-        let mut headers = vec![
-            ("content-type", "application/x-amz-json-1.1".to_owned()),
-            ("host", endpoint.authority().to_owned()),
-            ("x-amz-target", format!("TrentService.{action}")),
-        ];
-        let scope = sigv4::Scope { region, service: "kms", time: OffsetDateTime::now_utc() };
-        sigv4::sign(&Method::POST, &mut headers, body.as_bytes(), &*credentials.get()?, &scope);
-        let (status, body) = self.connection.send(&Method::POST, "/", &headers, body.into())?;
-        let response: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let credentials = self.service.credentials.get()?;
+        let request = self.service.signed_request(action, parameters.to_string(), credentials);
+        let request =
+            request.map_err(|error| Fault::Device(format!("invalid AWS credentials: {error}")))?;
+        let response = self.connection.send(request)?;
+        let status = response.status();
+        let response: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         if status.is_success() {
             return Ok(response);
         }
@@ -98,12 +158,50 @@ impl Client {
     }
 }
 
+/// The time in which a new key or alias reaches all of KMS.
+#[derive(Clone, Copy)]
+pub(super) struct Propagation {
+    pub(super) deadline: Instant,
+    /// Permissions that depend on a key's tags arrive late too.
+    pub(super) has_tags: bool,
+}
+
+impl Propagation {
+    fn explains(self, error: &ApiError) -> bool {
+        let is_late = error.is("NotFoundException")
+            || error.is("KMSInvalidStateException")
+            || (self.has_tags && error.is("AccessDeniedException"));
+        is_late && Instant::now() < self.deadline
+    }
+}
+
+/// Repeats a call a few times after temporary errors, and for as long as `propagation` explains
+/// its error. Signatures don't use this, because a handshake can't wait.
+pub(super) fn retry<T>(
+    propagation: Option<Propagation>,
+    mut call: impl FnMut() -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
+    let mut retries = 0;
+    let mut delay = MIN_RETRY_DELAY;
+    loop {
+        match call() {
+            Err(error) if propagation.is_some_and(|it| it.explains(&error)) => {}
+            Err(error) if error.is_temporary() && retries < MAX_RETRIES => retries += 1,
+            result => return result,
+        }
+        thread::sleep(delay);
+        delay = (2 * delay).min(MAX_RETRY_DELAY);
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
     #[error("KMS answers {action} with {name}: {message}")]
     Exception { action: String, status: StatusCode, name: String, message: String },
     #[error("the response of KMS has no valid {0}")]
     Malformed(&'static str),
+    #[error("the account has too many keys to search at once: run the command again to continue")]
+    SearchTimeout,
     #[error(transparent)]
     NoResponse(#[from] Fault),
 }
@@ -117,15 +215,30 @@ impl ApiError {
     pub(super) fn is_refusal(&self) -> bool {
         matches!(self, Self::Exception { status, .. } if status.is_client_error())
     }
+
+    pub(super) fn is_throttled(&self) -> bool {
+        self.is("ThrottlingException")
+            || matches!(self, Self::Exception { status: StatusCode::TOO_MANY_REQUESTS, .. })
+    }
+
+    pub(super) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Exception { status, .. } => status.is_server_error() || self.is_throttled(),
+            Self::NoResponse(_) => true,
+            Self::Malformed(_) | Self::SearchTimeout => false,
+        }
+    }
 }
 
 impl From<ApiError> for Fault {
     fn from(error: ApiError) -> Self {
         let reason = error.to_string();
+        if error.is_throttled() || matches!(error, ApiError::SearchTimeout) {
+            return Failure::Busy(reason).into();
+        }
         let ApiError::Exception { status, name, .. } = error else { return Self::Device(reason) };
         match (name.as_str(), status.as_u16()) {
             (name, _) if AUTHENTICATION_ERRORS.contains(&name) => Self::Device(reason),
-            ("ThrottlingException", _) | (_, 429) => Failure::Busy(reason).into(),
             ("NotFoundException", _) => Failure::NotFound(reason).into(),
             (_, 500..) => Failure::Unavailable(reason).into(),
             // Without an exception's name, the response is not from KMS.
@@ -135,9 +248,16 @@ impl From<ApiError> for Fault {
     }
 }
 
-fn default_url(region: &str) -> String {
-    let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
-    format!("https://kms.{region}.{domain}")
+/// Follows the endpoint rules of KMS. The isolated partitions need `AWS_ENDPOINT_URL_KMS`.
+fn default_url(region: &str, is_fips: bool, is_dual_stack: bool) -> String {
+    let service = if is_fips { "kms-fips" } else { "kms" };
+    let [domain, dual_stack_domain] = match region.split('-').next() {
+        Some("cn") => ["amazonaws.com.cn", "api.amazonwebservices.com.cn"],
+        Some("eusc") => ["amazonaws.eu", "api.amazonwebservices.eu"],
+        _ => ["amazonaws.com", "api.aws"],
+    };
+    let domain = if is_dual_stack { dual_stack_domain } else { domain };
+    format!("https://{service}.{region}.{domain}")
 }
 
 #[cfg(test)]
@@ -146,8 +266,14 @@ mod tests {
 
     #[test]
     fn default_urls_follow_the_partition() {
-        assert_eq!(default_url("eu-west-1"), "https://kms.eu-west-1.amazonaws.com");
-        assert_eq!(default_url("cn-north-1"), "https://kms.cn-north-1.amazonaws.com.cn");
+        for (region, is_fips, is_dual_stack, host) in [
+            ("eu-west-1", false, false, "kms.eu-west-1.amazonaws.com"),
+            ("cn-north-1", false, false, "kms.cn-north-1.amazonaws.com.cn"),
+            ("us-gov-west-1", true, false, "kms-fips.us-gov-west-1.amazonaws.com"),
+            ("us-east-1", true, true, "kms-fips.us-east-1.api.aws"),
+        ] {
+            assert_eq!(default_url(region, is_fips, is_dual_stack), format!("https://{host}"));
+        }
     }
 
     #[test]

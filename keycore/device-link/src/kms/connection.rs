@@ -1,14 +1,22 @@
-//! A blocking HTTP/1.1 connection, with or without TLS.
+//! HTTP/1.1 for KMS and for the SDK's credential providers, with or without TLS and a proxy.
 
 use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::{fmt, iter};
 
+use aws_smithy_runtime_api::client::http::{HttpConnector, HttpConnectorFuture};
+use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
+use aws_smithy_runtime_api::client::result::ConnectorError;
+use aws_smithy_types::body::SdkBody;
 use bytes::Bytes;
-use http::{Method, Request, StatusCode, Uri};
-use http_body_util::{BodyExt, Full, Limited};
+use http::header::{HOST, PROXY_AUTHORIZATION};
+use http::uri::Authority;
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
+use hyper::upgrade::Upgraded;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
 use keycore_files::{Kind, MAX_CERTIFICATE_FILE};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -21,9 +29,50 @@ use tokio_rustls::TlsConnector;
 use crate::failure::Fault;
 
 /// The size limit of a response in bytes.
-const MAX_RESPONSE: usize = 64 << 10;
+const MAX_RESPONSE: usize = 256 << 10;
 
 type AnyError = Box<dyn Error + Send + Sync>;
+
+/// The settings that all connections share.
+#[derive(Clone, Default)]
+pub(super) struct Network {
+    /// A file with the trusted certificates, which replace the system's.
+    pub(super) ca: Option<String>,
+    pub(super) proxies: Option<Arc<Matcher>>,
+}
+
+impl Network {
+    /// Sends a request of the SDK on a connection of its own.
+    async fn send(&self, request: HttpRequest) -> Result<HttpResponse, AnyError> {
+        let (mut head, body) = request.try_into_http1x()?.into_parts();
+        let scheme = head.uri.scheme_str().unwrap_or_default();
+        let authority = head.uri.authority().map_or("", Authority::as_str);
+        let endpoint = Endpoint::new(&format!("{scheme}://{authority}"), self)?;
+        head.uri = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        head.headers.entry(HOST).or_insert(endpoint.authority.parse()?);
+        let body = Full::new(Bytes::copy_from_slice(body.bytes().unwrap_or_default()));
+        let sender = endpoint.connect().await;
+        let mut sender = sender.map_err(|error| endpoint.unreachable(&*error))?;
+        let response = exchange(&mut sender, Request::from_parts(head, body)).await?;
+        Ok(response.map(SdkBody::from).try_into()?)
+    }
+}
+
+impl HttpConnector for Network {
+    fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
+        let network = self.clone();
+        HttpConnectorFuture::new(async move {
+            network.send(request).await.map_err(|error| ConnectorError::other(error, None))
+        })
+    }
+}
+
+/// Omits the proxy's password.
+impl fmt::Debug for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Network").finish_non_exhaustive()
+    }
+}
 
 /// The address of a server.
 #[derive(Clone)]
@@ -32,15 +81,15 @@ pub(super) struct Endpoint {
     host: String,
     port: u16,
     tls: Option<TlsConnector>,
-    timeout: Option<Duration>,
+    proxy: Option<Intercept>,
 }
 
 impl Endpoint {
-    /// `ca` is a file with the trusted certificates, which replace the system's.
-    pub(super) fn new(url: &str, ca: Option<&str>) -> Result<Self, Fault> {
+    pub(super) fn new(url: &str, network: &Network) -> Result<Self, Fault> {
         let invalid =
             || Fault::Device("an AWS endpoint in [env] must be http(s)://HOST[:PORT]".into());
         let uri: Uri = url.parse().map_err(|_| invalid())?;
+        let ca = network.ca.as_deref();
         let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'));
         let (authority, tls, default_port) = match (authority, uri.scheme_str(), uri.path()) {
             (Some(authority), Some("https"), "/") => (authority, Some(tls_connector(ca)?), 443),
@@ -49,16 +98,11 @@ impl Endpoint {
         };
         Ok(Self {
             authority: authority.to_string(),
-            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            host: authority.host().to_owned(),
             port: authority.port_u16().unwrap_or(default_port),
             tls,
-            timeout: None,
+            proxy: network.proxies.as_ref().and_then(|proxies| proxies.intercept(&uri)),
         })
-    }
-
-    /// Limits each request. Otherwise only the parent process enforces a deadline.
-    pub(super) fn with_timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
     }
 
     /// Returns the value of the `Host` header.
@@ -68,24 +112,31 @@ impl Endpoint {
 
     /// Returns whether no network carries the requests in plain text.
     pub(super) fn is_confidential(&self) -> bool {
-        let is_loopback = self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-        self.tls.is_some() || is_loopback || self.host == "localhost"
+        let host = without_brackets(&self.host);
+        let is_loopback = host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+        self.tls.is_some() || is_loopback || host == "localhost"
     }
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, AnyError> {
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        stream.set_nodelay(true)?;
-        match &self.tls {
-            Some(tls) => {
-                handshake(tls.connect(ServerName::try_from(self.host.clone())?, stream).await?)
-                    .await
-            }
-            None => handshake(stream).await,
+        let Self { host, port, .. } = self;
+        let Some(tls) = &self.tls else { return handshake(connect_tcp(host, *port).await?).await };
+        let name = ServerName::try_from(without_brackets(host).to_owned())?;
+        if let Some(proxy) = &self.proxy {
+            let stream = tunnel(proxy, &format!("{host}:{port}")).await?;
+            return handshake(tls.connect(name, stream).await?).await;
         }
+        let stream = connect_tcp(host, *port).await?;
+        handshake(tls.connect(name, stream).await?).await
+    }
+
+    fn unreachable(&self, error: &dyn Error) -> Fault {
+        let route = if self.proxy.is_some() { " through HTTPS_PROXY" } else { "" };
+        Fault::Device(format!("can't reach {}{route}: {error}", self.authority))
     }
 }
 
-/// Connects on demand, and keeps the connection for the next request.
+/// Connects on demand, and keeps the connection for the next request. The parent process enforces
+/// the deadlines.
 pub(super) struct Connection {
     endpoint: Endpoint,
     idle: Option<SendRequest<Full<Bytes>>>,
@@ -94,49 +145,74 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(endpoint: Endpoint) -> Result<Self, Fault> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime =
-            runtime.map_err(|error| Fault::Device(format!("can't start I/O: {error}")))?;
-        Ok(Self { endpoint, idle: None, runtime })
+        Ok(Self { endpoint, idle: None, runtime: runtime()? })
     }
 
     /// Sends a request. If a reused connection fails, it is sent again on a new one.
-    #[expect(clippy::needless_pass_by_value, reason = "callers have no further use for the body")]
-    pub(super) fn send(
-        &mut self,
-        method: &Method,
-        path: &str,
-        headers: &[(&str, String)],
-        body: Bytes,
-    ) -> Result<(StatusCode, Bytes), Fault> {
+    pub(super) fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, Fault> {
         let Self { endpoint, idle, runtime } = self;
-        let request = || {
-            let builder = Request::builder().method(method).uri(path);
-            let builder =
-                headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, value));
-            builder.body(Full::new(body.clone()))
-        };
         let attempts = async {
             if let Some(mut sender) = idle.take()
-                && let Ok(response) = exchange(&mut sender, request()?).await
+                && let Ok(response) = exchange(&mut sender, request.clone()).await
             {
                 *idle = Some(sender);
                 return Ok(response);
             }
             let mut sender = endpoint.connect().await?;
-            let response = exchange(&mut sender, request()?).await?;
+            let response = exchange(&mut sender, request).await?;
             *idle = Some(sender);
             Ok::<_, AnyError>(response)
         };
-        let result = runtime.block_on(async {
-            match endpoint.timeout {
-                Some(timeout) => tokio::time::timeout(timeout, attempts).await?,
-                None => attempts.await,
-            }
-        });
-        result
-            .map_err(|error| Fault::Device(format!("can't reach {}: {error}", endpoint.authority)))
+        runtime.block_on(attempts).map_err(|error| endpoint.unreachable(&*error))
     }
+}
+
+/// Parses the values of `HTTPS_PROXY` and `NO_PROXY`. Returns `None` unless `url` is an HTTP proxy.
+pub(super) fn proxies(url: &str, exceptions: &str) -> Option<Matcher> {
+    // The matcher silently drops an invalid URL.
+    let matcher = Matcher::builder().https(url).build();
+    let proxy = matcher.intercept(&Uri::from_static("https://kms.invalid"))?;
+    let is_http = proxy.uri().scheme_str() == Some("http");
+    is_http.then(|| Matcher::builder().https(url).no(exceptions).build())
+}
+
+pub(super) fn runtime() -> Result<Runtime, Fault> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|error| Fault::Device(format!("can't start I/O: {error}")))
+}
+
+/// Returns an error of the SDK with its causes, in one line. The SDK's own formatter appends the
+/// `Debug` output, which can contain a response.
+pub(super) fn error_chain(error: &(dyn Error + 'static)) -> String {
+    let causes = iter::successors(Some(error), |&error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ").replace('\n', "")
+}
+
+async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, AnyError> {
+    let stream = TcpStream::connect((without_brackets(host), port)).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+fn without_brackets(host: &str) -> &str {
+    host.trim_matches(['[', ']'])
+}
+
+async fn tunnel(proxy: &Intercept, target: &str) -> Result<TokioIo<Upgraded>, AnyError> {
+    let uri = proxy.uri();
+    let stream = connect_tcp(uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80)).await?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    let mut request = Request::connect(target).header(HOST, target);
+    if let Some(credentials) = proxy.basic_auth() {
+        request = request.header(PROXY_AUTHORIZATION, credentials);
+    }
+    let request = request.body(Empty::<Bytes>::new())?;
+    let response = sender.send_request(request).await?;
+    if !response.status().is_success() {
+        return Err(format!("the proxy answers {}", response.status()).into());
+    }
+    Ok(TokioIo::new(hyper::upgrade::on(response).await?))
 }
 
 async fn handshake(
@@ -150,10 +226,10 @@ async fn handshake(
 async fn exchange(
     sender: &mut SendRequest<Full<Bytes>>,
     request: Request<Full<Bytes>>,
-) -> Result<(StatusCode, Bytes), AnyError> {
+) -> Result<Response<Bytes>, AnyError> {
     sender.ready().await?;
     let (head, body) = sender.send_request(request).await?.into_parts();
-    Ok((head.status, Limited::new(body, MAX_RESPONSE).collect().await?.to_bytes()))
+    Ok(Response::from_parts(head, Limited::new(body, MAX_RESPONSE).collect().await?.to_bytes()))
 }
 
 fn tls_connector(ca: Option<&str>) -> Result<TlsConnector, Fault> {
@@ -185,7 +261,7 @@ mod tests {
     /// Only parses: nothing connects.
     #[test]
     fn plain_http_is_confidential_only_on_loopback() {
-        let parse = |url| Endpoint::new(url, None).ok().map(|endpoint| endpoint.is_confidential());
+        let parse = |url| Some(Endpoint::new(url, &Network::default()).ok()?.is_confidential());
         assert_eq!(parse("http://127.0.0.1:1"), Some(true));
         assert_eq!(parse("http://[::1]:1/"), Some(true));
         assert_eq!(parse("http://kms.invalid"), Some(false));

@@ -1,199 +1,145 @@
-//! AWS credentials from a shared credentials file, or from the role of the EC2 instance.
+//! AWS credentials from the SDK's providers, refreshed in the background.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
-use http::Method;
-use keycore_files::{Readers, SecretFileError};
-use serde::Deserialize;
+use aws_config::ecs::EcsCredentialsProvider;
+use aws_config::imds::credentials::ImdsCredentialsProvider;
+use aws_config::profile::ProfileFileCredentialsProvider;
+use aws_config::provider_config::ProviderConfig;
+use aws_config::web_identity_token::WebIdentityTokenCredentialsProvider;
+use aws_credential_types::Credentials;
+use aws_credential_types::provider::ProvideCredentials;
 
-use super::connection::{Connection, Endpoint};
+use super::connection::{error_chain, runtime};
+use super::environment::{CONTAINER_URIS, METADATA_DISABLED, TOKEN_FILE, is_true};
+use super::profile::{CredentialsFile, sdk_files};
 use crate::failure::Fault;
 use crate::lock::lock;
 
-const METADATA_URL: &str = "http://169.254.169.254";
-const ROLES_PATH: &str = "/latest/meta-data/iam/security-credentials/";
-const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// EC2 publishes new credentials at least five minutes before the old ones expire.
-const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
+/// How often credentials that don't expire are read again.
+const RELOAD_INTERVAL: Duration = Duration::from_mins(1);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Credentials {
-    pub(super) access_key_id: String,
-    pub(super) secret_access_key: String,
-    pub(super) token: Option<String>,
-}
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 
-/// Credentials, and when they were loaded.
-type Loaded = (Arc<Credentials>, Instant);
+/// Credentials, and when to refresh them.
+type Loaded = (Credentials, Instant);
 
 /// Loads credentials, and keeps them up to date.
 pub(super) struct CredentialSource {
-    origin: Origin,
+    loader: Arc<Loader>,
     current: Arc<Mutex<Option<Loaded>>>,
 }
 
 impl CredentialSource {
+    /// Selects the first source of AWS's standard chain that is configured. Unlike in that chain,
+    /// a source that fails is not skipped: the instance's role may have other permissions.
     pub(super) fn new(
+        sdk: ProviderConfig,
         last_good: Option<&[u8]>,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, Fault> {
-        let is_true = |value: String| value.eq_ignore_ascii_case("true");
-        let mut current = None;
         let origin = if let Some(file) = CredentialsFile::from_env(&variable) {
-            if let Some(content) = last_good.filter(|_| file.read().is_err()) {
-                current = Some((Arc::new(file.parse(content)?), Instant::now()));
-            }
-            Origin::File(file)
-        } else if variable("AWS_EC2_METADATA_DISABLED").is_some_and(is_true) {
+            Origin::Profile { file, last_good: Mutex::new(last_good.map(<[u8]>::to_vec)) }
+        } else if variable(TOKEN_FILE).is_some() {
+            Origin::WebIdentity
+        } else if CONTAINER_URIS.into_iter().any(|name| variable(name).is_some()) {
+            Origin::Container
+        } else if is_true(variable(METADATA_DISABLED)) {
             let reason = "there are no AWS credentials: set AWS_SHARED_CREDENTIALS_FILE in [env]";
             return Err(Fault::Device(reason.into()));
         } else {
-            let url = variable("AWS_EC2_METADATA_SERVICE_ENDPOINT");
-            let endpoint = Endpoint::new(url.as_deref().unwrap_or(METADATA_URL), None)?;
-            Origin::InstanceRole(endpoint.with_timeout(METADATA_TIMEOUT))
+            Origin::Instance
         };
-        Ok(Self { origin, current: Arc::new(Mutex::new(current)) })
+        Ok(Self { loader: Arc::new(Loader { origin, sdk }), current: Arc::default() })
     }
 
     /// Returns the credentials. Only the first call waits for them; they are refreshed in the
     /// background, and kept if that fails.
-    pub(super) fn get(&self) -> Result<Arc<Credentials>, Fault> {
+    pub(super) fn get(&self) -> Result<Credentials, Fault> {
         let mut current = lock(&self.current);
-        let (credentials, loaded_at) = match &mut *current {
+        let (credentials, refresh_at) = match &mut *current {
             Some(loaded) => loaded,
-            empty => empty.insert((Arc::new(self.origin.load()?), Instant::now())),
+            empty => empty.insert(self.loader.load()?),
         };
-        if loaded_at.elapsed() >= REFRESH_INTERVAL {
+        if Instant::now() >= *refresh_at {
             // After an idle period they may have expired. KMS then rejects them, and a new child
             // loads others.
-            *loaded_at = Instant::now();
-            let origin = self.origin.clone();
+            *refresh_at = next_refresh(credentials);
+            let loader = Arc::clone(&self.loader);
             let current = Arc::clone(&self.current);
             std::thread::spawn(move || {
-                if let Ok(credentials) = origin.load() {
-                    *lock(&current) = Some((Arc::new(credentials), Instant::now()));
+                if let Ok(loaded) = loader.load() {
+                    *lock(&current) = Some(loaded);
                 }
             });
         }
-        Ok(Arc::clone(credentials))
+        Ok(credentials.clone())
     }
 }
 
-#[derive(Clone)]
 enum Origin {
-    File(CredentialsFile),
-    InstanceRole(Endpoint),
+    Profile { file: CredentialsFile, last_good: Mutex<Option<Vec<u8>>> },
+    WebIdentity,
+    Container,
+    Instance,
 }
 
-impl Origin {
-    fn load(&self) -> Result<Credentials, Fault> {
-        match self {
-            Self::File(file) => file.parse(&file.read()?),
-            Self::InstanceRole(endpoint) => from_instance_role(endpoint).map_err(|fault| {
-                Fault::Device(format!(
-                    "can't get the credentials of the instance's role ({fault}): attach a role, \
-                     or set AWS_SHARED_CREDENTIALS_FILE in [env]"
-                ))
-            }),
-        }
-    }
+struct Loader {
+    origin: Origin,
+    sdk: ProviderConfig,
 }
 
-/// A profile in a shared credentials file.
-#[derive(Clone)]
-pub(crate) struct CredentialsFile {
-    path: PathBuf,
-    profile: String,
-}
-
-impl CredentialsFile {
-    pub(crate) fn from_env(variable: impl Fn(&str) -> Option<String>) -> Option<Self> {
-        let path = variable("AWS_SHARED_CREDENTIALS_FILE")?.into();
-        Some(Self { path, profile: variable("AWS_PROFILE").unwrap_or_else(|| "default".into()) })
-    }
-
-    /// Returns the file's content, if it has the profile's credentials.
-    pub(crate) fn read(&self) -> Result<Vec<u8>, Fault> {
-        let content = keycore_files::read_credential_file(&self.path, Readers::OwnerAndGroup);
-        let content = content.map_err(|error| {
-            let is_too_open = matches!(error, SecretFileError::TooOpen(_));
-            let advice = if is_too_open { "; change it to 0600" } else { "" };
-            self.invalid(&format!("{error}{advice}"))
+impl Loader {
+    fn load(&self) -> Result<Loaded, Fault> {
+        let provider = self.provider()?;
+        let loading = async {
+            let result = tokio::time::timeout(LOAD_TIMEOUT, provider.provide_credentials()).await;
+            result.map_err(|_| "timed out".to_owned())?.map_err(|error| error_chain(&error))
+        };
+        let credentials = runtime()?.block_on(loading).map_err(|reason| {
+            let source = match &self.origin {
+                Origin::Profile { file, .. } => format!("the profile in {file}"),
+                Origin::WebIdentity => "the role in AWS_ROLE_ARN".into(),
+                Origin::Container => "the container's role".into(),
+                Origin::Instance => {
+                    "the instance's role; attach one, or set AWS_SHARED_CREDENTIALS_FILE in [env]"
+                        .into()
+                }
+            };
+            Fault::Device(format!("can't get the credentials of {source}: {reason}"))
         })?;
-        self.parse(&content).map(|_| content.to_vec())
+        let refresh_at = next_refresh(&credentials);
+        Ok((credentials, refresh_at))
     }
 
-    fn parse(&self, content: &[u8]) -> Result<Credentials, Fault> {
-        let text =
-            keycore_files::text(content).map_err(|_| self.invalid("the file is not text"))?;
-        let profile = &self.profile;
-        parse_profile(&text, profile).ok_or_else(|| {
-            self.invalid(&format!("[{profile}] needs aws_access_key_id and aws_secret_access_key"))
+    fn provider(&self) -> Result<Box<dyn ProvideCredentials>, Fault> {
+        let sdk = &self.sdk;
+        Ok(match &self.origin {
+            Origin::Profile { file, last_good } => {
+                let content = file.read().or_else(|fault| lock(last_good).clone().ok_or(fault))?;
+                let files = sdk_files(&content);
+                *lock(last_good) = Some(content);
+                let builder = ProfileFileCredentialsProvider::builder().configure(sdk);
+                Box::new(builder.profile_files(files).build())
+            }
+            Origin::WebIdentity => {
+                Box::new(WebIdentityTokenCredentialsProvider::builder().configure(sdk).build())
+            }
+            Origin::Container => Box::new(EcsCredentialsProvider::builder().configure(sdk).build()),
+            Origin::Instance => Box::new(ImdsCredentialsProvider::builder().configure(sdk).build()),
         })
     }
-
-    fn invalid(&self, reason: &str) -> Fault {
-        Fault::Device(format!("AWS credentials in {}: {reason}", self.path.display()))
-    }
 }
 
-fn parse_profile(text: &str, profile: &str) -> Option<Credentials> {
-    let header = format!("[{profile}]");
-    let lines = text.lines().map(str::trim).skip_while(|line| *line != header).skip(1);
-    let settings =
-        lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
-    let find = |wanted: &str| {
-        let (_, value) =
-            settings.clone().find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted))?;
-        Some(value.trim().to_owned()).filter(|value| !value.is_empty())
-    };
-    Some(Credentials {
-        access_key_id: find("aws_access_key_id")?,
-        secret_access_key: find("aws_secret_access_key")?,
-        token: find("aws_session_token"),
-    })
-}
-
-/// Uses version 2 of the instance metadata service.
-fn from_instance_role(endpoint: &Endpoint) -> Result<Credentials, Fault> {
-    let mut connection = Connection::new(endpoint.clone())?;
-    let mut fetch = |method, path: &str, header| {
-        let headers = [("host", endpoint.authority().to_owned()), header];
-        match connection.send(&method, path, &headers, Bytes::new())? {
-            (status, body) if status.is_success() => {
-                Ok(String::from_utf8_lossy(&body).into_owned())
-            }
-            (status, _) => Err(Fault::Device(format!("{path}: {status}"))),
-        }
-    };
-    let lifetime = ("x-aws-ec2-metadata-token-ttl-seconds", "60".to_owned());
-    let token = ("x-aws-ec2-metadata-token", fetch(Method::PUT, "/latest/api/token", lifetime)?);
-    let roles = fetch(Method::GET, ROLES_PATH, token.clone())?;
-    let role = roles.lines().next().unwrap_or_default();
-    let document = fetch(Method::GET, &format!("{ROLES_PATH}{role}"), token)?;
-    serde_json::from_str(&document).map_err(|_| Fault::Device("the response has none".into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_profile_has_only_its_own_settings() {
-        let text = "[default]\r\naws_access_key_id = A\r\n# aws_secret_access_key = old\r\n\
-                    [link]\r\naws_access_key_id=B\r\naws_secret_access_key = s\r\n\
-                    aws_session_token = t==\r\n";
-        assert!(parse_profile(text, "default").is_none());
-        assert!(parse_profile(text, "other").is_none());
-        let link = parse_profile(text, "link").unwrap();
-        assert_eq!(
-            [link.access_key_id, link.secret_access_key, link.token.unwrap()],
-            ["B", "s", "t=="]
-        );
-    }
+/// Attempts become more frequent towards the expiry, in case some fail.
+fn next_refresh(credentials: &Credentials) -> Instant {
+    let interval = credentials.expiry().map_or(RELOAD_INTERVAL, |expiry| {
+        let remaining = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+        (remaining / 4).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
+    });
+    Instant::now() + interval
 }

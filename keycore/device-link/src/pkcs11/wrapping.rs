@@ -36,7 +36,7 @@ pub(super) fn wrap(session: &TokenSession, uri: &str, secret: &[u8]) -> Result<W
         let mut ciphertext = vec![0; key.ciphertext_size()];
         key.encrypt(algorithm, secret, &mut ciphertext, None)
             .map_err(|_| Fault::refused("the secret is too long for the key"))?;
-        let wrapped = Wrapped { method, ciphertext };
+        let wrapped = Wrapped { method, ciphertext, key: None };
         verify_slices_are_equal(&decrypt(session, object, &wrapped)?, secret)
             .map_err(|_| Fault::refused("the device decrypts RSA-OAEP incorrectly"))?;
         Ok(wrapped)

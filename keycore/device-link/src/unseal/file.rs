@@ -104,7 +104,7 @@ impl UnsealFile {
         let wrapping = match device {
             Some(DeviceFields { key, method, wrapped_key }) => {
                 let ciphertext = decode("wrapped-key", &wrapped_key)?;
-                Wrapping::Device { key, wrapped: Wrapped { method, ciphertext } }
+                Wrapping::Device { key, wrapped: Wrapped { method, ciphertext, key: None } }
             }
             None => Wrapping::Program,
         };

@@ -44,7 +44,9 @@ impl KeySource {
         };
         let mut file_key = Zeroizing::new(vec![0; FILE_KEY_LEN]);
         aws_lc_rs::rand::fill(&mut file_key).map_err(|_| UnsealError::NoRandom)?;
-        let wrapped = self.device.wrap(&key, &cluster.to_string(), &file_key)?;
+        let mut wrapped = self.device.wrap(&key, &cluster.to_string(), &file_key)?;
+        // An alias may later name another key.
+        let key = wrapped.key.take().unwrap_or(key);
         Ok((Wrapping::Device { key, wrapped }, file_key))
     }
 

@@ -1,9 +1,9 @@
 //! The AWS KMS back end, against `hsm-kms` and against a scripted server.
 //!
-//! Every link here gets loopback addresses for both KMS and the instance metadata service.
+//! Every link here gets loopback addresses for KMS, STS and the instance metadata service.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,6 +21,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use crate::fixture::{Key, check, connect, reference, refusal};
+
+mod credentials;
+mod lifecycle;
 
 const CREDENTIALS: &str =
     "[default]\naws_access_key_id = FILEKEY\naws_secret_access_key = secret\n";
@@ -45,8 +48,8 @@ fn keys_are_generated_adopted_used_and_destroyed() {
     assert!(!link.log().contains("restarting"));
     // A new child knows the keys only by their aliases.
     link.kill_child();
-    assert_eq!(engine.generate(1, P256), keys[0]);
     engine.sign(&keys[1]).unwrap();
+    assert_eq!(engine.generate(1, P256), keys[0]);
 
     let alias = format!("alias/hsm-{}", "01".repeat(16));
     let adopted = Key::new(engine.describe(&alias).unwrap(), P256);
@@ -132,7 +135,8 @@ fn the_role_of_the_instance_provides_credentials() {
             "GET /latest/meta-data/iam/security-credentials/" if has_token => (200, "web"),
             "GET /latest/meta-data/iam/security-credentials/web" if has_token => (
                 200,
-                r#"{"Code":"Success","AccessKeyId":"ROLEKEY","SecretAccessKey":"s","Token":"t"}"#,
+                r#"{"Code":"Success","AccessKeyId":"ROLEKEY","SecretAccessKey":"s","Token":"t",
+                    "Expiration":"2999-01-01T00:00:00Z"}"#,
             ),
             "POST /" => (400, r#"{"__type":"AccessDeniedException"}"#),
             _ => (401, ""),
@@ -155,7 +159,7 @@ fn the_role_of_the_instance_provides_credentials() {
 }
 
 #[test]
-fn the_certificate_of_an_https_endpoint_is_verified() {
+fn an_https_endpoint_is_verified_directly_and_through_a_proxy() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
     for name in ["server", "other"] {
@@ -171,16 +175,60 @@ fn the_certificate_of_an_https_endpoint_is_verified() {
     let tls =
         ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate], key);
     let server = Server::start(Some(Arc::new(tls.unwrap())), |_| (200, "{}"));
-    let check = |ca: &str| {
+    let check = |ca: &str, env: &[(&str, &str)]| {
         let ca = directory.join(ca);
-        let env = [("AWS_CA_BUNDLE", ca.to_str().unwrap())];
+        let env = [env, &[("AWS_CA_BUNDLE", ca.to_str().unwrap())]].concat();
         check_with(directory, &server.settings_with_file(directory, &env))
     };
-    let error = check("other.crt").stderr;
-    assert!(error.contains("invalid peer certificate"), "{error}");
-    assert!(server.requests.try_recv().is_err());
-    check("server.crt").success();
-    assert!(server.requests.try_recv().unwrap().contains("Credential=FILEKEY/"));
+    let target = server.url.replace("https://", "");
+    let (proxy, tunnels) = start_proxy(target.clone());
+    let with_password = format!("http://user:password@{proxy}");
+    let through_proxy = ("HTTPS_PROXY", &*with_password);
+    for (env, tunnel_count) in
+        [(&[][..], 0), (&[through_proxy], 1), (&[through_proxy, ("no_proxy", "127.0.0.0/8")], 0)]
+    {
+        let error = check("other.crt", env).stderr;
+        assert!(error.contains("invalid peer certificate"), "{error}");
+        assert!(server.requests.try_recv().is_err());
+        check("server.crt", env).success();
+        assert!(server.requests.try_iter().last().unwrap().contains("Credential=FILEKEY/"));
+        assert_eq!(tunnels.try_iter().count().min(1), tunnel_count);
+    }
+    let error = check("server.crt", &[("HTTPS_PROXY", &*proxy)]).stderr;
+    assert!(error.contains("through HTTPS_PROXY: the proxy answers 407"), "{error}");
+    let refused = check("server.crt", &[("HTTP_PROXY", &*proxy)]);
+    assert!(refused.code == Some(64) && refused.stderr.contains("HTTP_PROXY"), "{refused:?}");
+}
+
+/// Starts a proxy that needs a password, and connects only to `target`. Returns its address, and a
+/// message for each tunnel.
+fn start_proxy(target: String) -> (String, mpsc::Receiver<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (sender, tunnels) = mpsc::channel();
+    let serve_one = move |mut client: TcpStream| {
+        let lines = BufReader::new(&client).lines().map_while(Result::ok);
+        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        let has = |expected: &str| head.iter().any(|line| line == expected);
+        if !has(&format!("CONNECT {target} HTTP/1.1"))
+            || !has("proxy-authorization: Basic dXNlcjpwYXNzd29yZA==")
+        {
+            return client.write_all(b"HTTP/1.1 407 \r\n\r\n").ok();
+        }
+        sender.send(()).ok()?;
+        let server = TcpStream::connect(&target).ok()?;
+        client.write_all(b"HTTP/1.1 200 \r\n\r\n").ok()?;
+        let upstream = (client.try_clone().ok()?, server.try_clone().ok()?);
+        for (mut from, mut to) in [upstream, (server, client)] {
+            thread::spawn(move || {
+                let _ = std::io::copy(&mut from, &mut to);
+                to.shutdown(Shutdown::Write)
+            });
+        }
+        Some(())
+    };
+    thread::spawn(move || listener.incoming().flatten().map(serve_one).count());
+    (address, tunnels)
 }
 
 fn check_with(directory: &Path, settings: &str) -> hsm_hosts::CommandOutput {
@@ -190,7 +238,7 @@ fn check_with(directory: &Path, settings: &str) -> hsm_hosts::CommandOutput {
 /// An HTTP server on loopback that closes each connection after one response.
 struct Server {
     url: String,
-    /// The heads of the requests.
+    /// The requests, with their bodies.
     requests: mpsc::Receiver<String>,
 }
 
@@ -220,7 +268,8 @@ impl Server {
     }
 
     fn settings(&self, env: &[(&str, &str)]) -> String {
-        let addresses = ["AWS_ENDPOINT_URL_KMS", "AWS_EC2_METADATA_SERVICE_ENDPOINT"];
+        let addresses =
+            ["AWS_ENDPOINT_URL_KMS", "AWS_ENDPOINT_URL_STS", "AWS_EC2_METADATA_SERVICE_ENDPOINT"];
         let env = addresses.map(|name| (name, &*self.url)).into_iter().chain(env.iter().copied());
         let env: Vec<_> = env.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         link_settings("aws-kms:eu-west-1", "", &env)
@@ -240,11 +289,14 @@ fn serve(stream: impl Read + Write, respond: impl Fn(String) -> (u16, &'static s
         stream.read_line(&mut head).ok().filter(|&length| length > 0)?;
     }
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    stream.read_exact(&mut vec![0; length.unwrap_or(0)]).ok()?;
-    let (status, body) = respond(head);
+    let mut body = vec![0; length.unwrap_or(0)];
+    stream.read_exact(&mut body).ok()?;
+    let (status, body) = respond(head + &*String::from_utf8_lossy(&body));
     let length = body.len();
+    // The second header belongs to a token of the metadata service.
     let response = format!(
-        "HTTP/1.1 {status} \r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+        "HTTP/1.1 {status} \r\nconnection: close\r\nx-aws-ec2-metadata-token-ttl-seconds: 21600\r\n\
+         content-length: {length}\r\n\r\n{body}"
     );
     stream.get_mut().write_all(response.as_bytes()).ok()
 }

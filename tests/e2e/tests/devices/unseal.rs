@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 
 use data_encoding::HEXLOWER;
 use hsm_e2e::needle::encodings;
-use hsm_e2e::{Installation, InstallationOptions, files, run, tool, wait, write_private};
+use hsm_e2e::{Installation, InstallationOptions, KmsMock, files, run, tool, wait, write_private};
 use hsm_hosts::device::{DeviceLink, PIN, TOKEN, TestDevice, link_settings};
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::secrets::in_memory;
 
@@ -156,8 +156,8 @@ fn a_useless_unseal_file_is_reported_while_the_engines_run() {
     let good = fs::read(&file).unwrap();
     fs::write(&file, "garbage").unwrap();
     await_replicas(&engines, "active", "last good version");
-    let checked = run(&mut DeviceLink::command("check", link.config())).success();
-    assert!(checked.contains("warning: the link can't unseal"), "{checked}");
+    let checked = run(&mut DeviceLink::command("check", link.config()));
+    assert!(checked.code == Some(70) && checked.stderr.contains("can't unseal"), "{checked:?}");
     fs::remove_file(&file).unwrap();
     engines.await_replacement(1, engines.kill(1));
     await_replicas(&engines, "active", "can't read");
@@ -188,6 +188,43 @@ fn a_useless_unseal_file_is_reported_while_the_engines_run() {
     let shares = [0, 1].map(|index| unconfirmed["shares"][index].as_str().unwrap());
     wrap(&link, &cluster, &shares.join("\n"), &[]).unwrap();
     await_replicas(&engines, "active", "is outdated");
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_unseal_key_outlives_its_alias_and_its_deletion_is_reported() {
+    let kms = KmsMock::start();
+    let (link, engines, cluster) = sealed_cluster(&kms.settings_with("probe-interval = '100ms'"));
+    let [arn, successor] =
+        [(); 2].map(|()| kms.call("CreateKey", &json!({}))["KeyMetadata"]["Arn"].clone());
+    kms.call("CreateAlias", &json!({ "AliasName": "alias/seal", "TargetKeyId": arn }));
+    wrap(&link, &cluster, SECRET, &["--key", "alias/seal"]).unwrap();
+    await_replicas(&engines, "active", "[]");
+    let file = link.config().with_extension("unseal");
+    let text = fs::read_to_string(&file).unwrap();
+    assert!(text.contains(&format!("key = {arn}")), "{text}");
+
+    kms.call("UpdateAlias", &json!({ "AliasName": "alias/seal", "TargetKeyId": successor }));
+    let check = || run(&mut DeviceLink::command("check", link.config()));
+    // Earlier releases stored the alias.
+    for text in [text.replace(arn.as_str().unwrap(), "alias/seal"), text] {
+        fs::write(&file, text).unwrap();
+        check().success();
+    }
+    engines.await_replacement(0, engines.kill(0));
+    await_replicas(&engines, "active", "[]");
+
+    kms.call("ScheduleKeyDeletion", &json!({ "KeyId": arn }));
+    await_replicas(&engines, "active", "would stay sealed: KMS answers Decrypt");
+    let checked = check();
+    assert!(checked.code == Some(70) && !checked.stdout.contains(": ok"), "{checked:?}");
+
+    // A link also finds out at its start, before any engine runs.
+    drop(link);
+    let directory = engines.path("");
+    let idle = tempfile::tempdir().unwrap();
+    let link = DeviceLink::start(&directory, "main", idle.path(), &kms.settings_with(""));
+    link.await_log("would stay sealed");
 }
 
 /// `released/version-1.unseal` has the secret of the released store, wrapped with the RSA key of
