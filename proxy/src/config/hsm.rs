@@ -1,13 +1,14 @@
 //! The `[hsm]` table.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use keycore_client::EngineAddress;
 use keycore_wire::{UserName, ZoneName};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::TlsName;
+use super::{TlsName, units};
 
 /// `[hsm]`: the engines that hold the keys, and the proxy's user there.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
@@ -40,6 +41,10 @@ pub struct HsmSettings {
     /// File that stores the cluster's members for the next start. Defaults to
     /// `$STATE_DIRECTORY/members.json`.
     pub members_file: Option<PathBuf>,
+    /// How long a handshake waits while all engines are down, within `timeouts.sign`.
+    #[serde(with = "units::nonzero_duration")]
+    #[schemars(with = "units::Duration")]
+    pub restart_wait: Duration,
 }
 
 fn engine_addresses<'de, D: serde::Deserializer<'de>>(
@@ -62,6 +67,7 @@ impl Default for HsmSettings {
             tls_name: None,
             zone: None,
             members_file: None,
+            restart_wait: Duration::from_millis(500),
         }
     }
 }

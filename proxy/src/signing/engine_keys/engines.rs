@@ -52,6 +52,8 @@ pub(super) struct Engines {
     files: Option<Arc<CredentialFiles>>,
     /// Timeout for one signature.
     timeout: Duration,
+    /// How long a call waits while no engine is connected; `None` for the pool's default.
+    restart_wait: Option<Duration>,
     /// The client for blocking callers, connected on first use.
     blocking: Mutex<Option<BlockingClient>>,
     log_throttle: Throttle,
@@ -102,6 +104,7 @@ impl Engines {
             identity,
             files: None,
             timeout,
+            restart_wait: None,
             blocking: Mutex::new(None),
             log_throttle: Throttle::new(),
             refusals: AtomicU64::new(0),
@@ -117,6 +120,11 @@ impl Engines {
     /// Also uses the engines on the cluster's other machines, not only the configured ones.
     pub(super) fn set_membership(&mut self, membership: Membership) {
         self.membership = Some(Arc::new(membership));
+    }
+
+    /// Sets how long a call waits while no engine is connected.
+    pub(super) const fn set_restart_wait(&mut self, wait: Duration) {
+        self.restart_wait = Some(wait);
     }
 
     /// Follows changes to these files once a worker has started.
@@ -359,6 +367,9 @@ impl Engines {
         let mut options = PoolOptions::new(endpoints);
         options.identity = Some(Arc::clone(&self.identity));
         options.client_name = concat!("hsm-proxy/", env!("CARGO_PKG_VERSION")).to_owned();
+        if let Some(wait) = self.restart_wait {
+            options.fail_fast_after = wait;
+        }
         WorkerPool {
             pool: Pool::start(options),
             timing_unsupported_until: Rc::default(),

@@ -58,6 +58,7 @@ impl EngineKeys {
             None => Location::Endpoints(files.endpoints(&settings.engines)?),
         };
         let mut engines = Engines::new(location, identity, timeout);
+        engines.set_restart_wait(settings.restart_wait);
         let error = files.load().err();
         let is_configured = !matches!(error, Some(TlsError::Incomplete { .. }));
         let is_expected =
