@@ -1,15 +1,17 @@
 # One image with hsm-proxy, hsm-engine, its two links, hsm and hsm-loadtest, but without hsm-kms
 # or the PKCS#11 library. compose.yaml isolates the proxy and the engines in separate containers.
 # The proxy is not profile-optimized: profiling runs engines, which a container build may forbid.
+# There are no cache mounts, because they need Buildx, which some distributions package separately.
 FROM docker.io/library/rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
 # For --version, since the context has no .git.
 ARG HSM_COMMIT
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/source/target \
-    cargo build --release --locked -p hsm-proxy -p hsm-engine -p hsm-store-link -p hsm-device-link -p hsm-cli -p hsm-loadtest \
- && install -D -t /programs target/release/hsm-proxy target/release/hsm-engine target/release/hsm-store-link target/release/hsm-device-link target/release/hsm target/release/hsm-loadtest
+RUN cargo build --release --locked -p hsm-proxy -p hsm-engine -p hsm-store-link \
+        -p hsm-device-link -p hsm-cli -p hsm-loadtest \
+ && cd target/release \
+ && install -D -t /programs hsm-proxy hsm-engine hsm-store-link hsm-device-link hsm hsm-loadtest \
+ && rm -r /source/target
 
 FROM docker.io/library/debian:bookworm-slim
 # Trust anchors for ACME and https:// upstreams.

@@ -1,67 +1,97 @@
-# Runs the engines, the proxy and an upstream. The engines and the proxy share only a socket
-# directory. Build the images (see docs/deploy.md), then run in the repository root:
+# Serves a site through the proxy, with two engines in their own container. In this directory, run:
 #
-#   docker load --input target/images/hsm-engine.tar
-#   docker load --input target/images/hsm-proxy.tar
-#   (umask 077; head -c 32 /dev/urandom | base64 > unseal) && chown 991 unseal
-#   alias dc='docker compose -f docker/compose.yaml'
-#   dc up --detach engine
+#   docker compose up
 #
-# Create the cluster, the proxy's passwordless user and the site's key (see docs/operations.md):
-#
-#   dc exec engine hsm cluster init
-#   dc exec engine hsm cluster activate --admin admin
-#   dc exec engine hsm login --user admin
-#   dc exec engine hsm --user admin user create web --role crypto-user --peer-uid 990
-#   dc exec --user 990 engine hsm --user web --peer key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server
-#   dc exec --user 990 engine hsm --user web --peer cert csr --key www --dns www.example.org > www.csr
-#
-# Have your CA sign www.csr, save the chain as docker/certs/www.example.org.pem, and start the
-# remaining services:
-#
-#   dc up --detach
-#
-# With rootless Docker or Podman, the chown, memlock and the ports differ: see docs/deploy.md.
+# The first run builds the images and creates the cluster. See docs/deploy.md for the variables
+# below, for rootless Docker, and for creating the cluster by hand.
+
+x-site: &site
+  HSM_SITE: ${HSM_SITE:-localhost}
+  HSM_UPSTREAM: ${HSM_UPSTREAM:-http://backend:80}
+  HSM_ACME: ${HSM_ACME:-false}
+  HSM_SERIAL: ${HSM_SERIAL:-1}
+
+x-build: &build
+  context: ..
+  dockerfile: docker/Dockerfile
+
+x-logging: &logging             # by default, Docker never rotates a container's log
+  driver: json-file
+  options: { max-size: 10m, max-file: "5" }
+
+x-confined: &confined
+  pull_policy: never
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  logging: *logging
+
+x-engine: &engine
+  <<: *confined
+  image: localhost/hsm-engine:0.2.0
+  user: "991:990"               # the sockets belong to the proxy's group
+  network_mode: none
+  tmpfs: [/tmp]                 # for the sessions of `hsm login`
+
 services:
+  secret:                       # provides the unseal secret, and exits
+    <<: *engine
+    command: [sh, /repository/docker/scripts/secret.sh]
+    volumes:
+      - ..:/repository:ro
+      - state:/state:ro
+      # New volumes take their owner and mode from these two directories of the image.
+      - secrets:/var/lib/hsm-engine
+      - site:/run/hsm-engine
+
   engine:
-    image: localhost/hsm-engine:0.2.0
-    pull_policy: never
+    <<: *engine
+    build: *build
     command: [hsm-engine, run, --config, /etc/hsm/engine.toml]
-    user: "991:990"             # its sockets belong to the proxy's group
-    network_mode: none          # the engines need no network
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
-    ulimits: { memlock: -1, core: 0 }
+    ulimits:
+      core: 0
+      # Keeps the engines out of swap. Where the limit can't be raised, the container won't start.
+      # memlock: -1
     stop_grace_period: 15s
-    logging: &logging           # by default, Docker never rotates a container's log
-      driver: json-file
-      options: { max-size: 10m, max-file: "5" }
     restart: unless-stopped
+    depends_on:
+      secret: { condition: service_completed_successfully }
     volumes:
       - ./engine.toml:/etc/hsm/engine.toml:ro
+      - ..:/repository:ro       # for ../unseal, which may not exist
+      - secrets:/run/secrets:ro
       - state:/var/lib/hsm-engine
       - sockets:/run/hsm-engine
-    tmpfs: [/tmp]               # for the sessions of `hsm login`
     environment: { XDG_RUNTIME_DIR: /tmp }
-    secrets: [unseal]
+
+  setup:                        # creates the cluster and the site, and exits
+    <<: *engine
+    command: [sh, /repository/docker/scripts/setup.sh]
+    environment: *site
+    depends_on: [engine]
+    volumes:
+      - ..:/repository:ro
+      - secrets:/run/secrets
+      - site:/etc/hsm/site
+      - sockets:/run/hsm-engine
 
   proxy:
+    <<: *confined
     image: localhost/hsm-proxy:0.2.0
-    pull_policy: never
-    command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
+    build: *build
+    command: [hsm-proxy, run, --config, /etc/hsm/site/proxy.toml]
+    environment: *site          # so that a change restarts the proxy
     user: "990:990"
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
     ports: ["443:8443", "80:8080"]
     stop_grace_period: 45s      # longer than timeouts.drain
     restart: unless-stopped
-    logging: *logging
-    depends_on: [engine, backend]
+    depends_on:
+      setup: { condition: service_completed_successfully }
+      backend: { condition: service_started }
     volumes:
       - ./proxy.toml:/etc/hsm/proxy.toml:ro
       - ./certs:/etc/hsm/certs:ro   # chains only: there are no key files
+      - site:/etc/hsm/site:ro
       - proxy-state:/var/lib/hsm-proxy   # certificates from ACME
       - sockets:/run/hsm-engine
 
@@ -70,10 +100,9 @@ services:
     logging: *logging
     restart: unless-stopped
 
-secrets:
-  unseal: { file: ../unseal }
-
 volumes:
+  secrets:
   state:
+  site:
   proxy-state:
   sockets:

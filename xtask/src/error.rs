@@ -86,6 +86,8 @@ pub(crate) enum Error {
              names from xtask/src/test/requirement.rs, `slow`, `manual: WHY` or `helper`"
     )]
     IgnoreReason { test: String, clause: String },
+    #[error("the requirement {name} is not met: {advice}")]
+    Unmet { name: &'static str, advice: String },
     #[error("with CI=true, these requirements must be met: {}", .0.join(", "))]
     RequiredInCi(Vec<&'static str>),
 }

@@ -103,6 +103,16 @@ impl Test {
     }
 }
 
+/// Installs the requirements with these names, for a task that runs tests without this one.
+pub(crate) fn ensure(workspace: &Workspace, names: &[&str]) -> Result<(), Error> {
+    let needs: Vec<_> = Requirement::all().filter(|need| names.contains(&need.name)).collect();
+    requirement::install(&needs, workspace);
+    match needs.into_iter().find(|need| !need.is_met(workspace)) {
+        Some(need) => Err(Error::Unmet { name: need.name, advice: need.advice() }),
+        None => Ok(()),
+    }
+}
+
 /// A failed installation or a lack of privileges must not silently reduce what CI tests.
 fn require_in_ci(unmet: &[&'static Requirement]) -> Result<(), Error> {
     if !std::env::var_os("CI").is_some_and(|ci| ci == "true" || ci == "1") {

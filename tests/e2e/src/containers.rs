@@ -1,7 +1,6 @@
 //! Runs containers without a container engine. A container is a process in namespaces that sees
 //! only a read-only image and its mounts. It has no capabilities, and can't gain any.
 
-mod compose;
 mod image;
 
 use std::collections::BTreeMap;
@@ -14,7 +13,6 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::namespaces::Namespaces;
 use crate::{CommandOutput, Program, run, wait};
-pub use compose::Project;
 pub use image::unpack;
 
 /// Mounts the image in `$1` at `root/`. Mount points are created in an overlay.

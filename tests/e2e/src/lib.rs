@@ -9,6 +9,7 @@
 //! * [`KmsDevice`]: a second cluster that stands for AWS KMS
 //! * [`Authority`]: an ACME certificate authority
 //! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
+//! * [`runtime`]: namespaces and images for a real Docker engine or Kubernetes node
 //! * [`Browser`][]: Debian's Chromium
 //! * [`Machine`]: a simulated machine with systemd that runs the services
 //! * [`nginx`], [`Upstream`]: web servers
@@ -32,6 +33,7 @@ pub mod memory;
 pub mod needle;
 mod nginx;
 pub mod page;
+pub mod runtime;
 mod site;
 mod stack;
 mod standalone_proxy;

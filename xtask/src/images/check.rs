@@ -26,7 +26,7 @@ const LINTERS: [&str; 5] = [
     "helm version --short && helm lint --strict deploy/chart",
     "helm lint --strict deploy/chart --values deploy/site.yaml --set kms.enabled=true",
     "cfn-lint --version && cfn-lint deploy/aws/three-zones.yaml",
-    "shellcheck --version | grep version: && shellcheck -x $(find deploy -name '*.sh')",
+    "shellcheck --version | grep version: && shellcheck -x $(find deploy docker -name '*.sh')",
     "kube-apiserver --version && etcd --version | grep etcd",
 ];
 
@@ -57,6 +57,7 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
 /// Installs missing tools: Debian packages system-wide, and everything else in `directory`.
 fn ensure_installed(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     tools::require_host_tools()?;
+    crate::test::ensure(workspace, &["containerd", "dockerd", "docker-compose"])?;
     DEBIAN_TOOLS
         .into_iter()
         .try_for_each(|(name, package)| tools::require_program(name, package))?;

@@ -7,7 +7,7 @@ use hsm_hosts::tool::find;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::tools::{self, conda, npm, pypi};
+use crate::tools::{self, conda, debian, npm, pypi};
 
 /// Something that a test needs and a machine may lack.
 #[derive(Debug, PartialEq)]
@@ -35,6 +35,8 @@ enum Kind {
     KmsClients,
     /// Packages of conda-forge with their versions, in `target/NAME`.
     Conda(&'static [(&'static str, &'static str)]),
+    /// Packages of Debian and Ubuntu, unpacked in `target/NAME`.
+    Unpacked(&'static [&'static str]),
     /// The version of the npm package with the requirement's name, in `target/NAME`.
     Npm(&'static str),
     Root,
@@ -68,6 +70,26 @@ static SECOND_TIER: &[Requirement] = &[
             ("terraform-provider-vault", "5.9.0"),
         ]),
     },
+    // The programs of `hsm_e2e::runtime`, with the libraries that a minimal system lacks.
+    Requirement {
+        name: "containerd",
+        kind: Kind::Unpacked(&[
+            "busybox-static",
+            "containerd",
+            "containernetworking-plugins",
+            "iptables",
+            "jq",
+            "libip4tc2",
+            "libip6tc2",
+            "libjq1",
+            "libonig5",
+            "libxtables12",
+            "runc",
+        ]),
+    },
+    Requirement { name: "dockerd", kind: Kind::Unpacked(&["docker.io", "libdevmapper1.02.1"]) },
+    // Without Buildx: the build of conda-forge reports no version, so Compose refuses it.
+    Requirement { name: "docker-compose", kind: Kind::Conda(&[("docker-compose", "5.5.1")]) },
     // Debian's package depends on about 240 others.
     Requirement { name: "express", kind: Kind::Npm("5.1.0") },
     modules("django", &["python3-django", "python3-gunicorn"], &["django", "gunicorn"]),
@@ -109,6 +131,7 @@ static SECOND_TIER: &[Requirement] = &[
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
         &["knotd", "kdig", "keymgr", "knsupdate", "kzonecheck"],
     ),
+    programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
@@ -213,6 +236,9 @@ impl Requirement {
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
             Kind::Conda(packages) => conda::is_installed(workspace.target(), self.name, packages),
+            Kind::Unpacked(packages) => {
+                debian::is_unpacked(workspace.target(), self.name, packages)
+            }
             Kind::Npm(version) => npm::is_installed(workspace.target(), self.name, version),
             Kind::Root => is_root(),
             Kind::Privileged => is_root() && namespaces::can_create(),
@@ -247,6 +273,7 @@ impl Requirement {
             Kind::Pypi => "needs Python 3.12 or later with venv, and access to PyPI".into(),
             Kind::KmsClients => "needs Python 3.11 or later with venv, and access to PyPI".into(),
             Kind::Conda(_) => "needs micromamba, and access to conda-forge".into(),
+            Kind::Unpacked(_) => "needs root on Debian or Ubuntu".into(),
             Kind::Npm(_) => "needs Node.js 18 or later, and access to the npm registry".into(),
             Kind::Privileged => "needs root, outside a container or in a privileged one".into(),
             Kind::Root => "this user is not root".into(),
@@ -295,6 +322,9 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
             Kind::KmsClients => report(pypi::kms::programs(workspace.target()).map(drop)),
             Kind::Conda(packages) if conda::is_available() => {
                 report(conda::install(workspace.target(), need.name, packages));
+            }
+            Kind::Unpacked(packages) if tools::may_install() => {
+                report(debian::unpack(workspace.target(), need.name, packages));
             }
             Kind::Npm(version) => report(npm::install(workspace.target(), need.name, version)),
             _ => {}

@@ -1,41 +1,21 @@
-//! Tests the shipped `docker/compose.yaml`: its documented commands set up a site, and no handshake
-//! fails when an engine is killed.
+//! Tests the shipped `docker/compose.yaml` on a real Docker engine.
 
-use std::time::Duration;
+use std::fs;
 
-use hsm_e2e::containers::Project;
-use hsm_e2e::{tool, wait};
+use hsm_e2e::wait;
 
-const COMPOSE: &str = include_str!("../../../../docker/compose.yaml");
+use crate::docker::{Docker, PAGE, get};
+
+const RELEASED: &str = include_str!("../released/compose-0.2.0.yaml");
 
 const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
 const DIRECTORIES: &str = include_str!("../../../../docker/image/directories");
 
-const PASSWORD: &str = "correct horse battery staple";
+const UP: &str = "docker compose up --detach";
 
-/// The commands in the comment at the beginning of the file.
-fn commands() -> Vec<&'static str> {
-    let comment = COMPOSE.lines().take_while(|line| line.starts_with('#'));
-    comment.filter_map(|line| line.strip_prefix("#   ")).collect()
-}
-
-/// Runs a command of the comment in the container of the engines.
-fn exec(project: &Project, command: &str) {
-    let (command, file) = match command.split_once(" > ") {
-        Some((command, file)) => (command, Some(file)),
-        None => (command, None),
-    };
-    let (user, command) = match command.strip_prefix("--user ") {
-        Some(rest) => rest.split_once(' ').map(|(user, rest)| (Some(user), rest)).unwrap(),
-        None => (None, command),
-    };
-    let line = command.strip_prefix("engine ").expect("a command for the engine");
-    let output = project.exec("engine", user, line, PASSWORD);
-    assert_eq!(output.code, Some(0), "{line}: {}", output.stdout);
-    if let Some(file) = file {
-        std::fs::write(project.root().join(file), output.stdout).unwrap();
-    }
-}
+/// Prints the long-running containers with their start times, the secrets and the site's files.
+const STATE: &str = "docker inspect --format '{{.Id}} {{.State.StartedAt}}' $(docker compose ps -q)
+    for volume in secrets site; do cat ~/data/volumes/docker_$volume/_data/*; done";
 
 #[test]
 fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
@@ -55,90 +35,112 @@ fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
 }
 
 #[test]
-#[ignore = "needs privileged, python3, iproute2"]
-fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
-    let [openssl, curl] = tool::require_all(["openssl", "curl"]);
-    let python = tool::require("python3");
-    let project = Project::prepare();
-    let root = project.root();
-    let mut engine = None;
-    let mut executed = 0;
-    for command in commands() {
-        if let Some(command) = command.strip_prefix("dc exec ") {
-            exec(&project, command);
-            executed += 1;
-        } else if command == "dc up --detach engine" {
-            engine = Some(project.start("engine"));
-            wait::until("an engine listens", Duration::from_secs(60), || {
-                ["engine-0.sock", "engine-1.sock"]
-                    .iter()
-                    .all(|name| root.join("sockets").join(name).exists())
-                    .then_some(())
+#[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn up_serves_a_site_that_survives_restarts() {
+    let docker = Docker::with_images();
+    // So that the test does not depend on how fast the engines restart.
+    docker.run("sed -i '/restart-wait =/s/5s/80s/' proxy.toml");
+    docker.append("docker/proxy.toml", "[timeouts]\nhandshake = '90s'\nsign = '80s'\n");
+    docker.run(UP);
+
+    let log = docker.run("docker compose logs --no-log-prefix setup");
+    let printed = |name| log.lines().find_map(|line| line.strip_prefix(name)).expect(name).trim();
+    assert_eq!(printed("Address:"), "https://localhost/");
+    docker.run(printed("CA certificate:"));
+    let certificate = docker.await_page("localhost");
+    let redirect = docker.run("curl -sS -o /dev/null -w '%{redirect_url}' http://localhost/a");
+    assert_eq!(redirect, "https://localhost/a");
+    assert_eq!(docker.run(printed("Unseal secret:")).trim().len(), 44);
+    // Later runs must not need this password.
+    docker.run(&format!(
+        "{} | docker compose exec -T engine sh -ec 'umask 077; cd /tmp; cat >old
+             echo another password >new
+             hsm --user admin --password-file old user change-password --new-password-file new'",
+        printed("Admin's password:")
+    ));
+
+    let load = format!("cd clone/docker; until [ -e stop ]; do {} || true; done", get("localhost"));
+    docker.sandbox.spawn("load", &format!("{load}; touch stopped"));
+    let responses = || fs::read_to_string(docker.sandbox.directory().join("load.log"));
+    let served = || responses().unwrap_or_default().matches(PAGE).count();
+    let await_progress = || {
+        let target = served() + 5;
+        wait::eventually("requests are served", || served() >= target);
+    };
+    await_progress();
+    let engine = "docker compose exec engine";
+    let pid = format!("{engine} cat /run/hsm-engine/engine-0.pid");
+    let killed = docker.run(&pid);
+    docker.run(&format!("{engine} sh -c 'kill -9 {}'", killed.trim()));
+    wait::eventually("the engine is replaced", || {
+        let output = docker.try_run(&pid);
+        output.code == Some(0) && output.stdout != killed
+    });
+    await_progress();
+    docker.run("docker compose restart engine");
+    await_progress();
+    let state = docker.run(STATE);
+    docker.run(UP);
+    assert_eq!(docker.run(STATE), state);
+    docker.append("docker/stop", "");
+    wait::eventually("the client stops", || docker.path("docker/stopped").exists());
+    assert_eq!(responses().unwrap().replace(PAGE, ""), "", "requests failed");
+
+    docker.down("");
+    docker.run(UP);
+    assert_eq!(docker.await_page("localhost"), certificate);
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn volumes_of_the_released_file_keep_working() {
+    let docker = Docker::with_images();
+    let file = docker.path("docker/compose.yaml");
+    let current = fs::read(&file).unwrap();
+    // The sandbox may be unable to raise this limit.
+    fs::write(&file, RELEASED.replace("memlock: -1, ", "")).unwrap();
+    let certificate = follow(&docker, RELEASED.lines().filter_map(|l| l.strip_prefix("#   ")));
+
+    fs::write(&file, current).unwrap();
+    docker.run(UP);
+    assert_eq!(docker.await_page("www.example.org"), certificate);
+
+    // A secret that is missing is not replaced.
+    docker.down("");
+    docker.run("mv ../unseal ../elsewhere");
+    assert_ne!(docker.try_run(UP).code, Some(0));
+    assert!(docker.run("docker compose logs secret").contains("its unseal secret is missing"));
+    docker.run(&format!("mv ../elsewhere ../unseal; {UP}"));
+    assert_eq!(docker.await_page("www.example.org"), certificate);
+}
+
+/// Types the commands that create a cluster by hand, and returns the certificate that is served.
+fn follow<'a>(docker: &Docker, commands: impl Iterator<Item = &'a str>) -> String {
+    let mut prelude = docker.run("cd ..; export -p; echo cd \"$PWD\"");
+    for command in commands.filter(|command| !command.starts_with("docker load ")) {
+        if command.starts_with("alias ") {
+            prelude = format!("{prelude}{command}\n");
+            continue;
+        }
+        if command == "dc up --detach" {
+            // Stands in for the operator's CA.
+            docker.run(
+                "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=CA \
+                     -keyout ca.key -out ca.pem
+                 umask 022; mkdir -p certs
+                 openssl x509 -req -in ../www.csr -CA ca.pem -CAkey ca.key -copy_extensions copy \
+                     -out certs/www.example.org.pem",
+            );
+        }
+        let line = format!("{prelude}{command}");
+        let namespaces = docker.sandbox.namespaces();
+        namespaces.run_in_terminal(&docker.path(""), &line, "correct horse battery").success();
+        if command == "dc up --detach engine" {
+            wait::eventually("the engines start", || {
+                docker.try_run("docker compose exec engine hsm cluster info").code == Some(0)
             });
-        } else if !["alias ", "dc ", "docker load "]
-            .iter()
-            .any(|prefix| command.starts_with(prefix))
-        {
-            project.run(command).success();
         }
     }
-    assert!(executed >= 6, "too few commands found in the comment of compose.yaml");
-    let engine = engine.unwrap();
-
-    // Stands in for the operator's CA.
-    let sign = format!(
-        "{openssl} req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key \
-         -out ca.crt -days 30 \
-         -subj /CN=CA && {openssl} x509 -req -in www.csr -CA ca.crt -CAkey ca.key -days 30 \
-         -copy_extensions copy \
-         -out docker/certs/www.example.org.pem",
-        openssl = openssl.display()
-    );
-    std::fs::create_dir_all(root.join("docker/certs")).unwrap();
-    project.run(&sign).success();
-
-    // Replaces the service `backend`, whose image is not available here.
-    std::fs::write(root.join("index.html"), "a page\n").unwrap();
-    let backend = format!("setsid {} -m http.server 80 >/dev/null 2>&1 &", python.display());
-    project.run(&backend).success();
-    let proxy = project.start("proxy");
-    let port = project.port("proxy");
-    let get = format!(
-        "{} --silent --show-error --max-time 20 --cacert ca.crt --resolve \
-         www.example.org:{port}:127.0.0.1 \
-         https://www.example.org:{port}/",
-        curl.display()
-    );
-    wait::until("the proxy answers", Duration::from_secs(60), || {
-        let response = project.run(&get);
-        (response.stdout == "a page\n").then_some(())
-    });
-
-    let plain = format!(
-        "{} -sS -o /dev/null -w '%{{redirect_url}}' -H 'Host: www.example.org' 127.0.0.1:8080/a",
-        curl.display()
-    );
-    assert_eq!(project.run(&plain).success(), "https://www.example.org/a");
-    project.run("grep '^audit-retention.mib = ' docker/engine.toml").success();
-
-    // The check warns if the proxy could not store certificates from ACME.
-    let acme = "[acme]\nterms-agreed = true\ndirectory = 'https://127.0.0.1:1/'\n\
-                [hsm]\nuser = 'web'\n\
-                [[site]]\nhost = 'shop.example.org'\ncert = 'acme'\nto = 'http://backend'\n";
-    std::fs::write(root.join("docker/certs/acme.toml"), acme).unwrap();
-    project.run("chmod 644 docker/certs/acme.toml").success();
-    let check = ["hsm-proxy", "check", "--config", "/etc/hsm/certs/acme.toml"];
-    let report = proxy.exec(&check.map(str::to_owned)).stdout;
-    assert!(report.contains("acme.directory") && !report.contains("acme.state-dir"), "{report}");
-
-    // Each curl is a new client with a full handshake.
-    let load = format!(
-        "n=0; for i in $(seq 60); do [ \"$({get})\" = 'a page' ] && n=$((n+1)); done; echo $n"
-    );
-    let served = std::thread::scope(|scope| {
-        let clients = scope.spawn(|| project.run(&load).success());
-        engine.kill(std::fs::read_to_string(root.join("sockets/engine-0.pid")).unwrap().trim());
-        clients.join().unwrap()
-    });
-    assert_eq!(served.trim(), "60", "some handshakes failed");
+    docker.await_page("www.example.org")
 }

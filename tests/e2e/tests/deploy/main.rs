@@ -9,6 +9,7 @@ mod aws;
 mod chart;
 mod compose;
 mod devices;
+mod docker;
 mod engine_reload;
 mod faults;
 mod json;
