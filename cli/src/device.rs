@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use hsm_certs::Certificate;
 use keycore_wire::{
-    AdoptDeviceKey, Attribute, Attributes, BindDevice, ClusterInfo, DeviceKeyUri, DeviceName,
-    KeyLabel, ListDevices, PruneDevice, PruneInherited, RefusalCode, UserName,
+    AdoptDeviceKey, Attribute, Attributes, BindDevice, DeviceKeyUri, DeviceName, InspectDevice,
+    KeyLabel, ListDevices, MoveDevice, RefusalCode, UserName,
 };
 use serde_json::json;
 
@@ -14,11 +14,13 @@ use crate::cert;
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::key::describe_new_key;
-use crate::output::{Format, Output, eprint};
-use crate::query::list_device_keys;
+use crate::output::{Format, Output};
 use crate::setup::{AddDevice, CheckDevice, WrapUnseal};
 
 mod list;
+mod prune;
+
+use prune::Prune;
 
 #[derive(Subcommand)]
 pub(crate) enum DeviceCommand {
@@ -55,17 +57,9 @@ pub(crate) enum DeviceCommand {
         check: bool,
     },
     /// Destroy the keys that were generated in a device and have been deleted; admins only
-    Prune {
-        /// Name of the device, as in engine.toml
-        device: DeviceName,
-        /// Don't ask for confirmation
-        #[arg(long)]
-        yes: bool,
-        /// In a restored cluster, include the keys that came with the backup. The original cluster
-        /// and its other copies lose them too
-        #[arg(long)]
-        inherited: bool,
-    },
+    Prune(Prune),
+    /// Accept another token, or another account or region, behind a device's name; admins only
+    Move(Move),
 }
 
 /// The purpose of a key in a device.
@@ -105,9 +99,8 @@ impl DeviceCommand {
             }),
             Self::Adopt(adopt) => adopt.run(connection),
             Self::List { check } => connection.as_user(|engine| list::run(engine, *check)),
-            Self::Prune { device, yes, inherited } => {
-                connection.as_user(|engine| prune(connection, engine, device, *yes, *inherited))
-            }
+            Self::Prune(prune) => connection.as_user(|engine| prune.run(connection, engine)),
+            Self::Move(request) => connection.as_user(|engine| request.run(connection, engine)),
         }
     }
 }
@@ -196,6 +189,54 @@ impl Adopt {
     }
 }
 
+#[derive(Args)]
+pub(crate) struct Move {
+    /// Name of the device, as in engine.toml
+    device: DeviceName,
+    /// Don't ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Accept a token that lacks keys of the cluster. Those keys can't sign there
+    #[arg(long)]
+    allow_missing: bool,
+}
+
+impl Move {
+    fn run(&self, connection: &Connection, engine: &UserClient) -> Result<Output, CliError> {
+        let device = &self.device;
+        let inspection = engine.call(&InspectDevice::new(device.clone()))?;
+        let identity = inspection.identity.ok_or(CliError::NotPerformed {
+            problem: "the device's link does not identify its token",
+            advice: Some("upgrade and restart hsm-device-link"),
+        })?;
+        let previous = inspection.expected;
+        let data = json!({ "device": device, "identity": identity, "previous": previous });
+        if !inspection.is_other_token {
+            return Ok(Output::new(format!("device {device} already is {identity}"), data));
+        }
+        let from = previous.as_deref().unwrap_or("an unknown token");
+        let question = format!(
+            "Move device {device}\n  from {from}\n  to   {identity}?\nDeleted keys in the old \
+             token can then no longer be pruned. Type yes: "
+        );
+        connection.confirm(self.yes, &question)?;
+        let text = format!("device {device} now is {identity}");
+        let request = MoveDevice::new(device.clone(), identity, self.allow_missing);
+        engine.call(&request).map_err(|failure| {
+            let is_not_found = failure.is_refusal(RefusalCode::NotFound);
+            match failure {
+                CliError::Engine(error) if is_not_found => {
+                    let advice = "check the link's URI, or copy the keys with the vendor's tool; \
+                                  add --allow-missing only if they are lost or no longer needed";
+                    CliError::Advised { error, advice: advice.into() }
+                }
+                other => other,
+            }
+        })?;
+        Ok(Output::new(text, data))
+    }
+}
+
 /// Replaces the usual advice for `NotFound`, which is about a user's own keys.
 fn advise_on_names(failure: CliError) -> CliError {
     let is_not_found = failure.is_refusal(RefusalCode::NotFound);
@@ -228,70 +269,6 @@ fn default_label(uri: &DeviceKeyUri) -> Option<KeyLabel> {
         None => uri.as_str().split_once("alias/")?.1,
     };
     name.parse().ok().filter(|_| !name.contains('%'))
-}
-
-fn prune(
-    connection: &Connection,
-    engine: &UserClient,
-    device: &DeviceName,
-    yes: bool,
-    inherited: bool,
-) -> Result<Output, CliError> {
-    let is_restored = engine.call(&ClusterInfo)?.restored.is_some();
-    let mut keys = list_device_keys(engine)?;
-    keys.retain(|key| key.device == *device && key.is_generated && key.label.is_none());
-    let deleted = keys.len();
-    keys.retain(|key| key.is_prunable || is_restored && inherited);
-    let kept = deleted - keys.len();
-    let explain_kept = |output: Output| {
-        if kept == 0 || !is_restored {
-            return output;
-        }
-        output.note(format!(
-            "{kept} deleted keys are kept. This cluster was restored from a backup, and the \
-             original may still use the keys in it. Add --inherited only if the original and its \
-             other copies are gone permanently."
-        ))
-    };
-    if !yes && keys.is_empty() {
-        // No request is sent: it would destroy keys that were deleted just now, unconfirmed.
-        let data = json!({ "device": device, "destroyed": 0, "more": false, "problem": null });
-        let text = format!("no keys to destroy in device {device}");
-        return Ok(explain_kept(Output::new(text, data)));
-    }
-    if !yes {
-        for key in &keys {
-            eprint(&format!("  {}\n", key.object()));
-        }
-        let original = if is_restored && inherited { "THE ORIGINAL CLUSTER, its" } else { "Older" };
-        let question = format!(
-            "Destroy these {} keys in device {device}? {original} backups, and clusters that were \
-             restored from them, lose them too. Type yes: ",
-            keys.len()
-        );
-        connection.confirm(yes, &question)?;
-    }
-    let pruned = match inherited {
-        true => engine.call(&PruneInherited::new(device.clone()))?,
-        false => engine.call(&PruneDevice { device: device.clone() })?,
-    };
-    let output = Output::new(
-        format!("destroyed {} keys in device {device}", pruned.destroyed),
-        json!({
-            "device": device,
-            "destroyed": pruned.destroyed,
-            "more": pruned.more,
-            "problem": pruned.problem,
-        }),
-    );
-    let output = explain_kept(output);
-    Ok(match pruned.problem {
-        Some(problem) => {
-            output.note(format!("Not destroyed: {problem}")).incomplete(CliError::TEMPORARY)
-        }
-        None if pruned.more => output.note("More keys remain: run the command again."),
-        None => output,
-    })
 }
 
 #[cfg(test)]

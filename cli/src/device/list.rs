@@ -1,8 +1,8 @@
 //! `hsm device list`: the devices, the users who are bound to them, and their keys.
 
 use keycore_wire::{
-    Attribute, Attributes, CheckDeviceKey, DeviceBindingInfo, DeviceKeyInfo, ListDeviceBindings,
-    ListDevices, RefusalCode, UserInfo,
+    Attribute, Attributes, CheckDeviceKey, DeviceBindingInfo, DeviceInspection, DeviceKeyInfo,
+    DeviceStatus, InspectDevice, ListDeviceBindings, ListDevices, RefusalCode, UserInfo,
 };
 use serde_json::{Value, json};
 
@@ -38,6 +38,10 @@ pub(super) fn run(engine: &UserClient, check: bool) -> Result<Output, CliError> 
         .collect();
     keys.sort_by(|a, b| a.order().cmp(&b.order()));
 
+    let mut notes = Vec::new();
+    let inspections: Vec<_> =
+        devices.iter().map(|device| inspect(engine, device, &mut notes)).collect();
+
     let mut text = device_status::table(&devices);
     if !bindings.is_empty() {
         let row = |binding: &DeviceBindingInfo| {
@@ -46,9 +50,19 @@ pub(super) fn run(engine: &UserClient, check: bool) -> Result<Output, CliError> 
         let rows: Vec<_> = bindings.iter().map(row).collect();
         text.push_str(&format!("\n{}", table(["BOUND USER", "DEVICE", "USAGE"], &rows)));
     }
-    if !keys.is_empty() {
+    let mut rows: Vec<_> = keys.iter().map(ListedKey::row).collect();
+    let mut devices_json = device_status::json(&devices);
+    for (index, (device, inspection)) in devices.iter().zip(&inspections).enumerate() {
+        let name = device.name.as_str();
+        rows.extend(inspection.temporary_keys.iter().map(|label| {
+            ["-", "-", name, "-", "check", "prunable", label.as_str()].map(str::to_owned)
+        }));
+        devices_json[index]["identity"] = json!(inspection.identity);
+        devices_json[index]["other_token"] = json!(inspection.is_other_token);
+        devices_json[index]["temporary_keys"] = json!(inspection.temporary_keys);
+    }
+    if !rows.is_empty() {
         let headers = ["KEY", "OWNER", "DEVICE", "USAGE", "ORIGIN", "STATE", "ID"];
-        let rows: Vec<_> = keys.iter().map(ListedKey::row).collect();
         text.push_str(&format!("\n{}", table(headers, &rows)));
     }
     let binding_json = |binding: &DeviceBindingInfo| {
@@ -56,16 +70,45 @@ pub(super) fn run(engine: &UserClient, check: bool) -> Result<Output, CliError> 
         json!({ "user": binding.user, "device": binding.device, "usages": usages })
     };
     let data = json!({
-        "devices": device_status::json(&devices),
+        "devices": devices_json,
         "bindings": bindings.iter().map(binding_json).collect::<Value>(),
         "keys": keys.iter().map(ListedKey::json).collect::<Value>(),
     });
-    Ok(keys.iter().fold(Output::new(text, data), |output, key| match key.error() {
+    let output = notes.into_iter().fold(Output::new(text, data), Output::note);
+    Ok(keys.iter().fold(output, |output, key| match key.error() {
         Some(error) => output
             .note(format!("key {} can't sign: {error}", key.info.id))
             .incomplete(CliError::REFUSED),
         None => output,
     }))
+}
+
+/// Asks a device about itself, if the user is an admin. Adds its problems to `notes`.
+fn inspect(
+    engine: &UserClient,
+    status: &DeviceStatus,
+    notes: &mut Vec<String>,
+) -> DeviceInspection {
+    let device = &status.name;
+    let inspection = engine.call(&InspectDevice::new(device.clone())).unwrap_or_else(|error| {
+        let expected = [RefusalCode::PermissionDenied, RefusalCode::UnknownOperation];
+        if status.problem.is_none() && !expected.into_iter().any(|code| error.is_refusal(code)) {
+            notes.push(format!("Can't inspect device {device}: {error}"));
+        }
+        DeviceInspection::default()
+    });
+    if inspection.is_other_token {
+        notes.push(format!(
+            "The link of device {device} uses {}, but the cluster's keys are in {}. Correct its \
+             URI, or see hsm device move.",
+            inspection.identity.as_deref().unwrap_or_default(),
+            inspection.expected.as_deref().unwrap_or("another token"),
+        ));
+    }
+    if let Some(problem) = &inspection.problem {
+        notes.push(format!("Can't search device {device} for keys of hsm device check: {problem}"));
+    }
+    inspection
 }
 
 fn bindings(engine: &UserClient) -> Result<Vec<DeviceBindingInfo>, CliError> {

@@ -21,6 +21,7 @@ mod queue;
 mod signatures;
 mod workers;
 
+use connection::one_line;
 use device::Device;
 pub(crate) use workers::DeviceWorkers;
 
@@ -83,6 +84,13 @@ impl Devices for DeviceSet {
     fn call(&self, device: &DeviceName, request: Request) -> Result<Answer, Failure> {
         let absent = || Failure::Unavailable(NOT_CONFIGURED.to_owned());
         self.find(device).ok_or_else(absent)?.call(request)
+    }
+
+    fn identity(&self, device: &DeviceName) -> Result<Option<String>, Failure> {
+        match self.call(device, Request::Identify)? {
+            Answer::Identity(identity) => Ok(identity.as_deref().map(one_line)),
+            _ => Err(Failure::Unavailable("its link sent an unexpected answer".to_owned())),
+        }
     }
 
     fn report_wrong_signature(&self, device: &DeviceName, key: &KeyReference, restart: bool) {

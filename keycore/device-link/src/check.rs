@@ -128,8 +128,11 @@ impl Check<'_> {
                 self.check_existing_key(key, hash.as_deref());
             }
             let failed = self.report.keys.iter().filter(|key| !key.signs()).count();
-            if failed > 0 {
-                error = Some(format!("{failed} of {} keys can't sign", keys.len()));
+            let untested = self.report.keys.iter().filter(|key| key.is_untested).count();
+            if failed > untested {
+                error = Some(format!("{} of {} keys can't sign", failed - untested, keys.len()));
+            } else if untested > 0 {
+                error = Some(format!("{untested} of {} keys can't be tested", keys.len()));
             }
         } else if may_generate {
             let cleanup =
@@ -177,24 +180,30 @@ impl Check<'_> {
         let uri = key_uri(&key);
         let mut report = KeyReport::new("temporary key".into());
         report.algorithm = Some(algorithm.name());
-        match self.signer.device.generate(key.clone(), algorithm) {
+        let generated = self.signer.device.generate(key.clone(), algorithm);
+        let was_generated = generated.is_ok();
+        match generated {
             Ok(key) => self.check_key(&key, &mut report),
             Err(failure) => report.error = Some(failure.to_string()),
         }
-        let was_generated = report.error.is_none();
         self.report.keys.push(report);
         // Even a failed generation may have left a key.
         match self.signer.device.destroy(key) {
-            Err(failure) if was_generated => Err(Failure::Refused(format!(
-                "can't destroy the temporary key {uri}; remove it with the vendor's tool: {failure}"
+            Err(Failure::NotFound(_)) if !was_generated => Ok(()),
+            Err(failure) => Err(Failure::Refused(format!(
+                "can't destroy the temporary key {uri}; remove it with hsm device prune or the \
+                 vendor's tool: {failure}"
             ))),
-            _ => Ok(()),
+            Ok(()) => Ok(()),
         }
     }
 
     fn check_key(&mut self, key: &KeyDescription, report: &mut KeyReport) {
         let Some(spki) = &key.spki else {
-            report.error = Some("the device has no public key or certificate for it".into());
+            report.is_untested = true;
+            let reason = "not tested, because the device has no public key or certificate for it; \
+                          hsm device list --check tests a key that was adopted with --cert";
+            report.error = Some(reason.into());
             return;
         };
         let Some(algorithm) = key_algorithm(spki) else {

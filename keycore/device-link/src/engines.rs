@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use keycore_link::MAX_REPLICAS_PER_MACHINE;
 use keycore_link::device::{
-    Answer, FromEngine, FromLink, Request, STATUS_INTERVAL, VERSION, socket_path,
+    Answer, EXTENSIONS_ID, FromEngine, FromLink, Request, STATUS_INTERVAL, VERSION, socket_path,
 };
 use keycore_service::Throttle;
 use nix::sys::socket::getsockopt;
@@ -115,6 +115,7 @@ impl Link {
                 None => {}
             }
         };
+        sender.send(&FromLink::Answer { id: EXTENSIONS_ID, result: Ok(Answer::Done) })?;
         let mut status = self.device.status();
         sender.send(&FromLink::Status(status.clone()))?;
         tracing::info!(replica, "connected to an engine");
@@ -182,6 +183,8 @@ fn call(request: Request) -> Result<Call, Failure> {
         Request::Generate { key, algorithm } => Call::Generate { key, algorithm },
         Request::Describe { uri } => Call::Describe { key: uri },
         Request::Destroy { key } => Call::Destroy { key },
+        Request::Identify => Call::Identify,
+        Request::ListTemporaryKeys => Call::ListTemporaryKeys,
         _ => return Err(Failure::Refused("the link lacks this operation".into())),
     })
 }
@@ -195,6 +198,8 @@ fn responder(id: u64, engine: Arc<Sender>) -> Responder {
 fn answer(reply: Reply) -> Result<Answer, Failure> {
     match reply {
         Reply::Signature(signature) => Ok(Answer::Signature(signature)),
+        Reply::Identity(identity) => Ok(Answer::Identity(identity)),
+        Reply::Labels(labels) => Ok(Answer::Labels(labels)),
         Reply::Key(KeyDescription { key, spki, extractable }) => {
             Ok(Answer::Key { key, spki, extractable })
         }

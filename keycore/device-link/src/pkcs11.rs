@@ -13,7 +13,7 @@ use keycore_link::device::KeyReference;
 use keycore_wire::KeyAlgorithm;
 
 use crate::backend::{Backend, Session};
-use crate::failure::Fault;
+use crate::failure::{Fault, printable};
 use crate::protocol::{KeyDescription, Settings, SignRequest, Wrapped};
 use crate::uri::TokenUri;
 
@@ -183,6 +183,19 @@ impl Session for TokenSession {
 
     fn destroy(&mut self, key: &KeyReference) -> Result<(), Fault> {
         generation::destroy(self, key)
+    }
+
+    fn identity(&mut self) -> Result<Option<String>, Fault> {
+        // The cluster stores this text. TPMs all have the same serial number.
+        let attributes = self.state.token.attributes.iter();
+        let parts = attributes
+            .filter(|(name, _)| ["token", "manufacturer", "model", "serial"].contains(name))
+            .map(|(name, value)| format!("{name}={}", printable(value)));
+        Ok(Some(parts.collect::<Vec<_>>().join(";")))
+    }
+
+    fn temporary_keys(&mut self) -> Result<Vec<String>, Fault> {
+        objects::temporary_keys(self)
     }
 
     fn create_wrapping_key(&mut self, label: &str) -> Result<String, Fault> {

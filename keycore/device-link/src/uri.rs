@@ -186,7 +186,7 @@ impl FromStr for KeyUri {
 pub(crate) fn key_uri(key: &KeyReference) -> String {
     let label = (!key.label.is_empty()).then(|| format!("object={}", escape(&key.label)));
     let id: String = key.id.iter().map(|byte| format!("%{byte:02X}")).collect();
-    let id = (!id.is_empty()).then(|| format!("id={id}"));
+    let id = (!id.is_empty() && key.public_key().is_none()).then(|| format!("id={id}"));
     format!("{SCHEME}{}", label.into_iter().chain(id).collect::<Vec<_>>().join(";"))
 }
 

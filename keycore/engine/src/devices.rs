@@ -4,4 +4,5 @@
 pub(crate) mod adoption;
 pub(crate) mod bindings;
 pub(crate) mod inventory;
+pub(crate) mod pruning;
 pub(crate) mod routing;

@@ -4,6 +4,7 @@
 pub(crate) mod changes;
 mod countdown;
 pub(crate) mod details;
+pub(crate) mod device_tie;
 pub(crate) mod expiry;
 pub(crate) mod extension;
 pub(crate) mod given_names;

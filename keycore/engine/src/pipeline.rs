@@ -22,7 +22,7 @@ use crate::backup;
 use crate::cluster::{health, identity, key_rotation, lifecycle, machines, unseal, zeroization};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
-use crate::devices::{adoption, bindings, inventory, routing};
+use crate::devices::{adoption, bindings, inventory, pruning, routing};
 use crate::keys::{
     self, changes, details, expiry, given_names, named_list, rotation, session_keys, session_ties,
     sharing, states, versions,
@@ -449,10 +449,19 @@ fn execute(
             audit.reply(list, Ok(DeviceList { devices: engine.devices.statuses() }))
         }
         Request::PruneDevice(prune) => {
-            audit.reply(prune, inventory::prune(engine, permission, prune, now))
+            audit.reply(prune, pruning::prune(engine, permission, prune, now))
         }
         Request::PruneInherited(prune) => {
-            audit.reply(prune, inventory::prune_inherited(engine, permission, prune, now))
+            audit.reply(prune, pruning::prune_inherited(engine, permission, prune, now))
+        }
+        Request::DestroyDeviceKeys(destroy) => {
+            audit.reply(destroy, pruning::destroy_listed(engine, permission, destroy, now))
+        }
+        Request::InspectDevice(inspect) => {
+            audit.reply(inspect, inventory::inspect(engine, permission, inspect))
+        }
+        Request::MoveDevice(request) => {
+            audit.reply(request, inventory::move_device(engine, permission, request))
         }
         Request::IdentifyUnseal(query) => audit.reply(query, unseal::identify(engine, permission)),
         Request::ListDeviceKeys(list) => {

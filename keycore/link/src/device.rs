@@ -5,6 +5,9 @@
 //! and both sides send `Hello`. The link then sends its [`Status`], again after every change and at
 //! least every [`STATUS_INTERVAL`]. It answers each request once, in any order. No message contains
 //! a secret.
+//!
+//! Older links close the connection at a request that they don't know, so an engine sends the newer
+//! ones only after the announcement with [`EXTENSIONS_ID`].
 
 use core::time::Duration;
 use std::path::{Path, PathBuf};
@@ -12,8 +15,16 @@ use std::path::{Path, PathBuf};
 use keycore_wire::{DeviceName, KeyAlgorithm, SignMechanism};
 use serde::{Deserialize, Serialize};
 
-/// The protocol version. The two programs are installed together, and must have the same version.
+/// The protocol version, which must be the same on both sides.
 pub const VERSION: u16 = 1;
+
+/// The id of an [`Answer::Done`] that a link sends before its first status, and that older engines
+/// ignore. It announces [`Request::Identify`], [`Request::ListTemporaryKeys`],
+/// [`KeyReference::with_public_key`], and that [`Request::Destroy`] fails for a missing key.
+pub const EXTENSIONS_ID: u64 = u64::MAX;
+
+/// The start of an id that holds a public key.
+const PUBLIC_KEY_PREFIX: &[u8] = b"\0public key\0";
 
 /// The maximum message length in bytes. The longest message to sign fits.
 pub const MAX_MESSAGE: usize = 256 << 10;
@@ -35,6 +46,13 @@ pub const MANAGEMENT_TIMEOUT: Duration = Duration::from_secs(300);
 /// one with the clients' sockets.
 pub fn socket_path(directory: &Path, replica: u16) -> PathBuf {
     directory.join(format!("device-{replica}.sock"))
+}
+
+/// Whether this is the label of a key that `hsm-device-link check` generates.
+pub fn is_temporary_label(label: &str) -> bool {
+    label.strip_prefix("hsm-check-").is_some_and(|random| {
+        random.len() == 12 && random.bytes().all(|digit| digit.is_ascii_hexdigit())
+    })
 }
 
 /// A message from an engine to the link.
@@ -116,12 +134,16 @@ pub enum Request {
         /// A PKCS#11 URI (RFC 7512), or the id, ARN or alias of a KMS key.
         uri: String,
     },
-    /// Destroys a key from `Generate`. The answer is [`Answer::Done`], also if there is no such
-    /// key.
+    /// Destroys a key from `Generate`, or one from `ListTemporaryKeys`. The answer is
+    /// [`Answer::Done`] if the device had the key, and otherwise [`Failure::NotFound`].
     Destroy {
-        /// The key.
+        /// The key. A temporary key has only its label.
         key: KeyReference,
     },
+    /// Asks which token, or account and region, the link uses. The answer is [`Answer::Identity`].
+    Identify,
+    /// Lists the keys that `hsm-device-link check` has left. The answer is [`Answer::Labels`].
+    ListTemporaryKeys,
 }
 
 /// Identifies a key within its device, on every machine and across restarts.
@@ -132,6 +154,30 @@ pub struct KeyReference {
     pub id: Vec<u8>,
     /// `CKA_LABEL`. It may be empty.
     pub label: String,
+}
+
+impl KeyReference {
+    /// Returns the reference for signing with a key that has only a label. `spki` selects the key
+    /// if others have the same label.
+    pub fn with_public_key(label: String, spki: &[u8]) -> Self {
+        Self { id: [PUBLIC_KEY_PREFIX, spki].concat(), label }
+    }
+
+    /// Returns the SubjectPublicKeyInfo of a reference from [`Self::with_public_key`].
+    pub fn public_key(&self) -> Option<&[u8]> {
+        self.id.strip_prefix(PUBLIC_KEY_PREFIX)
+    }
+
+    /// Returns the request that finds this key, in every kind of device.
+    pub fn describe_request(&self) -> Request {
+        let attribute = |name: &str, value: &[u8]| {
+            let escaped: String = value.iter().map(|byte| format!("%{byte:02X}")).collect();
+            (!value.is_empty()).then(|| format!("{name}={escaped}"))
+        };
+        let attributes = [attribute("object", self.label.as_bytes()), attribute("id", &self.id)];
+        let path = attributes.into_iter().flatten().collect::<Vec<_>>().join(";");
+        Request::Describe { uri: format!("pkcs11:{path}") }
+    }
 }
 
 /// The result of a successful request.
@@ -152,6 +198,10 @@ pub enum Answer {
     },
     /// The request succeeded.
     Done,
+    /// One line that is different for each token; `None` if the link has no device for keys.
+    Identity(Option<String>),
+    /// The labels of keys.
+    Labels(Vec<String>),
 }
 
 /// Why a request failed. Each has a one-line reason, of which clients see about 200 bytes.

@@ -427,7 +427,7 @@ impl AcmeClient {
             Account::open(&self.settings, &self.https, directory, &self.keys, key).await?
         };
         let current = site.certificate().await;
-        let key = self.site_key(site, current.as_ref()).await?;
+        let key = self.site_key(site, current.as_ref(), progress.failures > 0).await?;
         let flow = OrderFlow {
             account: &account,
             keys: &self.keys,
@@ -502,6 +502,7 @@ impl AcmeClient {
         &self,
         site: &AcmeSite,
         current: Option<&Chain>,
+        is_retry: bool,
     ) -> Result<PublicKeyReply, AcmeError> {
         let keys = Arc::clone(&self.keys);
         let label = site.key_label(&self.settings)?;
@@ -537,7 +538,7 @@ impl AcmeClient {
                 {
                     match keys.rotate(key.info.id, lifetime + KEY_GRACE_MARGIN) {
                         // A certificate for the old key is better than an expired one.
-                        Err(Error::Refused(refusal)) if prevents_only_rotation(refusal.code) => {
+                        Err(refusal) if prevents_only_rotation(&refusal, is_retry) => {
                             tracing::warn!(%label, %refusal, "renewing with the old key");
                             Ok(key)
                         }
@@ -569,11 +570,22 @@ pub(super) fn changed_setting(
     }
 }
 
-/// Whether a refused rotation leaves the old key usable, and would be refused again: the clock is
-/// wrong, or a device is full or can't generate a suitable key.
-fn prevents_only_rotation(code: RefusalCode) -> bool {
-    use RefusalCode::{ClockOff, KeyNotSuitable, MechanismNotOffered};
-    matches!(code, ClockOff | KeyNotSuitable | MechanismNotOffered)
+/// Whether a failed rotation may leave the old key usable, and may fail again: the clock is wrong,
+/// or a device is full, fails or can't generate a suitable key.
+fn prevents_only_rotation(error: &Error, is_retry: bool) -> bool {
+    use RefusalCode::{ClockOff, InvalidKey, KeyNotSuitable, LimitReached, MechanismNotOffered};
+    match error {
+        Error::Refused(refusal) => {
+            refusal.is_device_unavailable()
+                || matches!(
+                    refusal.code,
+                    ClockOff | InvalidKey | KeyNotSuitable | LimitReached | MechanismNotOffered
+                )
+        }
+        // A device that never finishes looks like an engine that does not answer.
+        Error::DeadlineExceeded | Error::NoEngine { .. } => is_retry,
+        _ => false,
+    }
 }
 
 /// Returns how long ago `created_at` was, which is in milliseconds of Unix time.

@@ -89,6 +89,9 @@ pub(super) struct KeyReport {
     pub(super) extractable: Option<bool>,
     /// Why no scheme could be tried.
     pub(super) error: Option<String>,
+    /// Whether the public key is unknown, so that no signature could be verified.
+    #[serde(skip)]
+    pub(super) is_untested: bool,
     /// Whether a scheme of TLS 1.3 works.
     pub(super) tls: bool,
     pub(super) schemes: Vec<SchemeReport>,

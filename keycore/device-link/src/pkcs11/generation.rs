@@ -1,22 +1,30 @@
 //! Generates and destroys key pairs.
 
+use std::thread;
+use std::time::{Duration, Instant};
+
 use aws_lc_rs::digest::{SHA256, digest};
+use cryptoki::error::{Error, RvError};
 use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectClass, ObjectHandle};
-use keycore_link::device::KeyReference;
+use keycore_link::device::{KeyReference, is_temporary_label};
 use keycore_wire::KeyAlgorithm;
 
 use super::TokenSession;
-use super::error::{fault, is_about_request};
-use super::objects::{self, search};
+use super::error::fault;
+use super::objects::{self, ID_LEN, search};
 use crate::failure::Fault;
 use crate::lock::lock;
 use crate::protocol::KeyDescription;
 use crate::signature::KeyType;
 use crate::uri::key_uri;
 
-/// The length of the `CKA_ID` of a generated key.
-const ID_LEN: usize = 16;
+/// How long to wait for a new key to show up in searches, as in a cluster of HSMs.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
+const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most searches for a key that is being destroyed. Each returns a few of its duplicates.
+const MAX_DESTROY_ROUNDS: usize = 4;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Purpose {
@@ -24,13 +32,23 @@ enum Purpose {
     Decrypt,
 }
 
+struct KeyPair {
+    private: ObjectHandle,
+    /// Known only if the pair has just been generated.
+    public: Option<ObjectHandle>,
+}
+
 pub(super) fn generate_signing_key(
     session: &TokenSession,
     key: &KeyReference,
     algorithm: KeyAlgorithm,
 ) -> Result<KeyDescription, Fault> {
-    let object = find_or_generate(session, key, KeyType::new(algorithm)?, Purpose::Sign)?;
-    objects::describe(session, object, key.clone())
+    let pair = find_or_generate(session, key, KeyType::new(algorithm)?, Purpose::Sign)?;
+    let mut description = objects::describe(session, pair.private, key.clone())?;
+    if let (None, Some(public)) = (&description.spki, pair.public) {
+        description.spki = objects::spki_from_attributes(session, public)?;
+    }
+    Ok(description)
 }
 
 /// Returns the key's URI. Its id depends only on the label, so every machine finds the same key.
@@ -42,26 +60,76 @@ pub(super) fn generate_wrapping_key(session: &TokenSession, label: &str) -> Resu
     Ok(key_uri(&key))
 }
 
-/// Requires both id and label to match, since the token may hold other programs' keys.
+/// Destroys a generated key, or a temporary key of which only the label is known.
 pub(super) fn destroy(session: &TokenSession, key: &KeyReference) -> Result<(), Fault> {
-    check_reference(key)?;
-    lock(&session.state.keys).remove(key);
-    let destroy_all = |objects: Vec<ObjectHandle>| {
-        objects
-            .into_iter()
-            .try_for_each(|object| session.handle.destroy_object(object))
-            .map_err(fault)
+    if !key.id.is_empty() || !is_temporary_label(&key.label) {
+        check_reference(key)?;
+    }
+    lock(&session.state.keys).retain(|cached, _| cached.label != key.label);
+    // Another key may have the label too, and is only ours if none has the id.
+    let has_id = !key.id.is_empty()
+        && !search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?.is_empty();
+    let find = || match (has_id, key.id.is_empty()) {
+        (true, _) => search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), Some(&key.label)),
+        (false, true) => search(session, ObjectClass::PRIVATE_KEY, None, Some(&key.label)),
+        (false, false) => objects::with_assigned_id(session, ObjectClass::PRIVATE_KEY, key),
     };
-    destroy_all(search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), Some(&key.label))?)?;
+    let mut found = find()?;
+    let was_seen = !found.is_empty();
+    let mut ids = vec![key.id.clone()];
+    for _ in 0..MAX_DESTROY_ROUNDS {
+        if found.is_empty() {
+            break;
+        }
+        for &object in &found {
+            ids.push(objects::reference(session, object).map(|it| it.id).unwrap_or_default());
+            session.handle.destroy_object(object).map_err(fault)?;
+        }
+        found = find()?;
+    }
+    if !found.is_empty() {
+        return Err(Fault::refused("the device still has the key, although it reported success"));
+    }
     // Success would make the engines forget a key that still exists, and with it its fixed usage.
-    if !search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?.is_empty() {
+    if has_id && !search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?.is_empty() {
         return Err(Fault::refused(format!(
             "a key with this id is not destroyed, because its label is not {}: restore the label \
              or remove the key with the vendor's tool",
             key.label
         )));
     }
-    destroy_all(search(session, ObjectClass::PUBLIC_KEY, Some(&key.id), None)?)
+    // Errors are ignored, because a repeated request could no longer confirm the destruction.
+    ids.dedup();
+    for id in ids.iter().filter(|id| !id.is_empty()) {
+        let _best_effort = destroy_public_keys(session, id, &key.label);
+    }
+    if !was_seen {
+        return Err(Fault::KeyNotVisible(format!("the device has no key {}", key.label)));
+    }
+    Ok(())
+}
+
+/// Destroys the public keys with this id, unless they may belong to another key.
+fn destroy_public_keys(session: &TokenSession, id: &[u8], label: &str) -> Result<(), Fault> {
+    for public in search(session, ObjectClass::PUBLIC_KEY, Some(id), None)? {
+        let own = objects::reference(session, public)?.label;
+        if own == label
+            || own.is_empty()
+                && search(session, ObjectClass::PRIVATE_KEY, Some(id), None)?.is_empty()
+        {
+            session.handle.destroy_object(public).map_err(fault)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the private key that an attempt to generate `key` has left.
+fn find(session: &TokenSession, key: &KeyReference) -> Result<Option<ObjectHandle>, Fault> {
+    let mut found = search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?;
+    if found.is_empty() {
+        found = objects::with_assigned_id(session, ObjectClass::PRIVATE_KEY, key)?;
+    }
+    (!found.is_empty()).then(|| objects::only(session, &found, "has the new key's id")).transpose()
 }
 
 fn find_or_generate(
@@ -69,11 +137,10 @@ fn find_or_generate(
     key: &KeyReference,
     key_type: KeyType,
     purpose: Purpose,
-) -> Result<ObjectHandle, Fault> {
+) -> Result<KeyPair, Fault> {
     check_reference(key)?;
-    let existing = search(session, ObjectClass::PRIVATE_KEY, Some(&key.id), None)?;
-    if !existing.is_empty() {
-        return objects::only(session, &existing, "has the new key's id");
+    if let Some(private) = find(session, key)? {
+        return Ok(KeyPair { private, public: None });
     }
     // A library that crashed during an earlier attempt may have left this half behind.
     for orphan in search(session, ObjectClass::PUBLIC_KEY, Some(&key.id), None)? {
@@ -113,14 +180,63 @@ fn find_or_generate(
     let mut full_private = private.clone();
     full_private.extend([Attribute::Unwrap(false), Attribute::Derive(false)]);
     full_private.extend((!decrypts).then_some(Attribute::Decrypt(false)));
-    let generated = match session.handle.generate_key_pair(&mechanism, &full_public, &full_private)
-    {
-        Err(error) if is_about_request(&error) => {
-            session.handle.generate_key_pair(&mechanism, &public, &private)
+    let generate = |public: &[Attribute], private: &[Attribute]| {
+        match session.handle.generate_key_pair(&mechanism, public, private) {
+            Ok((public, private)) => {
+                await_visibility(session, key);
+                Ok(Ok(KeyPair { private, public: Some(public) }))
+            }
+            Err(error) => match recover(session, key) {
+                Ok(pair) => Ok(pair.ok_or(error)),
+                // A key may exist, so there must be no second attempt.
+                Err(_) => Err(fault(error)),
+            },
         }
-        other => other,
     };
-    generated.map(|(_, private)| private).map_err(fault)
+    match generate(&full_public, &full_private)? {
+        Err(error) if is_about_template(&error) => generate(&public, &private)?,
+        other => other,
+    }
+    .map_err(fault)
+}
+
+/// Returns the key that a failed call has generated nevertheless, or destroys it if it is
+/// incomplete. Yubico's library fails in this way if it can't store the id.
+fn recover(session: &TokenSession, key: &KeyReference) -> Result<Option<KeyPair>, Fault> {
+    let Some(private) = find(session, key)? else { return Ok(None) };
+    if objects::public_key(session, private, key)?.is_some() {
+        return Ok(Some(KeyPair { private, public: None }));
+    }
+    destroy(session, key).map(|()| None)
+}
+
+/// Waits until searches return a new key. With some libraries they do only after the next login.
+fn await_visibility(session: &TokenSession, key: &KeyReference) {
+    let deadline = Instant::now() + VISIBILITY_TIMEOUT;
+    while matches!(find(session, key), Ok(None)) && Instant::now() < deadline {
+        thread::sleep(VISIBILITY_POLL_INTERVAL);
+    }
+}
+
+/// Whether the token may accept fewer attributes. After other errors, it may have made a key that
+/// it does not show yet.
+fn is_about_template(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Pkcs11(
+            RvError::ActionProhibited
+                | RvError::ArgumentsBad
+                | RvError::AttributeReadOnly
+                | RvError::AttributeSensitive
+                | RvError::AttributeTypeInvalid
+                | RvError::AttributeValueInvalid
+                | RvError::DataInvalid
+                | RvError::FunctionNotSupported
+                | RvError::TemplateIncomplete
+                | RvError::TemplateInconsistent,
+            _
+        )
+    )
 }
 
 fn check_reference(key: &KeyReference) -> Result<(), Fault> {

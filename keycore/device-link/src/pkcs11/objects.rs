@@ -1,14 +1,21 @@
 //! Finds private keys, and reads their attributes and public keys.
 
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::signature::{self, UnparsedPublicKey};
+use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, AttributeType, ObjectClass, ObjectHandle};
-use keycore_link::device::{Failure, KeyReference, MAX_REFERENCE};
+use data_encoding::HEXLOWER;
+use keycore_link::device::{Failure, KeyReference, MAX_REFERENCE, is_temporary_label};
+use keycore_wire::KeyAlgorithm;
 use x509_parser::parse_x509_certificate;
 
 use super::TokenSession;
 use super::error::{device_fault, fault, is_session_lost};
 use crate::failure::Fault;
 use crate::protocol::KeyDescription;
-use crate::signature::{Curve, key_algorithm, rsa_spki};
+use crate::signature::{Curve, KeyType, key_algorithm, rsa_spki};
 use crate::uri::{KeyUri, key_uri};
 
 /// The most objects that a search returns, and that an error lists.
@@ -16,6 +23,15 @@ const MAX_CANDIDATES: usize = 5;
 
 /// The size limit of an attribute in bytes. DER is only parsed up to this size.
 const MAX_ATTRIBUTE: usize = 16 << 10;
+
+/// The length of the `CKA_ID` that the link requests for a new key.
+pub(super) const ID_LEN: usize = 16;
+
+/// The start of the label of every key that the link generates.
+const OWN_PREFIX: &str = "hsm-";
+
+/// The time limit of the search for temporary keys, which reads the label of every private key.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Finds the key of a URI, and refuses it unless it may sign.
 pub(super) fn describe_signing_key(
@@ -28,7 +44,17 @@ pub(super) fn describe_signing_key(
             "the key may not sign (CKA_SIGN is false); a key that unseals can't be adopted",
         ));
     }
-    describe(session, object, reference(session, object)?)
+    let found = reference(session, object)?;
+    // The engines must recognize a key of theirs, even if the token has assigned another id.
+    let requested = found.label.strip_prefix(OWN_PREFIX).map(|id| HEXLOWER.decode(id.as_bytes()));
+    if let Some(Ok(id)) = requested
+        && id.len() == ID_LEN
+        && id != found.id
+        && search(session, ObjectClass::PRIVATE_KEY, Some(&id), None)?.is_empty()
+    {
+        return describe(session, object, KeyReference { id, label: found.label });
+    }
+    describe(session, object, found)
 }
 
 pub(super) fn describe(
@@ -50,7 +76,11 @@ pub(super) fn find_by_uri(session: &TokenSession, uri: &str) -> Result<ObjectHan
     if !uri.token.matches(&session.state.token.attributes) {
         return Err(Failure::NotFound("the key's URI names another token".into()).into());
     }
-    let found = search(session, ObjectClass::PRIVATE_KEY, uri.id.as_deref(), uri.label.as_deref())?;
+    let class = ObjectClass::PRIVATE_KEY;
+    let mut found = search(session, class, uri.id.as_deref(), uri.label.as_deref())?;
+    if let (true, Some(id), Some(label)) = (found.is_empty(), uri.id, uri.label) {
+        found = with_assigned_id(session, class, &KeyReference { id, label })?;
+    }
     only(session, &found, "matches the URI")
 }
 
@@ -59,8 +89,67 @@ pub(super) fn find_by_reference(
     session: &TokenSession,
     key: &KeyReference,
 ) -> Result<ObjectHandle, Fault> {
-    let found = related(session, ObjectClass::PRIVATE_KEY, key)?;
+    let Some(spki) = key.public_key() else {
+        let found = related(session, ObjectClass::PRIVATE_KEY, key)?;
+        return only(session, &found, &format!("is {}", key_uri(key)));
+    };
+    let found = search(session, ObjectClass::PRIVATE_KEY, None, Some(&key.label))?;
+    if found.len() > 1 {
+        for &object in &found {
+            if has_public_key(session, object, spki)? {
+                return Ok(object);
+            }
+        }
+    }
     only(session, &found, &format!("is {}", key_uri(key)))
+}
+
+/// Whether a private key is known to belong to this public key.
+fn has_public_key(
+    session: &TokenSession,
+    object: ObjectHandle,
+    spki: &[u8],
+) -> Result<bool, Fault> {
+    const MESSAGE: &[u8] = b"hsm-device-link key test";
+    match spki_from_attributes(session, object) {
+        Ok(Some(own)) => return Ok(own == spki),
+        Ok(None) => {}
+        Err(Fault::Request(_)) => return Ok(false),
+        Err(fault) => return Err(fault),
+    }
+    // A private EC key lacks its public point, so only a signature can tell.
+    let Some(algorithm) = key_algorithm(spki) else { return Ok(false) };
+    let KeyType::Ec(curve) = KeyType::new(algorithm)? else { return Ok(false) };
+    let verifier = match algorithm {
+        KeyAlgorithm::P256 => &signature::ECDSA_P256_SHA256_ASN1,
+        KeyAlgorithm::P384 => &signature::ECDSA_P384_SHA256_ASN1,
+        _ => &signature::ECDSA_P521_SHA256_ASN1,
+    };
+    match session.handle.sign(&Mechanism::Ecdsa, object, digest(&SHA256, MESSAGE).as_ref()) {
+        Ok(signed) => Ok(curve.der_signature(&signed).is_some_and(|signed| {
+            UnparsedPublicKey::new(verifier, spki).verify(MESSAGE, &signed).is_ok()
+        })),
+        Err(error) if is_session_lost(&error) => Err(device_fault(error)),
+        Err(_) => Ok(false),
+    }
+}
+
+/// Returns the labels of the keys that `check` has left. PKCS#11 can't search for a prefix.
+pub(super) fn temporary_keys(session: &TokenSession) -> Result<Vec<String>, Fault> {
+    let deadline = Instant::now() + LISTING_TIMEOUT;
+    let template = [Attribute::Class(ObjectClass::PRIVATE_KEY)];
+    let mut labels = Vec::new();
+    for object in session.handle.find_objects(&template).map_err(fault)? {
+        if Instant::now() > deadline {
+            return Err(Fault::refused("the device takes too long to list its keys"));
+        }
+        let label = bytes(session, object, AttributeType::Label)?.unwrap_or_default();
+        labels.extend(String::from_utf8(label).ok().filter(|label| is_temporary_label(label)));
+    }
+    session.check_login()?;
+    labels.sort_unstable();
+    labels.dedup();
+    Ok(labels)
 }
 
 /// Returns the first few objects of a class with these attributes.
@@ -108,6 +197,9 @@ pub(super) fn public_key(
     if let Some(spki) = spki_from_attributes(session, private)? {
         return Ok(Some(spki));
     }
+    // The public key may have no label, but it has the id that the token gave the private key.
+    let id = bytes(session, private, AttributeType::Id)?.unwrap_or_else(|| key.id.clone());
+    let key = &KeyReference { id, label: key.label.clone() };
     if let [public] = *related_if_supported(session, ObjectClass::PUBLIC_KEY, key)?
         && let Some(spki) = spki_from_attributes(session, public)?
     {
@@ -170,7 +262,7 @@ fn attribute(
     }
 }
 
-fn spki_from_attributes(
+pub(super) fn spki_from_attributes(
     session: &TokenSession,
     object: ObjectHandle,
 ) -> Result<Option<Vec<u8>>, Fault> {
@@ -199,11 +291,23 @@ fn related(
         return search(session, class, None, Some(&key.label));
     }
     let found = search(session, class, Some(&key.id), None)?;
-    if found.len() > 1 {
-        search(session, class, Some(&key.id), Some(&key.label))
-    } else {
-        Ok(found)
+    match found.len() {
+        0 => with_assigned_id(session, class, key),
+        1 => Ok(found),
+        _ => search(session, class, Some(&key.id), Some(&key.label)),
     }
+}
+
+/// Finds a generated key by its unique label, because some tokens assign ids of their own.
+pub(super) fn with_assigned_id(
+    session: &TokenSession,
+    class: ObjectClass,
+    key: &KeyReference,
+) -> Result<Vec<ObjectHandle>, Fault> {
+    if key.id.len() != ID_LEN || !key.label.starts_with(OWN_PREFIX) {
+        return Ok(Vec::new());
+    }
+    search(session, class, None, Some(&key.label))
 }
 
 /// Like [`related`], for a class that the token may not know.

@@ -39,9 +39,9 @@ fn a_generated_key_only_signs_and_is_generated_and_destroyed_once() {
     let unlabeled = KeyReference { label: String::new(), ..reference(1) };
     refusal(setup.engine.call(Request::Destroy { key: unlabeled }));
     setup.engine.call(key.request("cached")).unwrap();
-    for _repeated in 0..2 {
-        assert_eq!(setup.engine.call(Request::Destroy { key: reference(1) }), Ok(Answer::Done));
-    }
+    assert_eq!(setup.engine.call(Request::Destroy { key: reference(1) }), Ok(Answer::Done));
+    let repeated = setup.engine.call(Request::Destroy { key: reference(1) });
+    assert!(matches!(repeated, Err(Failure::NotFound(_))), "{repeated:?}");
     assert_eq!(tool(&setup.device, "--list-objects"), "");
     assert!(matches!(setup.engine.call(key.request("cached")), Err(Failure::NotFound(_))));
     refusal(setup.engine.call(Request::Generate { key: reference(2), algorithm: Ed25519 }));

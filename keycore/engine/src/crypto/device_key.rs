@@ -47,7 +47,9 @@ impl DeviceKey {
     ) -> Result<Self, Denial> {
         let public = PublicKey::from_spki(&spki)?;
         let algorithm = match public.kind {
-            PublicKeyKind::Rsa => rsa_public_algorithm(public.bits)?,
+            PublicKeyKind::Rsa => rsa_public_algorithm(public.bits, |reason| {
+                Denial::new(RefusalCode::InvalidKey, format!("the key can't be used: {reason}"))
+            })?,
             PublicKeyKind::Ec(Curve::P256) => KeyAlgorithm::P256,
             PublicKeyKind::Ec(Curve::P384) => KeyAlgorithm::P384,
             PublicKeyKind::Ec(Curve::P521) => KeyAlgorithm::P521,
@@ -58,6 +60,10 @@ impl DeviceKey {
             let detail = "the public key is not an uncompressed point";
             return Err(Denial::new(RefusalCode::InvalidKey, detail));
         }
+        let reference = match reference.id.is_empty() {
+            true => KeyReference::with_public_key(reference.label, &spki),
+            false => reference,
+        };
         let verifier = Mutex::default();
         Ok(Self {
             device,
@@ -162,8 +168,10 @@ impl DeviceKey {
                 if self.algorithm.is_rsa()
                     && denial.refusal.code == RefusalCode::MechanismNotOffered =>
             {
+                // The mechanism is only to blame if the key signs with another.
+                test(SignMechanism::RsaPkcs1(Hash::Sha256))?;
                 if !usages.has_any(Attributes::TLS_BOUND) {
-                    return test(SignMechanism::RsaPkcs1(Hash::Sha256));
+                    return Ok(());
                 }
                 let detail =
                     format!("TLS 1.3 requires RSA-PSS, so use a P-256 key: {}", denial.refusal);
@@ -190,6 +198,10 @@ impl DeviceKey {
                 return Err(not_supported(format!("device {device}: {reason}")));
             }
             // Even a missing key is worth a retry: another machine's device may have it.
+            Err(Failure::NotFound(reason)) => {
+                let advice = "see \"Lost keys\" in docs/devices.md";
+                return Err(Denial::device(device, format_args!("{reason}; {advice}")));
+            }
             Err(failure) => return Err(Denial::device(device, failure)),
         };
         let verifier = self.verifier(mechanism);

@@ -77,7 +77,7 @@ impl PrivateKey {
         let algorithm = algorithm_of(pkcs8)?;
         let key = Self::parse(algorithm, pkcs8)?;
         if algorithm.is_rsa() {
-            rsa_public_algorithm(key.public())?;
+            rsa_public_algorithm(key.public(), invalid)?;
         }
         key.check_consistency().map_err(|_| invalid("its private and public parts don't match"))?;
         Ok(key)
@@ -322,13 +322,13 @@ fn rsa_pair(key: &[u8]) -> Result<RsaKeyPair, Denial> {
         fields.take(INTEGER)?;
         fields.take(INTEGER)
     };
-    rsa_size(modulus().map_err(|NotDer| invalid("it does not contain a valid RSA key"))?)?;
+    rsa_size(modulus().map_err(|NotDer| invalid("it does not contain a valid RSA key"))?, invalid)?;
     RsaKeyPair::from_der(key)
         .map_err(|error| invalid(&format!("its components do not form a valid RSA key ({error})")))
 }
 
 /// Returns an RSA key's modulus, big-endian without leading zeros, if its public exponent is 65537.
-fn rsa_modulus(public: &[u8]) -> Result<&[u8], Denial> {
+fn rsa_modulus(public: &[u8], invalid: fn(&str) -> Denial) -> Result<&[u8], Denial> {
     // RSAPublicKey ::= SEQUENCE { modulus INTEGER, publicExponent INTEGER } (RFC 8017, appendix
     // A.1.1).
     let read = || {
@@ -346,23 +346,27 @@ fn rsa_modulus(public: &[u8]) -> Result<&[u8], Denial> {
 }
 
 fn rsa_algorithm(pair: &RsaKeyPair) -> Result<KeyAlgorithm, Denial> {
-    rsa_size(rsa_modulus(pair.public_key().as_ref())?)
+    rsa_size(rsa_modulus(pair.public_key().as_ref(), invalid)?, invalid)
 }
 
-/// Returns the algorithm of an RSAPublicKey that was generated elsewhere. Refuses a weak key.
-pub(crate) fn rsa_public_algorithm(public: &[u8]) -> Result<KeyAlgorithm, Denial> {
-    let modulus = rsa_modulus(public)?;
+/// Returns the algorithm of an RSAPublicKey that was generated elsewhere. Refuses a weak key with
+/// the error that `invalid` creates.
+pub(crate) fn rsa_public_algorithm(
+    public: &[u8],
+    invalid: fn(&str) -> Denial,
+) -> Result<KeyAlgorithm, Denial> {
+    let modulus = rsa_modulus(public, invalid)?;
     if roca::has_fingerprint(modulus) {
         return Err(invalid(
             "its modulus has the fingerprint of CVE-2017-15361 (ROCA): it can be factored; \
              generate a new key",
         ));
     }
-    rsa_size(modulus)
+    rsa_size(modulus, invalid)
 }
 
 /// Returns the RSA algorithm of a big-endian modulus, by its size.
-fn rsa_size(modulus: &[u8]) -> Result<KeyAlgorithm, Denial> {
+fn rsa_size(modulus: &[u8], invalid: fn(&str) -> Denial) -> Result<KeyAlgorithm, Denial> {
     let modulus = modulus.strip_prefix(&[0]).unwrap_or(modulus);
     let bits = modulus.len() * 8 - modulus.first().map_or(0, |byte| byte.leading_zeros() as usize);
     match bits {

@@ -13,7 +13,7 @@ use crate::crypto::private_key::sha256;
 use crate::crypto::public_key::PublicKey;
 use crate::denial::Denial;
 use crate::devices::bindings::find_crypto_user;
-use crate::keys::{self, NewKey, in_device};
+use crate::keys::{self, NewKey, device_tie, in_device};
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::policy::attributes::{self, Origin, invalid};
@@ -36,6 +36,7 @@ pub(crate) fn adopt(
     }
     let owner = engine.transact(|txn| find_crypto_user(txn, &request.owner))?;
     let machine = engine.check_device(&request.device)?;
+    device_tie::check(engine, &request.device)?;
     let (reference, spki, extractable) = describe(engine, request)?;
     let key = DeviceKey::new(request.device.clone(), reference.clone(), spki)?;
     key.prove(&*engine.devices, usages)?;

@@ -1,27 +1,25 @@
-//! Lists and tests the keys in devices, and destroys those that the cluster no longer has.
+//! Lists and tests the keys in devices, and the tokens that hold them.
 
-use core::time::Duration;
-
-use keycore_link::device::MANAGEMENT_TIMEOUT;
+use keycore_link::device::{Answer, Request};
 use keycore_wire::{
-    CheckDeviceKey, DeviceKeyInfo, DeviceKeyPage, DeviceName, KeyId, KeySelector, ListDeviceKeys,
-    MAX_DEVICE_PAGE, PruneDevice, PruneInherited, Pruned, RefusalCode,
+    CheckDeviceKey, DeviceInspection, DeviceKeyInfo, DeviceKeyPage, InspectDevice, KeyId,
+    KeySelector, ListDeviceKeys, MAX_DEVICE_PAGE, MoveDevice, RefusalCode,
 };
 
+use crate::crypto::device_key::unexpected_answer;
 use crate::denial::Denial;
+use crate::devices::pruning::is_prunable;
+use crate::keys::device_tie::{self, TieState};
 use crate::keys::{self, in_device};
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::store::device_records::{self, DeviceObject, ObjectState};
+use crate::store::device_records::{self, DeviceObject};
 use crate::store::key_index::{self, key_record};
 use crate::store::read::PlainRecord;
 use crate::store::seal::TagKind;
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
-
-/// The time after which an unfinished generation counts as abandoned.
-const ABANDONED_AFTER: Duration = MANAGEMENT_TIMEOUT.saturating_mul(3);
 
 /// Returns a page of keys in devices, or one such key.
 pub(crate) fn list(
@@ -69,9 +67,7 @@ fn info(
     Ok(DeviceKeyInfo {
         id,
         owner: object.owner,
-        is_prunable: label.is_none()
-            && may_destroy(engine, &object, now)
-            && !device_records::is_inherited(txn, id)?,
+        is_prunable: label.is_none() && is_prunable(txn, engine, id, &object, false, now)?,
         label,
         usages: object.usages,
         device: object.device,
@@ -81,15 +77,6 @@ fn info(
         extractable: object.extractable,
         created_at: object.created_at,
     })
-}
-
-/// Whether this engine may destroy an object whose key the cluster does not have.
-fn may_destroy(engine: &Engine, object: &DeviceObject, now: Now) -> bool {
-    let is_being_generated = matches!(object.state, ObjectState::Generating(_))
-        && !now.has_passed(object.created_at, ABANDONED_AFTER);
-    // Another machine's TPM would report success for a key that it never had.
-    let is_reachable = object.machine.is_none_or(|machine| machine == engine.options.machine());
-    object.is_generated && is_reachable && !is_being_generated
 }
 
 /// Proves with a test signature that the device has a key.
@@ -109,74 +96,58 @@ pub(crate) fn check(
     key.prove(&*engine.devices, usages)
 }
 
-/// Destroys the keys that this cluster generated in a device and no longer has.
-pub(crate) fn prune(
+/// Reports which token a device's link uses, and the keys that checks have left there.
+pub(crate) fn inspect(
     engine: &Engine,
     permission: &Permission,
-    request: &PruneDevice,
-    now: Now,
-) -> Result<Pruned, Denial> {
-    destroy_deleted(engine, permission, &request.device, false, now)
+    request: &InspectDevice,
+) -> Result<DeviceInspection, Denial> {
+    permission.require_admin()?;
+    let device = &request.device;
+    let mut inspection = DeviceInspection::default();
+    let Some(identity) = device_tie::identify(engine, device)? else { return Ok(inspection) };
+    if let TieState::Other { expected } = device_tie::state(engine, device, &identity)? {
+        inspection.is_other_token = true;
+        inspection.expected = expected;
+    }
+    inspection.identity = Some(identity);
+    match engine.devices.call(device, Request::ListTemporaryKeys) {
+        Ok(Answer::Labels(labels)) => {
+            let labels = labels.iter().filter_map(|label| label.parse().ok());
+            inspection.temporary_keys = labels.take(MAX_DEVICE_PAGE).collect();
+        }
+        Ok(_) => return Err(unexpected_answer(device)),
+        Err(failure) => inspection.problem = Some(failure.to_string()),
+    }
+    Ok(inspection)
 }
 
-/// Like [`prune`], and includes the keys that came with a restored backup.
-pub(crate) fn prune_inherited(
+/// Ties a device's name to the token that its link now uses.
+pub(crate) fn move_device(
     engine: &Engine,
     permission: &Permission,
-    request: &PruneInherited,
-    now: Now,
-) -> Result<Pruned, Denial> {
-    destroy_deleted(engine, permission, &request.device, true, now)
-}
-
-fn destroy_deleted(
-    engine: &Engine,
-    permission: &Permission,
-    device: &DeviceName,
-    includes_inherited: bool,
-    now: Now,
-) -> Result<Pruned, Denial> {
+    request: &MoveDevice,
+) -> Result<(), Denial> {
     let admin = permission.actor()?;
-    engine.check_device(device)?;
-    // The keys are marked first, so that nobody adopts or stores one that is being destroyed.
-    let (marked, more) = engine.transact_as(permission, |txn| {
-        user_index::check_exists(txn, admin)?;
-        let mut marked = Vec::new();
-        let mut after = None;
-        loop {
-            let page = txn.scan::<DeviceObject>(None, after, MAX_DEVICE_PAGE)?;
-            let Some(last) = page.last() else { return Ok((marked, false)) };
-            after = Some(last.id);
-            for PlainRecord { id, version, content: mut object } in page {
-                let id = KeyId(id.0);
-                if object.device != *device
-                    || !may_destroy(engine, &object, now)
-                    || key_index::load(txn, id)?.is_some()
-                    || !includes_inherited && device_records::is_inherited(txn, id)?
-                {
-                    continue;
-                }
-                if marked.len() == MAX_DEVICE_PAGE {
-                    return Ok((marked, true));
-                }
-                object.state = ObjectState::Destroying;
-                device_records::put(txn, id, Some(version), &object)?;
-                marked.push((id, object));
+    let device = &request.device;
+    if device_tie::identify(engine, device)?.as_ref() != Some(&request.identity) {
+        return Err(Denial::device(device, "its link does not use the token in the request"));
+    }
+    if !request.allows_missing {
+        let machine = engine.options.machine();
+        for object in engine.transact(|txn| device_records::in_device(txn, device, machine))? {
+            let id = KeyId(object.id.0);
+            if let Some(key) = engine.transact(|txn| key_index::load(txn, id))?
+                && !device_tie::has_key(engine, &object.content)?
+            {
+                let label = key.content.info.label;
+                let detail = format!("the new token lacks the key {label} (id:{id})");
+                return Err(Denial::new(RefusalCode::NotFound, detail));
             }
         }
-    })?;
-    let mut pruned = Pruned { destroyed: 0, more, problem: None };
-    for (id, object) in &marked {
-        let Err(denial) = in_device::destroy(engine, *id, object) else {
-            pruned.destroyed += 1;
-            continue;
-        };
-        pruned.more = true;
-        pruned.problem = Some(format!("key {id}: {}", denial.refusal));
-        // One key that can't be destroyed must not protect the others, unless the device is down.
-        if engine.check_device(device).is_err() {
-            break;
-        }
     }
-    Ok(pruned)
+    engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        device_tie::tie(txn, engine, device, &request.identity, false)
+    })
 }

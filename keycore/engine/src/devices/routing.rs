@@ -21,6 +21,9 @@ pub(crate) fn device_for(
         Request::AdoptDeviceKey(adopt) => Ok(Some(adopt.device.clone())),
         Request::PruneDevice(prune) => Ok(Some(prune.device.clone())),
         Request::PruneInherited(prune) => Ok(Some(prune.device.clone())),
+        Request::InspectDevice(inspect) => Ok(Some(inspect.device.clone())),
+        Request::DestroyDeviceKeys(destroy) => Ok(Some(destroy.device.clone())),
+        Request::MoveDevice(request) => Ok(Some(request.device.clone())),
         Request::CheckDeviceKey(check) => engine.transact(|txn| {
             Ok(device_records::load(txn, check.key)?.map(|object| object.content.device))
         }),

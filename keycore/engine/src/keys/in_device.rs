@@ -11,7 +11,7 @@ use crate::crypto::device_key::{DeviceKey, unexpected_answer};
 use crate::crypto::material::Material;
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
-use crate::keys::{self, NewKey};
+use crate::keys::{self, NewKey, device_tie};
 use crate::options::Now;
 use crate::policy::attributes::invalid;
 use crate::state::Engine;
@@ -92,7 +92,7 @@ pub(crate) struct GeneratedKey {
 
 impl GeneratedKey {
     /// Generates a key in `device`, and proves it with a test signature. A retry of the request
-    /// gets the same key. Adjusts the attributes of `new`.
+    /// gets the same key, if the device shows it. Adjusts the attributes of `new`.
     pub(crate) fn generate(
         engine: &Engine,
         device: &DeviceName,
@@ -101,12 +101,24 @@ impl GeneratedKey {
         now: Now,
     ) -> Result<Self, Denial> {
         new.attributes = attributes(algorithm, new.attributes)?;
-        let (id, object) = record_intent(engine, device, algorithm, new, now)?;
-        let generated = Self::request(engine, id, &object);
-        if generated.as_ref().is_err_and(|denial| !denial.refusal.code.is_retryable()) {
-            // The client won't retry. If this fails too, pruning destroys the key later.
-            let _best_effort = abandon(engine, id);
-        }
+        let is_identified = device_tie::check(engine, device)?;
+        let mut attempt = record_intent(engine, device, algorithm, new, now)?;
+        let mut generate = || {
+            // A device that shows new keys late would get two keys with the same id.
+            if attempt.is_retry && is_identified && !device_tie::has_key(engine, &attempt.object)? {
+                mark_abandoned(engine, attempt.id)?;
+                attempt = record_intent(engine, device, algorithm, new, now)?;
+            }
+            Self::request(engine, attempt.id, &attempt.object)
+        };
+        let generated = generate();
+        // If the cleanup fails too, pruning destroys the key later.
+        let _best_effort = match &generated {
+            Err(denial) if !denial.refusal.code.is_retryable() => abandon(engine, attempt.id),
+            // An older link can't be trusted to find a key this new.
+            Err(_) if is_identified => engine.transact(|txn| attempt.record_failure(txn)),
+            _ => Ok(()),
+        };
         generated
     }
 
@@ -163,7 +175,27 @@ impl GeneratedKey {
         found.content.fingerprint = Some(self.fingerprint);
         found.content.has_quorum = key.quorum_usage.max(key.quorum_management) > 1;
         found.content.extractable = self.extractable;
+        device_records::set_failure(txn, self.id, None)?;
         device_records::put(txn, self.id, Some(found.version), &found.content)
+    }
+}
+
+/// An attempt to generate a key.
+struct Attempt {
+    id: KeyId,
+    object: DeviceObject,
+    /// Whether the device has been asked for this key before.
+    is_retry: bool,
+}
+
+impl Attempt {
+    /// In the transaction, makes the key prunable until the client retries.
+    fn record_failure(&self, txn: &mut Transaction<'_>) -> Result<(), Denial> {
+        let found = device_records::load(txn, self.id)?;
+        if found.is_some_and(|found| matches!(found.content.state, ObjectState::Generating(_))) {
+            device_records::set_failure(txn, self.id, Some(self.object.created_at))?;
+        }
+        Ok(())
     }
 }
 
@@ -174,7 +206,7 @@ fn record_intent(
     algorithm: KeyAlgorithm,
     new: &NewKey<'_>,
     now: Now,
-) -> Result<(KeyId, DeviceObject), Denial> {
+) -> Result<Attempt, Denial> {
     let owner = new.permission.actor()?;
     let machine = engine.check_device(device)?;
     let mut id = KeyId([0; 16]);
@@ -197,7 +229,7 @@ fn record_intent(
         let Some(mut earlier) = device_records::find_generating(txn, owner, new.created_by)? else {
             check_limit(txn, engine)?;
             device_records::create(txn, id, &object)?;
-            return Ok((id, object.clone()));
+            return Ok(Attempt { id, object: object.clone(), is_retry: false });
         };
         let content = &mut earlier.content;
         if (&content.device, content.algorithm, content.usages)
@@ -212,12 +244,13 @@ fn record_intent(
             content.state = ObjectState::Destroying;
             device_records::put(txn, earlier_id, Some(earlier.version), content)?;
             device_records::create(txn, id, &object)?;
-            return Ok((id, object.clone()));
+            return Ok(Attempt { id, object: object.clone(), is_retry: false });
         }
         // The new time keeps the key from being pruned during this attempt.
         content.created_at = now.wall;
         device_records::put(txn, earlier_id, Some(earlier.version), content)?;
-        Ok((earlier_id, earlier.content))
+        device_records::set_failure(txn, earlier_id, None)?;
+        Ok(Attempt { id: earlier_id, object: earlier.content, is_retry: true })
     })
 }
 
@@ -231,10 +264,21 @@ pub(crate) fn check_limit(txn: &mut Transaction<'_>, engine: &Engine) -> Result<
     Err(Denial::new(RefusalCode::LimitReached, detail))
 }
 
-/// Destroys a key whose generation failed, unless another attempt has stored it. If the first
-/// attempt came with a backup, the original cluster may have done so.
+/// Destroys a key whose generation failed. If the device does not show the key, its record stays,
+/// because the key may still appear.
 fn abandon(engine: &Engine, id: KeyId) -> Result<(), Denial> {
-    let marked = engine.transact(|txn| match device_records::load(txn, id)? {
+    if let Some(object) = mark_abandoned(engine, id)?
+        && destroy(engine, &object.device, object.reference)?
+    {
+        forget(engine, id)?;
+    }
+    Ok(())
+}
+
+/// Marks a key for destruction, unless another attempt has stored it. If the first attempt came
+/// with a backup, the original cluster may have done so.
+fn mark_abandoned(engine: &Engine, id: KeyId) -> Result<Option<DeviceObject>, Denial> {
+    engine.transact(|txn| match device_records::load(txn, id)? {
         Some(mut found)
             if matches!(found.content.state, ObjectState::Generating(_))
                 && !device_records::is_inherited(txn, id)? =>
@@ -244,18 +288,26 @@ fn abandon(engine: &Engine, id: KeyId) -> Result<(), Denial> {
             Ok(Some(found.content))
         }
         _ => Ok(None),
-    })?;
-    marked.map_or(Ok(()), |object| destroy(engine, id, &object))
+    })
 }
 
-/// Destroys a key that is marked as [`ObjectState::Destroying`], and then deletes its record.
-pub(crate) fn destroy(engine: &Engine, id: KeyId, object: &DeviceObject) -> Result<(), Denial> {
-    let device = &object.device;
-    match engine.devices.call(device, Request::Destroy { key: object.reference.clone() }) {
-        Ok(Answer::Done) => {}
-        Ok(_) => return Err(unexpected_answer(device)),
-        Err(failure) => return Err(Denial::device(device, failure)),
+/// Destroys a key, whose record must be [`ObjectState::Destroying`]. Returns `false` if the device
+/// does not have it.
+pub(crate) fn destroy(
+    engine: &Engine,
+    device: &DeviceName,
+    key: KeyReference,
+) -> Result<bool, Denial> {
+    match engine.devices.call(device, Request::Destroy { key }) {
+        Ok(Answer::Done) => Ok(true),
+        Ok(_) => Err(unexpected_answer(device)),
+        Err(Failure::NotFound(_)) => Ok(false),
+        Err(failure) => Err(Denial::device(device, failure)),
     }
+}
+
+/// Deletes the record of a key.
+pub(crate) fn forget(engine: &Engine, id: KeyId) -> Result<(), Denial> {
     engine.transact(|txn| {
         if let Some(found) = device_records::load(txn, id)? {
             device_records::delete(txn, &found)?;

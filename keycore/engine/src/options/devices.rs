@@ -13,6 +13,16 @@ pub trait Devices: Send + Sync {
     /// The device's [`Failure`], or [`Failure::Unavailable`] if it can't be reached.
     fn call(&self, device: &DeviceName, request: Request) -> Result<Answer, Failure>;
 
+    /// Returns the line that identifies a device's token, or its account and region, and blocks
+    /// like [`Self::call`]. `None` means that the link is too old to say.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::call`].
+    fn identity(&self, _device: &DeviceName) -> Result<Option<String>, Failure> {
+        Ok(None)
+    }
+
     /// Reports that a signature by `key` did not verify. With `restart`, the device's library is
     /// restarted before it serves later requests. Must not block.
     fn report_wrong_signature(&self, device: &DeviceName, key: &KeyReference, restart: bool);

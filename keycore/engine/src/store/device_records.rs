@@ -1,10 +1,13 @@
 //! The records of keys in devices, and of the users who are bound to devices.
 
+use std::collections::BTreeMap;
+
 use aws_lc_rs::digest::{SHA256, digest};
 use keycore_link::device::KeyReference;
-use keycore_store::{IndexTag, Kind, Revision};
+use keycore_store::{IndexTag, Kind, RecordId, Revision};
 use keycore_wire::{
-    Attributes, DeviceName, IdempotencyKey, KeyAlgorithm, KeyId, UnixMillis, UserId,
+    Attributes, DeviceName, IdempotencyKey, KeyAlgorithm, KeyId, MAX_DEVICE_PAGE, UnixMillis,
+    UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +46,13 @@ pub(crate) struct DeviceObject {
     pub(crate) created_at: UnixMillis,
 }
 
+impl DeviceObject {
+    /// Whether the key is in `device`, as `machine` sees that.
+    pub(crate) fn is_in(&self, device: &DeviceName, machine: u16) -> bool {
+        self.device == *device && self.machine.is_none_or(|own| own == machine)
+    }
+}
+
 impl Content for DeviceObject {
     const KIND: Kind = Kind(60);
 }
@@ -67,6 +77,35 @@ pub(crate) struct DeviceBinding {
 
 impl Content for DeviceBinding {
     const KIND: Kind = Kind(61);
+}
+
+/// The tokens that a device's name is tied to. Machines may see the same keys in tokens with
+/// different serial numbers, so each has its own entry.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct DeviceTie {
+    pub(crate) identities: BTreeMap<u16, String>,
+}
+
+impl Content for DeviceTie {
+    const KIND: Kind = Kind(63);
+}
+
+impl DeviceTie {
+    pub(crate) fn record_id(device: &DeviceName) -> RecordId {
+        let hash = digest(&SHA256, device.as_str().as_bytes());
+        RecordId(core::array::from_fn(|index| hash.as_ref()[index]))
+    }
+}
+
+/// Marks a key whose last generation has failed; the record's id is the key's.
+#[derive(Serialize, Deserialize)]
+struct FailedGeneration {
+    /// Identifies the attempt, because an older engine may start another and keep the mark.
+    started_at: UnixMillis,
+}
+
+impl Content for FailedGeneration {
+    const KIND: Kind = Kind(64);
 }
 
 /// Marks a key that a restored cluster has generated itself; the record's id is the key's.
@@ -119,7 +158,51 @@ pub(crate) fn delete(
         txn.delete::<GeneratedAfterRestore>(mark.id, mark.version);
     }
     txn.delete::<DeviceObject>(object.id, object.version);
+    set_failure(txn, KeyId(object.id.0), None)
+}
+
+/// In the transaction, records that the generation which began at `started_at` has failed. `None`
+/// removes that mark.
+pub(crate) fn set_failure(
+    txn: &mut Transaction<'_>,
+    key: KeyId,
+    started_at: Option<UnixMillis>,
+) -> Result<(), Denial> {
+    let id = key_record(key);
+    let version = txn.load::<FailedGeneration>(id)?.map(|mark| mark.version);
+    if let Some(started_at) = started_at {
+        return txn.put(id, version, &FailedGeneration { started_at }, Vec::new(), None);
+    }
+    if let Some(version) = version {
+        txn.delete::<FailedGeneration>(id, version);
+    }
     Ok(())
+}
+
+/// Whether the last attempt to generate a key is known to have failed.
+pub(crate) fn has_failed(
+    txn: &mut Transaction<'_>,
+    key: KeyId,
+    object: &DeviceObject,
+) -> Result<bool, Denial> {
+    let mark = txn.load::<FailedGeneration>(key_record(key))?;
+    Ok(mark.is_some_and(|mark| mark.content.started_at == object.created_at))
+}
+
+/// Returns the records of a device's keys, except those that only another machine has.
+pub(crate) fn in_device(
+    txn: &mut Transaction<'_>,
+    device: &DeviceName,
+    machine: u16,
+) -> Result<Vec<PlainRecord<DeviceObject>>, Denial> {
+    let mut found = Vec::new();
+    let mut after = None;
+    loop {
+        let page = txn.scan::<DeviceObject>(None, after, MAX_DEVICE_PAGE)?;
+        let Some(last) = page.last() else { return Ok(found) };
+        after = Some(last.id);
+        found.extend(page.into_iter().filter(|object| object.content.is_in(device, machine)));
+    }
 }
 
 /// Returns the record of a key, if the key is or was in a device.

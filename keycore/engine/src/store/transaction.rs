@@ -90,6 +90,15 @@ pub(crate) fn dry_run<T>(operation: impl FnOnce() -> T) -> T {
     operation()
 }
 
+/// Fails during a [`dry_run`]. Call it before a change that the store does not see.
+pub(crate) fn refuse_dry_run() -> Result<(), Denial> {
+    if IN_DRY_RUN.get() {
+        let denial = Denial::new(RefusalCode::QuorumRequired, "this needs approval");
+        return Err(denial.because("this is a dry run"));
+    }
+    Ok(())
+}
+
 /// Runs a transaction. `body` runs again if another replica changed the store first, so it must
 /// have no side effects. Returns its result, and the changed records if there are any.
 pub(crate) fn transact<T>(
@@ -126,10 +135,7 @@ pub(crate) fn transact<T>(
         if changes.is_empty() {
             return Ok((output, None));
         }
-        if IN_DRY_RUN.get() {
-            let denial = Denial::new(RefusalCode::QuorumRequired, "this needs approval");
-            return Err(denial.because("this is a dry run"));
-        }
+        refuse_dry_run()?;
         // Changes of a destroyed cluster must not get into the store of the next one.
         if !has_cluster {
             return Err(Denial::zeroized());

@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_engine::{Devices, LoopLoad, Step};
+use keycore_link::device::KeyReference;
 use keycore_wire::KeyAlgorithm::{P256, Rsa2048};
 use keycore_wire::{
-    AdoptDeviceKey, Attribute, Attributes, BindDevice, CheckDeviceKey, DeleteKey, DeviceKeyInfo,
-    EcdsaEncoding, GenerateKey, Hash, ImportKey, KeepKey, KeyAlgorithm, KeyInfo, KeyPurpose,
-    ListDeviceBindings, ListDeviceKeys, Operation, PlainKey, PruneDevice, QuorumApprove,
-    QuorumService, QuorumSetValue, RefusalCode, Role, RotateKey, Secret, Sign, SignData,
-    SignMechanism, Signer, TlsSign, UserDelete, VerifyData, encode_request,
+    AdoptDeviceKey, Attribute, Attributes, BindDevice, CheckDeviceKey, DeleteKey,
+    DestroyDeviceKeys, DestroyOutcome, DeviceKeyInfo, EcdsaEncoding, GenerateKey, Hash, ImportKey,
+    KeepKey, KeyAlgorithm, KeyInfo, KeyPurpose, ListDeviceBindings, ListDeviceKeys, MoveDevice,
+    Operation, PlainKey, PrunableKey, PruneDevice, QuorumApprove, QuorumPropose, QuorumService,
+    QuorumSetValue, RefusalCode, Role, RotateKey, Secret, Sign, SignData, SignMechanism, Signer,
+    TlsSign, UserDelete, VerifyData, encode_request,
 };
 
 use crate::fake_device::{FakeDevice, Fault};
@@ -371,6 +373,55 @@ fn pruning_destroys_only_generated_keys_that_the_cluster_no_longer_has() {
     setup.root.call(&CheckDeviceKey { key: kept.id }).unwrap();
     setup.device.state().keys.clear();
     assert_eq!(setup.root.refused(&CheckDeviceKey { key: kept.id }), RefusalCode::Overloaded);
+}
+
+#[test]
+fn a_list_destroys_neither_keys_in_use_nor_keys_before_its_approval() {
+    let mut setup = Setup::bound(Attributes::TLS_BOUND);
+    let [kept, deleted] =
+        ["kept", "deleted"].map(|label| setup.web.generate(P256, Attributes::TLS_SERVER, label).id);
+    setup.web.call(&DeleteKey { key: deleted }).unwrap();
+    let destroy = |keys| DestroyDeviceKeys::new("main".parse().unwrap(), keys);
+    let by_label = |label: &str| PrunableKey::Temporary(label.parse().unwrap());
+    let mut keys = [deleted, deleted, kept].map(PrunableKey::Generated).to_vec();
+    keys.push(by_label(&format!("hsm-{kept}")));
+    let outcomes = setup.root.call(&destroy(keys)).unwrap().outcomes;
+    assert_eq!(outcomes[0], DestroyOutcome::Destroyed);
+    assert!(outcomes[1..].iter().all(|it| matches!(it, DestroyOutcome::Failed(_))), "{outcomes:?}");
+
+    let label = "hsm-check-0123456789ab";
+    let key = setup.device.state().keys.drain().next().unwrap().1;
+    setup.device.state().keys.insert(KeyReference { id: Vec::new(), label: label.into() }, key);
+    let request = destroy(vec![by_label(label)]);
+    let mut body = Vec::new();
+    encode_request(&request, &mut body).unwrap();
+    setup.root.refused(&QuorumPropose { operation: Secret::new(body) });
+    let approvers = approvers(&mut setup, Role::Admin);
+    setup.root.call(&QuorumSetValue { service: QuorumService::Cluster, value: 2 }).unwrap();
+    approve(&mut setup.root, &approvers, &request);
+    assert_eq!(setup.device.state().keys.len(), 1);
+    setup.root.call(&request).unwrap();
+    assert!(setup.device.state().keys.is_empty());
+    assert_eq!(setup.root.refused(&request), RefusalCode::QuorumRequired);
+}
+
+#[test]
+fn a_new_machine_may_use_another_token_only_if_that_has_the_keys() {
+    let mut setup = Setup::bound(Attributes::TLS_BOUND);
+    setup.device.state().identity = Some("first".into());
+    setup.web.generate(P256, Attributes::TLS_SERVER, "www");
+    let mut machine = setup.world.replica(64);
+    let device = FakeDevice::attach(&mut machine);
+    device.state().identity = Some("second".into());
+    let mut web = machine.client_of("web");
+    let request = generate(P256, Attributes::TLS_SERVER, "new");
+    assert!(web.call(&request).unwrap_err().is_device_unavailable());
+    let stale = MoveDevice::new("main".parse().unwrap(), "third".into(), true);
+    assert!(machine.client_of("root").call(&stale).unwrap_err().is_device_unavailable());
+
+    device.state().keys = std::mem::take(&mut setup.device.state().keys);
+    web.call(&request).unwrap();
+    setup.web.generate(P256, Attributes::TLS_SERVER, "the-first-is-still-tied");
 }
 
 #[test]

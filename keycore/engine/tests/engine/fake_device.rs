@@ -23,6 +23,7 @@ pub(crate) struct State {
     pub(crate) keys: HashMap<KeyReference, Key>,
     /// The faults of the next signatures.
     pub(crate) faults: VecDeque<Fault>,
+    pub(crate) identity: Option<String>,
     pub(crate) is_down: bool,
     pub(crate) is_machine_bound: bool,
     pub(crate) hides_public_keys: bool,
@@ -87,7 +88,10 @@ impl Devices for FakeDevice {
                 key
             }
             Request::Describe { uri } => {
-                state.keys.keys().find(|key| key.label == uri).ok_or_else(missing)?.clone()
+                let request = Request::Describe { uri: uri.clone() };
+                let matches =
+                    |key: &&KeyReference| key.label == uri || key.describe_request() == request;
+                state.keys.keys().find(matches).ok_or_else(missing)?.clone()
             }
             Request::Destroy { key } => {
                 state.keys.remove(&key);
@@ -98,6 +102,10 @@ impl Devices for FakeDevice {
         let spki = (!state.hides_public_keys).then(|| state.keys[&reference].spki());
         let extractable = Some(reference.label == "extractable");
         Ok(Answer::Key { key: reference, spki, extractable })
+    }
+
+    fn identity(&self, _device: &DeviceName) -> Result<Option<String>, Failure> {
+        Ok(self.state().identity.clone())
     }
 
     fn report_wrong_signature(&self, _device: &DeviceName, _key: &KeyReference, restart: bool) {

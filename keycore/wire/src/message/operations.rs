@@ -151,6 +151,9 @@ operations! {
     0xc6 CheckDeviceKey        safe   -      -     use     soon   -      heavy  - - A - - -;
     0xc7 PruneInherited        unsafe -      -     change  twice  -      heavy  - - A - - cluster;
     0xc8 IdentifyUnseal        safe   -      quick read    -      either lookup N P A C U -;
+    0xc9 InspectDevice         safe   -      -     read    soon   -      heavy  - - A - - -;
+    0xca DestroyDeviceKeys     unsafe -      -     change  twice  -      heavy  - - A - - cluster;
+    0xcb MoveDevice            unsafe -      -     change  twice  -      heavy  - - A - - cluster;
 
     0xd0 SignExtended<'a>      safe   secret quick use     soon   -      now    - - - C - use;
     0xd1 VerifyExtended<'a>    safe   secret quick use     soon   -      now    - - - C - -;

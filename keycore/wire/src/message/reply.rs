@@ -3,7 +3,9 @@
 use serde::de::DeserializeOwned;
 
 use crate::message::ops::cluster::MonitoringReport;
-use crate::message::ops::device::{DeviceBindingPage, DeviceKeyPage, DeviceList, Pruned};
+use crate::message::ops::device::{
+    DestroyedKeys, DeviceBindingPage, DeviceInspection, DeviceKeyPage, DeviceList, Pruned,
+};
 use crate::message::ops::unseal::UnsealIdentity;
 use crate::message::request::{Done, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
@@ -114,6 +116,8 @@ replies! {
     PublicObjectPage(PublicObjectPage);
     PublicReaders(PublicReaders);
     TrustedPublicKeys(TrustedPublicKeys);
+    DeviceInspection(DeviceInspection);
+    DestroyedKeys(DestroyedKeys);
 }
 
 /// First byte of a reply's body.

@@ -203,6 +203,10 @@ operations! {
         => Pruned (Pruned { destroyed: 6, more: false, problem: None });
     IdentifyUnseal (IdentifyUnseal::default())
         => UnsealIdentity (UnsealIdentity::new(UnsealMethod::Secret, [0xaa; 8]));
+    InspectDevice (InspectDevice::new(device())) => DeviceInspection (DeviceInspection::default());
+    DestroyDeviceKeys (DestroyDeviceKeys::new(device(), vec![PrunableKey::Generated(KeyId([0xaa; 16]))]))
+        => DestroyedKeys (DestroyedKeys::new(vec![DestroyOutcome::Destroyed]));
+    MoveDevice (MoveDevice::new(device(), "prod".into(), false)) => Done (Done);
     AuditAnchors (AuditAnchors) => AuditAnchorList (anchors());
     ListAnchors (ListAnchors { after: Some(0), limit: 512 }) => AnchorPage (AnchorPage { list: anchors(), more: false });
     SignExtended (SignExtended { context: CONTEXT, key: KeyId([0xaa; 16]), algorithm: SignAlgorithm::RsaPss { hash: HashAlgorithm::Sha3_256, salt_len: 222 }, prehashed: false, data: b"message" }) => Signature (Signature { bytes: vec![1, 2, 3, 4] });

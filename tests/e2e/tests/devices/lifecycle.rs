@@ -11,7 +11,7 @@ use hsm_hosts::device::TestDevice;
 use crate::cluster::{DEVICE_SITE, DeviceCluster};
 
 /// Returns the number of private keys in the token, according to `pkcs11-tool`.
-fn private_keys(device: &TestDevice) -> usize {
+pub(crate) fn private_keys(device: &TestDevice) -> usize {
     let listing = device.tool(&["--list-objects", "--type", "privkey"]).success();
     listing.matches("Private Key Object").count()
 }
@@ -147,7 +147,7 @@ fn a_restored_copy_prunes_only_its_own_keys_unless_told_otherwise() {
     assert_eq!(private_keys(&device), 0);
 
     generate(&copy, "later");
-    zeroize_and_prune(&original, "");
+    zeroize_and_prune(&original, " --forget-missing");
     assert_eq!(private_keys(&device), 1, "the original does not know the copy's key");
 }
 
@@ -195,13 +195,9 @@ fn a_backup_says_that_it_lacks_the_keys_and_a_restored_cluster_finds_them() {
     assert!(lost.code == Some(1) && lost.stdout.contains("failed"), "{lost:?}");
 }
 
-#[test]
-#[ignore = "needs softhsm, pebble"]
-fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
-    const TIMEOUT: Duration = Duration::from_secs(120);
-    let device = TestDevice::softhsm();
-    let mut cluster = DeviceCluster::start(&device.settings(), "");
-    cluster.bind();
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn start_authority(cluster: &DeviceCluster) -> Authority {
     let [unused] = address::free();
     let options = AuthorityOptions {
         http_port: unused.port(),
@@ -213,8 +209,23 @@ fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
     let mut authority =
         Authority::prepare(AuthorityTools::find(), &cluster.engines.path(""), options);
     authority.start();
+    authority
+}
+
+/// Returns the proxy's tables for [`DEVICE_SITE`], with further `lines` of `[acme]`.
+fn acme_site(authority: &Authority, lines: &str) -> String {
     let site = format!("[[site]]\nhost = '{DEVICE_SITE}'\ncert = 'acme'\nto = 'respond:200'");
-    cluster.start_proxy(&format!("{}{site}", authority.settings()));
+    format!("{}{lines}\n{site}", authority.settings())
+}
+
+#[test]
+#[ignore = "needs softhsm, pebble"]
+fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
+    let device = TestDevice::test_token();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    cluster.bind();
+    let authority = start_authority(&cluster);
+    cluster.start_proxy(&acme_site(&authority, ""));
     let root = authority.root();
     let is_served = || cluster.proxy.connect(DEVICE_SITE, &root).ok().map(drop);
     wait::until("the site is served", TIMEOUT, is_served);
@@ -235,4 +246,48 @@ fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
     assert!(site_keys.len() >= 2 && site_keys.iter().all(|it| *it == "device"), "{keys}");
     assert!(origins("sign").iter().all(|it| *it == "engine"), "account and ticket keys: {keys}");
     assert!(cluster.device_keys().len() >= 2);
+
+    // CKR_FUNCTION_FAILED
+    device.faults("C_GenerateKeyPair fail 6");
+    let log = cluster.engines.path("proxy.log");
+    let before = wait::until("the rotation fails", TIMEOUT, || {
+        let certificate = fs::read(&path).unwrap();
+        let has_failed = fs::read_to_string(&log).unwrap().contains("renewing with the old key");
+        has_failed.then_some(certificate)
+    });
+    wait::until("the old key gets a certificate", TIMEOUT, || {
+        fs::read(&path).ok().filter(|it| *it != before)
+    });
+    wait::until("the site is still served", TIMEOUT, is_served);
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc, pebble"]
+fn acme_uses_an_adopted_key_with_its_label_and_recovers_from_its_loss() {
+    let device = TestDevice::softhsm();
+    device.tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01"]).success();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    let label = format!("hsm-proxy-acme-{DEVICE_SITE}-p256");
+    let adopt = "device adopt main pkcs11:id=%01 --owner web --usage tls-server --label";
+    cluster.engines.json("alice", &*format!("{adopt} {label}"));
+    let authority = start_authority(&cluster);
+    let root = authority.root();
+    let serve = |cluster: &mut DeviceCluster| {
+        cluster.start_proxy(&acme_site(&authority, "renew-key = false"));
+        let is_served = || cluster.proxy.connect(DEVICE_SITE, &root).ok().map(drop);
+        wait::until("the site is served", TIMEOUT, is_served);
+    };
+    serve(&mut cluster);
+
+    device.tool(&["--delete-object", "--type", "privkey", "--id", "01"]).success();
+    cluster.start_link(&device.settings());
+    cluster.proxy.connect(DEVICE_SITE, &root).map(drop).expect_err("the site has another key");
+    wait::eventually("the error names the remedy", || {
+        let lost = cluster.engines.as_user("alice", "device list --check");
+        lost.stderr.contains("\"Lost keys\" in docs/devices.md")
+    });
+    cluster.bind();
+    cluster.engines.json("web", &*format!("key delete {label} --yes --wait"));
+    serve(&mut cluster);
+    assert_ne!(private_keys(&device), 0);
 }

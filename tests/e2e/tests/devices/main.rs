@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod cluster;
+mod inventory;
 mod lifecycle;
 mod monitoring;
 mod pkcs11;

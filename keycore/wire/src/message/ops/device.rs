@@ -1,5 +1,7 @@
 //! Operations on devices that hold keys: hardware security modules, TPMs and cloud services.
 
+use core::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::attribute::{Attribute, Attributes};
@@ -17,7 +19,7 @@ use crate::session::UnixMillis;
 pub const MAX_DEVICES: usize = 16;
 
 /// Maximum number of entries in a page of device keys or bindings, and of keys that one
-/// [`PruneDevice`] destroys.
+/// [`PruneDevice`] or [`DestroyDeviceKeys`] destroys.
 pub const MAX_DEVICE_PAGE: usize = 128;
 
 /// The usages that a key in a device can have, besides `verify`.
@@ -323,7 +325,189 @@ pub struct Pruned {
     pub problem: Option<String>,
 }
 
+/// Asks a device for its identity, and for the keys that a check has left in it. Requires the admin
+/// role.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct InspectDevice {
+    /// The device.
+    pub device: DeviceName,
+}
+
+impl InspectDevice {
+    /// Creates the request.
+    pub fn new(device: DeviceName) -> Self {
+        Self { device }
+    }
+}
+
+/// The token, or the account and region, behind a device's name on the answering machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DeviceInspection {
+    /// Its identity; `None` if the link does not report one.
+    pub identity: Option<String>,
+    /// Whether the name is tied to another token, so that only signing is allowed.
+    pub is_other_token: bool,
+    /// The identity of that other token, if it is known.
+    pub expected: Option<String>,
+    /// The labels of at most [`MAX_DEVICE_PAGE`] keys of a check that failed or is still running.
+    pub temporary_keys: Vec<KeyLabel>,
+    /// Why the device could not be searched for them.
+    pub problem: Option<String>,
+}
+
+/// Destroys exactly the listed keys, at most [`MAX_DEVICE_PAGE`]. Requires the admin role.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DestroyDeviceKeys {
+    /// The device.
+    pub device: DeviceName,
+    /// The keys. One that is not prunable is skipped.
+    pub keys: Vec<PrunableKey>,
+    /// Whether keys that came with a restored backup may be destroyed.
+    pub includes_inherited: bool,
+    /// Whether to delete the record of a key that the device does not have. If the key exists
+    /// elsewhere, it can then be adopted with another usage.
+    pub forgets_missing: bool,
+}
+
+impl DestroyDeviceKeys {
+    /// Creates a request that spares inherited keys, and keeps the records of missing ones.
+    pub fn new(device: DeviceName, keys: Vec<PrunableKey>) -> Self {
+        Self { device, keys, includes_inherited: false, forgets_missing: false }
+    }
+
+    fn key_list(&self) -> String {
+        self.keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
+}
+
+impl Described for DestroyDeviceKeys {
+    type Reply = DestroyedKeys;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing)
+            .with_details(format_args!("device {}", self.device))
+            .with_reply_details(reply, |reply| {
+                let count = |wanted| reply.outcomes.iter().filter(|it| **it == wanted).count();
+                let destroyed = count(DestroyOutcome::Destroyed);
+                let forgotten = count(DestroyOutcome::Forgotten);
+                format!("; {destroyed} keys destroyed, {forgotten} forgotten")
+            })
+            .with_details(format_args!("; {} listed: {}", self.keys.len(), self.key_list()))
+    }
+}
+
+impl Approved for DestroyDeviceKeys {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let inherited = match self.includes_inherited {
+            true => "destroyed, even if the original cluster uses them",
+            false => "kept",
+        };
+        builder
+            .line("device", &self.device)
+            .line("count", self.keys.len())
+            .bounded_line("keys", self.key_list())
+            .line("inherited-keys", inherited)
+            .line("missing-keys", if self.forgets_missing { "forgotten" } else { "remembered" })
+            .line("effect", "the keys are destroyed in the device, and no backup can restore them")
+    }
+}
+
+/// A key that [`DestroyDeviceKeys`] can destroy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum PrunableKey {
+    /// A key that the cluster generated and no longer has.
+    Generated(KeyId),
+    /// One of [`DeviceInspection::temporary_keys`].
+    Temporary(KeyLabel),
+}
+
+impl fmt::Display for PrunableKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Generated(id) => write!(f, "id:{id}"),
+            Self::Temporary(label) => write!(f, "label:{label}"),
+        }
+    }
+}
+
+/// The result of [`DestroyDeviceKeys`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DestroyedKeys {
+    /// One for each key, in the order of the request.
+    pub outcomes: Vec<DestroyOutcome>,
+}
+
+impl DestroyedKeys {
+    /// Creates the reply.
+    pub fn new(outcomes: Vec<DestroyOutcome>) -> Self {
+        Self { outcomes }
+    }
+}
+
+/// The result of an attempt to destroy one key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum DestroyOutcome {
+    /// The device had the key, and has confirmed its destruction.
+    Destroyed,
+    /// The device does not have the key. Its record is kept.
+    NotFound,
+    /// Like `NotFound`, for a key whose generation failed, and that may never have existed.
+    NeverSeen,
+    /// The device does not have the key, and its record was deleted.
+    Forgotten,
+    /// The key is not prunable, or the device failed. Has the reason.
+    Failed(String),
+}
+
+/// Ties a device's name to the token, or the account and region, that its link now uses. Requires
+/// the admin role.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MoveDevice {
+    /// The device.
+    pub device: DeviceName,
+    /// [`DeviceInspection::identity`]. The request is refused if the device now has another.
+    pub identity: String,
+    /// Whether the token may lack keys that the cluster has.
+    pub allows_missing: bool,
+}
+
+impl MoveDevice {
+    /// Creates the request.
+    pub fn new(device: DeviceName, identity: String, allows_missing: bool) -> Self {
+        Self { device, identity, allows_missing }
+    }
+}
+
+impl Described for MoveDevice {
+    type Reply = Done;
+
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        let Self { device, identity, allows_missing } = self;
+        let missing = if *allows_missing { "; keys may be missing" } else { "" };
+        AuditDescription::new(Target::Nothing)
+            .with_details(format_args!("device {device}{missing}; to {identity:?}"))
+    }
+}
+
+impl Approved for MoveDevice {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
+            .line("device", &self.device)
+            .bounded_line("identity", format_args!("{:?}", self.identity))
+            .line("missing-keys", if self.allows_missing { "allowed" } else { "refused" })
+            .line("effect", "the device's new keys are generated in this token")
+    }
+}
+
 describe_without_details! {
+    InspectDevice => DeviceInspection;
     ListDevices => DeviceList;
     ListDeviceKeys => DeviceKeyPage;
     ListDeviceBindings => DeviceBindingPage;

@@ -1,0 +1,208 @@
+//! Destroys the keys that the cluster generated in a device and no longer has.
+
+use core::time::Duration;
+
+use keycore_link::device::{KeyReference, MANAGEMENT_TIMEOUT, is_temporary_label};
+use keycore_wire::{
+    DestroyDeviceKeys, DestroyOutcome, DestroyedKeys, DeviceName, KeyId, MAX_DEVICE_PAGE,
+    PrunableKey, PruneDevice, PruneInherited, Pruned, RefusalCode,
+};
+
+use crate::denial::Denial;
+use crate::keys::{device_tie, in_device};
+use crate::options::Now;
+use crate::policy::Permission;
+use crate::state::Engine;
+use crate::store::device_records::{self, DeviceObject, ObjectState};
+use crate::store::read::PlainRecord;
+use crate::store::transaction::{self, Transaction};
+use crate::store::{key_index, user_index};
+
+/// The time after which an unfinished generation counts as abandoned.
+const ABANDONED_AFTER: Duration = MANAGEMENT_TIMEOUT.saturating_mul(3);
+
+/// Destroys exactly the keys in the request.
+pub(crate) fn destroy_listed(
+    engine: &Engine,
+    permission: &Permission,
+    request: &DestroyDeviceKeys,
+    now: Now,
+) -> Result<DestroyedKeys, Denial> {
+    let admin = permission.actor()?;
+    if request.keys.len() > MAX_DEVICE_PAGE {
+        let detail = format!("a request destroys at most {MAX_DEVICE_PAGE} keys");
+        return Err(Denial::new(RefusalCode::LimitReached, detail));
+    }
+    device_tie::check(engine, &request.device)?;
+    let targets = engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        let mut targets = Vec::new();
+        for (index, key) in request.keys.iter().enumerate() {
+            let is_repeated = request.keys[..index].contains(key);
+            targets.push(if is_repeated { None } else { mark(txn, engine, request, key, now)? });
+        }
+        Ok(targets)
+    })?;
+    // Temporary keys have no record whose change would stop a dry run.
+    transaction::refuse_dry_run()?;
+    let outcomes = targets.into_iter().map(|target| match target {
+        Some(target) => target.destroy(engine, &request.device, request.forgets_missing),
+        None => DestroyOutcome::Failed("it is not prunable".into()),
+    });
+    Ok(DestroyedKeys::new(outcomes.collect()))
+}
+
+/// In the transaction, marks a key if it is prunable.
+fn mark(
+    txn: &mut Transaction<'_>,
+    engine: &Engine,
+    request: &DestroyDeviceKeys,
+    key: &PrunableKey,
+    now: Now,
+) -> Result<Option<Target>, Denial> {
+    let id = match key {
+        PrunableKey::Generated(id) => *id,
+        PrunableKey::Temporary(label) if is_temporary_label(label.as_str()) => {
+            let reference = KeyReference { id: Vec::new(), label: label.to_string() };
+            return Ok(Some(Target { record: None, reference, was_seen: true }));
+        }
+        _ => return Ok(None),
+    };
+    match device_records::load(txn, id)? {
+        Some(found)
+            if found.content.device == request.device
+                && is_prunable(
+                    txn,
+                    engine,
+                    id,
+                    &found.content,
+                    request.includes_inherited,
+                    now,
+                )? =>
+        {
+            Target::mark(txn, found).map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Destroys whichever keys are prunable now. Only older clients request this.
+pub(crate) fn prune(
+    engine: &Engine,
+    permission: &Permission,
+    request: &PruneDevice,
+    now: Now,
+) -> Result<Pruned, Denial> {
+    destroy_all(engine, permission, &request.device, false, now)
+}
+
+/// Like [`prune`], and includes the keys that came with a restored backup.
+pub(crate) fn prune_inherited(
+    engine: &Engine,
+    permission: &Permission,
+    request: &PruneInherited,
+    now: Now,
+) -> Result<Pruned, Denial> {
+    destroy_all(engine, permission, &request.device, true, now)
+}
+
+fn destroy_all(
+    engine: &Engine,
+    permission: &Permission,
+    device: &DeviceName,
+    includes_inherited: bool,
+    now: Now,
+) -> Result<Pruned, Denial> {
+    let admin = permission.actor()?;
+    device_tie::check(engine, device)?;
+    let (targets, more) = engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        let mut objects = device_records::in_device(txn, device, engine.options.machine())?;
+        // Keys that an earlier request did not find must not crowd out the others.
+        objects.sort_by_key(|object| object.content.state == ObjectState::Destroying);
+        let mut targets = Vec::new();
+        for object in objects {
+            let id = KeyId(object.id.0);
+            if !is_prunable(txn, engine, id, &object.content, includes_inherited, now)? {
+                continue;
+            }
+            if targets.len() == MAX_DEVICE_PAGE {
+                return Ok((targets, true));
+            }
+            targets.push((id, Target::mark(txn, object)?));
+        }
+        Ok((targets, false))
+    })?;
+    let mut pruned = Pruned { destroyed: 0, more, problem: None };
+    for (id, target) in targets {
+        match target.destroy(engine, device, false) {
+            DestroyOutcome::Destroyed => pruned.destroyed += 1,
+            DestroyOutcome::NotFound => {
+                pruned.problem = Some(format!("key {id}: it was not found in the device"));
+            }
+            DestroyOutcome::Failed(reason) => {
+                pruned.more = true;
+                pruned.problem = Some(format!("key {id}: {reason}"));
+            }
+            _ => {}
+        }
+    }
+    Ok(pruned)
+}
+
+/// Whether this engine may destroy a key.
+pub(super) fn is_prunable(
+    txn: &mut Transaction<'_>,
+    engine: &Engine,
+    id: KeyId,
+    object: &DeviceObject,
+    includes_inherited: bool,
+    now: Now,
+) -> Result<bool, Denial> {
+    let is_being_generated = matches!(object.state, ObjectState::Generating(_))
+        && !now.has_passed(object.created_at, ABANDONED_AFTER)
+        && !device_records::has_failed(txn, id, object)?;
+    Ok(object.is_generated
+        && object.is_in(&object.device, engine.options.machine())
+        && !is_being_generated
+        && key_index::load(txn, id)?.is_none()
+        && (includes_inherited || !device_records::is_inherited(txn, id)?))
+}
+
+/// A key that is about to be destroyed.
+struct Target {
+    /// `None` for a temporary key, which has no record.
+    record: Option<KeyId>,
+    reference: KeyReference,
+    /// Whether the key is known to have existed.
+    was_seen: bool,
+}
+
+impl Target {
+    /// In the transaction, marks a key, so that nobody adopts or stores it while it is destroyed.
+    fn mark(txn: &mut Transaction<'_>, found: PlainRecord<DeviceObject>) -> Result<Self, Denial> {
+        let id = KeyId(found.id.0);
+        let object = DeviceObject { state: ObjectState::Destroying, ..found.content };
+        device_records::put(txn, id, Some(found.version), &object)?;
+        let was_seen = object.fingerprint.is_some();
+        Ok(Self { record: Some(id), reference: object.reference, was_seen })
+    }
+
+    fn destroy(
+        &self,
+        engine: &Engine,
+        device: &DeviceName,
+        forgets_missing: bool,
+    ) -> DestroyOutcome {
+        let forget = || self.record.map_or(Ok(()), |id| in_device::forget(engine, id));
+        let outcome = in_device::destroy(engine, device, self.reference.clone()).and_then(
+            |found| match found {
+                true => forget().map(|()| DestroyOutcome::Destroyed),
+                false if forgets_missing => forget().map(|()| DestroyOutcome::Forgotten),
+                false if self.was_seen => Ok(DestroyOutcome::NotFound),
+                false => Ok(DestroyOutcome::NeverSeen),
+            },
+        );
+        outcome.unwrap_or_else(|denial| DestroyOutcome::Failed(denial.refusal.to_string()))
+    }
+}
