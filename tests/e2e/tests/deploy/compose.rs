@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use hsm_e2e::page::{self, Step};
 use hsm_e2e::wait;
 
 use crate::docker::{Docker, PAGE, get};
 
+const MANUAL: &str = include_str!("../../../../docs/deploy.md");
 const RELEASED: &str = include_str!("../released/compose-0.2.0.yaml");
 
 const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
@@ -113,6 +115,28 @@ fn volumes_of_the_released_file_keep_working() {
     assert!(docker.run("docker compose logs secret").contains("its unseal secret is missing"));
     docker.run(&format!("mv ../elsewhere ../unseal; {UP}"));
     assert_eq!(docker.await_page("www.example.org"), certificate);
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn the_manual_steps_set_up_a_site() {
+    let docker = Docker::with_images();
+    let steps = page::steps(&[MANUAL], "### A cluster by hand");
+    let commands = steps.iter().map(|step| match step {
+        Step::Command(command) => command.as_str(),
+        Step::File { path, .. } => panic!("unexpected file {path}"),
+    });
+    follow(&docker, commands);
+
+    // A reload reads the file that the operator edits.
+    let route = "[[route]]\nsite = 'www.example.org'\npath = '/group'\n\
+                 to = 'respond:200'\nbody = 'new'\n";
+    docker.append("docker/proxy.toml", route);
+    docker.run("docker compose kill --signal HUP proxy");
+    wait::eventually("the proxy reloads", || {
+        docker.try_run(&get("www.example.org")).stdout == "new"
+    });
 }
 
 /// Types the commands that create a cluster by hand, and returns the certificate that is served.
