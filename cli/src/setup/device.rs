@@ -291,7 +291,10 @@ impl CheckedKey {
 fn prompt_pin(link: &Link) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let question = format!("PIN of device {} (CloudHSM: USER:PASSWORD): ", link.name);
     let not_empty = |pin: &keycore_wire::Secret| match pin.expose() {
-        [] => Err(CliError::Usage("the PIN is empty".to_owned())),
+        [] => Err(CliError::Usage(
+            "the PIN is empty; for a token with its own keypad, give an empty --pin-file"
+                .to_owned(),
+        )),
         _ => Ok(()),
     };
     // Ask twice, because a typo would count towards the device's lockout.

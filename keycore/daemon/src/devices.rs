@@ -81,6 +81,10 @@ impl DeviceSet {
 }
 
 impl Devices for DeviceSet {
+    fn outage(&self, device: &DeviceName) -> Option<String> {
+        self.find(device)?.state().problem().map(str::to_owned)
+    }
+
     fn call(&self, device: &DeviceName, request: Request) -> Result<Answer, Failure> {
         let absent = || Failure::Unavailable(NOT_CONFIGURED.to_owned());
         self.find(device).ok_or_else(absent)?.call(request)

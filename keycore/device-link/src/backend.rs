@@ -19,6 +19,11 @@ pub(crate) trait Backend {
     fn max_sessions(&self) -> u16;
 
     fn open_session(&mut self) -> Result<Box<dyn Session>, Fault>;
+
+    /// Returns how many keys can be used at most before [`Session::unload_keys`] is needed.
+    fn max_loaded_keys(&self) -> Option<usize> {
+        None
+    }
 }
 
 /// A connection to the device, which serves one call at a time.
@@ -64,4 +69,9 @@ pub(crate) trait Session: Send {
 
     /// Checks that the device is reachable and the login is valid.
     fn probe(&mut self) -> Result<(), Fault>;
+
+    /// Frees the memory that used keys occupy in the device. No other session may be in a call.
+    fn unload_keys(&mut self) -> Result<(), Fault> {
+        Ok(())
+    }
 }

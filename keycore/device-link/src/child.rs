@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keycore_service::log::LogFormat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -22,6 +22,13 @@ use crate::no_device::NoDevice;
 use crate::pkcs11::Token;
 use crate::protocol::{Call, DeviceInfo, FromChild, Reply, Settings};
 use crate::uri::DeviceUri;
+
+mod loaded_keys;
+
+use loaded_keys::LoadedKeys;
+
+/// The first pause before refused sessions are requested again. The previous child may have them.
+const MIN_SESSION_RETRY: Duration = Duration::from_millis(50);
 
 /// C libraries expect the default stack of a POSIX thread, which is larger than Rust's.
 const STACK_SIZE: usize = 8 << 20;
@@ -42,7 +49,8 @@ pub(crate) fn run() -> io::Result<()> {
         Ok(backend) => backend,
         Err(fault) => return sender.send(&FromChild::Started(Err(fault))),
     };
-    let parent = Arc::new(Parent { receiver: Mutex::new(receiver), sender });
+    let parent =
+        Arc::new(Parent { receiver: Mutex::new(receiver), sender, sessions: Mutex::default() });
     serve(&mut *backend, &settings, &parent)
 }
 
@@ -50,11 +58,38 @@ struct Parent {
     /// Idle sessions take turns to read the next call.
     receiver: Mutex<Receiver>,
     sender: Sender,
+    /// Locked while the number is reported, so that the reports stay in order.
+    sessions: Mutex<Sessions>,
+}
+
+#[derive(Default)]
+struct Sessions {
+    open: u16,
+    /// Until then, a released session is left to another child.
+    released_until: Option<Instant>,
+}
+
+impl Sessions {
+    fn is_released(&self) -> bool {
+        self.released_until.is_some_and(|until| Instant::now() < until)
+    }
 }
 
 impl Parent {
     fn next_call(&self) -> Option<(u64, Call)> {
         lock(&self.receiver).receive().ok().flatten()
+    }
+
+    /// Returns whether the calling thread must close its session. One at most is released.
+    fn release_session(&self, pause: Duration) -> bool {
+        let mut sessions = lock(&self.sessions);
+        let closes = sessions.open > 1 && !sessions.is_released();
+        sessions.released_until = Some(Instant::now() + pause);
+        if closes {
+            sessions.open -= 1;
+            let _ = self.sender.send(&FromChild::Sessions(sessions.open));
+        }
+        closes
     }
 
     /// Returns whether the parent closes the connection within `timeout`.
@@ -78,40 +113,52 @@ fn serve(backend: &mut dyn Backend, settings: &Settings, parent: &Arc<Parent>) -
     // Nothing is sent: the channel disconnects when the last thread has closed its session.
     let (running, all_closed) = mpsc::channel::<()>();
     let limit = settings.sessions.min(backend.max_sessions());
-    let mut sessions = 0;
+    let loaded_keys =
+        backend.max_loaded_keys().map(|max| Arc::new(Mutex::new(LoadedKeys::new(max))));
+    let mut retry = MIN_SESSION_RETRY;
     loop {
-        let before = sessions;
+        let missing = match &*lock(&parent.sessions) {
+            sessions if sessions.is_released() => 0,
+            sessions => limit - sessions.open,
+        };
+        let mut opened = 0;
         let mut refusal = None;
         // Devices report their limit with all kinds of errors, so any error ends the attempt.
-        while sessions < limit && refusal.is_none() {
+        while opened < missing && refusal.is_none() {
             match backend.open_session() {
                 Ok(session) => {
                     let parent = Arc::clone(parent);
                     let running = running.clone();
+                    let loaded_keys = loaded_keys.clone();
                     thread::Builder::new().stack_size(STACK_SIZE).spawn(move || {
-                        serve_session(session, &parent);
+                        serve_session(session, &parent, loaded_keys.as_deref());
                         drop(running);
                     })?;
-                    sessions += 1;
+                    opened += 1;
                 }
                 Err(fault) => refusal = Some(fault),
             }
         }
+        let mut sessions = lock(&parent.sessions);
+        let before = sessions.open;
+        sessions.open += opened;
         match refusal {
-            Some(fault) if sessions == 0 => {
+            Some(fault) if sessions.open == 0 => {
                 return parent.sender.send(&FromChild::Started(Err(fault)));
             }
             _ if before == 0 => parent.sender.send(&FromChild::Started(Ok(DeviceInfo {
                 description: printable(&backend.description()),
                 mechanisms: backend.mechanisms(),
-                sessions,
+                sessions: sessions.open,
             })))?,
-            _ if sessions > before => parent.sender.send(&FromChild::Sessions(sessions))?,
+            _ if opened > 0 => parent.sender.send(&FromChild::Sessions(sessions.open))?,
             _ => {}
         }
-        if parent.closes_within(settings.session_retry_interval) {
+        drop(sessions);
+        if parent.closes_within(retry) {
             break;
         }
+        retry = (retry * 2).min(settings.session_retry_interval);
     }
     drop(running);
     // The library is finalized even if a call hangs, so that the device releases the sessions.
@@ -120,9 +167,17 @@ fn serve(backend: &mut dyn Backend, settings: &Settings, parent: &Arc<Parent>) -
 }
 
 /// Keeps the session open even while it is idle, because closing the last one logs out.
-fn serve_session(mut session: Box<dyn Session>, parent: &Parent) {
+fn serve_session(mut session: Box<dyn Session>, parent: &Parent, keys: Option<&Mutex<LoadedKeys>>) {
     while let Some((id, call)) = parent.next_call() {
-        let result = execute(&mut *session, &call);
+        if matches!(call, Call::ReleaseSession { pause } if parent.release_session(pause)) {
+            drop(session);
+            let _ = parent.sender.send(&FromChild::Finished(id, Ok(Reply::Done)));
+            return;
+        }
+        let result = match keys {
+            Some(keys) => lock(keys).execute(&mut *session, &call),
+            None => execute(&mut *session, &call),
+        };
         if parent.sender.send(&FromChild::Finished(id, result)).is_err() {
             break;
         }
@@ -147,6 +202,7 @@ fn execute(session: &mut dyn Session, call: &Call) -> Result<Reply, Fault> {
             session.unwrap(key, context, wrapped).map(Reply::Secret)
         }
         Call::Probe => session.probe().map(|()| Reply::Done),
+        Call::ReleaseSession { .. } => Ok(Reply::Done),
     }
 }
 

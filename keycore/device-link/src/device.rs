@@ -11,11 +11,14 @@ use crate::config::Config;
 use crate::failure::Failure;
 use crate::lock::lock;
 use crate::protocol::{Call, DeviceInfo, KeyDescription, Reply, SignRequest, Wrapped};
+use crate::uri::DeviceUri;
 
 mod dispatcher;
+mod health;
 mod login_file;
 mod pacing;
 mod process;
+mod restart_limits;
 mod shared;
 mod signature_cache;
 mod supervisor;
@@ -32,6 +35,7 @@ pub(crate) struct Device {
     warnings: Arc<Mutex<Vec<String>>>,
     login_file: Arc<Mutex<LoginFile>>,
     is_machine_bound: bool,
+    has_keys: bool,
 }
 
 impl Device {
@@ -52,6 +56,7 @@ impl Device {
             warnings: Arc::default(),
             login_file,
             is_machine_bound: config.is_machine_bound(),
+            has_keys: config.uri != DeviceUri::None,
         }
     }
 
@@ -76,8 +81,12 @@ impl Device {
     pub(crate) fn status(&self) -> Status {
         let mut status = self.shared.update(|dispatcher, now| dispatcher.status(now));
         status.is_machine_bound = self.is_machine_bound;
+        if !self.has_keys {
+            status.sessions = 0;
+        }
         status.warnings.clone_from(&lock(&self.warnings));
         status.warnings.extend(lock(&self.login_file).warning.clone());
+        status.warnings.extend(self.shared.login_warning());
         let log = keycore_service::log::warning();
         status.warnings.extend(log.map(|warning| format!("hsm-device-link: {warning}")));
         status
@@ -95,7 +104,7 @@ impl Device {
         });
     }
 
-    /// Discards cached signatures, and has later calls served by a new child.
+    /// Discards cached signatures, and has the key's later calls served by a new child.
     pub(crate) fn report_wrong_signature(&self, key: KeyReference) {
         self.shared.update(|dispatcher, now| dispatcher.wrong_signature(key, now));
     }

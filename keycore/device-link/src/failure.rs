@@ -16,7 +16,7 @@ pub(crate) enum Fault {
     /// may find it.
     #[error("{0}")]
     KeyNotVisible(String),
-    /// The library or the device is in an unknown state. The child must be replaced.
+    /// The library or the device is in an unknown state. A new child may work.
     #[error("{0}")]
     Device(String),
     /// No login is possible until someone changes the PIN or unlocks the device.

@@ -12,7 +12,7 @@ pub(crate) struct NoDevice;
 
 impl Backend for NoDevice {
     fn description(&self) -> String {
-        "unwrap-program only".into()
+        "unwrap-program only; it can't sign".into()
     }
 
     fn mechanisms(&self) -> Vec<String> {

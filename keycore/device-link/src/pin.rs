@@ -7,6 +7,7 @@ use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::hmac;
 use keycore_files::{Readers, SecretFileError};
@@ -20,6 +21,10 @@ const MAX_FAILED: usize = 16;
 
 /// The size limit of a record in bytes.
 const MAX_RECORD: u64 = 4096;
+
+/// The factor by which the pause grows with each login that fails without a verdict, and its limit.
+const PAUSE_GROWTH: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_hours(1);
 
 /// A PIN, and the file that it came from.
 pub(crate) struct Pin {
@@ -81,9 +86,10 @@ impl PinRecords {
             let mut reset = || {
                 let file = open_locked(path)?;
                 let record = Record::read(&file);
-                had_failed |= !record.as_ref().is_ok_and(|record| record.failed.is_empty());
+                had_failed |=
+                    !record.as_ref().is_ok_and(|it| it.failed.is_empty() && it.doubts.is_none());
                 let record = record.or_else(|_| Record::new())?;
-                Record { failed: Vec::new(), is_doubtful: false, ..record }.write(&file)
+                Record { failed: Vec::new(), doubts: None, ..record }.write(&file)
             };
             reset().map_err(|error| PinError::Record(path.clone(), error))?;
         }
@@ -103,8 +109,9 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    /// Refuses a PIN that has failed, or whose attempt can't be recorded.
-    pub(crate) fn begin(path: &Path, pin: &Pin) -> Result<Self, PinError> {
+    /// Refuses a PIN that has failed, or whose attempt can't be recorded. After a login without a
+    /// verdict, it refuses the PIN for `first_pause`, and for longer each time.
+    pub(crate) fn begin(path: &Path, pin: &Pin, first_pause: Duration) -> Result<Self, PinError> {
         let unusable = |error| PinError::Record(path.to_owned(), error);
         let file = open_locked(path).map_err(unusable)?;
         let before = Record::read(&file).map_err(unusable)?;
@@ -115,6 +122,8 @@ impl Attempt {
         let attempt = Self { file, path: path.to_owned(), before, fingerprint };
         if !attempt.is_proven() {
             attempt.write(&attempt.as_failed())?;
+        } else if attempt.before.doubts.is_some_and(|doubts| doubts.is_pausing(first_pause)) {
+            return Err(PinError::Paused);
         }
         Ok(attempt)
     }
@@ -122,17 +131,18 @@ impl Attempt {
     pub(crate) fn finish(self, outcome: Outcome) -> Result<(), PinError> {
         match outcome {
             Outcome::Rejected => self.write(&self.as_failed()),
-            Outcome::Unexplained if self.is_proven() && !self.before.is_doubtful => {
-                self.write(&Record { is_doubtful: true, ..self.before.clone() })
+            Outcome::Unexplained if self.is_proven() && self.before.doubts.is_none() => {
+                self.write(&self.as_doubtful())
             }
-            Outcome::Unexplained => self.write(&self.as_failed()),
+            Outcome::GeneralError if self.is_proven() => self.write(&self.as_doubtful()),
+            Outcome::Unexplained | Outcome::GeneralError => self.write(&self.as_failed()),
             Outcome::NotChecked if self.is_proven() => Ok(()),
-            Outcome::Accepted if self.is_proven() && !self.before.is_doubtful => Ok(()),
+            Outcome::Accepted if self.is_proven() && self.before.doubts.is_none() => Ok(()),
             Outcome::NotChecked => self.write(&self.before),
             Outcome::Accepted => self.write(&Record {
                 accepted: Some(self.short_fingerprint()),
                 failed: Vec::new(),
-                is_doubtful: false,
+                doubts: None,
                 ..self.before
             }),
         }
@@ -149,7 +159,12 @@ impl Attempt {
     fn as_failed(&self) -> Record {
         let earlier = self.before.failed.iter().copied().take(MAX_FAILED - 1);
         let failed = [self.fingerprint].into_iter().chain(earlier).collect();
-        Record { accepted: None, failed, is_doubtful: false, ..self.before }
+        Record { accepted: None, failed, doubts: None, ..self.before }
+    }
+
+    fn as_doubtful(&self) -> Record {
+        let count = self.before.doubts.map_or(1, |doubts| doubts.count.saturating_add(1));
+        Record { doubts: Some(Doubts { count, last: SystemTime::now() }), ..self.before.clone() }
     }
 
     fn write(&self, record: &Record) -> Result<(), PinError> {
@@ -166,6 +181,8 @@ pub(crate) enum Outcome {
     NotChecked,
     /// The error may stand for a wrong PIN. A proven PIN gets one more attempt.
     Unexplained,
+    /// The error probably stands for an outage. A proven PIN is tried again, ever more slowly.
+    GeneralError,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -182,6 +199,11 @@ pub(crate) enum PinError {
         path.display()
     )]
     Rejected { path: PathBuf, hint: String },
+    #[error(
+        "the last login failed with an error that may mean a wrong PIN, so the link pauses before \
+         the next: check the device and the PIN; `hsm-device-link retry-pin` ends the pause"
+    )]
+    Paused,
     #[error("no login is attempted, because it can't be recorded in {}: {}", .0.display(), .1)]
     Record(PathBuf, io::Error),
 }
@@ -196,16 +218,15 @@ struct Record {
     accepted: Option<u8>,
     /// The latest comes first.
     failed: Vec<u16>,
-    /// Whether the last outcome for the accepted PIN was [`Outcome::Unexplained`].
     #[serde(default)]
-    is_doubtful: bool,
+    doubts: Option<Doubts>,
 }
 
 impl Record {
     fn new() -> io::Result<Self> {
         let mut salt = [0; 16];
         aws_lc_rs::rand::fill(&mut salt).map_err(|_| io::Error::other("no random numbers"))?;
-        Ok(Self { salt, accepted: None, failed: Vec::new(), is_doubtful: false })
+        Ok(Self { salt, accepted: None, failed: Vec::new(), doubts: None })
     }
 
     fn read(file: &File) -> io::Result<Self> {
@@ -232,6 +253,22 @@ impl Record {
     fn fingerprint(&self, pin: &Pin) -> u16 {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.salt), pin.expose());
         u16::from_be_bytes([tag.as_ref()[0], tag.as_ref()[1]])
+    }
+}
+
+/// The consecutive logins with the accepted PIN that have failed without a verdict.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Doubts {
+    count: u32,
+    last: SystemTime,
+}
+
+impl Doubts {
+    /// A clock that was set back ends the pause.
+    fn is_pausing(self, first_pause: Duration) -> bool {
+        let factor = PAUSE_GROWTH.saturating_pow(self.count.saturating_sub(1));
+        let pause = first_pause.saturating_mul(factor).min(MAX_PAUSE);
+        self.last.elapsed().is_ok_and(|elapsed| elapsed < pause)
     }
 }
 
@@ -270,6 +307,7 @@ mod tests {
 
     struct Fixture {
         records: PinRecords,
+        pause: Duration,
         _directory: tempfile::TempDir,
     }
 
@@ -280,13 +318,15 @@ mod tests {
             let records = PinRecords::new(&directory.path().join("new"), &"main".parse().unwrap());
             let record = Record { salt: [0; 16], ..Record::new().unwrap() };
             record.write(&open_locked(&records.token).unwrap()).unwrap();
-            Self { records, _directory: directory }
+            Self { records, pause: Duration::ZERO, _directory: directory }
         }
 
         /// Returns whether the attempt was allowed.
         fn attempt(&self, pin: &str, outcome: Option<Outcome>) -> bool {
             let pin = Pin { value: Zeroizing::new(pin.into()), path: "pin".into() };
-            let Ok(attempt) = Attempt::begin(&self.records.token, &pin) else { return false };
+            let Ok(attempt) = Attempt::begin(&self.records.token, &pin, self.pause) else {
+                return false;
+            };
             if let Some(outcome) = outcome {
                 attempt.finish(outcome).unwrap();
             }
@@ -330,6 +370,27 @@ mod tests {
         }
         assert!(!fixture.attempt("a", None));
         assert_eq!([(); 2].map(|()| fixture.attempt("new", Some(Unexplained))), [true, false]);
+    }
+
+    #[test]
+    fn general_errors_only_delay_a_proven_pin() {
+        let mut fixture = Fixture::new();
+        assert!(fixture.attempt("a", Some(Outcome::Accepted)));
+        assert_eq!([(); 5].map(|()| fixture.attempt("a", Some(Outcome::GeneralError))), [true; 5]);
+        fixture.pause = Duration::from_secs(5);
+        assert!(!fixture.attempt("a", None));
+        fixture.records.reset().unwrap();
+        assert!(fixture.attempt("a", Some(Outcome::GeneralError)));
+        let allowed = [(); 2].map(|()| fixture.attempt("new", Some(Outcome::GeneralError)));
+        assert_eq!(allowed, [true, false]);
+
+        let is_pausing = |count, seconds| {
+            let last = SystemTime::now() - Duration::from_secs(seconds);
+            Doubts { count, last }.is_pausing(Duration::from_mins(1))
+        };
+        let cases = [(1, 0), (1, 60), (2, 60), (2, 240), (u32::MAX, 3000), (u32::MAX, 3600)];
+        let expected = [true, false, true, false, true, false];
+        assert_eq!(cases.map(|(count, seconds)| is_pausing(count, seconds)), expected);
     }
 
     #[test]

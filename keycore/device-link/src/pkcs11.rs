@@ -32,6 +32,12 @@ use raw::RawLibrary;
 use signing::SigningKey;
 use slots::Candidate;
 
+/// The keys that one client can load through `/dev/tpmrm0` (`struct tpm_space` in Linux).
+const KERNEL_KEYS: usize = 3;
+
+/// The same through tpm2-abrmd, by default.
+const ABRMD_KEYS: usize = 27;
+
 /// A token to which this process is logged in.
 pub(crate) struct Token {
     /// The session that logged in, until a thread takes it.
@@ -94,6 +100,12 @@ impl Backend for Token {
             None => open_session(&self.library.context, &self.state.token)?,
         };
         Ok(Box::new(TokenSession { handle, state: Arc::clone(&self.state) }))
+    }
+
+    fn max_loaded_keys(&self) -> Option<usize> {
+        let interface = std::env::var("TPM2_PKCS11_TCTI").unwrap_or_default();
+        let limit = if interface.contains("tabrmd") { ABRMD_KEYS } else { KERNEL_KEYS };
+        (self.state.is_tpm && self.state.is_logged_in).then_some(limit)
     }
 }
 
@@ -216,6 +228,13 @@ impl Session for TokenSession {
             self.handle.generate_random_slice(&mut [0]).map_err(device_fault)?;
         }
         self.check_login()
+    }
+
+    fn unload_keys(&mut self) -> Result<(), Fault> {
+        // tpm2-pkcs11 offers no other way.
+        self.handle.logout().map_err(device_fault)?;
+        crate::lock::lock(&self.state.keys).clear();
+        self.state.login.log_in(&self.handle, &self.state.token.info)
     }
 }
 

@@ -69,6 +69,10 @@ pub(crate) enum Call {
     },
     /// Keeps an idle login alive, and detects one that has expired.
     Probe,
+    /// Closes one session, so that another child can open it. The child opens none for `pause`.
+    ReleaseSession {
+        pause: Duration,
+    },
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -124,7 +128,7 @@ pub(crate) enum WrapMethod {
 pub(crate) enum FromChild {
     /// The first message. After an error, the child exits.
     Started(Result<DeviceInfo, Fault>),
-    /// The new number of sessions, after the device has allowed more.
+    /// The new number of sessions, after the child has opened or released some.
     Sessions(u16),
     Finished(u64, Result<Reply, Fault>),
 }

@@ -13,7 +13,7 @@ use core::time::Duration;
 use std::path::{Path, PathBuf};
 
 use keycore_wire::{DeviceName, KeyAlgorithm, SignMechanism};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The protocol version, which must be the same on both sides.
 pub const VERSION: u16 = 1;
@@ -76,7 +76,7 @@ pub enum FromEngine {
         request: Request,
     },
     /// A signature by this key did not verify. The link discards its cached answers, and restarts
-    /// the device's library before it serves later requests.
+    /// the device's library before it serves the key again.
     WrongSignature(KeyReference),
 }
 
@@ -236,7 +236,8 @@ pub struct Status {
     pub warnings: Vec<String>,
     /// Whether the keys are known to exist only on this machine, as with a TPM.
     pub is_machine_bound: bool,
-    /// The number of requests that the device works on at once: 1 to [`MAX_SESSIONS`].
+    /// The number of requests that the device works on at once, up to [`MAX_SESSIONS`]. It is 0 if
+    /// the link only unseals.
     pub sessions: u16,
     /// How long a signature may wait for its turn.
     pub max_wait: Duration,
@@ -244,4 +245,27 @@ pub struct Status {
     pub sign_timeout: Duration,
     /// How often the link has restarted the device's library.
     pub restarts: u64,
+    /// Why the device counts as down although it accepts requests: it has not been opened yet, or
+    /// all recent signatures have failed. Another key may still work.
+    ///
+    /// Older links omit it and older engines ignore it, which works only at the end of a message.
+    #[serde(deserialize_with = "if_present")]
+    pub signing_problem: Option<String>,
+}
+
+fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_of_an_older_link_is_understood() {
+        let status = FromLink::Status(Status { restarts: 7, ..Status::default() });
+        let frame = crate::frame(&status).unwrap();
+        assert_eq!(frame[frame.len() - 2..], [7, 0]);
+        assert_eq!(crate::decode(&frame[4..frame.len() - 1]), Some(status));
+    }
 }

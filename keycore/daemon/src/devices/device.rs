@@ -57,7 +57,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Returns why the device can't be used.
+    /// Returns why the device accepts no requests.
     pub(super) fn problem(&self) -> Option<&str> {
         match &self.status {
             Some(status) => status.problem.as_deref(),
@@ -157,18 +157,22 @@ impl Device {
         status.problem = status.problem.as_deref().map(one_line);
         status.warnings =
             status.warnings.iter().take(MAX_WARNINGS).map(|it| one_line(it)).collect();
-        status.sessions = status.sessions.clamp(1, MAX_SESSIONS);
+        status.signing_problem = status.signing_problem.as_deref().map(one_line);
+        status.sessions = status.sessions.min(MAX_SESSIONS);
         let mut state = self.state();
         state.restarts = status.restarts;
-        state.queue.set_limits(status.sessions.into(), status.max_wait.min(MANAGEMENT_TIMEOUT));
+        state
+            .queue
+            .set_limits(status.sessions.max(1).into(), status.max_wait.min(MANAGEMENT_TIMEOUT));
         let previous = state.status.replace(status.clone());
         drop(state);
         if previous.as_ref().is_none_or(|previous| previous.sessions < status.sessions) {
             self.work.notify_one();
         }
-        if previous.is_none_or(|previous| previous.problem != status.problem) {
+        let problem = status.problem.or(status.signing_problem);
+        if previous.is_none_or(|it| it.problem.or(it.signing_problem) != problem) {
             let device = &self.name;
-            match status.problem {
+            match problem {
                 Some(problem) => tracing::warn!(%device, "device is unavailable: {problem}"),
                 None => tracing::info!(%device, "device accepts requests"),
             }
@@ -235,7 +239,7 @@ impl Device {
         DeviceStatus {
             name: self.name.clone(),
             description: link.description,
-            problem: state.problem().map(str::to_owned),
+            problem: state.problem().map(str::to_owned).or(link.signing_problem),
             warnings: link.warnings,
             is_machine_bound: link.is_machine_bound,
             sessions: link.sessions,

@@ -9,12 +9,18 @@ use std::time::{Duration, Instant};
 use keycore_files::duration_text;
 use keycore_link::device::{KeyReference, Status};
 
+use super::health::Health;
 use super::pacing::Pacing;
+use super::restart_limits::{Quarantine, RestartBudget};
 use super::signature_cache::{Fingerprint, SignatureCache};
 use crate::channel::Batch;
 use crate::config::Timeouts;
 use crate::failure::{Failure, Fault, printable};
-use crate::protocol::{Call, DeviceInfo, Reply};
+use crate::protocol::{Call, DeviceInfo, Reply, SignRequest};
+
+mod recovery;
+
+use recovery::Successor;
 
 /// The most calls that are queued or running.
 const MAX_JOBS: usize = 4096;
@@ -32,10 +38,8 @@ const MANAGEMENT_WAIT: Duration = Duration::from_secs(50);
 /// An allowance for the timer's resolution, and for a busy machine.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 
-/// The restarts that one missing or wrong key may cause in [`KEY_RESTART_PERIOD`]. If they don't
-/// help, more would only disturb the other keys.
-const MAX_KEY_RESTARTS: usize = 3;
-const KEY_RESTART_PERIOD: Duration = Duration::from_mins(1);
+const QUARANTINED: &str =
+    "this key has crashed or hung the library twice, so the link tries it only once a minute";
 
 /// Receives the result of a call. It runs exactly once, on any thread, and must not block.
 pub(crate) type Responder = Box<dyn FnOnce(Result<Reply, Failure>, &mut Batch) + Send>;
@@ -45,17 +49,37 @@ pub(super) struct Dispatcher {
     info: DeviceInfo,
     /// `None` while a child accepts calls.
     outage: Option<Outage>,
+    /// Always `None` during an outage.
+    successor: Option<Successor>,
+    has_opened: bool,
     jobs: HashMap<u64, Job>,
     next_id: u64,
     signature_queue: VecDeque<u64>,
+    /// The signatures that have failed, and wait for a probe or a successor.
+    postponed: VecDeque<u64>,
+    /// The dispatcher's own calls, which are meant for the current child.
+    check_queue: VecDeque<u64>,
     /// All other calls. They run one at a time, since some libraries can't generate keys at once.
     management_queue: VecDeque<u64>,
     running: BTreeMap<u64, Run>,
+    /// The sessions of the current child whose calls have been given up.
+    hung: usize,
     /// The job for each signature that is queued or running.
     pending: HashMap<Fingerprint, u64>,
     cache: SignatureCache,
     pacing: Pacing,
-    key_restarts: VecDeque<(Instant, KeyReference)>,
+    health: Health,
+    is_probing: bool,
+    is_testing: bool,
+    /// Whether a key is blamed for the end of this child, so that the next one must try another.
+    tests_next_child: bool,
+    quarantine: Quarantine,
+    signature_restarts: RestartBudget,
+    management_restarts: RestartBudget,
+    /// Until then, no new child searches for a key to destroy.
+    fresh_until: Instant,
+    /// The latest start of a signature that succeeded.
+    last_signed: Option<Instant>,
     last_activity: Instant,
     restarts: u64,
     output: Output,
@@ -70,15 +94,28 @@ impl Dispatcher {
                 reason: "the library is starting".into(),
                 refuse_from: now + timeouts.restart_wait,
             }),
+            successor: None,
+            has_opened: false,
             jobs: HashMap::new(),
             next_id: 0,
             signature_queue: VecDeque::new(),
+            postponed: VecDeque::new(),
+            check_queue: VecDeque::new(),
             management_queue: VecDeque::new(),
             running: BTreeMap::new(),
+            hung: 0,
             pending: HashMap::new(),
             cache: SignatureCache::default(),
             pacing: Pacing::new(timeouts.call, sessions, now),
-            key_restarts: VecDeque::new(),
+            health: Health::new(timeouts.probe_interval, now),
+            is_probing: false,
+            is_testing: false,
+            tests_next_child: false,
+            quarantine: Quarantine::default(),
+            signature_restarts: RestartBudget::default(),
+            management_restarts: RestartBudget::default(),
+            fresh_until: now,
+            last_signed: None,
             last_activity: now,
             restarts: 0,
             output: Output::default(),
@@ -104,33 +141,26 @@ impl Dispatcher {
         if self.jobs.len() >= MAX_JOBS || is_signature && self.would_wait_too_long() {
             return self.output.answers.push((respond, Err(self.busy())));
         }
-        let (queue, wait, longest_wait) = if is_signature {
-            let longest_wait = self.longest_signature_wait();
-            (&mut self.signature_queue, self.timeouts.max_wait, longest_wait)
-        } else {
-            (&mut self.management_queue, MANAGEMENT_WAIT, MANAGEMENT_WAIT)
-        };
-        let id = self.next_id;
-        self.next_id += 1;
-        queue.push_back(id);
+        let is_distrusted = self.is_distrusted(&call);
+        let job = Job { fingerprint, responders: vec![respond], ..self.job(call, now) };
+        let id = self.insert(job);
         self.pending.extend(fingerprint.map(|request| (request, id)));
-        let job = Job {
-            call: Arc::new(call),
-            fingerprint,
-            responders: vec![respond],
-            attempts: 0,
-            expires: now + wait,
-            latest_start: now + longest_wait,
-        };
-        self.jobs.insert(id, job);
+        match (is_signature, is_distrusted) {
+            (true, true) => self.postponed.push_back(id),
+            (true, false) => self.signature_queue.push_back(id),
+            (false, _) => self.management_queue.push_back(id),
+        }
         self.dispatch(now);
     }
 
     /// Handles the child's result for a call.
     pub(super) fn finished(&mut self, id: u64, result: Result<Reply, Fault>, now: Instant) {
-        let Some(run) = self.running.remove(&id) else { return };
+        let Some(run) = self.running.remove(&id) else {
+            self.hung = self.hung.saturating_sub(1);
+            return;
+        };
         self.last_activity = now;
-        if !run.is_signature {
+        if run.kind == Kind::Management {
             // The signatures may have been waiting for this call inside the library.
             for other in self.running.values_mut() {
                 other.deadline = other.deadline.max(now + self.timeouts.call);
@@ -139,44 +169,38 @@ impl Dispatcher {
         }
         match result {
             Ok(reply) => {
-                if run.is_representative {
-                    self.pacing.succeeded(now - run.started, run.concurrency);
-                }
-                self.remember(id, &reply, now);
+                self.remember(id, &run, &reply, now);
                 self.answer(id, &Ok(reply));
             }
             // The library is being finalized, so its errors mean nothing.
             Err(fault) if self.outage.is_some() => self.repeat(id, &printable(&fault.to_string())),
-            Err(Fault::Request(failure)) => {
-                if matches!(failure, Failure::Busy(_)) {
+            Err(Fault::Request(failure @ Failure::Busy(_))) => {
+                // Each operation of AWS KMS has its own quota.
+                if run.kind == Kind::Signature {
                     self.pacing.throttled(run.started, now);
                 }
                 self.answer(id, &Err(sanitized(failure)));
             }
+            Err(Fault::Request(failure)) => self.fail(id, sanitized(failure), now),
             Err(Fault::KeyNotVisible(reason)) => {
-                let reason = printable(&reason);
-                if self.should_look_again(id, now) {
-                    self.repeat(id, &reason);
-                    self.replace_child(reason, now);
-                } else {
-                    self.answer(id, &Err(Failure::NotFound(reason)));
-                }
+                self.key_not_visible(id, &run.call, printable(&reason), now);
             }
             Err(Fault::Device(reason) | Fault::Login(reason)) => {
-                let reason = printable(&reason);
-                self.repeat(id, &reason);
-                self.replace_child(reason, now);
+                self.device_fault(id, &run.call, printable(&reason), now);
             }
         }
+        self.recover(now);
         self.dispatch(now);
     }
 
-    /// Enforces the deadlines, and probes an idle device.
+    /// Enforces the deadlines, and tests a device that is idle or in doubt.
     pub(super) fn tick(&mut self, now: Instant) {
         self.cache.expire(now);
+        self.pacing.recover(now);
         if self.outage.is_none() {
             self.check_deadlines(now);
         }
+        self.recover(now);
         let problem = self.problem(now);
         let is_up = self.outage.is_none();
         let mut expired = Vec::new();
@@ -193,37 +217,34 @@ impl Dispatcher {
             let outage = self.outage.as_ref().map(|outage| outage.reason.clone());
             self.answer(id, &Err(outage.map_or_else(|| self.busy(), Failure::Unavailable)));
         }
+        if is_up
+            && !self.is_testing
+            && let Some(test) = self.health.due_test(now)
+        {
+            self.start_test(test, now);
+        }
         let is_idle =
             self.jobs.is_empty() && now >= self.last_activity + self.timeouts.probe_interval;
         if is_up && is_idle {
-            self.submit(Call::Probe, Box::new(|_, _| {}), now);
+            self.probe(now);
         }
         self.dispatch(now);
     }
 
-    pub(super) fn wrong_signature(&mut self, key: KeyReference, now: Instant) {
-        self.cache = SignatureCache::default();
-        if self.outage.is_none() && self.may_restart_for(key, now) {
-            self.replace_child("the device returned a wrong signature".into(), now);
-        }
-    }
-
     /// Stops sending calls to the current child.
     pub(super) fn replace_child(&mut self, reason: String, now: Instant) {
+        self.stop_checks(&reason, now);
         self.outage.get_or_insert(Outage { reason, refuse_from: now + self.timeouts.restart_wait });
     }
 
-    /// Returns why the current child must be replaced, if it must.
+    /// Returns why the current child must be stopped, if it must.
     pub(super) fn restart_reason(&self) -> Option<&str> {
         self.outage.as_ref().map(|outage| outage.reason.as_str())
     }
 
     /// Queues the calls that the child has left unanswered.
     pub(super) fn child_exited(&mut self, reason: String, now: Instant) {
-        self.restarts += 1;
-        for id in mem::take(&mut self.running).into_keys().rev() {
-            self.repeat(id, &reason);
-        }
+        self.retire_child(&reason, now);
         self.start_failed(reason, false, now);
     }
 
@@ -239,9 +260,12 @@ impl Dispatcher {
     pub(super) fn child_ready(&mut self, info: DeviceInfo, now: Instant) {
         self.info = info;
         self.outage = None;
+        self.has_opened = true;
         self.last_activity = now;
-        for job in self.jobs.values_mut() {
-            job.expires = job.expires.max(now + self.timeouts.max_wait).min(job.latest_start);
+        self.jobs.values_mut().for_each(|job| job.renew(now + self.timeouts.max_wait));
+        let is_wanted = mem::take(&mut self.tests_next_child) && !self.is_testing;
+        if let Some(test) = self.health.other_key().filter(|_| is_wanted).cloned() {
+            self.start_test(test, now);
         }
         self.dispatch(now);
     }
@@ -259,6 +283,8 @@ impl Dispatcher {
         let mut status = Status::default();
         status.description.clone_from(&self.info.description);
         status.problem = self.problem(now);
+        let first_start = self.restart_reason().filter(|_| !self.has_opened);
+        status.signing_problem = first_start.map(Into::into).or_else(|| self.health.problem(now));
         status.sessions = self.info.sessions;
         status.max_wait = self.timeouts.max_wait;
         status.sign_timeout = self.longest_signature_wait() + self.timeouts.call + TIMEOUT_MARGIN;
@@ -270,71 +296,155 @@ impl Dispatcher {
         mem::take(&mut self.output)
     }
 
+    fn job(&self, call: Call, now: Instant) -> Job {
+        let (wait, longest_wait) = match call {
+            Call::Sign(_) => (self.timeouts.max_wait, self.longest_signature_wait()),
+            _ => (MANAGEMENT_WAIT, MANAGEMENT_WAIT),
+        };
+        Job {
+            call: Arc::new(call),
+            fingerprint: None,
+            responders: Vec::new(),
+            attempts: 0,
+            is_test: false,
+            is_isolated: false,
+            expires: now + wait,
+            latest_start: now + longest_wait,
+        }
+    }
+
+    fn insert(&mut self, job: Job) -> u64 {
+        self.next_id += 1;
+        self.jobs.insert(self.next_id, job);
+        self.next_id
+    }
+
+    fn start_check(&mut self, call: Call, now: Instant) {
+        let id = self.insert(self.job(call, now));
+        self.check_queue.push_back(id);
+    }
+
+    fn start_test(&mut self, test: SignRequest, now: Instant) {
+        self.is_testing = true;
+        let id = self.insert(Job { is_test: true, ..self.job(Call::Sign(test), now) });
+        self.signature_queue.push_front(id);
+    }
+
+    /// Drops what concerns only the current child.
+    fn stop_checks(&mut self, reason: &str, now: Instant) {
+        self.successor = None;
+        self.resume(0, now);
+        for id in mem::take(&mut self.check_queue) {
+            self.answer(id, &Err(Failure::Unavailable(reason.into())));
+        }
+    }
+
+    fn retire_child(&mut self, reason: &str, now: Instant) {
+        self.stop_checks(reason, now);
+        self.restarts += 1;
+        self.hung = 0;
+        for id in mem::take(&mut self.running).into_keys().rev() {
+            self.repeat(id, reason);
+        }
+    }
+
     fn dispatch(&mut self, now: Instant) {
-        while self.outage.is_none() && self.running.len() < usize::from(self.info.sessions) {
-            let is_managing = self.is_managing();
-            let signatures = self.running.len() - usize::from(is_managing);
-            let mut next = if is_managing { None } else { self.management_queue.pop_front() };
-            if next.is_none() && self.pacing.allows(signatures, now) {
-                next = self.signature_queue.pop_front();
-            }
-            let Some((id, job)) = next.and_then(|id| Some((id, self.jobs.get_mut(&id)?))) else {
-                return;
+        while self.outage.is_none()
+            && self.running.len() + self.hung < usize::from(self.info.sessions)
+        {
+            let signatures = self.running.values().filter(|run| run.key().is_some()).count();
+            let Some(id) = self.next_job(signatures, now) else { return };
+            let Some(job) = self.jobs.get_mut(&id) else { continue };
+            let (kind, timeout) = match &*job.call {
+                Call::Sign(request) if self.quarantine.refuses(&request.key, now) => {
+                    self.answer(id, &Err(Failure::Unavailable(QUARANTINED.into())));
+                    continue;
+                }
+                Call::Sign(_) => (Kind::Signature, self.timeouts.call),
+                Call::Probe | Call::ReleaseSession { .. } => (Kind::Check, self.timeouts.call),
+                Call::Generate { .. } | Call::CreateWrappingKey { .. } => {
+                    (Kind::Management, self.timeouts.generate)
+                }
+                _ => (Kind::Management, self.timeouts.start),
             };
-            let is_signature = matches!(*job.call, Call::Sign(_));
-            if is_signature {
+            if kind == Kind::Signature {
                 self.pacing.started(now);
             }
             job.attempts += 1;
-            let timeout = match *job.call {
-                Call::Sign(_) | Call::Probe => self.timeouts.call,
-                Call::Generate { .. } | Call::CreateWrappingKey { .. } => self.timeouts.generate,
-                _ => self.timeouts.start,
-            };
             let run = Run {
+                call: Arc::clone(&job.call),
+                kind,
                 started: now,
                 timeout,
                 deadline: now + timeout,
                 concurrency: signatures + 1,
-                is_signature,
-                is_representative: is_signature,
+                is_isolated: job.is_isolated,
+                is_representative: true,
             };
             self.running.insert(id, run);
             self.output.calls.push((id, Arc::clone(&job.call)));
         }
     }
 
-    fn check_deadlines(&mut self, now: Instant) {
-        let is_managing = self.is_managing();
-        let overdue = self.running.iter().filter(|(_, run)| run.deadline <= now);
-        let overdue: Vec<_> =
-            overdue.map(|(&id, run)| (id, run.is_signature, run.timeout)).collect();
-        for (id, is_signature, timeout) in overdue {
-            if is_signature && is_managing {
-                // A small device signs nothing while it generates a key. A restart would keep it
-                // from ever finishing, so only the callers are released.
-                let reason = "the device is busy with a key management call";
-                self.answer(id, &Err(Failure::Busy(reason.into())));
-                continue;
+    /// Takes the job that may start while `signatures` are running.
+    fn next_job(&mut self, signatures: usize, now: Instant) -> Option<u64> {
+        if signatures == self.running.len() {
+            // A successor would not see what the current child changes after its login.
+            let may_manage = self.successor.is_none();
+            let next = self.check_queue.pop_front();
+            let next = next.or_else(|| self.management_queue.pop_front_if(|_| may_manage));
+            if next.is_some() {
+                return next;
             }
-            self.pacing.timed_out();
-            let reason = format!("the device did not answer within {}", duration_text(timeout));
-            return self.replace_child(reason, now);
+        }
+        let is_blocked = |job: &Job| {
+            let isolating = self.running.values().filter(|run| job.is_isolated || run.is_isolated);
+            isolating.filter_map(Run::key).any(|key| Some(key) != signing_key(&job.call))
+        };
+        let may_start = self.pacing.allows(signatures, now)
+            && !self.jobs.get(self.signature_queue.front()?).is_some_and(is_blocked);
+        self.signature_queue.pop_front_if(|_| may_start)
+    }
+
+    /// Learns from a call that has succeeded.
+    fn remember(&mut self, id: u64, run: &Run, reply: &Reply, now: Instant) {
+        if let Call::Destroy { key } = &*run.call {
+            self.cache = SignatureCache::default();
+            self.health.forget(key);
+        }
+        let Call::Sign(request) = &*run.call else { return };
+        if run.is_representative {
+            self.pacing.succeeded(now - run.started, run.concurrency);
+        }
+        self.last_signed = self.last_signed.max(Some(run.started));
+        self.health.succeeded(request);
+        self.quarantine.signed(&request.key);
+        if let Some(successor) = &mut self.successor {
+            successor.signed(&request.key);
+        }
+        // A child that is being replaced may sign with the wrong key.
+        if let Reply::Signature(signature) = reply
+            && let Some(fingerprint) = self.jobs.get(&id).and_then(|job| job.fingerprint)
+            && self.outage.is_none()
+            && !self.is_distrusted(&run.call)
+        {
+            self.cache.insert(fingerprint, signature.clone(), now);
         }
     }
 
-    fn remember(&mut self, id: u64, reply: &Reply, now: Instant) {
-        let Some(job) = self.jobs.get(&id) else { return };
-        match (reply, job.fingerprint) {
-            // A child that is being replaced may sign with the wrong key.
-            (Reply::Signature(signature), Some(request)) if self.outage.is_none() => {
-                self.cache.insert(request, signature.clone(), now);
+    /// Answers a call that the device has finally failed.
+    fn fail(&mut self, id: u64, mut failure: Failure, now: Instant) {
+        if let Some(job) = self.jobs.get(&id)
+            && let Call::Sign(request) = &*job.call
+        {
+            let reason = failure.to_string();
+            self.health.failed(request, &reason, job.is_test, now);
+            // The request is not at fault, so clients should ask another machine.
+            if matches!(failure, Failure::Refused(_)) && self.health.has_stopped_signing(now) {
+                failure = Failure::Unavailable(reason);
             }
-            _ if matches!(*job.call, Call::Destroy { .. }) => {
-                self.cache = SignatureCache::default();
-            }
-            _ => {}
         }
+        self.answer(id, &Err(failure));
     }
 
     fn answer(&mut self, id: u64, result: &Result<Reply, Failure>) {
@@ -342,39 +452,34 @@ impl Dispatcher {
         if let Some(request) = job.fingerprint {
             self.pending.remove(&request);
         }
+        self.is_testing &= !job.is_test;
+        self.is_probing &= !matches!(*job.call, Call::Probe);
         let answers = job.responders.into_iter().map(|respond| (respond, result.clone()));
         self.output.answers.extend(answers);
     }
 
     /// Queues a call for the next child, or fails it with `reason`.
     fn repeat(&mut self, id: u64, reason: &str) {
-        match self.jobs.get(&id).filter(|job| job.attempts < MAX_ATTEMPTS).map(|job| &*job.call) {
-            Some(Call::Sign(_)) => self.signature_queue.push_front(id),
-            Some(Call::Probe) | None => self.answer(id, &Err(Failure::Unavailable(reason.into()))),
+        match self.jobs.get(&id).filter(|_| self.may_repeat(id)) {
+            // It may crash the next child too, so the others go first.
+            Some(job) if job.is_isolated => self.signature_queue.push_back(id),
+            Some(job) if signing_key(&job.call).is_some() => self.signature_queue.push_front(id),
             Some(_) => self.management_queue.push_front(id),
+            None => self.answer(id, &Err(Failure::Unavailable(reason.into()))),
         }
     }
 
-    /// Returns whether a new child should search for a key that this one does not see.
-    fn should_look_again(&mut self, id: u64, now: Instant) -> bool {
-        let key = match self.jobs.get(&id).filter(|job| job.attempts == 1).map(|job| &*job.call) {
-            Some(Call::Sign(request)) => request.key.clone(),
-            Some(Call::Describe { key } | Call::Wrap { key, .. } | Call::Unwrap { key, .. }) => {
-                KeyReference { id: Vec::new(), label: key.clone() }
-            }
-            _ => return false,
-        };
-        self.may_restart_for(key, now)
+    fn may_repeat(&self, id: u64) -> bool {
+        self.jobs.get(&id).is_some_and(|job| match *job.call {
+            // A device that shows new keys late would get two.
+            Call::Generate { .. } | Call::CreateWrappingKey { .. } => false,
+            Call::Probe | Call::ReleaseSession { .. } => false,
+            _ => !job.is_test && job.attempts < MAX_ATTEMPTS,
+        })
     }
 
-    fn may_restart_for(&mut self, key: KeyReference, now: Instant) -> bool {
-        self.key_restarts.retain(|(time, _)| now < *time + KEY_RESTART_PERIOD);
-        let for_key = self.key_restarts.iter().filter(|(_, other)| *other == key).count();
-        // The second limit applies when a device has lost all its keys.
-        let is_allowed =
-            for_key < MAX_KEY_RESTARTS && self.key_restarts.len() < 4 * MAX_KEY_RESTARTS;
-        self.key_restarts.extend(is_allowed.then_some((now, key)));
-        is_allowed
+    fn is_distrusted(&self, call: &Call) -> bool {
+        self.successor.as_ref().zip(signing_key(call)).is_some_and(|(it, key)| it.distrusts(key))
     }
 
     /// One signature may always wait, so that the device is never idle under overload.
@@ -390,8 +495,8 @@ impl Dispatcher {
         max_wait + call + restart_wait + max_wait
     }
 
-    fn is_managing(&self) -> bool {
-        self.running.values().any(|run| !run.is_signature)
+    fn is_running(&self, kind: Kind) -> bool {
+        self.running.values().any(|run| run.kind == kind)
     }
 
     fn problem(&self, now: Instant) -> Option<String> {
@@ -426,22 +531,57 @@ struct Job {
     fingerprint: Option<Fingerprint>,
     responders: Vec<Responder>,
     attempts: u8,
+    /// Whether it is a signature of the dispatcher's own.
+    is_test: bool,
+    /// Whether it was running at a crash, and so must not run together with another key.
+    is_isolated: bool,
     /// When it leaves the queue of a working device.
     expires: Instant,
     /// When it leaves the queue even if it has been waiting for a new child.
     latest_start: Instant,
 }
 
+impl Job {
+    /// Lets it stay in the queue `until` then, since it has waited for something else so far.
+    fn renew(&mut self, until: Instant) {
+        self.expires = self.expires.max(until).min(self.latest_start);
+    }
+}
+
 /// A call that occupies a session.
+#[derive(Clone)]
 struct Run {
+    call: Arc<Call>,
+    kind: Kind,
     started: Instant,
     timeout: Duration,
     deadline: Instant,
     /// The number of running signatures when it started, including itself.
     concurrency: usize,
-    is_signature: bool,
+    is_isolated: bool,
     /// Whether its duration tells how fast the device signs.
     is_representative: bool,
+}
+
+impl Run {
+    fn key(&self) -> Option<&KeyReference> {
+        signing_key(&self.call)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Signature,
+    /// A quick call of the dispatcher's own.
+    Check,
+    Management,
+}
+
+fn signing_key(call: &Call) -> Option<&KeyReference> {
+    match call {
+        Call::Sign(request) => Some(&request.key),
+        _ => None,
+    }
 }
 
 fn sanitized(mut failure: Failure) -> Failure {

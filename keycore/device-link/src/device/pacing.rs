@@ -15,6 +15,9 @@ const MAX_SPACING: Duration = Duration::from_secs(1);
 /// How far calls may catch up after a pause. It covers the resolution of the timer.
 const BURST: Duration = Duration::from_millis(50);
 
+/// The time without throttling after which the rate doubles.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct Pacing {
     /// The longest that a call should take.
     target: Duration,
@@ -27,6 +30,7 @@ pub(super) struct Pacing {
     spacing: Duration,
     next_start: Instant,
     slowed_at: Instant,
+    next_recovery: Instant,
 }
 
 impl Pacing {
@@ -41,6 +45,7 @@ impl Pacing {
             spacing: Duration::ZERO,
             next_start: now,
             slowed_at: now,
+            next_recovery: now,
         }
     }
 
@@ -73,12 +78,21 @@ impl Pacing {
         self.window = self.window.div_ceil(2);
     }
 
+    /// Raises the rate with time, since an idle device has no successes that would.
+    pub(super) fn recover(&mut self, now: Instant) {
+        while !self.spacing.is_zero() && now >= self.next_recovery {
+            self.spacing /= 2;
+            self.next_recovery += RECOVERY_INTERVAL;
+        }
+    }
+
     /// Halves the rate, once for all calls that were running at the time.
     pub(super) fn throttled(&mut self, started: Instant, now: Instant) {
         if started >= self.slowed_at {
             self.spacing = (self.spacing * 2).clamp(MIN_SPACING, MAX_SPACING);
             self.next_start = now + self.spacing;
             self.slowed_at = now;
+            self.next_recovery = now + RECOVERY_INTERVAL;
         }
     }
 }

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
 use crate::channel::{self, Receiver, Sender};
 use crate::config::Config;
 use crate::protocol::Settings;
@@ -55,6 +57,12 @@ impl Process {
 
     pub(super) fn id(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Returns whether the process has sent something or has exited, without waiting.
+    pub(super) fn is_readable(&self) -> bool {
+        let mut socket = [PollFd::new(self.sender.socket(), PollFlags::IN)];
+        poll(&mut socket, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
     }
 
     /// Returns the resident memory in bytes.

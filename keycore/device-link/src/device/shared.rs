@@ -21,21 +21,41 @@ struct State {
     child: Option<Arc<Sender>>,
     /// The result of the latest start.
     start: Option<Result<(), Failure>>,
+    /// Why no new child could log in, while the current one still serves.
+    login_warning: Option<String>,
     is_stopping: bool,
 }
 
 impl Shared {
     pub(super) fn new(config: &Config) -> Self {
         let dispatcher = Dispatcher::new(config.timeouts, config.child.sessions, Instant::now());
-        let state = State { dispatcher, child: None, start: None, is_stopping: false };
+        let state =
+            State { dispatcher, child: None, start: None, login_warning: None, is_stopping: false };
         Self { state: Mutex::new(state), changed: Condvar::new() }
     }
 
     /// Runs `change`, and then sends the resulting calls and answers on this thread. That saves a
     /// thread switch in each direction.
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut Dispatcher, Instant) -> T) -> T {
+        self.update_state(|state| change(&mut state.dispatcher, Instant::now()))
+    }
+
+    /// Like [`Self::update`], but the resulting calls and all later ones go to a new child.
+    pub(super) fn set_child(
+        &self,
+        child: Arc<Sender>,
+        change: impl FnOnce(&mut Dispatcher, Instant),
+    ) {
+        self.update_state(|state| {
+            state.child = Some(child);
+            state.login_warning = None;
+            change(&mut state.dispatcher, Instant::now());
+        });
+    }
+
+    fn update_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.state);
-        let result = change(&mut state.dispatcher, Instant::now());
+        let result = change(&mut state);
         let output = state.dispatcher.take_output();
         let child = state.child.clone();
         drop(state);
@@ -51,8 +71,12 @@ impl Shared {
         result
     }
 
-    pub(super) fn set_child(&self, child: Arc<Sender>) {
-        lock(&self.state).child = Some(child);
+    pub(super) fn login_warning(&self) -> Option<String> {
+        lock(&self.state).login_warning.clone()
+    }
+
+    pub(super) fn set_login_warning(&self, warning: Option<String>) {
+        lock(&self.state).login_warning = warning;
     }
 
     pub(super) fn set_start_result(&self, result: Result<(), Failure>) {

@@ -6,11 +6,13 @@ use cryptoki::error::{Error, RvError};
 use crate::failure::Fault;
 
 /// Blames the request if the code is about its key, mechanism or data, and otherwise the device.
+/// The parent then finds out whether other keys are affected.
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 pub(super) fn fault(error: Error) -> Fault {
     match error {
         Error::Pkcs11(RvError::DeviceMemory, Function::GenerateKeyPair) => Fault::refused(
-            "the device has no space for another key: `hsm device prune` removes unused ones",
+            "the device has no space for another key, or its audit log is full: `hsm device prune` \
+             removes unused keys, and the vendor's tool reads the log",
         ),
         _ if is_about_request(&error) => {
             Fault::refused(format!("the device refuses the request ({})", describe(&error)))

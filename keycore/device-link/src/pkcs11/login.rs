@@ -1,5 +1,8 @@
 //! Logins to a token and to single keys. Every use of the PIN goes through an [`Attempt`].
 
+use std::path::PathBuf;
+use std::time::Duration;
+
 use cryptoki::error::{Error, RvError};
 use cryptoki::session::{Session, SessionState, UserType};
 use cryptoki::slot::TokenInfo;
@@ -19,14 +22,22 @@ pub(super) const NO_USER_PIN: &str = "the token has no user PIN: set one with th
 
 pub(super) struct Login {
     pin: Option<Pin>,
+    /// The PIN file, if it is empty. That is allowed only for a token with its own keypad.
+    empty_file: Option<PathBuf>,
     records: PinRecords,
+    /// The pause after the first login that fails without a verdict on the PIN.
+    first_pause: Duration,
 }
 
 impl Login {
     pub(super) fn new(settings: &Settings) -> Result<Self, Fault> {
         let read = |path| Pin::read_or(path, settings.last_good_login.as_deref());
-        let pin = settings.pin_file.as_deref().map(read).transpose().map_err(blocked)?;
-        Ok(Self { pin, records: settings.pin_records.clone() })
+        let (pin, empty_file) = match settings.pin_file.as_deref().map(read).transpose() {
+            Err(PinError::Empty(path)) => (None, Some(path)),
+            other => (other.map_err(blocked)?, None),
+        };
+        let first_pause = settings.session_retry_interval / 2;
+        Ok(Self { pin, empty_file, records: settings.pin_records.clone(), first_pause })
     }
 
     pub(super) fn pin(&self) -> Option<&Pin> {
@@ -35,12 +46,14 @@ impl Login {
 
     /// Logs the process in, which applies to all its sessions.
     pub(super) fn log_in(&self, session: &Session, token: &TokenInfo) -> Result<(), Fault> {
-        let Some(pin) = &self.pin else {
-            if token.login_required() {
-                return Err(Fault::Login("the token requires a PIN: set pin-file".into()));
+        if self.pin.is_none() {
+            match &self.empty_file {
+                None if !token.login_required() => return Ok(()),
+                _ if token.protected_authentication_path() => {}
+                Some(path) => return Err(blocked(PinError::Empty(path.clone()))),
+                None => return Err(Fault::Login("the token requires a PIN: set pin-file".into())),
             }
-            return Ok(());
-        };
+        }
         if token.user_pin_locked() {
             return Err(Fault::Login(LOCKED.into()));
         }
@@ -51,11 +64,17 @@ impl Login {
                     .into(),
             ));
         }
-        let attempt = Attempt::begin(&self.records.token, pin).map_err(blocked)?;
-        let result = send_pin(session, UserType::User, pin);
-        if let Some(outcome) = outcome(&result) {
-            attempt.finish(outcome).map_err(blocked)?;
-        }
+        let result = match &self.pin {
+            Some(pin) => {
+                let attempt = Attempt::begin(&self.records.token, pin, self.first_pause);
+                let attempt = attempt.map_err(blocked)?;
+                let result = send_pin(session, UserType::User, pin);
+                attempt.finish(outcome(&result, token.user_pin_count_low())).map_err(blocked)?;
+                result
+            }
+            // The token asks for the PIN itself (PKCS#11 2.40, `C_Login`).
+            None => session.login(UserType::User, None),
+        };
         match result {
             Ok(()) | Err(Error::Pkcs11(RvError::UserAlreadyLoggedIn, _)) => Ok(()),
             Err(Error::Pkcs11(RvError::PinLocked, _)) => Err(Fault::Login(LOCKED.into())),
@@ -63,7 +82,9 @@ impl Login {
                 Err(Fault::Login(NO_USER_PIN.into()))
             }
             Err(error) if is_rejection(&error) => {
-                Err(Fault::Login(format!("{}: {}", describe(&error), pin.rejection())))
+                let rejection = self.pin.as_ref().map(|pin| pin.rejection().to_string());
+                let rejection = rejection.as_deref().unwrap_or("the login at the token failed");
+                Err(Fault::Login(format!("{}: {rejection}", describe(&error))))
             }
             Err(error) => Err(device_fault(error)),
         }
@@ -73,14 +94,22 @@ impl Login {
     pub(super) fn with_key_login<T>(
         &self,
         session: &Session,
+        token: &TokenInfo,
         start: impl FnOnce() -> Result<(), Error>,
         finish: impl FnOnce() -> Result<T, Error>,
     ) -> Result<Result<T, Error>, Fault> {
         let refused =
             |error: PinError| Fault::refused(format!("the key needs its own login: {error}"));
-        let pin = self.pin.as_ref();
-        let pin = pin.ok_or_else(|| Fault::refused("the key requires a PIN: set pin-file"))?;
-        let attempt = Attempt::begin(&self.records.keys, pin).map_err(refused)?;
+        let Some(pin) = &self.pin else {
+            if !token.protected_authentication_path() {
+                return Err(Fault::refused("the key requires a PIN: set pin-file"));
+            }
+            return Ok(start().and_then(|()| {
+                let login = session.login(UserType::ContextSpecific, None);
+                finish().map_err(|error| login.err().unwrap_or(error))
+            }));
+        };
+        let attempt = Attempt::begin(&self.records.keys, pin, self.first_pause).map_err(refused)?;
         if let Err(error) = start() {
             attempt.finish(Outcome::NotChecked).map_err(refused)?;
             return Ok(Err(error));
@@ -96,10 +125,11 @@ impl Login {
         }
         // Some tokens fail this login, and sign anyway.
         let result = finish();
-        let outcome = match (&result, outcome(&login)) {
+        // No flag tells whether a key's own counter is running.
+        let outcome = match (&result, outcome(&login, true)) {
             (Ok(_), _) => Some(Outcome::Accepted),
-            (Err(error), Some(Outcome::Unexplained)) if is_outage(error) => None,
-            (Err(_), outcome) => outcome,
+            (Err(error), Outcome::Unexplained) if is_outage(error) => None,
+            (Err(_), outcome) => Some(outcome),
         };
         if let Some(outcome) = outcome {
             attempt.finish(outcome).map_err(refused)?;
@@ -117,22 +147,26 @@ fn send_pin(session: &Session, user: UserType, pin: &Pin) -> Result<(), Error> {
     session.login_with_raw(user, &RawAuthPin::new(Box::new(pin.expose().to_vec())))
 }
 
-/// Returns `None` if an outage has interrupted the login.
-fn outcome(result: &Result<(), Error>) -> Option<Outcome> {
+/// Returns the verdict on the PIN. `may_be_counted` means that the device may be counting failed
+/// logins, in which case a general error is as suspicious as a vendor's code.
+fn outcome(result: &Result<(), Error>, may_be_counted: bool) -> Outcome {
+    use RvError::{
+        ArgumentsBad, FunctionFailed, FunctionRejected, GeneralError, UnknownErrorCode,
+        UserNotLoggedIn, VendorDefined,
+    };
     match result {
-        Ok(()) => Some(Outcome::Accepted),
-        Err(error) if is_rejection(error) => Some(Outcome::Rejected),
+        Ok(()) => Outcome::Accepted,
+        Err(error) if is_rejection(error) => Outcome::Rejected,
+        Err(Error::Pkcs11(FunctionFailed | GeneralError, _)) if !may_be_counted => {
+            Outcome::GeneralError
+        }
         Err(Error::Pkcs11(
-            RvError::PinLocked
-            | RvError::SessionHandleInvalid
-            | RvError::TokenNotPresent
-            | RvError::UserAlreadyLoggedIn
-            | RvError::UserPinNotInitialized
-            | RvError::UserTypeInvalid,
+            ArgumentsBad | FunctionFailed | FunctionRejected | GeneralError | UnknownErrorCode(_)
+            | UserNotLoggedIn | VendorDefined(_),
             _,
-        )) => Some(Outcome::NotChecked),
-        Err(error) if is_outage(error) => None,
-        Err(_) => Some(Outcome::Unexplained),
+        )) => Outcome::Unexplained,
+        // The other codes have causes that are not the PIN (PKCS#11 2.40, section 5.1).
+        Err(_) => Outcome::NotChecked,
     }
 }
 
@@ -147,5 +181,9 @@ fn is_rejection(error: &Error) -> bool {
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 fn blocked(error: PinError) -> Fault {
-    Fault::Login(error.to_string())
+    match error {
+        // Needs no operator, so the parent keeps starting children.
+        PinError::Paused => Fault::Device(error.to_string()),
+        _ => Fault::Login(error.to_string()),
+    }
 }

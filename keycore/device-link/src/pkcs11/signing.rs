@@ -93,7 +93,7 @@ fn call(
         )
     })?;
     let start = || handle.sign_init(mechanism, key.object);
-    state.login.with_key_login(handle, start, || raw.sign(handle, data))
+    state.login.with_key_login(handle, &state.token.info, start, || raw.sign(handle, data))
 }
 
 fn hashing_mechanism(scheme: Scheme, hash: Sha2) -> Result<Mechanism<'static>, Fault> {

@@ -107,6 +107,43 @@ fn throttling_is_reported_as_overload_and_restarts_nothing() {
 }
 
 #[test]
+fn signatures_continue_while_other_calls_are_throttled() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(None, |head| match head.contains("TrentService.Sign") {
+        true => (200, r#"{"Signature":"AQI="}"#),
+        false if head.contains("TrentService.GenerateRandom") => (200, "{}"),
+        false => (400, r#"{"__type":"ThrottlingException"}"#),
+    });
+    let (link, mut engine) =
+        connect(directory.path(), &server.settings_with_file(directory.path(), &[]));
+    let key = Key::new(Answer::Key { key: reference(1), spki: None, extractable: None }, P256);
+    let generation = engine.submit(Request::Generate { key: reference(2), algorithm: P256 });
+    let ids: Vec<_> = (0..12).map(|it| engine.submit(key.request(&it.to_string()))).collect();
+    for id in ids {
+        engine.answer(id).unwrap();
+    }
+    assert!(matches!(engine.answer(generation), Err(Failure::Busy(_))));
+    assert!(!link.log().contains("restarting"));
+}
+
+#[test]
+fn a_role_that_may_not_sign_is_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(None, |head| match head.contains("TrentService.Sign") {
+        true => (400, r#"{"__type":"AccessDeniedException"}"#),
+        false => (200, "{}"),
+    });
+    let (_link, mut engine) =
+        connect(directory.path(), &server.settings_with_file(directory.path(), &[]));
+    let key = Key::new(Answer::Key { key: reference(1), spki: None, extractable: None }, P256);
+    for _ in 0..3 {
+        refusal(engine.call(key.request("a")));
+    }
+    let status = engine.await_status(|status| status.signing_problem.is_some());
+    assert!(status.signing_problem.unwrap().contains("AccessDeniedException"));
+}
+
+#[test]
 fn the_last_good_credentials_outlast_a_damaged_file() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(None, |_| (200, r#"{"Signature":"AQI="}"#));

@@ -5,6 +5,7 @@
 mod check;
 mod engines;
 mod fixture;
+mod isolation;
 mod keys;
 mod kms;
 mod opening;

@@ -3,11 +3,12 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use hsm_hosts::device::{DeviceLink, PIN, TestDevice};
+use hsm_hosts::device::{DeviceLink, PIN, TestDevice, link_settings};
 use hsm_hosts::{run, write_private};
+use keycore_link::device::Failure;
 use keycore_wire::KeyAlgorithm::P256;
 
-use crate::fixture::{Key, Setup, await_calls, check, ck, refusal};
+use crate::fixture::{Key, Setup, await_calls, check, ck, connect, refusal};
 
 const NOT_REPEATED: &str = "is not repeated";
 
@@ -18,9 +19,13 @@ fn set_pin(device: &TestDevice, pin: &str) {
 }
 
 /// Fixes the salt of the link's record, so that the short fingerprints never collide by chance.
-fn with_wrong_pin(device: TestDevice, settings: &str) -> Setup {
+fn fix_salt(device: &TestDevice) {
     let record = format!(r#"{{"salt":{:?},"accepted":null,"failed":[]}}"#, [0; 16]);
     write_private(&device.path("main.login"), &record);
+}
+
+fn with_wrong_pin(device: TestDevice, settings: &str) -> Setup {
+    fix_salt(&device);
     set_pin(&device, "wrong-314159");
     Setup::with_device(device, settings)
 }
@@ -175,7 +180,7 @@ fn a_token_may_fail_the_login_that_its_key_asks_for() {
 #[test]
 #[ignore = "needs softhsm"]
 fn a_changed_pin_is_tried_twice_if_the_library_reports_a_vendor_code() {
-    let mut setup = Setup::start("", "");
+    let mut setup = Setup::start("", "probe-interval = '100ms'");
     setup.engine.generate(1, P256);
     setup.device.faults("C_Login fail 0x80000001");
     setup.link.kill_child();
@@ -184,6 +189,80 @@ fn a_changed_pin_is_tried_twice_if_the_library_reports_a_vendor_code() {
     setup.device.faults("");
     retry_pin(&setup.link);
     setup.engine.await_ready();
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn an_outage_does_not_mark_the_right_pin_as_wrong() {
+    let fail = |code| format!("C_Login fail {code}");
+    // The PIN is not proven yet, but this code says nothing about it.
+    let mut setup = Setup::start(&fail(ck::CKR_SESSION_COUNT), "probe-interval = '100ms'");
+    await_calls(&setup.device, "C_Login", 3);
+    setup.device.faults("");
+    let key = setup.engine.generate(1, P256);
+    for code in [ck::CKR_SESSION_COUNT, ck::CKR_FUNCTION_FAILED, ck::CKR_GENERAL_ERROR] {
+        let logins = setup.device.calls("C_Login");
+        setup.device.faults(&fail(code));
+        setup.link.kill_child();
+        await_calls(&setup.device, "C_Login", logins + 3);
+        setup.device.faults("");
+        setup.engine.sign(&key).unwrap();
+    }
+
+    // A token that counts the failures must not be locked.
+    let logins = setup.device.calls("C_Login");
+    let counted = format!("C_GetTokenInfo flags {}", ck::CKF_USER_PIN_COUNT_LOW);
+    setup.device.faults(&format!("{counted}\n{}", fail(ck::CKR_FUNCTION_FAILED)));
+    setup.link.kill_child();
+    setup.engine.await_problem(NOT_REPEATED);
+    assert_eq!(setup.device.calls("C_Login"), logins + 2);
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_login_without_a_verdict_is_not_repeated_at_once() {
+    let mut setup = Setup::start("", "probe-interval = '1h'");
+    let key = setup.engine.generate(1, P256);
+    setup.device.faults(&format!("C_Login fail {} once", ck::CKR_GENERAL_ERROR));
+    setup.link.kill_child();
+    setup.link.await_log("the link pauses");
+    assert_eq!(setup.device.calls("C_Login"), 2);
+    retry_pin(&setup.link);
+    setup.engine.sign(&key).unwrap();
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_token_with_a_keypad_needs_no_pin() {
+    let device = TestDevice::test_token();
+    let flags = ck::CKF_PROTECTED_AUTHENTICATION_PATH;
+    device.faults(&format!("C_GetTokenInfo flags {flags}\nC_Login keypad"));
+    set_pin(&device, "");
+    for settings in [device.settings(), link_settings(&device.uri(), "", &device.env())] {
+        let (_link, mut engine) = connect(&device.path(""), &settings);
+        let key = engine.generate(1, P256);
+        engine.sign(&key).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_typo_after_a_change_of_the_pin_keeps_the_working_login() {
+    let device = TestDevice::test_token();
+    fix_salt(&device);
+    let mut setup = Setup::with_device(device, "");
+    let key = setup.engine.generate(1, P256);
+    setup.device.faults(&format!("C_Login fail {}", ck::CKR_PIN_INCORRECT));
+    assert!(matches!(setup.engine.describe("pkcs11:object=tpyo"), Err(Failure::NotFound(_))));
+    setup.engine.sign(&key).unwrap();
+    let status = setup.engine.await_status(|it| it.warnings.concat().contains(NOT_REPEATED));
+    assert_eq!((status.problem, status.restarts), (None, 0));
+
+    setup.device.tool(&["--change-pin", "--new-pin", "changed"]).success();
+    setup.device.faults("");
+    set_pin(&setup.device, "changed");
+    setup.engine.await_status(|status| status.warnings.is_empty() && status.restarts == 1);
+    setup.engine.sign(&key).unwrap();
 }
 
 #[test]

@@ -28,9 +28,14 @@ pub(crate) fn bind(
             return Err(invalid(format!("a binding has one or more of {DEVICE_USAGES}")));
         }
         // A mistyped name would otherwise be noticed only when a certificate is due.
-        if engine.device_status(device).is_none() {
+        let Some(status) = engine.device_status(device) else {
             let detail = format!("this engine's engine.toml has no [[device]] named {device}");
             return Err(Denial::new(RefusalCode::NotFound, detail));
+        };
+        if status.sessions == 0 && engine.devices.outage(device).is_none() {
+            return Err(invalid(format!(
+                "device {device} only unseals, and can't hold keys: its link has uri = \"none\""
+            )));
         }
     }
     engine.transact_as(permission, |txn| {

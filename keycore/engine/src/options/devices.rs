@@ -6,6 +6,12 @@ use keycore_wire::{DeviceName, DeviceStatus};
 
 /// The devices of one machine. The engine trusts none of their answers without checking it.
 pub trait Devices: Send + Sync {
+    /// Returns why a device accepts no requests. One that only fails its signatures is down too,
+    /// but can still generate and destroy keys. Must not block.
+    fn outage(&self, device: &DeviceName) -> Option<String> {
+        self.statuses().into_iter().find(|status| status.name == *device)?.problem
+    }
+
     /// Sends a request to a device, and blocks until it is answered or times out.
     ///
     /// # Errors

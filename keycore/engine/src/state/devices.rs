@@ -24,10 +24,10 @@ impl Engine {
     pub(crate) fn check_device(&self, device: &DeviceName) -> Result<Option<u16>, Denial> {
         match self.device_status(device) {
             None => Err(Denial::device(device, "engine.toml has no [[device]] with this name")),
-            Some(DeviceStatus { problem: Some(problem), .. }) => {
-                Err(Denial::device(device, problem))
-            }
-            Some(status) => Ok(status.is_machine_bound.then(|| self.options.machine())),
+            Some(status) => match self.devices.outage(device) {
+                Some(problem) => Err(Denial::device(device, problem)),
+                None => Ok(status.is_machine_bound.then(|| self.options.machine())),
+            },
         }
     }
 }

@@ -1,7 +1,7 @@
 //! How a device and its outage appear to operators.
 
 use hsm_e2e::{Browser, wait};
-use hsm_hosts::device::TestDevice;
+use hsm_hosts::device::{TestDevice, link_settings};
 use serde_json::Value;
 
 use crate::cluster::{DEVICE_SITE, DeviceCluster, SOFTWARE_SITE};
@@ -112,6 +112,16 @@ fn readiness_follows_the_device_of_all_keys_and_rarely_uses_it() {
     assert!(cluster.proxy.page("/readyz").contains("in a device that can't sign now"));
     cluster.start_link(&device.settings());
     await_ready(&cluster, true);
+}
+
+#[test]
+fn a_device_that_only_unseals_is_not_bound() {
+    let settings = link_settings("none", "unwrap-program = ['/bin/false']", &[]);
+    let cluster = DeviceCluster::start(&settings, "");
+    let info = cluster.engines.hsm("cluster info").success();
+    assert!(info.contains("it can't sign"), "{info}");
+    let refused = cluster.engines.as_user("alice", "device bind main --owner web");
+    assert!(refused.code != Some(0) && refused.stderr.contains("only unseals"), "{refused:?}");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use keycore_wire::{KeyAlgorithm, SignMechanism};
 
 use super::*;
-use crate::protocol::SignRequest;
+use crate::device::restart_limits::PERIOD;
 
 /// The defaults of the configuration.
 const TIMEOUTS: Timeouts = Timeouts {
@@ -68,8 +68,12 @@ impl Simulation {
     }
 
     fn sign(&mut self, message: u64) -> Pending {
+        self.sign_with(key(), message)
+    }
+
+    fn sign_with(&mut self, key: KeyReference, message: u64) -> Pending {
         self.submit(Call::Sign(SignRequest {
-            key: key(),
+            key,
             algorithm: KeyAlgorithm::P256,
             mechanism: SignMechanism::best(KeyAlgorithm::P256),
             prehashed: false,
@@ -85,6 +89,27 @@ impl Simulation {
 
     fn succeed(&mut self) {
         self.finish(Ok(Reply::Signature(vec![1])));
+    }
+
+    /// Finishes calls until none is left. Those with [`key`] get `fault`, and the others succeed.
+    fn finish_all(&mut self, fault: &Fault) {
+        while let Some((_, call)) = self.sent.front() {
+            match signing_key(call) == Some(&key()) {
+                true => self.finish(Err(fault.clone())),
+                false => self.succeed(),
+            }
+        }
+    }
+
+    /// Lets a successor take over if one is wanted, and returns whether it was.
+    fn switch_child(&mut self) -> bool {
+        let is_wanted = self.dispatcher.successor_reason().is_some();
+        if is_wanted {
+            self.sent.clear();
+            let info = self.dispatcher.info().clone();
+            self.update(|dispatcher, now| dispatcher.successor_ready(info, now));
+        }
+        is_wanted
     }
 
     /// Offers a signature every `interval` milliseconds for 24 s, to a device that needs `latency`
@@ -126,6 +151,10 @@ struct Load {
 
 fn key() -> KeyReference {
     KeyReference { id: vec![1], label: String::new() }
+}
+
+fn other_key() -> KeyReference {
+    KeyReference { id: vec![2], label: String::new() }
 }
 
 /// Returns `None` if the call has not been answered.
@@ -247,36 +276,104 @@ fn a_throttled_device_gets_fewer_calls_until_it_recovers() {
 }
 
 #[test]
-fn a_wrong_or_missing_key_causes_few_restarts() {
+fn only_recently_throttled_signatures_slow_down_signing() {
+    for is_signature in [false, true] {
+        signing_is_fast_after_throttling(is_signature);
+    }
+}
+
+fn signing_is_fast_after_throttling(is_signature: bool) {
     let mut simulation = Simulation::new(8);
-    let restarts_after = |simulation: &mut Simulation| {
-        let restarts = simulation.dispatcher.restart_reason().is_some();
-        if restarts {
-            simulation.exit_child();
-            simulation.start_child();
+    for message in 0..12 {
+        match is_signature {
+            true => simulation.sign(message),
+            false => {
+                simulation.submit(Call::Generate { key: key(), algorithm: KeyAlgorithm::P256 })
+            }
+        };
+        while simulation.sent.is_empty() {
+            simulation.advance(10);
         }
-        restarts
-    };
+        simulation.finish(Err(Failure::Busy("throttled".into()).into()));
+    }
+    simulation.advance(if is_signature { 9000 } else { 0 });
+    let pending: Vec<_> = (100..112).map(|message| simulation.sign(message)).collect();
+    for _ in &pending {
+        simulation.succeed();
+    }
+    assert!(pending.iter().all(|pending| outcome(pending) == Some(Ok(()))));
+}
+
+#[test]
+fn a_wrong_missing_or_failing_key_causes_few_restarts() {
+    let mut simulation = Simulation::new(8);
+    let failed = Fault::Device("failed".into());
     let restarts = [(); 4].map(|()| {
         for _burst in 0..3 {
             simulation.update(|dispatcher, now| dispatcher.wrong_signature(key(), now));
         }
-        restarts_after(&mut simulation)
+        simulation.advance(1);
+        simulation.finish_all(&failed);
+        simulation.switch_child()
     });
     assert_eq!(restarts, [true, true, true, false]);
 
-    simulation.now += KEY_RESTART_PERIOD;
-    let restarts = [(); 4].map(|()| {
-        let pending = simulation.sign(1);
-        simulation.finish(Err(Fault::KeyNotVisible("gone".into())));
-        let restarts = restarts_after(&mut simulation);
-        if restarts {
-            simulation.finish(Err(Fault::KeyNotVisible("gone".into())));
-        }
-        assert_eq!(outcome(&pending), Some(Err(Failure::NotFound("gone".into()))));
-        restarts
-    });
-    assert_eq!(restarts, [true, true, true, false]);
+    for (fault, expected) in [
+        (Fault::KeyNotVisible("gone".into()), Failure::NotFound("gone".into())),
+        (failed, Failure::Unavailable("failed".into())),
+    ] {
+        simulation.now += PERIOD;
+        let restarts = [(); 4].map(|()| {
+            let pending = simulation.sign(1);
+            simulation.finish_all(&fault);
+            let restarts = simulation.switch_child();
+            simulation.finish_all(&fault);
+            assert_eq!(outcome(&pending), Some(Err(expected.clone())));
+            restarts
+        });
+        assert_eq!(restarts, [true, true, true, false]);
+    }
+    assert_eq!(simulation.dispatcher.restart_reason(), None);
+}
+
+#[test]
+fn a_key_that_waits_for_a_successor_leaves_half_the_sessions_to_others() {
+    let mut simulation = Simulation::new(8);
+    simulation.sign_with(other_key(), 0);
+    simulation.succeed();
+    let pending: Vec<_> = (0..8).map(|message| simulation.sign(message)).collect();
+    let failed = Fault::Device("failed".into());
+    simulation.finish_all(&failed);
+    assert_eq!(pending.iter().filter_map(outcome).count(), 4);
+    simulation.advance(2000);
+    simulation.finish_all(&failed);
+    assert_eq!(pending.iter().filter_map(outcome).count(), 4);
+    assert_eq!(simulation.dispatcher.restart_reason(), None);
+}
+
+#[test]
+fn a_signature_that_hangs_while_other_keys_sign_stops_no_child() {
+    let mut simulation = Simulation::new(8);
+    simulation.sign_with(other_key(), 0);
+    simulation.succeed();
+    let hung = simulation.sign(1);
+    for attempt in 1..=2 {
+        simulation.sent.retain(|(_, call)| signing_key(call) != Some(&key()));
+        simulation.advance(1);
+        simulation.sign_with(other_key(), attempt);
+        simulation.finish_all(&Fault::Device(String::new()));
+        simulation.advance(1999);
+        simulation.finish_all(&Fault::Device(String::new()));
+        assert_eq!(simulation.dispatcher.restart_reason(), None);
+        assert!(simulation.switch_child());
+    }
+    assert_eq!(outcome(&hung), unavailable("the device did not answer within 2s"));
+    assert_eq!(outcome(&simulation.sign(2)), unavailable(QUARANTINED));
+    simulation.finish_all(&Fault::Device(String::new()));
+    simulation.now += PERIOD;
+    let pending = simulation.sign(3);
+    simulation.succeed();
+    assert_eq!(outcome(&pending), Some(Ok(())));
 }
 
 #[test]
