@@ -25,6 +25,19 @@ fn unsupported_mechanism(algorithm: KeyAlgorithm, mechanism: impl Display) -> De
     not_supported(format!("a key of type {algorithm} has no {mechanism}"))
 }
 
+/// In the FIPS build, refuses a mechanism that would run outside the FIPS module.
+fn check_not_fips(mechanism: impl Display) -> Result<(), Denial> {
+    if cfg!(feature = "fips") {
+        return Err(not_supported(format!("the FIPS build has no {mechanism}")));
+    }
+    Ok(())
+}
+
+/// Returns the denial for a failure of `keycore-evp` that no input explains.
+fn evp_failed(_: keycore_evp::Failed) -> Denial {
+    Denial::internal("a call into AWS-LC failed")
+}
+
 /// Returns a `MechanismNotOffered` denial with a custom message.
 fn not_supported(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::MechanismNotOffered, detail)

@@ -429,6 +429,11 @@ fn execute(
             audit.note_device(engine, successor.as_ref().ok());
             audit.reply(rotate, successor)
         }
+        Request::RotateAndKeepUsable(rotate) => {
+            let successor = rotation::rotate(engine, permission, &rotate.into(), query);
+            audit.note_device(engine, successor.as_ref().ok());
+            audit.reply(rotate, successor)
+        }
         Request::AddKeyVersion(add) => {
             let successor = rotation::rotate(engine, permission, &add.into(), query);
             audit.note_device(engine, successor.as_ref().ok());
@@ -528,15 +533,24 @@ fn execute(
         Request::RecordEvent(event) => audit.reply(event, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),
         Request::Random(random) => audit.reply(random, crypto::random(engine, *random)),
-        Request::DeriveKey(derive) => audit
-            .reply(derive, derived::derive(context, permission, derive, &KeyOptions::default())),
+        Request::DeriveKey(derive) => audit.reply(
+            derive,
+            derived::derive(context, permission, &derive.into(), &KeyOptions::default()),
+        ),
         Request::WrapKey(wrap) => {
-            let wrapped = derived::wrap(context, permission, wrap, |plain| plain, audit);
+            let wrapped = derived::wrap(
+                context,
+                permission,
+                wrap.key,
+                wrap.wrapping,
+                wrap.mechanism.into(),
+                audit,
+            );
             audit.reply(wrap, wrapped)
         }
         Request::UnwrapKey(unwrap) => audit.reply(
             unwrap,
-            derived::unwrap(context, permission, unwrap, Ok, &KeyOptions::default()),
+            derived::unwrap(context, permission, &unwrap.into(), &KeyOptions::default()),
         ),
 
         Request::SignExtended(sign) => extended::sign(context, permission, sign, audit),
@@ -567,7 +581,9 @@ fn execute(
         Request::TrustPublicKey(trust) => {
             audit.reply(trust, exchange::trust(engine, permission, trust))
         }
-        Request::AgreeSecret(agree) => exchange::agree(context, permission, agree, audit),
+        Request::AgreeSecret(agree) => exchange::agree(context, permission, &agree.into(), audit),
+        Request::AgreeExtended(agree) => exchange::agree(context, permission, agree, audit),
+        Request::DecryptOaep(decrypt) => crypto::decrypt_oaep(context, permission, decrypt, audit),
         Request::ListPublicObjects(list) => {
             audit.reply(list, public_objects::list(engine, list, peer))
         }

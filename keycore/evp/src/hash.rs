@@ -1,4 +1,4 @@
-//! Digests and HMAC.
+//! Digests, HMAC and HKDF.
 
 use core::ptr;
 
@@ -91,6 +91,45 @@ pub fn hmac(hash: HashAlgorithm, key: &[u8], data: &[u8]) -> Result<Vec<u8>, Fai
         )
     })?;
     Ok(tag)
+}
+
+/// Fills `out` with HKDF (RFC 5869). Without a salt, which differs from an empty one, only
+/// HKDF-Expand is run.
+pub fn hkdf(
+    hash: HashAlgorithm,
+    key: &[u8],
+    salt: Option<&[u8]>,
+    info: &[u8],
+    out: &mut [u8],
+) -> Result<(), Failed> {
+    let function = function(hash)?;
+    let out_len = out.len();
+    let out = out.as_mut_ptr();
+    // SAFETY: the lengths are those of the slices.
+    check(unsafe {
+        match salt {
+            Some(salt) => sys::HKDF(
+                out,
+                out_len,
+                function,
+                key.as_ptr(),
+                key.len(),
+                salt.as_ptr(),
+                salt.len(),
+                info.as_ptr(),
+                info.len(),
+            ),
+            None => sys::HKDF_expand(
+                out,
+                out_len,
+                function,
+                key.as_ptr(),
+                key.len(),
+                info.as_ptr(),
+                info.len(),
+            ),
+        }
+    })
 }
 
 /// Returns AWS-LC's static description of a hash function.

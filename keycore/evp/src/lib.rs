@@ -1,5 +1,6 @@
-//! Safe wrappers for functions of AWS-LC that aws-lc-rs does not expose: SHA3-224, HMAC with SHA-3,
-//! and RSA signatures with any hash and any PSS salt length.
+//! Safe wrappers for functions of AWS-LC that aws-lc-rs does not expose: SHA3-224, HMAC and HKDF
+//! with any hash, RSA with any hashes and salt length, signatures with a context, and more
+//! parameters of AES key wrap and AES-GCM.
 //!
 //! This crate implements no cryptography itself. It always calls the ordinary build of AWS-LC,
 //! never the FIPS module.
@@ -7,13 +8,20 @@
 #![allow(unsafe_code)]
 #![deny(missing_docs)]
 
+mod aes;
+mod context;
 mod error;
 mod hash;
+mod key;
+mod oaep;
 mod rsa;
 mod sha256;
 
+pub use aes::{aes_gcm_open, aes_key_unwrap, aes_key_wrap};
+pub use context::{sign_with_context, verify_with_context};
 pub use error::Failed;
-pub use hash::{Hasher, digest, hmac};
+pub use hash::{Hasher, digest, hkdf, hmac};
+pub use oaep::{oaep_decrypt, oaep_encrypt};
 pub use rsa::{rsa_sign, rsa_verify};
 #[allow(deprecated)]
 pub use sha256::Sha256State;

@@ -12,6 +12,7 @@
 mod algorithm;
 mod attribute;
 pub mod der;
+mod derive_algorithm;
 pub mod frame;
 mod given_name;
 mod hex;
@@ -26,9 +27,11 @@ mod secret;
 mod session;
 mod sign_algorithm;
 mod usage_option;
+mod wrap_algorithm;
 
 pub use algorithm::{KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, SignatureScheme, UnknownCode};
 pub use attribute::{Attribute, AttributeTemplate, Attributes, UnknownAttribute};
+pub use derive_algorithm::DeriveAlgorithm;
 pub use given_name::{GivenId, GivenLabel, GivenNameTooLong, MAX_GIVEN_NAME};
 pub use ids::{
     ClientProcess, ClusterId, IdempotencyKey, KeyId, ObjectId, QuorumTokenId, SessionHandle,
@@ -49,6 +52,7 @@ pub use secret::Secret;
 pub use session::{Role, UnixMillis};
 pub use sign_algorithm::{HashAlgorithm, SignAlgorithm};
 pub use usage_option::UsageOption;
+pub use wrap_algorithm::{AES_KW_PKCS5, Oaep, WrapAlgorithm};
 
 /// The former name of [`AuditDescription`].
 #[deprecated(note = "renamed to `AuditDescription`")]

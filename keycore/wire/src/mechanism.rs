@@ -53,11 +53,8 @@ hashes! {
     Sha512 = "sha512", 64;
 }
 
-// The hashes accepted by mechanisms that don't accept all of them.
+/// The hashes of RSA signatures. [`SignAlgorithm`](crate::SignAlgorithm) has the others.
 const RSA_SIGNATURE_HASHES: [Hash; 3] = [Hash::Sha256, Hash::Sha384, Hash::Sha512];
-const RSA_OAEP_HASHES: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512];
-const COUNTER_KDF_HASHES: [Hash; 4] = [Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512];
-const HKDF_HASHES: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512];
 
 impl fmt::Display for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -234,7 +231,7 @@ pub enum CipherMechanism<'a> {
     },
     /// RSAES-OAEP (RFC 8017, section 7.1), MGF1 with the same hash.
     RsaOaep {
-        /// The hash function. SHA-224 is not supported.
+        /// The hash function.
         hash: Hash,
         /// The label, usually empty.
         #[serde(borrow, with = "serde_bytes")]
@@ -268,8 +265,7 @@ impl CipherMechanism<'_> {
             Self::AesEcb | Self::AesCtr | Self::AesCbc | Self::AesCbcPad | Self::AesGcm { .. } => {
                 key.is_aes()
             }
-            Self::RsaOaep { hash, .. } => key.is_rsa() && RSA_OAEP_HASHES.contains(&hash),
-            Self::RsaPkcs1 => key.is_rsa(),
+            Self::RsaOaep { .. } | Self::RsaPkcs1 => key.is_rsa(),
         }
     }
 
@@ -315,7 +311,7 @@ pub enum DeriveMechanism<'a> {
         info: &'a [u8],
     },
     /// The KDF of SP 800-108 in counter mode with HMAC. A counter of 32 bits precedes the fixed
-    /// input. SHA-1 is not supported.
+    /// input.
     CounterKdf {
         /// The hash function of HMAC.
         hash: Hash,
@@ -323,7 +319,7 @@ pub enum DeriveMechanism<'a> {
         #[serde(borrow, with = "serde_bytes")]
         fixed_input: &'a [u8],
     },
-    /// HKDF (RFC 5869). SHA-224 is not supported.
+    /// HKDF (RFC 5869).
     Hkdf {
         /// The hash function of HMAC.
         hash: Hash,
@@ -356,12 +352,7 @@ impl DeriveMechanism<'_> {
             Self::Ecdh { .. } | Self::EcdhX963 { .. } => {
                 key.is_ec() && key != KeyAlgorithm::Secp256k1
             }
-            Self::CounterKdf { hash, .. } => {
-                key.class() == KeyClass::SecretKey && COUNTER_KDF_HASHES.contains(&hash)
-            }
-            Self::Hkdf { hash, .. } => {
-                key.class() == KeyClass::SecretKey && HKDF_HASHES.contains(&hash)
-            }
+            Self::CounterKdf { .. } | Self::Hkdf { .. } => key.class() == KeyClass::SecretKey,
         }
     }
 
@@ -386,10 +377,9 @@ impl fmt::Display for DeriveMechanism<'_> {
 /// A key wrapping algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WrapMechanism {
-    /// AES key wrap (RFC 3394): AES-128 and AES-256, for keys of a multiple of 8 bytes, 16 at
-    /// least.
+    /// AES key wrap (RFC 3394), for keys of a multiple of 8 bytes, 16 at least.
     AesKw,
-    /// AES key wrap with padding (RFC 5649): AES-128 and AES-256, for keys of any length.
+    /// AES key wrap with padding (RFC 5649), for keys of any length.
     AesKwp,
     /// AES-GCM. The wrapped key begins with the nonce of 12 bytes and ends with the tag.
     AesGcm,
@@ -411,11 +401,8 @@ impl WrapMechanism {
     /// Whether keys of this algorithm can wrap others with it.
     pub fn supports_key(self, key: KeyAlgorithm) -> bool {
         match self {
-            Self::AesKw | Self::AesKwp => key.is_aes() && key != KeyAlgorithm::Aes192,
-            Self::AesGcm => key.is_aes(),
-            Self::RsaOaep(hash) | Self::RsaAes(hash) => {
-                key.is_rsa() && RSA_OAEP_HASHES.contains(&hash)
-            }
+            Self::AesKw | Self::AesKwp | Self::AesGcm => key.is_aes(),
+            Self::RsaOaep(_) | Self::RsaAes(_) => key.is_rsa(),
         }
     }
 
@@ -429,11 +416,8 @@ impl WrapMechanism {
 impl FromStr for WrapMechanism {
     type Err = String;
 
-    /// Accepts only mechanisms that some key supports.
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_supported =
-            |mechanism: &Self| KeyAlgorithm::all().any(|key| mechanism.supports_key(key));
-        find_by_name(Self::all().filter(is_supported), |mechanism| mechanism.to_string(), text)
+        find_by_name(Self::all(), |mechanism| mechanism.to_string(), text)
     }
 }
 
@@ -476,9 +460,7 @@ mod tests {
             assert_eq!(mechanism.name().parse(), Ok(mechanism));
         }
         for mechanism in WrapMechanism::all() {
-            let parsed = mechanism.to_string().parse();
-            let is_offered = KeyAlgorithm::all().any(|key| mechanism.supports_key(key));
-            assert_eq!(parsed.ok(), is_offered.then_some(mechanism), "{mechanism}");
+            assert_eq!(mechanism.to_string().parse(), Ok(mechanism));
         }
         assert!(
             "rsa-pss-md5".parse::<SignMechanism>().is_err()

@@ -104,6 +104,21 @@ pub enum SignAlgorithm {
     Hmac(HashAlgorithm),
     /// AES-CMAC, not truncated.
     AesCmac,
+    /// RSASSA-PSS whose MGF1 has its own hash function. Otherwise as `RsaPss`.
+    RsaPssMgf1 {
+        /// The hash function of the message.
+        hash: HashAlgorithm,
+        /// Length of the salt, in bytes.
+        salt_len: u16,
+        /// The hash function of MGF1.
+        mgf1: HashAlgorithm,
+    },
+    /// Ed25519ctx (RFC 8032). The data begins with a context of this length, which is not 0.
+    Ed25519Ctx(u8),
+    /// Ed25519ph (RFC 8032). The data begins with a context of this length.
+    Ed25519Ph(u8),
+    /// ML-DSA, pure. The data begins with a context of this length.
+    MlDsaCtx(u8),
 }
 
 impl SignAlgorithm {
@@ -117,7 +132,11 @@ impl SignAlgorithm {
             Self::RsaPss { hash, salt_len } if usize::from(salt_len) == hash.digest_len() => {
                 rsa(SignMechanism::RsaPss(hash.basic()?))
             }
-            Self::RsaPss { .. } => None,
+            Self::RsaPss { .. }
+            | Self::RsaPssMgf1 { .. }
+            | Self::Ed25519Ctx(_)
+            | Self::Ed25519Ph(_)
+            | Self::MlDsaCtx(_) => None,
             Self::Ecdsa(hash, encoding) => Some(SignMechanism::Ecdsa(hash.basic()?, encoding)),
             Self::Ed25519 => Some(SignMechanism::Ed25519),
             Self::MlDsa => Some(SignMechanism::MlDsa),
@@ -129,10 +148,12 @@ impl SignAlgorithm {
     /// Whether keys of this algorithm can sign with it.
     pub fn supports_key(self, key: KeyAlgorithm) -> bool {
         match self {
-            Self::RsaPkcs1(_) | Self::RsaPss { .. } => key.is_rsa(),
+            Self::RsaPkcs1(_) | Self::RsaPss { .. } | Self::RsaPssMgf1 { .. } => key.is_rsa(),
             Self::Ecdsa(..) => key.is_ec(),
-            Self::Ed25519 => key == KeyAlgorithm::Ed25519,
-            Self::MlDsa => key.is_ml_dsa(),
+            Self::Ed25519 | Self::Ed25519Ctx(_) | Self::Ed25519Ph(_) => {
+                key == KeyAlgorithm::Ed25519
+            }
+            Self::MlDsa | Self::MlDsaCtx(_) => key.is_ml_dsa(),
             Self::Hmac(_) => matches!(key, KeyAlgorithm::GenericSecret(_)),
             Self::AesCmac => key.is_aes(),
         }
@@ -141,8 +162,25 @@ impl SignAlgorithm {
     /// Returns the hash of an RSA or ECDSA signature, whose digest the caller may compute.
     pub fn prehash(self) -> Option<HashAlgorithm> {
         match self {
-            Self::RsaPkcs1(hash) | Self::RsaPss { hash, .. } | Self::Ecdsa(hash, _) => Some(hash),
-            Self::Ed25519 | Self::MlDsa | Self::Hmac(_) | Self::AesCmac => None,
+            Self::RsaPkcs1(hash)
+            | Self::RsaPss { hash, .. }
+            | Self::RsaPssMgf1 { hash, .. }
+            | Self::Ecdsa(hash, _) => Some(hash),
+            Self::Ed25519
+            | Self::Ed25519Ctx(_)
+            | Self::Ed25519Ph(_)
+            | Self::MlDsa
+            | Self::MlDsaCtx(_)
+            | Self::Hmac(_)
+            | Self::AesCmac => None,
+        }
+    }
+
+    /// Returns the length of the context at the start of the data, if the algorithm has one.
+    pub fn context_len(self) -> Option<usize> {
+        match self {
+            Self::Ed25519Ctx(len) | Self::Ed25519Ph(len) | Self::MlDsaCtx(len) => Some(len.into()),
+            _ => None,
         }
     }
 
@@ -162,6 +200,12 @@ impl fmt::Display for SignAlgorithm {
             Self::MlDsa => SignMechanism::MlDsa.fmt(f),
             Self::Hmac(hash) => write!(f, "hmac-{hash}"),
             Self::AesCmac => SignMechanism::AesCmac.fmt(f),
+            Self::RsaPssMgf1 { hash, salt_len, mgf1 } => {
+                write!(f, "rsa-pss-{hash}-salt-{salt_len}-mgf1-{mgf1}")
+            }
+            Self::Ed25519Ctx(len) => write!(f, "ed25519-context-{len}"),
+            Self::Ed25519Ph(len) => write!(f, "ed25519-ph-context-{len}"),
+            Self::MlDsaCtx(len) => write!(f, "ml-dsa-context-{len}"),
         }
     }
 }

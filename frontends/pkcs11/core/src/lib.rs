@@ -38,6 +38,7 @@ mod vendor;
 pub use config::single_user::SingleUserLogins;
 pub use fault::{Fault, Result};
 pub use level::Level;
+pub use mechanism::counter_kdf::{CounterKdf, KdfInput};
 pub use mechanism::table::MechanismInfo;
 pub use mechanism::{Mechanism, MessageParameter, Parameter};
 pub use module::{Module, SessionInfo, TokenInfo};

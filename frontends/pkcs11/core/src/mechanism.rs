@@ -3,7 +3,9 @@
 use cryptoki_sys::{CK_MECHANISM_TYPE, CK_ULONG};
 
 pub(crate) mod allowed;
+pub(crate) mod counter_kdf;
 mod keys;
+pub(crate) mod parameters;
 pub(crate) mod table;
 
 /// A mechanism with its parameter.
@@ -80,7 +82,8 @@ pub enum Parameter {
         /// The context.
         info: Vec<u8>,
     },
-    /// `CK_SP800_108_KDF_PARAMS`, with a counter of 32 bits before the fixed input.
+    /// `CK_SP800_108_KDF_PARAMS`, with a counter of 32 bits before the fixed input. Other layouts
+    /// are a [`CounterKdf`](crate::CounterKdf).
     CounterKdf {
         /// The pseudorandom function, as `CKM_…`.
         function: CK_MECHANISM_TYPE,

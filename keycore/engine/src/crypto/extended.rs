@@ -3,13 +3,14 @@
 use std::borrow::Cow;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use keycore_evp::Failed;
 use keycore_wire::{HashAlgorithm, KeyAlgorithm, MAX_CRYPTO_INPUT, SignAlgorithm, SignMechanism};
 
 use crate::crypto::material::Material;
 use crate::crypto::public_key::{PublicKey, PublicKeyKind};
 use crate::crypto::signature::{digest_of, reject_prehashed, wrong_signature};
-use crate::crypto::{bad_input, mechanism, not_supported, unsupported_mechanism};
+use crate::crypto::{
+    bad_input, check_not_fips, evp_failed, mechanism, not_supported, unsupported_mechanism,
+};
 use crate::denial::Denial;
 
 /// Checks that keys of this algorithm can sign with `algorithm` in this build.
@@ -38,15 +39,18 @@ pub(crate) fn sign(
         }
         (Material::Secret(secret), SignAlgorithm::Hmac(hash)) => {
             reject_prehashed(prehashed)?;
-            keycore_evp::hmac(hash, secret.expose(), data).map_err(internal)
+            keycore_evp::hmac(hash, secret.expose(), data).map_err(evp_failed)
         }
         (
             Material::Private(private),
-            SignAlgorithm::RsaPkcs1(hash) | SignAlgorithm::RsaPss { hash, .. },
+            SignAlgorithm::RsaPkcs1(hash)
+            | SignAlgorithm::RsaPss { hash, .. }
+            | SignAlgorithm::RsaPssMgf1 { hash, .. },
         ) => {
             let max_salt_len =
                 private.modulus_len().unwrap_or(0).saturating_sub(hash.digest_len() + 2);
-            if let SignAlgorithm::RsaPss { salt_len, .. } = algorithm
+            if let SignAlgorithm::RsaPss { salt_len, .. }
+            | SignAlgorithm::RsaPssMgf1 { salt_len, .. } = algorithm
                 && usize::from(salt_len) > max_salt_len
             {
                 let detail =
@@ -54,7 +58,12 @@ pub(crate) fn sign(
                 return Err(bad_input(detail));
             }
             let digest = digest(hash, prehashed, data)?;
-            keycore_evp::rsa_sign(&private.to_pkcs8()?, algorithm, &digest).map_err(internal)
+            keycore_evp::rsa_sign(&private.to_pkcs8()?, algorithm, &digest).map_err(evp_failed)
+        }
+        (Material::Private(private), _) if algorithm.context_len().is_some() => {
+            check_context(algorithm, prehashed, data)?;
+            keycore_evp::sign_with_context(&private.to_pkcs8()?, algorithm, data)
+                .map_err(evp_failed)
         }
         _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
     }
@@ -79,8 +88,8 @@ pub(crate) fn for_device(
             Ok((basic, true, digest(hash, prehashed, data)?.into()))
         }
         (None, _) => Err(not_supported(format!(
-            "a key in a device has no {algorithm}: use SHA-256, SHA-384 or SHA-512, and a PSS \
-             salt that is as long as the hash"
+            "a key in a device has no {algorithm}: use SHA-256, SHA-384 or SHA-512, also for \
+             MGF1, a PSS salt that is as long as the hash, and no context"
         ))),
     }
 }
@@ -111,7 +120,9 @@ pub(crate) fn verify(
         // `mechanism::verify` would accept any salt length, except in the FIPS build.
         (
             PublicKeyKind::Rsa,
-            SignAlgorithm::RsaPkcs1(hash) | SignAlgorithm::RsaPss { hash, .. },
+            SignAlgorithm::RsaPkcs1(hash)
+            | SignAlgorithm::RsaPss { hash, .. }
+            | SignAlgorithm::RsaPssMgf1 { hash, .. },
             _,
         ) if !cfg!(feature = "fips") => {
             let digest = digest(hash, prehashed, data)?;
@@ -123,26 +134,36 @@ pub(crate) fn verify(
             let basic = SignMechanism::Ecdsa(hash.with_same_len(), encoding);
             mechanism::verify(&public, basic, true, &digest(hash, prehashed, data)?, signature)
         }
+        _ if algorithm.context_len().is_some() => {
+            check_context(algorithm, prehashed, data)?;
+            keycore_evp::verify_with_context(spki, algorithm, data, signature)
+                .map_err(|_| wrong_signature())
+        }
         _ => Err(not_supported(format!("this key has no {algorithm}"))),
     }
 }
 
 /// Refuses algorithms that would run outside the FIPS module in the FIPS build.
 fn check_build(algorithm: SignAlgorithm) -> Result<(), Denial> {
-    if cfg!(feature = "fips") && algorithm.basic().is_none() {
-        return Err(not_supported(format!("the FIPS build has no {algorithm}")));
+    algorithm.basic().map_or_else(|| check_not_fips(algorithm), |_| Ok(()))
+}
+
+/// Checks that `data` is a context and a message.
+fn check_context(algorithm: SignAlgorithm, prehashed: bool, data: &[u8]) -> Result<(), Denial> {
+    reject_prehashed(prehashed)?;
+    if algorithm == SignAlgorithm::Ed25519Ctx(0) {
+        return Err(bad_input("Ed25519ctx requires a context"));
+    }
+    if algorithm.context_len() > Some(data.len()) {
+        return Err(bad_input("the data is shorter than its context"));
     }
     Ok(())
 }
 
 fn digest(hash: HashAlgorithm, prehashed: bool, data: &[u8]) -> Result<Vec<u8>, Denial> {
     match prehashed {
-        false => keycore_evp::digest(hash, data).map_err(internal),
+        false => keycore_evp::digest(hash, data).map_err(evp_failed),
         true if data.len() == hash.digest_len() => Ok(data.to_vec()),
         true => Err(bad_input(format!("a digest of {hash} has {} bytes", hash.digest_len()))),
     }
-}
-
-fn internal(_: Failed) -> Denial {
-    Denial::internal("a call into AWS-LC failed")
 }

@@ -1,5 +1,5 @@
-//! Cryptographic mechanisms, implemented with aws-lc-rs. Callers must already have checked that the
-//! user may use the key.
+//! Cryptographic mechanisms, implemented with aws-lc-rs or, where it lacks a parameter, with
+//! `keycore-evp`. Callers must already have checked that the user may use the key.
 
 mod cipher;
 mod derive;
@@ -12,7 +12,9 @@ mod wrap;
 use keycore_wire::{CipherMechanism, KeyAlgorithm, RefusalCode, SignMechanism};
 
 use crate::crypto::material::Material;
-use crate::crypto::{bad_input, hash, not_supported, unsupported_mechanism};
+use crate::crypto::{
+    bad_input, check_not_fips, evp_failed, hash, not_supported, unsupported_mechanism,
+};
 use crate::denial::Denial;
 
 pub(crate) use crate::crypto::hash::digest;
@@ -22,8 +24,9 @@ pub(crate) use cipher::{decrypt, encrypt};
 pub(crate) use derive::derive;
 pub(crate) use gcm_nonce::GcmNonces;
 pub(crate) use mac::verify_mac;
+pub(crate) use rsa_cipher::decrypt_oaep;
 pub(crate) use subkey::decrypt_request;
-pub(crate) use wrap::{pad, unpad, unwrap, wrap, wrap_for};
+pub(crate) use wrap::{unwrap, wrap, wrap_for};
 
 /// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes a MAC.
 pub(crate) fn sign(

@@ -40,6 +40,9 @@ pub(crate) fn device_for(
         Request::RotateAndKeep(rotate) if has_devices() => {
             for_rotation(engine, permission, rotate.key)
         }
+        Request::RotateAndKeepUsable(rotate) if has_devices() => {
+            for_rotation(engine, permission, rotate.key)
+        }
         Request::AddKeyVersion(add) if add.material.is_none() && has_devices() => {
             for_rotation(engine, permission, add.key)
         }

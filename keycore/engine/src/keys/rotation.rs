@@ -7,7 +7,7 @@ use keycore_store::RecordId;
 use keycore_wire::{
     AddKeyVersion, Attribute, Attributes, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeyOptions,
     KeySelector, KeyTemplate, KeyVersion, NEVER_EXPIRES, PlainKey, RefusalCode, RotateAndKeep,
-    RotateKey, UnixMillis, UserId,
+    RotateAndKeepUsable, RotateKey, UnixMillis, UserId,
 };
 
 use crate::approval::ApprovalQuery;
@@ -28,7 +28,7 @@ use crate::store::records::{KeyLifecycle, Retirement, VersionList};
 use crate::store::transaction::Transaction;
 use crate::store::user_index;
 
-/// Usages that the old key loses immediately.
+/// Usages that the old key loses immediately, unless it stays usable.
 const REVOKED_USAGES: Attributes =
     Attributes::of(&[Attribute::Sign, Attribute::Encrypt, Attribute::Wrap]);
 
@@ -45,25 +45,55 @@ pub(crate) struct RotationRequest<'a> {
     requires_local: bool,
     /// The new key; `None` generates it.
     imported: Option<&'a PlainKey>,
+    /// Usages that the old key loses.
+    revoked: Attributes,
 }
 
 impl From<&RotateKey> for RotationRequest<'_> {
     fn from(&RotateKey { idempotency_key, key, grace_secs }: &RotateKey) -> Self {
         let grace = Some(Duration::from_secs(grace_secs.into()));
-        Self { idempotency_key, key, grace, requires_local: true, imported: None }
+        Self {
+            idempotency_key,
+            key,
+            grace,
+            requires_local: true,
+            imported: None,
+            revoked: REVOKED_USAGES,
+        }
     }
 }
 
 impl From<&RotateAndKeep> for RotationRequest<'_> {
     fn from(&RotateAndKeep { idempotency_key, key }: &RotateAndKeep) -> Self {
-        Self { idempotency_key, key, grace: None, requires_local: true, imported: None }
+        Self {
+            idempotency_key,
+            key,
+            grace: None,
+            requires_local: true,
+            imported: None,
+            revoked: REVOKED_USAGES,
+        }
+    }
+}
+
+impl From<&RotateAndKeepUsable> for RotationRequest<'_> {
+    fn from(&RotateAndKeepUsable { idempotency_key, key }: &RotateAndKeepUsable) -> Self {
+        let revoked = Attributes::of(&[Attribute::Wrap]);
+        Self { idempotency_key, key, grace: None, requires_local: false, imported: None, revoked }
     }
 }
 
 impl<'a> From<&'a AddKeyVersion> for RotationRequest<'a> {
     fn from(&AddKeyVersion { idempotency_key, key, ref material }: &'a AddKeyVersion) -> Self {
         let imported = material.as_ref();
-        Self { idempotency_key, key, grace: None, requires_local: false, imported }
+        Self {
+            idempotency_key,
+            key,
+            grace: None,
+            requires_local: false,
+            imported,
+            revoked: REVOKED_USAGES,
+        }
     }
 }
 
@@ -161,7 +191,7 @@ pub(crate) fn rotate(
         }
         keys::check_quorum(txn, &public)?;
         old.key.content.shares.clone_from(&public.shares);
-        old.key.content.info.attributes = old.key.content.info.attributes.without(REVOKED_USAGES);
+        old.key.content.info.attributes = old.key.content.info.attributes.without(request.revoked);
         old.key.content.info.retired_until = Some(until);
         let names = given_names::load(txn, request.key)?;
         given_names::put(txn, &old.key.content, &GivenNames::default())?;

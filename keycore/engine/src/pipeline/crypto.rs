@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    Attribute, CipherMechanism, DataKey, Decrypt, Digest, DigestValue, Done, Encrypt,
+    Attribute, CipherMechanism, DataKey, Decrypt, DecryptOaep, Digest, DigestValue, Done, Encrypt,
     GenerateDataKey, KeyId, KeySelector, MAX_CRYPTO_INPUT, MAX_DATA_KEY, MAX_RANDOM, Plaintext,
     Random, RandomBytes, ReEncrypt, Refusal, RefusalCode, Reply, Secret, SignData, Signature,
     Signer, VerifyData,
@@ -148,6 +148,30 @@ pub(super) fn decrypt(
     let bytes = context.with_material(permission, &key, |material| {
         mechanism::decrypt_request(material, request, subkey_info)
     });
+    let bytes = bytes.map_err(|denial| with_predecessor_hint(denial, &key))?;
+    Ok(replied(Reply::Plaintext(Plaintext { bytes })))
+}
+
+/// Decrypts with RSAES-OAEP and any hash functions.
+pub(super) fn decrypt_oaep(
+    context: &Context<'_>,
+    permission: &Permission,
+    &DecryptOaep { key, oaep, data }: &DecryptOaep<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    check_length(data, MAX_CRYPTO_INPUT)?;
+    let Some(key) = context.key_with_usage(permission, key, Attribute::Decrypt, audit)? else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    if context.must_defer(&key, true, data) {
+        return Ok(OperationOutcome::Deferred(Cost::Signature));
+    }
+    if context.query.is_dry_run {
+        let any_oaep = CipherMechanism::RsaOaep { hash: oaep.hash.with_same_len(), label: &[] };
+        mechanism::check_cipher(key.info.algorithm, any_oaep)?;
+    }
+    let bytes = context
+        .with_material(permission, &key, |material| mechanism::decrypt_oaep(material, oaep, data));
     let bytes = bytes.map_err(|denial| with_predecessor_hint(denial, &key))?;
     Ok(replied(Reply::Plaintext(Plaintext { bytes })))
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    Attribute, CreateKey, DeriveKey, IdempotencyKey, KeyDetails, KeyForm, KeyId, KeyInfo,
-    KeyOptions, KeySource, KeyTemplate, MAX_WRAPPED, PlainKey, RefusalCode, Secret, UnwrapKey,
-    WrapKey, WrapMechanism, WrappedKey,
+    Attribute, CreateKey, DeriveExtended, IdempotencyKey, KeyDetails, KeyForm, KeyId, KeyInfo,
+    KeyOptions, KeySource, KeyTemplate, MAX_WRAPPED, PlainKey, RefusalCode, Secret, UnwrapExtended,
+    WrapAlgorithm, WrapMechanism, WrappedKey,
 };
 
 use super::Context;
@@ -35,10 +35,13 @@ pub(super) fn create(
     let info = match source {
         KeySource::Generate(request) => keys::generate(engine, permission, request, options, now),
         KeySource::Import(request) => keys::import(engine, permission, request, options, now),
-        KeySource::Derive(request) => derive(context, permission, request, options),
-        KeySource::Unwrap(request) => unwrap(context, permission, request, Ok, options),
+        KeySource::Derive(request) => derive(context, permission, &request.into(), options),
+        KeySource::DeriveExtended(request) => derive(context, permission, request, options),
+        KeySource::Unwrap(request) => unwrap(context, permission, &request.into(), options),
+        KeySource::UnwrapExtended(request) => unwrap(context, permission, request, options),
         KeySource::UnwrapPadded(request) if request.mechanism == WrapMechanism::AesKw => {
-            unwrap(context, permission, request, |padded| mechanism::unpad(&padded), options)
+            let request = UnwrapExtended { mechanism: WrapAlgorithm::AES_PADDED, ..request.into() };
+            unwrap(context, permission, &request, options)
         }
         _ => Err(Denial::malformed("only aes-kw is used with PKCS#5 padding")),
     }?;
@@ -49,7 +52,7 @@ pub(super) fn create(
 pub(super) fn derive(
     context: &Context<'_>,
     permission: &Permission,
-    request: &DeriveKey<'_>,
+    request: &DeriveExtended<'_>,
     options: &KeyOptions,
 ) -> Result<KeyInfo, Denial> {
     let Some(length) = request.algorithm.secret_len().filter(|length| *length >= MIN_DERIVED_LEN)
@@ -89,35 +92,35 @@ pub(super) fn derive(
     keys::store_new(context.engine, &new, material, context.now)
 }
 
-/// Wraps a key. `encode` adds any padding.
+/// Wraps `key` under the key `wrapping`.
 pub(super) fn wrap(
     context: &Context<'_>,
     permission: &Permission,
-    request: &WrapKey,
-    encode: fn(Secret) -> Secret,
+    key: KeyId,
+    wrapping: KeyId,
+    algorithm: WrapAlgorithm<'_>,
     audit: &mut AuditData,
 ) -> Result<WrappedKey, Denial> {
-    let wrapping_key = context.load_key(permission, request.wrapping, Attribute::Wrap)?;
-    let key = context.load_key_to_wrap(permission, request.key, audit)?;
+    let wrapping_key = context.load_key(permission, wrapping, Attribute::Wrap)?;
+    let key = context.load_key_to_wrap(permission, key, audit)?;
     wrapping::check_wrap(&wrapping_key.info, &key.info)?;
     restrictions::check_type(&wrapping_key.restrictions.wraps, key.info.algorithm)?;
     let query = context.query;
     let approval =
         KeyApproval::find(query, &wrapping_key.info)?.and(KeyApproval::find(query, &key.info)?);
-    let plain = encode(key.material(permission, &approval)?.to_stored()?);
-    let nonce = || locked(&context.engine.nonces).next(request.wrapping);
+    let plain = key.material(permission, &approval)?.to_stored()?;
+    let nonce = || locked(&context.engine.nonces).next(wrapping);
     let material = wrapping_key.material(permission, &approval)?;
-    let bytes = mechanism::wrap(material, request.mechanism, plain.expose(), nonce)?;
+    let bytes = mechanism::wrap(material, algorithm, plain.expose(), nonce)?;
     approval.consume_now(query)?;
     Ok(WrappedKey { bytes })
 }
 
-/// Unwraps a key and stores it. `decode` removes any padding.
+/// Unwraps a key and stores it.
 pub(super) fn unwrap(
     context: &Context<'_>,
     permission: &Permission,
-    request: &UnwrapKey<'_>,
-    decode: fn(Secret) -> Result<Secret, Denial>,
+    request: &UnwrapExtended<'_>,
     options: &KeyOptions,
 ) -> Result<KeyInfo, Denial> {
     if request.wrapped.len() > MAX_WRAPPED {
@@ -142,7 +145,6 @@ pub(super) fn unwrap(
     };
     let material = unwrapping.material(permission, &approval)?;
     let plain = mechanism::unwrap(material, request.mechanism, request.wrapped)
-        .and_then(decode)
         .map_err(|denial| with_predecessor_hint(denial, &unwrapping))?;
     let plain = match request.form {
         KeyForm::Pkcs8 => PlainKey::Pkcs8(plain),

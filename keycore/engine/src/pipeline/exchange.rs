@@ -1,9 +1,9 @@
 //! Key exchange with other parties: wrapping for their public keys, and readable ECDH secrets.
 
 use keycore_wire::{
-    AgreeSecret, Attribute, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
-    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UsageOption, UserId, WrapKey,
-    WrapKeyFor, WrapMechanism, WrapRecipient, WrappedKey,
+    AgreeExtended, Attribute, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
+    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UsageOption, UserId,
+    WrapAlgorithm, WrapKeyFor, WrapRecipient, WrappedKey,
 };
 
 use super::crypto::replied;
@@ -17,7 +17,7 @@ use crate::session::job::Cost;
 use crate::state::Engine;
 use crate::store::{user_index, user_lists};
 
-/// Wraps a key for a public key, or with PKCS#5 padding.
+/// Wraps a key for a public key, or with parameters that `WrapKey` lacks.
 pub(super) fn wrap_for(
     context: &Context<'_>,
     permission: &Permission,
@@ -26,14 +26,19 @@ pub(super) fn wrap_for(
 ) -> Result<WrappedKey, Denial> {
     match recipient {
         WrapRecipient::Rsa(spki, mechanism) => {
-            wrap_for_public_key(context, permission, key, spki, Some(mechanism), audit)
+            wrap_for_public_key(context, permission, key, spki, Some(mechanism.into()), audit)
+        }
+        WrapRecipient::RsaExtended(spki, algorithm) => {
+            wrap_for_public_key(context, permission, key, spki, Some(algorithm), audit)
         }
         WrapRecipient::RsaPkcs1(spki) => {
             wrap_for_public_key(context, permission, key, spki, None, audit)
         }
         WrapRecipient::AesPadded(wrapping) => {
-            let request = WrapKey { wrapping, key, mechanism: WrapMechanism::AesKw };
-            derived::wrap(context, permission, &request, |plain| mechanism::pad(&plain), audit)
+            derived::wrap(context, permission, key, wrapping, WrapAlgorithm::AES_PADDED, audit)
+        }
+        WrapRecipient::KeyExtended(wrapping, algorithm) => {
+            derived::wrap(context, permission, key, wrapping, algorithm, audit)
         }
         _ => Err(Denial::malformed("this recipient is not supported")),
     }
@@ -44,7 +49,7 @@ fn wrap_for_public_key(
     permission: &Permission,
     key: KeyId,
     spki: &[u8],
-    mechanism: Option<WrapMechanism>,
+    mechanism: Option<WrapAlgorithm<'_>>,
     audit: &mut AuditData,
 ) -> Result<WrappedKey, Denial> {
     let key = context.load_key_to_wrap(permission, key, audit)?;
@@ -89,7 +94,7 @@ pub(super) fn trust(
 pub(super) fn agree(
     context: &Context<'_>,
     permission: &Permission,
-    request: &AgreeSecret<'_>,
+    request: &AgreeExtended<'_>,
     audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     if !(1..=MAX_GENERIC_SECRET).contains(&request.length) {

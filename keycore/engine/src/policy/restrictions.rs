@@ -64,16 +64,23 @@ fn mechanisms(request: &Request<'_>, key: KeyId) -> Vec<String> {
         }
         Request::DeriveKey(derive) => derive.mechanism.to_string(),
         Request::AgreeSecret(agree) => agree.mechanism.to_string(),
+        Request::AgreeExtended(agree) => agree.mechanism.to_string(),
+        Request::DecryptOaep(decrypt) => decrypt.oaep.to_string(),
         Request::WrapKey(wrap) if wrap.wrapping == key => wrap.mechanism.to_string(),
         Request::WrapKey(_) => return Vec::new(),
         Request::WrapKeyFor(wrap) => match wrap.recipient {
             WrapRecipient::AesPadded(wrapping) if wrapping == key => AES_KW_PKCS5.to_owned(),
+            WrapRecipient::KeyExtended(wrapping, algorithm) if wrapping == key => {
+                algorithm.to_string()
+            }
             _ => return Vec::new(),
         },
         Request::UnwrapKey(unwrap) => unwrap.mechanism.to_string(),
         Request::CreateKey(create) => match &create.source {
             KeySource::Derive(derive) => derive.mechanism.to_string(),
             KeySource::Unwrap(unwrap) => unwrap.mechanism.to_string(),
+            KeySource::DeriveExtended(derive) => derive.mechanism.to_string(),
+            KeySource::UnwrapExtended(unwrap) => unwrap.mechanism.to_string(),
             KeySource::UnwrapPadded(_) => AES_KW_PKCS5.to_owned(),
             _ => request.name().to_owned(),
         },

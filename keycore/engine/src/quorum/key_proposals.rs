@@ -174,6 +174,7 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::UnshareKey(unshare) => changes(unshare.key),
         Request::RotateKey(rotate) => changes(rotate.key),
         Request::RotateAndKeep(rotate) => changes(rotate.key),
+        Request::RotateAndKeepUsable(rotate) => changes(rotate.key),
         Request::AddKeyVersion(add) => changes(add.key),
         Request::SetKeyState(set) => changes(set.key),
         Request::SetGivenNames(set) => changes(set.key),
@@ -198,13 +199,19 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::SignExtended(sign) => uses(sign.key),
         Request::SignUploaded(sign) => uses(sign.key),
         Request::AgreeSecret(agree) => uses(agree.key),
+        Request::AgreeExtended(agree) => uses(agree.key),
+        Request::DecryptOaep(decrypt) => uses(decrypt.key),
         Request::ChangeKey(change) => changes(change.key),
         Request::WrapKeyFor(wrap) => match wrap.recipient {
-            WrapRecipient::AesPadded(wrapping) => (vec![KeySelector::Id(wrapping)], Some(wrap.key)),
+            WrapRecipient::AesPadded(wrapping) | WrapRecipient::KeyExtended(wrapping, _) => {
+                (vec![KeySelector::Id(wrapping)], Some(wrap.key))
+            }
             _ => changes(wrap.key),
         },
         Request::CreateKey(create) => match &create.source {
             KeySource::Derive(derive) => uses(derive.key),
+            KeySource::DeriveExtended(derive) => uses(derive.key),
+            KeySource::UnwrapExtended(unwrap) => uses(unwrap.unwrapping),
             KeySource::Unwrap(unwrap) | KeySource::UnwrapPadded(unwrap) => uses(unwrap.unwrapping),
             _ => (Vec::new(), None),
         },

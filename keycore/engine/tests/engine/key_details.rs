@@ -3,12 +3,12 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use keycore_wire::{
     AgreeSecret, Attribute, Attributes, AuditContext, ChangeKey, ChangePublicReaders, CreateKey,
-    CreateObject, DeriveMechanism, GivenId, GivenLabel, Hash, HashAlgorithm, KeyAlgorithm,
-    KeyFilter, KeyForm, KeyId, KeyOptions, KeySource, KeyTemplate, KeyType, ListKeyDetails,
-    ListNamedKeys, ListPublicObjects, ObjectAttribute, ObjectClass, ObjectContent, PublicReader,
-    PublicReaders, RefusalCode, Role, RotateKey, ShareKey, SignAlgorithm, SignData, SignExtended,
-    SignMechanism, SignUploaded, UnwrapKey, UploadMessage, UsageOption, VerifyUploaded, WrapKey,
-    WrapMechanism,
+    CreateObject, DeriveAlgorithm, DeriveExtended, DeriveMechanism, GivenId, GivenLabel, Hash,
+    HashAlgorithm, KeyAlgorithm, KeyFilter, KeyForm, KeyId, KeyOptions, KeySource, KeyTemplate,
+    KeyType, ListKeyDetails, ListNamedKeys, ListPublicObjects, ObjectAttribute, ObjectClass,
+    ObjectContent, PublicReader, PublicReaders, RefusalCode, Role, RotateKey, ShareKey,
+    SignAlgorithm, SignData, SignExtended, SignMechanism, SignUploaded, UnwrapKey, UploadMessage,
+    UsageOption, VerifyUploaded, WrapAlgorithm, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient,
 };
 
 use crate::harness::{Client, World, generate, name, random_key};
@@ -54,6 +54,61 @@ fn wrapping_keys_wrap_only_the_listed_types() {
         let key = web.call(&generate(algorithm, usage, algorithm.name())).unwrap().id;
         let wrapped = web.call(&WrapKey { wrapping, key, mechanism: WrapMechanism::AesKwp });
         assert_eq!(wrapped.is_ok(), is_allowed);
+    }
+}
+
+#[test]
+fn restrictions_and_limits_apply_to_extended_parameters() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let only = |mechanism: &str| {
+        let mut options = KeyOptions::default();
+        options.restrictions.mechanisms = vec![mechanism.to_owned()];
+        options
+    };
+    let wrapping = create(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, only("aes-gcm"));
+    let usage = Attributes::SIGN.set(Attribute::Extractable, true);
+    let key = web.call(&generate(KeyAlgorithm::Aes128, usage, "wrapped")).unwrap().id;
+    let gcm = |nonce_len, tag_len| WrapAlgorithm::AesGcm { aad: b"aad", nonce_len, tag_len };
+    for (algorithm, refusal) in [
+        (gcm(12, 12), None),
+        (gcm(12, 11), Some(RefusalCode::WrongInput)),
+        (gcm(12, 17), Some(RefusalCode::WrongInput)),
+        (gcm(16, 16), Some(RefusalCode::WrongInput)),
+        (WrapAlgorithm::AesKw { iv: [1; 8], pkcs5: false }, Some(RefusalCode::MechanismNotOffered)),
+    ] {
+        let recipient = WrapRecipient::KeyExtended(wrapping, algorithm);
+        let refused = web.call(&WrapKeyFor { key, recipient }).err();
+        assert_eq!(refused.map(|refusal| refusal.code), refusal, "{algorithm:?}");
+    }
+
+    let source = KeySource::Generate(generate(KeyAlgorithm::Aes256, Attributes::DERIVE, "base"));
+    let key = web.call(&CreateKey { source, options: only("sp800-108") }).unwrap().key.info.id;
+    let counter = |prf, counter_len| DeriveAlgorithm::CounterKdf {
+        prf,
+        before: b"",
+        counter_len,
+        little_endian: false,
+        after: b"",
+    };
+    let hkdf =
+        DeriveAlgorithm::Hkdf { hash: HashAlgorithm::Sha256, extract: false, salt: b"", info: b"" };
+    for (mechanism, refusal) in [
+        (counter(SignAlgorithm::AesCmac, 0), Some(RefusalCode::WrongInput)),
+        (counter(SignAlgorithm::AesCmac, 5), Some(RefusalCode::WrongInput)),
+        (counter(SignAlgorithm::Ed25519, 1), Some(RefusalCode::WrongInput)),
+        (hkdf, Some(RefusalCode::MechanismNotOffered)),
+        (counter(SignAlgorithm::AesCmac, 1), None),
+    ] {
+        let source = KeySource::DeriveExtended(DeriveExtended {
+            idempotency_key: random_key(),
+            key,
+            mechanism,
+            algorithm: KeyAlgorithm::Aes256,
+            template: KeyTemplate::new("derived".parse().unwrap(), Attributes::SIGN),
+        });
+        let refused = web.call(&CreateKey { source, options: KeyOptions::default() }).err();
+        assert_eq!(refused.map(|refusal| refusal.code), refusal, "{mechanism:?}");
     }
 }
 

@@ -2,17 +2,19 @@
 //! approvers always remain.
 
 use keycore_wire::{
-    AgreeSecret, Attribute, AttributeChange, Attributes, AuditContext, ChangeKey, CipherMechanism,
-    CreateKey, Decrypt, DecryptInContext, DecryptWithSubkey, DeleteKey, DeriveKey, DeriveMechanism,
-    Encrypt, EncryptInContext, GenerateKey, GivenNames, Hash, HashAlgorithm, IdempotencyKey,
-    KeyAlgorithm, KeyDetails, KeyForm, KeyId, KeyInfo, KeyOptions, KeyPurpose, KeySource,
-    KeyTemplate, ListShares, Logout, MAX_OBJECT, Operation, QuorumApprove, QuorumDelete,
-    QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt,
-    ReEncryptFromSubkey, Refusal, RefusalCode, Role, RotateKey, SetAttribute, SetGivenNames,
+    AgreeExtended, AgreeSecret, Attribute, AttributeChange, Attributes, AuditContext, ChangeKey,
+    CipherMechanism, CreateKey, Decrypt, DecryptInContext, DecryptOaep, DecryptWithSubkey,
+    DeleteKey, DeriveAlgorithm, DeriveExtended, DeriveKey, DeriveMechanism, Encrypt,
+    EncryptInContext, GenerateKey, GivenNames, Hash, HashAlgorithm, IdempotencyKey, KeyAlgorithm,
+    KeyDetails, KeyForm, KeyId, KeyInfo, KeyOptions, KeyPurpose, KeySource, KeyTemplate,
+    ListShares, Logout, MAX_OBJECT, Oaep, Operation, QuorumApprove, QuorumDelete, QuorumList,
+    QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt, ReEncryptFromSubkey,
+    Refusal, RefusalCode, Role, RotateAndKeepUsable, RotateKey, SetAttribute, SetGivenNames,
     ShareKey, Sign, SignAlgorithm, SignData, SignExtended, SignInContext, SignMechanism,
     SignUploaded, SignatureScheme, Signer, StateChange, TlsSign, TlsSignTimed, UnshareKey,
-    UnwrapKey, UploadMessage, UsageOption, UserDelete, UserRemoveKey, VerifyData, VerifyInContext,
-    WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient, encode_request,
+    UnwrapExtended, UnwrapKey, UploadMessage, UsageOption, UserDelete, UserRemoveKey, VerifyData,
+    VerifyInContext, WrapAlgorithm, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient,
+    encode_request,
 };
 
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
@@ -243,6 +245,9 @@ impl Keys {
         let from = Decrypt { key, mechanism: GCM, iv: &[0; 12], data: &[0; 32] };
         match row {
             "RotateAndKeep" => body(&rotate_and_keep(self.base.id)),
+            "RotateAndKeepUsable" => {
+                body(&RotateAndKeepUsable { idempotency_key: random_key(), key: self.base.id })
+            }
             "AddKeyVersion" => body(&crate::migration::add_version(self.base.id, None)),
             "DecryptWithSubkey" => body(&DecryptWithSubkey { context, request: from, info: b"" }),
             "ReEncryptFromSubkey (of both keys)" => {
@@ -288,6 +293,14 @@ impl Keys {
             "AgreeSecret" => {
                 let mechanism = DeriveMechanism::Ecdh { peer: &self.agreement.key.spki };
                 body(&AgreeSecret { key: self.agreement.key.info.id, mechanism, length: 32 })
+            }
+            "AgreeExtended" => {
+                let mechanism = DeriveAlgorithm::EcdhRightmost { peer: &self.agreement.key.spki };
+                body(&AgreeExtended { key: self.agreement.key.info.id, mechanism, length: 16 })
+            }
+            "DecryptOaep" => {
+                let oaep = Oaep::new(HashAlgorithm::Sha256, HashAlgorithm::Sha1, b"");
+                body(&DecryptOaep { key: self.cipher.id, oaep, data: &[0; 32] })
             }
             "ChangeKey" => {
                 let mut change = ChangeKey::new(key);
@@ -351,7 +364,60 @@ fn key_operations_need_approvals_as_documented() {
             );
         }
     }
-    assert_eq!(documented.len(), 37);
+    assert_eq!(documented.len(), 40);
+}
+
+#[test]
+fn an_approval_covers_the_parameters_of_a_wrap_or_derivation() {
+    let fixture = Fixture::new();
+    fixture.replica.client_of("root").create_user("dan", Role::CryptoUser).unwrap();
+    let mut web = fixture.replica.client_of("web");
+    let keys = Keys::new(&mut web, 2, 2);
+    let gcm = |aad| WrapAlgorithm::AesGcm { aad, nonce_len: 12, tag_len: 12 };
+    let template = |label: &str| KeyTemplate::new(label.parse().unwrap(), Attributes::SIGN);
+    let create = |source| CreateKey { source, options: KeyOptions::default() };
+
+    let wrap = |aad| WrapKeyFor {
+        key: keys.secret.id,
+        recipient: WrapRecipient::KeyExtended(keys.wrapping.id, gcm(aad)),
+    };
+    fixture.get_approval(&mut web, &wrap(b"approved"));
+    assert_eq!(web.refused(&wrap(b"another!")), REQUIRED);
+    let wrapped = web.call(&wrap(b"approved")).unwrap().bytes;
+
+    let unwrap = |aad| {
+        create(KeySource::UnwrapExtended(UnwrapExtended {
+            idempotency_key: random_key(),
+            unwrapping: keys.wrapping.id,
+            mechanism: gcm(aad),
+            form: KeyForm::GenericSecret,
+            wrapped: &wrapped,
+            template: template("unwrapped"),
+        }))
+    };
+    fixture.get_approval(&mut web, &unwrap(b"approved"));
+    assert_eq!(web.refused(&unwrap(b"another!")), REQUIRED);
+    web.call(&unwrap(b"approved")).unwrap();
+
+    let derive = |little_endian| {
+        let prf = SignAlgorithm::Hmac(HashAlgorithm::Sha256);
+        create(KeySource::DeriveExtended(DeriveExtended {
+            idempotency_key: random_key(),
+            key: keys.base.id,
+            mechanism: DeriveAlgorithm::CounterKdf {
+                prf,
+                before: b"a",
+                counter_len: 2,
+                little_endian,
+                after: b"b",
+            },
+            algorithm: KeyAlgorithm::GenericSecret(32),
+            template: template("derived"),
+        }))
+    };
+    fixture.get_approval(&mut web, &derive(true));
+    assert_eq!(web.refused(&derive(false)), REQUIRED);
+    web.call(&derive(true)).unwrap();
 }
 
 #[test]

@@ -6,8 +6,8 @@ use keycore_store::Kind;
 use keycore_wire::{
     Attribute, AttributeChange, Attributes, CipherMechanism, Ciphertext, Decrypt, DeleteKey,
     Encrypt, FindKey, KeyAlgorithm, KeyId, KeySelector, KeyVersions, ListKeyVersions,
-    MAX_KEY_VERSIONS, RefusalCode, Role, RotateAndKeep, RotateKey, SetAttribute, ShareKey,
-    StateChange, UnshareKey, ZeroizeKeys,
+    MAX_KEY_VERSIONS, RefusalCode, Role, RotateAndKeep, RotateAndKeepUsable, RotateKey,
+    SetAttribute, ShareKey, StateChange, UnshareKey, ZeroizeKeys,
 };
 
 use crate::harness::{Client, World, name, random_key};
@@ -76,6 +76,26 @@ fn old_ciphertexts_decrypt_after_ten_rotations_and_two_centuries() {
     }
     let by_label = ListKeyVersions { key: KeySelector::Label("k".parse().unwrap()) };
     assert_eq!(web.call(&by_label).unwrap().current.id, all[10]);
+}
+
+#[test]
+fn only_a_version_that_was_kept_usable_still_encrypts() {
+    let (world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let retired = aes(&mut web, "k");
+    let usable = web.call(&rotate_and_keep(retired)).unwrap().id;
+    let rotate = RotateAndKeepUsable { idempotency_key: random_key(), key: usable };
+    let replaced = web.call(&rotate).unwrap().id;
+    let newest = web.call(&rotate_and_keep(replaced)).unwrap().id;
+    let mut web = world.replica(1).client_of("web");
+    web.call(&encrypt(usable)).unwrap();
+    for key in [retired, replaced] {
+        let change = AttributeChange::Set(Attribute::Encrypt, true);
+        web.call(&SetAttribute { key, change }).unwrap_err();
+        assert_eq!(web.refused(&encrypt(key)), RefusalCode::KeyNotSuitable);
+    }
+    web.call(&set(newest, StateChange::Disable)).unwrap();
+    assert_eq!(web.refused(&encrypt(usable)), RefusalCode::KeyDisabled);
 }
 
 #[test]

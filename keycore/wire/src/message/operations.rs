@@ -170,10 +170,13 @@ operations! {
     0xda AgreeSecret<'a>       safe   secret quick use     soon   -      now    - - - C - use;
     0xdb ListPublicObjects     safe   -      quick read    soon   -      lookup N P A C U -;
     0xdc ChangePublicReaders   safe   -      -     change  twice  -      change - - - C - -;
+    0xdd DecryptOaep<'a>       safe   secret quick use     soon   -      now    - - - C - use;
+    0xde AgreeExtended<'a>     safe   secret quick use     soon   -      now    - - - C - use;
 
     0xe0 AddKeyVersion         safe   secret -     change  twice  -      heavy  - - - C - manage;
     0xe1 DecryptWithSubkey<'a> safe   secret quick use     soon   -      now    - - - C - use;
     0xe2 ReEncryptFromSubkey<'a> safe secret quick use     soon   -      now    - - - C - use;
+    0xe3 RotateAndKeepUsable   safe   -      -     change  twice  -      heavy  - - - C - manage;
 }
 
 /// The static properties of an operation: its row in the table of operations.

@@ -183,6 +183,7 @@ operations! {
     AddKeyVersion (AddKeyVersion { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]), material: Some(PlainKey::Aes(secret())) }) => KeyInfo (key().into());
     DecryptWithSubkey (DecryptWithSubkey { context: CONTEXT, request: DECRYPT, info: b"info" }) => Plaintext (Plaintext { bytes: secret() });
     ReEncryptFromSubkey (ReEncryptFromSubkey { request: ReEncrypt { context: CONTEXT, from: DECRYPT, to: KeyId([0xab; 16]), mechanism: CipherMechanism::AesGcm { aad: b"other" } }, info: b"info" }) => Ciphertext (Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] });
+    RotateAndKeepUsable (RotateAndKeepUsable { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]) }) => KeyInfo (key().into());
     SelfTest (SelfTest) => SelfTestReport (self_test_report());
     ListMachines (ListMachines) => MachineList (machine_list());
     StoreHealth (StoreHealth) => StoreStatus (store_status());
@@ -222,6 +223,8 @@ operations! {
     AgreeSecret (AgreeSecret { key: KeyId([0xaa; 16]), mechanism: DeriveMechanism::Ecdh { peer: &[4, 1, 2] }, length: 32 }) => Plaintext (Plaintext { bytes: secret() });
     ListPublicObjects (ListPublicObjects { user: "web".parse().unwrap(), of_key_pairs: false, id: Some(given_id()), label: None, after: None }) => PublicObjectPage (PublicObjectPage { keys: Vec::new(), objects: vec![object()], next: None });
     ChangePublicReaders (ChangePublicReaders { add: readers(None), remove: PublicReaders::default() }) => PublicReaders (readers(Some(0)));
+    DecryptOaep (DecryptOaep { key: KeyId([0xaa; 16]), oaep: Oaep::new(HashAlgorithm::Sha256, HashAlgorithm::Sha1, b"label"), data: &[1, 2, 3, 4] }) => Plaintext (Plaintext { bytes: secret() });
+    AgreeExtended (AgreeExtended { key: KeyId([0xaa; 16]), mechanism: DeriveAlgorithm::EcdhRightmost { peer: &[4, 1, 2] }, length: 16 }) => Plaintext (Plaintext { bytes: secret() });
 }
 
 const CONTEXT: AuditContext<'_> = AuditContext {
@@ -628,7 +631,7 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
     );
     assert_eq!(
         secret_flags.iter().filter(|(_, has_secret, _)| *has_secret).count(),
-        25,
+        27,
         "samples lost their secrets"
     );
 }

@@ -6,11 +6,9 @@ use cryptoki_sys::{
     CK_FLAGS, CK_MECHANISM_TYPE, CK_ULONG, CKF_DECRYPT, CKF_DERIVE, CKF_DIGEST, CKF_EC_F_P,
     CKF_EC_OID, CKF_EC_UNCOMPRESS, CKF_ENCRYPT, CKF_GENERATE, CKF_GENERATE_KEY_PAIR,
     CKF_MESSAGE_DECRYPT, CKF_MESSAGE_ENCRYPT, CKF_MESSAGE_SIGN, CKF_MESSAGE_VERIFY, CKF_SIGN,
-    CKF_UNWRAP, CKF_VERIFY, CKF_WRAP, CKG_MGF1_SHA1, CKG_MGF1_SHA3_224, CKG_MGF1_SHA3_256,
-    CKG_MGF1_SHA3_384, CKG_MGF1_SHA3_512, CKG_MGF1_SHA224, CKG_MGF1_SHA256, CKG_MGF1_SHA384,
-    CKG_MGF1_SHA512, CKM_AES_CBC, CKM_AES_CBC_PAD, CKM_AES_CMAC, CKM_AES_CMAC_GENERAL, CKM_AES_CTR,
-    CKM_AES_ECB, CKM_AES_GCM, CKM_AES_KEY_GEN, CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP,
-    CKM_AES_KEY_WRAP_PAD, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EC_KEY_PAIR_GEN,
+    CKF_UNWRAP, CKF_VERIFY, CKF_WRAP, CKM_AES_CBC, CKM_AES_CBC_PAD, CKM_AES_CMAC,
+    CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_ECB, CKM_AES_GCM, CKM_AES_KEY_GEN, CKM_AES_KEY_WRAP,
+    CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EC_KEY_PAIR_GEN,
     CKM_ECDH1_COFACTOR_DERIVE, CKM_ECDH1_DERIVE, CKM_ECDSA, CKM_ECDSA_SHA1, CKM_ECDSA_SHA3_224,
     CKM_ECDSA_SHA3_256, CKM_ECDSA_SHA3_384, CKM_ECDSA_SHA3_512, CKM_ECDSA_SHA224, CKM_ECDSA_SHA256,
     CKM_ECDSA_SHA384, CKM_ECDSA_SHA512, CKM_EDDSA, CKM_GENERIC_SECRET_KEY_GEN, CKM_HKDF_DERIVE,
@@ -142,6 +140,8 @@ const fn wrap(mechanism: WrapMechanism) -> Capability {
     Wrap(Wrapping::Basic(mechanism))
 }
 
+const GCM: &[Capability] =
+    &[Encrypt(CipherMechanism::AesGcm { aad: &[] }), wrap(WrapMechanism::AesGcm)];
 const HKDF: Capability = Derive(DeriveMechanism::Hkdf { hash: Hash::Sha256, salt: &[], info: &[] });
 const COUNTER_KDF: Capability =
     Derive(DeriveMechanism::CounterKdf { hash: Hash::Sha256, fixed_input: &[] });
@@ -200,7 +200,7 @@ static TABLE: &[Entry] = &[
     row!(CKM_ML_DSA_KEY_PAIR_GEN, MlDsa, &[GenerateKeyPair]),
     row!(CKM_ML_DSA, MlDsa, &[Sign(SignAlgorithm::MlDsa, Input::Raw)]),
     row!(CKM_AES_KEY_GEN, Aes, &[GenerateKey]),
-    row!(CKM_AES_GCM, Aes, &[Encrypt(CipherMechanism::AesGcm { aad: &[] })]),
+    row!(CKM_AES_GCM, Aes, GCM),
     row!(CKM_AES_CBC_PAD, Aes, &[Encrypt(CipherMechanism::AesCbcPad)]),
     row!(CKM_AES_CBC, Aes, &[Encrypt(CipherMechanism::AesCbc)]),
     row!(CKM_AES_CTR, Aes, &[Encrypt(CipherMechanism::AesCtr)]),
@@ -241,10 +241,7 @@ static TABLE: &[Entry] = &[
     row!(CKM_SHA3_256, None, &[Digest(Sha3_256)]),
     row!(CKM_SHA3_384, None, &[Digest(Sha3_384)]),
     row!(CKM_SHA3_512, None, &[Digest(Sha3_512)]),
-    row!(CKM_CLOUDHSM_AES_GCM, Aes, &[
-        Encrypt(CipherMechanism::AesGcm { aad: &[] }),
-        wrap(WrapMechanism::AesGcm),
-    ]),
+    row!(CKM_CLOUDHSM_AES_GCM, Aes, GCM),
     row!(CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD, Aes, &[wrap(WrapMechanism::AesKw)]),
     row!(CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD, Aes, &[Wrap(Wrapping::AesPadded)]),
     row!(CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD, Aes, &[wrap(WrapMechanism::AesKwp)]),
@@ -314,45 +311,16 @@ pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<HashAlgorithm> {
     }
 }
 
-/// Like [`hash`], but also checks that the mask generation function uses the same hash.
+/// Returns the pseudorandom function for a constant such as `CKM_SHA256_HMAC`.
 ///
 /// # Errors
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
-pub(crate) fn hash_with_mgf(kind: CK_MECHANISM_TYPE, mgf: CK_ULONG) -> Result<HashAlgorithm> {
-    let mgf_hash = match mgf {
-        CKG_MGF1_SHA1 => Some(Sha1),
-        CKG_MGF1_SHA224 => Some(Sha224),
-        CKG_MGF1_SHA256 => Some(Sha256),
-        CKG_MGF1_SHA384 => Some(Sha384),
-        CKG_MGF1_SHA512 => Some(Sha512),
-        CKG_MGF1_SHA3_224 => Some(Sha3_224),
-        CKG_MGF1_SHA3_256 => Some(Sha3_256),
-        CKG_MGF1_SHA3_384 => Some(Sha3_384),
-        CKG_MGF1_SHA3_512 => Some(Sha3_512),
-        _ => None,
-    };
-    let hash = hash(kind)?;
-    mgf_hash.filter(|mgf_hash| *mgf_hash == hash).ok_or_else(|| {
-        invalid_parameter("the mask generation function must use the same hash as the mechanism")
-    })
-}
-
-/// Returns the hash of a pseudorandom function such as `CKM_SHA256_HMAC`.
-///
-/// # Errors
-///
-/// `CKR_MECHANISM_PARAM_INVALID`.
-pub(crate) fn hmac_hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
+pub(crate) fn pseudorandom_function(kind: CK_MECHANISM_TYPE) -> Result<SignAlgorithm> {
     match capabilities(kind) {
-        Ok([Sign(Hmac(hash), Input::Raw)]) => without_sha3(*hash),
-        _ => Err(invalid_parameter("the pseudorandom function must be HMAC with SHA-2")),
+        Ok([Sign(mac @ (Hmac(_) | SignAlgorithm::AesCmac), Input::Raw)]) => Ok(*mac),
+        _ => Err(invalid_parameter("the pseudorandom function must be HMAC or CKM_AES_CMAC")),
     }
-}
-
-/// Refuses SHA-3, which only signatures, MACs and digests support.
-pub(crate) fn without_sha3(hash: HashAlgorithm) -> Result<Hash> {
-    hash.basic().ok_or_else(|| invalid_parameter("this mechanism does not support SHA-3"))
 }
 
 pub(crate) fn invalid_parameter(reason: impl Into<Cow<'static, str>>) -> Fault {

@@ -6,11 +6,11 @@
 
 use cryptoki_sys::{
     CK_ULONG, CKR_DATA_LEN_RANGE, CKR_ENCRYPTED_DATA_LEN_RANGE, CKR_KEY_FUNCTION_NOT_PERMITTED,
-    CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID,
+    CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_INVALID,
 };
 use keycore_wire::{
-    Attribute, CipherMechanism, Ciphertext, Decrypt, Encrypt, Hash, HashAlgorithm, KeyAlgorithm,
-    KeyId, MAX_CRYPTO_INPUT, SignAlgorithm,
+    Attribute, CipherMechanism, Ciphertext, Decrypt, DecryptOaep, Encrypt, HashAlgorithm,
+    KeyAlgorithm, KeyId, MAX_CRYPTO_INPUT, Oaep, SignAlgorithm,
 };
 use zeroize::Zeroizing;
 
@@ -20,6 +20,7 @@ use super::gcm::{Gcm, NONCE_LEN, TAG_LEN};
 use super::public_key::PublicKey;
 use super::signature::signature_len;
 use crate::fault::{Fault, Result};
+use crate::mechanism::parameters::{self, MAX_AAD_LEN};
 use crate::mechanism::table::{self, Capability, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
@@ -35,9 +36,6 @@ pub(super) const TAG_BITS: CK_ULONG = 128;
 /// Maximum data per request, in bytes. It leaves space for the partial block that CTR resends.
 const MAX_REQUEST_LEN: usize = MAX_CRYPTO_INPUT - BLOCK_LEN;
 
-/// Maximum length of the AAD or OAEP label, in bytes, so that it fits in a request with the data.
-const MAX_AAD_LEN: usize = 32 * 1024;
-
 /// Maximum length of the plaintext of AES-GCM, in bytes. It is held in memory.
 const MAX_GCM_LEN: usize = 1 << 30;
 
@@ -48,6 +46,8 @@ pub(crate) struct Cipher {
     mode: Mode,
     /// Whether the ciphertext starts with the IV, as in CloudHSM's variant of AES-GCM.
     has_iv_prefix: bool,
+    /// Length of the tag in `Mode::Gcm`, in bytes. Only CloudHSM's variant shortens it.
+    tag_len: u8,
     /// Whether a part has been added.
     is_multi_part: bool,
     /// Input that is buffered until its block is complete, or until the end.
@@ -88,9 +88,9 @@ enum Mode {
     },
     /// AES-GCM over the engine's AES-CTR, for a given IV or a nonstandard IV or tag length.
     GcmOverCtr(Gcm),
-    /// OAEP with this hash, or PKCS#1 v1.5 padding for `None`.
+    /// OAEP with this hash and that of MGF1, or PKCS#1 v1.5 padding for `None`.
     Rsa {
-        hash: Option<Hash>,
+        hashes: Option<[HashAlgorithm; 2]>,
         label: Vec<u8>,
     },
 }
@@ -147,20 +147,18 @@ impl Cipher {
             Fault::new(CKR_MECHANISM_INVALID, reason)
         })?;
         let has_iv_prefix = mechanism.kind == CKM_CLOUDHSM_AES_GCM;
+        let mut tag_len = TAG_LEN as u8;
         let mode = match &mechanism.parameter {
-            Parameter::Gcm { additional, tag_bits: TAG_BITS, .. } if has_iv_prefix => {
+            Parameter::Gcm { additional, tag_bits, .. } if has_iv_prefix => {
+                tag_len = parameters::gcm_tag_len(*tag_bits)?;
                 Mode::Gcm { nonce: Vec::new(), aad: additional.clone() }
             }
             _ if has_iv_prefix => {
                 return Err(invalid_parameter(
-                    "CKM_CLOUDHSM_AES_GCM requires CK_GCM_PARAMS with a 128-bit tag",
+                    "CKM_CLOUDHSM_AES_GCM requires CK_GCM_PARAMS whose pIv is NULL",
                 ));
             }
-            parameter => Mode::new(direction, cipher, parameter)?,
-        };
-        let cipher = match mode {
-            Mode::Rsa { hash: Some(hash), .. } => CipherMechanism::RsaOaep { hash, label: &[] },
-            _ => cipher,
+            _ => Mode::new(direction, cipher, mechanism)?,
         };
         let object = key;
         let key = CipherKey::new(direction, cipher, key)?;
@@ -170,6 +168,7 @@ impl Cipher {
             key,
             mode,
             has_iv_prefix,
+            tag_len,
             is_multi_part: false,
             buffered: SecretBuffer::default(),
         })
@@ -359,24 +358,31 @@ impl Cipher {
     /// Processes the complete input of a non-streaming mechanism.
     fn process_buffered(&self, engine: &impl Engine, data: &[u8]) -> Result<CipherOutput> {
         check_length(data.len(), self.max_input_len())?;
-        let mechanism = match &self.mode {
+        let oaep = match &self.mode {
             Mode::GcmOverCtr(gcm) => return self.gcm_over_ctr(engine, gcm, data),
             Mode::Gcm { aad, .. } if self.has_iv_prefix => {
                 return self.gcm_with_iv_prefix(engine, aad, data);
             }
             Mode::Gcm { nonce, aad } => return self.gcm(engine, nonce, aad, data),
-            Mode::Rsa { hash: Some(hash), label } => {
-                check_length(label.len(), MAX_AAD_LEN)?;
-                CipherMechanism::RsaOaep { hash: *hash, label }
-            }
-            _ => CipherMechanism::RsaPkcs1,
+            Mode::Rsa { hashes: Some([hash, mgf1]), label } => Some(Oaep::new(*hash, *mgf1, label)),
+            _ => None,
         };
-        match &self.key {
-            CipherKey::Public { key, .. } => {
-                Ok(CipherOutput { bytes: key.encrypt(mechanism, data)?.into(), iv: None })
+        let mechanism = match (&self.key, oaep) {
+            (CipherKey::Public { key, .. }, _) => {
+                return Ok(CipherOutput { bytes: key.encrypt(oaep, data)?.into(), iv: None });
             }
-            CipherKey::Remote { .. } => self.send_whole(engine, mechanism, &[], data),
-        }
+            (_, None) => CipherMechanism::RsaPkcs1,
+            (CipherKey::Remote { id, .. }, Some(oaep)) => match oaep.basic_hash() {
+                // Older engines know only this request.
+                Some(hash) => CipherMechanism::RsaOaep { hash, label: oaep.label },
+                None => {
+                    let plaintext = engine.call(&DecryptOaep { key: *id, oaep, data })?;
+                    let bytes = plaintext.bytes.expose().to_vec().into();
+                    return Ok(CipherOutput { bytes, iv: None });
+                }
+            },
+        };
+        self.send_whole(engine, mechanism, &[], data)
     }
 
     /// Sends the complete input in one request.
@@ -393,7 +399,7 @@ impl Cipher {
         Ok(CipherOutput { bytes, iv: output.filter(|iv| !iv.is_empty()) })
     }
 
-    /// Runs AES-GCM with a standard IV and tag. An encryption generates its IV.
+    /// Runs AES-GCM with a standard IV. An encryption generates its IV.
     fn gcm(
         &self,
         engine: &impl Engine,
@@ -403,11 +409,15 @@ impl Cipher {
     ) -> Result<CipherOutput> {
         let encrypts = self.direction == Direction::Encrypt;
         let max = if encrypts { MAX_CRYPTO_INPUT } else { MAX_CRYPTO_INPUT + TAG_LEN };
-        if data.len() <= max && aad.len() <= MAX_AAD_LEN {
+        if data.len() <= max && aad.len() <= MAX_AAD_LEN && usize::from(self.tag_len) == TAG_LEN {
             return self.send_whole(engine, CipherMechanism::AesGcm { aad }, nonce, data);
         }
         let iv = if encrypts { random::<NONCE_LEN>()?.to_vec() } else { nonce.to_vec() };
-        let output = self.gcm_over_ctr(engine, &Gcm::new(&iv, aad, TAG_BITS)?, data)?;
+        let output = self.gcm_over_ctr(
+            engine,
+            &Gcm::new(&iv, aad, 8 * CK_ULONG::from(self.tag_len))?,
+            data,
+        )?;
         Ok(CipherOutput { iv: encrypts.then_some(iv), ..output })
     }
 
@@ -447,7 +457,7 @@ impl Cipher {
     fn overhead(&self) -> usize {
         match &self.mode {
             Mode::GcmOverCtr(gcm) => gcm.tag_len,
-            _ if self.has_iv_prefix => NONCE_LEN + TAG_LEN,
+            _ if self.has_iv_prefix => NONCE_LEN + usize::from(self.tag_len),
             _ => TAG_LEN,
         }
     }
@@ -465,15 +475,15 @@ impl Cipher {
 impl Mode {
     fn new(
         direction: Direction,
-        mechanism: CipherMechanism<'_>,
-        parameter: &Parameter,
+        cipher: CipherMechanism<'_>,
+        mechanism: &Mechanism,
     ) -> Result<Self> {
-        match (mechanism, parameter) {
+        match (cipher, &mechanism.parameter) {
             (CipherMechanism::AesEcb, Parameter::None) => Ok(Self::Ecb),
             (CipherMechanism::AesCbc | CipherMechanism::AesCbcPad, Parameter::Bytes(iv)) => {
                 let iv = iv[..].try_into();
                 let iv = iv.map_err(|_| invalid_parameter("an AES-CBC IV must be 16 bytes"))?;
-                Ok(Self::Cbc { iv, is_padded: mechanism == CipherMechanism::AesCbcPad })
+                Ok(Self::Cbc { iv, is_padded: cipher == CipherMechanism::AesCbcPad })
             }
             (CipherMechanism::AesCtr, Parameter::Counter { bits, block }) => {
                 let bits = u32::try_from(*bits).ok().filter(|bits| (1..=128).contains(bits));
@@ -498,14 +508,17 @@ impl Mode {
                 }
                 Ok(Self::GcmOverCtr(gcm))
             }
-            (CipherMechanism::RsaOaep { .. }, Parameter::Oaep { hash, mask: mgf, label }) => {
-                let hash = table::without_sha3(table::hash_with_mgf(*hash, *mgf)?)?;
-                Ok(Self::Rsa { hash: Some(hash), label: label.clone() })
+            (CipherMechanism::RsaOaep { .. }, parameter) => {
+                let Oaep { hash, mgf1, label, .. } = parameters::oaep(parameter)?;
+                Ok(Self::Rsa { hashes: Some([hash, mgf1]), label: label.to_vec() })
             }
             (CipherMechanism::RsaPkcs1, Parameter::None) => {
-                Ok(Self::Rsa { hash: None, label: Vec::new() })
+                Ok(Self::Rsa { hashes: None, label: Vec::new() })
             }
-            _ => Err(invalid_parameter("invalid parameter for this mechanism")),
+            (CipherMechanism::AesEcb | CipherMechanism::RsaPkcs1, _) => {
+                Err(invalid_parameter("this mechanism has no parameter"))
+            }
+            _ => Err(mechanism.wrong_structure()),
         }
     }
 }
@@ -568,10 +581,7 @@ fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
         return Ok(());
     }
     let reason = format!("a key of type {key} does not support {mechanism}");
-    let is_unsupported_hash = matches!(mechanism, CipherMechanism::RsaOaep { .. }) && key.is_rsa();
-    let code =
-        if is_unsupported_hash { CKR_MECHANISM_PARAM_INVALID } else { CKR_KEY_TYPE_INCONSISTENT };
-    Err(Fault::new(code, reason))
+    Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason))
 }
 
 /// Sends one request, and appends its output to `out`. Returns the IV of an encryption.

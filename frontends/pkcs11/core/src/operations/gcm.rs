@@ -13,16 +13,13 @@ use keycore_wire::MAX_CRYPTO_INPUT;
 use zeroize::Zeroizing;
 
 use crate::fault::{Fault, Result};
-use crate::mechanism::table::invalid_parameter;
+use crate::mechanism::parameters::{gcm_iv_len, gcm_tag_len};
 
 /// Length of the standard IV, in bytes.
 pub(crate) const NONCE_LEN: usize = 12;
 
 /// Length of a full tag, in bytes.
 pub(super) const TAG_LEN: usize = 16;
-
-/// Length of the longest IV, in bytes.
-const MAX_IV_LEN: usize = 256;
 
 const BLOCK_LEN: usize = 16;
 
@@ -39,18 +36,10 @@ pub(super) struct Gcm {
 }
 
 impl Gcm {
-    /// Validates the lengths. Tags below 96 bits are refused: they are safe only with the usage
-    /// limits of SP 800-38D, appendix C.
+    /// Validates the lengths.
     pub(super) fn new(iv: &[u8], aad: &[u8], tag_bits: CK_ULONG) -> Result<Self> {
-        let tag_len = usize::try_from(tag_bits / 8)
-            .ok()
-            .filter(|length| tag_bits.is_multiple_of(8) && (12..=TAG_LEN).contains(length))
-            .ok_or_else(|| {
-                invalid_parameter("an AES-GCM tag must have 96, 104, 112, 120 or 128 bits")
-            })?;
-        if !(1..=MAX_IV_LEN).contains(&iv.len()) {
-            return Err(invalid_parameter("an AES-GCM IV must have 1 to 256 bytes"));
-        }
+        let tag_len = gcm_tag_len(tag_bits)?.into();
+        gcm_iv_len(iv)?;
         Ok(Self { iv: iv.to_vec(), aad: aad.to_vec(), tag_len })
     }
 
@@ -169,7 +158,7 @@ mod tests {
         let mut checked = 0;
         for test in groups.into_iter().flat_map(|group| group.tests) {
             let Ok(gcm) = Gcm::new(&test.nonce, &test.aad, 128) else {
-                assert!(test.nonce.is_empty() || test.nonce.len() > MAX_IV_LEN, "{}", test.tc_id);
+                assert!(test.nonce.is_empty() || test.nonce.len() > 256, "{}", test.tc_id);
                 continue;
             };
             let ctr = ctr(&test.key);

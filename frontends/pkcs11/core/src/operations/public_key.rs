@@ -1,10 +1,7 @@
 //! Verification and encryption with a public key, which run locally without an engine.
 
 use aws_lc_rs::digest::Digest;
-use aws_lc_rs::rsa::{
-    OAEP_SHA1_MGF1SHA1, OAEP_SHA256_MGF1SHA256, OAEP_SHA384_MGF1SHA384, OAEP_SHA512_MGF1SHA512,
-    OaepPublicEncryptingKey, Pkcs1PublicEncryptingKey, PublicEncryptingKey,
-};
+use aws_lc_rs::rsa::{Pkcs1PublicEncryptingKey, PublicEncryptingKey};
 use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CKA_ENCRYPT, CKA_VERIFY, CKR_DATA_INVALID, CKR_DATA_LEN_RANGE,
@@ -15,7 +12,9 @@ use keycore_wire::der::{
     OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SECP256K1, SECP256R1, SECP384R1,
     SECP521R1, SEQUENCE, SHA_1,
 };
-use keycore_wire::{Attribute, CipherMechanism, Hash, HashAlgorithm, KeyAlgorithm, SignAlgorithm};
+use keycore_wire::{
+    Attribute, CipherMechanism, Hash, HashAlgorithm, KeyAlgorithm, Oaep, SignAlgorithm,
+};
 
 use super::data::algorithm;
 use super::signature::wrong_signature;
@@ -87,7 +86,9 @@ impl PublicKey {
     ) -> Result<()> {
         let verifier = |algorithm| UnparsedPublicKey::new(algorithm, self.spki());
         let is_valid = match algorithm {
-            SignAlgorithm::RsaPkcs1(_) | SignAlgorithm::RsaPss { .. } => {
+            SignAlgorithm::RsaPkcs1(_)
+            | SignAlgorithm::RsaPss { .. }
+            | SignAlgorithm::RsaPssMgf1 { .. } => {
                 keycore_evp::rsa_verify(self.spki(), algorithm, data, signature).is_ok()
             }
             SignAlgorithm::Ecdsa(..) => {
@@ -98,6 +99,9 @@ impl PublicKey {
             SignAlgorithm::Ed25519 => verifier(&signature::ED25519).verify(data, signature).is_ok(),
             SignAlgorithm::MlDsa => {
                 verifier(ml_dsa(self.algorithm)).verify(data, signature).is_ok()
+            }
+            _ if algorithm.context_len().is_some() => {
+                keycore_evp::verify_with_context(self.spki(), algorithm, data, signature).is_ok()
             }
             _ => return Err(unsupported("a public key can't be used for a MAC")),
         };
@@ -119,36 +123,20 @@ impl PublicKey {
         }
     }
 
-    /// Encrypts with RSA.
+    /// Encrypts with RSAES-OAEP, or without its parameters, with RSAES-PKCS1-v1_5.
     ///
     /// # Errors
     ///
     /// `CKR_DATA_LEN_RANGE`.
-    pub(crate) fn encrypt(&self, mechanism: CipherMechanism<'_>, data: &[u8]) -> Result<Vec<u8>> {
-        let key = self.rsa()?;
+    pub(crate) fn encrypt(&self, oaep: Option<Oaep<'_>>, data: &[u8]) -> Result<Vec<u8>> {
+        let too_long =
+            || Fault::new(CKR_DATA_LEN_RANGE, "the data is longer than the key can encrypt");
+        if let Some(oaep) = oaep {
+            return keycore_evp::oaep_encrypt(self.spki(), oaep, data).map_err(|_| too_long());
+        }
+        let key = Pkcs1PublicEncryptingKey::new(self.rsa()?).map_err(|_| not_rsa())?;
         let mut out = vec![0; key.key_size_bytes()];
-        let invalid = |_| not_rsa();
-        let encrypted = match mechanism {
-            CipherMechanism::RsaOaep { hash, label } => {
-                let algorithm = match hash {
-                    Hash::Sha1 => &OAEP_SHA1_MGF1SHA1,
-                    Hash::Sha256 => &OAEP_SHA256_MGF1SHA256,
-                    Hash::Sha384 => &OAEP_SHA384_MGF1SHA384,
-                    Hash::Sha512 => &OAEP_SHA512_MGF1SHA512,
-                    Hash::Sha224 => return Err(unsupported("RSA-OAEP does not support SHA-224")),
-                };
-                let key = OaepPublicEncryptingKey::new(key).map_err(invalid)?;
-                key.encrypt(algorithm, data, &mut out, Some(label)).map(|out| out.len())
-            }
-            _ => {
-                let key = Pkcs1PublicEncryptingKey::new(key).map_err(invalid)?;
-                key.encrypt(data, &mut out).map(|out| out.len())
-            }
-        };
-        let length = encrypted.map_err(|_| {
-            Fault::new(CKR_DATA_LEN_RANGE, "the data is longer than the key can encrypt")
-        })?;
-        out.truncate(length);
+        key.encrypt(data, &mut out).map_err(|_| too_long())?;
         Ok(out)
     }
 

@@ -20,6 +20,7 @@ use super::engine::Engine;
 use super::public_key::{PublicKey, curve_hash, digest_info, fit_digest_to_curve};
 use super::tls::{self, TlsSigner};
 use crate::fault::{Fault, Result};
+use crate::mechanism::parameters::mgf1_hash;
 use crate::mechanism::table::{self, Capability, Input, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
@@ -28,13 +29,15 @@ use crate::objects::Object;
 const MAX_DIGEST_LEN: usize = 64;
 
 /// A signature mechanism with its parameter, for keys of one algorithm.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Scheme {
     key: KeyAlgorithm,
     algorithm: SignAlgorithm,
     input: Input,
     /// Length of a signature, in bytes.
     length: usize,
+    /// The context of Ed25519 or ML-DSA.
+    context: Vec<u8>,
 }
 
 /// A signature or MAC in progress.
@@ -73,11 +76,11 @@ impl Signing {
             check_sha1(scheme.algorithm, allows_sha1, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
             Self {
                 signer: SigningKey::General { id: info.id, allows_sha1 },
-                scheme,
                 data: scheme.data(),
+                scheme,
             }
         } else {
-            let signer = SigningKey::Bound(bound_signer(info, scheme)?);
+            let signer = SigningKey::Bound(bound_signer(info, &scheme)?);
             Self { signer, scheme, data: Data::buffered(MAX_CRYPTO_INPUT) }
         };
         object.check_mechanism(mechanism.kind)?;
@@ -154,7 +157,7 @@ impl Verifying {
             }
         };
         object.check_mechanism(mechanism.kind)?;
-        Ok(Self { verifier, scheme, data: scheme.data() })
+        Ok(Self { verifier, data: scheme.data(), scheme })
     }
 
     /// Adds a part of the data.
@@ -211,14 +214,15 @@ impl Scheme {
             return Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason));
         }
         let length = modulus_len.unwrap_or_else(|| signature_len(algorithm, key));
-        let mut scheme = Self { key, algorithm, input, length };
+        let mut scheme = Self { key, algorithm, input, length, context: Vec::new() };
         match (algorithm, input, &mechanism.parameter) {
             (
                 SignAlgorithm::RsaPss { hash: mechanism_hash, .. },
                 _,
                 Parameter::Pss { hash, mask: mgf, salt },
             ) => {
-                let hash = table::hash_with_mgf(*hash, *mgf)?;
+                let hash = table::hash(*hash)?;
+                let mgf1 = mgf1_hash(*mgf)?;
                 if input == Input::Message && hash != mechanism_hash {
                     return Err(invalid_parameter(
                         "the parameter's hash does not match the mechanism",
@@ -231,7 +235,10 @@ impl Scheme {
                         "with this key and hash, a salt has at most {max} bytes"
                     ))
                 })?;
-                scheme.algorithm = SignAlgorithm::RsaPss { hash, salt_len };
+                scheme.algorithm = match mgf1 == hash {
+                    true => SignAlgorithm::RsaPss { hash, salt_len },
+                    false => SignAlgorithm::RsaPssMgf1 { hash, salt_len, mgf1 },
+                };
             }
             (SignAlgorithm::RsaPss { .. }, ..) => {
                 return Err(invalid_parameter("RSASSA-PSS requires CK_RSA_PKCS_PSS_PARAMS"));
@@ -246,9 +253,26 @@ impl Scheme {
                 _,
                 Parameter::Context { hashed: false, context },
             ) if context.is_empty() => {}
-            (SignAlgorithm::Ed25519 | SignAlgorithm::MlDsa, _, Parameter::Context { .. }) => {
+            (
+                SignAlgorithm::Ed25519 | SignAlgorithm::MlDsa,
+                _,
+                Parameter::Context { hashed, context },
+            ) => {
+                let length = u8::try_from(context.len())
+                    .map_err(|_| invalid_parameter("a context has at most 255 bytes"))?;
+                scheme.algorithm = match (algorithm, hashed) {
+                    (SignAlgorithm::Ed25519, false) => SignAlgorithm::Ed25519Ctx(length),
+                    (SignAlgorithm::Ed25519, true) => SignAlgorithm::Ed25519Ph(length),
+                    (_, false) => SignAlgorithm::MlDsaCtx(length),
+                    (_, true) => return Err(invalid_parameter("CKM_ML_DSA signs no digests")),
+                };
+                scheme.context.clone_from(context);
+            }
+            (SignAlgorithm::Ed25519, ..) => return Err(mechanism.wrong_structure()),
+            (SignAlgorithm::MlDsa, ..) => {
                 return Err(invalid_parameter(
-                    "the engine signs only messages, and does not support a context",
+                    "CKM_ML_DSA accepts CK_SIGN_ADDITIONAL_CONTEXT, except with \
+                     CKH_DETERMINISTIC_REQUIRED: its signatures are randomized",
                 ));
             }
             _ => return Err(invalid_parameter("this mechanism has no parameter")),
@@ -256,38 +280,40 @@ impl Scheme {
         Ok(scheme)
     }
 
-    fn data(self) -> Data {
+    fn data(&self) -> Data {
         match (self.input, self.algorithm.prehash()) {
             (Input::Message, Some(hash)) => Data::hashed(hash),
             (_, Some(_)) => Data::buffered(MAX_CRYPTO_INPUT),
-            (_, None) => Data::buffered(MAX_UPLOADED_MESSAGE),
+            (_, None) => Data::buffered(MAX_UPLOADED_MESSAGE - self.context.len()),
         }
     }
 
     /// Returns the algorithm and its input: the digest for RSA and ECDSA, and else the message.
-    fn prepare(self, data: &[u8]) -> Result<(SignAlgorithm, Cow<'_, [u8]>)> {
+    fn prepare<'a>(&self, data: &'a [u8]) -> Result<(SignAlgorithm, Cow<'a, [u8]>)> {
         match (self.input, self.algorithm) {
             (Input::Digest, SignAlgorithm::Ecdsa(_, encoding)) => {
                 let (hash, digest) = raw_ecdsa(self.key, data)?;
                 Ok((SignAlgorithm::Ecdsa(hash.into(), encoding), digest))
             }
-            (Input::Digest, SignAlgorithm::RsaPss { hash, .. })
-                if data.len() != hash.digest_len() =>
-            {
+            (
+                Input::Digest,
+                SignAlgorithm::RsaPss { hash, .. } | SignAlgorithm::RsaPssMgf1 { hash, .. },
+            ) if data.len() != hash.digest_len() => {
                 Err(wrong_length(format!("a digest of {hash} has {} bytes", hash.digest_len())))
             }
             (Input::DigestInfo, _) => {
                 let (hash, digest) = digest_info(data)?;
                 Ok((SignAlgorithm::RsaPkcs1(hash), Cow::Borrowed(digest)))
             }
-            (_, algorithm) => Ok((algorithm, Cow::Borrowed(data))),
+            (_, algorithm) if self.context.is_empty() => Ok((algorithm, Cow::Borrowed(data))),
+            (_, algorithm) => Ok((algorithm, Cow::Owned([&self.context[..], data].concat()))),
         }
     }
 }
 
 /// Returns the signer for a key without the attribute `sign`. A TLS key signs handshakes, and any
 /// usable key pair signs its own certification request.
-fn bound_signer(info: &KeyInfo, scheme: Scheme) -> Result<TlsSigner> {
+fn bound_signer(info: &KeyInfo, scheme: &Scheme) -> Result<TlsSigner> {
     const SIGNS_CSR: Attributes =
         Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap, Attribute::Derive]);
     let has_message = matches!(scheme.input, Input::Message | Input::Raw);

@@ -4,11 +4,9 @@ use core::ffi::c_void;
 
 use cryptoki_sys::{
     CK_AES_CTR_PARAMS, CK_BYTE, CK_ECDH1_DERIVE_PARAMS, CK_EDDSA_PARAMS, CK_GCM_PARAMS,
-    CK_HKDF_PARAMS, CK_MECHANISM, CK_PRF_DATA_PARAM, CK_RSA_AES_KEY_WRAP_PARAMS,
-    CK_RSA_PKCS_OAEP_PARAMS, CK_RSA_PKCS_PSS_PARAMS, CK_SIGN_ADDITIONAL_CONTEXT,
-    CK_SP800_108_BYTE_ARRAY, CK_SP800_108_COUNTER_FORMAT, CK_SP800_108_ITERATION_VARIABLE,
-    CK_SP800_108_KDF_PARAMS, CK_ULONG, CKF_HKDF_SALT_DATA, CKF_HKDF_SALT_NULL,
-    CKH_DETERMINISTIC_REQUIRED, CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_GCM,
+    CK_HKDF_PARAMS, CK_MECHANISM, CK_RSA_AES_KEY_WRAP_PARAMS, CK_RSA_PKCS_OAEP_PARAMS,
+    CK_RSA_PKCS_PSS_PARAMS, CK_SIGN_ADDITIONAL_CONTEXT, CK_ULONG, CKF_HKDF_SALT_DATA,
+    CKF_HKDF_SALT_NULL, CKH_DETERMINISTIC_REQUIRED, CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_GCM,
     CKM_ECDH1_COFACTOR_DERIVE, CKM_ECDH1_DERIVE, CKM_EDDSA, CKM_HASH_ML_DSA_SHA224,
     CKM_HASH_ML_DSA_SHAKE256, CKM_HKDF_DATA, CKM_HKDF_DERIVE, CKM_ML_DSA, CKM_RSA_AES_KEY_WRAP,
     CKM_RSA_PKCS_OAEP, CKM_RSA_PKCS_PSS, CKM_SHA_1_HMAC_GENERAL, CKM_SHA1_RSA_PKCS_PSS,
@@ -17,15 +15,14 @@ use cryptoki_sys::{
     CKM_SHA3_512_HMAC_GENERAL, CKM_SHA3_512_RSA_PKCS_PSS, CKM_SHA224_HMAC_GENERAL,
     CKM_SHA224_RSA_PKCS_PSS, CKM_SHA256_HMAC_GENERAL, CKM_SHA256_RSA_PKCS_PSS,
     CKM_SHA384_HMAC_GENERAL, CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512_HMAC_GENERAL,
-    CKM_SHA512_RSA_PKCS_PSS, CKM_SP800_108_COUNTER_KDF, CKR_MECHANISM_PARAM_INVALID,
+    CKM_SHA512_RSA_PKCS_PSS, CKR_MECHANISM_PARAM_INVALID,
 };
-use hsm_pkcs11_core::{
-    CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_SP800_108_COUNTER_KDF, Fault, Mechanism, Parameter, Result,
-};
+use hsm_pkcs11_core::{CKM_CLOUDHSM_AES_GCM, CounterKdf, Fault, Mechanism, Parameter, Result};
 
 use super::{Argument, In, copy, null};
 
 mod cloudhsm;
+mod counter_kdf;
 
 /// Maximum length of a byte string in a parameter.
 const MAX_LEN: usize = 1 << 20;
@@ -57,19 +54,19 @@ impl MechanismArgument {
         self.optional().ok_or_else(null)
     }
 
-    /// Like [`Self::read`], for deriving a key of `key_len` bytes, which is an input of some KDFs.
-    pub(crate) fn read_for_derivation(&self, key_len: Option<CK_ULONG>) -> Result<Mechanism> {
+    /// Returns the mechanism if it is a counter KDF.
+    pub(crate) fn counter_kdf(&self) -> Result<Option<CounterKdf>> {
         let mechanism = self.0.read().ok_or_else(null)?;
-        let (CKM_CLOUDHSM_SP800_108_COUNTER_KDF, Some(key_len)) = (mechanism.mechanism, key_len)
-        else {
-            return self.read();
-        };
         // SAFETY: guaranteed by the caller of `from_raw`.
-        let parameter = unsafe { cloudhsm::counter_kdf(&mechanism, key_len) };
-        Ok(Mechanism {
-            kind: mechanism.mechanism,
-            parameter: parameter.unwrap_or(Parameter::Unreadable),
-        })
+        unsafe { counter_kdf::read(&mechanism) }
+    }
+
+    /// Returns the size of the temporary key if the mechanism is `CKM_RSA_AES_KEY_WRAP`.
+    pub(crate) fn aes_key_bits(&self) -> Option<CK_ULONG> {
+        let mechanism = self.0.read().filter(|given| given.mechanism == CKM_RSA_AES_KEY_WRAP)?;
+        // SAFETY: guaranteed by the caller of `from_raw`.
+        unsafe { structure::<CK_RSA_AES_KEY_WRAP_PARAMS>(&mechanism) }
+            .map(|params| params.ulAESKeyBits)
     }
 
     /// Overwrites the IV in `CK_GCM_PARAMS` with a generated one of the same length.
@@ -141,7 +138,6 @@ unsafe fn parameter(mechanism: &CK_MECHANISM) -> Parameter {
             CKM_CLOUDHSM_AES_GCM => cloudhsm::gcm(mechanism),
             CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(mechanism),
             CKM_HKDF_DERIVE | CKM_HKDF_DATA => hkdf(mechanism),
-            CKM_SP800_108_COUNTER_KDF => counter_kdf(mechanism),
             CKM_EDDSA => eddsa(mechanism),
             CKM_ML_DSA => context(mechanism, false),
             CKM_HASH_ML_DSA_SHA224..=CKM_HASH_ML_DSA_SHAKE256 => context(mechanism, true),
@@ -174,8 +170,7 @@ unsafe fn oaep(params: &CK_RSA_PKCS_OAEP_PARAMS) -> Option<Parameter> {
     Some(Parameter::Oaep { hash: params.hashAlg, mask: params.mgf, label })
 }
 
-/// `CKM_RSA_AES_KEY_WRAP`. The engine chooses the size of the temporary AES key, and the recipient
-/// can infer it.
+/// `CKM_RSA_AES_KEY_WRAP`. [`MechanismArgument::aes_key_bits`] returns the other field.
 unsafe fn oaep_with_aes(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
     let params: CK_RSA_AES_KEY_WRAP_PARAMS = unsafe { structure(mechanism) }?;
@@ -248,35 +243,6 @@ unsafe fn hkdf(mechanism: &CK_MECHANISM) -> Option<Parameter> {
             salt,
             info: bytes(params.pInfo, params.ulInfoLen)?,
         })
-    }
-}
-
-/// Reads `CK_SP800_108_KDF_PARAMS`. Supports only a big-endian 32-bit counter, followed by byte
-/// arrays.
-unsafe fn counter_kdf(mechanism: &CK_MECHANISM) -> Option<Parameter> {
-    const MAX_PARTS: CK_ULONG = 64;
-    // SAFETY: as for `parameter`.
-    unsafe {
-        let params: CK_SP800_108_KDF_PARAMS = structure(mechanism)?;
-        let count = params.ulNumberOfDataParams;
-        if params.ulAdditionalDerivedKeys != 0 || !(1..=MAX_PARTS).contains(&count) {
-            return None;
-        }
-        let part = |index: CK_ULONG| -> Option<CK_PRF_DATA_PARAM> {
-            In(params.pDataParams.cast_const().wrapping_add(usize::try_from(index).ok()?)).read()
-        };
-        if params.pDataParams.is_null() {
-            return None;
-        }
-        let first = part(0).filter(|part| part.type_ == CK_SP800_108_ITERATION_VARIABLE)?;
-        let format: CK_SP800_108_COUNTER_FORMAT = read_struct_at(first.pValue, first.ulValueLen)?;
-        (format.bLittleEndian == 0 && format.ulWidthInBits == 32).then_some(())?;
-        let mut fixed_input = Vec::new();
-        for index in 1..count {
-            let array = part(index).filter(|part| part.type_ == CK_SP800_108_BYTE_ARRAY)?;
-            fixed_input.extend(bytes(array.pValue.cast(), array.ulValueLen)?);
-        }
-        Some(Parameter::CounterKdf { function: params.prfType, fixed_input })
     }
 }
 

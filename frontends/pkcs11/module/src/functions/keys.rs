@@ -1,10 +1,11 @@
 //! Key generation, wrapping, unwrapping and derivation.
 
-use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CKA_VALUE_LEN};
+use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
 use hsm_pkcs11_core::{Fault, Output};
 
 use crate::MODULE;
 use crate::arguments::{Attributes, Buffer, Bytes, MechanismArgument, Out};
+use crate::bindings::binding_that_loses_iv;
 use crate::export::exported;
 
 exported! {
@@ -49,8 +50,16 @@ exported! {
         wrapped[length]: Buffer<u8>,
     ) {
         wrapped.fill(|buffer_len| {
-            let bytes = MODULE.wrap_key(session, &mechanism.read()?, wrapping, key)?;
-            Ok(Output::for_buffer(bytes, buffer_len))
+            let parsed = mechanism.read()?;
+            let bits = mechanism.aes_key_bits();
+            let (bytes, iv) =
+                MODULE.wrap_key_with(session, &parsed, bits, wrapping, key, binding_that_loses_iv)?;
+            let output = Output::for_buffer(bytes, buffer_len);
+            // After a length query, the IV must still be zero for the second call.
+            if let (Output::Bytes(_), Some(iv)) = (&output, iv) {
+                mechanism.write_iv(&iv)?;
+            }
+            Ok(output)
         })
     }
 
@@ -80,8 +89,10 @@ exported! {
     ) {
         key.fill(|| {
             let template = template.template()?;
-            let mechanism = mechanism.read_for_derivation(template.number(CKA_VALUE_LEN)?)?;
-            MODULE.derive_key(session, &mechanism, base, &template)
+            match mechanism.counter_kdf()? {
+                Some(kdf) => MODULE.derive_key_with_counter(session, &kdf, base, &template),
+                None => MODULE.derive_key(session, &mechanism.read()?, base, &template),
+            }
         })
     }
 

@@ -1,21 +1,36 @@
 //! Derivation of secret keys.
 
 use aws_lc_rs::agreement::{self, UnparsedPublicKey, agree};
-use aws_lc_rs::digest::Context;
 use aws_lc_rs::hkdf::{KeyType, Salt};
 use aws_lc_rs::kdf::{get_kbkdf_ctr_hmac_algorithm, kbkdf_ctr_hmac};
 use keycore_wire::der::SEQUENCE;
-use keycore_wire::{DeriveMechanism, Hash, KeyAlgorithm};
+use keycore_wire::{
+    DeriveAlgorithm, DeriveMechanism, HashAlgorithm, KeyAlgorithm, SignAlgorithm, SignMechanism,
+};
 use zeroize::Zeroizing;
 
-use super::{bad_input, hash, not_supported, unsupported_mechanism};
-use crate::crypto::material::Material;
+use super::{
+    bad_input, check_not_fips, evp_failed, hash, mac, not_supported, unsupported_mechanism,
+};
+use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::private_key::PrivateKey;
 use crate::crypto::public_key::{PublicKey, PublicKeyKind};
 use crate::denial::Denial;
 
 /// Derives `length` bytes.
-pub(crate) fn derive(
+pub(crate) fn derive<'a>(
+    key: &Material,
+    algorithm: impl Into<DeriveAlgorithm<'a>>,
+    length: usize,
+) -> Result<Zeroizing<Vec<u8>>, Denial> {
+    let algorithm = algorithm.into();
+    match algorithm.basic() {
+        Some(mechanism) => derive_basic(key, mechanism, length),
+        None => derive_extended(key, algorithm, length),
+    }
+}
+
+fn derive_basic(
     key: &Material,
     mechanism: DeriveMechanism<'_>,
     length: usize,
@@ -23,19 +38,23 @@ pub(crate) fn derive(
     match (key, mechanism) {
         (Material::Private(private), DeriveMechanism::Ecdh { peer }) => {
             ecdh(private, peer, |shared| {
-                let bytes = shared.get(..length).ok_or_else(|| {
-                    bad_input(format!("the shared secret of this curve has {} bytes", shared.len()))
-                })?;
-                Ok(Zeroizing::new(bytes.to_vec()))
+                Ok(Zeroizing::new(shared[..shared.len() - excess(shared, length)?].to_vec()))
             })
         }
         (Material::Private(private), DeriveMechanism::EcdhX963 { peer, hash, info }) => {
-            ecdh(private, peer, |shared| Ok(x963(hash, shared, info, length)))
+            ecdh(private, peer, |shared| hash_kdf(hash.into(), false, shared, info, length))
         }
         (Material::Secret(secret), DeriveMechanism::CounterKdf { hash, fixed_input }) => {
-            let id = hash::algorithms(hash)
-                .counter_kdf
-                .ok_or_else(|| hash::unsupported_hash("the counter KDF", hash))?;
+            let Some(id) = hash::algorithms(hash).counter_kdf else {
+                let algorithm = DeriveAlgorithm::CounterKdf {
+                    prf: SignAlgorithm::Hmac(hash.into()),
+                    before: &[],
+                    counter_len: 4,
+                    little_endian: false,
+                    after: fixed_input,
+                };
+                return derive_extended(key, algorithm, length);
+            };
             let algorithm = get_kbkdf_ctr_hmac_algorithm(id)
                 .ok_or_else(|| Denial::internal("aws-lc does not support this counter KDF"))?;
             let mut out = Zeroizing::new(vec![0; length]);
@@ -43,8 +62,11 @@ pub(crate) fn derive(
             Ok(out)
         }
         (Material::Secret(secret), DeriveMechanism::Hkdf { hash, salt, info }) => {
-            let algorithm =
-                hash::algorithms(hash).hkdf.ok_or_else(|| hash::unsupported_hash("HKDF", hash))?;
+            let Some(algorithm) = hash::algorithms(hash).hkdf else {
+                let algorithm =
+                    DeriveAlgorithm::Hkdf { hash: hash.into(), extract: true, salt, info };
+                return derive_extended(key, algorithm, length);
+            };
             let mut out = Zeroizing::new(vec![0; length]);
             let info = [info];
             let prk = Salt::new(algorithm, salt).extract(secret.expose());
@@ -61,6 +83,69 @@ pub(crate) fn derive(
             | DeriveMechanism::Hkdf { .. },
         ) => Err(unsupported_mechanism(key.algorithm(), mechanism)),
     }
+}
+
+/// Derives with the parameters that aws-lc-rs lacks.
+fn derive_extended(
+    key: &Material,
+    algorithm: DeriveAlgorithm<'_>,
+    length: usize,
+) -> Result<Zeroizing<Vec<u8>>, Denial> {
+    match (key, algorithm) {
+        (Material::Private(private), DeriveAlgorithm::EcdhRightmost { peer }) => {
+            ecdh(private, peer, |shared| {
+                Ok(Zeroizing::new(shared[excess(shared, length)?..].to_vec()))
+            })
+        }
+        (
+            Material::Private(private),
+            DeriveAlgorithm::EcdhKdf { peer, counter_first, hash, info },
+        ) => ecdh(private, peer, |shared| hash_kdf(hash, counter_first, shared, info, length)),
+        (
+            Material::Secret(secret),
+            DeriveAlgorithm::CounterKdf { prf, before, counter_len, little_endian, after },
+        ) => {
+            check_not_fips(format_args!("{algorithm} with these parameters"))?;
+            let counter_len = usize::from(counter_len);
+            if !(1..=4).contains(&counter_len) {
+                return Err(bad_input("the counter has 1 to 4 bytes"));
+            }
+            // A key has at most 32 blocks, so no counter overflows.
+            concatenate(length, |counter| {
+                let counter = match little_endian {
+                    true => &counter.to_le_bytes()[..counter_len],
+                    false => &counter.to_be_bytes()[4 - counter_len..],
+                };
+                pseudorandom(secret, prf, &[before, counter, after].concat())
+            })
+        }
+        (Material::Secret(secret), DeriveAlgorithm::Hkdf { hash, extract, salt, info }) => {
+            check_not_fips(algorithm)?;
+            let mut out = Zeroizing::new(vec![0; length]);
+            keycore_evp::hkdf(hash, secret.expose(), extract.then_some(salt), info, &mut out)
+                .map_err(evp_failed)?;
+            Ok(out)
+        }
+        _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
+    }
+}
+
+/// Computes a block of the counter KDF. Unlike a MAC, it may use HMAC with an AES key.
+fn pseudorandom(key: &SecretKey, prf: SignAlgorithm, input: &[u8]) -> Result<Vec<u8>, Denial> {
+    match prf {
+        SignAlgorithm::Hmac(hash) => {
+            keycore_evp::hmac(hash, key.expose(), input).map_err(evp_failed)
+        }
+        SignAlgorithm::AesCmac => mac::compute(key, SignMechanism::AesCmac, false, input),
+        _ => Err(bad_input("the pseudorandom function must be HMAC or AES-CMAC")),
+    }
+}
+
+/// Returns the number of bytes by which a shared secret is longer than `length`.
+fn excess(shared: &[u8], length: usize) -> Result<usize, Denial> {
+    shared.len().checked_sub(length).ok_or_else(|| {
+        bad_input(format!("the shared secret of this curve has {} bytes", shared.len()))
+    })
 }
 
 /// The output length of HKDF.
@@ -99,26 +184,49 @@ fn ecdh<T>(
     agree(&private, UnparsedPublicKey::new(algorithm, point), invalid_peer_key(), kdf)
 }
 
-/// ANSI X9.63's KDF (SEC 1, section 3.6.1): the concatenated digests of secret, counter and
-/// SharedInfo.
-fn x963(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Zeroizing<Vec<u8>> {
-    let mut out = Zeroizing::new(Vec::with_capacity(length + hash.digest_len()));
-    let mut counter = 1u32;
+/// ANSI X9.63's KDF (SEC 1, section 3.6.1): the concatenated digests of secret, counter and info.
+/// With `counter_first`, it is the one-step KDF of SP 800-56C.
+fn hash_kdf(
+    hash: HashAlgorithm,
+    counter_first: bool,
+    shared: &[u8],
+    info: &[u8],
+    length: usize,
+) -> Result<Zeroizing<Vec<u8>>, Denial> {
+    concatenate(length, |counter| {
+        let counter = &counter.to_be_bytes()[..];
+        let parts = if counter_first { [counter, shared, info] } else { [shared, counter, info] };
+        let input = Zeroizing::new(parts.concat());
+        match hash.basic() {
+            Some(hash) => Ok(hash::digest(hash, &input).as_ref().to_vec()),
+            None => {
+                check_not_fips(hash)?;
+                keycore_evp::digest(hash, &input).map_err(evp_failed)
+            }
+        }
+    })
+}
+
+/// Returns the first `length` bytes of the blocks 1, 2 and so on.
+fn concatenate(
+    length: usize,
+    block: impl Fn(u32) -> Result<Vec<u8>, Denial>,
+) -> Result<Zeroizing<Vec<u8>>, Denial> {
+    let mut out = Zeroizing::new(Vec::with_capacity(length));
+    let mut counter = 1;
     while out.len() < length {
-        let mut digest = Context::new(hash::algorithms(hash).digest);
-        digest.update(shared);
-        digest.update(&counter.to_be_bytes());
-        digest.update(info);
-        out.extend_from_slice(digest.finish().as_ref());
+        let block = Zeroizing::new(block(counter)?);
+        let missing = length - out.len();
+        out.extend_from_slice(&block[..block.len().min(missing)]);
         counter += 1;
     }
-    out.truncate(length);
-    out
+    Ok(out)
 }
 
 #[cfg(test)]
 mod tests {
     use data_encoding::HEXLOWER;
+    use keycore_wire::Hash;
 
     use super::*;
 
@@ -135,7 +243,8 @@ mod tests {
             (Hash::Sha512, "87fc0d8c4477485bb574f5fcea264b30885dc8d90ad82782", "", "947665fbb9152153ef460238506a0245"),
         ] {
             let hex = |text: &str| HEXLOWER.decode(text.as_bytes()).unwrap();
-            assert_eq!(*x963(hash, &hex(shared), &hex(info), key.len() / 2), hex(key), "{hash}");
+            let derived = hash_kdf(hash.into(), false, &hex(shared), &hex(info), key.len() / 2);
+            assert_eq!(*derived.ok().unwrap(), hex(key), "{hash}");
         }
     }
 }

@@ -6,11 +6,14 @@ use aws_lc_rs::rsa::{
     OaepAlgorithm, OaepPrivateDecryptingKey, OaepPublicEncryptingKey, Pkcs1PrivateDecryptingKey,
     Pkcs1PublicEncryptingKey, PrivateDecryptingKey, PublicEncryptingKey,
 };
-use keycore_wire::{CipherMechanism, Hash, Secret};
+use keycore_wire::{CipherMechanism, Oaep, Secret};
 use subtle::{ConditionallySelectable, ConstantTimeLess};
 use zeroize::Zeroizing;
 
-use super::{bad_input, decryption_failed, hash, not_supported};
+use super::{
+    bad_input, check_not_fips, decryption_failed, hash, not_supported, unsupported_mechanism,
+};
+use crate::crypto::material::Material;
 use crate::crypto::private_key::{Pair, PrivateKey, sha256};
 use crate::denial::Denial;
 
@@ -20,14 +23,21 @@ const PKCS1_OVERHEAD: usize = 11;
 /// Padding of an RSA encryption.
 #[derive(Clone, Copy)]
 pub(super) enum Padding<'a> {
-    Oaep { algorithm: &'static OaepAlgorithm, label: &'a [u8] },
+    Oaep {
+        algorithm: &'static OaepAlgorithm,
+        label: &'a [u8],
+    },
+    /// OAEP with hash functions that aws-lc-rs lacks.
+    OtherOaep(Oaep<'a>),
     Pkcs1,
 }
 
 impl<'a> Padding<'a> {
     pub(super) fn from_mechanism(mechanism: CipherMechanism<'a>) -> Result<Self, Denial> {
         match mechanism {
-            CipherMechanism::RsaOaep { hash, label } => Self::oaep(hash, label),
+            CipherMechanism::RsaOaep { hash, label } => {
+                Self::oaep(Oaep::new(hash.into(), hash.into(), label))
+            }
             CipherMechanism::RsaPkcs1 => Ok(Self::Pkcs1),
             CipherMechanism::AesEcb
             | CipherMechanism::AesCtr
@@ -39,10 +49,11 @@ impl<'a> Padding<'a> {
         }
     }
 
-    pub(super) fn oaep(hash: Hash, label: &'a [u8]) -> Result<Self, Denial> {
-        let algorithm =
-            hash::algorithms(hash).oaep.ok_or_else(|| hash::unsupported_hash("RSA-OAEP", hash))?;
-        Ok(Self::Oaep { algorithm, label })
+    pub(super) fn oaep(oaep: Oaep<'a>) -> Result<Self, Denial> {
+        match oaep.basic_hash().and_then(|hash| hash::algorithms(hash).oaep) {
+            Some(algorithm) => Ok(Self::Oaep { algorithm, label: oaep.label }),
+            None => check_not_fips(oaep).map(|()| Self::OtherOaep(oaep)),
+        }
     }
 }
 
@@ -65,15 +76,19 @@ pub(super) fn encrypt_for(
     let public = PublicEncryptingKey::from_der(spki)
         .map_err(|_| bad_input("the public key is not an RSA key of 2048 to 8192 bits"))?;
     let mut out = vec![0; public.key_size_bytes()];
-    let too_long = |_| bad_input("the data is longer than the key can encrypt");
+    let too_long = || bad_input("the data is longer than the key can encrypt");
     let length = match padding {
         Padding::Oaep { algorithm, label } => OaepPublicEncryptingKey::new(public)?
             .encrypt(algorithm, data, &mut out, Some(label))
-            .map_err(too_long)?
+            .map_err(|_| too_long())?
             .len(),
-        Padding::Pkcs1 => {
-            Pkcs1PublicEncryptingKey::new(public)?.encrypt(data, &mut out).map_err(too_long)?.len()
+        Padding::OtherOaep(oaep) => {
+            return keycore_evp::oaep_encrypt(spki, oaep, data).map_err(|_| too_long());
         }
+        Padding::Pkcs1 => Pkcs1PublicEncryptingKey::new(public)?
+            .encrypt(data, &mut out)
+            .map_err(|_| too_long())?
+            .len(),
     };
     out.truncate(length);
     Ok(out)
@@ -103,6 +118,9 @@ pub(super) fn decrypt(
             out.truncate(length);
             Ok(Secret::from(out))
         }
+        Padding::OtherOaep(oaep) => keycore_evp::oaep_decrypt(&pkcs8, oaep, data)
+            .map(Secret::from)
+            .map_err(|_| decryption_failed()),
         Padding::Pkcs1 => {
             let mut substitute = substitute(&pkcs8, data, size - PKCS1_OVERHEAD);
             let decrypted_len = Pkcs1PrivateDecryptingKey::new(private)?
@@ -114,6 +132,14 @@ pub(super) fn decrypt(
             }
             Ok(Secret::from(substitute))
         }
+    }
+}
+
+/// Decrypts with RSAES-OAEP and any hash functions.
+pub(crate) fn decrypt_oaep(key: &Material, oaep: Oaep<'_>, data: &[u8]) -> Result<Secret, Denial> {
+    match key {
+        Material::Private(private) => decrypt(private, Padding::oaep(oaep)?, data),
+        _ => Err(unsupported_mechanism(key.algorithm(), oaep)),
     }
 }
 

@@ -13,8 +13,14 @@ const PAGE: &str = include_str!("../../../../../docs/mechanisms.md");
 /// The assertion message for a mismatch.
 const MISMATCH: &str = "keycore_wire's supports_key disagrees with the implementation";
 
-fn is_supported<T>(outcome: &Result<T, Denial>) -> bool {
-    !matches!(outcome, Err(denial) if denial.refusal.code == RefusalCode::MechanismNotOffered)
+/// Whether the outcome is the declared one. The FIPS build also refuses what its module lacks.
+fn agrees<T>(outcome: &Result<T, Denial>, is_declared: bool) -> bool {
+    match outcome {
+        Err(denial) if denial.refusal.code == RefusalCode::MechanismNotOffered => {
+            !is_declared || cfg!(feature = "fips")
+        }
+        _ => is_declared,
+    }
 }
 
 #[test]
@@ -26,26 +32,24 @@ fn declared_mechanisms_match_the_implementation() {
         for mechanism in SignMechanism::all() {
             let signed = sign(&key, mechanism, false, b"data");
             let declared = check_sign(algorithm, mechanism).is_ok();
-            assert_eq!(is_supported(&signed), declared, "{MISMATCH}: {algorithm}, {mechanism}");
+            assert!(agrees(&signed, declared), "{MISMATCH}: {algorithm}, {mechanism}");
         }
         for mechanism in CipherMechanism::all() {
             let encrypted = encrypt(&key, mechanism, b"", &[0; 16], || Ok([0; 12]));
             let declared = check_cipher(algorithm, mechanism).is_ok();
-            assert_eq!(is_supported(&encrypted), declared, "{MISMATCH}: {algorithm}, {mechanism}");
+            assert!(agrees(&encrypted, declared), "{MISMATCH}: {algorithm}, {mechanism}");
         }
         for mechanism in DeriveMechanism::all() {
             let derived = derive(&key, mechanism, 16);
-            assert_eq!(
-                is_supported(&derived),
-                mechanism.supports_key(algorithm),
+            assert!(
+                agrees(&derived, mechanism.supports_key(algorithm)),
                 "{MISMATCH}: {algorithm}, {mechanism}"
             );
         }
         for mechanism in WrapMechanism::all() {
             let wrapped = wrap(&key, mechanism, &[0; 16], || Ok([0; 12]));
-            assert_eq!(
-                is_supported(&wrapped),
-                mechanism.supports_key(algorithm),
+            assert!(
+                agrees(&wrapped, mechanism.supports_key(algorithm)),
                 "{MISMATCH}: {algorithm}, {mechanism}"
             );
         }

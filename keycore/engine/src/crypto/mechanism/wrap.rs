@@ -1,16 +1,18 @@
 //! Wrapping of keys.
 
+use core::ops::RangeInclusive;
+
 use aws_lc_rs::aead::MAX_TAG_LEN;
-use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::key_wrap::{AES_128, AES_256, AesKek, KeyWrap, KeyWrapPadded};
 use aws_lc_rs::rand;
-use keycore_wire::{Hash, KeyAlgorithm, Secret, WrapMechanism};
+use keycore_wire::{Oaep, Secret, WrapAlgorithm};
 use zeroize::Zeroizing;
 
 use super::rsa_cipher::{self, Padding};
-use super::{bad_input, cipher, decryption_failed, not_supported, unsupported_mechanism};
-use crate::crypto::material::{Material, SecretKey};
-
+use super::{
+    bad_input, check_not_fips, cipher, decryption_failed, not_supported, unsupported_mechanism,
+};
+use crate::crypto::material::Material;
 use crate::denial::Denial;
 
 /// Maximum number of bytes that AES key wrap adds: eight, and seven of padding.
@@ -19,116 +21,137 @@ const KW_OVERHEAD: usize = 15;
 /// Length of a semiblock of AES key wrap, in bytes.
 const SEMIBLOCK_LEN: usize = 8;
 
-/// Length of a GCM nonce, in bytes.
+/// Length of a GCM nonce that the engine generates, in bytes.
 const NONCE_LEN: usize = 12;
 
+/// Lengths of a GCM nonce that another party has chosen, in bytes.
+const NONCE_LENS: RangeInclusive<u16> = 1..=256;
+
+/// Lengths of a GCM tag, in bytes. Shorter ones need the limits of SP 800-38D, appendix C.
+const TAG_LENS: RangeInclusive<u8> = 12..=16;
+
+/// Lengths of an AES key, in bytes.
+const AES_KEY_LENS: [usize; 3] = [16, 24, 32];
+
 /// Wraps `plain` under `key`.
-pub(crate) fn wrap(
+pub(crate) fn wrap<'a>(
     key: &Material,
-    mechanism: WrapMechanism,
+    algorithm: impl Into<WrapAlgorithm<'a>>,
     plain: &[u8],
     nonce: impl FnOnce() -> Result<[u8; NONCE_LEN], Denial>,
 ) -> Result<Vec<u8>, Denial> {
-    match (key, mechanism) {
-        (Material::Secret(secret), WrapMechanism::AesKw) => key_wrap(secret, plain, false),
-        (Material::Secret(secret), WrapMechanism::AesKwp) => key_wrap(secret, plain, true),
-        (Material::Secret(secret), WrapMechanism::AesGcm) if secret.algorithm().is_aes() => {
+    let algorithm = algorithm.into();
+    let is_aes = key.algorithm().is_aes();
+    match (key, algorithm) {
+        (Material::Secret(secret), WrapAlgorithm::AesKw { iv, pkcs5 }) if is_aes => {
+            let padded = pkcs5.then(|| pad(plain));
+            key_wrap(secret.expose(), Some(&iv), padded.as_ref().map_or(plain, Secret::expose))
+        }
+        (Material::Secret(secret), WrapAlgorithm::AesKwp) if is_aes => {
+            key_wrap(secret.expose(), None, plain)
+        }
+        (Material::Secret(secret), WrapAlgorithm::AesGcm { aad, nonce_len, tag_len }) if is_aes => {
+            if usize::from(nonce_len) != NONCE_LEN || !TAG_LENS.contains(&tag_len) {
+                return Err(bad_input(
+                    "AES-GCM wraps with a nonce of 12 bytes, and a tag of 12 to 16",
+                ));
+            }
             let nonce = nonce()?;
             // Reserve capacity for the tag, because reallocation would leave the key in freed
             // memory.
             let mut bytes = Zeroizing::new(Vec::with_capacity(plain.len() + MAX_TAG_LEN));
             bytes.extend_from_slice(plain);
-            cipher::seal(secret, nonce, &[], &mut bytes)?;
-            Ok([&nonce[..], &bytes].concat())
+            cipher::seal(secret, nonce, aad, &mut bytes)?;
+            Ok([&nonce[..], &bytes[..plain.len() + usize::from(tag_len)]].concat())
         }
-        (Material::Private(private), WrapMechanism::RsaOaep(hash)) => {
-            rsa_cipher::encrypt(private, Padding::oaep(hash, &[])?, plain)
+        (Material::Private(private), WrapAlgorithm::RsaOaep(_) | WrapAlgorithm::RsaAes { .. })
+            if key.algorithm().is_rsa() =>
+        {
+            wrap_for(&private.spki()?, Some(algorithm), plain)
         }
-        (Material::Private(private), WrapMechanism::RsaAes(hash)) if key.algorithm().is_rsa() => {
-            rsa_aes(&private.spki()?, hash, plain)
-        }
-        (
-            _,
-            WrapMechanism::AesKw
-            | WrapMechanism::AesKwp
-            | WrapMechanism::AesGcm
-            | WrapMechanism::RsaOaep(_)
-            | WrapMechanism::RsaAes(_),
-        ) => Err(unsupported_mechanism(key.algorithm(), mechanism)),
+        _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
     }
 }
 
 /// Unwraps a key. All errors that depend on the wrapped bytes are identical, so that they reveal
 /// nothing to an attacker.
-pub(crate) fn unwrap(
+pub(crate) fn unwrap<'a>(
     key: &Material,
-    mechanism: WrapMechanism,
+    algorithm: impl Into<WrapAlgorithm<'a>>,
     wrapped: &[u8],
 ) -> Result<Secret, Denial> {
-    match (key, mechanism) {
-        (Material::Secret(secret), WrapMechanism::AesKw) => key_unwrap(secret, wrapped, false),
-        (Material::Secret(secret), WrapMechanism::AesKwp) => key_unwrap(secret, wrapped, true),
-        (Material::Secret(secret), WrapMechanism::AesGcm) if secret.algorithm().is_aes() => {
+    let algorithm = algorithm.into();
+    let is_aes = key.algorithm().is_aes();
+    match (key, algorithm) {
+        (Material::Secret(secret), WrapAlgorithm::AesKw { iv, pkcs5 }) if is_aes => {
+            let plain = key_unwrap(secret.expose(), Some(&iv), wrapped)?;
+            if pkcs5 { unpad(plain.expose()) } else { Ok(plain) }
+        }
+        (Material::Secret(secret), WrapAlgorithm::AesKwp) if is_aes => {
+            key_unwrap(secret.expose(), None, wrapped)
+        }
+        (Material::Secret(secret), WrapAlgorithm::AesGcm { aad, nonce_len, tag_len }) if is_aes => {
+            if !NONCE_LENS.contains(&nonce_len) || !TAG_LENS.contains(&tag_len) {
+                return Err(bad_input("an AES-GCM nonce has 1 to 256 bytes, and a tag 12 to 16"));
+            }
             let (nonce, sealed) =
-                wrapped.split_first_chunk::<NONCE_LEN>().ok_or_else(decryption_failed)?;
+                wrapped.split_at_checked(nonce_len.into()).ok_or_else(decryption_failed)?;
+            let (Ok(nonce), MAX_TAG_LEN) =
+                (<[u8; NONCE_LEN]>::try_from(nonce), usize::from(tag_len))
+            else {
+                check_not_fips("aes-gcm with this nonce or tag length")?;
+                let plain =
+                    keycore_evp::aes_gcm_open(secret.expose(), nonce, aad, sealed, tag_len.into());
+                return plain.map(Secret::from).map_err(|_| decryption_failed());
+            };
             let mut bytes = Zeroizing::new(sealed.to_vec());
-            let length = cipher::open(secret, *nonce, &[], &mut bytes)?.len();
+            let length = cipher::open(secret, nonce, aad, &mut bytes)?.len();
             bytes.truncate(length);
             Ok(Secret::from(bytes))
         }
-        (Material::Private(private), WrapMechanism::RsaOaep(hash)) => {
-            rsa_cipher::decrypt(private, Padding::oaep(hash, &[])?, wrapped)
+        (Material::Private(private), WrapAlgorithm::RsaOaep(oaep)) => {
+            rsa_cipher::decrypt(private, Padding::oaep(oaep)?, wrapped)
         }
-        (Material::Private(private), WrapMechanism::RsaAes(hash)) => {
+        (Material::Private(private), WrapAlgorithm::RsaAes { oaep, .. }) => {
             let modulus =
                 private.modulus_len().ok_or_else(|| not_supported("this key is not RSA"))?;
             let (head, tail) = wrapped.split_at_checked(modulus).ok_or_else(decryption_failed)?;
-            let inner = rsa_cipher::decrypt(private, Padding::oaep(hash, &[])?, head)?;
-            let algorithm = match inner.expose().len() {
-                16 => KeyAlgorithm::Aes128,
-                32 => KeyAlgorithm::Aes256,
-                _ => return Err(decryption_failed()),
-            };
-            let inner = SecretKey::new(algorithm, inner).map_err(|_| decryption_failed())?;
-            key_unwrap(&inner, tail, true)
+            let inner = rsa_cipher::decrypt(private, Padding::oaep(oaep)?, head)?;
+            if !AES_KEY_LENS.contains(&inner.expose().len()) {
+                return Err(decryption_failed());
+            }
+            // The refusal of the FIPS build would reveal the length of the decrypted key.
+            key_unwrap(inner.expose(), None, tail).map_err(|_| decryption_failed())
         }
-        (
-            _,
-            WrapMechanism::AesKw
-            | WrapMechanism::AesKwp
-            | WrapMechanism::AesGcm
-            | WrapMechanism::RsaOaep(_)
-            | WrapMechanism::RsaAes(_),
-        ) => Err(unsupported_mechanism(key.algorithm(), mechanism)),
+        _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
     }
 }
 
-/// Wraps `plain` for an RSA public key. Without a mechanism, uses RSAES-PKCS1-v1_5.
+/// Wraps `plain` for an RSA public key. Without an algorithm, uses RSAES-PKCS1-v1_5.
 pub(crate) fn wrap_for(
     spki: &[u8],
-    mechanism: Option<WrapMechanism>,
+    algorithm: Option<WrapAlgorithm<'_>>,
     plain: &[u8],
 ) -> Result<Vec<u8>, Denial> {
-    match mechanism {
+    match algorithm {
         None => rsa_cipher::encrypt_for(spki, Padding::Pkcs1, plain),
-        Some(WrapMechanism::RsaOaep(hash)) => {
-            rsa_cipher::encrypt_for(spki, Padding::oaep(hash, &[])?, plain)
+        Some(WrapAlgorithm::RsaOaep(oaep)) => {
+            rsa_cipher::encrypt_for(spki, Padding::oaep(oaep)?, plain)
         }
-        Some(WrapMechanism::RsaAes(hash)) => rsa_aes(spki, hash, plain),
+        Some(WrapAlgorithm::RsaAes { oaep, aes_len }) => rsa_aes(spki, oaep, aes_len.into(), plain),
         Some(other) => Err(not_supported(format!("a public key has no {other}"))),
     }
 }
 
 /// Pads a key to whole semiblocks of AES key wrap, as in PKCS#5.
-pub(crate) fn pad(plain: &Secret) -> Secret {
-    let count = SEMIBLOCK_LEN - plain.expose().len() % SEMIBLOCK_LEN;
-    Secret::new([plain.expose(), &[count as u8; SEMIBLOCK_LEN][..count]].concat())
+fn pad(plain: &[u8]) -> Secret {
+    let count = SEMIBLOCK_LEN - plain.len() % SEMIBLOCK_LEN;
+    Secret::new([plain, &[count as u8; SEMIBLOCK_LEN][..count]].concat())
 }
 
 /// Removes the padding of [`pad`]. AES key wrap has authenticated it, so an attacker can't modify
 /// it to probe for errors.
-pub(crate) fn unpad(padded: &Secret) -> Result<Secret, Denial> {
-    let padded = padded.expose();
+fn unpad(padded: &[u8]) -> Result<Secret, Denial> {
     let count = padded.last().map_or(0, |count| usize::from(*count));
     let (plain, padding) = padded.split_at(padded.len().saturating_sub(count));
     if !(1..=SEMIBLOCK_LEN).contains(&count) || padding != &[count as u8; SEMIBLOCK_LEN][..count] {
@@ -137,45 +160,53 @@ pub(crate) fn unpad(padded: &Secret) -> Result<Secret, Denial> {
     Ok(Secret::new(plain.to_vec()))
 }
 
-fn rsa_aes(spki: &[u8], hash: Hash, plain: &[u8]) -> Result<Vec<u8>, Denial> {
-    let mut bytes = Zeroizing::new(vec![0; 32]);
-    rand::fill(&mut bytes)?;
-    let mut wrapped = rsa_cipher::encrypt_for(spki, Padding::oaep(hash, &[])?, &bytes)?;
-    let inner = SecretKey::new(KeyAlgorithm::Aes256, Secret::from(bytes))?;
-    wrapped.extend_from_slice(&key_wrap(&inner, plain, true)?);
+fn rsa_aes(spki: &[u8], oaep: Oaep<'_>, aes_len: usize, plain: &[u8]) -> Result<Vec<u8>, Denial> {
+    if !AES_KEY_LENS.contains(&aes_len) {
+        return Err(bad_input("the temporary AES key has 16, 24 or 32 bytes"));
+    }
+    let mut inner = Zeroizing::new(vec![0; aes_len]);
+    rand::fill(&mut inner)?;
+    let mut wrapped = rsa_cipher::encrypt_for(spki, Padding::oaep(oaep)?, &inner)?;
+    wrapped.extend_from_slice(&key_wrap(&inner, None, plain)?);
     Ok(wrapped)
 }
 
-fn kek(key: &SecretKey) -> Result<AesKek, Denial> {
-    let cipher = match key.algorithm() {
-        KeyAlgorithm::Aes128 => &AES_128,
-        KeyAlgorithm::Aes256 => &AES_256,
-        other => return Err(not_supported(format!("a key of type {other} has no AES key wrap"))),
+/// Returns the key for aws-lc-rs, or `None` if only `keycore-evp` supports its size or the IV.
+fn kek(key: &[u8], iv: Option<&[u8; 8]>) -> Result<Option<AesKek>, Denial> {
+    let cipher = match (key.len(), iv.is_none_or(|iv| *iv == WrapAlgorithm::KW_IV)) {
+        (16, true) => &AES_128,
+        (32, true) => &AES_256,
+        _ => return check_not_fips("AES key wrap with AES-192 or another IV").map(|()| None),
     };
-    Ok(AesKek::new(cipher, key.expose())?)
+    Ok(Some(AesKek::new(cipher, key)?))
 }
 
-fn key_wrap(key: &SecretKey, plain: &[u8], padded: bool) -> Result<Vec<u8>, Denial> {
-    let kek = kek(key)?;
+/// Wraps with RFC 3394 and this IV, or without one, with RFC 5649.
+fn key_wrap(key: &[u8], iv: Option<&[u8; 8]>, plain: &[u8]) -> Result<Vec<u8>, Denial> {
+    let wrong_length =
+        || bad_input("AES key wrap without padding requires a multiple of 8 bytes, at least 16");
+    let Some(kek) = kek(key, iv)? else {
+        return keycore_evp::aes_key_wrap(key, iv, plain).map_err(|_| wrong_length());
+    };
     let mut out = vec![0; plain.len() + KW_OVERHEAD];
-    let wrapped: Result<&mut [u8], Unspecified> =
-        if padded { kek.wrap_with_padding(plain, &mut out) } else { kek.wrap(plain, &mut out) };
-    let length = wrapped
-        .map_err(|_| {
-            bad_input("AES key wrap without padding requires a multiple of 8 bytes, at least 16")
-        })?
-        .len();
+    let wrapped = match iv {
+        Some(_) => kek.wrap(plain, &mut out),
+        None => kek.wrap_with_padding(plain, &mut out),
+    };
+    let length = wrapped.map_err(|_| wrong_length())?.len();
     out.truncate(length);
     Ok(out)
 }
 
-fn key_unwrap(key: &SecretKey, wrapped: &[u8], padded: bool) -> Result<Secret, Denial> {
-    let kek = kek(key)?;
+fn key_unwrap(key: &[u8], iv: Option<&[u8; 8]>, wrapped: &[u8]) -> Result<Secret, Denial> {
+    let Some(kek) = kek(key, iv)? else {
+        let plain = keycore_evp::aes_key_unwrap(key, iv, wrapped);
+        return plain.map(Secret::from).map_err(|_| decryption_failed());
+    };
     let mut out = Zeroizing::new(vec![0; wrapped.len()]);
-    let plain = if padded {
-        kek.unwrap_with_padding(wrapped, &mut out)
-    } else {
-        kek.unwrap(wrapped, &mut out)
+    let plain = match iv {
+        Some(_) => kek.unwrap(wrapped, &mut out),
+        None => kek.unwrap_with_padding(wrapped, &mut out),
     };
     let length = plain.map_err(|_| decryption_failed())?.len();
     out.truncate(length);

@@ -98,7 +98,7 @@ pub enum KeyForm {
 
 impl KeyForm {
     /// Returns the description used in approval texts.
-    fn description(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Pkcs8 => "a private key in PKCS#8",
             Self::Aes => "an AES key",

@@ -17,10 +17,12 @@ use crate::message::ops::derive_wrap::{DeriveKey, UnwrapKey};
 use crate::message::ops::generate_key::{GenerateKey, KeyTemplate};
 use crate::message::ops::given_names::{GivenNames, ListNamedKeys, NamedKey};
 use crate::message::ops::import_key::ImportKey;
+use crate::message::ops::mechanism_extended::{DeriveExtended, UnwrapExtended};
 use crate::message::ops::object::{ObjectAttribute, deserialize_attributes};
 use crate::names::{KeyLabel, UserName};
 use crate::restrictions::{KeyRestrictions, KeyType};
 use crate::usage_option::{self, UsageOption, deserialize_options};
+use crate::wrap_algorithm::AES_KW_PKCS5;
 
 /// Creates a key with its names, metadata and restrictions. Otherwise it behaves like the request
 /// in `source`.
@@ -35,11 +37,14 @@ pub struct CreateKey<'a> {
 
 impl CreateKey<'_> {
     pub(crate) fn derives(&self, _user: Option<&UserName>) -> bool {
-        matches!(self.source, KeySource::Derive(_))
+        matches!(self.source, KeySource::Derive(_) | KeySource::DeriveExtended(_))
     }
 
     pub(crate) fn unwraps(&self, _user: Option<&UserName>) -> bool {
-        matches!(self.source, KeySource::Unwrap(_) | KeySource::UnwrapPadded(_))
+        matches!(
+            self.source,
+            KeySource::Unwrap(_) | KeySource::UnwrapPadded(_) | KeySource::UnwrapExtended(_)
+        )
     }
 }
 
@@ -56,6 +61,12 @@ impl Described for CreateKey<'_> {
             }
             KeySource::UnwrapPadded(unwrap) => {
                 format!("{AES_KW_PKCS5} under key {}", unwrap.unwrapping)
+            }
+            KeySource::DeriveExtended(derive) => {
+                format!("{} from key {}", derive.mechanism, derive.key)
+            }
+            KeySource::UnwrapExtended(unwrap) => {
+                format!("{} under key {}", unwrap.mechanism, unwrap.unwrapping)
             }
         };
         let with = match &self.options.usage[..] {
@@ -74,6 +85,8 @@ impl Approved for CreateKey<'_> {
             KeySource::Derive(derive) => derive.approval(builder),
             KeySource::Unwrap(unwrap) => unwrap.approval(builder),
             KeySource::UnwrapPadded(unwrap) => unwrap.approval(builder).line("padding", "PKCS#5"),
+            KeySource::DeriveExtended(derive) => derive.approval(builder),
+            KeySource::UnwrapExtended(unwrap) => unwrap.approval(builder),
         };
         let options = &self.options;
         let builder = builder
@@ -86,9 +99,6 @@ impl Approved for CreateKey<'_> {
         }
     }
 }
-
-/// The name of AES key wrap (RFC 3394) of a key that is padded as in PKCS#5.
-pub const AES_KW_PKCS5: &str = "aes-kw-pkcs5";
 
 /// The origin of a new key.
 #[derive(Debug, Serialize, Deserialize)]
@@ -104,6 +114,10 @@ pub enum KeySource<'a> {
     Unwrap(#[serde(borrow)] UnwrapKey<'a>),
     /// It is unwrapped with `aes-kw`, and its PKCS#5 padding is removed.
     UnwrapPadded(#[serde(borrow)] UnwrapKey<'a>),
+    /// It is derived, with any parameters.
+    DeriveExtended(#[serde(borrow)] DeriveExtended<'a>),
+    /// It is unwrapped, with any parameters.
+    UnwrapExtended(#[serde(borrow)] UnwrapExtended<'a>),
 }
 
 impl KeySource<'_> {
@@ -114,6 +128,8 @@ impl KeySource<'_> {
             Self::Import(request) => &request.template,
             Self::Derive(request) => &request.template,
             Self::Unwrap(request) | Self::UnwrapPadded(request) => &request.template,
+            Self::DeriveExtended(request) => &request.template,
+            Self::UnwrapExtended(request) => &request.template,
         }
     }
 }

@@ -8,8 +8,9 @@ use crate::mechanism::{CipherMechanism, DeriveMechanism, WrapMechanism};
 use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::ops::crypto::Plaintext;
 use crate::message::ops::derive_wrap::{WrappedKey, describe_derivation};
-use crate::message::ops::key_details::AES_KW_PKCS5;
+use crate::message::ops::mechanism_extended::{AgreeExtended, describe_wrap_parameters};
 use crate::names::UserName;
+use crate::wrap_algorithm::{AES_KW_PKCS5, WrapAlgorithm};
 
 /// Maximum number of trusted public keys per user.
 pub const MAX_TRUSTED_PUBLIC_KEYS: usize = 256;
@@ -37,6 +38,13 @@ pub enum WrapRecipient<'a> {
     RsaPkcs1(#[serde(borrow, with = "serde_bytes")] &'a [u8]),
     /// An AES key with the attribute `wrap`, and AES key wrap with PKCS#5 padding.
     AesPadded(KeyId),
+    /// A key with the attribute `wrap`, and any algorithm.
+    KeyExtended(KeyId, #[serde(borrow)] WrapAlgorithm<'a>),
+    /// An RSA key as for `Rsa`, and any RSA algorithm.
+    RsaExtended(
+        #[serde(borrow, with = "serde_bytes")] &'a [u8],
+        #[serde(borrow)] WrapAlgorithm<'a>,
+    ),
 }
 
 impl<'a> WrapRecipient<'a> {
@@ -47,6 +55,10 @@ impl<'a> WrapRecipient<'a> {
             Self::AesPadded(key) => {
                 return builder.text(format_args!("{AES_KW_PKCS5} under key {key}"));
             }
+            Self::KeyExtended(key, algorithm) => {
+                return builder.text(format_args!("{algorithm} under key {key}"));
+            }
+            Self::RsaExtended(spki, algorithm) => (spki, algorithm.to_string()),
         };
         builder.text(format_args!("{mechanism} under the public key with sha256 ")).sha256(spki)
     }
@@ -63,7 +75,14 @@ impl Described for WrapKeyFor<'_> {
 
 impl Approved for WrapKeyFor<'_> {
     fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
-        self.recipient.describe(builder.line("key", self.key).text("wrapping: ")).text('\n')
+        let builder = builder.line("key", self.key).text("wrapping: ");
+        let builder = self.recipient.describe(builder).text('\n');
+        match self.recipient {
+            WrapRecipient::KeyExtended(_, algorithm) | WrapRecipient::RsaExtended(_, algorithm) => {
+                describe_wrap_parameters(builder, algorithm)
+            }
+            _ => builder,
+        }
     }
 }
 
@@ -109,6 +128,12 @@ pub struct AgreeSecret<'a> {
     pub mechanism: DeriveMechanism<'a>,
     /// Length of the result: 1 to [`MAX_GENERIC_SECRET`](crate::MAX_GENERIC_SECRET) bytes.
     pub length: u16,
+}
+
+impl<'a> From<&AgreeSecret<'a>> for AgreeExtended<'a> {
+    fn from(&AgreeSecret { key, mechanism, length }: &AgreeSecret<'a>) -> Self {
+        Self { key, mechanism: mechanism.into(), length }
+    }
 }
 
 impl Described for AgreeSecret<'_> {

@@ -121,6 +121,31 @@ impl Approved for RotateAndKeep {
     }
 }
 
+/// Like [`RotateAndKeep`], but the replaced version still signs and encrypts, and need not be
+/// `local`. Versions that have lost these usages don't get them back.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct RotateAndKeepUsable {
+    /// Identifies this request, so that a retry has no second effect.
+    pub idempotency_key: IdempotencyKey,
+    /// The newest version; it has to be `token` and `modifiable`.
+    pub key: KeyId,
+}
+
+impl Described for RotateAndKeepUsable {
+    type Reply = KeyInfo;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(reply.map_or(self.key, |new| new.id))
+            .with_details(format_args!("replaces {}, which stays usable", self.key))
+    }
+}
+
+impl Approved for RotateAndKeepUsable {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key).line("old-version", "still signs and encrypts")
+    }
+}
+
 /// Returns the state of a key, and those of its versions that the user may use.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListKeyVersions {

@@ -1,6 +1,7 @@
 //! Raw calls from Python: templates, mechanisms, and the comparison with SoftHSM2.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use hsm_e2e::{CommandOutput, Token, TokenOptions, run, tool};
@@ -9,10 +10,14 @@ const SOFTHSM: &str = "/usr/lib/softhsm/libsofthsm2.so";
 
 /// Returns a command that runs a script with the library as its first argument.
 fn script(token: &Token, source: &str) -> Command {
+    script_in(&tool::require("python3"), token, source)
+}
+
+fn script_in(python: &Path, token: &Token, source: &str) -> Command {
     let directory = token.installation();
     fs::write(directory.path("binding.py"), include_str!("../scripts/binding.py")).unwrap();
     fs::write(directory.path("script.py"), source).unwrap();
-    let mut command = token.command(&tool::require("python3"), &["script.py"]);
+    let mut command = token.command(python, &["script.py"]);
     command.arg(Token::library());
     command
 }
@@ -115,6 +120,19 @@ fn random_calls_agree_with_softhsm() {
     let mut command = script(&token, include_str!("../scripts/differential.py"));
     command.args([SOFTHSM, Token::PIN, "differences.md", "a.der", &seed, "1000"]);
     let output = run(command.envs(environment).env("HSM_PKCS11_LOG", path("library.log")));
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+}
+
+/// Covers the parameters that SoftHSM2 lacks. `HSM_TEST_SEED` selects others.
+#[test]
+#[ignore = "needs pypi, openssl"]
+fn random_parameters_agree_with_openssl() {
+    tool::require("openssl");
+    let token = Token::start();
+    let python = tool::from_environment("pypi", "python3");
+    let seed = std::env::var("HSM_TEST_SEED").unwrap_or_else(|_| "1".to_owned());
+    let mut command = script_in(&python, &token, include_str!("../scripts/parameters.py"));
+    let output = run(command.args([Token::PIN, &seed, "12"]));
     assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
 }
 

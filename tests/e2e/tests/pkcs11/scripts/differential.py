@@ -348,15 +348,26 @@ def exchange():
     signatures(keys, keys, [0x108A])
     keys = load(secret(AES, rng.choice([16, 24, 32])), ENCRYPT=True, DECRYPT=True)
     iv = rng.randbytes(16)
-    gcm = [(0x1087, words(iv, size, 8 * size, b"aad", 3, tag)) for size, tag in
-           [(12, 128), (16, 96)]]
-    modes = [0x1081, (0x1082, iv), (0x1085, iv), (0x1086, words(128) + iv), *gcm]
+    sizes = [(12, 128)] + [(rng.randint(12, 64), 8 * rng.randint(12, 16)) for _ in range(4)]
+    gcm = [(0x1087, words(rng.randbytes(size), size, 8 * size, iv, rng.randint(0, 16), tag))
+           for size, tag in sizes]
+    ctr = [(0x1086, words(bits) + iv[:12] + bytes(4)) for bits in (128, rng.randint(16, 127))]
+    modes = [0x1081, (0x1082, iv), (0x1085, iv), *ctr, *gcm]
     ciphers(keys, keys, modes, [16, 4096, 70_000])
     keys = load(rsa[1], DECRYPT=True, ALLOWED_MECHANISMS=words(1, 9))
     ciphers(load(rsa[0], ENCRYPT=True), keys, [1, OAEP], [1, 100])
     ours.destroy(keys[0])
-    keys = load(secret(AES, 32), WRAP=True, UNWRAP=True)
-    wraps(keys, keys, [0x2109, 0x210A])
+    for length in 16, 24, 32:
+        keys = load(secret(AES, length), WRAP=True, UNWRAP=True)
+        wraps(keys, keys, [0x2109, 0x210A])
+    keys, point = load(curve(EC_GEN, P256)[1], DERIVE=True), curve(EC_GEN, P256)[0]["EC_POINT"]
+    for length in 16, 24, 32:
+        peer = rng.choice([point, point[2:]])
+        kind = 0x1050, words(1, 0, 0, len(peer), peer)
+        derived = [session.derive(kind, key, CLASS=SECRET, KEY_TYPE=AES, VALUE_LEN=length,
+                                  ENCRYPT=True, DECRYPT=True)
+                   for session, key in zip(sessions, keys)]
+        ciphers(derived, derived, [0x1081], [16])
     wraps(load(rsa[0], WRAP=True), load(rsa[1], UNWRAP=True), [OAEP])
 
 

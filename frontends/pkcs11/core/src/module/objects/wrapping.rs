@@ -1,22 +1,23 @@
 //! `C_WrapKey` and `C_UnwrapKey`.
 
 use cryptoki_sys::{
-    CK_ATTRIBUTE_TYPE, CK_MECHANISM_TYPE, CK_OBJECT_HANDLE, CK_RV, CK_SESSION_HANDLE, CKA_CLASS,
-    CKA_EXTRACTABLE, CKA_KEY_TYPE, CKA_SENSITIVE, CKA_UNWRAP, CKA_WRAP, CKA_WRAP_TEMPLATE, CKK_AES,
-    CKK_RSA, CKO_PRIVATE_KEY, CKO_SECRET_KEY, CKR_ATTRIBUTE_VALUE_INVALID,
-    CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_KEY_HANDLE_INVALID, CKR_KEY_NOT_WRAPPABLE,
-    CKR_KEY_SIZE_RANGE, CKR_KEY_UNEXTRACTABLE, CKR_MECHANISM_INVALID, CKR_OBJECT_HANDLE_INVALID,
-    CKR_UNWRAPPING_KEY_HANDLE_INVALID, CKR_UNWRAPPING_KEY_TYPE_INCONSISTENT,
-    CKR_WRAPPED_KEY_INVALID, CKR_WRAPPING_KEY_HANDLE_INVALID, CKR_WRAPPING_KEY_TYPE_INCONSISTENT,
+    CK_ATTRIBUTE_TYPE, CK_MECHANISM_TYPE, CK_OBJECT_HANDLE, CK_RV, CK_SESSION_HANDLE, CK_SLOT_ID,
+    CK_ULONG, CKA_CLASS, CKA_EXTRACTABLE, CKA_KEY_TYPE, CKA_SENSITIVE, CKA_UNWRAP, CKA_WRAP,
+    CKA_WRAP_TEMPLATE, CKK_AES, CKK_RSA, CKO_PRIVATE_KEY, CKO_SECRET_KEY,
+    CKR_ATTRIBUTE_VALUE_INVALID, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_KEY_HANDLE_INVALID,
+    CKR_KEY_NOT_WRAPPABLE, CKR_KEY_SIZE_RANGE, CKR_KEY_UNEXTRACTABLE, CKR_MECHANISM_INVALID,
+    CKR_OBJECT_HANDLE_INVALID, CKR_UNWRAPPING_KEY_HANDLE_INVALID,
+    CKR_UNWRAPPING_KEY_TYPE_INCONSISTENT, CKR_WRAPPED_KEY_INVALID, CKR_WRAPPING_KEY_HANDLE_INVALID,
+    CKR_WRAPPING_KEY_TYPE_INCONSISTENT,
 };
 use keycore_wire::{
-    Attribute, KeyForm, KeySource, RefusalCode, UnwrapKey, WrapKey, WrapKeyFor, WrapMechanism,
-    WrapRecipient, WrappedKey,
+    Attribute, KeyForm, KeyId, KeySource, RefusalCode, UnwrapExtended, UnwrapKey, WrapAlgorithm,
+    WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient, WrappedKey,
 };
 
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
-use crate::mechanism::table::{self, Wrapping};
+use crate::mechanism::table::{self, invalid_parameter};
 use crate::module::Module;
 use crate::module::objects::ResolvedObject;
 use crate::objects::key_request::KeyRequest;
@@ -24,6 +25,7 @@ use crate::objects::private_key::is_generic;
 use crate::objects::rules::{self, Call};
 use crate::objects::wrap_template::with_unwrap_template;
 use crate::objects::{Key, Object};
+use crate::operations::gcm::NONCE_LEN;
 use crate::template::Template;
 
 impl Module {
@@ -39,8 +41,59 @@ impl Module {
         wrapping: CK_OBJECT_HANDLE,
         key: CK_OBJECT_HANDLE,
     ) -> Result<Vec<u8>> {
-        let kind = mechanism.kind;
+        if mechanism.detached_iv().is_some() {
+            return Err(invalid_parameter("only wrap_key_with returns the IV of CKM_AES_GCM"));
+        }
+        self.wrap(session, mechanism.kind, mechanism.wrapping()?, wrapping, key)
+    }
+
+    /// Like [`Module::wrap_key`], with the `ulAESKeyBits` of `CKM_RSA_AES_KEY_WRAP`.
+    ///
+    /// Also returns the IV of `CKM_AES_GCM`, which the caller must store in the program's
+    /// `CK_GCM_PARAMS`. `binding_that_loses_iv` is that of [`Module::begin_encryption`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Module::wrap_key`].
+    pub fn wrap_key_with(
+        &self,
+        session: CK_SESSION_HANDLE,
+        mechanism: &Mechanism,
+        aes_key_bits: Option<CK_ULONG>,
+        wrapping: CK_OBJECT_HANDLE,
+        key: CK_OBJECT_HANDLE,
+        binding_that_loses_iv: impl FnOnce() -> Option<&'static str>,
+    ) -> Result<(Vec<u8>, Option<Vec<u8>>)> {
+        let wrap = |algorithm| self.wrap(session, mechanism.kind, algorithm, wrapping, key);
         let algorithm = mechanism.wrapping()?;
+        if let Some(iv) = mechanism.detached_iv() {
+            self.check_wrapping_iv(session, iv, binding_that_loses_iv)?;
+            let mut iv = wrap(algorithm)?;
+            let wrapped = iv.split_off(NONCE_LEN.min(iv.len()));
+            return Ok((wrapped, Some(iv)));
+        }
+        let wrapped = match (algorithm, aes_key_bits) {
+            (Some(WrapAlgorithm::RsaAes { oaep, .. }), Some(bits @ (128 | 192))) => {
+                match wrap(Some(WrapAlgorithm::RsaAes { oaep, aes_len: (bits / 8) as u8 })) {
+                    // An older engine always uses AES-256. The recipient can infer the size.
+                    Err(fault) if fault.refusal == Some(RefusalCode::Malformed) => wrap(algorithm),
+                    other => other,
+                }
+            }
+            _ => wrap(algorithm),
+        };
+        Ok((wrapped?, None))
+    }
+
+    /// Wraps a key. Without an algorithm, uses RSAES-PKCS1-v1_5.
+    fn wrap(
+        &self,
+        session: CK_SESSION_HANDLE,
+        kind: CK_MECHANISM_TYPE,
+        algorithm: Option<WrapAlgorithm<'_>>,
+        wrapping: CK_OBJECT_HANDLE,
+        key: CK_OBJECT_HANDLE,
+    ) -> Result<Vec<u8>> {
         let wrapping =
             self.key_for(session, wrapping, CKA_WRAP, kind, CKR_WRAPPING_KEY_HANDLE_INVALID)?;
         let target = self.resolve_key(session, key, CKR_KEY_HANDLE_INVALID)?.object;
@@ -57,14 +110,10 @@ impl Module {
             let slot = wrapping.slot;
             let wrapping =
                 engine_key(&wrapping.object, kind, CKR_WRAPPING_KEY_TYPE_INCONSISTENT)?.info.id;
-            let key = key.info.id;
-            match algorithm {
-                Wrapping::Basic(mechanism) => {
-                    self.call(slot, &WrapKey { wrapping, key, mechanism })
-                }
-                _ => self
-                    .call(slot, &WrapKeyFor { key, recipient: WrapRecipient::AesPadded(wrapping) }),
-            }
+            let algorithm = algorithm.ok_or_else(|| {
+                Fault::new(CKR_WRAPPING_KEY_TYPE_INCONSISTENT, "CKM_RSA_PKCS requires an RSA key")
+            })?;
+            self.wrap_under(slot, wrapping, algorithm, key.info.id)
         };
         let wrapped = wrapped.map_err(|fault| match fault.refusal {
             // The wrapping key is not trusted, or this key does not match its wrap template.
@@ -89,14 +138,11 @@ impl Module {
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
         let kind = mechanism.kind;
-        let (mechanism, source): (_, fn(_) -> _) = match mechanism.wrapping()? {
-            Wrapping::Basic(mechanism) => (mechanism, KeySource::Unwrap),
-            Wrapping::AesPadded => (WrapMechanism::AesKw, KeySource::UnwrapPadded),
-            Wrapping::RsaPkcs1 => {
-                let reason =
-                    "unwrapping with CKM_RSA_PKCS would be a padding oracle: use CKM_RSA_PKCS_OAEP";
-                return Err(Fault::new(CKR_MECHANISM_INVALID, reason));
-            }
+        let wrapped = &[mechanism.detached_iv().unwrap_or_default(), wrapped].concat();
+        let Some(mechanism) = mechanism.wrapping()? else {
+            let reason =
+                "unwrapping with CKM_RSA_PKCS would be a padding oracle: use CKM_RSA_PKCS_OAEP";
+            return Err(Fault::new(CKR_MECHANISM_INVALID, reason));
         };
         let unwrapping = self
             .key_for(session, unwrapping, CKA_UNWRAP, kind, CKR_UNWRAPPING_KEY_HANDLE_INVALID)?
@@ -117,7 +163,7 @@ impl Module {
         let request = KeyRequest::new(Call::Unwrap, class, key_type, &template)?
             .with_forced(Attribute::WrapWithTrusted, unwrapping.attributes.has(Attribute::Trusted));
         let key = self.create_key(session, &request, |idempotency_key, template| {
-            Ok(source(UnwrapKey {
+            Ok(oldest_source(UnwrapExtended {
                 idempotency_key,
                 unwrapping: unwrapping.id,
                 mechanism,
@@ -155,21 +201,40 @@ impl Module {
         Ok(resolved)
     }
 
+    /// Wraps under a key of the engines, with the oldest request that has the parameters.
+    fn wrap_under(
+        &self,
+        slot: CK_SLOT_ID,
+        wrapping: KeyId,
+        algorithm: WrapAlgorithm<'_>,
+        key: KeyId,
+    ) -> Result<WrappedKey> {
+        let recipient = match algorithm.basic() {
+            Some(mechanism) => return self.call(slot, &WrapKey { wrapping, key, mechanism }),
+            None if algorithm == WrapAlgorithm::AES_PADDED => WrapRecipient::AesPadded(wrapping),
+            None => WrapRecipient::KeyExtended(wrapping, algorithm),
+        };
+        self.call(slot, &WrapKeyFor { key, recipient })
+    }
+
     /// Wraps with an RSA public key. The engines treat it as another party's, unless it belongs to
     /// one of their wrapping keys.
     fn wrap_for_public_key(
         &self,
         wrapping: &ResolvedObject,
-        algorithm: Wrapping,
+        algorithm: Option<WrapAlgorithm<'_>>,
         target: &Object,
         key: &Key,
     ) -> Result<WrappedKey> {
         let ResolvedObject { slot, object, .. } = wrapping;
         let spki = object.spki();
         let recipient = match algorithm {
-            Wrapping::RsaPkcs1 => WrapRecipient::RsaPkcs1(spki),
-            Wrapping::Basic(mechanism @ (WrapMechanism::RsaOaep(_) | WrapMechanism::RsaAes(_))) => {
-                WrapRecipient::Rsa(spki, mechanism)
+            None => WrapRecipient::RsaPkcs1(spki),
+            Some(algorithm @ (WrapAlgorithm::RsaOaep(_) | WrapAlgorithm::RsaAes { .. })) => {
+                match algorithm.basic() {
+                    Some(mechanism) => WrapRecipient::Rsa(spki, mechanism),
+                    None => WrapRecipient::RsaExtended(spki, algorithm),
+                }
             }
             _ => {
                 return Err(Fault::new(
@@ -191,9 +256,9 @@ impl Module {
         }
         let key = key.info.id;
         let pair = object.pair().cloned().or_else(|| self.find_pair(*slot, spki));
-        match (recipient, pair.filter(|pair| pair.attributes.has(Attribute::Wrap))) {
-            (WrapRecipient::Rsa(_, mechanism), Some(pair)) => {
-                match self.call(*slot, &WrapKey { wrapping: pair.id, key, mechanism }) {
+        match (algorithm, pair.filter(|pair| pair.attributes.has(Attribute::Wrap))) {
+            (Some(algorithm), Some(pair)) => {
+                match self.wrap_under(*slot, pair.id, algorithm, key) {
                     // The public key has outlived its private key.
                     Err(fault) if fault.refusal == Some(RefusalCode::NotFound) => {
                         self.call(*slot, &WrapKeyFor { key, recipient })
@@ -217,6 +282,19 @@ impl Module {
             _ => fault,
         })
     }
+}
+
+/// Returns the oldest request that has the parameters, so that older engines still unwrap.
+fn oldest_source(request: UnwrapExtended<'_>) -> KeySource<'_> {
+    let (mechanism, source): (_, fn(_) -> _) = match request.mechanism.basic() {
+        Some(mechanism) => (mechanism, KeySource::Unwrap),
+        None if request.mechanism == WrapAlgorithm::AES_PADDED => {
+            (WrapMechanism::AesKw, KeySource::UnwrapPadded)
+        }
+        None => return KeySource::UnwrapExtended(request),
+    };
+    let UnwrapExtended { idempotency_key, unwrapping, form, wrapped, template, .. } = request;
+    source(UnwrapKey { idempotency_key, unwrapping, mechanism, form, wrapped, template })
 }
 
 /// Returns a private or secret key that the mechanism works with, or fails with `code`.

@@ -52,15 +52,42 @@ impl Module {
         self.with(|library| {
             library.session(session)?.active.begin(Purpose::Encrypt, Operation::Cipher(cipher))
         })?;
-        if setting == GcmIv::Auto {
-            self.log_message(
-                Level::Warn,
-                "C_EncryptInit: this token replaces a zero AES-GCM IV with a random one, which the \
-                 program must store to decrypt. If it does, set gcm-iv = \"token\" in the [[slot]] \
-                 of pkcs11.toml to silence this warning",
-            );
-        }
+        self.warn_of_generated_iv(setting, "C_EncryptInit");
         Ok(generated)
+    }
+
+    /// Checks that the program expects the engine to choose the IV of a wrapped key. No setting
+    /// lets the caller choose it: wrapping a known key with the same IV would reveal the other.
+    pub(crate) fn check_wrapping_iv(
+        &self,
+        session: CK_SESSION_HANDLE,
+        iv: &[u8],
+        binding_that_loses_iv: impl FnOnce() -> Option<&'static str>,
+    ) -> Result<()> {
+        let setting = self.gcm_iv(session)?;
+        if setting == GcmIv::Caller
+            || iv != [0; NONCE_LEN]
+            || setting == GcmIv::Auto && binding_that_loses_iv().is_some()
+        {
+            return Err(invalid_parameter(
+                "the token generates the AES-GCM IV of a wrapped key: pass 12 zero bytes and store \
+                 the IV written there, in a [[slot]] with gcm-iv = \"token\". If the program can't \
+                 read it back, use CKM_CLOUDHSM_AES_GCM or CKM_AES_KEY_WRAP_KWP",
+            ));
+        }
+        self.warn_of_generated_iv(setting, "C_WrapKey");
+        Ok(())
+    }
+
+    fn warn_of_generated_iv(&self, setting: GcmIv, function: &str) {
+        if setting == GcmIv::Auto {
+            let text = format!(
+                "{function}: this token replaces a zero AES-GCM IV with a random one, which the \
+                 program must store to decrypt. If it does, set gcm-iv = \"token\" in the [[slot]] \
+                 of pkcs11.toml to silence this warning"
+            );
+            self.log_message(Level::Warn, text);
+        }
     }
 
     pub(super) fn gcm_iv(&self, session: CK_SESSION_HANDLE) -> Result<GcmIv> {

@@ -2,15 +2,18 @@
 
 use core::ptr::null_mut;
 
-use cryptoki_sys::{CKG_MGF1_SHA256, CKM_AES_CBC, CKM_SHA256, CKM_SHA256_HMAC, CKZ_DATA_SPECIFIED};
+use cryptoki_sys::{
+    CK_PRF_DATA_PARAM, CK_SP800_108_BYTE_ARRAY, CK_SP800_108_KDF_PARAMS, CKG_MGF1_SHA256,
+    CKM_AES_CBC, CKM_SHA256_HMAC, CKM_SP800_108_COUNTER_KDF, CKZ_DATA_SPECIFIED,
+};
+use hsm_pkcs11_core::KdfInput;
 
 use super::super::caller::{Caller, RawBytes};
 use super::*;
 
 const ROUNDS: u64 = 20_000;
 
-/// Reads a mechanism with this parameter.
-fn read<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> Parameter {
+fn argument<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> MechanismArgument {
     let mechanism = CK_MECHANISM {
         mechanism: kind,
         pParameter: caller.allocate(parameter).cast(),
@@ -18,7 +21,12 @@ fn read<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> Parame
     };
     let pointer = caller.allocate(&[mechanism]);
     // SAFETY: the test owns all of this memory.
-    let read = unsafe { MechanismArgument::from_raw(pointer, ()) }.read().unwrap();
+    unsafe { MechanismArgument::from_raw(pointer, ()) }
+}
+
+/// Reads a mechanism with this parameter.
+fn read<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> Parameter {
+    let read = argument(caller, kind, parameter).read().unwrap();
     assert_eq!(read.kind, kind);
     read.parameter
 }
@@ -43,7 +51,7 @@ fn parameters_are_copied_exactly_or_refused() {
         let first = caller.bytes();
         let second = caller.bytes();
         let number = caller.number();
-        let (found, expected) = match seed % 8 {
+        let (found, expected) = match seed % 7 {
             0 => {
                 let params = CK_GCM_PARAMS {
                     pIv: first.pointer,
@@ -118,31 +126,6 @@ fn parameters_are_copied_exactly_or_refused() {
                 (read(caller, CKM_HKDF_DERIVE, &[params]), expected)
             }
             4 => {
-                let format = CK_SP800_108_COUNTER_FORMAT { bLittleEndian: 0, ulWidthInBits: 32 };
-                let part = |kind, pointer: *mut u8, length| CK_PRF_DATA_PARAM {
-                    type_: kind,
-                    pValue: pointer.cast(),
-                    ulValueLen: length,
-                };
-                let size = size_of_val(&format) as CK_ULONG;
-                let parts = [
-                    part(CK_SP800_108_ITERATION_VARIABLE, caller.allocate(&[format]).cast(), size),
-                    part(CK_SP800_108_BYTE_ARRAY, first.pointer, first.length),
-                    part(CK_SP800_108_BYTE_ARRAY, second.pointer, second.length),
-                ];
-                let params = CK_SP800_108_KDF_PARAMS {
-                    prfType: number,
-                    ulNumberOfDataParams: 3,
-                    pDataParams: caller.allocate(&parts),
-                    ulAdditionalDerivedKeys: 0,
-                    pAdditionalDerivedKeys: null_mut(),
-                };
-                let expected = expected_parameter([&first, &second], |texts| {
-                    Parameter::CounterKdf { function: number, fixed_input: texts.concat() }
-                });
-                (read(caller, CKM_SP800_108_COUNTER_KDF, &[params]), expected)
-            }
-            5 => {
                 let params = CK_EDDSA_PARAMS {
                     phFlag: 1,
                     ulContextDataLen: first.length,
@@ -154,7 +137,7 @@ fn parameters_are_copied_exactly_or_refused() {
                 });
                 (read(caller, CKM_EDDSA, &[params]), expected)
             }
-            6 => {
+            5 => {
                 let params = CK_SIGN_ADDITIONAL_CONTEXT {
                     hedgeVariant: 0,
                     pContext: first.pointer,
@@ -188,7 +171,6 @@ fn structures_of_the_wrong_size_are_unreadable() {
         (CKM_AES_CTR, size_of::<CK_AES_CTR_PARAMS>()),
         (CKM_ECDH1_DERIVE, size_of::<CK_ECDH1_DERIVE_PARAMS>()),
         (CKM_HKDF_DERIVE, size_of::<CK_HKDF_PARAMS>()),
-        (CKM_SP800_108_COUNTER_KDF, size_of::<CK_SP800_108_KDF_PARAMS>()),
         (CKM_EDDSA, size_of::<CK_EDDSA_PARAMS>()),
         (CKM_ML_DSA, size_of::<CK_SIGN_ADDITIONAL_CONTEXT>()),
         (CKM_SHA256_HMAC_GENERAL, size_of::<CK_ULONG>()),
@@ -217,31 +199,37 @@ fn unstructured_and_empty_parameters_are_read() {
     assert!(unsafe { MechanismArgument::from_raw(null_mut(), ()) }.optional().is_none());
 }
 
-/// Options that the engines don't implement are refused, not ignored.
 #[test]
-fn unsupported_kdf_options_are_unreadable() {
-    let caller = &mut Caller::new(3);
-    let mut kdf = |little_endian, bits, additional_keys| {
-        let format =
-            CK_SP800_108_COUNTER_FORMAT { bLittleEndian: little_endian, ulWidthInBits: bits };
-        let part = CK_PRF_DATA_PARAM {
-            type_: CK_SP800_108_ITERATION_VARIABLE,
-            pValue: caller.allocate(&[format]).cast(),
-            ulValueLen: size_of_val(&format) as CK_ULONG,
-        };
+fn kdf_inputs_are_copied_exactly_or_refused() {
+    let kind = CKM_SP800_108_COUNTER_KDF;
+    for seed in 0..ROUNDS / 10 {
+        let caller = &mut Caller::new(seed);
+        let arrays = [caller.bytes(), caller.bytes()];
+        let parts = arrays.each_ref().map(|array| CK_PRF_DATA_PARAM {
+            type_: CK_SP800_108_BYTE_ARRAY,
+            pValue: array.pointer.cast(),
+            ulValueLen: array.length,
+        });
         let params = CK_SP800_108_KDF_PARAMS {
-            prfType: CKM_SHA256,
-            ulNumberOfDataParams: 1,
-            pDataParams: caller.allocate(&[part]),
-            ulAdditionalDerivedKeys: additional_keys,
+            prfType: CKM_SHA256_HMAC,
+            ulNumberOfDataParams: 2,
+            pDataParams: caller.allocate(&parts),
+            ulAdditionalDerivedKeys: 0,
             pAdditionalDerivedKeys: null_mut(),
         };
-        read(caller, CKM_SP800_108_COUNTER_KDF, &[params])
-    };
-    let function = CKM_SHA256;
-    assert_eq!(kdf(0, 32, 0), Parameter::CounterKdf { function, fixed_input: Vec::new() });
-    for (little_endian, bits, additional_keys) in [(1, 32, 0), (0, 16, 0), (0, 32, 1)] {
-        assert_eq!(kdf(little_endian, bits, additional_keys), Parameter::Unreadable);
+        let expected: Option<Vec<_>> =
+            arrays.iter().map(|array| array.value.clone().map(KdfInput::Bytes)).collect();
+        let found = argument(caller, kind, &[params]).counter_kdf();
+        assert_eq!(found.ok().map(|kdf| kdf.unwrap().inputs), expected, "seed {seed}");
+
+        for wrong in [
+            &[CK_SP800_108_KDF_PARAMS { ulAdditionalDerivedKeys: 1, ..params }][..],
+            &[CK_SP800_108_KDF_PARAMS { ulNumberOfDataParams: 65, ..params }],
+            &[CK_SP800_108_KDF_PARAMS { pDataParams: null_mut(), ..params }],
+            &[params, params],
+        ] {
+            assert!(argument(caller, kind, wrong).counter_kdf().is_err(), "seed {seed}");
+        }
     }
 }
 

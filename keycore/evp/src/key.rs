@@ -1,0 +1,52 @@
+//! Private and public keys in AWS-LC.
+
+use core::mem::MaybeUninit;
+use core::ops::RangeInclusive;
+
+use aws_lc_sys as sys;
+
+use crate::error::{Failed, non_null};
+
+/// The modulus sizes that aws-lc-rs verifies with, in bits.
+const MODULUS_BITS: RangeInclusive<u32> = 2048..=8192;
+
+/// An owned, non-null key.
+pub(crate) struct Key(*mut sys::EVP_PKEY);
+
+impl Key {
+    /// Parses a key with one of AWS-LC's parsers, and rejects trailing bytes.
+    pub(crate) fn parse(
+        der: &[u8],
+        parser: unsafe extern "C" fn(*mut sys::CBS) -> *mut sys::EVP_PKEY,
+    ) -> Result<Self, Failed> {
+        sys::init();
+        let mut reader = MaybeUninit::<sys::CBS>::uninit();
+        // SAFETY: `CBS_init` initializes the reader, which does not outlive `der`. The parser
+        // copies what it keeps.
+        unsafe {
+            sys::CBS_init(reader.as_mut_ptr(), der.as_ptr(), der.len());
+            let key = Self(non_null(parser(reader.as_mut_ptr()))?);
+            if reader.assume_init().len == 0 { Ok(key) } else { Err(Failed) }
+        }
+    }
+
+    /// Returns the key for a call into AWS-LC. It is valid while `self` lives.
+    pub(crate) fn as_ptr(&self) -> *mut sys::EVP_PKEY {
+        self.0
+    }
+
+    /// Returns the RSA key inside, which is valid while `self` lives.
+    pub(crate) fn rsa(&self) -> Result<*mut sys::RSA, Failed> {
+        // SAFETY: the key is valid. The function returns NULL for other key types.
+        let rsa = non_null(unsafe { sys::EVP_PKEY_get0_RSA(self.0) })?;
+        // SAFETY: the pointer was just checked.
+        if MODULUS_BITS.contains(&unsafe { sys::RSA_bits(rsa) }) { Ok(rsa) } else { Err(Failed) }
+    }
+}
+
+impl Drop for Key {
+    fn drop(&mut self) {
+        // SAFETY: this value owns the key. AWS-LC zeroizes it.
+        unsafe { sys::EVP_PKEY_free(self.0) }
+    }
+}
