@@ -3,8 +3,11 @@
 {{/* Engine addresses of up to three pods; clients discover the others. */}}
 {{- define "hsm.engines" -}}
 {{- $all := list }}
-{{- $pods := min 3 (include "hsm.enginePods" .) }}
-{{- range include "hsm.podNames" (list . "engine" $pods) | splitList " " }}
+{{- $hosts := include "hsm.domain" (list . "engine-single") }}
+{{- if eq .Values.engine.store "etcd" }}
+{{- $hosts = include "hsm.podNames" (list . "engine" (min 3 .Values.engine.replicas)) }}
+{{- end }}
+{{- range splitList " " $hosts }}
 {{- $all = concat $all (list (printf "tcp://%s:2223" .) (printf "tcp://%s:2224" .)) }}
 {{- end }}
 {{- join "," $all }}

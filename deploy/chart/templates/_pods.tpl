@@ -47,6 +47,8 @@ affinity: {{ toJson . }}
 {{- end }}
 securityContext:
   runAsNonRoot: true
+  # The runtime refuses a sandbox that has a group and no user.
+  runAsUser: {{ last . }}
   runAsGroup: {{ last . }}
   fsGroup: {{ last . }}
   fsGroupChangePolicy: OnRootMismatch
@@ -117,4 +119,12 @@ spec:
 {{/* Kubernetes makes Secret files group-readable, which the programs reject. */}}
 {{- define "hsm.copySecrets" -}}
 umask 077; for file in /secrets/*; do cat "$file" >"/tmp/${file##*/}"; done
+{{- end }}
+
+{{/*
+As a container's first process, a shell ignores SIGTERM without a trap. It runs the trap only
+between commands or in `wait`, so long commands must end with `& wait $!`.
+*/}}
+{{- define "hsm.exitOnSignal" -}}
+trap 'exit 143' TERM
 {{- end }}

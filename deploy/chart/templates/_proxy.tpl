@@ -6,6 +6,12 @@ sites, settings, user.
 {{- define "hsm.proxy.files" -}}
 {{- $sites := list }}
 {{- $config := deepCopy .settings }}
+{{- if eq .root.Values.engine.store "volume" }}
+{{- /* Handshakes wait while the only engine pod restarts. */}}
+{{- $timeouts := dict "sign" "30s" "handshake" "35s" }}
+{{- $defaults := dict "hsm" (dict "restart-wait" "30s") "timeouts" $timeouts }}
+{{- $config = mergeOverwrite $defaults $config }}
+{{- end }}
 {{- range $name, $site := .sites }}
 {{- $cert := printf "/secrets/%s.pem" $name }}
 {{- if $site.acme }}
@@ -36,11 +42,12 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     - sh
     - -euc
     - |
+      {{ include "hsm.exitOnSignal" . }}
       {{ include "hsm.copySecrets" . }}
       {{- range $name, $site := .sites }}
       {{- if not (or $site.acme $site.chain) }}
       {{- $object := include "hsm.object" (list $.root $name $site) }}
-      SITE_USER={{ $.user }} sh /scripts/sites.sh fetch {{ $object }} /tmp/{{ $name }}.pem
+      SITE_USER={{ $.user }} sh /scripts/sites.sh fetch {{ $object }} /tmp/{{ $name }}.pem & wait $!
       {{- end }}
       {{- end }}
   env: {{- include "hsm.environment" .root | nindent 4 }}
@@ -72,6 +79,10 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     httpGet: {path: {{ eq (int $acme) (len .sites) | ternary "/healthz" "/readyz" }}, port: admin}
     periodSeconds: 2
     timeoutSeconds: 2
+    {{- if eq .root.Values.engine.store "volume" }}
+    # Stay in the Service for longer than hsm.restart-wait.
+    failureThreshold: 20
+    {{- end }}
   # Connections keep arriving until every node has seen that the pod is terminating.
   lifecycle: {preStop: {sleep: {seconds: 5}}}
   resources: {{ toJson .values.resources }}

@@ -59,6 +59,19 @@ spec:
   ports:
     - {name: engine-0, port: 2223}
     - {name: engine-1, port: 2224}
+{{- if not $shared }}
+---
+# A fixed address for the only pod: DNS caches would keep that of its predecessor.
+apiVersion: v1
+kind: Service
+metadata: {{- include "hsm.metadata" (list . "engine-single") | nindent 2 }}
+spec:
+  publishNotReadyAddresses: true
+  selector: {{- include "hsm.selector" $it | nindent 4 }}
+  ports:
+    - {name: engine-0, port: 2223}
+    - {name: engine-1, port: 2224}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

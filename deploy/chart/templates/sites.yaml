@@ -24,13 +24,14 @@ spec:
         - sh
         - -euc
         - |
+          {{ include "hsm.exitOnSignal" . }}
           {{ include "hsm.copySecrets" . }}
           {{- range $groups }}
           export SITE_USER={{ first . }}
           {{- range $name, $site := last . }}
           {{- if not (or $site.acme $site.chain) }}
           sh /scripts/sites.sh issue {{ $name }} {{ include "hsm.object" (list $ $name $site) }}
-          {{- range $site.hosts }} {{ squote . }}{{ end }}
+          {{- range $site.hosts }} {{ squote . }}{{ end }} & wait $!
           {{- end }}
           {{- end }}
           {{- end }}
