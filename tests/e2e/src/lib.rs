@@ -8,9 +8,9 @@
 //! * [`Token`]: such engines behind the PKCS#11 library
 //! * [`KmsDevice`]: a second cluster that stands for AWS KMS
 //! * [`Authority`]: an ACME certificate authority
-//! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
 //! * [`runtime`]: namespaces and images for a real Docker engine or Kubernetes node
 //! * [`Browser`][]: Debian's Chromium
+//! * [`Node`]: a real Kubernetes cluster with one node
 //! * [`Machine`]: a simulated machine with systemd that runs the services
 //! * [`nginx`], [`Upstream`]: web servers
 //! * [`Load`]: clients that connect continuously
@@ -22,7 +22,6 @@ mod arguments;
 mod authority;
 mod browser;
 mod certificate;
-pub mod containers;
 pub mod files;
 pub mod front;
 mod kms_device;
@@ -32,6 +31,7 @@ mod machine;
 pub mod memory;
 pub mod needle;
 mod nginx;
+mod node;
 pub mod page;
 pub mod runtime;
 mod site;
@@ -55,6 +55,7 @@ pub use kms_mock::{KmsKey, KmsMock};
 pub use load::Load;
 pub use machine::Machine;
 pub use nginx::nginx;
+pub use node::Node;
 pub use site::{Installation, InstallationOptions};
 pub use stack::{Stack, StackOptions};
 pub use standalone_proxy::{SiteConnection, StandaloneProxy};

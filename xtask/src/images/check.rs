@@ -4,14 +4,10 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use hsm_hosts::tool::find;
-
 use crate::cargo::Workspace;
 use crate::error::Error;
 use crate::process::run;
 use crate::tools;
-
-const KUBERNETES: [&str; 4] = ["helm", "kubectl", "kube-apiserver", "kube-controller-manager"];
 
 const DEBIAN_TOOLS: [(&str, &str); 5] = [
     ("shellcheck", "shellcheck"),
@@ -34,7 +30,7 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
     let directory = images.join("check");
     ensure_installed(workspace, &directory)?;
     let tool_directories =
-        ["python/bin", "kubernetes/bin"].map(|programs| directory.join(programs));
+        [directory.join("python/bin"), workspace.target().join("kubernetes/bin")];
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path =
         std::env::join_paths(tool_directories.into_iter().chain(std::env::split_paths(&path)))
@@ -57,7 +53,8 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
 /// Installs missing tools: Debian packages system-wide, and everything else in `directory`.
 fn ensure_installed(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     tools::require_host_tools()?;
-    crate::test::ensure(workspace, &["containerd", "dockerd", "docker-compose"])?;
+    let runtimes = ["containerd", "dockerd", "docker-compose", "kubernetes", "python3"];
+    crate::test::ensure(workspace, &runtimes)?;
     DEBIAN_TOOLS
         .into_iter()
         .try_for_each(|(name, package)| tools::require_program(name, package))?;
@@ -68,18 +65,6 @@ fn ensure_installed(workspace: &Workspace, directory: &Path) -> Result<(), Error
         shell.current_dir(directory).env("SOURCE", workspace.root()).args(["-c", line]);
         run(shell, line)
     };
-    let is_installed =
-        |name| find(name).is_some() || directory.join("kubernetes/bin").join(name).exists();
-    if !KUBERNETES.into_iter().all(is_installed) {
-        if find("micromamba").is_none() {
-            let programs = KUBERNETES.join(", ");
-            return Err(Error::Images(format!("install {programs}, or micromamba to fetch them")));
-        }
-        install(
-            "micromamba create -qy -p \"$PWD/kubernetes\" -c conda-forge kubernetes-helm=4.2.0 \
-             kubernetes-server=1.34.3 kubernetes-client=1.34.3",
-        )?;
-    }
     if !directory.join("python/bin/cfn-lint").exists() {
         tools::pypi::install_into(&directory.join("python"), &["cfn-lint==1.64.0"])?;
     }

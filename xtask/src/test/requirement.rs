@@ -61,6 +61,16 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "ptrace", kind: Kind::Ptrace },
     Requirement { name: "pypi", kind: Kind::Pypi },
     Requirement { name: "kms-clients", kind: Kind::KmsClients },
+    Requirement {
+        name: "kubernetes",
+        kind: Kind::Conda(&[
+            ("coredns", "1.8.4"),
+            ("kubernetes-client", "1.34.3"),
+            ("kubernetes-helm", "4.2.0"),
+            ("kubernetes-node", "1.34.3"),
+            ("kubernetes-server", "1.34.3"),
+        ]),
+    },
     Requirement { name: "oauth2-proxy", kind: Kind::Conda(&[("oauth2-proxy", "7.15.1")]) },
     Requirement {
         name: "opentofu",

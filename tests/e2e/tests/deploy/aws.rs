@@ -18,7 +18,7 @@ const MOCK: &str = "python3 \"$TESTS/aws/mock.py\"";
 fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let network = Network::create();
-    let operator = Workstation::boot(&network, folder.path());
+    let operator = Workstation::boot(&network, folder.path(), &[]);
     let deploy = |parameters: &str| {
         operator.follow_doc_section("### Create the stack");
         operator.sh(&format!("aws cloudformation deploy Upstream=http://10.77.0.1 {parameters}"));

@@ -1,7 +1,7 @@
 //! Follows each documented deployment method, and checks that it ends up serving a site.
 //!
-//! The tests of the Helm chart and the AWS template need the packages and images, so only
-//! `cargo xtask images --check` runs them.
+//! Only `cargo xtask images --check` runs the long tests of the Helm chart, and those of the AWS
+//! template, which need the packages.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 

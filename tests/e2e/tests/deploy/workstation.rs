@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use hsm_e2e::page::{self, Step};
 use hsm_e2e::{CommandOutput, run, wait};
@@ -14,13 +14,17 @@ pub(crate) const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deplo
 
 pub(crate) struct Workstation {
     host: Host,
-    has_given_up: AtomicBool,
+    search_path: String,
 }
 
 impl Workstation {
-    /// Boots it as host 1. Its file `hosts` stands in for the DNS.
-    pub(crate) fn boot(network: &Network, folder: &Path) -> Self {
-        let this = Self { host: Host::boot(network, 1, folder), has_given_up: false.into() };
+    /// Boots it as host 1, with `programs` first in its `PATH`. Its file `hosts` stands in for the
+    /// DNS.
+    pub(crate) fn boot(network: &Network, folder: &Path, programs: &[PathBuf]) -> Self {
+        let others = std::env::var("HSM_E2E_PATH").or_else(|_| std::env::var("PATH")).unwrap();
+        let directories = programs.iter().cloned().chain(std::env::split_paths(&others));
+        let search_path = std::env::join_paths(directories).unwrap().into_string().unwrap();
+        let this = Self { host: Host::boot(network, 1, folder), search_path };
         fs::write(this.path("hosts"), "127.0.0.1 localhost\n").unwrap();
         this.sh("set_up_workstation");
         this.serve("web", "busybox httpd -f -p 80 -h pages");
@@ -30,7 +34,6 @@ impl Workstation {
     /// Runs a shell script with the functions of `workstation.sh` defined.
     pub(crate) fn attempt(&self, lines: &str) -> CommandOutput {
         let mut shell = Command::new("timeout");
-        // Stay outside the host's PID namespace, from which `kubectl exec` could not enter pods.
         shell.args([
             "900",
             "nsenter",
@@ -53,15 +56,9 @@ impl Workstation {
     #[track_caller]
     pub(crate) fn until(&self, lines: &str) {
         wait::until(lines, 4 * wait::DEFAULT_TIMEOUT, || {
-            assert!(!self.has_given_up.load(Ordering::Relaxed), "gave up: {lines}");
-            std::thread::sleep(std::time::Duration::from_secs(1));
+            std::thread::sleep(Duration::from_secs(1));
             (self.attempt(lines).code == Some(0)).then_some(())
         });
-    }
-
-    /// Makes [`Self::until`] fail in other threads, because their condition can no longer be met.
-    pub(crate) fn give_up(&self) {
-        self.has_given_up.store(true, Ordering::Relaxed);
     }
 
     /// Runs a script in the background.
@@ -80,11 +77,12 @@ impl Workstation {
     #[track_caller]
     pub(crate) fn assert_no_downtime(&self, what: &str, action: impl FnOnce()) {
         self.sh("rm -f enough visits.log");
-        self.serve("visits", "until [ -e enough ]; do visit || true; sleep 0.2; done");
+        self.serve("visits", "until [ -e enough ]; do visit_repeatedly || true; done");
         let await_more = || {
             let before = self.log("visits").lines().count();
             wait::eventually("visits", || self.log("visits").lines().count() > before + 10);
         };
+        let start = Instant::now();
         await_more();
         action();
         await_more();
@@ -92,18 +90,19 @@ impl Workstation {
         wait::eventually("the last visit", || !self.is_running("visits"));
         let log = self.log("visits");
         let (served, failed): (Vec<_>, Vec<_>) = log.lines().partition(|line| *line == "a page");
-        println!("{what}: {} visits served, {} failed", served.len(), failed.len());
+        let seconds = start.elapsed().as_secs();
+        println!("{what}: {} visits served, {} failed, in {seconds} s", served.len(), failed.len());
         assert!(failed.is_empty(), "{failed:?}");
     }
 
     /// Returns the arguments for `env`. The environment is cleared, so that no variable naming a
     /// real cluster or account gets through.
     fn shell(&self, lines: &str) -> Vec<String> {
-        let variable =
-            |name| std::env::var(name).expect("run this by `cargo xtask images --check`");
+        // Only the template's test needs these, and `cargo xtask images --check` sets them.
+        let variable = |name| std::env::var(name).unwrap_or_default();
         vec![
             "-i".to_owned(),
-            format!("PATH={}", variable("HSM_E2E_PATH")),
+            format!("PATH={}", self.search_path),
             format!("PACKAGES={}", variable("HSM_E2E_PACKAGES")),
             format!("DEBIAN={}/check/debian", variable("HSM_E2E_IMAGES")),
             format!("HOME={}", self.path("").display()),
