@@ -25,7 +25,6 @@ pub(super) struct Report {
     /// The most signatures per second.
     rate: Option<f64>,
     best_sessions: Option<u16>,
-    pub(super) warnings: Vec<String>,
     ok: bool,
     pub(super) error: Option<String>,
 }
@@ -74,9 +73,6 @@ impl fmt::Display for Report {
             }
             let more = if best == self.sessions { " (more were not tried)" } else { "" };
             writeln!(f, "best setting: sessions = {best}{more}")?;
-        }
-        for warning in &self.warnings {
-            writeln!(f, "warning: {warning}")?;
         }
         if self.ok { writeln!(f, "device {}: ok", self.device) } else { Ok(()) }
     }
