@@ -139,6 +139,22 @@ fn new_keys_get_the_tags_and_the_policy_and_the_manual_allows_each_call() {
 }
 
 #[test]
+fn the_identity_has_the_account_if_the_link_may_list_keys() {
+    let kms = KmsMock::start();
+    let directory = tempfile::tempdir().unwrap();
+    let (_link, mut engine) = connect(directory.path(), &kms.settings_with(""));
+    let region = "AWS KMS in us-east-1".to_owned();
+    assert_eq!(engine.call(Request::Identify), Ok(Answer::Identity(Some(region.clone()))));
+    engine.generate(1, P256);
+    let full = format!("{region}, account {}", kms.keys()[0].arn.split(':').nth(4).unwrap());
+    assert_eq!(engine.call(Request::Identify), Ok(Answer::Identity(Some(full))));
+    kms.faults("* fail AccessDeniedException");
+    assert_eq!(engine.call(Request::Identify), Ok(Answer::Identity(Some(region))));
+    kms.faults("ListKeys fail ThrottlingException");
+    assert!(matches!(engine.call(Request::Identify), Err(Failure::Busy(_))));
+}
+
+#[test]
 fn a_multi_region_key_is_used_in_the_region_of_the_link() {
     let kms = KmsMock::start();
     let directory = tempfile::tempdir().unwrap();
