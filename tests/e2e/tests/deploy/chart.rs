@@ -126,19 +126,22 @@ fn a_real_node_serves_the_site_and_keeps_its_key_in_a_new_engine_pod() {
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn with_etcd_routine_operations_lose_no_handshake_and_no_key() {
     run_routine_operations("etcd", 3, &["hsm-engine-0", "hsm-etcd-0"]);
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn with_one_volume_routine_operations_lose_no_handshake_and_no_key() {
     run_routine_operations("volume", 1, &["hsm-engine-0"]);
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn with_etcd_a_site_outlives_lost_volumes() {
     with_cluster(|operator| {
         shorten_pause(operator);
@@ -172,7 +175,8 @@ fn with_etcd_a_site_outlives_lost_volumes() {
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn with_custodians_each_pod_waits_for_their_shares() {
     with_cluster(|operator| {
         operator.follow_doc_section("### Secrets of your own");
@@ -205,7 +209,8 @@ fn with_custodians_each_pod_waits_for_their_shares() {
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
     with_cluster(|operator| {
         shorten_pause(operator);
@@ -237,7 +242,8 @@ fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3, pebble"]
 fn acme_brings_the_first_certificate_and_wrong_values_are_refused() {
     with_cluster(|operator| {
         for (wrong, refusal) in [
@@ -262,7 +268,8 @@ fn acme_brings_the_first_certificate_and_wrong_values_are_refused() {
 }
 
 #[test]
-#[ignore = "manual: cargo xtask images --check"]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn the_kms_answers_behind_its_proxy() {
     with_cluster(|operator| {
         shorten_pause(operator);
