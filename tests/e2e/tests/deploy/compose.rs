@@ -3,7 +3,7 @@
 use std::fs;
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::wait;
+use hsm_e2e::{tool, wait};
 
 use crate::docker::{Docker, PAGE, get};
 
@@ -91,6 +91,55 @@ fn up_serves_a_site_that_survives_restarts() {
     docker.down("");
     docker.run(UP);
     assert_eq!(docker.await_page("localhost"), certificate);
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose, pebble"]
+fn variables_select_the_site_and_its_certificate() {
+    tool::require_all(["pebble", "pebble-challtestsrv"]);
+    let docker = Docker::with_images();
+    let refused = docker.try_run("HSM_SITE='a b' docker compose run --rm setup");
+    assert_eq!((refused.code, &*refused.stdout), (Some(64), "HSM_SITE must be one DNS name\n"));
+
+    docker.run(&format!("HSM_UPSTREAM=http://backend:81 {UP}"));
+    docker.run("docker compose cp proxy:/etc/hsm/site/ca.pem .");
+    wait::eventually("the upstream refuses", || {
+        docker.try_run(&get("localhost")).stderr.contains("502")
+    });
+    docker.append("docker/.env", "HSM_SITE=shop.example.org\n");
+    docker.run(UP);
+    let first = docker.await_page("shop.example.org");
+    docker.run(&format!("HSM_SERIAL=2 {UP}"));
+    assert_ne!(docker.await_page("shop.example.org"), first);
+
+    // The default CA is only checked for syntax, so that nothing tries to contact it.
+    docker.append("docker/.env", "HSM_ACME=true\n");
+    docker.run(
+        "docker compose stop proxy; docker compose run --rm setup
+         docker compose run --rm --no-deps proxy \
+             hsm-proxy check --syntax-only --config /etc/hsm/site/proxy.toml",
+    );
+    // This address is the sandbox's own, on Docker's default bridge.
+    let acme = "[acme]\nterms-agreed = true\ndirectory = 'https://172.17.0.1:14000/dir'\n\
+                ca = '/etc/hsm/certs/pebble.pem'\n";
+    docker.append("docker/proxy.toml", acme);
+    docker.run(
+        r#"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=pebble \
+               -addext subjectAltName=IP:172.17.0.1 -addext basicConstraints=CA:false \
+               -keyout ~/pebble.key -out ~/pebble.pem
+           install -m 644 ~/pebble.pem certs
+           echo '{"pebble": {"listenAddress": ":14000", "managementListenAddress": ":15000",
+               "certificate": "pebble.pem", "privateKey": "pebble.key", "tlsPort": 443}}' \
+               >~/pebble.json"#,
+    );
+    docker.sandbox.spawn("dns", "pebble-challtestsrv -defaultIPv6 ''");
+    let pebble = "PEBBLE_VA_NOSLEEP=1 pebble -config pebble.json -dnsserver 127.0.0.1:8053";
+    docker.sandbox.spawn("pebble", pebble);
+    let root = "curl -fsS --cacert ~/pebble.pem https://172.17.0.1:15000/roots/0 >ca.pem";
+    wait::eventually("Pebble answers", || docker.try_run(root).code == Some(0));
+    docker.run(UP);
+    docker.await_page("shop.example.org");
 }
 
 #[test]
