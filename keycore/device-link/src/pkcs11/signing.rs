@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use cryptoki::error::Error;
+use cryptoki::error::{Error, RvError};
 use cryptoki::mechanism::rsa::{PkcsMgfType, PkcsPssParams};
 use cryptoki::mechanism::{Mechanism, MechanismType};
 use cryptoki::object::{AttributeType, ObjectHandle};
@@ -42,7 +42,11 @@ pub(super) fn sign(session: &TokenSession, request: &SignRequest) -> Result<Vec<
         };
         result = call(session, &key, &mechanism, &data)?;
         if has_message && result.as_ref().is_err_and(is_about_request) {
-            result = sign_message()?;
+            match sign_message()? {
+                // The token lacks the alternative, so the first error is the informative one.
+                Err(Error::Pkcs11(RvError::MechanismInvalid, _)) => {}
+                second => result = second,
+            }
             lock(&key.needs_message).extend(result.is_ok().then_some(request.mechanism));
         }
     }

@@ -115,6 +115,34 @@ fn readiness_follows_the_device_of_all_keys_and_rarely_uses_it() {
 }
 
 #[test]
+#[ignore = "needs softhsm"]
+fn a_device_that_fails_every_signature_is_down_until_it_signs() {
+    const CKR_FUNCTION_REJECTED: u16 = 0x200;
+    let device = TestDevice::test_token();
+    let cluster = DeviceCluster::serving(&device, "probe-interval = '100ms'");
+    cluster.connect(DEVICE_SITE).unwrap();
+    device.faults(&format!("C_Sign fail {CKR_FUNCTION_REJECTED}"));
+    wait::eventually("/readyz reports the device", || {
+        cluster.connect(DEVICE_SITE).unwrap_err();
+        let readiness = cluster.proxy.page("/readyz");
+        readiness.contains("\"problem\":\"device\"") && readiness.contains("CKR_FUNCTION_REJECTED")
+    });
+    // The condition of the alert DeviceDown.
+    await_metric(&cluster, "up", |sum| sum < 1.0);
+    cluster.await_state("down");
+
+    // The engines still pass on requests, since a new key may be the remedy.
+    let generations = device.calls("C_GenerateKeyPair");
+    let generate = "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label new";
+    cluster.engines.as_user("web", generate);
+    assert!(device.calls("C_GenerateKeyPair") > generations);
+
+    device.faults("");
+    cluster.await_state("up");
+    wait::eventually("the site is served", || cluster.connect(DEVICE_SITE).is_ok());
+}
+
+#[test]
 fn a_device_that_only_unseals_is_not_bound() {
     let settings = link_settings("none", "unwrap-program = ['/bin/false']", &[]);
     let cluster = DeviceCluster::start(&settings, "");

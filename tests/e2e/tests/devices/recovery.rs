@@ -44,6 +44,22 @@ fn no_handshake_is_lost_with_a_tpm() {
 }
 
 #[test]
+#[ignore = "slow; needs swtpm, opensc"]
+fn a_tpm_that_loads_three_keys_serves_twenty_sites() {
+    let device = TestDevice::small_tpm();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    cluster.bind();
+    let hosts: Vec<_> = (0..20).map(|number| format!("site-{number}.example")).collect();
+    hosts.iter().for_each(|host| cluster.add_site(host));
+    cluster.start_proxy(&hosts.iter().map(|host| cluster.proxy.site(host)).collect::<String>());
+    for host in hosts.iter().chain(hosts.iter().rev()) {
+        cluster.connect(host).unwrap();
+    }
+    let log = cluster.link.as_ref().unwrap().log();
+    assert!(!log.contains("restarting the library"), "{log}");
+}
+
+#[test]
 #[ignore = "needs softhsm"]
 fn a_wrong_signature_reaches_no_client() {
     let device = TestDevice::test_token();
