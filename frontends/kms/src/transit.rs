@@ -16,6 +16,7 @@ use crate::fields::Fields;
 use crate::message::{Request, Response, json_bytes, respond};
 
 mod batch;
+mod capabilities;
 mod cipher;
 mod conversion;
 mod creation;
@@ -23,6 +24,7 @@ mod description;
 mod hash;
 mod keyless;
 mod keys;
+mod mounts;
 mod parameters;
 mod reply;
 mod route;
@@ -127,8 +129,14 @@ async fn dispatch(
         Op::DeleteKey => Box::pin(keys::delete(call, &name()?)).await,
         Op::LookUpToken => Ok(system::look_up_token(&call.caller, authentication::token(request)?)),
         Op::RenewToken => Ok(system::renew_token(&call.caller, authentication::token(request)?)),
-        Op::ListMounts => Ok(system::list_mounts(&call.config().transit_mounts)),
-        Op::ReadMount => Ok(system::describe_mount(route.mount).into()),
-        Op::EnableMount => system::enable_mount(fields),
+        Op::ReadCapabilities => Box::pin(capabilities::read(call, fields)).await,
+        Op::ListMounts => Ok(mounts::list(&call.config().transit_mounts)),
+        Op::ListVisibleMounts => Ok(mounts::list_visible(&call.config().transit_mounts)),
+        Op::ReadMount => Ok(mounts::read(route.mount)),
+        Op::FindMount => Ok(mounts::find(route.mount)),
+        Op::ReadMountTuning => Ok(mounts::read_tuning()),
+        Op::EnableMount => mounts::enable(fields),
+        Op::ConfigureCache => mounts::configure_cache(fields),
+        Op::ConfigureKeys => mounts::configure_keys(fields),
     }
 }

@@ -122,7 +122,7 @@ impl Key {
         Ok(())
     }
 
-    fn version(&self, number: u32) -> Result<KeyId> {
+    pub(crate) fn version(&self, number: u32) -> Result<KeyId> {
         let unknown = || Kind::WrongCiphertext.error(format!("The key has no version {number}."));
         self.material.version_id(number).ok_or_else(unknown)
     }

@@ -11,12 +11,14 @@ use keycore_wire::{
     AddKeyVersion, Attribute, AttributeChange, Attributes, CipherMechanism, Decrypt,
     DecryptInContext, DeleteKey, Encrypt, EncryptInContext, FindKey, GenerateKey, IdempotencyKey,
     KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyState, KeyTemplate, KeyVersions,
-    PublicKey, RotateAndKeep, SetAttribute, SetKeyState, StateChange,
+    PublicKey, RefusalCode, RotateAndKeep, RotateAndKeepUsable, SetAttribute, SetKeyState,
+    StateChange,
 };
 
 use super::records::check_size;
 use super::{Cluster, Key, Material, internal_context, random};
 use crate::clock;
+use crate::config::Mount;
 use crate::error::{Kind, Result, ResultExt};
 
 /// The minimum age at which a record without a key is removed. Before that, the key may not have
@@ -39,9 +41,16 @@ impl Cluster<'_> {
         stored: Rc<Stored<KeyEntry>>,
         allow_cached: bool,
     ) -> Result<Option<Key>> {
-        let KeyEntry { key: KeyRecord { id, .. }, options, .. } = &stored.record;
+        let KeyEntry { key: KeyRecord { id, transit, .. }, options, .. } = &stored.record;
+        let first_number = options.vault_versions.map_or(1, |(first, _)| first);
         let external = options.external.as_ref();
         let mut found = self.versions(&id.label(), allow_cached).await?;
+        // The engines don't refuse an old version that stays usable, so a stale entry would let the
+        // gateway use one that the settings exclude.
+        let oldest = transit.min_encryption_version.max(transit.min_decryption_version);
+        if found.as_ref().is_some_and(|key| first_number + key.versions.len() as u32 <= oldest) {
+            found = Box::pin(self.versions(&id.label(), false)).await?;
+        }
         let mut is_missing = external.is_some_and(|external| external.has_expired(clock::now()));
         if found.is_none() && external.is_some() {
             found = Box::pin(self.versions(&id.placeholder_label(), false)).await?;
@@ -56,7 +65,6 @@ impl Cluster<'_> {
             None => KeySpec::from_key(&key.current),
         };
         let name = self.gateway.config.arn(format_args!("key/{id}"));
-        let first_number = options.vault_versions.map_or(1, |(first, _)| first);
         let material = Material { name, key, first_number, is_missing };
         Ok(spec_and_usage.map(|(spec, usage)| Key { stored, material, spec, usage }))
     }
@@ -194,7 +202,9 @@ impl Cluster<'_> {
             return Ok(());
         }
         for (old, version) in trimmed() {
-            for usage in [Attribute::Decrypt, Attribute::Verify] {
+            for usage in
+                [Attribute::Encrypt, Attribute::Sign, Attribute::Decrypt, Attribute::Verify]
+            {
                 let change = AttributeChange::Set(usage, false);
                 self.send(&SetAttribute { key: version.id, change }).await?;
             }
@@ -211,10 +221,10 @@ impl Cluster<'_> {
     }
 
     /// Rotates a key. Concurrent requests that saw the same version rotate it once, and all
-    /// succeed.
-    pub(crate) async fn rotate(self, key: &Key) -> Result<()> {
+    /// succeed. `mount` is that of a Transit request.
+    pub(crate) async fn rotate(self, key: &Key, mount: Option<&Mount>) -> Result<()> {
         let name = format!("rotation of {}", key.material.key.current.id);
-        self.rotate_once(key, idempotency_key_of(&name)).await
+        self.rotate_once(key, mount, idempotency_key_of(&name)).await
     }
 
     /// Performs a due rotation exactly once, even if several gateways try or one crashes midway.
@@ -236,7 +246,7 @@ impl Cluster<'_> {
             return Ok(());
         }
         let name = format!("rotation of {} after {}", key.id(), schedule.since.0);
-        let created = self.rotate_once(key, idempotency_key_of(&name)).await;
+        let created = self.rotate_once(key, None, idempotency_key_of(&name)).await;
         let is_new = created.none_if(Kind::AlreadyExists)?.is_some();
         let version = key.material.latest() + u32::from(is_new);
         let mark_rotated = |KeyEntry { key: record, .. }: &mut KeyEntry| {
@@ -251,15 +261,42 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    async fn rotate_once(self, key: &Key, idempotency_key: IdempotencyKey) -> Result<()> {
+    async fn rotate_once(
+        self,
+        key: &Key,
+        mount: Option<&Mount>,
+        idempotency_key: IdempotencyKey,
+    ) -> Result<()> {
+        let stays_usable = mount.is_some_and(|mount| mount.settings.use_old_versions)
+            || self.has_mount_that_uses_old_versions(key).await?;
         let current = &key.material.key.current;
         let key = current.id;
         let rotated = match current.attributes.has(Attribute::Local) {
+            _ if stays_usable => self.send(&RotateAndKeepUsable { idempotency_key, key }).await,
             true => self.send(&RotateAndKeep { idempotency_key, key }).await,
             false => self.send(&AddKeyVersion { idempotency_key, key, material: None }).await,
         };
         self.gateway.versions.remove(&current.label);
-        rotated.map(drop)
+        rotated.map(drop).map_err(|error| match error.refusal() {
+            Some(RefusalCode::UnknownOperation) if stays_usable => Kind::Unsupported
+                .error("The key was not rotated: use-old-versions requires a newer hsm-engine."),
+            _ => error,
+        })
+    }
+
+    async fn has_mount_that_uses_old_versions(self, key: &Key) -> Result<bool> {
+        let mounts = self.gateway.config.transit_mounts.iter();
+        let mounts: Vec<_> = mounts.filter(|mount| mount.settings.use_old_versions).collect();
+        if mounts.is_empty() {
+            return Ok(false);
+        }
+        let aliases = self.group::<Alias>(&key.id().to_string()).await?;
+        Ok(aliases.keys().any(|alias| mounts.iter().any(|mount| mount.has_alias(alias))))
+    }
+
+    /// Whether a version has this usage. [`Key`] has only the attributes of the newest.
+    pub(crate) async fn has_usage(self, version: KeyId, usage: Attribute) -> Result<bool> {
+        Ok(self.send(&FindKey { key: KeySelector::Id(version) }).await?.attributes.has(usage))
     }
 
     /// Returns the SubjectPublicKeyInfo of a version.

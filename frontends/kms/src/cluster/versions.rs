@@ -1,7 +1,7 @@
 //! Looks up and caches the versions and state of a key by its label.
 //!
 //! The engines check a key's state on every use, so a stale entry grants nothing. The cache only
-//! saves the label lookup.
+//! saves the label lookup. With `use-old-versions`, it can delay the use of a new version.
 
 use std::cell::RefCell;
 use std::num::NonZeroUsize;

@@ -78,6 +78,11 @@ impl Mount {
             if path == DEFAULT_PATH { "alias/".to_owned() } else { format!("alias/{path}/") };
         Self { path, alias_prefix, settings }
     }
+
+    /// Whether an alias names a key of this mount.
+    pub(crate) fn has_alias(&self, alias: &str) -> bool {
+        alias.strip_prefix(&self.alias_prefix).is_some_and(|name| !name.contains('/'))
+    }
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -87,6 +92,8 @@ pub(crate) struct MountSettings {
     pub(crate) rsa_usage: RsaUsage,
     /// Whether a request for another AEAD cipher creates an AES-256-GCM key.
     pub(crate) substitute_aes: bool,
+    /// Whether a version still signs and encrypts after its rotation, as in Vault.
+    pub(crate) use_old_versions: bool,
 }
 
 /// The usage of an RSA key. In Vault every RSA key has both.

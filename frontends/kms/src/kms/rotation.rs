@@ -36,7 +36,7 @@ pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 
 pub(super) async fn on_demand(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let key = rotatable(call, KmsAction::RotateKeyOnDemand, fields).await?;
-    call.cluster.rotate(&key).await?;
+    call.cluster.rotate(&key, None).await?;
     Ok(json!({ "KeyId": key.arn() }))
 }
 

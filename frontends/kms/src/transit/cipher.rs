@@ -4,13 +4,13 @@ use data_encoding::BASE64;
 use hsm_kms_records::{KeySpec, KeyUsage, KmsAction, RequestKey};
 use http::StatusCode;
 use keycore_wire::{
-    Attribute, CipherMechanism, Ciphertext, Decrypt, Hash, MAX_CRYPTO_INPUT, Secret,
+    Attribute, CipherMechanism, Ciphertext, Decrypt, Hash, KeyId, MAX_CRYPTO_INPUT, Secret,
 };
 use serde_json::{Value, json};
 
 use super::batch::{Batch, Failure};
 use super::creation;
-use super::parameters::{KeyName, Versioned, check_is_latest, requested_version, usable_version};
+use super::parameters::{KeyName, Versioned, requested_version, usable_version};
 use super::reply::Reply;
 use crate::call::{Access, Call, ConditionValues};
 use crate::cluster::Key;
@@ -44,12 +44,12 @@ pub(super) async fn encrypt(
         }
         found => found?,
     };
-    let version = usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
+    usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
     let process = async |input: Fields<'_>| {
-        let binding = Binding::for_encryption(&key, input)?;
+        let (number, version, binding) = destination(call, name, &key, input).await?;
         input.string("plaintext")?;
         let plaintext = input.bytes("plaintext", 0..=MAX_CRYPTO_INPUT)?;
-        Ok(result(&key, &call.encrypt(version, binding.mechanism(), &plaintext).await?))
+        Ok(result(number, &call.encrypt(version, binding.mechanism(), &plaintext).await?))
     };
     batch.run(call, Failure { status: StatusCode::BAD_REQUEST, field: None }, process).await
 }
@@ -90,15 +90,15 @@ pub(super) async fn rewrap(
     };
     let key = name.key(call, Access { values, ..KmsAction::ReEncryptTo.into() }).await?;
     name.authorize(call, Access { values, ..KmsAction::ReEncryptFrom.into() }, &key).await?;
-    let version = usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
+    usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
     let process = async |input: Fields<'_>| {
-        let to = Binding::for_encryption(&key, input)?;
+        let (number, version, to) = destination(call, name, &key, input).await?;
         let encrypted = Versioned::parse(&key, input, "ciphertext", &BASE64)?;
         let from = Binding::new(&key, encrypted.number, input)?;
         let request = from.decrypt_request(&encrypted)?;
         let info = from.subkey_info.as_deref();
         let rewrapped = call.re_encrypt(request, info, version, to.mechanism()).await;
-        Ok(result(&key, &rewrapped.map_err(explain_mismatch)?))
+        Ok(result(number, &rewrapped.map_err(explain_mismatch)?))
     };
     batch.run(call, Failure { status: StatusCode::BAD_REQUEST, field: None }, process).await
 }
@@ -118,8 +118,8 @@ pub(super) async fn data_key(
         false => KmsAction::GenerateDataKeyWithoutPlaintext,
     };
     let key = name.key(call, access(action)).await?;
-    let version = usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
-    let binding = Binding::for_encryption(&key, fields)?;
+    usable_version(&key, KeyUsage::Encrypt, Attribute::Encrypt)?;
+    let (number, version, binding) = destination(call, name, &key, fields).await?;
     let (encrypted, plaintext) = if let Some(aad) = &binding.aad {
         let created = call.data_key(version, aad, length, with_plaintext).await?;
         (created.ciphertext, created.plaintext)
@@ -129,11 +129,28 @@ pub(super) async fn data_key(
         let encrypted = call.encrypt(version, binding.mechanism(), plaintext.expose()).await?;
         (encrypted, with_plaintext.then_some(plaintext))
     };
-    let mut result = result(&key, &encrypted);
+    let mut result = result(number, &encrypted);
     if let Some(plaintext) = plaintext {
         result["plaintext"] = BASE64.encode(plaintext.expose()).into();
     }
     Ok(result.into())
+}
+
+/// Returns the number and id of the version that encrypts an input, and the input's binding.
+async fn destination(
+    call: &Call<'_>,
+    name: &KeyName<'_>,
+    key: &Key,
+    input: Fields<'_>,
+) -> Result<(u32, KeyId, Binding)> {
+    let number = requested_version(key, input)?;
+    let version = name.writable_version(call, key, number, Attribute::Encrypt).await?;
+    let binding = Binding::new(key, number, input)?;
+    // The import of a derived key adds a version for this reason.
+    match binding.subkey_info {
+        Some(_) => Err(Kind::WrongState.error("This version only decrypts; rotate the key.")),
+        None => Ok((number, version, binding)),
+    }
 }
 
 fn explain_mismatch(error: Error) -> Error {
@@ -165,8 +182,7 @@ fn algorithm(spec: KeySpec) -> ConditionValues {
     vec![(RequestKey::EncryptionAlgorithm, name.to_owned())]
 }
 
-fn result(key: &Key, encrypted: &Ciphertext) -> Value {
-    let number = key.material.latest();
+fn result(number: u32, encrypted: &Ciphertext) -> Value {
     let bytes = [&encrypted.iv[..], &encrypted.bytes].concat();
     json!({ "ciphertext": Versioned::encode(number, &bytes, &BASE64), "key_version": number })
 }
@@ -180,17 +196,6 @@ struct Binding {
 }
 
 impl Binding {
-    fn for_encryption(key: &Key, input: Fields<'_>) -> Result<Self> {
-        let number = requested_version(key, input)?;
-        check_is_latest(key, number)?;
-        let binding = Self::new(key, number, input)?;
-        // The import of a derived key adds a version for this reason.
-        match binding.subkey_info {
-            Some(_) => Err(Kind::WrongState.error("This version only decrypts; rotate the key.")),
-            None => Ok(binding),
-        }
-    }
-
     fn new(key: &Key, version: u32, input: Fields<'_>) -> Result<Self> {
         let client_aad = input.bytes("associated_data", 0..=MAX_AAD_LEN)?;
         let context = input.bytes("context", 0..=MAX_AAD_LEN)?;

@@ -67,8 +67,8 @@ fn convert(fields: &mut Map<String, Value>, accepted: &[&str]) -> Result<Option<
 
 fn convert_value(name: &str, value: &mut Value) -> Result<()> {
     let (converted, expected) = match name {
-        "batch_input" | "config" | "options" => return Ok(()),
-        "deletion_allowed" | "derived" | "local" | "prehashed" => {
+        "batch_input" | "config" | "options" | "path" | "paths" => return Ok(()),
+        "deletion_allowed" | "derived" | "disable_upsert" | "local" | "prehashed" => {
             (to_bool(value).map(Value::from), "true or false")
         }
         "bits"
@@ -79,7 +79,8 @@ fn convert_value(name: &str, value: &mut Value) -> Result<()> {
         | "min_available_version"
         | "min_decryption_version"
         | "min_encryption_version"
-        | "partial_failure_response_code" => (to_integer(value).map(Value::from), "a whole number"),
+        | "partial_failure_response_code"
+        | "size" => (to_integer(value).map(Value::from), "a whole number"),
         "auto_rotate_period" | "increment" => {
             (to_seconds(value).map(Value::from), "seconds, or a duration such as 1h30m or 30d")
         }

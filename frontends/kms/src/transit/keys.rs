@@ -80,7 +80,7 @@ pub(super) async fn rotate(call: &Call<'_>, name: &KeyName<'_>) -> Result<Reply>
     let key = name.key(call, KmsAction::RotateKeyOnDemand.into()).await?;
     key.material.check_enabled()?;
     key.check_rotatable()?;
-    call.cluster.rotate(&key).await?;
+    call.cluster.rotate(&key, Some(name.mount)).await?;
     read_if_permitted(call, name).await
 }
 

@@ -53,6 +53,28 @@ impl<'a> KeyName<'a> {
         call.authorize_key(Access { values, ..access }, key.properties()).await
     }
 
+    /// Returns the version with this number if it can sign or encrypt, whichever `usage` is.
+    pub(super) async fn writable_version(
+        &self,
+        call: &Call<'_>,
+        key: &Key,
+        number: u32,
+        usage: Attribute,
+    ) -> Result<KeyId> {
+        let version = key.version(number)?;
+        let latest = key.material.latest();
+        let reason = if number == latest {
+            return Ok(version);
+        } else if !self.mount.settings.use_old_versions {
+            "this mount does not have use-old-versions in the configuration of hsm-kms"
+        } else if Box::pin(call.cluster.has_usage(version, usage)).await? {
+            return Ok(version);
+        } else {
+            "this version lost its usage permanently, as in a rotation without use-old-versions"
+        };
+        Err(must_be("key_version", format_args!("that of the newest version, {latest}: {reason}")))
+    }
+
     pub(super) fn not_found(&self) -> Error {
         Kind::NotFound.error(format!("encryption key not found: {}", self.name))
     }
@@ -106,14 +128,6 @@ pub(super) fn requested_version(key: &Key, fields: Fields<'_>) -> Result<u32> {
     match fields.integer("key_version")? {
         None | Some(0) => Ok(key.material.latest()),
         Some(number) => key.check_writable(number).map(|()| number),
-    }
-}
-
-/// Rejects older versions, because the engines encrypt and sign only with the newest.
-pub(super) fn check_is_latest(key: &Key, number: u32) -> Result<()> {
-    match key.material.latest() {
-        latest if latest == number => Ok(()),
-        latest => Err(must_be("key_version", format_args!("that of the newest version, {latest}"))),
     }
 }
 

@@ -10,17 +10,23 @@ pub(super) struct Reply {
     pub(super) data: Value,
     pub(super) auth: Value,
     pub(super) warnings: Vec<String>,
+    /// Whether the fields of `data` are also at the top level, as for Vault's older `sys` paths.
+    pub(super) repeats_data: bool,
 }
 
 impl Reply {
     pub(super) const NO_CONTENT: Self = Self::new(StatusCode::NO_CONTENT, Value::Null);
 
     pub(super) const fn new(status: StatusCode, data: Value) -> Self {
-        Self { status, data, auth: Value::Null, warnings: Vec::new() }
+        Self { status, data, auth: Value::Null, warnings: Vec::new(), repeats_data: false }
+    }
+
+    pub(super) fn repeating(data: Value) -> Self {
+        Self { repeats_data: true, ..data.into() }
     }
 
     pub(super) fn into_response(self, request_id: &str) -> Response {
-        let Self { mut status, data, auth, warnings } = self;
+        let Self { mut status, data, auth, warnings, repeats_data } = self;
         if status == StatusCode::NO_CONTENT {
             if warnings.is_empty() {
                 return respond(status, "application/json", "".into());
@@ -35,6 +41,13 @@ impl Reply {
             "wrap_info": null,
             "warnings": (!warnings.is_empty()).then_some(warnings),
         });
+        if repeats_data
+            && let (Some(top), Some(fields)) = (envelope.as_object_mut(), data.as_object())
+        {
+            for (name, value) in fields {
+                top.entry(name).or_insert_with(|| value.clone());
+            }
+        }
         // `json!` would copy these.
         envelope["data"] = data;
         envelope["auth"] = auth;

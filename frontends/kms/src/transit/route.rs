@@ -34,6 +34,12 @@ pub(super) enum Operation {
     ListMounts,
     ReadMount,
     EnableMount,
+    ReadMountTuning,
+    ListVisibleMounts,
+    FindMount,
+    ReadCapabilities,
+    ConfigureCache,
+    ConfigureKeys,
 }
 
 impl Operation {
@@ -98,8 +104,12 @@ impl Operation {
             Self::TrimKey => &["min_available_version"],
             Self::RenewToken => &["increment"],
             Self::EnableMount => &["type", "description", "config", "options", "local"],
+            Self::ReadCapabilities => &["path", "paths", "token"],
+            Self::ConfigureCache => &["size"],
+            Self::ConfigureKeys => &["disable_upsert"],
             Self::RotateKey | Self::DeleteKey | Self::LookUpToken | Self::ListMounts
-            | Self::ReadMount => &[],
+            | Self::ReadMount | Self::ReadMountTuning | Self::ListVisibleMounts
+            | Self::FindMount => &[],
         }
     }
 }
@@ -135,13 +145,14 @@ impl<'a> Route<'a> {
         let find = |method| Self::find(method, &segments, mounts);
         let Some(mut route) = find(method) else {
             let has_other_method = ["GET", "LIST", "POST", "DELETE"].into_iter().find_map(find);
-            return Err(not_offered(method, path, has_other_method.is_some(), mounts));
+            return Err(unknown_mount(method, &segments, mounts)
+                .unwrap_or_else(|| not_offered(method, path, has_other_method.is_some(), mounts)));
         };
         route.parameters.splice(..0, query);
         Ok(route)
     }
 
-    fn find(method: &str, segments: &[&'a str], mounts: &'a Mounts) -> Option<Self> {
+    pub(super) fn find(method: &str, segments: &[&'a str], mounts: &'a Mounts) -> Option<Self> {
         use Operation as Op;
         let keyless =
             |operation, mount| Self { operation, mount, name: "", parameters: Vec::new() };
@@ -151,8 +162,14 @@ impl<'a> Route<'a> {
                 ("GET" | "POST", ["auth", "token", "lookup-self"]) => keyless(Op::LookUpToken, any),
                 ("POST", ["auth", "token", "renew-self"]) => keyless(Op::RenewToken, any),
                 ("GET", ["sys", "mounts"]) => keyless(Op::ListMounts, any),
+                ("POST", ["sys", "capabilities-self"]) => keyless(Op::ReadCapabilities, any),
+                ("GET", ["sys", "internal", "ui", "mounts"]) => keyless(Op::ListVisibleMounts, any),
+                ("GET", ["sys", "internal", "ui", "mounts", path @ ..]) => {
+                    keyless(Op::FindMount, mounts.find(path)?.0)
+                }
                 (_, ["sys", "mounts", path @ ..]) => match (method, mounts.find(path)?) {
                     ("GET", (mount, [])) => keyless(Op::ReadMount, mount),
+                    ("GET", (mount, ["tune"])) => keyless(Op::ReadMountTuning, mount),
                     ("POST", (mount, [])) => keyless(Op::EnableMount, mount),
                     _ => return None,
                 },
@@ -199,6 +216,8 @@ impl<'a> Route<'a> {
             ("POST", ["keys", name, "rotate"]) => plain(Op::RotateKey, name),
             ("POST", ["keys", name, "trim"]) => plain(Op::TrimKey, name),
             ("DELETE", ["keys", name]) => plain(Op::DeleteKey, name),
+            ("GET" | "POST", ["cache-config"]) => plain(Op::ConfigureCache, ""),
+            ("GET" | "POST", ["config", "keys"]) => plain(Op::ConfigureKeys, ""),
             _ => None,
         }
     }
@@ -222,6 +241,22 @@ fn check_headers(request: &Request) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns Vault's error for reading a mount that does not exist. Clients test its status and text.
+fn unknown_mount(method: &str, segments: &[&str], mounts: &Mounts) -> Option<Error> {
+    let (kind, path) = match (method, segments) {
+        ("GET", ["sys", "mounts", path @ ..]) => (Kind::Invalid, path),
+        ("GET", ["sys", "internal", "ui", "mounts", path @ ..]) => (Kind::AccessDenied, path),
+        _ => return None,
+    };
+    mounts.find(path).is_none().then(|| {
+        kind.error(format!(
+            "No secret engine mount at {}/. The mounts of hsm-kms are set by [transit-mounts] in \
+             its configuration.",
+            path.join("/")
+        ))
+    })
 }
 
 fn not_offered(method: &str, path: &str, has_other_method: bool, mounts: &Mounts) -> Error {

@@ -6,7 +6,7 @@ use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyId};
 use serde_json::{Value, json};
 
 use super::batch::{Batch, Failure};
-use super::parameters::{KeyName, Versioned, check_is_latest, requested_version, usable_version};
+use super::parameters::{KeyName, Versioned, requested_version, usable_version};
 use super::reply::Reply;
 use super::scheme::Scheme;
 use crate::call::{Access, Call};
@@ -17,11 +17,11 @@ use crate::fields::Fields;
 pub(super) async fn sign(call: &Call<'_>, name: &KeyName<'_>, fields: Fields<'_>) -> Result<Reply> {
     let batch = Batch::parse(fields)?;
     let key = key_for_signature(call, KmsAction::Sign, name, fields).await?;
-    let version = usable_version(&key, KeyUsage::Sign, Attribute::Sign)?;
+    usable_version(&key, KeyUsage::Sign, Attribute::Sign)?;
     let number = requested_version(&key, fields)?;
     let scheme = Scheme::for_signature(key.spec, fields)?;
     scheme.check_can_sign()?;
-    check_is_latest(&key, number)?;
+    let version = name.writable_version(call, &key, number, Attribute::Sign).await?;
     let process = async |input: Fields<'_>| {
         let signature = scheme.sign(call, number, version, input).await?;
         Ok(json!({ "signature": signature, "key_version": number }))
@@ -36,7 +36,8 @@ pub(super) async fn hmac(call: &Call<'_>, name: &KeyName<'_>, fields: Fields<'_>
     let scheme = Scheme::for_hmac(fields)?;
     let secret = match key.usage {
         KeyUsage::Mac => {
-            check_is_latest(&key, number).and(key.material.usable_version(Attribute::Sign))?
+            key.material.usable_version(Attribute::Sign)?;
+            name.writable_version(call, &key, number, Attribute::Sign).await?
         }
         _ => hmac_secret(call, &key, number).await?,
     };

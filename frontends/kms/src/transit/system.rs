@@ -1,20 +1,17 @@
-//! The endpoints outside the mounts that clients call first: health, tokens and the list of mounts.
+//! The endpoints outside the mounts that clients call first: health and tokens.
 
 use http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::reply::Reply;
 use super::route::query_parameters;
 use crate::authentication::Caller;
 use crate::clock;
 use crate::cluster::Gateway;
-use crate::config::{Mount, Mounts};
-use crate::error::Result;
-use crate::fields::{Fields, missing};
 use crate::message::{Request, Response, json_bytes, respond};
 
 /// Clients enable features by Vault's version. This is the first with `export/public-key`.
-const VERSION: &str = "1.14.0+hsm-kms";
+pub(super) const VERSION: &str = "1.14.0+hsm-kms";
 
 const CLUSTER_NAME: &str = "hsm-kms";
 
@@ -113,31 +110,6 @@ pub(super) fn renew_token(caller: &Caller, token: &str) -> Reply {
         "mfa_requirement": null,
     });
     Reply { auth, ..Value::Null.into() }
-}
-
-pub(super) fn list_mounts(mounts: &Mounts) -> Reply {
-    let entries = mounts.iter().map(|mount| (format!("{}/", mount.path), describe_mount(mount)));
-    Value::Object(Map::from_iter(entries)).into()
-}
-
-/// Implements `vault secrets enable` for a configured mount, so that setup scripts run unchanged.
-pub(super) fn enable_mount(fields: Fields<'_>) -> Result<Reply> {
-    fields.value("type").ok_or_else(|| missing("type"))?;
-    fields.choice("type", &[("transit", ())])?;
-    Ok(Reply::NO_CONTENT)
-}
-
-pub(super) fn describe_mount(mount: &Mount) -> Value {
-    json!({
-        "type": "transit",
-        "accessor": format!("transit_{}", mount.path),
-        "description": "",
-        "config": { "default_lease_ttl": 0, "max_lease_ttl": 0, "force_no_cache": false },
-        "options": {},
-        "local": false,
-        "seal_wrap": false,
-        "external_entropy_access": false,
-    })
 }
 
 /// Returns a name that is the same on all gateways of a cluster.

@@ -94,6 +94,13 @@ fn transit_serves_several_mounts_and_ceph() {
 }
 
 #[test]
+#[ignore = "needs kms-clients, faketime"]
+fn a_tuf_root_is_rotated_and_old_versions_follow_the_mount() {
+    tool::require("faketime");
+    run_test_module("old_versions");
+}
+
+#[test]
 #[ignore = "needs kms-clients"]
 fn transit_answers_generated_requests_like_openbao() {
     run_test_module("differential");

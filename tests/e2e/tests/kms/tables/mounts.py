@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.asymmetric import padding
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from apis import Kms, Table, Transit, b64, connect, raw
-from programs import ENGINES, Gateway, access_key, unique
+from programs import ENGINES, Gateway, access_key, unique, until
 
 MOUNTS = """
 [transit-mounts."team/a"]
@@ -59,6 +59,27 @@ class Mounts(Table):
         self.row(BAD, system.enable_secrets_engine, "kv", "team/a")
         self.row("InvalidPath", system.enable_secrets_engine, "transit", "other")
         self.row("UnexpectedError", system.disable_secrets_engine, "team/a")
+        self.assertEqual(len({mount["uuid"] for mount in listed.values()}), 3)
+        self.row(BAD, transit, "cache-config", size=500)
+        self.row(BAD, transit, "config/keys", disable_upsert=True)
+
+    def test_capabilities_follow_the_type_and_policy_of_a_key(self):
+        secret, pair = transit.create(), transit.create("ed25519")
+        reader = Transit(gateway, actions="DescribeKey,Encrypt")
+
+        def granted(path):
+            return reader.client.sys.get_capabilities([f"transit/{path}"])["capabilities"]
+
+        self.assertEqual([granted(f"keys/{name}") for name in (secret, pair)], [["read"], ["deny"]])
+        self.assertEqual(granted(f"encrypt/{secret}"), ["update"])
+        rules = [
+            {"Effect": effect, "Principal": "*", "Action": action, "Resource": "*"}
+            for effect, action in [("Allow", "kms:*"), ("Deny", "kms:Encrypt")]
+        ]
+        key = kms.describe(f"alias/{secret}")["KeyId"]
+        kms.PutKeyPolicy(KeyId=key, Policy=json.dumps({"Statement": rules}))
+        until(lambda: granted(f"encrypt/{secret}") == ["deny"])
+        self.assertEqual(granted(f"decrypt/{secret}"), ["update"])
 
     def test_the_path_overrides_a_valid_body(self):
         self.assertEqual(len(transit("random/2", bytes=9, format="hex")["random_bytes"]), 4)
