@@ -164,7 +164,10 @@ fn metadata(call: &Call<'_>, key: &Key) -> Value {
         (_, None) if key.material.is_missing => ("PendingImport", None),
         other => other,
     };
-    let has_material_id = key.spec.is_symmetric() && !key.material.is_missing;
+    // The id outlasts deleted or expired material, and names the material to import again.
+    let never_imported =
+        key.options().external.as_ref().is_some_and(|external| external.fingerprint.is_none());
+    let has_material_id = key.spec.is_symmetric() && !never_imported;
     let mut metadata = json!({
         "AWSAccountId": call.config().account,
         "KeyId": key.id(),

@@ -71,7 +71,8 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 
 async fn rotatable(call: &Call<'_>, action: KmsAction, fields: Fields<'_>) -> Result<Key> {
     let key = managed_key(call, action, fields).await?;
-    if key.options().external.is_none() {
+    // AWS never schedules the rotation of imported material, whatever the key's state.
+    if key.options().external.is_none() || action == KmsAction::RotateKeyOnDemand {
         key.material.check_enabled()?;
     }
     if !key.spec.is_symmetric() {

@@ -68,8 +68,10 @@ class External(Table):
         described = kms.describe(key)
         self.assertEqual((described["Origin"], described["Enabled"]), ("EXTERNAL", False))
         name, request = kms.name(key), wrapped(key, material) | FOREVER
-        for operation in [kms.EnableKey, kms.DisableKey]:
+        self.assertNotIn("CurrentKeyMaterialId", described)
+        for operation in [kms.EnableKey, kms.DisableKey, kms.RotateKeyOnDemand]:
             self.row(PENDING, operation, KeyId=key)
+        self.row("UnsupportedOperation", kms.EnableKeyRotation, KeyId=key)
         self.row(PENDING, kms.seal, key)
         self.row("InvalidRequest", Transit(gateway).generate_hmac, name, "")
         self.row(
@@ -91,6 +93,7 @@ class External(Table):
 
         kms.DeleteImportedKeyMaterial(KeyId=key)
         self.assertEqual(state(key), "PendingImport")
+        self.assertEqual(kms.describe(key)["CurrentKeyMaterialId"], material_id)
         self.assertNotIn(f"kms/{key}", labels())
         self.row(PENDING, kms.open, blob)
         self.row("IncorrectKeyMaterial", kms.ImportKeyMaterial, **other)
