@@ -8,6 +8,7 @@
 //! * `interfaces`: the function lists that callers fetch first
 //! * `bindings`: detects language bindings that would lose a generated AES-GCM IV
 //! * `fork`: keeps the state consistent in child processes
+//! * `weak_symbols`: keeps AWS-LC from using the host's allocator hooks
 
 mod arguments;
 mod bindings;
@@ -16,6 +17,7 @@ mod fork;
 mod functions;
 mod interfaces;
 mod privileges;
+mod weak_symbols;
 
 use hsm_pkcs11_core::Module;
 

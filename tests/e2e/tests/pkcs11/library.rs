@@ -36,6 +36,21 @@ fn only_pkcs11_functions_are_exported() {
     assert!(exported.iter().all(|name| name.starts_with("C_")), "{exported:?}");
 }
 
+/// An unversioned symbol binds to whatever the host defines, such as jemalloc's `sdallocx`.
+#[test]
+fn only_the_system_libraries_are_imported() {
+    // Three from the compiler's startup files, and a function that glibc lacks before 2.30.
+    const OPTIONAL: [&str; 4] =
+        ["__gmon_start__", "_ITM_registerTMCloneTable", "_ITM_deregisterTMCloneTable", "gettid"];
+    let symbols = inspect("nm", "-Du");
+    let imported = symbols.lines().filter_map(|line| line.split_whitespace().next_back());
+    let is_system = |name: &str| {
+        name.contains("@GLIBC_") || name.starts_with("_Unwind_") || OPTIONAL.contains(&name)
+    };
+    let foreign: Vec<_> = imported.filter(|name| !is_system(name)).collect();
+    assert!(symbols.contains(" malloc@GLIBC_") && foreign.is_empty(), "{foreign:?}");
+}
+
 /// `dlopen` has little static TLS space, and a destructor could run while threads are in the
 /// library.
 #[test]
