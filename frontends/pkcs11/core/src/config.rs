@@ -16,11 +16,13 @@ use crate::system::{DEFAULT_LOG, Destination, remedy_if_world_writable};
 
 mod diagnostic;
 mod environment;
+pub(crate) mod key_policy;
 mod reserved;
 pub(crate) mod single_user;
 mod value;
 
 use environment::Environment;
+use key_policy::{KeyOption, KeyPolicy, Preferences, Preset};
 
 /// The configuration file, unless the caller or `$HSM_PKCS11_CONFIG` names another.
 const DEFAULT_FILE: &str = "/etc/hsm/pkcs11.toml";
@@ -63,7 +65,7 @@ pub(crate) struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TemplatePolicy {
-    /// The key gets only the most important purpose.
+    /// The key gets one of them: the slot's preference, or else the most common.
     Narrow,
     /// The template is refused.
     Strict,
@@ -86,6 +88,25 @@ pub(crate) struct SlotConfig {
     pub(crate) shared_keys: bool,
     /// The source of the IV of an AES-GCM encryption.
     pub(crate) gcm_iv: GcmIv,
+    /// The token to imitate, which also gives defaults for the following settings.
+    pub(crate) preset: Option<Preset>,
+    /// The purpose of new keys by type, if their template requests none or several.
+    prefer: Preferences,
+    /// Whether new keys are extractable if their template does not say. The default is false.
+    extractable: Option<bool>,
+    /// Options for all new keys that can use them. The default is none.
+    key_options: Vec<KeyOption>,
+}
+
+impl SlotConfig {
+    /// Returns the preset's policy, overridden by the slot's own settings.
+    pub(crate) fn key_policy(&self) -> KeyPolicy {
+        let mut policy = self.preset.map(Preset::policy).unwrap_or_default();
+        policy.prefer.0.extend(&self.prefer.0);
+        policy.extractable = self.extractable.unwrap_or(policy.extractable);
+        policy.options.extend(&self.key_options);
+        policy
+    }
 }
 
 /// The source of the IV of an AES-GCM encryption.
@@ -138,6 +159,10 @@ impl Default for SlotConfig {
             password_file: None,
             shared_keys: true,
             gcm_iv: GcmIv::Auto,
+            preset: None,
+            prefer: Preferences::default(),
+            extractable: None,
+            key_options: Vec::new(),
         }
     }
 }
@@ -384,6 +409,10 @@ mod tests {
             ("tls-name = \"a:1\"", "line 1: \"a:1\" is neither a DNS name nor an IP address"),
             ("[[slot]]\nlabel = \"\"", "line 2: a label must have 1 to 32 bytes"),
             ("[[slot]]\nlogin = \"uid\"", "line 2: unknown variant `uid`"),
+            ("[[slot]]\nprefer.ec = \"wrap\"", "line 2: ec keys can't wrap: write \"sign\" or"),
+            ("[[slot]]\nprefer = { des = \"wrap\" }", "line 2: unknown variant `des`"),
+            ("[[slot]]\nkey-options = [\"sha1-sing\"]", "sha1-sign"),
+            ("[[slot]]\npreset = \"aws\"", "cloudhsm"),
             ("log-level = \"inof\"", "write \"info\""),
             ("log = \"messages\"", "\"stderr\", \"syslog\" or an absolute file path"),
             ("[[slot]]\n[[slot]]", "two slots have the label \"hsm\""),

@@ -203,6 +203,11 @@ impl<T: Copy> OutSlice<T> {
         if length > 0 && self.0.is_null() { Err(null()) } else { Ok(length) }
     }
 
+    /// Returns the stated capacity of a NULL array.
+    pub(crate) fn len_if_null(&self) -> Option<CK_ULONG> {
+        self.0.is_null().then_some(self.1)
+    }
+
     /// Writes `elements` starting at `offset`.
     pub(crate) fn write(&self, offset: usize, elements: &[T]) -> Result<()> {
         let len = self.len()?;

@@ -6,6 +6,7 @@ mod disks;
 mod everyday;
 mod gcm;
 mod java;
+mod key_policy;
 mod knot;
 mod nss;
 mod openssh;

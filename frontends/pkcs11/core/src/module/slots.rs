@@ -5,9 +5,13 @@ use std::time::Instant;
 use cryptoki_sys::{
     CK_FLAGS, CK_MECHANISM_TYPE, CK_SESSION_HANDLE, CK_SLOT_ID, CK_ULONG, CKF_LOGIN_REQUIRED,
     CKF_PROTECTED_AUTHENTICATION_PATH, CKF_RNG, CKF_TOKEN_INITIALIZED, CKF_USER_PIN_INITIALIZED,
+    CKM_AES_KEY_WRAP_KWP, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_ECDSA_SHA3_224, CKM_ECDSA_SHA3_512,
+    CKM_EDDSA, CKM_HKDF_DERIVE, CKM_ML_DSA, CKM_ML_DSA_KEY_PAIR_GEN, CKM_SHA3_224_RSA_PKCS_PSS,
+    CKM_SHA3_256, CKM_SHA3_256_RSA_PKCS, CKM_SHA3_512_HMAC_GENERAL, CKM_SP800_108_COUNTER_KDF,
     CKR_FUNCTION_NOT_SUPPORTED,
 };
 
+use crate::config::key_policy::Preset;
 use crate::fault::{Fault, Result};
 use crate::mechanism::table::{self, MechanismInfo};
 use crate::module::Module;
@@ -76,8 +80,11 @@ impl Module {
     ///
     /// `CKR_SLOT_ID_INVALID`.
     pub fn mechanisms(&self, slot: CK_SLOT_ID) -> Result<Vec<CK_MECHANISM_TYPE>> {
-        self.with(|library| library.slot(slot).map(drop))?;
-        Ok(table::mechanisms())
+        let preset = self.with(|library| Ok(library.slot(slot)?.preset))?;
+        let mut mechanisms = table::mechanisms();
+        // CloudHSM implements PKCS#11 2.40, and programs for it may reject unknown numbers.
+        mechanisms.retain(|kind| preset != Some(Preset::CloudHsm) || !is_from_version_3(*kind));
+        Ok(mechanisms)
     }
 
     /// `C_GetMechanismInfo`.
@@ -118,4 +125,21 @@ impl Module {
              with `hsm user change-password`";
         Err(Fault::new(CKR_FUNCTION_NOT_SUPPORTED, reason))
     }
+}
+
+/// Whether a supported mechanism was added in PKCS#11 3.0 or later.
+fn is_from_version_3(kind: CK_MECHANISM_TYPE) -> bool {
+    matches!(
+        kind,
+        CKM_ML_DSA_KEY_PAIR_GEN
+            | CKM_ML_DSA
+            | CKM_SHA3_256_RSA_PKCS..=CKM_SHA3_224_RSA_PKCS_PSS
+            | CKM_SHA3_256..=CKM_SHA3_512_HMAC_GENERAL
+            | CKM_SP800_108_COUNTER_KDF
+            | CKM_ECDSA_SHA3_224..=CKM_ECDSA_SHA3_512
+            | CKM_EC_EDWARDS_KEY_PAIR_GEN
+            | CKM_EDDSA
+            | CKM_AES_KEY_WRAP_KWP
+            | CKM_HKDF_DERIVE
+    )
 }

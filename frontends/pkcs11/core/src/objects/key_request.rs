@@ -5,14 +5,16 @@ use cryptoki_sys::{
     CKA_COPYABLE, CKA_DESTROYABLE, CKA_EC_POINT, CKA_ENCRYPT, CKA_EXTRACTABLE, CKA_ID,
     CKA_KEY_TYPE, CKA_LABEL, CKA_MODIFIABLE, CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_PUBLIC_KEY_INFO,
     CKA_SENSITIVE, CKA_TOKEN, CKA_UNWRAP_TEMPLATE, CKA_VALUE, CKA_VALUE_LEN, CKA_WRAP,
-    CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKK_AES, CKK_GENERIC_SECRET, CKK_RSA, CKM_RSA_PKCS,
-    CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY,
-    CKR_TEMPLATE_INCOMPLETE, CKR_TEMPLATE_INCONSISTENT,
+    CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKK_AES, CKK_EC, CKK_GENERIC_SECRET, CKK_RSA,
+    CKM_RSA_PKCS, CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY,
+    CKO_SECRET_KEY, CKR_TEMPLATE_INCOMPLETE, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{
-    Attribute, Attributes, ExpectedKey, KeyLabel, KeyMetadata, KeyOptions, KeyTemplate, UsageOption,
+    Attribute, Attributes, ExpectedKey, KeyAlgorithm, KeyLabel, KeyMetadata, KeyOptions,
+    KeyTemplate, UsageOption,
 };
 
+use crate::config::key_policy::{IN_SLOT, KeyKind, KeyOption, KeyPolicy, KeyPurpose};
 use crate::fault::{Fault, Result};
 use crate::mechanism::allowed::AllowedMechanisms;
 use crate::objects::attributes::{OPTION_ATTRIBUTES, TEMPLATE_ATTRIBUTES, is_copyable};
@@ -89,7 +91,19 @@ impl KeyRequest {
     }
 
     /// Returns the usage sets to offer to the engine, best first.
-    pub(crate) fn usages(&self, strict: bool) -> Result<Vec<Attributes>> {
+    pub(crate) fn usages(&self, policy: &KeyPolicy, strict: bool) -> Result<Vec<Attributes>> {
+        self.usages_preferring(policy.prefer.get(self.key_type), strict)
+    }
+
+    fn usages_preferring(
+        &self,
+        preferred: Option<KeyPurpose>,
+        strict: bool,
+    ) -> Result<Vec<Attributes>> {
+        // Keys on secp256k1 only sign.
+        let curve =
+            algorithm::from_template(CKK_EC, self.public.as_ref().unwrap_or(&self.template));
+        let preferred = preferred.filter(|_| curve != Ok(KeyAlgorithm::Secp256k1));
         let mut requested = self.requested_usages()?;
         let is_readable = self.call == Call::Derive && !self.forced.has(Attribute::Sensitive);
         if is_readable && !strict {
@@ -97,7 +111,13 @@ impl KeyRequest {
         }
         let with_mechanism = self.allowed().usages(algorithm::representative(self.key_type)?);
         let is_unwrapped_or_derived = matches!(self.call, Call::Unwrap | Call::Derive);
-        match requested.candidates(self.key_type, is_unwrapped_or_derived, with_mechanism, strict) {
+        match requested.candidates(
+            self.key_type,
+            preferred,
+            is_unwrapped_or_derived,
+            with_mechanism,
+            strict,
+        ) {
             // Reading is a use too.
             Err(_) if is_readable && requested.enabled.is_empty() => Ok(vec![Attributes::NONE]),
             other => other,
@@ -113,9 +133,10 @@ impl KeyRequest {
         &self,
         label: KeyLabel,
         usage: Attributes,
+        policy: &KeyPolicy,
         strict: bool,
     ) -> Result<KeyTemplate> {
-        let attributes = self.attributes(usage);
+        let attributes = self.attributes(usage, policy);
         if strict && let Some(differences) = self.differences(attributes.with(self.forced)) {
             let reason = format!("templates = \"strict\" refuses a key with {differences}");
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
@@ -144,15 +165,27 @@ impl KeyRequest {
         options.restrictions.wraps = wrap.types;
         options.restrictions.unwraps = unwrap.types;
         options.expected = self.expected()?;
-        let allowed = self.allowed();
-        let lists_sha1 = self.key_type == CKK_RSA
-            && (allowed.contains(CKM_SHA1_RSA_PKCS) || allowed.contains(CKM_SHA1_RSA_PKCS_PSS));
-        for (kind, option) in OPTION_ATTRIBUTES {
-            if self.flag_or(kind, option == UsageOption::Sha1Sign && lists_sha1) {
-                options.usage.push(option);
-            }
-        }
         Ok(options)
+    }
+
+    /// Returns the options for a key with this usage.
+    pub(crate) fn usage_options(&self, usage: Attributes, policy: &KeyPolicy) -> Vec<UsageOption> {
+        let allowed = self.allowed();
+        let lists_sha1 =
+            allowed.contains(CKM_SHA1_RSA_PKCS) || allowed.contains(CKM_SHA1_RSA_PKCS_PSS);
+        let slot_adds = |option, needed| policy.options.contains(&option) && usage.has(needed);
+        let default = |option| match (option, self.key_type) {
+            (UsageOption::Sha1Sign, CKK_RSA) => {
+                lists_sha1 || slot_adds(KeyOption::Sha1Sign, Attribute::Sign)
+            }
+            (UsageOption::ReadableSecrets, CKK_EC) => {
+                slot_adds(KeyOption::ReadableSecrets, Attribute::Derive)
+            }
+            _ => false,
+        };
+        let options = OPTION_ATTRIBUTES.into_iter();
+        let options = options.filter(|(kind, option)| self.flag_or(*kind, default(*option)));
+        options.map(|(_, option)| option).collect()
     }
 
     /// Returns the names and attributes of the public key.
@@ -172,23 +205,24 @@ impl KeyRequest {
     }
 
     /// Returns warnings about a key that was created with these attributes.
-    pub(crate) fn warnings(&self, attributes: Attributes) -> Vec<String> {
-        const OTHER_PURPOSE: &str = "A key has one purpose, which can't be changed. For another, \
-            enable only that one in the template: pkcs11-tool has --usage-decrypt, --usage-derive \
-            and --usage-wrap, and Java has attributes(…) = { CKA_DECRYPT = true }";
+    pub(crate) fn warnings(&self, attributes: Attributes, policy: &KeyPolicy) -> Vec<String> {
         let usage = attributes.and(Attributes::USAGES);
         let requested = self.requested_usages().unwrap_or_default().enabled;
+        let preferred = policy.prefer.get(self.key_type);
         let mut warnings = Vec::new();
         if let Some(differences) = self.differences(attributes) {
             let mut text = format!("a new key differs from its template: it has {differences}");
-            if !usage.has_all(requested) {
-                text += &format!(". It can {usage}. {OTHER_PURPOSE}");
+            if preferred.is_some_and(|purpose| usage.has_any(purpose.usages())) {
+                text += &format!(". It can {usage}, as the slot prefers");
+            } else if !usage.has_all(requested) {
+                text += &format!(". It can {usage}. {}", self.advice_on_purpose(usage));
             }
             warnings.push(text);
         }
-        if self.key_type == CKK_RSA && requested.is_empty() {
+        if self.key_type == CKK_RSA && requested.is_empty() && preferred.is_none() {
             warnings.push(format!(
-                "the template of a new RSA key has no usage, so it can {usage}. {OTHER_PURPOSE}"
+                "the template of a new RSA key has no usage, so it can {usage}. {}",
+                self.advice_on_purpose(usage)
             ));
         }
         let is_oaep_only = usage.has(Attribute::Decrypt) && !usage.has(Attribute::Pkcs1Decrypt);
@@ -196,11 +230,40 @@ impl KeyRequest {
             && is_oaep_only
             && self.template.bytes(CKA_ALLOWED_MECHANISMS).is_none()
         {
-            let text = "a new RSA key decrypts only with OAEP. If a key must decrypt with \
-                        CKM_RSA_PKCS, list that in CKA_ALLOWED_MECHANISMS when you create it";
-            warnings.push(text.to_owned());
+            warnings.push(format!(
+                "a new RSA key decrypts only with OAEP. If new keys must decrypt with \
+                 CKM_RSA_PKCS, list it in CKA_ALLOWED_MECHANISMS, {}",
+                KeyOption::Pkcs1Decrypt.advice()
+            ));
         }
         warnings
+    }
+
+    /// Explains how to get a key with another `usage`. Names only the settings that would have that
+    /// effect on this request.
+    fn advice_on_purpose(&self, usage: Attributes) -> String {
+        let offered = |preferred| self.usages_preferring(preferred, false).unwrap_or_default();
+        let mut settings = Vec::new();
+        if let Some(kind) = KeyKind::of(self.key_type) {
+            for &purpose in kind.purposes() {
+                let is_gained = |offer: &Attributes| offer.has_any(purpose.usages());
+                if !is_gained(&usage) && offered(Some(purpose)).last().is_some_and(is_gained) {
+                    settings.push(format!("prefer.{kind} = \"{purpose}\""));
+                }
+            }
+        }
+        let mut text = "A key has one purpose, which can't be changed. For another, ".to_owned();
+        if !settings.is_empty() {
+            text += &format!("set {} {IN_SLOT}, or ", settings.join(" or "));
+        }
+        text += "enable only that one in the template (pkcs11-tool has --usage-decrypt, \
+                 --usage-derive and --usage-wrap)";
+        let is_dual_use = |it: &Attributes| it.has(Attribute::Sign) && it.has(Attribute::Decrypt);
+        if !is_dual_use(&usage) && offered(None).iter().any(is_dual_use) {
+            text += ". Engines with rsa-sign-and-decrypt = true allow a key that signs and \
+                     decrypts; docs/keys.md has the risks";
+        }
+        text
     }
 
     /// Lists the attributes of a key that are not as its templates request.
@@ -217,22 +280,26 @@ impl KeyRequest {
     }
 
     /// Returns the attributes for a key with this usage.
-    fn attributes(&self, usage: Attributes) -> Attributes {
-        let is_never_extractable = usage.has_any(NEVER_EXTRACTABLE);
-        let extractable = self.flag_or(CKA_EXTRACTABLE, false) && !is_never_extractable;
+    fn attributes(&self, usage: Attributes, policy: &KeyPolicy) -> Attributes {
+        let is_extractable =
+            |default| self.flag_or(CKA_EXTRACTABLE, default) && !usage.has_any(NEVER_EXTRACTABLE);
         let allowed = self.allowed();
         let is_rsa = self.key_type == CKK_RSA;
         let decrypts = usage.has_any(Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap]));
+        let slot_adds_pkcs1 = policy.options.contains(&KeyOption::Pkcs1Decrypt)
+            && usage.has(Attribute::Decrypt)
+            && allowed.check(CKM_RSA_PKCS).is_ok();
+        let decrypts_pkcs1 = decrypts && allowed.contains(CKM_RSA_PKCS) || slot_adds_pkcs1;
         usage
             .set(Attribute::Token, self.is_permanent())
             // Many applications clear CKA_SENSITIVE without needing to. It only matters for keys
-            // that can be wrapped.
-            .set(Attribute::Sensitive, self.flag_or(CKA_SENSITIVE, true) || !extractable)
-            .set(Attribute::Extractable, extractable)
+            // that can be wrapped, and the slot's default must not let any known key wrap them.
+            .set(Attribute::Sensitive, self.flag_or(CKA_SENSITIVE, true) || !is_extractable(false))
+            .set(Attribute::Extractable, is_extractable(policy.extractable))
             .set(Attribute::Modifiable, self.flag_or(CKA_MODIFIABLE, true))
             .set(Attribute::Destroyable, self.flag_or(CKA_DESTROYABLE, true))
             .set(Attribute::WrapWithTrusted, self.flag_or(CKA_WRAP_WITH_TRUSTED, false))
-            .set(Attribute::Pkcs1Decrypt, is_rsa && decrypts && allowed.contains(CKM_RSA_PKCS))
+            .set(Attribute::Pkcs1Decrypt, is_rsa && decrypts_pkcs1)
     }
 
     /// Returns the metadata of the private or secret key. A missing name is the public key's.
@@ -349,7 +416,8 @@ mod tests {
             .with_flag(CKA_EXTRACTABLE, true);
         let request = KeyRequest::new(Call::Generate, CKO_SECRET_KEY, CKK_AES, &template).unwrap();
         let attributes_for = |usage, strict| {
-            let template = request.engine_template("key".parse().unwrap(), usage, strict);
+            let policy = KeyPolicy::default();
+            let template = request.engine_template("key".parse().unwrap(), usage, &policy, strict);
             template.map(|template| template.attributes.to_string())
         };
         let extractable_key = "encrypt,decrypt,extractable,token,modifiable,destroyable";

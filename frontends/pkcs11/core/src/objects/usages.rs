@@ -6,6 +6,7 @@ use cryptoki_sys::{
 };
 use keycore_wire::{Attribute, Attributes};
 
+use crate::config::key_policy::{KeyKind, KeyPurpose};
 use crate::fault::{Fault, Result};
 use crate::objects::attributes::TEMPLATE_ATTRIBUTES;
 use crate::template::Template;
@@ -61,7 +62,8 @@ impl RequestedUsages {
         let excluded = PURPOSES.into_iter().filter(|(_, usage)| private.disabled.has(*usage));
         let disabled =
             excluded.fold(public.disabled.without(DERIVE), |all, (purpose, _)| all.with(purpose));
-        let supported = purposes(key_type).iter().copied().fold(Attributes::NONE, Attributes::with);
+        let supported =
+            purposes(key_type, None).into_iter().fold(Attributes::NONE, Attributes::with);
         let suggested = public.enabled.and(supported).without(disabled);
         Ok(Self {
             enabled: if private.enabled.is_empty() { suggested } else { private.enabled },
@@ -72,8 +74,9 @@ impl RequestedUsages {
     /// Returns the usage sets to offer to the engine, best first.
     ///
     /// Usages come in pairs, such as sign and verify, unless the template turns one off. If the
-    /// template has no usage, the key gets the default for its type. `with_mechanism` has the
-    /// usages for which `CKA_ALLOWED_MECHANISMS` allows a mechanism.
+    /// template has no usage or several purposes, the key gets the `preferred` one if possible, and
+    /// otherwise the default for its type. `with_mechanism` has the usages for which
+    /// `CKA_ALLOWED_MECHANISMS` allows a mechanism.
     ///
     /// # Errors
     ///
@@ -82,13 +85,14 @@ impl RequestedUsages {
     pub(crate) fn candidates(
         self,
         key_type: CK_KEY_TYPE,
+        preferred: Option<KeyPurpose>,
         is_unwrapped_or_derived: bool,
         with_mechanism: Attributes,
         strict: bool,
     ) -> Result<Vec<Attributes>> {
-        let purposes = purposes(key_type).iter();
-        let purposes: Vec<_> = purposes
-            .filter(|purpose| with_mechanism.has_any(**purpose))
+        let purposes: Vec<_> = purposes(key_type, preferred)
+            .into_iter()
+            .filter(|purpose| with_mechanism.has_any(*purpose))
             .filter(|purpose| {
                 !is_unwrapped_or_derived || !purpose.has_any(DENIED_IF_UNWRAPPED_OR_DERIVED)
             })
@@ -128,11 +132,13 @@ impl RequestedUsages {
             && dual_use.has(Attribute::Decrypt);
         let single_purpose = purposes
             .iter()
-            .map(|purpose| requested.and(**purpose))
+            .map(|purpose| requested.and(*purpose))
             .find(|remaining| !remaining.is_empty());
         match single_purpose {
             Some(_) if strict && signs_and_decrypts && dual_use == requested => Ok(vec![dual_use]),
-            Some(single_purpose) if !strict && signs_and_decrypts => {
+            Some(single_purpose)
+                if !strict && signs_and_decrypts && dual_use.has_all(single_purpose) =>
+            {
                 Ok(vec![dual_use, single_purpose])
             }
             Some(single_purpose) if !strict => Ok(vec![single_purpose]),
@@ -147,15 +153,12 @@ impl RequestedUsages {
     }
 }
 
-/// Returns the purposes that a key type supports, the default first.
-fn purposes(key_type: CK_KEY_TYPE) -> &'static [Attributes] {
-    match key_type {
-        CKK_RSA => &[SIGN, ENCRYPT, WRAP],
-        CKK_EC => &[SIGN, DERIVE],
-        CKK_EC_EDWARDS | CKK_ML_DSA => &[SIGN],
-        CKK_AES => &[ENCRYPT, WRAP, SIGN, DERIVE],
-        _ => &[SIGN, DERIVE],
-    }
+/// Returns the purposes that a key type supports, best first.
+fn purposes(key_type: CK_KEY_TYPE, preferred: Option<KeyPurpose>) -> Vec<Attributes> {
+    let Some(kind) = KeyKind::of(key_type) else { return vec![SIGN] };
+    let mut purposes = kind.purposes().to_vec();
+    purposes.sort_by_key(|purpose| Some(*purpose) != preferred);
+    purposes.into_iter().map(KeyPurpose::usages).collect()
 }
 
 #[cfg(test)]
@@ -183,7 +186,8 @@ mod tests {
             _ => RequestedUsages::from_template(&templates[0]),
         };
         let requested = requested.unwrap();
-        let candidates = requested.candidates(key_type, false, Attributes::USAGES, strict).ok()?;
+        let candidates =
+            requested.candidates(key_type, None, false, Attributes::USAGES, strict).ok()?;
         Some(candidates.iter().map(ToString::to_string).collect())
     }
 
@@ -250,7 +254,7 @@ mod tests {
         assert_eq!(candidates(CKK_EC_EDWARDS, &[&[(CKA_DERIVE, true)]], false), None);
         let requested = RequestedUsages { enabled: DERIVE, disabled: Attributes::NONE };
         assert!(
-            requested.candidates(CKK_AES, true, Attributes::USAGES, false).is_err(),
+            requested.candidates(CKK_AES, None, true, Attributes::USAGES, false).is_err(),
             "a derived key can't have the usage derive"
         );
     }

@@ -19,6 +19,7 @@ use super::engine::Engine;
 use super::gcm::{Gcm, NONCE_LEN, TAG_LEN};
 use super::public_key::PublicKey;
 use super::signature::signature_len;
+use crate::config::key_policy::{KeyOption, PREFER_ADVICE};
 use crate::fault::{Fault, Result};
 use crate::mechanism::parameters::{self, MAX_AAD_LEN};
 use crate::mechanism::table::{self, Capability, invalid_parameter};
@@ -547,9 +548,15 @@ impl CipherKey {
             _ => &[usage],
         };
         if let Some(missing) = required.iter().find(|usage| !key.info.attributes.has(**usage)) {
+            let advice = match missing {
+                Attribute::Pkcs1Decrypt => {
+                    format!("For new keys, {}", KeyOption::Pkcs1Decrypt.advice())
+                }
+                _ => PREFER_ADVICE.to_owned(),
+            };
             let reason = format!(
-                "the key {} lacks the attribute {missing}, which can only \
-                 be set when a key is created",
+                "the key {} lacks the attribute {missing}, which can only be set when a key is \
+                 created. {advice}",
                 key.info.label
             );
             return Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason));

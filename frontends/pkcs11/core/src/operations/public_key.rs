@@ -18,6 +18,7 @@ use keycore_wire::{
 
 use super::data::algorithm;
 use super::signature::wrong_signature;
+use crate::config::key_policy::{KeyOption, PREFER_ADVICE};
 use crate::fault::{Fault, Result};
 use crate::objects::{Object, rules};
 
@@ -116,7 +117,10 @@ impl PublicKey {
                 if !pair.attributes.has(Attribute::Pkcs1Decrypt) =>
             {
                 let label = &pair.label;
-                let reason = format!("the key {label} could not decrypt it without pkcs1-decrypt");
+                let reason = format!(
+                    "the key {label} could not decrypt it without pkcs1-decrypt. For new keys, {}",
+                    KeyOption::Pkcs1Decrypt.advice()
+                );
                 Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason))
             }
             _ => Ok(()),
@@ -148,7 +152,8 @@ impl PublicKey {
         if self.object.is(usage) {
             Ok(())
         } else {
-            Err(rules::refusal(CKR_KEY_FUNCTION_NOT_PERMITTED, usage, "of the public key is false"))
+            let reason = format!("of the public key is false. {PREFER_ADVICE}");
+            Err(rules::refusal(CKR_KEY_FUNCTION_NOT_PERMITTED, usage, &reason))
         }
     }
 }

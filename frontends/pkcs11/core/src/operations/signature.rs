@@ -19,6 +19,7 @@ use super::data::Data;
 use super::engine::Engine;
 use super::public_key::{PublicKey, curve_hash, digest_info, fit_digest_to_curve};
 use super::tls::{self, TlsSigner};
+use crate::config::key_policy::{KeyOption, PREFER_ADVICE};
 use crate::fault::{Fault, Result};
 use crate::mechanism::parameters::mgf1_hash;
 use crate::mechanism::table::{self, Capability, Input, invalid_parameter};
@@ -332,7 +333,8 @@ fn bound_signer(info: &KeyInfo, scheme: &Scheme) -> Result<TlsSigner> {
         } else {
             ""
         };
-        not_permitted(format!("the key {} lacks the attribute sign{advice}", info.label))
+        let label = &info.label;
+        not_permitted(format!("the key {label} lacks the attribute sign{advice}. {PREFER_ADVICE}"))
     })
 }
 
@@ -396,8 +398,11 @@ fn check_sha1(algorithm: SignAlgorithm, allows_sha1: bool, code: CK_RV) -> Resul
     if allows_sha1 || !algorithm.is_rsa_with_sha1() {
         return Ok(());
     }
-    let reason = "RSA signs with SHA-1 only if the key was created with the attribute sha1-sign, \
-                  or with CKM_SHA1_RSA_PKCS in CKA_ALLOWED_MECHANISMS; prefer SHA-256";
+    let reason = format!(
+        "RSA signs with SHA-1 only if the key has the attribute sha1-sign; prefer SHA-256. For new \
+         keys, list CKM_SHA1_RSA_PKCS in CKA_ALLOWED_MECHANISMS, {}",
+        KeyOption::Sha1Sign.advice()
+    );
     Err(Fault::new(code, reason))
 }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::CK_SLOT_ID;
 
+use crate::config::key_policy::{KeyPolicy, Preset};
 use crate::config::{Config, GcmIv, SlotConfig};
 use crate::objects::ObjectCache;
 use crate::state::batch::BatchQueue;
@@ -27,6 +28,8 @@ pub(crate) struct Slot {
     /// Whether searches return keys that other users share with this user.
     pub(crate) shows_shared_keys: bool,
     pub(crate) gcm_iv: GcmIv,
+    pub(crate) preset: Option<Preset>,
+    pub(crate) key_policy: KeyPolicy,
     /// When listing the public objects without a login last failed.
     pub(crate) public_list_failed_at: Option<Instant>,
 }
@@ -48,6 +51,8 @@ impl Slot {
             cache: ObjectCache::default(),
             shows_shared_keys: config.shared_keys,
             gcm_iv: config.gcm_iv,
+            preset: config.preset,
+            key_policy: config.key_policy(),
             public_list_failed_at: None,
         }
     }

@@ -70,6 +70,11 @@ exported! {
         count: Out<CK_ULONG>,
     ) {
         count.fill(|| {
+            if let Some(max) = objects.len_if_null()
+                && let Some(remaining) = MODULE.count_remaining(session)
+            {
+                return Ok(max.min(remaining as CK_ULONG));
+            }
             let found = MODULE.find(session, objects.len()?)?;
             objects.write(0, &found)?;
             Ok(found.len() as CK_ULONG)

@@ -22,7 +22,7 @@ fn script_in(python: &Path, token: &Token, source: &str) -> Command {
     command
 }
 
-fn case(token: &Token, name: &str) -> CommandOutput {
+pub(super) fn case(token: &Token, name: &str) -> CommandOutput {
     let output = run(script(token, include_str!("../scripts/cases.py")).args([Token::PIN, name]));
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     output

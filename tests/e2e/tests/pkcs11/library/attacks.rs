@@ -25,7 +25,7 @@ const ENCRYPT_USAGE: [Attribute; 2] = [Attribute::Encrypt(true), Attribute::Decr
 const EXTRACTABLE: [Attribute; 3] =
     [Attribute::Sign(true), Attribute::Verify(true), Attribute::Extractable(true)];
 
-const ATTACKS: [fn(&Attacker<'_>); 9] = [
+const ATTACKS: [fn(&Attacker<'_>); 10] = [
     wrap_and_decrypt_with_one_key,
     wrap_then_change_the_key_to_one_that_decrypts,
     encrypt_and_unwrap_with_one_key,
@@ -35,6 +35,7 @@ const ATTACKS: [fn(&Attacker<'_>); 9] = [
     unset_protective_attributes,
     unwrap_random_data,
     derive_weak_or_wrapping_keys,
+    leave_the_choice_to_the_slot,
 ];
 
 struct Attacker<'a> {
@@ -156,6 +157,28 @@ fn attacks_on_keys_are_refused() {
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
     for attack in ATTACKS {
         attack(&attacker);
+    }
+}
+
+/// Between them, the slots have every purpose for every key type, and all other settings.
+#[test]
+fn attacks_are_refused_with_every_key_policy() {
+    const PERMISSIVE: &str = r#"extractable = true
+        key-options = ["pkcs1-decrypt", "sha1-sign", "readable-secrets"]"#;
+    let token = Token::start();
+    for slot in [
+        "preset = \"cloudhsm\"".to_owned(),
+        format!("{PERMISSIVE}\nprefer = {{ aes = \"wrap\", rsa = \"wrap\", ec = \"derive\" }}"),
+        format!("{PERMISSIVE}\nprefer = {{ aes = \"sign\", rsa = \"encrypt\" }}"),
+        format!("{PERMISSIVE}\nprefer = {{ aes = \"derive\", generic-secret = \"derive\" }}"),
+    ] {
+        println!("{slot}");
+        token.write_settings("timeout = \"2m\"", &slot);
+        let library = token.open();
+        let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
+        for attack in ATTACKS {
+            attack(&attacker);
+        }
     }
 }
 
@@ -321,6 +344,19 @@ fn unwrap_random_data(attacker: &Attacker<'_>) {
                 RvError::WrappedKeyInvalid,
             );
         }
+    }
+}
+
+/// Request no purpose or all of them, and hope for defaults that combine badly.
+fn leave_the_choice_to_the_slot(attacker: &Attacker<'_>) {
+    let known = attacker.import(&WRAP_USAGE);
+    let others = [Attribute::Sign(true), Attribute::Derive(true)];
+    for usages in [Vec::new(), [&WRAP_USAGE[..], &ENCRYPT_USAGE, &others].concat()] {
+        let key = attacker.generate(&[&usages[..], &[Attribute::Sensitive(false)]].concat());
+        let has = |attribute| attacker.has(key, attribute);
+        let can_leak = has(AttributeType::Decrypt) || has(AttributeType::Extractable);
+        assert!(!(has(AttributeType::Wrap) && can_leak));
+        assert!(has(AttributeType::Sensitive) && attacker.wrap(known, key).is_err());
     }
 }
 

@@ -15,6 +15,7 @@ library, pin, case = sys.argv[1:]
 ON, OFF = b"\1", b"\0"
 RSA_2048, CURVE = dict(MODULUS_BITS=2048), dict(EC_PARAMS=P256)
 ECB, KWP, ECDSA, SHA256_RSA = 0x1081, 0x210B, 0x1041, 0x40
+PKCS1, SHA1_RSA = 1, 6
 PSS = (0x43, words(0x250, 2, 32))
 
 
@@ -181,6 +182,103 @@ def everyday_calls():
     refused("TEMPLATE_INCONSISTENT", s.unwrap, KWP, wrapping, wrapped, CLASS=PRIVATE, KEY_TYPE=EC)
     _, private = s.pair(EC_GEN, CURVE, dict(SIGN=True, EXTRACTABLE=True))
     refused("KEY_NOT_WRAPPABLE", s.wrap, KWP, wrapping, private)
+
+
+def usages(key):
+    names = "SIGN", "DECRYPT", "UNWRAP", "DERIVE", "EXTRACTABLE"
+    return " ".join(name for name in names if s.get(key, name) == ON)
+
+
+def ecdh(public):
+    point = s.get(public, "EC_POINT")[2:]
+    return 0x1050, words(1, 0, 0, len(point), point)
+
+
+def barbican():
+    """The calls of Barbican 23's PKCS#11 plugin."""
+    def key(master, encrypt=False, sign=False, wrap=False):
+        return dict(CLASS=SECRET, VALUE_LEN=32, TOKEN=master, PRIVATE=True, SENSITIVE=True,
+                    ENCRYPT=encrypt, DECRYPT=encrypt, SIGN=sign, VERIFY=sign, WRAP=wrap,
+                    UNWRAP=wrap, EXTRACTABLE=not master)
+
+    master = s.generate(**key(True, encrypt=True, wrap=True))
+    project = s.generate(**key(False, encrypt=True))
+    mac = s.new("GenerateKey", mechanism(0x350), *template(key(True, sign=True)))
+    wrapped = s.wrap(KWP, master, project)
+    s.verify(0x251, mac, wrapped, s.run("Sign", 0x251, mac, wrapped))
+    copy = s.unwrap(KWP, master, wrapped, CLASS=SECRET, KEY_TYPE=AES, ENCRYPT=True, DECRYPT=True,
+                    SENSITIVE=True, EXTRACTABLE=True)
+    cbc, secret = (0x1082, bytes(16)), b"a secret of 16 B"
+    assert s.run("Decrypt", cbc, copy, s.run("Encrypt", cbc, project, secret)) == secret
+
+
+def count_and_find():
+    """Counts the two private keys with a NULL array, and then fetches them."""
+    counted, found = c_ulong(), c_ulong()
+    s.call("FindObjectsInit", *template(dict(CLASS=PRIVATE, TOKEN=True)))
+    code, _ = outcome(s.call, "FindObjects", 0, 9, byref(counted))
+    s.call("FindObjects", (c_ulong * 9)(), 9, byref(found))
+    s.call("FindObjectsFinal")
+    return code, counted.value, found.value
+
+
+def listed_mechanisms():
+    kinds, count = (c_ulong * 256)(), c_ulong(256)
+    assert s.library.C_GetMechanismList(c_ulong(0), kinds, byref(count)) == 0
+    return kinds[:count.value]
+
+
+def cloudhsm_defaults():
+    assert count_and_find() == ("OK", 2, 2)
+    assert ECB in listed_mechanisms() and KWP not in listed_mechanisms()
+    wrapping = aes(WRAP=True)
+    assert usages(wrapping) == "UNWRAP"
+    copy = s.unwrap(KWP, wrapping, s.wrap(KWP, wrapping, aes()), CLASS=SECRET, KEY_TYPE=AES)
+    assert usages(copy) == "DECRYPT EXTRACTABLE"
+    assert usages(aes(EXTRACTABLE=False)) == "DECRYPT"
+    assert s.get(aes(SENSITIVE=False), "SENSITIVE") == ON
+    both, secp256k1 = dict(SIGN=True, DERIVE=True), dict(EC_PARAMS=bytes.fromhex("06052b8104000a"))
+    public, private = s.pair(EC_GEN, dict(CURVE, VERIFY=True), both)
+    assert usages(private) == "DERIVE"
+    derived = s.derive(ecdh(public), private, CLASS=SECRET, KEY_TYPE=AES, ENCRYPT=True)
+    assert usages(derived) == "DECRYPT EXTRACTABLE"
+    for curve, flags in (CURVE, dict(SIGN=True)), (secp256k1, both):
+        assert usages(s.pair(EC_GEN, curve, flags)[1]) == "SIGN EXTRACTABLE"
+
+
+def own_defaults():
+    assert usages(aes()) == "DECRYPT"
+    assert usages(s.pair(EC_GEN, CURVE, dict(SIGN=True, DERIVE=True))[1]) == "SIGN"
+
+
+def slot_options():
+    def options(kind, public, **private):
+        key = s.pair(kind, public, private)[1]
+        return [name for name in ("SHA1_SIGN", "READABLE_SECRETS") if s.get(key, name) == ON]
+
+    assert options(EC_GEN, CURVE, DERIVE=True) == ["READABLE_SECRETS"]
+    assert options(EC_GEN, CURVE, DERIVE=True, READABLE_SECRETS=False) == []
+    assert options(EC_GEN, CURVE, SIGN=True) == []
+    s.run("Sign", SHA1_RSA, s.pair(RSA_GEN, RSA_2048, dict(SIGN=True))[1], b"x")
+    public, private = s.pair(RSA_GEN, RSA_2048, dict(DECRYPT=True))
+    assert s.run("Decrypt", PKCS1, private, s.run("Encrypt", PKCS1, public, b"x")) == b"x"
+    assert s.get(private, "SHA1_SIGN") == OFF
+    _, private = s.pair(RSA_GEN, RSA_2048, dict(SIGN=True, DECRYPT=True, UNWRAP=True))
+    assert usages(private) == "UNWRAP"
+
+
+def needs_a_key_policy():
+    assert count_and_find() == ("ARGUMENTS_BAD", 0, 2) and KWP in listed_mechanisms()
+    denied = "KEY_FUNCTION_NOT_PERMITTED"
+    refused(denied, s.wrap, KWP, aes(ENCRYPT=True, WRAP=True), aes(EXTRACTABLE=True))
+    refused("KEY_UNEXTRACTABLE", s.wrap, KWP, aes(WRAP=True), aes())
+    s.pair(EC_GEN, CURVE, dict(SIGN=True, DERIVE=True))
+    public, private = s.pair(EC_GEN, CURVE, dict(DERIVE=True))
+    refused("TEMPLATE_INCONSISTENT", s.derive, ecdh(public), private, SENSITIVE=False)
+    _, private = s.pair(RSA_GEN, RSA_2048, dict(SIGN=True, DECRYPT=True))
+    refused(denied, s.run, "Sign", SHA1_RSA, private, b"x")
+    _, private = s.pair(RSA_GEN, RSA_2048, dict(DECRYPT=True))
+    refused(denied, s.run, "Decrypt", PKCS1, private, bytes(256))
 
 
 def shared_secrets_are_readable_on_request():

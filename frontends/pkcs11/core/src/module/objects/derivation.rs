@@ -10,6 +10,7 @@ use keycore_wire::{
     DeriveMechanism, ImportKey, KeyAlgorithm, KeySource, PlainKey, SignAlgorithm, UsageOption,
 };
 
+use crate::config::key_policy::KeyOption;
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
 use crate::mechanism::counter_kdf::CounterKdf;
@@ -101,13 +102,14 @@ impl Module {
         (key_type, algorithm): (CK_KEY_TYPE, KeyAlgorithm),
         template: &Template,
     ) -> Result<Key> {
-        let refused = |reason| Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         if !base.usage.contains(&UsageOption::ReadableSecrets) {
-            return refused(
-                "the application requested a readable derived key, which requires an EC key that \
-                 was created with the attribute readable-secrets (hsm key … --with \
-                 readable-secrets); omit CKA_SENSITIVE = false to use the key in the engine",
+            let reason = format!(
+                "the application requested a readable derived key, which requires an EC key with \
+                 the attribute readable-secrets. For new keys, {}; or omit CKA_SENSITIVE = false \
+                 to use the derived key in the engine",
+                KeyOption::ReadableSecrets.advice()
             );
+            return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         let mut template = template.clone();
         if template.bytes(CKA_EXTRACTABLE).is_none() {
@@ -115,7 +117,8 @@ impl Module {
         }
         let request = KeyRequest::new(Call::Derive, CKO_SECRET_KEY, key_type, &template)?;
         if request.is_permanent() {
-            return refused("a readable derived key must be a session object");
+            let reason = "a readable derived key must be a session object";
+            return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         let length = algorithm.secret_len().unwrap_or_default() as u16;
         let slot = self.session_slot(session)?;

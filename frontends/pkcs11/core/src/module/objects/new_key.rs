@@ -32,8 +32,9 @@ impl Module {
             )?;
             Ok((library.session(session)?.slot, library.config.templates == TemplatePolicy::Strict))
         })?;
+        let policy = self.with(|library| Ok(library.slot(slot)?.key_policy.clone()))?;
         let options = request.options()?;
-        let mut usages = request.usages(strict)?.into_iter();
+        let mut usages = request.usages(&policy, strict)?.into_iter();
         let mut usage = usages.next().unwrap_or_default();
         if !request.is_permanent() {
             // Make the engines delete this session key when the process disconnects.
@@ -43,13 +44,14 @@ impl Module {
         let mut label = engine_label(requested_label, false)?;
         let key = loop {
             let mut stored = options.clone();
+            stored.usage = request.usage_options(usage, &policy);
             omit_default_label(&mut stored.private, &label);
             // The metadata of a session key is kept only in this process.
             let mut local = (KeyMetadata::default(), KeyMetadata::default());
             if !request.is_permanent() {
                 local = (core::mem::take(&mut stored.private), core::mem::take(&mut stored.public));
             }
-            let template = request.engine_template(label.clone(), usage, strict)?;
+            let template = request.engine_template(label.clone(), usage, &policy, strict)?;
             let source = source(IdempotencyKey(random()?), template)?;
             let create = CreateKey { source, options: stored };
             let created = match self.call(slot, &create) {
@@ -71,7 +73,7 @@ impl Module {
             }
         };
         // The warnings omit the label, so that the log can suppress repeats.
-        for warning in request.warnings(key.info.attributes) {
+        for warning in request.warnings(key.info.attributes, &policy) {
             self.log_message(Level::Warn, warning);
         }
         Ok(key)

@@ -10,6 +10,7 @@ use cryptoki_sys::{
 };
 use keycore_wire::{KeyInfo, ObjectClass, ObjectInfo};
 
+use crate::config::key_policy::Preset;
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::remote::RemoteEntry;
@@ -60,6 +61,19 @@ impl Module {
             let found = remaining.filter(|id| cache.object(*id).is_some()).take(max);
             Ok(found.map(|id| handles.get_or_insert(session.slot, id)).collect())
         })
+    }
+
+    /// Returns the number of results that [`Module::find`] has not returned yet. CloudHSM reports
+    /// it for a NULL array. `None` if no search is active, or the slot does not imitate CloudHSM.
+    pub fn count_remaining(&self, session: CK_SESSION_HANDLE) -> Option<usize> {
+        let count = self.with(|library| {
+            let session = library.sessions.get(&session).ok_or_else(no_search)?;
+            let slot = library.slots.get(&session.slot).ok_or_else(no_search)?;
+            let search = session.search.as_ref().filter(|_| slot.preset == Some(Preset::CloudHsm));
+            let Search(remaining) = search.ok_or_else(no_search)?;
+            Ok(remaining.as_slice().iter().filter(|id| slot.cache.object(**id).is_some()).count())
+        });
+        count.ok()
     }
 
     /// `C_FindObjectsFinal`.

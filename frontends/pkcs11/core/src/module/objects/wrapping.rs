@@ -15,6 +15,7 @@ use keycore_wire::{
     WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient, WrappedKey,
 };
 
+use crate::config::key_policy::{IN_SLOT, PREFER_ADVICE};
 use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
 use crate::mechanism::table::{self, invalid_parameter};
@@ -102,7 +103,11 @@ impl Module {
             return Err(Fault::new(CKR_KEY_NOT_WRAPPABLE, reason));
         };
         if !target.is(CKA_EXTRACTABLE) {
-            return Err(Fault::new(CKR_KEY_UNEXTRACTABLE, "the key's CKA_EXTRACTABLE is false"));
+            let reason = format!(
+                "the key's CKA_EXTRACTABLE is false. To change the default for new keys that sign \
+                 or encrypt, set extractable = true {IN_SLOT}"
+            );
+            return Err(Fault::new(CKR_KEY_UNEXTRACTABLE, reason));
         }
         let wrapped = if wrapping.object.number(CKA_KEY_TYPE) == Some(CKK_RSA) {
             self.wrap_for_public_key(&wrapping, algorithm, &target, key)
@@ -194,7 +199,7 @@ impl Module {
             return Err(rules::refusal(
                 CKR_KEY_FUNCTION_NOT_PERMITTED,
                 usage,
-                "of the key is not true",
+                &format!("of the key is not true. {PREFER_ADVICE}"),
             ));
         }
         resolved.object.check_mechanism(mechanism)?;
