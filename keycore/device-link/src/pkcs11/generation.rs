@@ -3,16 +3,15 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki::error::{Error, RvError};
 use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectClass, ObjectHandle};
 use keycore_link::device::{KeyReference, is_temporary_label};
 use keycore_wire::KeyAlgorithm;
 
-use super::TokenSession;
 use super::error::fault;
 use super::objects::{self, ID_LEN, search};
+use super::{TokenSession, wrapping};
 use crate::failure::Fault;
 use crate::lock::lock;
 use crate::protocol::KeyDescription;
@@ -51,10 +50,9 @@ pub(super) fn generate_signing_key(
     Ok(description)
 }
 
-/// Returns the key's URI. Its id depends only on the label, so every machine finds the same key.
+/// Returns the key's URI.
 pub(super) fn generate_wrapping_key(session: &TokenSession, label: &str) -> Result<String, Fault> {
-    let id = digest(&SHA256, label.as_bytes()).as_ref()[..ID_LEN].to_vec();
-    let key = KeyReference { id, label: label.to_owned() };
+    let key = KeyReference { id: wrapping::key_id(label), label: label.to_owned() };
     // The only size that every TPM supports.
     find_or_generate(session, &key, KeyType::Rsa { bits: 2048 }, Purpose::Decrypt)?;
     Ok(key_uri(&key))

@@ -66,7 +66,7 @@ pub(super) fn refuse_unseal_key(found: KeyDescription) -> Result<KeyDescription,
 
 /// Returns the `CKA_ID` of a generated wrapping key. Every machine derives the same one.
 pub(super) fn key_id(label: &str) -> Vec<u8> {
-    digest(&SHA256, label.as_bytes()).as_ref()[..16].to_vec()
+    digest(&SHA256, label.as_bytes()).as_ref()[..objects::ID_LEN].to_vec()
 }
 
 /// NetHSM lets every RSA key sign, and replaces its label, so only the id tells the purpose.

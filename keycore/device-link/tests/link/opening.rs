@@ -14,19 +14,23 @@ fn a_token_with_a_blank_clock_opens() {
 
 #[test]
 #[ignore = "needs softhsm"]
-fn module_name_may_be_the_whole_file_name() {
+fn a_uri_may_have_a_file_name_padding_and_init_args() {
     let device = TestDevice::softhsm();
     let directory = device.path("");
     let config = DeviceLink::configure(&directory, "main", &directory, &device.settings());
     let settings = fs::read_to_string(&config).unwrap();
     let path = format!("module-path={}", device.module().display());
+    // The padding is as in the URIs that `p11tool` prints for a TPM.
+    let key = ["--key", "pkcs11:token=dev%00%00%20;object=none"];
     for (name, expected) in [
         ("softhsm2", "no private key"),
         ("libsofthsm2.so", "no private key"),
+        ("softhsm2&init-args=a", "CKR_ARGUMENTS_BAD"),
+        ("softhsm2&init-args=a%00", "must not contain %00"),
         ("libabsent.so.1", "there is no libabsent.so.1 in"),
     ] {
         fs::write(&config, settings.replace(&path, &format!("module-name={name}"))).unwrap();
-        let output = check(&config, &["--key", "pkcs11:object=none"]);
+        let output = check(&config, &key);
         assert!(format!("{}{}", output.stdout, output.stderr).contains(expected), "{output:?}");
     }
 }
