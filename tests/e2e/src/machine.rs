@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::namespaces::Namespaces;
 use crate::page::{self, Step};
-use crate::{CommandOutput, binary, run};
+use crate::{CommandOutput, Program, binary, run};
 use crate::{tool, wait};
 
 /// Targets that the service units refer to. They are empty here.
@@ -224,6 +224,13 @@ impl Machine {
         self.namespaces.run_interactive(&[], &self.repository(), line, |transcript| {
             dialogue.next_if(|(words, _)| transcript.contains(words)).map(|(_, answer)| *answer)
         })
+    }
+
+    /// Starts a program on the machine's network, with the files of the host.
+    pub fn start_in_network(&self, program: &Path, arguments: &[&str]) -> Program {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--target", &self.namespaces.init_pid().to_string()]);
+        Program::start(command.arg(program).args(arguments))
     }
 
     fn repository(&self) -> PathBuf {

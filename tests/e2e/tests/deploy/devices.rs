@@ -9,6 +9,8 @@ use crate::setup::{
     machine_without_systemd, read, serve, write,
 };
 
+mod lifecycle;
+
 const PKCS11_PAGE: &str = include_str!("../../../../docs/device-pkcs11.md");
 const UNSEAL_PAGE: &str = include_str!("../../../../docs/auto-unseal.md");
 const USERS: &str = include_str!("../../../../deploy/packaging/hsm-engine/sysusers.conf");
@@ -55,14 +57,14 @@ fn start_tpm(machine: &Machine) {
     listen(machine, swtpm, "/run/tpm/socket -a -S /run/tpm/socket.ctrl");
 }
 
-/// Starts tpm2-abrmd in place of the kernel's resource manager.
+/// Starts tpm2-abrmd in place of the kernel's resource manager, with its limit of three keys.
 fn start_resource_manager(machine: &Machine) {
     let bus = "<busconfig><listen>unix:path=/run/tpm/bus</listen><policy context='default'>\
                <allow user='*'/><allow own='*'/><allow send_destination='*'/>\
                <allow receive_sender='*'/></policy></busconfig>";
     write(machine, "/etc/tpm-bus.conf", bus);
     listen(machine, "dbus-daemon --nofork --config-file /etc/tpm-bus.conf", "/run/tpm/bus");
-    let manager = format!("tpm2-abrmd --session --allow-root --tcti {RAW_TPM}");
+    let manager = format!("tpm2-abrmd --session --allow-root --tcti {RAW_TPM} -r 3");
     machine.run(&format!("{TPM_BUS} setsid {manager} >>/run/device.log 2>&1 &")).success();
     let probe = format!("{TPM_BUS} tpm2 getrandom --hex --tcti={TPM} 1");
     wait::eventually("the TPM answers", || machine.run(&probe).code == Some(0));
