@@ -6,6 +6,7 @@ The status, the shape of the body and all deterministic values must agree, unles
 
 import collections
 import hashlib
+import json
 import os
 import random
 from dataclasses import dataclass, field
@@ -13,16 +14,18 @@ from pathlib import Path
 
 import openbao
 from apis import Table, b64
-from programs import Gateway, access_key
+from programs import ENGINES, Gateway, access_key
 
 SEED = os.environ.get("HSM_TEST_SEED", "1")
 PAGE = (Path(__file__).parents[5] / "docs/kms-transit.md").read_text()
 
 rng = random.Random(SEED)
+MOUNTS = "[transit-mounts.'team/a']\n"
 ours, theirs = servers = [
-    openbao.Server(Gateway(log="info").url, access_key("transit")["secret"]),
+    openbao.Server(Gateway(ENGINES + MOUNTS, log="info").url, access_key("transit")["secret"]),
     openbao.start(),
 ]
+theirs.request("POST", "sys/mounts/team/a", {"type": "transit"})
 
 TEXT, CONTEXT, OTHER = b64(b"text"), b64(b"tenant"), b64(b"other")
 HASHES = [f"sha{family}-{bits}" for family in (2, 3) for bits in (224, 256, 384, 512)]
@@ -57,7 +60,8 @@ KEYS = {
 
 # Fields whose values are random, or name the server.
 VARYING = set(
-    "request_id ciphertext signature hmac random_bytes public_key creation_time error".split()
+    "request_id ciphertext signature hmac random_bytes public_key creation_time error "
+    "accessor uuid running_plugin_version".split()
 )
 
 Response = collections.namedtuple("Response", "status shape reply")
@@ -65,6 +69,8 @@ Response = collections.namedtuple("Response", "status shape reply")
 
 @dataclass
 class Request:
+    """A request below the mount `transit`, or with a leading slash, below `/v1`."""
+
     path: str
     body: dict = None
     method: str = "POST"
@@ -235,6 +241,73 @@ def read_request():
     )
 
 
+def mount_request():
+    mount = rng.choice(["transit", "transit", "team/a", "none"])
+    inside = rng.choice(["", "/", "/keys/aes"])
+    method = rng.choice(["GET", "GET", "POST", "PUT", "DELETE"])
+
+    def write(**choices):
+        return some(0.7, **choices) if method.startswith("P") else None
+
+    return rng.choice(
+        [
+            Request("/sys/mounts", None, "GET"),
+            Request(f"/sys/mounts/{mount}{rng.choice(['', '/', '/tune'])}", None, "GET"),
+            Request("/sys/mounts/transit", {"type": "transit"}),
+            Request("/sys/mounts/transit/tune", {}),
+            Request("/sys/internal/ui/mounts", None, "GET"),
+            Request(f"/sys/internal/ui/mounts/{mount}{inside}", None, "GET"),
+            Request(f"/{mount}/cache-config", write(size=[0, "0", "", 5, -1, "x"]), method),
+            Request(f"/{mount}/config/keys", write(disable_upsert=FALSE + ["yes", []]), method),
+        ]
+    )
+
+
+# Paths with the capabilities that a token needs there, and the actions that grant the same here.
+GRANTS = [
+    ("encrypt/NAME", ["update"], "Encrypt"),
+    ("decrypt/NAME", ["update"], "Decrypt"),
+    ("rewrap/NAME", ["update"], "ReEncryptFrom,ReEncryptTo"),
+    ("datakey/plaintext/NAME", ["update"], "GenerateDataKey"),
+    ("datakey/wrapped/NAME", ["update"], "GenerateDataKeyWithoutPlaintext"),
+    ("sign/NAME", ["update"], "Sign"),
+    ("verify/NAME", ["update"], "Verify"),
+    ("hmac/NAME", ["update"], "GenerateMac"),
+    ("keys/NAME", ["read"], "DescribeKey"),
+    ("keys/NAME", ["delete"], "DeleteAlias,ScheduleKeyDeletion"),
+    ("keys/NAME", ["create", "update"], "CreateKey,CreateAlias"),
+    ("keys/NAME/rotate", ["update"], "RotateKeyOnDemand"),
+    ("keys/", ["list"], "ListAliases"),
+    ("random", ["update"], "GenerateRandom"),
+]
+
+
+def restricted_tokens(name):
+    """Returns a client of each server with the same random permissions for the key `name`."""
+    grants, policy = rng.sample(GRANTS, 7), collections.defaultdict(list)
+    for path, capabilities, _ in grants:
+        policy[path.replace("NAME", name)] += capabilities
+    if "create" in policy.get(f"keys/{name}", []) and f"encrypt/{name}" in policy:
+        policy[f"encrypt/{name}"].append("create")
+    rules = {f"transit/{path}": {"capabilities": granted} for path, granted in policy.items()}
+    theirs.request("PUT", f"sys/policies/acl/{name}", {"policy": json.dumps({"path": rules})})
+    token = theirs.request("POST", "auth/token/create", {"policies": [name]})[1]["auth"]
+    key = access_key("transit", ",".join(actions for *_, actions in grants), f"alias/{name}")
+    return [
+        openbao.Server(ours.url, key["secret"]),
+        openbao.Server(theirs.url, token["client_token"]),
+    ]
+
+
+def capabilities_request(name):
+    paths = [
+        "transit/" + rng.choice(GRANTS)[0].replace("NAME", rng.choice([name] * 4 + ["other"]))
+        for _ in range(rng.randint(1, 4))
+    ] + rng.choice([[]] * 8 + [["none/keys/a"], [""]])
+    bodies = [{"paths": paths}] * 4 + [{"paths": ",".join(paths)}, {"path": paths[0]}, {}]
+    return Request("/sys/capabilities-self", rng.choice(bodies), rng.choice(["POST"] * 9 + ["GET"]))
+
+
 def life_of_a_key(name):
     """Yields requests that change one new key."""
     types = ["aes256-gcm96"] * 3 + ["ed25519", "ecdsa-p384", "chacha20-poly1305", "rot13"]
@@ -310,7 +383,9 @@ def is_batch_difference(request, our, their):
 
 # Each name begins a row of "Differences from Vault" in docs/kms-transit.md.
 DIFFERENCES = {
-    "Invalid requests": lambda request, our, their: (our.status, their.status) == (400, 500),
+    "Invalid requests": lambda request, our, their: (
+        (our.status, their.status) in [(400, 500), (405, 403)]
+    ),
     "Weaker protection": either(
         we_say("nonce is not", "exportable is not", "with sha1 is not", "with ed25519 is not"),
         we_say("associated_data must be in each", "associated_data with an RSA key"),
@@ -325,6 +400,10 @@ DIFFERENCES = {
     "Existing keys": we_say("or one with another type"),
     "Missing input": either(we_say("input is missing", "plaintext is missing"), keeps_a_setting),
     "Batches": is_batch_difference,
+    "Mount settings": lambda request, our, their: (
+        (request.method, request.path, our.status)
+        in [("POST", "/sys/mounts/transit", 204), ("POST", "/sys/mounts/transit/tune", 405)]
+    ),
 }
 
 
@@ -340,6 +419,12 @@ def comparable(request, reply):
         body["warnings"] = "unknown" in ignored and not has_failed
     for item in data.get("batch_results", []) if request.under("verify") else []:
         item.setdefault("valid", False)
+    # OpenBao has more mounts. For the other fields, see "Mount settings".
+    for fields in [body, data, data.get("secret", {})] if request.under("/sys") else []:
+        for name in ["cubbyhole/", "identity/", "sys/", "auth"]:
+            fields.pop(name, None)
+        for name in {"default_lease_ttl", "max_lease_ttl"} & set(fields):
+            fields[name] = type(fields[name])
     # See "Context", "RSA usage" and "Key types".
     data.pop("kdf", None)
     differing = {
@@ -353,12 +438,16 @@ def comparable(request, reply):
 
 
 class Differential(Table):
-    def compare(self, request):
+    def setUp(self):
+        rng.seed(SEED)
+        self.counts, self.unexplained = collections.Counter(), []
+
+    def compare(self, request, servers=servers):
         """Returns whether both servers have answered alike."""
         responses = []
         for server in servers:
             body = resolved(request.body, server)
-            path = f"transit/{request.path}"
+            path = request.path[1:] if request.under("/") else f"transit/{request.path}"
             status, reply = server.request(request.method, path, body, request.headers)
             responses.append(Response(status, comparable(request, reply), reply or {}))
         our, their = responses
@@ -372,7 +461,6 @@ class Differential(Table):
         return False
 
     def test_generated_requests(self):
-        self.counts, self.unexplained = collections.Counter(), []
         for server in servers:
             for name, parameters in KEYS.items():
                 server(f"keys/{name}", **parameters)
@@ -383,9 +471,23 @@ class Differential(Table):
         for number in range(50):
             # After a difference the two keys are no longer in the same state.
             all(self.compare(request) for request in life_of_a_key(f"key-{number}"))
+        self.check(agreed=500)
+
+    def test_generated_requests_around_a_mount(self):
+        for _ in range(150):
+            self.compare(mount_request())
+        for name in ["first", "second", "third", "absent"]:
+            for server in servers if name != "absent" else []:
+                server(f"keys/{name}")
+            clients = restricted_tokens(name)
+            for _ in range(25):
+                self.compare(capabilities_request(name), clients)
+        self.check(agreed=120)
+
+    def check(self, agreed):
         print(dict(self.counts))
         self.assertFalse(self.unexplained[:1], f"seed {SEED}:\n" + "\n".join(self.unexplained))
-        self.assertGreater(self.counts["agreed"], 500)
+        self.assertGreater(self.counts["agreed"], agreed)
 
     def test_each_difference_is_documented(self):
         for name in DIFFERENCES:
