@@ -163,6 +163,9 @@ fn with_etcd_a_site_outlives_lost_volumes() {
             operator.follow_doc_section("### An engine's volume is lost");
             await_log(operator, 0, "this is machine 3; it has all");
             await_log(operator, 0, "part of the cluster");
+            operator.until(&format!(
+                "{FIRST} hsm --user admin --password-file /tmp/admin cluster forget 0 --yes"
+            ));
         });
         operator.assert_no_downtime("etcd's volumes lost", || {
             operator.follow_doc_section("### A volume of etcd is lost");
