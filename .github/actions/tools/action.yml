@@ -1,0 +1,17 @@
+name: Tools
+description: Adds the tools that the Rust image lacks. The xtask commands install their own packages.
+runs:
+  using: composite
+  steps:
+    # The checkout belongs to the runner's user, and the container runs as root.
+    - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      shell: bash
+    - run: rustup component add clippy rustfmt
+      shell: bash
+    - uses: taiki-e/install-action@v2
+      with:
+        tool: cargo-nextest,cargo-deny@0.19.0
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+        generate-run-shell: false

@@ -1,0 +1,31 @@
+name: Main
+on:
+  push:
+    branches: [main]
+  workflow_dispatch:
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # The second tier creates namespaces and mounts. Its container runtimes can't keep their
+      # state on an overlay file system.
+      options: --init --privileged --volume /tmp --volume /var/tmp
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: .ci/run
+
+  instructions:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo xtask bench instructions

@@ -1,0 +1,29 @@
+name: Release
+on:
+  push:
+    tags: ["v*"]
+permissions:
+  contents: read
+
+jobs:
+  # The results are unsigned: the release key stays in its engine. See CONTRIBUTING.md.
+  packages:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # Profiling for the optimized proxy runs engines.
+      options: --init
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: cargo xtask dist
+      - run: cargo xtask images
+      - uses: actions/upload-artifact@v5
+        with:
+          name: hsm-proxy-${{ github.ref_name }}
+          path: |
+            target/dist
+            target/images/*.tar
+            target/images/base
+          if-no-files-found: error

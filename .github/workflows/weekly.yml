@@ -1,0 +1,39 @@
+name: Weekly
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+permissions:
+  contents: read
+
+jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: cargo deny check advisories
+
+  fips:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: apt-get update && apt-get install --yes cmake golang-go
+      - run: .ci/fips
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/fuzz 300
+      - uses: actions/upload-artifact@v5
+        if: failure()
+        with:
+          name: findings
+          path: fuzz/artifacts
