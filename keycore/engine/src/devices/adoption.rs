@@ -1,7 +1,9 @@
 //! Adopts keys that already exist in a device.
 
 use aws_lc_rs::rand;
-use keycore_link::device::{Answer, Failure, KeyReference, MAX_REFERENCE, Request};
+use keycore_link::device::{
+    Answer, Failure, KeyReference, MAX_REFERENCE, Request, is_temporary_label,
+};
 use keycore_wire::{
     AdoptDeviceKey, Attribute, Attributes, DEVICE_USAGES, IdempotencyKey, KeyId, KeyInfo,
     KeyOptions, KeyTemplate, RefusalCode,
@@ -104,6 +106,11 @@ fn describe(
     if key.id.len().max(key.label.len()) > MAX_REFERENCE {
         let reason = format!("the key's id or label has more than {MAX_REFERENCE} bytes");
         return Err(refused(RefusalCode::InvalidKey, &reason));
+    }
+    // Pruning selects these keys by their label alone.
+    if is_temporary_label(&key.label) {
+        let reason = "the key is left from hsm device check, and hsm device prune destroys it";
+        return Err(refused(RefusalCode::InvalidKey, reason));
     }
     let given = &request.spki;
     let spki = match revealed {

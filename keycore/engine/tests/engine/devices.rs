@@ -304,6 +304,9 @@ fn an_adopted_key_is_proven_and_keeps_its_usage_beyond_deletion() {
     let other = setup.device.add("extractable", P256);
     assert!(!setup.root.call(&adopt("extractable", Attribute::Sign)).unwrap().is_confined());
     assert_eq!(setup.root.refused(&adopt("missing", Attribute::Sign)), RefusalCode::NotFound);
+    let temporary = "hsm-check-0123456789ab";
+    setup.device.add(temporary, P256);
+    assert_eq!(setup.root.refused(&adopt(temporary, Attribute::Sign)), RefusalCode::InvalidKey);
     let request = adopt("www", Attribute::TlsServer);
     let with_spki = |spki| AdoptDeviceKey { spki, ..request.clone() };
     assert_eq!(setup.root.refused(&with_spki(other.clone())), RefusalCode::InvalidKey);
