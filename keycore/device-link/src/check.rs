@@ -89,6 +89,11 @@ pub(crate) fn run(mut config: Config, options: &CheckOptions) -> Result<(), Chec
         let mut check =
             Check { signer, duration, report: Report::new(&config.name, device.info()) };
         check.run(&keys, matches!(config.uri, DeviceUri::Pkcs11(_)));
+        check.report.only_unseals = matches!(config.uri, DeviceUri::None);
+        if check.report.only_unseals && !config.unseal_file.exists() {
+            let path = config.unseal_file.display();
+            check.report.fail(&format!("the link can neither sign nor unseal: {path} is missing"));
+        }
         let source = KeySource::new(&config, device.clone());
         if let Err(error) = unseal::check(&source, &config.unseal_file) {
             check.report.fail(&format!("the link can't unseal: {error}"));

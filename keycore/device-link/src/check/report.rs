@@ -25,6 +25,9 @@ pub(super) struct Report {
     /// The most signatures per second.
     rate: Option<f64>,
     best_sessions: Option<u16>,
+    /// Whether the link has `uri = "none"`, and so no device to reach.
+    #[serde(skip)]
+    pub(super) only_unseals: bool,
     ok: bool,
     pub(super) error: Option<String>,
 }
@@ -60,7 +63,9 @@ impl fmt::Display for Report {
         if !self.mechanisms.is_empty() {
             writeln!(f, "RSA and EC mechanisms: {}", self.mechanisms.join(" "))?;
         }
-        if self.keys.is_empty() {
+        if self.only_unseals {
+            writeln!(f, "the link only unseals, so signing is not checked")?;
+        } else if self.keys.is_empty() {
             writeln!(f, "the device is reachable; pass --key to check signing")?;
         }
         for key in &self.keys {

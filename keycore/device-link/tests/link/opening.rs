@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use hsm_hosts::device::{DeviceLink, TestDevice};
+use hsm_hosts::device::{DeviceLink, TestDevice, link_settings};
 
 use crate::fixture::{Setup, check};
 
@@ -33,4 +33,14 @@ fn a_uri_may_have_a_file_name_padding_and_init_args() {
         let output = check(&config, &key);
         assert!(format!("{}{}", output.stdout, output.stderr).contains(expected), "{output:?}");
     }
+}
+
+#[test]
+fn a_link_without_a_device_and_an_unseal_file_fails_its_check() {
+    let directory = tempfile::tempdir().unwrap();
+    let settings = link_settings("none", "unwrap-program = ['/bin/false']", &[]);
+    let config = DeviceLink::configure(directory.path(), "main", directory.path(), &settings);
+    let output = check(&config, &[]);
+    assert!(output.code != Some(0) && output.stderr.contains("neither sign nor"), "{output:?}");
+    assert!(output.stdout.contains("only unseals"), "{output:?}");
 }
