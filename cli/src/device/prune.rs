@@ -171,6 +171,8 @@ struct Tally {
     destroyed: u32,
     forgotten: u32,
     never_seen: usize,
+    /// The forgotten keys for which the device could not be searched.
+    unchecked: Vec<String>,
     not_found: Vec<String>,
     failed: Vec<String>,
     /// Whether there are keys that were not listed.
@@ -184,6 +186,10 @@ impl Tally {
         match outcome {
             DestroyOutcome::Destroyed => self.destroyed += 1,
             DestroyOutcome::Forgotten => self.forgotten += 1,
+            DestroyOutcome::ForgottenUnchecked(reason) => {
+                self.forgotten += 1;
+                self.unchecked.push(format!("key {name}: {reason}"));
+            }
             DestroyOutcome::NeverSeen => self.never_seen += 1,
             DestroyOutcome::NotFound => self.not_found.push(format!("key {name}: not found")),
             DestroyOutcome::Failed(reason) => self.failed.push(format!("key {name}: {reason}")),
@@ -204,10 +210,13 @@ impl Tally {
         if self.forgotten > 0 {
             output = output.note(format!("Forgot {} keys that were not found.", self.forgotten));
         }
+        for problem in &self.unchecked {
+            output = output.note(format!("Forgotten, but may still exist: {problem}"));
+        }
         if self.never_seen > 0 {
             output = output.note(format!(
-                "{} failed generations have left no key so far. --forget-missing removes them \
-                 from the list.",
+                "{} failed generations have left no key so far. Pruning forgets them once they \
+                 are 15 minutes old.",
                 self.never_seen
             ));
         }

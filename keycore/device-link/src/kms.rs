@@ -135,8 +135,8 @@ impl KmsSession {
         metadata.map(|metadata| text(&metadata, "Arn")).transpose()
     }
 
-    /// Returns the reference under which a cluster has generated a key, if one has. The engines
-    /// need it to recognize a key that they may be about to destroy.
+    /// Returns the reference of a key that a cluster has generated, with the ARN if it lacks its
+    /// alias. The engines need the label to recognize a key that they may be about to destroy.
     fn generated_reference(
         &mut self,
         arn: &str,
@@ -146,7 +146,8 @@ impl KmsSession {
         let id = label.strip_prefix("hsm-").and_then(|id| HEXLOWER.decode(id.as_bytes()).ok());
         let Some(id) = id.filter(|id| !id.is_empty()) else { return Ok(None) };
         let key = KeyReference { id, label: label.to_owned() };
-        Ok((self.target(&alias(&key))?.as_deref() == Some(arn)).then_some(key))
+        let has_alias = self.target(&alias(&key))?.as_deref() == Some(arn);
+        Ok(Some(if has_alias { key } else { KeyReference { id: arn.into(), ..key } }))
     }
 
     /// Describes a signing key. The reference is its ARN, unless a cluster has generated it.

@@ -116,7 +116,14 @@ impl KmsSession {
             return Err(if target.is_some() { Fault::refused(reason) } else { missing.into() });
         }
         for metadata in keys.iter().filter(|metadata| !is_pending_deletion(metadata)) {
-            self.schedule_deletion(&text(metadata, "Arn")?)?;
+            let arn = text(metadata, "Arn")?;
+            match self.schedule_deletion(&arn) {
+                // After a refusal, the engines may forget a key that they can't look up.
+                Err(error) if target.is_none() => {
+                    return Err(Failure::Unavailable(format!("{arn} is left: {error}")).into());
+                }
+                other => other?,
+            }
         }
         lock(&self.shared.new_aliases).remove(&alias);
         if own_target.is_none() {

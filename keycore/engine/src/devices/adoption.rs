@@ -76,6 +76,7 @@ pub(crate) fn adopt(
             return Err(Denial::no_user());
         }
         check_not_being_generated(txn, &object.reference)?;
+        check_label_is_not_pruned(txn, engine, &object)?;
         let is_generated = replace_earlier_record(txn, &object)?;
         keys::check_label(txn, &public, &request.label)?;
         keys::check_pair_is_new(txn, &public)?;
@@ -141,6 +142,25 @@ fn check_not_being_generated(
         Some(found) if found.content.state != ObjectState::Stored => Err(in_transition()),
         _ => Ok(()),
     }
+}
+
+/// Refuses a key that has the label of another generated key, because pruning would destroy both.
+fn check_label_is_not_pruned(
+    txn: &mut Transaction<'_>,
+    engine: &Engine,
+    new: &DeviceObject,
+) -> Result<(), Denial> {
+    let label = &new.reference.label;
+    let records = device_records::in_device(txn, &new.device, engine.options.machine())?;
+    let is_shared = records.iter().map(|record| &record.content).any(|old| {
+        old.is_generated && old.reference.label == *label && old.fingerprint != new.fingerprint
+    });
+    if !is_shared {
+        return Ok(());
+    }
+    let detail =
+        format!("the key is left from generating {label}, and hsm device prune would destroy it");
+    Err(Denial::new(RefusalCode::AlreadyExists, detail))
 }
 
 /// Deletes the record of the same key, if that key was deleted and had the same usage and no

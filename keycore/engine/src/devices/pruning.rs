@@ -1,13 +1,17 @@
 //! Destroys the keys that the cluster generated in a device and no longer has.
 
 use core::time::Duration;
+use std::collections::HashSet;
 
-use keycore_link::device::{KeyReference, MANAGEMENT_TIMEOUT, is_temporary_label};
+use keycore_link::device::{
+    Answer, Failure, KeyReference, MANAGEMENT_TIMEOUT, Request, is_temporary_label,
+};
 use keycore_wire::{
     DestroyDeviceKeys, DestroyOutcome, DestroyedKeys, DeviceName, KeyId, MAX_DEVICE_PAGE,
     PrunableKey, PruneDevice, PruneInherited, Pruned, RefusalCode,
 };
 
+use crate::crypto::device_key::unexpected_answer;
 use crate::denial::Denial;
 use crate::keys::{device_tie, in_device};
 use crate::options::Now;
@@ -18,7 +22,8 @@ use crate::store::read::PlainRecord;
 use crate::store::transaction::{self, Transaction};
 use crate::store::{key_index, user_index};
 
-/// The time after which an unfinished generation counts as abandoned.
+/// The time after which an unfinished generation counts as abandoned, and a key that it has
+/// made must be visible.
 const ABANDONED_AFTER: Duration = MANAGEMENT_TIMEOUT.saturating_mul(3);
 
 /// Destroys exactly the keys in the request.
@@ -34,6 +39,7 @@ pub(crate) fn destroy_listed(
         return Err(Denial::new(RefusalCode::LimitReached, detail));
     }
     device_tie::check(engine, &request.device)?;
+    let in_use = labels_in_use(engine, &request.device)?;
     let targets = engine.transact_as(permission, |txn| {
         user_index::check_exists(txn, admin)?;
         let mut targets = Vec::new();
@@ -46,7 +52,7 @@ pub(crate) fn destroy_listed(
     // Temporary keys have no record whose change would stop a dry run.
     transaction::refuse_dry_run()?;
     let outcomes = targets.into_iter().map(|target| match target {
-        Some(target) => target.destroy(engine, &request.device, request.forgets_missing),
+        Some(target) => target.destroy(engine, &request.device, &in_use, request.forgets_missing),
         None => DestroyOutcome::Failed("it is not prunable".into()),
     });
     Ok(DestroyedKeys::new(outcomes.collect()))
@@ -64,7 +70,7 @@ fn mark(
         PrunableKey::Generated(id) => *id,
         PrunableKey::Temporary(label) if is_temporary_label(label.as_str()) => {
             let reference = KeyReference { id: Vec::new(), label: label.to_string() };
-            return Ok(Some(Target { record: None, reference, was_seen: true }));
+            return Ok(Some(Target { record: None, reference, was_seen: true, is_overdue: false }));
         }
         _ => return Ok(None),
     };
@@ -80,7 +86,7 @@ fn mark(
                     now,
                 )? =>
         {
-            Target::mark(txn, found).map(Some)
+            Target::mark(txn, found, now).map(Some)
         }
         _ => Ok(None),
     }
@@ -115,6 +121,7 @@ fn destroy_all(
 ) -> Result<Pruned, Denial> {
     let admin = permission.actor()?;
     device_tie::check(engine, device)?;
+    let in_use = labels_in_use(engine, device)?;
     let (targets, more) = engine.transact_as(permission, |txn| {
         user_index::check_exists(txn, admin)?;
         let mut objects = device_records::in_device(txn, device, engine.options.machine())?;
@@ -129,13 +136,13 @@ fn destroy_all(
             if targets.len() == MAX_DEVICE_PAGE {
                 return Ok((targets, true));
             }
-            targets.push((id, Target::mark(txn, object)?));
+            targets.push((id, Target::mark(txn, object, now)?));
         }
         Ok((targets, false))
     })?;
     let mut pruned = Pruned { destroyed: 0, more, problem: None };
     for (id, target) in targets {
-        match target.destroy(engine, device, false) {
+        match target.destroy(engine, device, &in_use, false) {
             DestroyOutcome::Destroyed => pruned.destroyed += 1,
             DestroyOutcome::NotFound => {
                 pruned.problem = Some(format!("key {id}: it was not found in the device"));
@@ -148,6 +155,37 @@ fn destroy_all(
         }
     }
     Ok(pruned)
+}
+
+/// Returns the labels of the keys that the cluster has. A link destroys all keys with a label, and
+/// earlier releases adopted keys that share theirs with a prunable one.
+fn labels_in_use(engine: &Engine, device: &DeviceName) -> Result<HashSet<String>, Denial> {
+    let references = engine.transact(|txn| {
+        let mut references = Vec::new();
+        for object in device_records::in_device(txn, device, engine.options.machine())? {
+            if key_index::load(txn, KeyId(object.id.0))?.is_some() {
+                references.push(object.content.reference);
+            }
+        }
+        Ok(references)
+    })?;
+    let mut labels = HashSet::new();
+    for KeyReference { id, label } in references {
+        labels.insert(label);
+        // The record of an adopted KMS key may lack its description, which serves as its label.
+        if id.starts_with(b"arn:") {
+            let request = KeyReference { id, label: String::new() }.describe_request();
+            match engine.devices.call(device, request) {
+                Ok(Answer::Key { key, .. }) => {
+                    labels.insert(key.label);
+                }
+                Ok(_) => return Err(unexpected_answer(device)),
+                Err(Failure::NotFound(_) | Failure::Refused(_)) => {}
+                Err(failure) => return Err(Denial::device(device, failure)),
+            }
+        }
+    }
+    Ok(labels)
 }
 
 /// Whether this engine may destroy a key.
@@ -176,33 +214,61 @@ struct Target {
     reference: KeyReference,
     /// Whether the key is known to have existed.
     was_seen: bool,
+    /// Whether a device that shows new keys late would show this one by now.
+    is_overdue: bool,
 }
 
 impl Target {
     /// In the transaction, marks a key, so that nobody adopts or stores it while it is destroyed.
-    fn mark(txn: &mut Transaction<'_>, found: PlainRecord<DeviceObject>) -> Result<Self, Denial> {
+    fn mark(
+        txn: &mut Transaction<'_>,
+        found: PlainRecord<DeviceObject>,
+        now: Now,
+    ) -> Result<Self, Denial> {
         let id = KeyId(found.id.0);
         let object = DeviceObject { state: ObjectState::Destroying, ..found.content };
         device_records::put(txn, id, Some(found.version), &object)?;
         let was_seen = object.fingerprint.is_some();
-        Ok(Self { record: Some(id), reference: object.reference, was_seen })
+        let is_overdue = now.has_passed(object.created_at, ABANDONED_AFTER);
+        Ok(Self { record: Some(id), reference: object.reference, was_seen, is_overdue })
     }
 
     fn destroy(
         &self,
         engine: &Engine,
         device: &DeviceName,
+        in_use: &HashSet<String>,
         forgets_missing: bool,
     ) -> DestroyOutcome {
+        if in_use.contains(&self.reference.label) {
+            return DestroyOutcome::Failed("a key that is in use has the same label".into());
+        }
         let forget = || self.record.map_or(Ok(()), |id| in_device::forget(engine, id));
-        let outcome = in_device::destroy(engine, device, self.reference.clone()).and_then(
-            |found| match found {
-                true => forget().map(|()| DestroyOutcome::Destroyed),
-                false if forgets_missing => forget().map(|()| DestroyOutcome::Forgotten),
-                false if self.was_seen => Ok(DestroyOutcome::NotFound),
-                false => Ok(DestroyOutcome::NeverSeen),
-            },
-        );
+        let request = Request::Destroy { key: self.reference.clone() };
+        let outcome = match engine.devices.call(device, request) {
+            Ok(Answer::Done) => forget().map(|()| DestroyOutcome::Destroyed),
+            Ok(_) => Err(unexpected_answer(device)),
+            Err(Failure::NotFound(_)) if forgets_missing || (self.is_overdue && !self.was_seen) => {
+                forget().map(|()| DestroyOutcome::Forgotten)
+            }
+            Err(Failure::NotFound(_)) if self.was_seen => Ok(DestroyOutcome::NotFound),
+            Err(Failure::NotFound(_)) => Ok(DestroyOutcome::NeverSeen),
+            // The link may look the key up, but not search for it.
+            Err(Failure::Refused(reason))
+                if forgets_missing && !self.was_seen && self.is_unknown(engine, device) =>
+            {
+                forget().map(|()| DestroyOutcome::ForgottenUnchecked(reason))
+            }
+            Err(failure) => Err(Denial::device(device, failure)),
+        };
         outcome.unwrap_or_else(|denial| DestroyOutcome::Failed(denial.refusal.to_string()))
+    }
+
+    /// Whether the device denies having the key, even under another label.
+    fn is_unknown(&self, engine: &Engine, device: &DeviceName) -> bool {
+        let by_id = KeyReference { id: self.reference.id.clone(), label: String::new() };
+        [&self.reference, &by_id].into_iter().all(|key| {
+            matches!(engine.devices.call(device, key.describe_request()), Err(Failure::NotFound(_)))
+        })
     }
 }

@@ -293,11 +293,7 @@ fn mark_abandoned(engine: &Engine, id: KeyId) -> Result<Option<DeviceObject>, De
 
 /// Destroys a key, whose record must be [`ObjectState::Destroying`]. Returns `false` if the device
 /// does not have it.
-pub(crate) fn destroy(
-    engine: &Engine,
-    device: &DeviceName,
-    key: KeyReference,
-) -> Result<bool, Denial> {
+fn destroy(engine: &Engine, device: &DeviceName, key: KeyReference) -> Result<bool, Denial> {
     match engine.devices.call(device, Request::Destroy { key }) {
         Ok(Answer::Done) => Ok(true),
         Ok(_) => Err(unexpected_answer(device)),

@@ -12,10 +12,10 @@ use keycore_wire::KeyAlgorithm::{P256, Rsa2048};
 use keycore_wire::{
     AdoptDeviceKey, Attribute, Attributes, BindDevice, CheckDeviceKey, DeleteKey,
     DestroyDeviceKeys, DestroyOutcome, DeviceKeyInfo, EcdsaEncoding, GenerateKey, Hash, ImportKey,
-    KeepKey, KeyAlgorithm, KeyInfo, KeyPurpose, ListDeviceBindings, ListDeviceKeys, MoveDevice,
-    Operation, PlainKey, PrunableKey, PruneDevice, QuorumApprove, QuorumPropose, QuorumService,
-    QuorumSetValue, RefusalCode, Role, RotateKey, Secret, Sign, SignData, SignMechanism, Signer,
-    TlsSign, UserDelete, VerifyData, encode_request,
+    KeepKey, KeyAlgorithm, KeyId, KeyInfo, KeyPurpose, ListDeviceBindings, ListDeviceKeys,
+    MoveDevice, Operation, PlainKey, PrunableKey, PruneDevice, QuorumApprove, QuorumPropose,
+    QuorumService, QuorumSetValue, RefusalCode, Role, RotateKey, Secret, Sign, SignData,
+    SignMechanism, Signer, TlsSign, UserDelete, VerifyData, encode_request,
 };
 
 use crate::fake_device::{FakeDevice, Fault};
@@ -406,6 +406,60 @@ fn a_list_destroys_neither_keys_in_use_nor_keys_before_its_approval() {
     setup.root.call(&request).unwrap();
     assert!(setup.device.state().keys.is_empty());
     assert_eq!(setup.root.refused(&request), RefusalCode::QuorumRequired);
+}
+
+fn destroy_one(setup: &mut Setup, key: KeyId, forgets_missing: bool) -> DestroyOutcome {
+    let keys = vec![PrunableKey::Generated(key)];
+    let mut request = DestroyDeviceKeys::new("main".parse().unwrap(), keys);
+    request.forgets_missing = forgets_missing;
+    setup.root.call(&request).unwrap().outcomes.remove(0)
+}
+
+#[test]
+fn a_key_that_was_never_seen_is_forgotten_once_it_is_overdue_or_on_request() {
+    let mut setup = Setup::bound(Attributes::TLS_BOUND);
+    setup.device.state().identity = Some("token".into());
+    for label in ["first", "second"] {
+        setup.device.state().loses_next_key = true;
+        setup.web.refused(&generate(P256, Attributes::TLS_SERVER, label));
+    }
+    let listed = setup.listed();
+    let [first, second] = [listed[0].id, listed[1].id];
+    setup.device.state().refuses_destruction = true;
+    assert!(matches!(destroy_one(&mut setup, first, true), DestroyOutcome::Failed(_)));
+    setup.device.state().keys.clear();
+    assert!(matches!(destroy_one(&mut setup, first, false), DestroyOutcome::Failed(_)));
+    let unchecked = DestroyOutcome::ForgottenUnchecked("denied".into());
+    assert_eq!(destroy_one(&mut setup, first, true), unchecked);
+
+    setup.device.state().refuses_destruction = false;
+    assert_eq!(destroy_one(&mut setup, second, false), DestroyOutcome::NeverSeen);
+    setup.world.advance(Duration::from_mins(15));
+    assert_eq!(destroy_one(&mut setup, second, false), DestroyOutcome::Forgotten);
+    assert!(setup.listed().is_empty());
+}
+
+#[test]
+fn a_key_with_the_label_of_a_prunable_one_is_neither_adopted_nor_destroyed() {
+    let mut setup = Setup::bound(Attributes::TLS_BOUND);
+    let deleted = setup.web.generate(P256, Attributes::TLS_SERVER, "www").id;
+    setup.web.call(&DeleteKey { key: deleted }).unwrap();
+    let label = format!("hsm-{deleted}");
+    setup.device.state().keys.clear();
+    setup.device.add(&label, P256);
+    assert_eq!(setup.root.refused(&adopt(&label, Attribute::Sign)), RefusalCode::AlreadyExists);
+
+    // As if an earlier release had adopted it without its label.
+    let device = Arc::clone(&setup.device);
+    let relabel = |label: &str| {
+        let key = device.state().keys.drain().next().unwrap().1;
+        device.state().keys.insert(KeyReference { id: "arn:1".into(), label: label.into() }, key);
+    };
+    relabel("orphan");
+    setup.root.call(&adopt("orphan", Attribute::Sign)).unwrap();
+    relabel(&label);
+    let spared = DestroyOutcome::Failed("a key that is in use has the same label".into());
+    assert_eq!(destroy_one(&mut setup, deleted, false), spared);
 }
 
 #[test]

@@ -29,6 +29,7 @@ pub(crate) struct State {
     pub(crate) hides_public_keys: bool,
     /// Whether the answer to the next `Generate` is lost.
     pub(crate) loses_next_key: bool,
+    pub(crate) refuses_destruction: bool,
     pub(crate) signatures: usize,
     /// For each wrong signature, whether the engine asked for a restart.
     pub(crate) reports: Vec<bool>,
@@ -89,13 +90,18 @@ impl Devices for FakeDevice {
             }
             Request::Describe { uri } => {
                 let request = Request::Describe { uri: uri.clone() };
-                let matches =
-                    |key: &&KeyReference| key.label == uri || key.describe_request() == request;
+                let matches = |key: &&KeyReference| {
+                    let by_id = KeyReference { id: key.id.clone(), label: String::new() };
+                    key.label == uri
+                        || [key.describe_request(), by_id.describe_request()].contains(&request)
+                };
                 state.keys.keys().find(matches).ok_or_else(missing)?.clone()
             }
+            Request::Destroy { .. } if state.refuses_destruction => {
+                return Err(Failure::Refused("denied".to_owned()));
+            }
             Request::Destroy { key } => {
-                state.keys.remove(&key);
-                return Ok(Answer::Done);
+                return state.keys.remove(&key).map(|_| Answer::Done).ok_or_else(missing);
             }
             other => panic!("{other:?}"),
         };

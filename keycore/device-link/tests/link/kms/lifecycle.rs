@@ -83,6 +83,7 @@ fn a_key_is_destroyed_without_its_alias_and_only_if_kms_confirms() {
     assert!(refusal(destroy(&mut engine, 1)).contains("needs kms:ListKeys"));
     kms.faults("ScheduleKeyDeletion fail KMSInvalidStateException");
     assert!(refusal(destroy(&mut engine, 5)).contains("KMSInvalidStateException"));
+    assert!(matches!(destroy(&mut engine, 1), Err(Failure::Unavailable(_))));
     assert_eq!(kms.live_keys(), ["key-1", "key-3", "key-4", "key-5", "key-5", "key-9"]);
 
     kms.faults("ScheduleKeyDeletion fail KMSInternalException after times=1");
@@ -94,6 +95,20 @@ fn a_key_is_destroyed_without_its_alias_and_only_if_kms_confirms() {
     // The permissions of earlier releases suffice for a key with its alias.
     kms.faults("ListKeys fail AccessDeniedException");
     assert_eq!(destroy(&mut engine, 9), Ok(Answer::Done));
+}
+
+#[test]
+fn a_generated_key_without_its_alias_is_described_with_its_label() {
+    let kms = KmsMock::start();
+    let directory = tempfile::tempdir().unwrap();
+    let (_link, mut engine) = connect(directory.path(), &kms.settings_with(""));
+    let label = format!("hsm-{}", "01".repeat(16));
+    let parameters =
+        json!({ "KeySpec": "ECC_NIST_P256", "KeyUsage": "SIGN_VERIFY", "Description": label });
+    kms.call("CreateKey", &parameters);
+    let arn = kms.keys()[0].arn.clone();
+    let Ok(Answer::Key { key, .. }) = engine.describe(&arn) else { panic!("it is not found") };
+    assert_eq!(key, KeyReference { id: arn.into(), label });
 }
 
 #[test]

@@ -392,7 +392,11 @@ impl Described for DestroyDeviceKeys {
             .with_reply_details(reply, |reply| {
                 let count = |wanted| reply.outcomes.iter().filter(|it| **it == wanted).count();
                 let destroyed = count(DestroyOutcome::Destroyed);
-                let forgotten = count(DestroyOutcome::Forgotten);
+                let unchecked = reply
+                    .outcomes
+                    .iter()
+                    .filter(|it| matches!(it, DestroyOutcome::ForgottenUnchecked(_)));
+                let forgotten = count(DestroyOutcome::Forgotten) + unchecked.count();
                 format!("; {destroyed} keys destroyed, {forgotten} forgotten")
             })
             .with_details(format_args!("; {} listed: {}", self.keys.len(), self.key_list()))
@@ -463,6 +467,9 @@ pub enum DestroyOutcome {
     Forgotten,
     /// The key is not prunable, or the device failed. Has the reason.
     Failed(String),
+    /// Like `Forgotten`, for a key that was never seen in a device that can't be searched
+    /// completely. Has the reason.
+    ForgottenUnchecked(String),
 }
 
 /// Ties a device's name to the token, or the account and region, that its link now uses. Requires
