@@ -148,6 +148,11 @@ impl Attempt {
         }
     }
 
+    /// Whether the last login with this PIN has failed without a verdict.
+    pub(crate) fn is_retry(&self) -> bool {
+        self.is_proven() && self.before.doubts.is_some()
+    }
+
     fn is_proven(&self) -> bool {
         self.before.accepted == Some(self.short_fingerprint())
     }

@@ -68,6 +68,11 @@ impl Login {
             Some(pin) => {
                 let attempt = Attempt::begin(&self.records.token, pin, self.first_pause);
                 let attempt = attempt.map_err(blocked)?;
+                // The token has counted a failure, so the PIN has probably been changed.
+                if attempt.is_retry() && token.user_pin_count_low() {
+                    attempt.finish(Outcome::Rejected).map_err(blocked)?;
+                    return Err(blocked(pin.rejection()));
+                }
                 let result = send_pin(session, UserType::User, pin);
                 attempt.finish(outcome(&result, token.user_pin_count_low())).map_err(blocked)?;
                 result

@@ -215,7 +215,7 @@ fn an_outage_does_not_mark_the_right_pin_as_wrong() {
     setup.device.faults(&format!("{counted}\n{}", fail(ck::CKR_FUNCTION_FAILED)));
     setup.link.kill_child();
     setup.engine.await_problem(NOT_REPEATED);
-    assert_eq!(setup.device.calls("C_Login"), logins + 2);
+    assert_eq!(setup.device.calls("C_Login"), logins + 1);
 }
 
 #[test]
