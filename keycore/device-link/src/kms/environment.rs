@@ -1,4 +1,4 @@
-//! The variables of AWS's tools in `[env]`. Each one is either supported or refused.
+//! The variables of AWS's tools in `[env]`. Each one is supported, harmless or refused.
 
 use std::collections::BTreeMap;
 
@@ -67,12 +67,15 @@ pub(crate) fn prepare_environment(
         names.iter().copied().find(|name| env.get(*name).is_some_and(is_on))
     };
     for (name, required) in REQUIREMENTS {
-        if env.contains_key(name) && first_set(required).is_none() {
+        let is_default = |value: &String| name == PROFILE && value == "default";
+        if env.get(name).is_some_and(|value| !is_default(value)) && first_set(required).is_none() {
             return Err(EnvironmentError::Incomplete(name, required.join(" or ")));
         }
     }
     for (some, others) in CONFLICTS {
-        if let Some((one, other)) = first_set(some).zip(first_set(others)) {
+        if let Some((one, other)) = first_set(some).zip(first_set(others))
+            && !(one == FIPS && env.get(other).is_some_and(|url| url.contains("-fips.")))
+        {
             return Err(EnvironmentError::Conflict(one, other));
         }
     }
@@ -124,7 +127,14 @@ fn check_variable(name: &str, value: &str, region: &str) -> Result<(), Environme
         CREDENTIALS_FILE | CONFIG_FILE | PROFILE | METADATA_URL | URL | KMS_URL | STS_URL
         | CA_BUNDLE => (!value.trim().is_empty(), "set to a value, or removed"),
         _ if PLATFORM_VARIABLES.contains(&name) => return Ok(()),
-        "HTTP_PROXY" | "http_proxy" | "ALL_PROXY" | "all_proxy" => {
+        // These concern only AWS's command line, or ask for what the link does anyway.
+        "AWS_PAGER"
+        | "AWS_DEFAULT_OUTPUT"
+        | "AWS_SDK_LOAD_CONFIG"
+        | "AWS_EC2_METADATA_V1_DISABLED" => return Ok(()),
+        "AWS_STS_REGIONAL_ENDPOINTS" => (value == "regional", "regional"),
+        // Unlike `HTTP_PROXY`, these would apply to KMS.
+        "ALL_PROXY" | "all_proxy" => {
             (false, "removed: only HTTPS requests use a proxy, the one in HTTPS_PROXY")
         }
         _ if name.starts_with("AWS_") => return Err(EnvironmentError::Unsupported(name.into())),
@@ -158,12 +168,15 @@ mod tests {
             ("AWS_ROLE_ARN=x AWS_WEB_IDENTITY_TOKEN_FILE=x AWS_CONFIG_FILE=x", "contradict"),
             ("HTTPS_PROXY=socks5://a:271828@proxy.invalid", "must be http://"),
             ("HTTPS_PROXY=a.invalid https_proxy=b.invalid", "contradict"),
-            ("HTTP_PROXY=http://proxy.invalid", "the one in HTTPS_PROXY"),
+            ("ALL_PROXY=http://proxy.invalid", "the one in HTTPS_PROXY"),
         ] {
             let error = prepare(variables).unwrap_err();
             assert!(error.contains(expected) && !error.contains("271828"), "{variables}: {error}");
         }
         prepare("AWS_USE_FIPS_ENDPOINT=false AWS_ENDPOINT_URL=x AWS_REGION=eu-west-1 A=b").unwrap();
+        prepare("HTTP_PROXY=http://proxy.invalid AWS_PAGER= AWS_PROFILE=default").unwrap();
+        prepare("AWS_USE_FIPS_ENDPOINT=true AWS_ENDPOINT_URL_KMS=https://kms-fips.invalid")
+            .unwrap();
     }
 
     #[test]

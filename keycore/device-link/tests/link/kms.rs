@@ -233,8 +233,8 @@ fn an_https_endpoint_is_verified_directly_and_through_a_proxy() {
     }
     let error = check("server.crt", &[("HTTPS_PROXY", &*proxy)]).stderr;
     assert!(error.contains("through HTTPS_PROXY: the proxy answers 407"), "{error}");
-    let refused = check("server.crt", &[("HTTP_PROXY", &*proxy)]);
-    assert!(refused.code == Some(64) && refused.stderr.contains("HTTP_PROXY"), "{refused:?}");
+    let refused = check("server.crt", &[("ALL_PROXY", &*proxy)]);
+    assert!(refused.code == Some(64) && refused.stderr.contains("ALL_PROXY"), "{refused:?}");
 }
 
 /// Starts a proxy that needs a password, and connects only to `target`. Returns its address, and a
