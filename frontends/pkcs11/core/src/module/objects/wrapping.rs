@@ -76,8 +76,12 @@ impl Module {
         let wrapped = match (algorithm, aes_key_bits) {
             (Some(WrapAlgorithm::RsaAes { oaep, .. }), Some(bits @ (128 | 192))) => {
                 match wrap(Some(WrapAlgorithm::RsaAes { oaep, aes_len: (bits / 8) as u8 })) {
-                    // An older engine always uses AES-256. The recipient can infer the size.
-                    Err(fault) if fault.refusal == Some(RefusalCode::Malformed) => wrap(algorithm),
+                    // An older engine has only AES-256, and the FIPS build lacks AES-192. The
+                    // recipient can infer the size.
+                    Err(Fault {
+                        refusal: Some(RefusalCode::Malformed | RefusalCode::MechanismNotOffered),
+                        ..
+                    }) => wrap(algorithm),
                     other => other,
                 }
             }
