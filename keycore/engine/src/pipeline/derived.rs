@@ -105,6 +105,16 @@ pub(super) fn wrap(
     let key = context.load_key_to_wrap(permission, key, audit)?;
     wrapping::check_wrap(&wrapping_key.info, &key.info)?;
     restrictions::check_type(&wrapping_key.restrictions.wraps, key.info.algorithm)?;
+    let is_protected = key.info.attributes.has(Attribute::Sensitive)
+        || key.info.attributes.has(Attribute::WrapWithTrusted);
+    let algorithm = match algorithm {
+        // Only a temporary key of this size has room for the mark that keeps it from being
+        // unwrapped. The recipient can infer the size.
+        WrapAlgorithm::RsaAes { oaep, aes_len: 16 | 24 } if is_protected => {
+            WrapAlgorithm::RsaAes { oaep, aes_len: 32 }
+        }
+        other => other,
+    };
     let query = context.query;
     let approval =
         KeyApproval::find(query, &wrapping_key.info)?.and(KeyApproval::find(query, &key.info)?);

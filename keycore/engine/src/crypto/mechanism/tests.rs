@@ -24,6 +24,18 @@ fn agrees<T>(outcome: &Result<T, Denial>, is_declared: bool) -> bool {
 }
 
 #[test]
+fn the_temporary_key_of_rsa_aes_does_not_unwrap_alone() {
+    let key = Material::generate(KeyAlgorithm::Rsa2048).ok().unwrap();
+    let oaep = WrapMechanism::RsaOaep(Hash::Sha256);
+    let with_aes = WrapMechanism::RsaAes(Hash::Sha256);
+    for mechanism in [oaep, with_aes] {
+        let wrapped = wrap(&key, mechanism, &[7; 32], || Ok([0; 12])).ok().unwrap();
+        assert_eq!(unwrap(&key, mechanism, &wrapped).ok().unwrap().expose(), [7; 32]);
+        assert_eq!(unwrap(&key, oaep, &wrapped[..256]).is_ok(), mechanism == oaep);
+    }
+}
+
+#[test]
 fn declared_mechanisms_match_the_implementation() {
     // Longer RSA keys take seconds to generate.
     let is_fast_to_generate = |key: &KeyAlgorithm| !key.is_rsa() || *key == KeyAlgorithm::Rsa2048;

@@ -3,6 +3,7 @@
 use core::ops::RangeInclusive;
 
 use aws_lc_rs::aead::MAX_TAG_LEN;
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::key_wrap::{AES_128, AES_256, AesKek, KeyWrap, KeyWrapPadded};
 use aws_lc_rs::rand;
 use keycore_wire::{Oaep, Secret, WrapAlgorithm};
@@ -13,6 +14,7 @@ use super::{
     bad_input, check_not_fips, cipher, decryption_failed, not_supported, unsupported_mechanism,
 };
 use crate::crypto::material::Material;
+use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 
 /// Maximum number of bytes that AES key wrap adds: eight, and seven of padding.
@@ -32,6 +34,9 @@ const TAG_LENS: RangeInclusive<u8> = 12..=16;
 
 /// Lengths of an AES key, in bytes.
 const AES_KEY_LENS: [usize; 3] = [16, 24, 32];
+
+/// Length of the random part of a [marked](mark) key, in bytes. It is stronger than any RSA key.
+const MARKED_RANDOM_LEN: usize = 24;
 
 /// Wraps `plain` under `key`.
 pub(crate) fn wrap<'a>(
@@ -63,6 +68,13 @@ pub(crate) fn wrap<'a>(
             bytes.extend_from_slice(plain);
             cipher::seal(secret, nonce, aad, &mut bytes)?;
             Ok([&nonce[..], &bytes[..plain.len() + usize::from(tag_len)]].concat())
+        }
+        (Material::Private(private), WrapAlgorithm::RsaAes { oaep, aes_len: 32 })
+            if key.algorithm().is_rsa() =>
+        {
+            let mut random = Zeroizing::new([0; MARKED_RANDOM_LEN]);
+            rand::fill(random.as_mut_slice())?;
+            rsa_aes_with(&private.spki()?, oaep, &mark(&random), plain)
         }
         (Material::Private(private), WrapAlgorithm::RsaOaep(_) | WrapAlgorithm::RsaAes { .. })
             if key.algorithm().is_rsa() =>
@@ -110,7 +122,8 @@ pub(crate) fn unwrap<'a>(
             Ok(Secret::from(bytes))
         }
         (Material::Private(private), WrapAlgorithm::RsaOaep(oaep)) => {
-            rsa_cipher::decrypt(private, Padding::oaep(oaep)?, wrapped)
+            let plain = rsa_cipher::decrypt(private, Padding::oaep(oaep)?, wrapped)?;
+            if is_marked(plain.expose()) { Err(decryption_failed()) } else { Ok(plain) }
         }
         (Material::Private(private), WrapAlgorithm::RsaAes { oaep, .. }) => {
             let modulus =
@@ -166,9 +179,27 @@ fn rsa_aes(spki: &[u8], oaep: Oaep<'_>, aes_len: usize, plain: &[u8]) -> Result<
     }
     let mut inner = Zeroizing::new(vec![0; aes_len]);
     rand::fill(&mut inner)?;
-    let mut wrapped = rsa_cipher::encrypt_for(spki, Padding::oaep(oaep)?, &inner)?;
-    wrapped.extend_from_slice(&key_wrap(&inner, None, plain)?);
+    rsa_aes_with(spki, oaep, &inner, plain)
+}
+
+fn rsa_aes_with(spki: &[u8], oaep: Oaep<'_>, aes: &[u8], plain: &[u8]) -> Result<Vec<u8>, Denial> {
+    let mut wrapped = rsa_cipher::encrypt_for(spki, Padding::oaep(oaep)?, aes)?;
+    wrapped.extend_from_slice(&key_wrap(aes, None, plain)?);
     Ok(wrapped)
+}
+
+/// Returns a temporary AES-256 key for `rsa-aes` that ends with a digest of its random part.
+///
+/// The first part of an `rsa-aes` result is a valid input for `rsa-oaep`. If that unwrapped the
+/// temporary key, a user could decrypt the second part with it, and so read a sensitive key.
+fn mark(random: &[u8; MARKED_RANDOM_LEN]) -> Zeroizing<Vec<u8>> {
+    let digest = Zeroizing::new(sha256(random));
+    Zeroizing::new([&random[..], &digest[MARKED_RANDOM_LEN..]].concat())
+}
+
+/// Whether `key` is a result of [`mark`]. Another key is with a probability of 2^-64.
+fn is_marked(key: &[u8]) -> bool {
+    key.first_chunk().is_some_and(|random| verify_slices_are_equal(&mark(random), key).is_ok())
 }
 
 /// Returns the key for aws-lc-rs, or `None` if only `keycore-evp` supports its size or the IV.
