@@ -147,6 +147,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
     programs("node", &["nodejs"], &["node"]),
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
+    programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
     programs("opensc", &["opensc"], &["pkcs11-tool"]),
     programs("openvpn", &["openvpn"], &["openvpn"]),
     programs("p11-kit", &["p11-kit", "p11-kit-modules"], &["p11-kit", "pkcs11/p11-kit-client.so"]),

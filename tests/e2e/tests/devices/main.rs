@@ -5,6 +5,7 @@
 mod cluster;
 mod inventory;
 mod lifecycle;
+mod model;
 mod monitoring;
 mod pkcs11;
 mod recovery;

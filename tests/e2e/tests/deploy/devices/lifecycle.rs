@@ -1,4 +1,4 @@
-//! One suite for several devices: setup, serve, adopt, rotate, renew, prune and unseal.
+//! One suite for five devices: setup, serve, adopt, rotate, renew, prune and unseal.
 //!
 //! Each device has a script beside this file, with these functions:
 //!
@@ -29,6 +29,24 @@ fn softhsm() {
     let machine = prepare(machine());
     create_token(&machine);
     run_suite(&machine, "softhsm", "p256");
+}
+
+#[test]
+#[ignore = "manual: takes too long for CI; needs privileged, systemd, iproute2, python3, pebble, \
+            opencryptoki, opensc, pykcs11"]
+fn opencryptoki() {
+    tool::require_all(["pkcsslotd", "pkcs11-tool"]);
+    tool::python(&["PyKCS11"]);
+    // The software token of version 3.8 has no elliptic curves.
+    run_suite(&prepare(machine()), "opencryptoki", "rsa-2048");
+}
+
+#[test]
+#[ignore = "manual: takes too long for CI; needs privileged, systemd, iproute2, python3, pebble, \
+            nss"]
+fn nss() {
+    tool::require("certutil");
+    run_suite(&prepare(machine()), "nss", "p256");
 }
 
 #[test]
