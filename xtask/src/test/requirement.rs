@@ -136,6 +136,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("htpasswd", &["apache2-utils"], &["htpasswd"]),
     programs("iproute2", &["iproute2"], &["ip", "ss"]),
     programs("java", &["openjdk-17-jdk-headless"], &["java", "keytool", "jarsigner"]),
+    programs("jemalloc", &["libjemalloc2"], &["libjemalloc.so.2"]),
     programs(
         "knot",
         &["knot", "knot-dnsutils", "knot-dnssecutils"],

@@ -291,9 +291,6 @@ fn counter_kdf(engine: &mut Engine, table: &mut Table, (name, text): File) {
             .unwrap()
             .0;
         let hash = hash_of(prf);
-        if hash == Hash::Sha1 {
-            return Verdict::NotApplicable("the counter KDF is not in aws-lc-rs with SHA-1");
-        }
         let length = record.text("L").parse::<usize>().unwrap() / 8;
         let key = engine.key(Form::Secret, Attributes::DERIVE, &record.bytes("KI")).unwrap();
         let fixed_input = record.bytes("FixedInputData");

@@ -1,9 +1,9 @@
 //! Project Wycheproof: vectors for known implementation bugs.
 
 use keycore_wire::{
-    Attribute, Attributes, CipherMechanism, DeriveKey, DeriveMechanism, EcdsaEncoding, Encrypt,
-    Hash, KeyAlgorithm, KeyForm, RefusalCode, SignData, SignMechanism, Signer, UnwrapKey,
-    WrapMechanism,
+    Attribute, Attributes, CipherMechanism, DecryptOaep, DeriveKey, DeriveMechanism, EcdsaEncoding,
+    Encrypt, Hash, KeyAlgorithm, KeyForm, Oaep, RefusalCode, SignData, SignMechanism, Signer,
+    UnwrapKey, WrapMechanism,
 };
 use wycheproof::{EdwardsCurve, EllipticCurve, HashFunction, Mgf, TestResult};
 
@@ -14,7 +14,6 @@ use super::table::{Table, Verdict};
 const NO_CURVE: &str = "the curve is not offered";
 const NO_HASH: &str = "the hash is not offered";
 const NO_CIPHER: &str = "the algorithm is not offered";
-const NO_KEY_WRAP_192: &str = "AES-192 key wrap is not in aws-lc-rs";
 const KEY_LENGTH: &str = "keys have 1 to 512 bytes";
 
 pub(super) fn run(engine: &mut Engine, table: &mut Table) {
@@ -177,17 +176,15 @@ fn rsa_oaep(engine: &mut Engine, table: &mut Table) {
     for name in TestName::all() {
         for group in TestSet::load(name).unwrap().test_groups {
             for test in group.tests {
-                let verdict = match hash_of(group.hash) {
-                    None | Some(Hash::Sha224) => Verdict::NotApplicable(NO_HASH),
-                    Some(_) if group.mgf_hash != group.hash => {
-                        Verdict::NotApplicable("MGF1 is always with the same hash")
-                    }
-                    Some(hash) => {
+                let verdict = match hash_of(group.hash).zip(hash_of(group.mgf_hash)) {
+                    None => Verdict::NotApplicable(NO_HASH),
+                    Some((hash, mgf1)) => {
                         match engine.key(Form::Pkcs8, Attributes::ENCRYPT, &group.pkcs8) {
                             Ok(key) => {
-                                let mechanism =
-                                    CipherMechanism::RsaOaep { hash, label: &test.label };
-                                let actual = engine.decrypt(key, mechanism, &[], &test.ct);
+                                let oaep = Oaep::new(hash.into(), mgf1.into(), &test.label);
+                                let actual = engine
+                                    .call(&DecryptOaep { key, oaep, data: &test.ct })
+                                    .map(|plain| plain.bytes.expose().to_vec());
                                 compare(
                                     &test.pt.to_vec(),
                                     test.result != TestResult::Invalid,
@@ -350,7 +347,6 @@ fn key_wrap(engine: &mut Engine, table: &mut Table) {
                 let valid = test.result != TestResult::Invalid;
                 let verdict = match mechanism {
                     None => Verdict::NotApplicable(NO_CIPHER),
-                    Some(_) if group.key_size == 192 => Verdict::NotApplicable(NO_KEY_WRAP_192),
                     Some(_) if valid && !(1..=512).contains(&test.pt.len()) => {
                         Verdict::NotApplicable(KEY_LENGTH)
                     }

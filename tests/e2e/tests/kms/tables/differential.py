@@ -20,7 +20,7 @@ SEED = os.environ.get("HSM_TEST_SEED", "1")
 PAGE = (Path(__file__).parents[5] / "docs/kms-transit.md").read_text()
 
 rng = random.Random(SEED)
-MOUNTS = "[transit-mounts.'team/a']\n"
+MOUNTS = "[transit-mounts.transit]\nuse-old-versions = true\n[transit-mounts.'team/a']\n"
 ours, theirs = servers = [
     openbao.Server(Gateway(ENGINES + MOUNTS, log="info").url, access_key("transit")["secret"]),
     openbao.start(),
@@ -316,7 +316,7 @@ def life_of_a_key(name):
     else:
         body = some(0.4, type=types, derived=FLAGS, auto_rotate_period=PERIODS)
         yield Request(f"keys/{name}", body | some(0.1, exportable=FLAGS, key_size=[0, 32]))
-    for _ in range(8):
+    for _ in range(10):
         numbers = [0, 1, 2, "2", 2, 3, "", -1, 9]
         settings = some(
             0.4,
@@ -324,10 +324,13 @@ def life_of_a_key(name):
             min_decryption_version=numbers,
             min_encryption_version=numbers,
         ) | some(0.2, auto_rotate_period=PERIODS)
+        version = {"key_version": rng.choice([1, 1, 2])}
         yield rng.choice(
             [Request(f"keys/{name}/rotate", some(0.1, unknown=[1]))] * 4
             + [Request(f"keys/{name}/config", settings)] * 5
             + [Request(f"keys/{name}/trim", some(0.9, min_available_version=[1, 2, "2", 9]))] * 2
+            + [Request(f"encrypt/{name}", {"plaintext": TEXT, "context": CONTEXT} | version)] * 2
+            + [Request(f"sign/{name}", {"input": TEXT} | version)] * 2
             + [
                 Request(f"keys/{name}", None, "DELETE"),
                 Request(f"keys/{name}", some(0.5, type=types)),
@@ -395,7 +398,6 @@ DIFFERENCES = {
     "Secret keys": lambda request, our, their: request.under("export/hmac") and our.status == 404,
     "Context": either(omits_the_context, we_say("derived with")),
     "RSA usage": we_say("is an RSA key that can't"),
-    "Old versions": we_say("that of the newest version"),
     "Key types": we_say("chacha20-poly1305 is not offered"),
     "Existing keys": we_say("or one with another type"),
     "Missing input": either(we_say("input is missing", "plaintext is missing"), keeps_a_setting),

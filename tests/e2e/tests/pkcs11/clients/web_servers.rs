@@ -98,7 +98,7 @@ fn assert_bound_to_tls(machine: &Machine) {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, procps, nginx, apache2, haproxy, \
-            pkcs11-engine, pkcs11-provider"]
+            pkcs11-engine, pkcs11-provider, jemalloc"]
 fn web_servers_lose_no_handshake() {
     let programs = ["nginx", "apache2", "haproxy", "openssl", "engines-3/pkcs11.so"];
     tool::require_all(programs);
@@ -154,7 +154,12 @@ fn apache(machine: &Machine) {
 
 fn haproxy(machine: &Machine) {
     install(machine, "haproxy", "mkdir /var/lib/haproxy && install -d -o haproxy /run/haproxy");
+    // Debian 13's HAProxy links jemalloc.
+    let jemalloc = tool::require("libjemalloc.so.2");
+    let preload = format!("echo LD_PRELOAD={} >> /etc/default/haproxy", jemalloc.display());
+    machine.run(&preload).success();
     machine.follow_doc_section(&DOC_PAGES, "### HAProxy", &[]);
+    machine.run("grep -q jemalloc /proc/$(systemctl show -P MainPID haproxy)/maps").success();
     kill_engines(machine);
     load(machine, "handshakes --count 50 --tls 1.2");
 }
