@@ -142,7 +142,6 @@ static SECOND_TIER: &[Requirement] = &[
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
         &["knotd", "kdig", "keymgr", "knsupdate", "kzonecheck"],
     ),
-    programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),

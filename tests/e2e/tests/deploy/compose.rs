@@ -88,7 +88,7 @@ fn up_serves_a_site_that_survives_restarts() {
     wait::eventually("the client stops", || docker.path("docker/stopped").exists());
     assert_eq!(responses().unwrap().replace(PAGE, ""), "", "requests failed");
 
-    docker.down("");
+    docker.down();
     docker.run(UP);
     assert_eq!(docker.await_page("localhost"), certificate);
 }
@@ -158,7 +158,7 @@ fn volumes_of_the_released_file_keep_working() {
     assert_eq!(docker.await_page("www.example.org"), certificate);
 
     // A secret that is missing is not replaced.
-    docker.down("");
+    docker.down();
     docker.run("mv ../unseal ../elsewhere");
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert!(docker.run("docker compose logs secret").contains("its unseal secret is missing"));

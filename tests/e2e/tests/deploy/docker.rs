@@ -1,4 +1,4 @@
-//! A real Docker engine in a sandbox, and the build of `docker/Dockerfile` on it.
+//! A real Docker engine in a sandbox.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -84,9 +84,9 @@ impl Docker {
     }
 
     /// Runs `docker compose down`.
-    pub(crate) fn down(&self, options: &str) {
+    pub(crate) fn down(&self) {
         // The stand-in for nginx ignores SIGTERM.
-        self.run(&format!("docker compose kill backend; docker compose down {options}"));
+        self.run("docker compose kill backend; docker compose down");
     }
 }
 
