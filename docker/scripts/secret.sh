@@ -6,7 +6,12 @@ umask 077
 cd /var/lib/hsm-engine
 
 if [ -e unseal ]; then
-    :
+    # Otherwise the operator would keep a copy of the wrong secret.
+    if [ -r /repository/unseal ] && [ "$(cat unseal)" != "$(cat /repository/unseal)" ]; then
+        echo "The engines use the unseal secret in the volume 'secrets', and the file 'unseal' in"
+        echo "the repository's root has a different one. Move that file elsewhere."
+        exit 65
+    fi
 elif [ -e /repository/unseal ]; then
     # The images of `cargo xtask images` have ln only within BusyBox.
     $(command -v busybox) ln -sf /repository/unseal unseal
