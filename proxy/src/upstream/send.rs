@@ -329,7 +329,8 @@ fn refuses_body(response: &Response<UpstreamBody>) -> bool {
 fn apply_head(response: &Response<UpstreamBody>, lease: &mut Lease, is_reused: bool) {
     lease.check_framing(response);
     let headers = response.headers();
-    if lease.connection().is_http2() {
+    if let Some(sharing) = lease.connection().sharing() {
+        sharing.record_response(response);
         let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
         // gRPC-Web is different: it has its trailers in the body.
         lease.is_grpc =

@@ -7,9 +7,9 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use http::Request;
 use http::header::CONTENT_TYPE;
 use http::uri::{Authority, PathAndQuery};
+use http::{Request, Response};
 use hyper::body::Body;
 
 use super::frames::Peer;
@@ -120,6 +120,17 @@ impl Sharing {
             self.is_exclusive.set(demand.exceeds(self.header_limit()));
         } else if self.owner.get() != demand.owner {
             self.owner.set(None);
+        }
+    }
+
+    /// Records the head of a response. A server that has refused large headers may fail the next
+    /// request on the connection, as gRPC's C library does.
+    pub(super) fn record_response<B>(&self, response: &Response<B>) {
+        // gRPC has its status in the head only if the call ended without a message.
+        let may_be_refusal =
+            || response.status().as_u16() >= 400 || response.headers().contains_key("grpc-status");
+        if self.is_exclusive.get() && may_be_refusal() {
+            self.resets.set(MAX_RESETS);
         }
     }
 

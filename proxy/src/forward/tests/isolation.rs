@@ -53,7 +53,13 @@ async fn respond(
     connection: usize,
     sent: Rc<Cell<usize>>,
 ) -> Option<Infallible> {
-    let head = Response::builder().header("x-connection", connection).body(()).unwrap();
+    let head = Response::builder().header("x-connection", connection);
+    let head = match request.uri().path() {
+        "/refused" => head.status(431),
+        "/refused-call" => head.header("grpc-status", 8),
+        _ => head,
+    };
+    let head = head.body(()).unwrap();
     if !matches!(request.uri().path(), "/open" | "/endless") {
         while let Some(data) = request.body_mut().data().await {
             request.body_mut().flow_control().release_capacity(data.ok()?.len()).ok()?;
@@ -320,6 +326,25 @@ fn large_headers_get_a_connection_of_their_own() {
             open.push(Client::new(&proxy).await.get("/open").await);
         }
         assert!(open.iter().all(|answer| answer.connection != large.connection));
+    });
+}
+
+#[test]
+fn a_connection_that_has_refused_large_headers_gets_no_further_request() {
+    on_worker(async {
+        for (path, length, next) in [
+            ("/", 12_000, 0),
+            ("/refused", 10, 0),
+            ("/refused", 12_000, 1),
+            ("/refused-call", 12_000, 1),
+        ] {
+            let proxy = proxy(&Server::new(|_| {}).await.url, "");
+            let client = Client::new(&proxy).await;
+            let first = request(path).header("cookie", "a".repeat(length));
+            let body = client.start(first, true).await.0.await.unwrap().into_body();
+            Answer { connection: 0, body }.finish().await;
+            assert_eq!(Client::new(&proxy).await.post().await, next, "{path} with {length}");
+        }
     });
 }
 
