@@ -34,10 +34,6 @@ pub(crate) fn destroy_listed(
     now: Now,
 ) -> Result<DestroyedKeys, Denial> {
     let admin = permission.actor()?;
-    if request.keys.len() > MAX_DEVICE_PAGE {
-        let detail = format!("a request destroys at most {MAX_DEVICE_PAGE} keys");
-        return Err(Denial::new(RefusalCode::LimitReached, detail));
-    }
     device_tie::check(engine, &request.device)?;
     let in_use = labels_in_use(engine, &request.device)?;
     let targets = engine.transact_as(permission, |txn| {

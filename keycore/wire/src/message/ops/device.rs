@@ -364,6 +364,7 @@ pub struct DestroyDeviceKeys {
     /// The device.
     pub device: DeviceName,
     /// The keys. One that is not prunable is skipped.
+    #[serde(deserialize_with = "crate::list::at_most::<MAX_DEVICE_PAGE, _, _>")]
     pub keys: Vec<PrunableKey>,
     /// Whether keys that came with a restored backup may be destroyed.
     pub includes_inherited: bool,
