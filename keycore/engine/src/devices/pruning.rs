@@ -8,7 +8,7 @@ use keycore_link::device::{
 };
 use keycore_wire::{
     DestroyDeviceKeys, DestroyOutcome, DestroyedKeys, DeviceName, KeyId, MAX_DEVICE_PAGE,
-    PrunableKey, PruneDevice, PruneInherited, Pruned, RefusalCode,
+    PrunableKey, PruneDevice, PruneInherited, Pruned,
 };
 
 use crate::crypto::device_key::unexpected_answer;

@@ -37,7 +37,7 @@ pub(crate) fn check(engine: &Engine, device: &DeviceName) -> Result<bool, Denial
     match state(engine, device, &identity)? {
         TieState::Tied => {}
         TieState::Acceptable => {
-            engine.transact(|txn| tie(txn, engine, device, &identity, false))?
+            engine.transact(|txn| tie(txn, engine, device, &identity, false))?;
         }
         TieState::Unused => engine.transact(|txn| tie(txn, engine, device, &identity, true))?,
         TieState::Other { .. } => {

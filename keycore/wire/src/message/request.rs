@@ -104,6 +104,7 @@ macro_rules! operations {
         /// A request as an engine sees it, borrowed from its frame.
         #[derive(Debug)]
         #[non_exhaustive]
+        #[expect(clippy::large_enum_variant, reason = "the types of the variants are released")]
         pub enum Request<'a> {
             $(#[doc = concat!("See [`", stringify!($name), "`](crate::", stringify!($name), ").")]
               $name($crate::$name $(<$life>)?),)*

@@ -135,7 +135,7 @@ impl Dispatcher {
     /// Handles an error that may concern the key, the session or the whole device.
     pub(super) fn device_fault(&mut self, id: u64, call: &Call, reason: String, now: Instant) {
         if matches!(call, Call::Probe) {
-            return self.probe_failed(id, reason, now);
+            return self.probe_failed(id, &reason, now);
         }
         self.probe(now);
         if self.may_repeat(id) {
@@ -212,15 +212,15 @@ impl Dispatcher {
         }
     }
 
-    fn probe_failed(&mut self, id: u64, reason: String, now: Instant) {
+    fn probe_failed(&mut self, id: u64, reason: &str, now: Instant) {
         // An overloaded device fails single calls.
         if self.jobs.get(&id).is_some_and(|job| job.attempts < MAX_ATTEMPTS) {
             return self.check_queue.push_front(id);
         }
-        self.answer(id, &Err(Failure::Unavailable(reason.clone())));
+        self.answer(id, &Err(Failure::Unavailable(reason.to_owned())));
         let first = self.successor.as_ref().filter(|it| it.cause == Cause::Signature);
         let first = first.map(|successor| format!("{}, and then ", successor.reason));
-        self.replace_child(first.unwrap_or_default() + &reason, now);
+        self.replace_child(first.unwrap_or_default() + reason, now);
     }
 
     fn prepare_successor(&mut self, now: Instant) {
