@@ -1,5 +1,5 @@
 name: Tools
-description: Adds the tools that the Rust image lacks. The xtask commands install their own packages.
+description: Adds the tools that the Rust image lacks. xtask installs its own packages.
 runs:
   using: composite
   steps:

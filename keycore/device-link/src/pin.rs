@@ -87,9 +87,9 @@ impl PinRecords {
                 let file = open_locked(path)?;
                 let record = Record::read(&file);
                 had_failed |=
-                    !record.as_ref().is_ok_and(|it| it.failed.is_empty() && it.doubts.is_none());
+                    !record.as_ref().is_ok_and(|it| it.failed.is_empty() && it.backoff.is_none());
                 let record = record.or_else(|_| Record::new())?;
-                Record { failed: Vec::new(), doubts: None, ..record }.write(&file)
+                Record { failed: Vec::new(), backoff: None, ..record }.write(&file)
             };
             reset().map_err(|error| PinError::Record(path.clone(), error))?;
         }
@@ -122,7 +122,7 @@ impl Attempt {
         let attempt = Self { file, path: path.to_owned(), before, fingerprint };
         if !attempt.is_proven() {
             attempt.write(&attempt.as_failed())?;
-        } else if attempt.before.doubts.is_some_and(|doubts| doubts.is_pausing(first_pause)) {
+        } else if attempt.before.backoff.is_some_and(|backoff| backoff.is_pausing(first_pause)) {
             return Err(PinError::Paused);
         }
         Ok(attempt)
@@ -131,18 +131,18 @@ impl Attempt {
     pub(crate) fn finish(self, outcome: Outcome) -> Result<(), PinError> {
         match outcome {
             Outcome::Rejected => self.write(&self.as_failed()),
-            Outcome::Unexplained if self.is_proven() && self.before.doubts.is_none() => {
+            Outcome::Unexplained if self.is_proven() && self.before.backoff.is_none() => {
                 self.write(&self.as_doubtful())
             }
             Outcome::GeneralError if self.is_proven() => self.write(&self.as_doubtful()),
             Outcome::Unexplained | Outcome::GeneralError => self.write(&self.as_failed()),
             Outcome::NotChecked if self.is_proven() => Ok(()),
-            Outcome::Accepted if self.is_proven() && self.before.doubts.is_none() => Ok(()),
+            Outcome::Accepted if self.is_proven() && self.before.backoff.is_none() => Ok(()),
             Outcome::NotChecked => self.write(&self.before),
             Outcome::Accepted => self.write(&Record {
                 accepted: Some(self.short_fingerprint()),
                 failed: Vec::new(),
-                doubts: None,
+                backoff: None,
                 ..self.before
             }),
         }
@@ -150,7 +150,7 @@ impl Attempt {
 
     /// Whether the last login with this PIN has failed without a verdict.
     pub(crate) fn is_retry(&self) -> bool {
-        self.is_proven() && self.before.doubts.is_some()
+        self.is_proven() && self.before.backoff.is_some()
     }
 
     fn is_proven(&self) -> bool {
@@ -164,12 +164,12 @@ impl Attempt {
     fn as_failed(&self) -> Record {
         let earlier = self.before.failed.iter().copied().take(MAX_FAILED - 1);
         let failed = [self.fingerprint].into_iter().chain(earlier).collect();
-        Record { accepted: None, failed, doubts: None, ..self.before }
+        Record { accepted: None, failed, backoff: None, ..self.before }
     }
 
     fn as_doubtful(&self) -> Record {
-        let count = self.before.doubts.map_or(1, |doubts| doubts.count.saturating_add(1));
-        Record { doubts: Some(Doubts { count, last: SystemTime::now() }), ..self.before.clone() }
+        let count = self.before.backoff.map_or(1, |backoff| backoff.count.saturating_add(1));
+        Record { backoff: Some(Backoff { count, last: SystemTime::now() }), ..self.before.clone() }
     }
 
     fn write(&self, record: &Record) -> Result<(), PinError> {
@@ -224,14 +224,14 @@ struct Record {
     /// The latest comes first.
     failed: Vec<u16>,
     #[serde(default)]
-    doubts: Option<Doubts>,
+    backoff: Option<Backoff>,
 }
 
 impl Record {
     fn new() -> io::Result<Self> {
         let mut salt = [0; 16];
         aws_lc_rs::rand::fill(&mut salt).map_err(|_| io::Error::other("no random numbers"))?;
-        Ok(Self { salt, accepted: None, failed: Vec::new(), doubts: None })
+        Ok(Self { salt, accepted: None, failed: Vec::new(), backoff: None })
     }
 
     fn read(file: &File) -> io::Result<Self> {
@@ -263,12 +263,12 @@ impl Record {
 
 /// The consecutive logins with the accepted PIN that have failed without a verdict.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Doubts {
+struct Backoff {
     count: u32,
     last: SystemTime,
 }
 
-impl Doubts {
+impl Backoff {
     /// A clock that was set back ends the pause.
     fn is_pausing(self, first_pause: Duration) -> bool {
         let factor = PAUSE_GROWTH.saturating_pow(self.count.saturating_sub(1));
@@ -391,7 +391,7 @@ mod tests {
 
         let is_pausing = |count, seconds| {
             let last = SystemTime::now() - Duration::from_secs(seconds);
-            Doubts { count, last }.is_pausing(Duration::from_mins(1))
+            Backoff { count, last }.is_pausing(Duration::from_mins(1))
         };
         let cases = [(1, 0), (1, 60), (2, 60), (2, 240), (u32::MAX, 3000), (u32::MAX, 3600)];
         let expected = [true, false, true, false, true, false];

@@ -193,7 +193,7 @@ impl Dispatcher {
         self.dispatch(now);
     }
 
-    /// Enforces the deadlines, and tests a device that is idle or in doubt.
+    /// Enforces the deadlines, and tests a device that is idle or may have failed.
     pub(super) fn tick(&mut self, now: Instant) {
         self.cache.expire(now);
         self.pacing.recover(now);

@@ -10,7 +10,7 @@ use crate::protocol::SignRequest;
 /// The number of recently used keys that are kept for test signatures.
 const MAX_KNOWN_KEYS: usize = 4;
 
-/// The number of consecutive failures after which the device itself is in doubt.
+/// The number of consecutive failures after which the device itself may have failed.
 const MIN_FAILURES: usize = 3;
 
 /// Failures are forgotten once no request has failed for this long: their keys may be out of use.
@@ -86,7 +86,7 @@ impl Health {
         self.known.iter().find(|known| !known.has_failed).map(|known| &known.test)
     }
 
-    /// Returns a test signature, if the device is in doubt and one is due.
+    /// Returns a test signature, if the device may have failed and one is due.
     pub(super) fn due_test(&mut self, now: Instant) -> Option<SignRequest> {
         let failures = self.many_failures(now).filter(|_| now >= self.next_test)?;
         let test = self.known.front().map_or(&failures.test, |known| &known.test).clone();

@@ -1,5 +1,4 @@
-//! What the cluster and a device know of each other: exact pruning, the tie of a name to its token,
-//! and the keys that failures leave.
+//! Tests exact pruning, the tie of a name to its token, and the keys that failures leave.
 
 use std::io::{Read, Write};
 use std::path::Path;

@@ -54,7 +54,7 @@ pub(crate) struct Preferences(pub(super) BTreeMap<KeyKind, KeyPurpose>);
 impl Preferences {
     /// Returns the preferred purpose for a key type.
     pub(crate) fn get(&self, key_type: CK_KEY_TYPE) -> Option<KeyPurpose> {
-        self.0.get(&KeyKind::of(key_type)?).copied()
+        self.0.get(&KeyKind::new(key_type)?).copied()
     }
 }
 
@@ -84,7 +84,7 @@ pub(crate) enum KeyKind {
 
 impl KeyKind {
     /// Returns `None` for the types that only sign.
-    pub(crate) fn of(key_type: CK_KEY_TYPE) -> Option<Self> {
+    pub(crate) fn new(key_type: CK_KEY_TYPE) -> Option<Self> {
         match key_type {
             CKK_RSA => Some(Self::Rsa),
             CKK_EC => Some(Self::Ec),

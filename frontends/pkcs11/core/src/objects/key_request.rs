@@ -244,7 +244,7 @@ impl KeyRequest {
     fn advice_on_purpose(&self, usage: Attributes) -> String {
         let offered = |preferred| self.usages_preferring(preferred, false).unwrap_or_default();
         let mut settings = Vec::new();
-        if let Some(kind) = KeyKind::of(self.key_type) {
+        if let Some(kind) = KeyKind::new(self.key_type) {
             for &purpose in kind.purposes() {
                 let is_gained = |offer: &Attributes| offer.has_any(purpose.usages());
                 if !is_gained(&usage) && offered(Some(purpose)).last().is_some_and(is_gained) {

@@ -155,7 +155,7 @@ impl RequestedUsages {
 
 /// Returns the purposes that a key type supports, best first.
 fn purposes(key_type: CK_KEY_TYPE, preferred: Option<KeyPurpose>) -> Vec<Attributes> {
-    let Some(kind) = KeyKind::of(key_type) else { return vec![SIGN] };
+    let Some(kind) = KeyKind::new(key_type) else { return vec![SIGN] };
     let mut purposes = kind.purposes().to_vec();
     purposes.sort_by_key(|purpose| Some(*purpose) != preferred);
     purposes.into_iter().map(KeyPurpose::usages).collect()
