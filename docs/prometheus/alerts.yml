@@ -42,6 +42,10 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: Most passthrough connections end in an error or a timeout.}
+      - alert: StreamUnreachable
+        expr: rate(hsm_proxy_stream_connections_total{result="unreachable"}[5m]) > 0
+        labels: {severity: critical}
+        annotations: {summary: No server of a stream accepts connections.}
       - alert: UpstreamDown
         expr: hsm_proxy_upstream_up == 0
         labels: {severity: critical}

@@ -46,7 +46,7 @@ use site::AcmeClient;
 
 use crate::certs::health::{Health, Problem};
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, Config};
+use crate::config::{AcmeSettings, Config, StreamOptions};
 use crate::file_io;
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
@@ -85,9 +85,8 @@ impl AcmePlan {
     /// Returns `None` if no site uses ACME.
     pub(crate) fn from_config(config: &Config) -> Option<Self> {
         let sites: Vec<_> = config
-            .sites
+            .acme_sites()
             .iter()
-            .filter(|site| site.cert.is_acme())
             .filter_map(|site| {
                 AcmeSite::new(&site.host, &site.acme, &config.acme.certificate_file(site))
             })
@@ -224,7 +223,8 @@ struct Observed {
 impl Observed {
     fn new(site_count: usize, health: &Health) -> Self {
         let without_key = health.errors().filter(|entry| matches!(entry.problem, Problem::Key(_)));
-        Self { site_count, without_key: without_key.map(|entry| entry.site.clone()).collect() }
+        let without_key = without_key.map(|entry| StreamOptions::host_of(&entry.site).into());
+        Self { site_count, without_key: without_key.collect() }
     }
 }
 

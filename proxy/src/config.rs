@@ -26,6 +26,7 @@ mod route;
 mod site;
 mod site_defaults;
 mod static_files;
+mod stream;
 mod template;
 mod timeouts;
 mod tls;
@@ -39,7 +40,8 @@ mod violation;
 mod warnings;
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
@@ -75,6 +77,7 @@ pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
 pub use site_defaults::SiteDefaults;
 pub use static_files::Fallback;
+pub use stream::{StreamOptions, StreamProtocol, StreamSettings};
 pub use template::Template;
 pub(crate) use template::{Part, Variable};
 pub use timeouts::Timeouts;
@@ -129,6 +132,10 @@ pub struct Config {
     /// Connections forwarded without TLS termination.
     #[serde(rename = "passthrough")]
     pub passthroughs: Vec<PassthroughSettings>,
+    /// TCP services whose TLS the proxy terminates.
+    #[cfg_attr(doc, doc = "[`Config::parse`] moves them to the end of `sites`.")]
+    #[serde(rename = "stream")]
+    pub streams: Vec<StreamSettings>,
     /// The file that [`Config::load`] read.
     #[serde(skip)]
     pub file: Option<PathBuf>,
@@ -156,6 +163,7 @@ impl Config {
             site.is_default =
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
+        stream::append_to_sites(&mut config);
         config.check().map_err(|violation| violation.into_error(text))?;
         config.route_rules.retain(|rule| {
             let Some(simple) = rule.to_simple() else { return true };
@@ -198,6 +206,16 @@ impl Config {
         self.sites.is_empty() && self.passthroughs.is_empty()
     }
 
+    /// Returns all client-facing listen addresses with their protocols: those of `[proxy]`, and
+    /// then those that only streams have.
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = (SocketAddr, ListenerKind)> {
+        let mut known: HashSet<_> = self.proxy.listen.iter().collect();
+        let streams = self.sites.iter().filter(|site| site.stream.is_some());
+        let own =
+            streams.flat_map(|site| &site.listen).filter(move |address| known.insert(*address));
+        self.proxy.listeners().chain(own.map(|&address| (address, ListenerKind::Tls)))
+    }
+
     /// Returns each site with all of its routes.
     pub(crate) fn sites_with_routes(
         &self,
@@ -213,7 +231,8 @@ impl Config {
             None => Cow::Borrowed(&self.route_rules[index - self.routes.len()]),
         };
         self.sites.iter().map(move |site| {
-            let of_hosts = site.host.iter().filter_map(|host| by_host.get(&Some(host)));
+            let hosts = site.host.iter().filter(|_| site.stream.is_none());
+            let of_hosts = hosts.filter_map(|host| by_host.get(&Some(host)));
             let indexes: BTreeSet<&usize> = of_hosts.flatten().collect();
             (site, indexes.into_iter().map(route).collect())
         })
@@ -258,6 +277,26 @@ impl Config {
         }
     }
 
+    /// Returns one site for each certificate with `cert = "acme"`. Sites and streams with the same
+    /// first host share a certificate, which has the hosts of all of them.
+    pub(crate) fn acme_sites(&self) -> Vec<Cow<'_, SiteSettings>> {
+        let mut merged = Vec::<Cow<'_, SiteSettings>>::new();
+        let mut positions = HashMap::new();
+        for site in self.sites.iter().filter(|site| site.cert.is_acme()) {
+            let position = *positions.entry(site.first_host()).or_insert(merged.len());
+            let Some(first) = merged.get_mut(position) else {
+                merged.push(Cow::Borrowed(site));
+                continue;
+            };
+            for host in &site.host {
+                if !first.host.contains(host) {
+                    first.to_mut().host.push(host.clone());
+                }
+            }
+        }
+        merged
+    }
+
     /// Whether this proxy orders certificates for the site.
     pub(crate) fn may_order(&self, site: &SiteSettings) -> bool {
         site.cert.is_acme() || (site.cert == CertificateSource::Cluster && self.acme.terms_agreed)
@@ -288,6 +327,7 @@ impl Config {
         validate::validate(self)?;
         route::validate(self)?;
         upstream::validate(self)?;
+        stream::validate(self)?;
         access::validate(self)?;
         acme::validate(self)?;
         limits::validate(self)?;

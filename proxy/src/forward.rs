@@ -200,6 +200,7 @@ impl Client {
         let settings =
             self.settings.upgrade().filter(|_| self.reload_status != ReloadStatus::Revoked);
         let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
+        let sites = sites.on(self.connection.listener);
         let site = match self.role {
             Role::Forward => sites.for_request(self.connection.sni.as_deref(), host),
             Role::Redirect { .. } => sites.find(host),
@@ -238,6 +239,10 @@ pub(crate) enum Role {
 }
 
 impl Forwarder {
+    pub(crate) fn upstreams(&self) -> &Upstreams {
+        &self.upstreams
+    }
+
     /// Creates a forwarder without any connections.
     pub(crate) fn new(limits: &Limits, timeouts: &Timeouts, clients: &Arc<Clients>) -> Self {
         let max_line_len = limits.header_bytes.max(HTTP1_BUFFER_SIZE);
@@ -338,7 +343,8 @@ impl NewConnection {
 
     fn into_client(self) -> Rc<Client> {
         let Self { role, connection, settings, source, .. } = self;
-        let reload_tracker = ReloadTracker::new(source, &settings.sites, connection.sni.as_deref());
+        let sites = settings.sites.on(connection.listener);
+        let reload_tracker = ReloadTracker::new(source, sites, connection.sni.as_deref());
         let activity = Arc::new(Activity::new());
         Rc::new(Client {
             reload_tracker: Some(reload_tracker),

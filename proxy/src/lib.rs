@@ -70,6 +70,7 @@ pub use config::{
     UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
+pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
 pub use observe::traces::TracesError;
 pub use outgoing::trust::TrustError;

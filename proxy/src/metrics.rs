@@ -21,6 +21,7 @@ mod requests;
 mod shared_limits;
 mod signing_queue;
 mod spans;
+mod streams;
 mod timings;
 
 use std::sync::Arc;
@@ -43,6 +44,7 @@ pub(crate) use requests::SiteRequests;
 pub(crate) use shared_limits::SharedLimitMessage;
 pub(crate) use signing_queue::QueuedHandshake;
 pub(crate) use spans::{SpanResult, Spans};
+pub(crate) use streams::{StreamCounters, StreamResult};
 pub(crate) use timings::EngineTime;
 
 /// A group of metrics that can write itself to the metrics page.
@@ -88,6 +90,7 @@ collectors! {
     signing_queue: signing_queue::SigningQueue,
     refusals: refusals::Refusals,
     passthroughs: passthroughs::Passthroughs,
+    streams: streams::Streams,
     abuses: abuses::Abuses,
     quic: quic::Quic,
     shared_limits: shared_limits::SharedLimits,

@@ -2,11 +2,13 @@
 
 pub(crate) mod build;
 pub(crate) mod handler;
+pub(crate) mod listeners;
 pub(crate) mod passthrough;
 pub(crate) mod policy;
 pub(crate) mod routes;
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::access::AccessControl;
@@ -18,6 +20,7 @@ use crate::http::headers::{IdentityHeaders, LoadBalancers};
 use crate::http::policy::HttpPolicy;
 use crate::metrics::{GenerationGuard, SiteRequests};
 use crate::sites::handler::Handler;
+use crate::sites::listeners::{ListenerSites, SiteStream, Streams};
 use crate::sites::passthrough::{Passthrough, Passthroughs};
 use crate::sites::policy::TlsPolicy;
 use crate::sites::routes::Routes;
@@ -26,6 +29,8 @@ use crate::upstream::ServerGroup;
 
 /// The sites that this proxy serves, found by host name. They never change, and all workers share
 /// them.
+///
+/// A site with `listen`, and every stream, is found only in the tables of its listeners.
 #[derive(Default)]
 pub struct Sites {
     /// Exact names, in lower case.
@@ -38,6 +43,14 @@ pub struct Sites {
     default: Option<Arc<Site>>,
     /// Names whose connections are passed through without TLS termination.
     passthroughs: Passthroughs,
+    /// The sites and streams with `listen`, by their names in logs.
+    limited: HashMap<Box<str>, Arc<Site>>,
+    /// Those of `limited` whose certificates may be ordered, by host.
+    ordering: Option<Box<Self>>,
+    /// The table of each listener. Empty if all listeners use this one.
+    listeners: Vec<ListenerSites>,
+    /// The streams, if this is the table of a listener that has any.
+    streams: Option<Box<Streams>>,
     /// The load balancers that are trusted to report a request's client address.
     pub(crate) load_balancers: LoadBalancers,
     /// The HTTP/3 advertisement of all sites.
@@ -75,6 +88,10 @@ pub struct Site {
     pub(crate) body_bytes: u64,
     /// The answers to ACME challenges, if the site's certificate comes from an ACME authority.
     pub(crate) challenges: Option<Arc<Challenges>>,
+    /// The configured addresses of the listeners that serve the site; empty if all do.
+    pub(crate) listen: Vec<SocketAddr>,
+    /// Set if this is a stream, whose connections are relayed to `upstream` without HTTP.
+    pub(crate) stream: Option<Arc<SiteStream>>,
 }
 
 /// Where a site's requests go.
@@ -102,13 +119,18 @@ impl Site {
             max_requests: None,
             body_bytes: u64::MAX,
             challenges: None,
+            listen: Vec::new(),
+            stream: None,
             requests: Arc::default(),
         }
     }
 
-    /// The site's name in logs, which is its first host.
+    /// The site's name in logs, which is its first host. That of a stream also has a port.
     pub fn name(&self) -> &str {
-        self.hosts.first().map_or("", HostPattern::as_str)
+        match &self.stream {
+            Some(stream) => &stream.options.name,
+            None => self.hosts.first().map_or("", HostPattern::as_str),
+        }
     }
 
     /// Whether one of the site's hosts matches `host`, which is in lower case.
@@ -158,14 +180,22 @@ impl Sites {
     /// one; the configuration has refused duplicates before.
     pub fn add(&mut self, site: Site) {
         let site = Arc::new(site);
+        if site.listen.is_empty() {
+            self.insert(&site);
+        } else {
+            self.limited.insert(site.name().into(), Arc::clone(&site));
+        }
+    }
+
+    fn insert(&mut self, site: &Arc<Site>) {
         for host in &site.hosts {
             if host.is_any() {
-                self.any = Some(Arc::clone(&site));
+                self.any = Some(Arc::clone(site));
                 continue;
             }
             match host.wildcard_suffix() {
-                Some(suffix) => self.wildcard.insert(suffix.into(), Arc::clone(&site)),
-                None => self.exact.insert(host.as_str().into(), Arc::clone(&site)),
+                Some(suffix) => self.wildcard.insert(suffix.into(), Arc::clone(site)),
+                None => self.exact.insert(host.as_str().into(), Arc::clone(site)),
             };
         }
     }
@@ -206,10 +236,12 @@ impl Sites {
     /// because the site would have made a different handshake. Otherwise clients could bypass a
     /// site's requirement for client certificates or a newer version of TLS.
     ///
-    /// Returns `None` also for names that are passed through: a browser with a connection for a
-    /// wildcard certificate would send their requests here.
+    /// Returns `None` also for the names of passthroughs and streams: a browser with a connection
+    /// for a wildcard certificate would send their requests here.
     pub(crate) fn for_request(&self, sni: Option<&str>, host: &str) -> Option<&Arc<Site>> {
-        if self.find_passthrough(host).is_some() {
+        if self.find_passthrough(host).is_some()
+            || (self.streams.is_some() && self.find_stream(host).is_some())
+        {
             return None;
         }
         let requested = self.find(host);
@@ -244,12 +276,16 @@ impl Sites {
     /// Returns the site of each host, in no particular order. A site with several hosts occurs
     /// several times.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Site>> {
-        self.exact.values().chain(self.wildcard.values()).chain(&self.any)
+        self.exact
+            .values()
+            .chain(self.wildcard.values())
+            .chain(&self.any)
+            .chain(self.limited.values())
     }
 
     /// Whether there are no sites.
     pub fn is_empty(&self) -> bool {
-        self.exact.is_empty() && self.wildcard.is_empty() && self.any.is_none()
+        self.iter().next().is_none()
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod handshake;
 mod sha256;
+mod streams;
 mod tickets;
 
 use std::collections::HashMap;
@@ -32,6 +33,9 @@ pub(crate) struct Tls {
     pub(crate) sites: Arc<Sites>,
     /// Indexed by [`TransportKind`].
     by_policy: HashMap<TlsPolicy, [Configs; 2]>,
+    /// The same for sites and streams with `listen`, by name. The server name alone does not
+    /// identify them, so each has configurations of its own.
+    by_name: HashMap<Box<str>, [Configs; 2]>,
     /// Protects QUIC Initial packets, before the site is known.
     quic_initial: Arc<QuicServerConfig>,
 }
@@ -72,20 +76,35 @@ impl Tls {
         tickets: &Arc<TicketKeys>,
     ) -> Result<Self, rustls::Error> {
         let mut by_policy = HashMap::new();
+        let mut by_name = HashMap::new();
         for site in sites.iter() {
-            if !by_policy.contains_key(&site.policy) {
-                let configs =
-                    Configs::new(&site.policy, Arc::clone(sites), tickets.ticketer(&site.policy))?;
+            if !site.listen.is_empty() {
+                let resolver = SniResolver::Site(Arc::clone(site));
+                let ticketer = tickets.ticketer_for(streams::ticket_context(site));
+                let mut configs = Configs::new(&site.policy, resolver, ticketer)?;
+                if let Some(stream) = &site.stream {
+                    configs = configs.with_alpn(&stream.options.alpn);
+                }
+                let quic = configs.for_quic();
+                by_name.insert(site.name().into(), [configs, quic]);
+            } else if !by_policy.contains_key(&site.policy) {
+                let resolver = SniResolver::Sites(Arc::clone(sites));
+                let configs = Configs::new(&site.policy, resolver, tickets.ticketer(&site.policy))?;
                 let quic = configs.for_quic();
                 by_policy.insert(site.policy.clone(), [configs, quic]);
             }
         }
         let policy = TlsPolicy::default();
-        let fallback =
-            Configs::new(&policy, Arc::default(), tickets.ticketer(&policy))?.server_order;
+        let resolver = SniResolver::Sites(Arc::default());
+        let fallback = Configs::new(&policy, resolver, tickets.ticketer(&policy))?.server_order;
         let quic_initial = QuicServerConfig::try_from(fallback)
             .map_err(|error| rustls::Error::General(error.to_string()))?;
-        Ok(Self { sites: Arc::clone(sites), by_policy, quic_initial: Arc::new(quic_initial) })
+        Ok(Self {
+            sites: Arc::clone(sites),
+            by_policy,
+            by_name,
+            quic_initial: Arc::new(quic_initial),
+        })
     }
 
     /// The configuration for a client of this site; `None` if the site is not one of
@@ -96,16 +115,19 @@ impl Tls {
         site: &Site,
         transport: TransportKind,
     ) -> Option<Arc<ServerConfig>> {
-        self.by_policy
-            .get(&site.policy)
-            .map(|configs| configs[transport as usize].for_client(hello))
+        let configs = if site.listen.is_empty() {
+            self.by_policy.get(&site.policy)
+        } else {
+            self.by_name.get(site.name())
+        };
+        configs.map(|configs| configs[transport as usize].for_client(hello))
     }
 }
 
 impl Configs {
     fn new(
         policy: &TlsPolicy,
-        sites: Arc<Sites>,
+        resolver: SniResolver,
         ticketer: Arc<dyn ProducesTickets>,
     ) -> Result<Self, rustls::Error> {
         // The key exchange groups begin with X25519MLKEM768 (feature `prefer-post-quantum`).
@@ -122,7 +144,7 @@ impl Configs {
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(policy.versions())?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(SniResolver { sites }));
+            .with_cert_resolver(Arc::new(resolver));
         // `http/1.0` is for clients that offer only the version of their request, such as curl 7.88
         // to 8.4 with `--http1.0`.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
@@ -140,14 +162,18 @@ impl Configs {
     }
 
     fn for_quic(&self) -> Self {
-        let with_h3 = |config: &ServerConfig| {
+        self.with_alpn(&["h3"])
+    }
+
+    fn with_alpn(&self, protocols: &[impl AsRef<[u8]>]) -> Self {
+        let replace = |config: &ServerConfig| {
             let mut config = config.clone();
-            config.alpn_protocols = vec![b"h3".to_vec()];
+            config.alpn_protocols = protocols.iter().map(|id| id.as_ref().to_vec()).collect();
             Arc::new(config)
         };
         Self {
-            server_order: with_h3(&self.server_order),
-            client_order: with_h3(&self.client_order),
+            server_order: replace(&self.server_order),
+            client_order: replace(&self.client_order),
         }
     }
 
@@ -174,13 +200,18 @@ impl Configs {
 
 /// Resolves the certificate by SNI. Clients with an unknown name never get here:
 /// [`Handshaker`](handshake::Handshaker) has already rejected them with the right alert.
-struct SniResolver {
-    sites: Arc<Sites>,
+enum SniResolver {
+    Sites(Arc<Sites>),
+    /// The site has been selected already.
+    Site(Arc<Site>),
 }
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let site = self.sites.for_sni(client_hello.server_name())?;
+        let site = match self {
+            Self::Sites(sites) => sites.for_sni(client_hello.server_name())?,
+            Self::Site(site) => site,
+        };
         if site.certificates.lookup().is_some() {
             // It was looked up before the handshake began.
             return signing::in_progress::current()?.certificate.clone();

@@ -26,6 +26,7 @@ mod metrics;
 mod no_response;
 mod pool;
 mod probe;
+mod relayed;
 mod resolve;
 mod send;
 mod server_pools;
@@ -64,6 +65,7 @@ pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};
 pub(crate) use login::is_connection_based;
 pub(crate) use probe::UpstreamProbe;
+pub(crate) use relayed::RelayedClient;
 pub(crate) use send::Outgoing;
 pub(crate) use stream::Stream;
 
@@ -437,6 +439,11 @@ fn record_failure(
     if failure.is_upstream_error() {
         pool.log_failure(failure, path);
     }
+    update_health(upstream, pool, failure, has_others);
+}
+
+/// Counts a failure against the address's health if appropriate, and logs an ejection.
+fn update_health(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, has_others: bool) {
     if !failure.affects_health() {
         return;
     }

@@ -6,6 +6,7 @@ mod datagrams;
 mod drain;
 pub(crate) mod listener;
 mod passthrough;
+mod stream;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -34,7 +35,7 @@ use crate::forward::reload::{Settings, SettingsSource};
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
 use crate::metrics::Metrics;
-use crate::observe::access_log::WorkerLog;
+use crate::observe::access_log::{RelayEntry, WorkerLog};
 use crate::observe::traces::{Exporters, Tracer};
 use crate::peers::connection::ClientConnection;
 use crate::quic::{self, Port};
@@ -326,6 +327,13 @@ impl Worker {
         }
     }
 
+    /// Logs a passthrough or stream connection that has closed.
+    fn record_relayed(&self, entry: &RelayEntry<'_>) {
+        // `Self::serving` may spawn tasks, which is impossible while the worker exits.
+        let settings = Rc::clone(&self.current.borrow().serving.settings);
+        settings.recorder.record_relayed(entry);
+    }
+
     /// Applies reloads even if no client connects or sends a request.
     async fn follow_reloads(self: Rc<Self>) {
         let mut generations = self.shared.generation.clone();
@@ -462,7 +470,9 @@ impl Worker {
         mut stop: Shutdown,
         drain_guard: mpsc::Sender<Infallible>,
     ) {
-        let listener_info = ListenerInfo::new(kind, &listener);
+        // This has succeeded before, when the socket was added.
+        let Ok(address) = listener.local_addr() else { return };
+        let listener_info = ListenerInfo::new(kind, address, &listener);
         loop {
             let accepted = tokio::select! {
                 biased;

@@ -16,7 +16,7 @@ use super::site::AcmeSite;
 use super::site_key;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
-use crate::config::{AcmeSettings, CertificateSource, Config, SiteSettings};
+use crate::config::{AcmeSettings, CertificateSource, ChallengeKind, Config, SiteSettings};
 use crate::file_io;
 use crate::signing::CertificateKeys;
 use crate::signing::keys::KeySource;
@@ -63,13 +63,31 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
     {
         warnings.push(format!("acme.state-dir: certificates can't be stored: {reason}"));
     }
-    let acme_sites = config.sites.iter().filter(|site| site.cert.is_acme());
-    warnings.extend(acme_sites.filter_map(|site| last_failure(settings, site)));
+    warnings.extend(config.acme_sites().iter().filter_map(|site| last_failure(settings, site)));
+    warnings.extend(config.sites.iter().filter_map(|site| unreachable_stream(config, site)));
     match probe(settings) {
         Ok(directory) => warnings.extend(unmet_requirements(config, &directory)),
         Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
     warnings
+}
+
+/// Returns a warning if the CA can't validate a stream's names, because it does not connect to the
+/// stream's port.
+fn unreachable_stream(config: &Config, site: &SiteSettings) -> Option<String> {
+    let is_ordered = site.stream.is_some() && config.may_order(site);
+    let (port, key) = match is_ordered.then(|| site.acme.apply(&config.acme).challenge)? {
+        ChallengeKind::TlsAlpn01 => (443, "listen"),
+        ChallengeKind::Http01 => (80, "redirect-listen"),
+        ChallengeKind::Dns01 => return None,
+    };
+    config.listeners().all(|(address, _)| address.port() != port).then(|| {
+        format!(
+            "acme: {}: the CA validates a stream's names on port {port}, not on the stream's: \
+             add that port to proxy.{key}, forward it there, or use challenge = \"dns-01\"",
+            site.name()
+        )
+    })
 }
 
 /// Returns a warning if the last order of a site with `cert = "acme"` has failed.
@@ -148,7 +166,7 @@ fn check_keys(
     if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined()) {
         warnings.push(AccountKey::imported_or_extractable_warning(&settings.account_key));
     }
-    for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
+    for site in &config.acme_sites() {
         let file = settings.certificate_file(site);
         let Some(site) = AcmeSite::new(&site.host, &site.acme, &file) else { continue };
         let label = site.key_label(settings)?;

@@ -203,7 +203,7 @@ impl Readiness {
         let before = sites.range::<str, _>((Bound::Unbounded, Bound::Excluded(&**cursor)));
         after.chain(before).flat_map(move |(name, certificates)| {
             let site =
-                generation.sites.find(name).filter(|_| accepts_clients(generation, name, now));
+                generation.sites.named(name).filter(|_| accepts_clients(generation, name, now));
             let hosts = site.map_or(0, |site| site.hosts.len());
             let usable = certificates.served.iter().filter(move |served| {
                 served.name_problems.len() < hosts
@@ -289,7 +289,8 @@ fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
 
 /// Whether a site has the files that its handshakes need, and accepts any client.
 fn accepts_clients(generation: &Generation, name: &str, now: OffsetDateTime) -> bool {
-    let clients = generation.sites.find(name).and_then(|it| it.policy.client_certificates.as_ref());
+    let clients =
+        generation.sites.named(name).and_then(|it| it.policy.client_certificates.as_ref());
     !generation.site_certificates.get(name).is_some_and(SiteCertificates::lacks_file)
         && !clients.is_some_and(|clients| clients.rejects_all(now))
 }

@@ -140,7 +140,8 @@ fn error_report(name: &str, errors: Vec<String>) -> Option<SiteReport> {
 }
 
 fn hosts(site: &SiteSettings) -> String {
-    let hosts: Vec<_> = site.host.iter().map(HostPattern::as_str).collect();
+    let others = site.host.iter().skip(1).map(HostPattern::as_str);
+    let hosts: Vec<_> = [site.name()].into_iter().chain(others).collect();
     hosts.join(", ")
 }
 

@@ -150,8 +150,9 @@ impl Error {
 /// process is killed with SIGKILL.
 pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Error> {
     let engine = ChosenEngine::find(options.kill.or(options.freeze).unwrap_or(0), &config.hsm)?;
-    let address = address_of(&config.proxy.listen)?;
     let site = site(options.site.as_deref(), &config.sites)?;
+    let listeners = config.proxy.listen.iter().copied().filter(|it| site.listens_on(*it));
+    let address = address_of(&listeners.collect::<Vec<_>>())?;
     let load = Load {
         target: target(address, config, site)?,
         extent: LoadLimit::Duration(options.around),
@@ -252,6 +253,8 @@ fn host(site: &SiteSettings) -> Option<&str> {
     site.host
         .iter()
         .find(|host| host.wildcard_suffix().is_none() && !host.is_any())
+        // The drill sends HTTP requests.
+        .filter(|_| site.stream.is_none())
         .map(HostPattern::as_str)
 }
 

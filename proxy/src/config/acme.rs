@@ -3,6 +3,7 @@
 mod dns;
 mod site;
 
+use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -281,10 +282,10 @@ impl Default for AcmeSettings {
 }
 
 impl AcmeSettings {
-    /// Returns the path of a site's certificate, named after the site's first host. Hosts are
-    /// unique among sites and can't contain path separators.
+    /// Returns the path of a site's certificate, named after the site's first host, which can't
+    /// contain path separators. Streams with that first host share the file.
     pub(crate) fn certificate_file(&self, site: &SiteSettings) -> PathBuf {
-        self.state_dir.join(format!("{}.pem", site.name().replacen('*', "_", 1)))
+        self.state_dir.join(format!("{}.pem", site.first_host().replacen('*', "_", 1)))
     }
 
     /// Whether a method for creating DNS records is configured.
@@ -371,6 +372,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         let message = "a site's acme keys need cert = \"acme\" or \"cluster\"";
         return Err(Violation::at_table("site", index, message));
     }
+    let orders = config.acme_sites();
+    let orders: HashMap<_, _> = orders.iter().map(|order| (order.first_host(), order)).collect();
     for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site))
     {
         let site_error = |reason: String| Err(Violation::at_table("site", index, reason));
@@ -392,8 +395,14 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                     .to_owned(),
             );
         }
-        if !site.cert.is_acme() {
+        let Some(order) = orders.get(site.first_host()).filter(|_| site.cert.is_acme()) else {
             continue;
+        };
+        if order.acme != site.acme {
+            return site_error(format!(
+                "this stream shares the certificate of {}, so both need the same acme keys",
+                order.name()
+            ));
         }
         let wildcard = site.host.iter().find(|host| host.wildcard_suffix().is_some());
         if let Some(wildcard) = wildcard.filter(|_| !settings.can_update_dns()) {
@@ -402,7 +411,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                  set acme.dns-tsig-key or acme.dns-program, or list the hosts individually"
             ));
         }
-        if site.host.len() > hsm_certs::ServerNames::MAX {
+        if order.host.len() > hsm_certs::ServerNames::MAX {
             return site_error(format!(
                 "cert = \"acme\" allows at most {} hosts per site",
                 hsm_certs::ServerNames::MAX

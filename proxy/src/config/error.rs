@@ -117,7 +117,7 @@ fn unknown_key_hint(message: &str) -> Option<String> {
 
 /// Returns the table that accepts `key`.
 fn table_with(key: &str) -> Option<&'static str> {
-    const TABLES: [&str; 13] = [
+    const TABLES: [&str; 14] = [
         "[proxy]",
         "[hsm]",
         "[tls]",
@@ -130,6 +130,7 @@ fn table_with(key: &str) -> Option<&'static str> {
         "[[route]]",
         "[[upstream]]",
         "[[passthrough]]",
+        "[[stream]]",
         "[site-defaults]",
     ];
     TABLES.into_iter().find(|table| {
@@ -144,7 +145,7 @@ fn table_with(key: &str) -> Option<&'static str> {
 fn array_of_tables_hint(text: &str, value: &Range<usize>) -> Option<String> {
     let line = text.get(..value.start)?.rfind('\n').map_or(0, |newline| newline + 1);
     let key = text[line..].trim_start_matches(['[', ' ']).split([']', ' ', '=', '.']).next()?;
-    let is_array_of_tables = ["site", "route", "upstream", "passthrough"].contains(&key);
+    let is_array_of_tables = ["site", "route", "upstream", "passthrough", "stream"].contains(&key);
     // `site` is also a key of routes, so the error must be in the top-level value.
     let document = DeTable::parse(text).ok().filter(|_| is_array_of_tables)?;
     let found = document.get_ref().get(key)?;

@@ -94,8 +94,14 @@ impl<'de> Deserialize<'de> for PassthroughTarget {
 /// Checks that each host belongs to one site or passthrough only.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut seen = HashMap::new();
-    let from_sites = config.sites.iter().flat_map(|site| &site.host);
-    seen.extend(from_sites.map(|host| (host, "a [[site]]".to_owned())));
+    for site in &config.sites {
+        let owner = match site.stream {
+            None => "a [[site]]",
+            Some(_) if config.proxy.listen.iter().any(|it| site.listens_on(*it)) => "a [[stream]]",
+            Some(_) => continue,
+        };
+        seen.extend(site.host.iter().map(|host| (host, owner.to_owned())));
+    }
     for (index, passthrough) in config.passthroughs.iter().enumerate() {
         for host in &passthrough.host {
             if let Some(owner) = seen.insert(host, format!("passthrough {}", index + 1)) {

@@ -351,7 +351,7 @@ impl From<RouteSettings> for RouteRule {
 /// Checks constraints between routes and sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut owners = HashMap::new();
-    for (index, site) in config.sites.iter().enumerate() {
+    for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| site.stream.is_none()) {
         owners.extend(site.host.iter().map(|host| (host, index)));
     }
     let sites: Vec<_> = config.sites.iter().map(SiteSettings::for_routes).collect();

@@ -1,5 +1,6 @@
 //! The `[[site]]` tables.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use super::host::{self, HostPattern};
 use super::network::Network;
 use super::rate::Rate;
 use super::static_files::{self, Fallback};
+use super::stream::StreamOptions;
 use super::template::Template;
 use super::tls::{ClientAuth, MinTls};
 use super::units;
@@ -35,6 +37,10 @@ pub struct SiteSettings {
     /// PEM file of the certificate chain, leaf first; an array of files for several key types; or
     /// "acme".
     pub cert: CertificateSource,
+    /// The addresses of `[proxy]` that serve this site. Defaults to all of them.
+    #[serde(default)]
+    #[schemars(with = "Vec<String>")]
+    pub listen: Vec<SocketAddr>,
     /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
     #[serde(default)]
     pub acme: SiteAcmeSettings,
@@ -160,6 +166,9 @@ pub struct SiteSettings {
     /// Whether this site is the `tls.default-site`.
     #[serde(skip)]
     pub is_default: bool,
+    /// The further settings of a `[[stream]]`. `None` for a `[[site]]`.
+    #[serde(skip)]
+    pub stream: Option<Box<StreamOptions>>,
 }
 
 /// The settings that keep requests from their destination. Paths are checked more strictly if the
@@ -182,9 +191,18 @@ impl SiteSettings {
         Self { host, cert: CertificateSource::Files(cert), to, ..DEFAULTS.clone() }
     }
 
-    /// Returns the name used in logs, which is the first host.
+    /// Returns the name used in logs: the first host, with a port if this is a stream.
     pub(crate) fn name(&self) -> &str {
+        self.stream.as_ref().map_or_else(|| self.first_host(), |stream| &stream.name)
+    }
+
+    pub(crate) fn first_host(&self) -> &str {
         self.host.first().map_or("", HostPattern::as_str)
+    }
+
+    /// Whether `listen` includes this address, or is not set.
+    pub(crate) fn listens_on(&self, address: SocketAddr) -> bool {
+        self.listen.is_empty() || self.listen.contains(&address)
     }
 
     pub(crate) fn restrictions(&self) -> Restrictions {
@@ -240,7 +258,7 @@ fn default_true() -> bool {
 }
 
 /// Rejects an empty list, which looks like "nobody" but would admit everybody.
-fn client_names<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<String>, D::Error> {
+pub(super) fn client_names<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<String>, D::Error> {
     let names = Vec::<String>::deserialize(source)?;
     let reason = if names.is_empty() {
         "name at least one client, or leave the key out to accept all names"

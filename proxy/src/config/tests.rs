@@ -425,7 +425,8 @@ fn the_manual_lists_exactly_the_keys_that_exist() {
         documented_keys().into_iter().map(|(section, key)| format!("{section}.{key}")).collect();
     let mut existing = BTreeSet::new();
     for section in keys_of("", "") {
-        let is_list = matches!(section.as_str(), "site" | "route" | "upstream" | "passthrough");
+        let is_list =
+            matches!(section.as_str(), "site" | "route" | "upstream" | "passthrough" | "stream");
         let table = if is_list { format!("[[{section}]]") } else { format!("[{section}]") };
         existing.extend(keys_of(&format!("{section}."), &table));
     }

@@ -240,7 +240,8 @@ impl UpstreamSettings {
             && (self.tls_ca.is_some() || self.tls_name.is_some() || self.client_cert.is_some())
         {
             return Some(format!(
-                "upstream {name}: tls-ca, tls-name and client-cert require https:// servers"
+                "upstream {name}: tls-ca, tls-name and client-cert require https:// servers, \
+                 or tls:// for a stream"
             ));
         }
         if self.health_status.is_some() && !matches!(self.health_check, Some(HealthCheck::Http(_)))

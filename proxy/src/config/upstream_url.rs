@@ -11,7 +11,8 @@ use serde::{Deserialize, Deserializer};
 
 /// An upstream server: `http://host[:port]`, `https://…` (negotiates HTTP/2 or HTTP/1.1),
 /// `https+http1://…`, `https+http2://…`, `h2c://…` (HTTP/2 without TLS) or `unix:/path` of a
-/// socket. The URL has no request path: requests keep their own.
+/// socket; for streams, `tcp://host:port` or `tls://host:port`. The URL has no request path:
+/// requests keep their own.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct UpstreamUrl {
@@ -23,9 +24,10 @@ pub struct UpstreamUrl {
 /// The protocol that an upstream's servers speak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum UpstreamScheme {
-    /// HTTP/1.1.
+    /// HTTP/1.1, or a stream without TLS.
     Http,
-    /// HTTP/2 or HTTP/1.1 over TLS. ALPN negotiates the version, unless the URL names one.
+    /// HTTP/2 or HTTP/1.1 over TLS, or a stream over TLS. ALPN negotiates the version, unless the
+    /// URL names one.
     Https,
     /// HTTP/2 without TLS, with prior knowledge (RFC 9113, section 3.3).
     H2c,
@@ -38,6 +40,8 @@ pub(crate) enum UpstreamProtocol {
     Http2,
     /// HTTP/2 if the server selects it in the TLS handshake, otherwise HTTP/1.1.
     Negotiated,
+    /// No HTTP: the server gets the bytes of a stream.
+    Opaque,
 }
 
 /// Where an upstream listens.
@@ -157,6 +161,8 @@ impl FromStr for UpstreamUrl {
             Some("https+http1") => (UpstreamScheme::Https, UpstreamProtocol::Http1, 443),
             Some("https+http2") => (UpstreamScheme::Https, UpstreamProtocol::Http2, 443),
             Some("h2c") => (UpstreamScheme::H2c, UpstreamProtocol::Http2, 80),
+            Some("tcp") => (UpstreamScheme::Http, UpstreamProtocol::Opaque, 0),
+            Some("tls") => (UpstreamScheme::Https, UpstreamProtocol::Opaque, 0),
             Some(other) if other.starts_with("https+") => {
                 return Err(invalid("write https+http1:// or https+http2:// to choose a protocol"));
             }
@@ -174,6 +180,10 @@ impl fmt::Display for UpstreamUrl {
             _ => "://",
         };
         match &self.address {
+            UpstreamAddress::Tcp { authority, .. } if self.protocol == UpstreamProtocol::Opaque => {
+                let scheme = if self.scheme == UpstreamScheme::Https { "tls" } else { "tcp" };
+                write!(f, "{scheme}://{authority}")
+            }
             UpstreamAddress::Tcp { authority, .. } => {
                 write!(f, "{}{separator}{authority}", self.scheme)
             }
@@ -212,6 +222,8 @@ mod tests {
             ("https://backend", "backend", 443),
             ("https+http1://backend", "backend", 443),
             ("https+http2://backend:8443", "backend:8443", 8443),
+            ("tcp://backend:143", "backend:143", 143),
+            ("tls://backend:993", "backend:993", 993),
             ("h2c://backend:50051", "backend:50051", 50051),
         ] {
             let url: UpstreamUrl = text.parse().unwrap();

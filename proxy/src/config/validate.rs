@@ -48,7 +48,7 @@ fn client_certificates(config: &Config) -> Result<(), Violation> {
 fn listeners(config: &Config) -> Result<(), Violation> {
     let proxy = &config.proxy;
     let proxy_error = |key, message: String| Err(Violation::at_key("proxy", key, message));
-    if proxy.listen.is_empty() {
+    if proxy.listen.is_empty() && config.sites.iter().all(|site| site.stream.is_none()) {
         return proxy_error(
             "listen",
             "proxy.listen is empty: name at least one address, like \"[::]:443\"".to_owned(),
@@ -80,7 +80,7 @@ fn listeners(config: &Config) -> Result<(), Violation> {
 
 fn hosts(config: &Config) -> Result<(), Violation> {
     let mut seen = HashMap::new();
-    for (index, site) in config.sites.iter().enumerate() {
+    for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| site.stream.is_none()) {
         for host in &site.host {
             if let Some(before) = seen.insert(host, index) {
                 let owner = if before == index {
@@ -155,7 +155,8 @@ fn directories(config: &Config) -> Result<(), Violation> {
 
 fn default_site(config: &Config) -> Result<(), Violation> {
     let Some(name) = &config.tls.default_site else { return Ok(()) };
-    let reason = match config.sites.iter().find(|site| site.host.contains(name)) {
+    let mut sites = config.sites.iter().filter(|site| site.stream.is_none());
+    let reason = match sites.find(|site| site.host.contains(name)) {
         Some(site) if site.cert.is_looked_up() => {
             "whose certificates are in a directory or in the cluster, so it has no single \
              certificate"

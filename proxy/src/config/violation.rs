@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use toml::Spanned;
-use toml::de::DeTable;
+use toml::de::{DeTable, DeValue};
 
 use super::ConfigError;
 
@@ -47,10 +47,15 @@ impl Violation {
 
     fn span(&self, text: &str) -> Option<Range<usize>> {
         let file = DeTable::parse(text).ok()?;
-        let table = file.get_ref().get(self.table)?.get_ref();
+        let table = |name: &str| file.get_ref().get(name).map(Spanned::get_ref);
+        let sites = table("site").and_then(DeValue::as_array).map_or(0, |sites| sites.len());
         match self.location {
-            Location::Key(key) => table.get(key),
-            Location::Table(index) => table.get(index),
+            Location::Key(key) => table(self.table)?.get(key),
+            // The streams follow the sites in `Config::sites`.
+            Location::Table(index) if self.table == "site" && index >= sites => {
+                table("stream")?.get(index - sites)
+            }
+            Location::Table(index) => table(self.table)?.get(index),
         }
         .map(Spanned::span)
     }

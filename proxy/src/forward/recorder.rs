@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 
 use crate::http::body::AbortReason;
 use crate::metrics::{Metrics, SiteRequests};
-use crate::observe::access_log::{Entry, PassthroughEntry, WorkerLog};
+use crate::observe::access_log::{Entry, RelayEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
 use crate::observe::upstream_record::UpstreamRecord;
@@ -104,10 +104,10 @@ impl Recorder {
         self.tracer.as_ref()?.handshake(record)
     }
 
-    /// Logs a passthrough connection after it has closed.
-    pub(crate) fn record_passthrough(&self, entry: &PassthroughEntry<'_>) {
+    /// Logs a passthrough or stream connection after it has closed.
+    pub(crate) fn record_relayed(&self, entry: &RelayEntry<'_>) {
         if let Some(access_log) = &self.access_log {
-            access_log.write_passthrough(entry);
+            access_log.write_relayed(entry);
         }
     }
 

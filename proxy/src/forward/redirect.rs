@@ -1,5 +1,7 @@
 //! The listener for plain HTTP. It redirects clients to the same URL over HTTPS.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode, Uri};
@@ -10,9 +12,11 @@ use super::response_body::Source;
 use super::target::{Target, origin_form};
 use super::{Client, Forwarder};
 use crate::challenges::HTTP_01_PATH;
+use crate::config::HostPattern;
 use crate::http::body::ClientBody;
 use crate::http::headers;
 use crate::http::respond::ForwardError;
+use crate::sites::Site;
 
 /// Answers a request that came over plain HTTP. Requests for unknown hosts are refused.
 pub(super) fn redirect(
@@ -24,7 +28,10 @@ pub(super) fn redirect(
     let (parts, body) = request.into_parts();
     headers::check_framing(&parts.headers)?;
     let target = Target::from_request(&parts)?;
-    let site = &client.site_for(target.host)?;
+    let site = &match limited_acme_site(client, target.host, parts.uri.path()) {
+        Some(site) => site,
+        None => client.site_for(target.host)?,
+    };
     record.set_site(site);
     let Forwarder { clients, limits, .. } = &*client.forwarder;
     clients
@@ -69,6 +76,15 @@ pub(super) fn redirect(
         response.headers_mut().insert(http::header::CONNECTION, HeaderValue::from_static("close"));
     }
     Ok(response.map(Source::local))
+}
+
+/// Returns the stream or the site of other listeners whose HTTP-01 challenge this request is for.
+fn limited_acme_site(client: &Client, host: &str, path: &str) -> Option<Arc<Site>> {
+    let settings = client.settings.upgrade().filter(|_| path.starts_with(HTTP_01_PATH))?;
+    let site = settings.sites.limited_acme_site(host)?;
+    // The host `*` must not take the challenges of names that another client orders.
+    let is_any = site.hosts.iter().any(HostPattern::is_any);
+    (!is_any || client.site_for(host).is_err()).then(|| Arc::clone(site))
 }
 
 fn location(host: &str, port: u16, uri: Uri) -> String {

@@ -1,17 +1,29 @@
 //! Copies opaque bytes between a client and a server.
+//!
+//! All connections of a worker read into one buffer. A connection allocates only for the bytes that
+//! its receiver does not accept at once, and reads no more until they are sent.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::shutdown::Shutdown;
 
-/// The size of the buffer for each direction.
-const BUFFER_SIZE: usize = 16 * 1024;
+/// The most that is read at once, and so the most that a direction holds for a slow receiver.
+const BUFFER_SIZE: usize = 128 * 1024;
+
+/// The age from which a connection counts as long-lived.
+const LONG_LIVED: Duration = Duration::from_secs(30);
+
+thread_local! {
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER_SIZE].into());
+}
 
 /// How many bytes were sent in each direction.
 #[derive(Debug, Default)]
@@ -31,65 +43,200 @@ pub(crate) struct RelayTimeouts {
 }
 
 /// Copies bytes in both directions until both sides have closed. If one side only finishes sending,
-/// it still gets the rest from the other.
+/// it still gets the rest from the other. A side is shut down only if the other has ended cleanly.
 ///
 /// # Errors
 ///
 /// The first I/O error; `TimedOut` if a time limit was reached.
 pub(crate) async fn relay(
-    client: impl AsyncRead + AsyncWrite,
-    server: impl AsyncRead + AsyncWrite,
+    mut client: impl AsyncRead + AsyncWrite + Unpin,
+    mut server: impl AsyncRead + AsyncWrite + Unpin,
     timeouts: RelayTimeouts,
     transferred: &Transferred,
 ) -> io::Result<()> {
-    let RelayTimeouts { idle, drain, mut shutdown } = timeouts;
-    let (from_client, to_client) = tokio::io::split(client);
-    let (from_server, to_server) = tokio::io::split(server);
-    let last_transfer = Cell::new(Instant::now());
-    let mut copying = pin!(async {
-        tokio::try_join!(
-            copy(from_client, to_server, &last_transfer, &transferred.from_client),
-            copy(from_server, to_client, &last_transfer, &transferred.to_client)
-        )
-    });
-    let mut timer = pin!(sleep_until(last_transfer.get() + idle));
+    relay_with(&mut client, &mut server, timeouts, transferred, |_, _| {}).await
+}
+
+/// Like [`relay`], and calls `on_long_lived` once if the connection lasts, for work that short
+/// connections can skip.
+pub(crate) async fn relay_with<C, S>(
+    client: &mut C,
+    server: &mut S,
+    RelayTimeouts { idle, drain, shutdown }: RelayTimeouts,
+    transferred: &Transferred,
+    on_long_lived: impl FnOnce(&mut C, &mut S),
+) -> io::Result<()>
+where
+    C: AsyncRead + AsyncWrite + Unpin,
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let mut directions = Directions::default();
+    let mut on_long_lived = Some(on_long_lived);
+    let mut last_transfer = Instant::now();
+    // A transfer does not reset the timer. Instead, the timer is extended when it fires.
+    let mut timer = pin!(sleep_until(last_transfer + idle.min(LONG_LIVED)));
     let mut drain_deadline = pin!(async {
-        shutdown.requested().await;
+        shutdown.requested_in_task().await;
         sleep(drain).await;
     });
-    loop {
-        tokio::select! {
-            biased;
-            result = copying.as_mut() => return result.map(|_| ()),
-            () = timer.as_mut() => {
-                let deadline = last_transfer.get() + idle;
-                if deadline <= Instant::now() {
-                    return Err(io::ErrorKind::TimedOut.into());
-                }
-                timer.as_mut().reset(deadline);
-            }
-            () = drain_deadline.as_mut() => return Err(io::ErrorKind::TimedOut.into()),
+    poll_fn(|cx| {
+        let total = || transferred.from_client.get() + transferred.to_client.get();
+        let before = (total(), directions.ended());
+        let polled = BUFFER
+            .with_borrow_mut(|buffer| directions.poll(cx, client, server, buffer, transferred));
+        if polled.is_ready() {
+            return polled;
         }
+        if (total(), directions.ended()) != before {
+            last_transfer = Instant::now();
+        }
+        while timer.as_mut().poll(cx).is_ready() {
+            let deadline = last_transfer + idle;
+            if deadline <= Instant::now() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            timer.as_mut().reset(deadline);
+            if let Some(on_long_lived) = on_long_lived.take() {
+                on_long_lived(client, server);
+            }
+        }
+        drain_deadline.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+    })
+    .await
+}
+
+/// The state of both directions.
+#[derive(Default)]
+struct Directions {
+    from_client: Direction,
+    to_client: Direction,
+    /// The first error of a write. The other direction continues, because a side may send its last
+    /// bytes and close without reading everything.
+    write_error: Option<io::Error>,
+}
+
+impl Directions {
+    fn ended(&self) -> [bool; 2] {
+        [&self.from_client, &self.to_client].map(|direction| direction.state == State::Ended)
+    }
+
+    /// Advances the directions in turn, so that neither can use up the task's budget.
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        server: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        buffer: &mut [u8],
+        transferred: &Transferred,
+    ) -> Poll<io::Result<()>> {
+        let Transferred { from_client, to_client } = transferred;
+        let error = &mut self.write_error;
+        let mut is_sending = true;
+        let mut is_receiving = true;
+        while is_sending || is_receiving {
+            is_sending = is_sending
+                && self
+                    .from_client
+                    .step(cx, client, server, buffer, from_client, error)?
+                    .is_ready();
+            is_receiving = is_receiving
+                && self.to_client.step(cx, server, client, buffer, to_client, error)?.is_ready();
+        }
+        if self.ended() != [true; 2] {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.write_error.take().map_or(Ok(()), Err))
     }
 }
 
-/// Copies until `from` ends, and then closes this direction only.
-async fn copy(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    last_transfer: &Cell<Instant>,
-    transferred: &Cell<u64>,
-) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_SIZE];
-    loop {
-        let count = from.read(&mut buffer).await?;
-        last_transfer.set(Instant::now());
-        if count == 0 {
-            return to.shutdown().await;
+#[derive(Default)]
+struct Direction {
+    state: State,
+    /// The bytes that were read and not yet written are `backlog[written..]`.
+    backlog: Vec<u8>,
+    written: usize,
+}
+
+#[derive(Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Reading,
+    Writing,
+    Closing,
+    Ended,
+}
+
+impl Direction {
+    /// Takes one step. Returns `Pending` if it is blocked or has ended, and an error if a read
+    /// fails.
+    fn step(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut (impl AsyncRead + Unpin),
+        to: &mut (impl AsyncWrite + Unpin),
+        buffer: &mut [u8],
+        transferred: &Cell<u64>,
+        write_error: &mut Option<io::Error>,
+    ) -> Poll<io::Result<()>> {
+        let sent = match self.state {
+            State::Reading => {
+                let mut buffer = ReadBuf::new(buffer);
+                ready!(Pin::new(from).poll_read(cx, &mut buffer))?;
+                let mut bytes = buffer.filled();
+                if bytes.is_empty() {
+                    // A socket reports a reset only once. If a write has got it, reads see a normal
+                    // end. But `EPIPE` means that the peer had closed before the reset.
+                    let is_clean = write_error
+                        .as_ref()
+                        .is_none_or(|error| error.kind() == io::ErrorKind::BrokenPipe);
+                    self.state = if is_clean { State::Closing } else { State::Ended };
+                    return Poll::Ready(Ok(()));
+                }
+                let sent = poll_send(cx, to, &mut bytes, transferred);
+                if sent.is_pending() {
+                    *self = Self { state: State::Writing, backlog: bytes.to_vec(), written: 0 };
+                }
+                ready!(sent)
+            }
+            State::Writing => {
+                let mut bytes = &self.backlog[self.written..];
+                let sent = poll_send(cx, to, &mut bytes, transferred);
+                self.written = self.backlog.len() - bytes.len();
+                let sent = ready!(sent);
+                *self = Self::default();
+                sent
+            }
+            State::Closing => {
+                // A peer that has closed completely has lost nothing. Otherwise the other
+                // direction reports the failure.
+                let _ = ready!(Pin::new(to).poll_shutdown(cx));
+                self.state = State::Ended;
+                Ok(())
+            }
+            State::Ended => return Poll::Pending,
+        };
+        if let Err(error) = sent {
+            write_error.get_or_insert(error);
+            self.state = State::Ended;
         }
-        to.write_all(&buffer[..count]).await?;
-        to.flush().await?;
-        transferred.set(transferred.get() + count as u64);
-        last_transfer.set(Instant::now());
+        Poll::Ready(Ok(()))
     }
+}
+
+/// Writes and flushes `bytes`, and advances them past what was written.
+fn poll_send(
+    cx: &mut Context<'_>,
+    to: &mut (impl AsyncWrite + Unpin),
+    bytes: &mut &[u8],
+    transferred: &Cell<u64>,
+) -> Poll<io::Result<()>> {
+    while !bytes.is_empty() {
+        let written = ready!(Pin::new(&mut *to).poll_write(cx, bytes))?;
+        if written == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+        transferred.set(transferred.get() + written as u64);
+        *bytes = &bytes[written..];
+    }
+    Pin::new(to).poll_flush(cx)
 }

@@ -88,6 +88,7 @@ impl ReloadTracker {
         sites: &Sites,
     ) -> (ReloadStatus, Option<ClientIdentity>) {
         const REVOKED: (ReloadStatus, Option<ClientIdentity>) = (ReloadStatus::Revoked, None);
+        let sites = sites.on(connection.listener);
         let sni = connection.sni.as_deref();
         let has_lost_site = sni.is_some_and(|name| {
             sites.find_passthrough(name).is_some()

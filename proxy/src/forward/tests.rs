@@ -109,6 +109,7 @@ pub(crate) fn connection_from(remote: &str, protocol: Protocol) -> ClientConnect
     ClientConnection {
         remote: remote.parse().unwrap(),
         local: "127.0.0.1:443".parse().unwrap(),
+        listener: "127.0.0.1:443".parse().unwrap(),
         protocol,
         sni: Some("example.org".into()),
         handshake: Handshake {

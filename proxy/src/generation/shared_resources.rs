@@ -28,6 +28,7 @@ use crate::signing::Side;
 use crate::signing::keys::KeySource;
 use crate::sites::build::SiteBuilder;
 use crate::sites::handler::Handler;
+use crate::sites::listeners::SiteStream;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites, Upstream};
@@ -188,6 +189,7 @@ impl SharedResources {
             sites.set_default(host);
         }
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
+        sites.assign_listeners(config, loader.previous.map(|previous| &*previous.sites));
         sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
         sites.alt_svc = AltSvc::from_settings(&config.proxy);
         sites.generation_guard = Some(GenerationGuard::new(&self.metrics));
@@ -249,7 +251,7 @@ impl SharedResources {
         let name = settings.name();
         let mut site =
             Site::new(settings.host.clone(), certificates, Upstream::Http(ServerGroup::empty()));
-        let previous = loader.previous.and_then(|previous| previous.sites.find(name));
+        let previous = loader.previous.and_then(|previous| previous.sites.named(name));
         let builder = SiteBuilder {
             config,
             rules: &rules,
@@ -278,6 +280,10 @@ impl SharedResources {
         built.map_err(|error| site_error(Box::new(error)))?;
         site.requests = self.metrics.requests.for_site(name);
         site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
+        site.listen.clone_from(&settings.listen);
+        site.stream = settings.stream.as_deref().cloned().map(|options| {
+            Arc::new(SiteStream { options, counters: self.metrics.streams.for_stream(name) })
+        });
         Ok((site, staple))
     }
 
@@ -298,7 +304,9 @@ impl SharedResources {
 
     fn handler(&self, settings: &SiteSettings) -> Option<&Handler> {
         let serves = |host: &str| settings.host.iter().any(|pattern| pattern.as_str() == host);
-        self.handlers.iter().find(|(host, _)| serves(host)).map(|(_, handler)| handler)
+        let found =
+            self.handlers.iter().find(|(host, _)| settings.stream.is_none() && serves(host));
+        found.map(|(_, handler)| handler)
     }
 }
 

@@ -28,6 +28,8 @@ labels! {
         NoSignature = "no-signature",
         /// No fiber stack could be allocated.
         NoStack = "no-stack",
+        /// A stream's `allow` or `deny` refused the client.
+        Denied = "denied",
     }
 }
 

@@ -37,16 +37,20 @@ pub(crate) struct SiteRequests {
 
 const CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "client-gone"];
 
+/// Returns the counters of a site or stream, and adds them if they are new.
+pub(super) fn counters_for<T: Default>(
+    by_site: &Mutex<BTreeMap<Box<str>, Arc<T>>>,
+    site: &str,
+) -> Arc<T> {
+    let mut by_site = by_site.lock().unwrap_or_else(PoisonError::into_inner);
+    let has_series = by_site.len() < MAX_SITES || by_site.contains_key(site);
+    Arc::clone(by_site.entry(if has_series { site } else { OTHER_SITES }.into()).or_default())
+}
+
 impl Requests {
     /// Returns a site's counters, which persist across reloads.
     pub(crate) fn for_site(&self, site: &str) -> Arc<SiteRequests> {
-        let mut by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
-        let label = if by_site.len() < MAX_SITES || by_site.contains_key(site) {
-            site
-        } else {
-            OTHER_SITES
-        };
-        Arc::clone(by_site.entry(label.into()).or_default())
+        counters_for(&self.by_site, site)
     }
 
     /// Returns the total number of requests and of 5xx responses, including requests that match no

@@ -20,7 +20,7 @@ use crate::config::{LogFormat, LogSettings};
 use crate::metrics::{LogLine, LogLines};
 use crate::observe::delayed_flush::flush_after_delay;
 
-pub(crate) use format::{Entry, PassthroughEntry};
+pub(crate) use format::{Entry, RelayEntry, RelayKind};
 
 use local_time::LocalTime;
 use writer::{Destination, Message, Writer};
@@ -169,11 +169,11 @@ impl WorkerLog {
         });
     }
 
-    /// Logs a passthrough connection.
-    pub(crate) fn write_passthrough(&self, entry: &PassthroughEntry<'_>) {
+    /// Logs a passthrough or stream connection.
+    pub(crate) fn write_relayed(&self, entry: &RelayEntry<'_>) {
         let received =
             self.log.zone.as_ref().map_or(entry.received, |zone| zone.convert(entry.received));
-        let entry = PassthroughEntry { received, ..*entry };
+        let entry = RelayEntry { received, ..*entry };
         self.line(|line| match self.log.settings.format {
             LogFormat::Json => entry.json(line),
             LogFormat::Common => entry.common(line),

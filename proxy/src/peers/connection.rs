@@ -23,6 +23,8 @@ pub struct ClientConnection {
     pub handshake: Handshake,
     /// The client's certificate, on sites that ask for one.
     pub identity: Option<ClientIdentity>,
+    /// The address that the listening socket is bound to, which selects the table of sites.
+    pub(crate) listener: SocketAddr,
     /// The handshake's trace span, if it was exported.
     pub(crate) handshake_span: Option<Box<SpanRef>>,
 }
@@ -45,6 +47,7 @@ impl ClientConnection {
         Self {
             remote,
             local,
+            listener: local,
             protocol: Protocol::Http1,
             sni: None,
             handshake,

@@ -20,6 +20,10 @@ impl Socket {
         Self { tcp, flags: SendFlags::NOSIGNAL }
     }
 
+    pub(crate) fn tcp(&self) -> &TcpStream {
+        &self.tcp
+    }
+
     pub(crate) fn into_inner(self) -> TcpStream {
         self.tcp
     }

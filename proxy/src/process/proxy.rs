@@ -141,7 +141,7 @@ impl ProxyBuilder {
             count => count,
         };
         let Sockets { listening, listeners, admin, ports } =
-            Sockets::open(&config.proxy, count, &mut inherited)?;
+            Sockets::open(&config, count, &mut inherited)?;
         let admin_address = admin.as_ref().and_then(|listener| listener.local_addr().ok());
         if admin_address.is_some() {
             resources.metrics.enable_export();

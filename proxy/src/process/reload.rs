@@ -208,7 +208,7 @@ impl Inner {
         let mut closed = state.listening.clone();
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
-        for (configured, kind) in config.proxy.listeners() {
+        for (configured, kind) in config.listeners() {
             let is_same = |known: &Listening| known.configured == configured && known.kind == kind;
             if let Some(index) = closed.iter().position(is_same) {
                 listening.push(closed.swap_remove(index));
@@ -295,7 +295,8 @@ impl Inner {
 /// The addresses at which HTTP/3 is served.
 pub(crate) fn udp_addresses(settings: &ProxySettings, listening: &[Listening]) -> Vec<SocketAddr> {
     let with_tls = listening.iter().filter(|known| known.kind == ListenerKind::Tls);
-    with_tls.filter(|_| settings.http3).map(|known| known.actual).collect()
+    let with_sites = with_tls.filter(|known| settings.listen.contains(&known.configured));
+    with_sites.filter(|_| settings.http3).map(|known| known.actual).collect()
 }
 
 /// Returns the changed keys that need a restart.

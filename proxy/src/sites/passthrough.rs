@@ -60,7 +60,7 @@ impl Passthroughs {
         let wildcard = self.wildcard.get(suffix).filter(|_| !label.is_empty())?;
         // The configuration allows each wildcard only once. So if a site has this name, it has it
         // as an exact one.
-        sites.find_listed(name).is_none().then_some(wildcard)
+        (!sites.is_listed(name)).then_some(wildcard)
     }
 }
 

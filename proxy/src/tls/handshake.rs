@@ -12,6 +12,7 @@ mod reject;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,12 +34,15 @@ pub(crate) use handshake_io::HandshakeIo;
 pub use quic::fuzz::QUIC_PADDING;
 pub(crate) use quic::{EstablishedQuic, QuicTls};
 
-use alert::{INTERNAL_ERROR, MISSING_EXTENSION, UNRECOGNIZED_NAME, refuse};
+use alert::{
+    ACCESS_DENIED, INTERNAL_ERROR, MISSING_EXTENSION, NO_APPLICATION_PROTOCOL, UNRECOGNIZED_NAME,
+    refuse,
+};
 use established::{Established, establish};
 use offered_tickets::{offered_tickets, session_matches_name};
 use reject::reject_client;
 
-use super::{Tls, TransportKind};
+use super::{Tls, TransportKind, streams};
 use crate::boxed;
 use crate::capacity::Capacity;
 use crate::metrics::Metrics;
@@ -71,6 +75,14 @@ pub(crate) struct HandshakeInfo {
     /// The name that the client has sent in SNI.
     pub(crate) sni: Option<Arc<str>>,
     pub(crate) signature: Rc<Cell<Option<SignatureTime>>>,
+}
+
+/// Where a connection was accepted, and from whom.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    /// The address that the listening socket is bound to.
+    pub(crate) listener: SocketAddr,
+    pub(crate) client: IpAddr,
 }
 
 /// A connection whose ClientHello has been read but not yet answered.
@@ -144,11 +156,13 @@ impl Handshaker {
         &self,
         hello: Hello<Socket>,
         tls: &Tls,
+        origin: Origin,
         limits: BudgetLimits,
     ) -> Result<Accepted<Socket>, HandshakeError> {
         let Hello { mut start, signing_failed, name, sni, signature } = hello;
         let selection =
-            Selection::new(&start.client_hello(), sni.as_deref(), tls, TransportKind::Tcp).await;
+            Selection::new(&start.client_hello(), sni.as_deref(), tls, origin, TransportKind::Tcp)
+                .await;
         let selection = match selection {
             Ok(selection) => selection,
             Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
@@ -261,20 +275,38 @@ impl<'a> Selection<'a> {
         hello: &ClientHello<'_>,
         sni: Option<&str>,
         tls: &'a Tls,
+        origin: Origin,
         transport: TransportKind,
     ) -> Result<Self, ([u8; 7], HandshakeError)> {
-        let Some(site) = tls.sites.for_sni(sni) else {
+        let sites = tls.sites.on(origin.listener);
+        let site = match sites.stream_for(sni) {
+            Some(stream) => Some(stream).filter(|_| transport == TransportKind::Tcp),
+            None => sites.for_sni(sni),
+        };
+        if let (Some(name), TransportKind::Tcp) = (sni, transport)
+            && let Some(site) = site
+                .filter(|it| it.challenges.is_some())
+                .or_else(|| tls.sites.limited_acme_site(name))
+            && let Some(challenges) = &site.challenges
+            && crate::challenges::is_acme_validation(hello)
+            && let Some(config) = Box::pin(challenges.tls_alpn_01_config(name)).await
+        {
+            return Ok(Self { site, certificate: None, config });
+        }
+        let Some(site) = site else {
             return Err(match sni {
                 Some(_) => (UNRECOGNIZED_NAME, HandshakeError::UnknownName),
                 None => (MISSING_EXTENSION, HandshakeError::NoName),
             });
         };
-        if let (Some(challenges), Some(name), TransportKind::Tcp) =
-            (&site.challenges, sni, transport)
-            && crate::challenges::is_acme_validation(hello)
-            && let Some(config) = Box::pin(challenges.tls_alpn_01_config(name)).await
-        {
-            return Ok(Self { site, certificate: None, config });
+        if let Some(stream) = &site.stream {
+            if !site.allows(origin.client) {
+                stream.counters.denied();
+                return Err((ACCESS_DENIED, HandshakeError::Denied));
+            }
+            if streams::is_misdirected(hello, &stream.options) {
+                return Err((NO_APPLICATION_PROTOCOL, HandshakeError::HttpClient));
+            }
         }
         let certificate = match (site.certificates.lookup(), sni) {
             (Some(lookup), Some(name)) => match lookup.find(name).await {

@@ -69,7 +69,12 @@ impl TicketKeys {
     /// Returns a ticketer for sites with this policy. Its tickets are invalid under any other
     /// policy.
     pub(crate) fn ticketer(self: &Arc<Self>, policy: &TlsPolicy) -> Arc<dyn ProducesTickets> {
-        Arc::new(Ticketer::new(Arc::clone(self), policy.ticket_context()))
+        self.ticketer_for(policy.ticket_context())
+    }
+
+    /// Returns a ticketer whose tickets are valid only in this context.
+    pub(super) fn ticketer_for(self: &Arc<Self>, context: [u8; 32]) -> Arc<dyn ProducesTickets> {
+        Arc::new(Ticketer::new(Arc::clone(self), context))
     }
 
     /// Returns a ticketer for the messages with which proxies share limits. It has its own context,

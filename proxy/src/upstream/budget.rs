@@ -38,6 +38,12 @@ impl Failover {
         self.repeats < self.limit
     }
 
+    /// Whether another server may be tried after one that has processed nothing.
+    pub(super) fn admits_unprocessed(&mut self) -> bool {
+        let elapsed = self.first_failure.get_or_insert_with(Instant::now).elapsed();
+        self.limit > 0 && elapsed < self.timeout
+    }
+
     /// Returns the request if another server may get it.
     ///
     /// An unprocessed request has added no load, so it costs neither budget nor one of `retries`.
@@ -45,10 +51,7 @@ impl Failover {
     /// `retries = 0` turns all failover off.
     pub(super) fn admit(&mut self, retry: Retry, budget: &RetryBudget) -> Option<Outgoing> {
         match retry {
-            Retry::Unprocessed(outgoing) => {
-                let elapsed = self.first_failure.get_or_insert_with(Instant::now).elapsed();
-                (self.limit > 0 && elapsed < self.timeout).then_some(outgoing)
-            }
+            Retry::Unprocessed(outgoing) => self.admits_unprocessed().then_some(outgoing),
             Retry::Idempotent(outgoing) => {
                 let is_allowed = self.may_repeat() && budget.withdraw();
                 self.repeats += 1;

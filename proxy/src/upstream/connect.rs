@@ -108,7 +108,7 @@ impl Connection {
             (true, None) => local_header().map_err(ForwardError::Unreachable)?,
         };
         // A health check has no client, and must judge its own address.
-        let connecting = connect(server, endpoint, client.is_some(), &header, only_http1);
+        let connecting = connect(server, endpoint, client.is_some(), &header, only_http1, None);
         let connected = timeout(settings.connect, connecting).await;
         let stream = connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
         let is_http2 =
@@ -357,12 +357,14 @@ impl Drop for Inner {
     }
 }
 
-async fn connect(
+/// Connects, and sends `header`. With TLS, `alpn` replaces the protocols that the URL implies.
+pub(super) async fn connect(
     server: &Server,
     endpoint: &Endpoint,
     can_fall_back: bool,
     header: &[u8],
     only_http1: bool,
+    alpn: Option<&[u8]>,
 ) -> Result<Stream, ForwardError> {
     let connected = server.addresses.connect(endpoint, can_fall_back).await;
     let mut stream = connected.map_err(ForwardError::Unreachable)?;
@@ -372,7 +374,7 @@ async fn connect(
         (Stream::Tcp(stream), Some(tls), UpstreamAddress::Tcp { authority, .. }) => {
             let is_fallback = only_http1 && server.url.protocol() == UpstreamProtocol::Negotiated;
             let offer = if is_fallback { UpstreamProtocol::Http1 } else { server.url.protocol() };
-            let tls = tls.connect(authority.host(), stream, offer).await;
+            let tls = tls.connect(authority.host(), stream, offer, alpn).await;
             Stream::Tls(Box::new(tls.map_err(|error| match error {
                 // Lacking HTTP/1.1 must not count against the server's health.
                 error if is_fallback && is_alpn_mismatch(&error) => ForwardError::NoUpgrade,

@@ -364,6 +364,14 @@ impl Pool {
         }
     }
 
+    /// Logs that a stream could not connect, at most once a second for each reason.
+    pub(super) fn log_stream_failure(&self, failure: &ForwardError) {
+        if let Some(suppressed) = self.log_throttle.admit(&failure.to_string()) {
+            let upstream = &self.server.url;
+            warn!(%upstream, reason = %failure, more_before = suppressed, "stream failed");
+        }
+    }
+
     /// Counts and logs a response that the server did not finish.
     pub(super) fn record_abort(&self, abort_reason: AbortReason, reason: &str, path: &str) {
         self.server.aborted.count(abort_reason);

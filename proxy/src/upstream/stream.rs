@@ -32,13 +32,18 @@ impl Stream {
         matches!(self, Self::Tls(tls) if tls.get_ref().1.alpn_protocol() == Some(b"h2"))
     }
 
+    /// Returns the TCP connection; `None` for a Unix socket.
+    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Tcp(tcp) => Some(tcp),
+            Self::Tls(tls) => Some(tls.get_ref().0),
+            Self::Unix(_) => None,
+        }
+    }
+
     /// Enables TCP keepalive.
     pub(super) fn enable_keepalive(&self) {
-        let tcp = match self {
-            Self::Tcp(tcp) => tcp,
-            Self::Tls(tls) => tls.get_ref().0,
-            Self::Unix(_) => return,
-        };
+        let Some(tcp) = self.tcp() else { return };
         let probes = TcpKeepalive::new()
             .with_time(KEEP_ALIVE_TIME)
             .with_interval(KEEP_ALIVE_TIME / 6)
@@ -60,11 +65,7 @@ impl Stream {
 
     /// Makes the kernel reset the connection when it is closed, without sending the remaining data.
     fn reset_when_closed(&self) {
-        let tcp = match self {
-            Self::Tcp(tcp) => tcp,
-            Self::Tls(tls) => tls.get_ref().0,
-            Self::Unix(_) => return,
-        };
+        let Some(tcp) = self.tcp() else { return };
         // If this fails, the connection is closed normally.
         let _ = tcp.set_zero_linger();
     }

@@ -33,6 +33,8 @@ pub(super) struct ClientTls {
     http1: Arc<ClientConfig>,
     /// Offers only HTTP/2.
     http2: Arc<ClientConfig>,
+    /// Offers no protocol, for streams.
+    opaque: Arc<ClientConfig>,
     /// The name in SNI and in the server's certificate. If absent, the host of the URL.
     name: Option<ServerName<'static>>,
     /// The hash of the settings, to compare them.
@@ -77,6 +79,7 @@ impl ClientTls {
         }
         let mut config = verifier.client_config(client_cert)?;
         config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
+        let opaque = Arc::new(config.clone());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let http1 = Arc::new(config.clone());
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -84,7 +87,14 @@ impl ClientTls {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut hash = [0; 32];
         hash.copy_from_slice(digest(&SHA256, &fingerprint).as_ref());
-        Ok(Some(Self { negotiating: Arc::new(config), http1, http2, name, fingerprint: hash }))
+        Ok(Some(Self {
+            negotiating: Arc::new(config),
+            http1,
+            http2,
+            opaque,
+            name,
+            fingerprint: hash,
+        }))
     }
 
     /// Returns the settings and the server name for a handshake. `host` is the host in the server's
@@ -104,20 +114,25 @@ impl ClientTls {
             UpstreamProtocol::Http1 => &self.http1,
             UpstreamProtocol::Http2 => &self.http2,
             UpstreamProtocol::Negotiated => &self.negotiating,
+            UpstreamProtocol::Opaque => &self.opaque,
         };
         Ok((Arc::clone(config), name))
     }
 
-    /// Performs the handshake with a server. `host` is the host in its URL.
+    /// Performs the handshake with a server. `host` is the host in its URL. `alpn` is offered
+    /// instead of `protocol`.
     pub(super) async fn connect(
         &self,
         host: &str,
         stream: TcpStream,
         protocol: UpstreamProtocol,
+        alpn: Option<&[u8]>,
     ) -> io::Result<TlsStream<TcpStream>> {
         let (config, name) = self.for_host(host, protocol)?;
+        let offer = alpn.map_or_else(|| config.alpn_protocols.clone(), |id| vec![id.to_vec()]);
         // `connect` already generates the key shares, so it must be called inside the future.
-        let handshake = async move { TlsConnector::from(config).connect(name, stream).await };
+        let handshake =
+            async move { TlsConnector::from(config).with_alpn(offer).connect(name, stream).await };
         upstream_handshake::in_fibers(Box::pin(handshake), host.into()).await?
     }
 }

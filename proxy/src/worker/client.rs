@@ -25,7 +25,8 @@ use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
 use crate::signing::BudgetLimits;
-use crate::tls::handshake::{Accepted, HandshakeError, HandshakeInfo, HandshakeIo};
+use crate::sites::Site;
+use crate::tls::handshake::{Accepted, HandshakeError, HandshakeInfo, HandshakeIo, Origin};
 use crate::worker::listener;
 
 /// How many connections of a listening socket may wait for their PROXY header. They don't count for
@@ -35,6 +36,8 @@ const MAX_PENDING_HEADERS: usize = 1024;
 /// State shared by all connections of a listening socket.
 pub(super) struct ListenerInfo {
     kind: ListenerKind,
+    /// The address that the socket is bound to.
+    address: SocketAddr,
     /// The proxy's address on all of these connections. `None` if it differs between them.
     local: Option<SocketAddr>,
     /// Permits for connections that wait for their PROXY header.
@@ -42,9 +45,10 @@ pub(super) struct ListenerInfo {
 }
 
 impl ListenerInfo {
-    pub(super) fn new(kind: ListenerKind, listener: &TcpListener) -> Self {
+    pub(super) fn new(kind: ListenerKind, address: SocketAddr, listener: &TcpListener) -> Self {
         Self {
             kind,
+            address,
             local: listener::fixed_local_addr(listener),
             headers: Arc::new(Semaphore::new(MAX_PENDING_HEADERS)),
         }
@@ -70,6 +74,7 @@ enum AfterHello {
 /// A connection after its handshake, or after its ClientHello if it is passed through.
 enum AfterHandshake {
     Client(Box<TlsStream<HandshakeIo<Socket>>>, Rc<ClientConnection>),
+    Stream(Box<TlsStream<HandshakeIo<Socket>>>, Rc<ClientConnection>, Arc<Site>),
     PassthroughConnection(Box<PassthroughConnection>),
 }
 
@@ -98,10 +103,10 @@ impl Worker {
         let endpoints = Endpoints::new(remote, local);
         let worker = Rc::clone(self);
         let drain_guard = drain_guard.clone();
-        let kind = listener_info.kind;
+        let listener = (listener_info.address, listener_info.kind);
         // Spawning would copy the future several times.
         tokio::task::spawn_local(boxed::pin_with(|| async move {
-            worker.client(stream, endpoints, admission, kind, serving, permit).await;
+            worker.client(stream, endpoints, admission, listener, serving, permit).await;
             drop(drain_guard);
         }));
     }
@@ -134,7 +139,7 @@ impl Worker {
         mut stream: TcpStream,
         mut endpoints: Endpoints,
         admission: Admission,
-        kind: ListenerKind,
+        (listener, kind): (SocketAddr, ListenerKind),
         serving: Rc<WorkerGeneration>,
         permit: OwnedSemaphorePermit,
     ) {
@@ -155,8 +160,10 @@ impl Worker {
             }
         };
         match kind {
-            ListenerKind::Tls => self.tls_client(stream, endpoints, accepted, serving).await,
-            ListenerKind::Redirect => self.plain_client(stream, endpoints, serving).await,
+            ListenerKind::Tls => {
+                self.tls_client(stream, endpoints, listener, accepted, serving).await
+            }
+            ListenerKind::Redirect => self.plain_client(stream, endpoints, listener, serving).await,
         }
     }
 
@@ -164,18 +171,23 @@ impl Worker {
         self: &Rc<Self>,
         stream: TcpStream,
         endpoints: Endpoints,
+        listener: SocketAddr,
         accepted: Instant,
         serving: Rc<WorkerGeneration>,
     ) {
         // The future is boxed, and dropped before requests are served. A handshake's state is
         // large, and there are many idle connections.
         let Some(established) =
-            boxed::pin_with(|| self.establish(stream, endpoints, accepted, &serving)).await
+            boxed::pin_with(|| self.establish(stream, endpoints, listener, accepted, &serving))
+                .await
         else {
             return;
         };
         let (stream, connection) = match established {
             AfterHandshake::Client(stream, connection) => (stream, connection),
+            AfterHandshake::Stream(tls, connection, site) => {
+                return boxed::pin_with(|| self.serve_stream(tls, connection, site, serving)).await;
+            }
             AfterHandshake::PassthroughConnection(connection) => {
                 return Box::pin(self.pass_through(*connection, endpoints, serving)).await;
             }
@@ -191,6 +203,7 @@ impl Worker {
         &self,
         stream: TcpStream,
         endpoints: Endpoints,
+        listener: SocketAddr,
         accepted: Instant,
         serving: &WorkerGeneration,
     ) -> Option<AfterHandshake> {
@@ -198,7 +211,8 @@ impl Worker {
         let deadline = accepted + generation.timeouts.handshake;
         let mut info = HandshakeInfo::default();
         let handshake = {
-            let handshake = pin!(self.handshake(stream, generation, accepted, &mut info));
+            let origin = Origin { listener, client: endpoints.client.ip() };
+            let handshake = pin!(self.handshake(stream, generation, origin, accepted, &mut info));
             timeout_at(deadline, handshake).await
         };
         let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
@@ -215,6 +229,7 @@ impl Worker {
         let connection = ClientConnection {
             remote: endpoints.client,
             local: endpoints.server,
+            listener,
             protocol: established.protocol,
             sni: established.sni,
             handshake: established.handshake,
@@ -222,7 +237,10 @@ impl Worker {
             handshake_span: None,
         };
         let connection = self.record_established(serving, &info, accepted, connection);
-        Some(AfterHandshake::Client(established.stream, connection))
+        Some(match generation.sites.on(listener).stream_for(connection.sni.as_deref()) {
+            Some(site) => AfterHandshake::Stream(established.stream, connection, Arc::clone(site)),
+            None => AfterHandshake::Client(established.stream, connection),
+        })
     }
 
     /// Records a finished handshake in metrics and traces.
@@ -274,6 +292,7 @@ impl Worker {
         &self,
         stream: TcpStream,
         generation: &Generation,
+        origin: Origin,
         accepted: Instant,
         info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
@@ -282,7 +301,8 @@ impl Worker {
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
         *info = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
-        if let Some(to) = sni.as_deref().and_then(|name| generation.sites.find_passthrough(name)) {
+        let sites = generation.sites.on(origin.listener);
+        if let Some(to) = sni.as_deref().and_then(|name| sites.find_passthrough(name)) {
             let (client, first_bytes) = hello.into_parts()?;
             let client = client.into_inner();
             return Ok(AfterHello::PassthroughConnection(PassthroughConnection {
@@ -293,7 +313,10 @@ impl Worker {
             }));
         }
         let limits = BudgetLimits::new(&generation.limits, &generation.timeouts, accepted);
-        self.handshaker.accept(hello, &generation.tls, limits).await.map(AfterHello::Accepted)
+        self.handshaker
+            .accept(hello, &generation.tls, origin, limits)
+            .await
+            .map(AfterHello::Accepted)
     }
 
     fn handshake_failed(&self, client: SocketAddr, sni: Option<&str>, error: &HandshakeError) {
@@ -306,10 +329,14 @@ impl Worker {
         self: &Rc<Self>,
         stream: TcpStream,
         endpoints: Endpoints,
+        listener: SocketAddr,
         serving: Rc<WorkerGeneration>,
     ) {
         let role = Role::Redirect { port: serving.generation.redirect_port };
-        let connection = Rc::new(ClientConnection::plain(endpoints.client, endpoints.server));
+        let connection = Rc::new(ClientConnection {
+            listener,
+            ..ClientConnection::plain(endpoints.client, endpoints.server)
+        });
         let new = self.new_connection(&serving, role, connection);
         drop(serving);
         new.serve(stream).await;

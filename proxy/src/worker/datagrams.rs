@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::quic::{self, Attempt, Listener, Settings};
 use crate::shutdown::Shutdown;
 use crate::signing::BudgetLimits;
 use crate::throttle::Throttle;
-use crate::tls::handshake::{EstablishedQuic, HandshakeError, HandshakeInfo, QuicTls};
+use crate::tls::handshake::{EstablishedQuic, HandshakeError, HandshakeInfo, Origin, QuicTls};
 
 /// How long all clients must validate their address once an unvalidated client turns out to exceed
 /// its limits. With validation, such a client is refused before anything is signed.
@@ -114,7 +115,7 @@ impl Worker {
                 let worker = Rc::clone(&self);
                 let stop = stop.clone();
                 spawn_local(boxed::pin_with(|| async move {
-                    worker.quic_client(admitted, stop).await;
+                    worker.quic_client(admitted, address, stop).await;
                     drop(drain_guard);
                 }));
             })
@@ -172,11 +173,17 @@ impl Worker {
 
     /// Serves one QUIC client from its first packet to its last. `stop` signals that its socket is
     /// closing, which it also does when the proxy drains.
-    async fn quic_client(self: &Rc<Self>, admitted: Admitted, stop: Shutdown) {
+    async fn quic_client(
+        self: &Rc<Self>,
+        admitted: Admitted,
+        listener: SocketAddr,
+        stop: Shutdown,
+    ) {
         let Admitted { attempt, tls, serving, permit, guard } = admitted;
         let handshaking = Handshaking(&self.quic);
         let _open = OpenConnection::new(&self.shared.metrics, permit);
-        let established = boxed::pin_with(|| self.establish_quic(attempt, tls, &serving)).await;
+        let established =
+            boxed::pin_with(|| self.establish_quic(attempt, tls, listener, &serving)).await;
         drop(handshaking);
         let Some((quic, connection)) = established else {
             if guard.is_none() && self.quic.failures.admit().is_none() {
@@ -203,6 +210,7 @@ impl Worker {
         &self,
         attempt: Attempt,
         tls: QuicTls,
+        listener: SocketAddr,
         serving: &WorkerGeneration,
     ) -> Option<(quic::Connection, Rc<ClientConnection>)> {
         let generation = &*serving.generation;
@@ -210,7 +218,8 @@ impl Worker {
         let endpoints = Endpoints::new(attempt.remote(), attempt.local());
         let mut info = HandshakeInfo::default();
         let limits = BudgetLimits::for_quic(&generation.limits, &generation.timeouts, accepted);
-        let settings = (&*generation.tls, limits);
+        let origin = Origin { listener, client: endpoints.client.ip() };
+        let settings = (&*generation.tls, origin, limits);
         let handshake = {
             let handshake = pin!(self.handshaker.accept_quic(attempt, tls, settings, &mut info));
             timeout_at(accepted + generation.timeouts.handshake, handshake).await
@@ -224,6 +233,7 @@ impl Worker {
             sni: info.sni.clone(),
             handshake,
             identity,
+            listener,
             ..ClientConnection::plain(endpoints.client, endpoints.server)
         };
         Some((

@@ -12,7 +12,7 @@ use super::{Worker, WorkerGeneration};
 use crate::forward::relay::{RelayTimeouts, Transferred, relay};
 use crate::http::respond::ForwardError;
 use crate::metrics::PassthroughResult;
-use crate::observe::access_log::PassthroughEntry;
+use crate::observe::access_log::{RelayEntry, RelayKind};
 use crate::peers::proxy_protocol::{Endpoints, encode_header};
 use crate::sites::passthrough::Passthrough;
 use crate::upstream::Stream;
@@ -121,15 +121,14 @@ impl Drop for Record<'_> {
         let from_client = self.transferred.from_client.get();
         let to_client = self.transferred.to_client.get();
         self.worker.shared.metrics.passthroughs.count(self.result, from_client, to_client);
-        // `Worker::serving` may spawn tasks, which is impossible while the worker exits.
-        let settings = Rc::clone(&self.worker.current.borrow().serving.settings);
-        settings.recorder.record_passthrough(&PassthroughEntry {
+        self.worker.record_relayed(&RelayEntry {
+            kind: RelayKind::Passthrough,
             received: self.received,
             duration: self.start.elapsed(),
             client: self.client.client.ip(),
-            passthrough: &self.to.name,
+            name: &self.to.name,
             sni: self.sni,
-            upstream: &self.to.to,
+            upstream: Some(&self.to.to),
             result: self.result.label(),
             from_client,
             to_client,

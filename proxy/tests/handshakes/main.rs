@@ -25,6 +25,7 @@ mod proxy_protocol;
 mod reloads;
 mod slow_peers;
 mod status;
+mod streams;
 mod support;
 mod tickets;
 mod traces;

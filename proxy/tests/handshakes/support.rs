@@ -56,6 +56,8 @@ pub(crate) fn config(sites: &[&[&str]]) -> Config {
 pub(crate) struct TestProxy {
     address: SocketAddr,
     admin: SocketAddr,
+    /// The addresses of all listeners for clients.
+    pub(crate) addresses: Vec<SocketAddr>,
     /// The address of the listener for plain HTTP, if there is one.
     pub(crate) plain: Option<SocketAddr>,
     certificates: HashMap<String, CertificateDer<'static>>,
@@ -110,6 +112,7 @@ impl TestProxy {
         };
         let reloader = proxy.reloader();
         let address = proxy.local_addresses()[0];
+        let addresses = proxy.local_addresses().to_vec();
         let admin = proxy.admin_address().unwrap();
         let plain = proxy.local_addresses().get(1).copied();
         let (shutdown, requested) = Shutdown::new();
@@ -117,6 +120,7 @@ impl TestProxy {
         Ok(Self {
             address,
             admin,
+            addresses,
             plain,
             certificates,
             pairs,

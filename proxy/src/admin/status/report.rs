@@ -146,7 +146,11 @@ struct SiteRow<'a> {
     host_count: usize,
     /// The destination of the site's requests.
     to: &'a str,
+    /// For a stream, the number of connections.
     requests: u64,
+    /// Only for a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    open_connections: Option<u64>,
     server_errors: u64,
     /// The earliest expiry of the site's certificates, as Unix time in seconds.
     not_after: i64,
@@ -301,7 +305,8 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
                     ..row
                 });
             }
-            let site: &Site = generation.sites.find(name)?;
+            let site: &Site = generation.sites.named(name)?;
+            let stream = site.stream.as_ref().map(|stream| &stream.counters);
             Some(SiteRow {
                 hosts: site.hosts.iter().take(MAX_HOSTS).map(HostPattern::as_str).collect(),
                 host_count: site.hosts.len(),
@@ -309,7 +314,8 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
                     Upstream::Http(group) => group.name(),
                     Upstream::Handler(_) => "this process",
                 },
-                requests: site.requests.all(),
+                requests: stream.map_or_else(|| site.requests.all(), |stream| stream.all()),
+                open_connections: stream.map(|stream| stream.open()),
                 server_errors: site.requests.in_class(5),
                 ..row
             })

@@ -118,7 +118,7 @@ pub(super) fn addresses(
     errors: &mut Vec<String>,
     warnings: &mut Vec<String>,
 ) {
-    let listeners = config.proxy.listeners().map(|(address, _)| address);
+    let listeners = config.listeners().map(|(address, _)| address);
     let all: Vec<SocketAddr> = listeners.chain(config.proxy.admin_listen).collect();
     let mut failures = Vec::new();
     for (index, &address) in all.iter().enumerate() {

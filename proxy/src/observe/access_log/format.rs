@@ -1,5 +1,6 @@
 //! Access log entries and their JSON, common and combined formats.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ use http::{HeaderValue, Method, Version};
 use time::OffsetDateTime;
 
 use super::field::{Displayed, Field, Json, Ncsa, Quoted, Rfc3339, append};
-use crate::config::PassthroughTarget;
 use crate::observe::upstream_record::UpstreamAttempt;
 use crate::trace_ids::TraceId;
 
@@ -126,40 +126,59 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The access log entry for a passthrough connection, written when the connection closes.
-pub(crate) struct PassthroughEntry<'a> {
+/// The kinds of connections that are relayed without HTTP.
+#[derive(Clone, Copy)]
+pub(crate) enum RelayKind {
+    Passthrough,
+    Stream,
+}
+
+/// The access log entry for a passthrough or stream connection, written when it closes.
+pub(crate) struct RelayEntry<'a> {
+    pub(crate) kind: RelayKind,
     /// When the connection began.
     pub(crate) received: OffsetDateTime,
     pub(crate) duration: Duration,
     pub(crate) client: IpAddr,
-    /// The passthrough's name.
-    pub(crate) passthrough: &'a str,
+    /// The name of the passthrough or stream.
+    pub(crate) name: &'a str,
     /// The server name that the client sent.
     pub(crate) sni: &'a str,
     /// The server that the connection was forwarded to.
-    pub(crate) upstream: &'a PassthroughTarget,
-    /// `ok`, `unreachable` or `broken`.
+    pub(crate) upstream: Option<&'a dyn Display>,
+    /// How the connection ended, as in the metrics.
     pub(crate) result: &'a str,
     pub(crate) from_client: u64,
     pub(crate) to_client: u64,
 }
 
-impl PassthroughEntry<'_> {
+impl RelayEntry<'_> {
     /// Appends a JSON object.
     pub(super) fn json(&self, line: &mut Vec<u8>) {
         append!(line, "{\"time\":\"", Rfc3339(self.received), "\",\"client\":\"", self.client);
-        append!(line, "\",\"passthrough\":", Json(self.passthrough.as_bytes()));
+        let key = match self.kind {
+            RelayKind::Passthrough => "passthrough",
+            RelayKind::Stream => "stream",
+        };
+        append!(line, "\",\"", key, "\":", Json(self.name.as_bytes()));
         append!(line, ",\"sni\":", Json(self.sni.as_bytes()), ",\"result\":\"", self.result);
         append!(line, "\",\"received\":", self.from_client, ",\"bytes\":", self.to_client);
         append!(line, ",\"seconds\":", self.duration);
-        append!(line, ",\"upstream\":", Json(self.upstream.to_string().as_bytes()), "}");
+        if let Some(upstream) = self.upstream {
+            append!(line, ",\"upstream\":", Json(upstream.to_string().as_bytes()));
+        }
+        append!(line, "}");
     }
 
-    /// Appends the Common Log Format, with `PASSTHROUGH` as the method, the SNI as the target and 0
-    /// as the status.
+    /// Appends the Common Log Format, with 0 as the status. The request is `PASSTHROUGH` and the
+    /// SNI, or `STREAM` and the stream's name.
     pub(super) fn common(&self, line: &mut Vec<u8>) {
-        append!(line, self.client, " - - [", Ncsa(self.received), "] \"PASSTHROUGH ");
-        append!(line, Quoted(self.sni.as_bytes()), " ", self.result, "\" 0 ", self.to_client);
+        let (method, target) = match self.kind {
+            RelayKind::Passthrough => ("PASSTHROUGH", self.sni),
+            RelayKind::Stream => ("STREAM", self.name),
+        };
+        append!(line, self.client, " - - [", Ncsa(self.received), "] \"", method, " ");
+        append!(line, Quoted(target.as_bytes()), " ", self.result, "\" 0 ", self.to_client);
     }
 
     /// Appends [`Self::common`], and an empty referer and user agent.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::StartError;
-use crate::config::{ListenerKind, ProxySettings};
+use crate::config::{Config, ListenerKind};
 use crate::process::notify::{has_descriptor_store, release_stored_listeners};
 use crate::process::reload::{Listening, udp_addresses};
 use crate::process::upgrade::Inherited;
@@ -29,11 +29,12 @@ impl Sockets {
     /// Uses inherited sockets for the configured addresses, binds the missing ones, and closes
     /// unused ones.
     pub(super) fn open(
-        settings: &ProxySettings,
+        config: &Config,
         workers: usize,
         inherited: &mut Inherited,
     ) -> Result<Self, StartError> {
-        let addresses = settings.listeners().map(|(address, _)| address);
+        let settings = &config.proxy;
+        let addresses = config.listeners().map(|(address, _)| address);
         let addresses: Vec<_> = addresses.chain(settings.admin_listen).collect();
         let has_closed = inherited.close_unused_listeners(&addresses);
         let mut deadline = Instant::now();
@@ -54,7 +55,7 @@ impl Sockets {
         };
         let mut listening = Vec::new();
         let mut listeners = Vec::new();
-        for (configured, kind) in settings.listeners() {
+        for (configured, kind) in config.listeners() {
             let opened = open(configured, workers)?;
             let actual = opened.first().and_then(|listener| listener.local_addr().ok());
             listening.push(Listening { configured, actual: actual.unwrap_or(configured), kind });

@@ -27,6 +27,12 @@ pub(crate) enum HandshakeError {
     /// The client asks for a name that no site has.
     #[error("there is no such site")]
     UnknownName,
+    /// A stream's `allow` or `deny` refuses the client.
+    #[error("the stream does not admit the client's address")]
+    Denied,
+    /// The client of a stream offers only HTTP.
+    #[error("the client offers only HTTP (ALPN), and this is a stream")]
+    HttpClient,
     /// The site's first certificate is still being ordered.
     #[error("the site has no certificate yet")]
     NoCertificate,
@@ -110,6 +116,8 @@ impl HandshakeError {
             Self::ProxyHeader(_) => Category::ProxyHeader,
             Self::NoName => Category::NoSni,
             Self::UnknownName => Category::UnknownSite,
+            Self::Denied => Category::Denied,
+            Self::HttpClient => Category::Alpn,
             Self::NoCertificate | Self::Lookup(_) => Category::NoCertificate,
             Self::SigningBudget => Category::SigningBudget,
             Self::NoSignature(_) => Category::NoSignature,
@@ -131,11 +139,13 @@ impl From<&HandshakeError> for HandshakeResult {
             HandshakeError::ProxyHeader(_) => Self::ProxyHeader,
             HandshakeError::NoName | HandshakeError::UnknownName => Self::UnknownSite,
             HandshakeError::NoCertificate | HandshakeError::Lookup(_) => Self::NoCertificate,
+            HandshakeError::Denied => Self::Denied,
             HandshakeError::SigningBudget => Self::SigningBudget,
             HandshakeError::NoSignature(_) => Self::NoSignature,
             HandshakeError::Tls(error) if is_invalid_sni(error) => Self::UnknownSite,
             HandshakeError::Tls(_)
             | HandshakeError::Quic(_)
+            | HandshakeError::HttpClient
             | HandshakeError::PlainHttp
             | HandshakeError::OldVersion(_) => Self::NotTls,
             HandshakeError::NoStack(_) => Self::NoStack,
@@ -152,6 +162,7 @@ labels! {
         NoSni = "no-sni",
         InvalidSni = "invalid-sni",
         UnknownSite = "unknown-site",
+        Denied = "denied",
         NotTls = "not-tls",
         Version = "version",
         NothingInCommon = "nothing-in-common",

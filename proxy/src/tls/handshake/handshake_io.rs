@@ -102,6 +102,10 @@ impl<IO> HandshakeIo<IO> {
         self.io
     }
 
+    pub(crate) fn get_ref(&self) -> &IO {
+        &self.io
+    }
+
     pub(crate) fn get_mut(&mut self) -> &mut IO {
         &mut self.io
     }
@@ -129,7 +133,7 @@ impl<IO> HandshakeIo<IO> {
 
 impl<IO: AsyncWrite + Unpin> HandshakeIo<IO> {
     /// Writes the withheld bytes.
-    pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.has_withheld() {
             let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.buffer))?;
             self.consume_withheld(written)?;

@@ -20,7 +20,8 @@ use tokio::sync::oneshot;
 use super::alert::{INTERNAL_ERROR, UNRECOGNIZED_NAME, description};
 use super::established::reverify_client;
 use super::{
-    HandshakeError, HandshakeInfo, Handshaker, Selection, server_names, signing_error, will_resume,
+    HandshakeError, HandshakeInfo, Handshaker, Origin, Selection, server_names, signing_error,
+    will_resume,
 };
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
@@ -90,7 +91,7 @@ impl Handshaker {
         &self,
         attempt: Attempt,
         QuicTls { factory, mut request }: QuicTls,
-        (tls, limits): (&Tls, BudgetLimits),
+        (tls, origin, limits): (&Tls, Origin, BudgetLimits),
         info: &mut HandshakeInfo,
     ) -> Result<EstablishedQuic, HandshakeError> {
         let mut step = Step::First(attempt);
@@ -104,7 +105,7 @@ impl Handshaker {
                     biased;
                     done = &mut fiber => step_result = Some(done),
                     Ok(request) = &mut request => {
-                        match self.configure(request, tls, limits, info).await {
+                        match self.configure(request, tls, origin, limits, info).await {
                             Ok(configured) => admitted = Some(configured),
                             Err(error) => {
                                 // Finishing the step sends the alert to the client.
@@ -144,6 +145,7 @@ impl Handshaker {
         &self,
         ConfigRequest { accepted, records, reply }: ConfigRequest,
         tls: &'a Tls,
+        origin: Origin,
         limits: BudgetLimits,
         info: &mut HandshakeInfo,
     ) -> Result<Admitted<'a>, HandshakeError> {
@@ -152,11 +154,12 @@ impl Handshaker {
         info.sni.clone_from(&sni);
         let choose = async {
             // Passthrough works only over TCP.
-            if sni.as_deref().is_some_and(|name| tls.sites.find_passthrough(name).is_some()) {
+            let sites = tls.sites.on(origin.listener);
+            if sni.as_deref().is_some_and(|name| sites.find_passthrough(name).is_some()) {
                 return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName));
             }
             let selection =
-                Selection::new(&hello, sni.as_deref(), tls, TransportKind::Quic).await?;
+                Selection::new(&hello, sni.as_deref(), tls, origin, TransportKind::Quic).await?;
             let resumes = will_resume(&records, &selection.config, name.as_deref());
             match self.admit(&selection, info, Arc::default(), resumes, limits).await {
                 Some(progress) => {

@@ -17,6 +17,7 @@ tests:
       - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 3x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="broken"}', values: 0+1x180}
+      - {series: 'hsm_proxy_stream_connections_total{result="unreachable"}', values: 3x180}
       - {series: hsm_proxy_log_lines_dropped_total, values: 3x180}
       - {series: 'hsm_kms_log_lines_dropped_total', values: 3x180}
       - {series: 'hsm_kms_expiring_certificates', values: 0x180}
@@ -61,6 +62,7 @@ tests:
       - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 0+1x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="broken"}', values: 0+20x180}
+      - {series: 'hsm_proxy_stream_connections_total{result="unreachable"}', values: 0+1x180}
       - {series: hsm_proxy_log_lines_dropped_total, values: 0+1x180}
       - {series: 'hsm_kms_log_lines_dropped_total', values: 0+1x180}
       - {series: 'hsm_kms_expiring_certificates', values: 1x180}
@@ -91,4 +93,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 34}]
+        exp_samples: [{value: 35}]

@@ -1,0 +1,176 @@
+//! The site tables of individual listeners, and the streams in them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::passthrough::Passthroughs;
+use super::{Site, Sites};
+use crate::config::{Config, ListenerKind, StreamOptions};
+use crate::metrics::StreamCounters;
+
+/// The part of a [`Site`] that makes it a stream.
+pub(crate) struct SiteStream {
+    pub(crate) options: StreamOptions,
+    pub(crate) counters: Arc<StreamCounters>,
+}
+
+/// A listener's configured address and its table.
+pub(super) struct ListenerSites {
+    address: SocketAddr,
+    /// `None` if the listener serves only the sites without `listen`.
+    table: Option<Sites>,
+    /// Whether only streams have this address.
+    is_for_streams: bool,
+}
+
+/// The streams of one listener.
+#[derive(Default)]
+pub(super) struct Streams {
+    /// Its default site is the stream with `default = true`.
+    table: Sites,
+    all: Vec<Arc<Site>>,
+}
+
+impl Site {
+    /// Whether `allow` and `deny` admit this client.
+    pub(crate) fn allows(&self, client: IpAddr) -> bool {
+        let filter = self.access.as_ref().and_then(|access| access.addresses.as_ref());
+        filter.is_none_or(|filter| filter.allows(client))
+    }
+}
+
+impl Sites {
+    /// Builds the tables of the listeners, after all sites have been added. `previous` is the table
+    /// that a reload replaces.
+    pub(crate) fn assign_listeners(&mut self, config: &Config, previous: Option<&Self>) {
+        let is_open = |address| config.listeners().any(|(known, _)| known == address);
+        // A listener that a reload removes still accepts its queued connections. Those of a stream
+        // must not get the sites instead.
+        let removed = previous.into_iter().flat_map(|previous| &previous.listeners);
+        let removed: Vec<_> = removed
+            .filter(|listener| listener.is_for_streams && !is_open(listener.address))
+            .map(|listener| ListenerSites {
+                address: listener.address,
+                table: Some(Self::new()),
+                is_for_streams: false,
+            })
+            .collect();
+        if self.limited.is_empty() && removed.is_empty() {
+            return;
+        }
+        let listeners = config.listeners().map(|(address, kind)| {
+            let is_for_streams =
+                kind == ListenerKind::Tls && !config.proxy.listen.contains(&address);
+            let table = self.table_for(config, address, is_for_streams);
+            ListenerSites { address, table, is_for_streams }
+        });
+        self.listeners = listeners.chain(removed).collect();
+        let mut ordering = Self::new();
+        for site in self.limited.values().filter(|site| site.challenges.is_some()) {
+            ordering.insert(site);
+        }
+        self.ordering = Some(Box::new(ordering));
+    }
+
+    fn table_for(
+        &self,
+        config: &Config,
+        address: SocketAddr,
+        is_for_streams: bool,
+    ) -> Option<Self> {
+        let mut own =
+            self.limited.values().filter(|site| site.listen.contains(&address)).peekable();
+        own.peek()?;
+        let mut table = Self::new();
+        if !is_for_streams {
+            table.exact.clone_from(&self.exact);
+            table.wildcard.clone_from(&self.wildcard);
+            table.any.clone_from(&self.any);
+            table.passthroughs = Passthroughs::new(&config.passthroughs);
+        }
+        for site in own {
+            let Some(stream) = &site.stream else {
+                table.insert(site);
+                continue;
+            };
+            let streams = table.streams.get_or_insert_default();
+            streams.table.insert(site);
+            streams.all.push(Arc::clone(site));
+            if stream.options.is_default {
+                streams.table.default = Some(Arc::clone(site));
+            }
+        }
+        if let Some(host) = &config.tls.default_site {
+            table.set_default(host);
+        }
+        Some(table)
+    }
+
+    /// Returns the table of the listener that is bound to this address.
+    #[inline]
+    pub(crate) fn on(&self, listener: SocketAddr) -> &Self {
+        if self.listeners.is_empty() { self } else { self.listener_table(listener).unwrap_or(self) }
+    }
+
+    fn listener_table(&self, bound: SocketAddr) -> Option<&Self> {
+        let with_port = |port| {
+            self.listeners
+                .iter()
+                .find(|it| (it.address.ip(), it.address.port()) == (bound.ip(), port))
+        };
+        // With port 0, the kernel has chosen the port.
+        with_port(bound.port()).or_else(|| with_port(0))?.table.as_ref()
+    }
+
+    /// Returns the site or stream with this name in logs, whatever its listeners.
+    pub(crate) fn named(&self, name: &str) -> Option<&Arc<Site>> {
+        self.limited.get(name).or_else(|| self.find(name))
+    }
+
+    /// Returns a site or stream with `listen` whose certificate for `host` may be ordered. The CA
+    /// validates the name on port 80 or 443, which need not be one of its listeners.
+    pub(crate) fn limited_acme_site(&self, host: &str) -> Option<&Arc<Site>> {
+        self.ordering.as_ref()?.find(host)
+    }
+
+    /// Returns the streams of a listener's table.
+    pub(crate) fn streams(&self) -> &[Arc<Site>] {
+        self.streams.as_ref().map_or(&[], |streams| &streams.all)
+    }
+
+    /// Returns the stream of a listener's table for a client that sent `sni`. `None` if the client
+    /// belongs to a site, or to nobody.
+    pub(crate) fn stream_for(&self, sni: Option<&str>) -> Option<&Arc<Site>> {
+        let Streams { table, .. } = self.streams.as_deref()?;
+        let Some(name) = sni else {
+            return table.default.as_ref().or(match self.streams() {
+                [only] if self.default.is_none() && only.certificates.lookup().is_none() => {
+                    Some(only)
+                }
+                _ => None,
+            });
+        };
+        self.find_stream(name)
+            .or_else(|| table.default.as_ref().filter(|_| self.find(name).is_none()))
+    }
+
+    /// Returns the stream with this host, unless a site has a more specific one.
+    pub(super) fn find_stream(&self, host: &str) -> Option<&Arc<Site>> {
+        let streams = &self.streams.as_ref()?.table;
+        let stream = streams.find(host)?;
+        (self.find(host).is_none() || streams.specificity(host) > self.specificity(host))
+            .then_some(stream)
+    }
+
+    /// Whether a site or stream has this host, other than through `*`.
+    pub(super) fn is_listed(&self, host: &str) -> bool {
+        self.find_listed(host).is_some()
+            || self.streams.as_ref().is_some_and(|it| it.table.find_listed(host).is_some())
+    }
+
+    /// Ranks the match for `host`: an exact name, then a wildcard, then `*`.
+    fn specificity(&self, host: &str) -> (bool, bool) {
+        let exact = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+        (self.exact.contains_key(&*exact), self.find_listed(host).is_some())
+    }
+}
