@@ -19,6 +19,7 @@ mod limits;
 mod log;
 mod network;
 mod passthrough;
+mod plain;
 mod proxy;
 mod rate;
 mod redirect;
@@ -67,6 +68,7 @@ pub use limits::Limits;
 pub use log::{LogFormat, LogSettings};
 pub use network::{InvalidNetwork, Network};
 pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
+pub use plain::Plain;
 pub(crate) use proxy::ListenerKind;
 pub use proxy::{ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
@@ -164,6 +166,7 @@ impl Config {
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
         stream::append_to_sites(&mut config);
+        plain::remove_default_listener(&mut config, text);
         config.check().map_err(|violation| violation.into_error(text))?;
         config.route_rules.retain(|rule| {
             let Some(simple) = rule.to_simple() else { return true };
@@ -274,6 +277,7 @@ impl Config {
             CertificateSource::Acme => vec![self.acme.certificate_file(site)],
             // These certificates are loaded on demand, so they are not part of a generation.
             CertificateSource::Directory(_) | CertificateSource::Cluster => Vec::new(),
+            CertificateSource::None => Vec::new(),
         }
     }
 
@@ -326,6 +330,7 @@ impl Config {
     fn check(&self) -> Result<(), Violation> {
         validate::validate(self)?;
         route::validate(self)?;
+        plain::validate(self)?;
         upstream::validate(self)?;
         stream::validate(self)?;
         access::validate(self)?;

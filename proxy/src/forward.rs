@@ -1,5 +1,5 @@
-//! Serves HTTP on a client connection after the TLS handshake, and forwards each request to its
-//! site's upstream.
+//! Serves HTTP on a client connection, with or without TLS, and forwards each request to its site's
+//! upstream.
 //!
 //! Each worker thread has its own [`Forwarder`], which uses `Rc` and `spawn_local` and takes no
 //! locks. Bodies are streamed in both directions unless a site asks for [`buffering`].
@@ -19,6 +19,7 @@ mod http2;
 mod http3;
 mod metered;
 mod no_content;
+pub(crate) mod plain;
 mod raw_target;
 pub(crate) mod recorder;
 mod redirect;
@@ -53,6 +54,7 @@ use crate::http::compression::CompressorSlots;
 use crate::http::headers::{ForgeryFilter, Forwarding};
 use crate::http::respond::ForwardError;
 use crate::metrics::RefusedRequest;
+use crate::peers::client_identity::ClientIdentity;
 use crate::peers::clients::Clients;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::shutdown::Shutdown;
@@ -138,7 +140,10 @@ impl Client {
             forwarder: Rc::clone(&settings.forwarder),
             forwarding: Forwarding::new(&connection),
             forgery_filter: ForgeryFilter::new(&sites.load_balancers, connection.remote.ip()),
-            alt_svc: sites.alt_svc.value(connection.local.port()),
+            alt_svc: match role {
+                Role::Forward => sites.alt_svc.value(connection.local.port()),
+                Role::Plain { .. } => None,
+            },
             forwarded_client: sites
                 .load_balancers
                 .contains(connection.remote.ip())
@@ -159,15 +164,27 @@ impl Client {
     fn for_request(self: Rc<Self>, headers: &HeaderMap) -> Rc<Self> {
         let peer = self.current();
         let Some(forwarded_client) = &peer.forwarded_client else { return peer };
-        let named = |settings: Rc<Settings>| settings.sites.load_balancers.client(headers);
-        let Some(address) = peer.settings.upgrade().and_then(named) else { return peer };
+        let Some(settings) = peer.settings.upgrade() else { return peer };
+        let load_balancers = &settings.sites.load_balancers;
+        let is_forwarded_https = !peer.connection.is_https() && load_balancers.is_https(headers);
+        let remote = match load_balancers.client(headers) {
+            // Load balancers don't report the client's port.
+            Some(address) => SocketAddr::new(address, 0),
+            None if is_forwarded_https => peer.connection.remote,
+            None => return peer,
+        };
         let mut last = forwarded_client.borrow_mut();
-        if let Some(last) = last.as_ref().filter(|last| last.connection.remote.ip() == address) {
+        if let Some(last) = last.as_ref()
+            && last.connection.remote == remote
+            && last.connection.is_forwarded_https == is_forwarded_https
+        {
             return Rc::clone(last);
         }
-        // Load balancers don't report the client's port.
-        let remote = SocketAddr::new(address, 0);
-        let connection = ClientConnection { remote, ..ClientConnection::clone(&peer.connection) };
+        let connection = ClientConnection {
+            remote,
+            is_forwarded_https,
+            ..ClientConnection::clone(&peer.connection)
+        };
         let client = peer.forwarded(Rc::new(connection));
         if let Some(previous) = last.replace(Rc::clone(&client)) {
             previous.close_upstream_connections();
@@ -200,12 +217,23 @@ impl Client {
         let settings =
             self.settings.upgrade().filter(|_| self.reload_status != ReloadStatus::Revoked);
         let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
-        let sites = sites.on(self.connection.listener);
+        let ClientConnection { listener, sni, .. } = &*self.connection;
         let site = match self.role {
-            Role::Forward => sites.for_request(self.connection.sni.as_deref(), host),
-            Role::Redirect { .. } => sites.find(host),
+            Role::Forward => sites.on(*listener).for_request(sni.as_deref(), host),
+            Role::Plain { .. } => sites.for_plain_request(*listener, host),
         };
         site.cloned().ok_or(ForwardError::Misdirected)
+    }
+
+    /// Returns the client's certificate, if `site` asks for one. A client without TLS is described
+    /// like any other that sent none, so that the rules for those apply to it.
+    fn identity(&self, site: &Site) -> Option<&ClientIdentity> {
+        match self.role {
+            Role::Forward => self.connection.identity.as_ref(),
+            Role::Plain { .. } => {
+                site.policy.client_certificates.is_some().then(ClientIdentity::anonymous)
+            }
+        }
     }
 
     /// Closes the upstream connections that are bound to this client.
@@ -232,10 +260,11 @@ pub(crate) struct NewConnection {
 /// How the requests of a connection are answered.
 #[derive(Clone, Copy)]
 pub(crate) enum Role {
-    /// Requests are forwarded to their site's upstream.
+    /// Requests arrive over TLS, and are forwarded to their site's upstream.
     Forward,
-    /// Requests arrive as plaintext HTTP/1.1 and are redirected to HTTPS on this port.
-    Redirect { port: u16 },
+    /// Requests arrive without TLS. Unless their site or route serves them, they are redirected to
+    /// HTTPS on this port.
+    Plain { port: u16 },
 }
 
 impl Forwarder {
@@ -295,13 +324,20 @@ impl Forwarder {
 impl NewConnection {
     /// Serves the connection until it ends, with the negotiated version of HTTP. Must be called
     /// inside a `LocalSet`.
-    pub(crate) async fn serve<IO>(self, io: IO)
+    pub(crate) fn serve<IO>(self, io: IO) -> impl Future<Output = ()>
+    where
+        IO: ClientStream + Send + 'static,
+    {
+        self.serve_with(io, Arc::new(Activity::new()))
+    }
+
+    async fn serve_with<IO>(self, io: IO, activity: Arc<Activity>)
     where
         IO: ClientStream + Send + 'static,
     {
         let protocol = self.connection.protocol;
         let shutdown = self.shutdown.clone();
-        let client = self.into_client();
+        let client = self.into_client_with(activity);
         let io = client.metered(io);
         let limits = ConnectionTimeouts::new(&client.forwarder.timeouts, protocol);
         let last_upgrade = Cell::new(None);
@@ -342,10 +378,13 @@ impl NewConnection {
     }
 
     fn into_client(self) -> Rc<Client> {
+        self.into_client_with(Arc::new(Activity::new()))
+    }
+
+    fn into_client_with(self, activity: Arc<Activity>) -> Rc<Client> {
         let Self { role, connection, settings, source, .. } = self;
         let sites = settings.sites.on(connection.listener);
         let reload_tracker = ReloadTracker::new(source, sites, connection.sni.as_deref());
-        let activity = Arc::new(Activity::new());
         Rc::new(Client {
             reload_tracker: Some(reload_tracker),
             ..Client::new(&settings, role, connection, activity, Rc::default())

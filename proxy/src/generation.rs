@@ -37,6 +37,9 @@ pub(crate) struct Generation {
     pub(crate) number: u64,
     pub(crate) tls: Arc<Tls>,
     pub(crate) sites: Arc<Sites>,
+    /// Whether no site has certificates.
+    pub(crate) has_only_plain_sites: bool,
+    pub(crate) needs_engines: bool,
     pub(crate) ticket_keys: TicketKeySource,
     pub(crate) upstreams: ServerGroups,
     pub(crate) timeouts: Timeouts,

@@ -69,7 +69,7 @@ pub use config::{
     TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash, UpgradeProtocol,
     UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
-pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
+pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Plain, Realm};
 pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
 pub use observe::traces::TracesError;

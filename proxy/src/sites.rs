@@ -4,6 +4,7 @@ pub(crate) mod build;
 pub(crate) mod handler;
 pub(crate) mod listeners;
 pub(crate) mod passthrough;
+mod plain;
 pub(crate) mod policy;
 pub(crate) mod routes;
 
@@ -22,6 +23,7 @@ use crate::metrics::{GenerationGuard, SiteRequests};
 use crate::sites::handler::Handler;
 use crate::sites::listeners::{ListenerSites, SiteStream, Streams};
 use crate::sites::passthrough::{Passthrough, Passthroughs};
+use crate::sites::plain::PlainPolicy;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::routes::Routes;
 use crate::throttle::SharedBucket;
@@ -47,6 +49,8 @@ pub struct Sites {
     limited: HashMap<Box<str>, Arc<Site>>,
     /// Those of `limited` whose certificates may be ordered, by host.
     ordering: Option<Box<Self>>,
+    /// The sites of `limited`, by host.
+    limited_hosts: Option<Box<Self>>,
     /// The table of each listener. Empty if all listeners use this one.
     listeners: Vec<ListenerSites>,
     /// The streams, if this is the table of a listener that has any.
@@ -67,6 +71,10 @@ pub struct Site {
     pub certificates: Certificates,
     /// The site's requirements for TLS.
     pub policy: TlsPolicy,
+    /// Whether TLS clients can reach the site. Otherwise it has no certificates.
+    pub(crate) has_tls: bool,
+    /// Which requests are served without TLS.
+    pub(crate) plain: PlainPolicy,
     /// Where requests go.
     pub upstream: Upstream,
     /// Counts the site's requests.
@@ -110,6 +118,8 @@ impl Site {
             hosts,
             certificates,
             policy: TlsPolicy::default(),
+            has_tls: true,
+            plain: PlainPolicy::default(),
             upstream,
             routes: Routes::default(),
             http: HttpPolicy::default(),
@@ -226,7 +236,20 @@ impl Sites {
 
     /// Returns the site for a client that sent `sni` in its handshake.
     pub(crate) fn for_sni(&self, sni: Option<&str>) -> Option<&Arc<Site>> {
-        sni.and_then(|name| self.find(name)).or(self.default.as_ref())
+        sni.and_then(|name| self.find_with_tls(name)).or_else(|| self.default_with_tls())
+    }
+
+    /// Returns the default site, with or without TLS.
+    pub(crate) fn default_site(&self) -> Option<&Arc<Site>> {
+        self.default.as_ref()
+    }
+
+    fn find_with_tls(&self, host: &str) -> Option<&Arc<Site>> {
+        self.find(host).filter(|site| site.has_tls)
+    }
+
+    fn default_with_tls(&self) -> Option<&Arc<Site>> {
+        self.default_site().filter(|site| site.has_tls)
     }
 
     /// Returns the site that answers a request for `host` on a connection whose handshake was made
@@ -244,9 +267,10 @@ impl Sites {
         {
             return None;
         }
-        let requested = self.find(host);
-        let named = sni.and_then(|name| if name == host { requested } else { self.find(name) });
-        match (requested, named.or(self.default.as_ref())) {
+        let requested = self.find_with_tls(host);
+        let named =
+            sni.and_then(|name| if name == host { requested } else { self.find_with_tls(name) });
+        match (requested, named.or_else(|| self.default_with_tls())) {
             (Some(site), Some(connected)) => {
                 let shared = if let Some(lookup) = site.certificates.lookup() {
                     // Each name may have its own certificate.

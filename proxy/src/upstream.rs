@@ -327,7 +327,8 @@ impl Upstreams {
                     }
                     pool.endpoint().health.succeeded();
                     response.1.path = path;
-                    return Ok((response, new_cookie(upstream, index, server, pool, cookie)));
+                    let cookie = new_cookie(upstream, index, server, pool, cookie, client);
+                    return Ok((response, cookie));
                 }
                 Err(SendError { failure, retry }) => {
                     server.update();
@@ -418,6 +419,7 @@ fn new_cookie(
     server: &ServerPools,
     pool: &Pool,
     cookie: Option<Sticky>,
+    client: &ClientConnection,
 ) -> Option<String> {
     upstream.sticky_cookie.as_ref()?;
     let hash = pool.endpoint().hash;
@@ -425,7 +427,7 @@ fn new_cookie(
     if cookie.is_some_and(|sticky| [address, Some(hash)].contains(&sticky.address)) {
         return None;
     }
-    upstream.set_cookie(Sticky { server: index, address })
+    upstream.set_cookie(Sticky { server: index, address }, client.is_https())
 }
 
 /// Logs an upstream error, and counts it against the address's health if appropriate.

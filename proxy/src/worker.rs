@@ -143,11 +143,16 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
     // here, on their own thread.
     let served = local.block_on(&runtime, async move {
         let WorkerSetup { number, commands, status_queries, admin } = setup;
-        shared.keys.start_worker();
-        tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys)));
+        let generation = shared.generation.clone();
+        let needs_engines = move || generation.borrow().needs_engines;
+        tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys), needs_engines));
         tokio::task::spawn_local(wipe_periodically());
+        let worker = Worker::new(Arc::clone(&shared), shutdown);
+        worker.connect_engines(&worker.serving().generation);
         if number == 0 {
-            tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
+            if worker.is_connected.get() {
+                tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
+            }
             let tickets = Arc::clone(&shared.tickets);
             let generation = shared.generation.clone();
             tokio::task::spawn_local(
@@ -155,7 +160,6 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
             );
             tokio::task::spawn_local(follow_health_checks(shared.generation.clone()));
         }
-        let worker = Worker::new(Arc::clone(&shared), shutdown);
         let served = worker.serve(commands, admin).await;
         shared.keys.stop_worker();
         served
@@ -211,6 +215,8 @@ struct Worker {
     shutdown: Shutdown,
     /// Drains new TCP connections. It is `shutdown`, except in the later rounds of a drain.
     drain_signal: RefCell<Shutdown>,
+    /// Whether the worker has begun to connect to the engines.
+    is_connected: Cell<bool>,
 }
 
 struct Current {
@@ -298,7 +304,16 @@ impl Worker {
             quic: QuicLoad::default(),
             shutdown,
             drain_signal,
+            is_connected: Cell::new(false),
         })
+    }
+
+    /// Connects to the engines when the first generation needs them.
+    #[cold]
+    fn connect_engines(&self, generation: &Generation) {
+        if generation.needs_engines && !self.is_connected.replace(true) {
+            self.shared.keys.start_worker();
+        }
     }
 
     /// Returns the generation that serves a new connection or request.
@@ -307,6 +322,7 @@ impl Worker {
         // An error means that there will be no further reload.
         if current.generations.has_changed().unwrap_or(false) {
             current.reload(&self.shared.metrics);
+            self.connect_engines(&current.serving.generation);
         }
         Rc::clone(&current.serving)
     }

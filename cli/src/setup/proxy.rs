@@ -487,6 +487,7 @@ impl ExistingConfig {
 #[serde(default, rename_all = "kebab-case")]
 struct Listeners {
     listen: Vec<SocketAddr>,
+    #[serde(alias = "plain-listen")]
     redirect_listen: Vec<SocketAddr>,
     admin_listen: Option<SocketAddr>,
 }

@@ -112,10 +112,15 @@ impl StatusCollector {
 }
 
 impl StatusQueries {
-    /// Replies to queries on the calling worker until the process exits.
-    pub(crate) async fn answer(mut self, keys: Arc<dyn KeySource>) {
+    /// Replies to queries on the calling worker until the process exits. No engines are reported
+    /// while none are needed, so that their absence causes no alerts.
+    pub(crate) async fn answer(mut self, keys: Arc<dyn KeySource>, are_needed: impl Fn() -> bool) {
         while let Some(query) = self.0.recv().await {
             // Sending fails if the query has timed out.
+            if !are_needed() {
+                let _ = query.send(WorkerReply { counts: keys.counts(), ..WorkerReply::default() });
+                continue;
+            }
             let _ = query.send(WorkerReply {
                 signers: keys.signers(),
                 counts: keys.counts(),

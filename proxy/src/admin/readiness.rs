@@ -97,6 +97,9 @@ impl Readiness {
         if !engines.ready {
             return Err("no engine is usable".into());
         }
+        if generation.has_only_plain_sites {
+            return Ok(());
+        }
         let now = OffsetDateTime::now_utc();
         if self.candidates(&generation, now).next().is_none()
             && !generation.directories().any(|(name, _)| accepts_clients(&generation, name, now))
@@ -274,8 +277,8 @@ impl Probes<'_> {
     }
 }
 
-/// Whether clients must reach the proxy even if no certificate is usable: for a passthrough, or for
-/// the challenges of an ACME order.
+/// Whether clients must reach the proxy even if no certificate is usable: for a passthrough, a site
+/// without TLS, or the challenges of an ACME order.
 fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
     let awaits_certificate = |site: &Arc<Site>| {
         let certificates = generation.site_certificates.get(site.name());
@@ -284,7 +287,8 @@ fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
                 certificates.served.iter().all(|served| served.certificate.validity.not_after < now)
             })
     };
-    generation.sites.has_passthroughs() || generation.sites.iter().any(awaits_certificate)
+    generation.sites.has_passthroughs()
+        || generation.sites.iter().any(|site| !site.has_tls || awaits_certificate(site))
 }
 
 /// Whether a site has the files that its handshakes need, and accepts any client.

@@ -90,14 +90,24 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .filter_map(|upstream| Some((upstream, upstream.client_cert.as_ref()?)));
     let client_certs =
         client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
-    let devices = devices::reports(&keys.query_devices());
+    let plain = config.sites.iter().filter(|site| !site.has_tls()).map(|site| SiteReport {
+        hosts: format!("{} (plain HTTP)", hosts(site)),
+        ..SiteReport::default()
+    });
+    let engines = Some(keys).filter(|_| config.needs_engines());
+    let devices = devices::reports(&engines.map(EngineKeys::query_devices).unwrap_or_default());
     let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
         hosts: "[traces]".to_owned(),
         warnings: vec![error.to_string()],
         ..SiteReport::default()
     });
-    let mut sites: Vec<SiteReport> =
-        sites.chain(directories).chain(client_certs).chain(devices).chain(traces).collect();
+    let mut sites: Vec<SiteReport> = sites
+        .chain(directories)
+        .chain(plain)
+        .chain(client_certs)
+        .chain(devices)
+        .chain(traces)
+        .collect();
     sites.extend(expiry::reports(config, now));
     let start_warnings = start::check(config, file, &mut start_errors);
     // Skip errors that only add a prefix like `site a.example: ` to one in a site's report.
@@ -111,7 +121,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
-        .chain(keys.query_warnings())
+        .chain(engines.into_iter().flat_map(EngineKeys::query_warnings))
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config))
         .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))

@@ -390,8 +390,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         }
         if settings.challenge == ChallengeKind::Http01 && config.proxy.redirect_listen.is_empty() {
             return site_error(
-                "acme.challenge = \"http-01\" needs proxy.redirect-listen, which the CA connects \
-                 to on port 80"
+                "acme.challenge = \"http-01\" needs proxy.plain-listen, which the CA connects to \
+                 on port 80"
                     .to_owned(),
             );
         }

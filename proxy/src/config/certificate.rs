@@ -9,7 +9,7 @@ use super::acme::is_acme;
 use super::{files, host};
 
 /// Where a site's certificates come from.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "host::OneOrMore")]
 #[non_exhaustive]
 pub enum CertificateSource {
@@ -22,6 +22,9 @@ pub enum CertificateSource {
     Directory(PathBuf),
     /// The engines' store, filled by `hsm site add`. Certificates are loaded on demand.
     Cluster,
+    /// The key is absent, and the site serves only plain HTTP.
+    #[default]
+    None,
 }
 
 impl CertificateSource {
@@ -29,7 +32,7 @@ impl CertificateSource {
     pub fn files(&self) -> &[PathBuf] {
         match self {
             Self::Files(files) => files,
-            Self::Acme | Self::Directory(_) | Self::Cluster => &[],
+            Self::Acme | Self::Directory(_) | Self::Cluster | Self::None => &[],
         }
     }
 
@@ -37,7 +40,7 @@ impl CertificateSource {
     pub fn directory(&self) -> Option<&Path> {
         match self {
             Self::Directory(path) => Some(path),
-            Self::Files(_) | Self::Acme | Self::Cluster => None,
+            Self::Files(_) | Self::Acme | Self::Cluster | Self::None => None,
         }
     }
 

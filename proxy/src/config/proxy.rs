@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use http::HeaderName;
 use keycore_files::whole_number;
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::host::HostPattern;
@@ -15,6 +15,7 @@ use super::network::{self, Network};
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+#[schemars(transform = add_former_key)]
 pub struct ProxySettings {
     /// Addresses to accept TLS connections on. Port 0 selects a free port, for tests.
     #[schemars(with = "Vec<String>")]
@@ -25,7 +26,9 @@ pub struct ProxySettings {
     #[serde(deserialize_with = "optional_port")]
     #[schemars(range(min = 1))]
     pub http3_port: Option<u16>,
-    /// Addresses to accept plain HTTP on, only to redirect clients to HTTPS.
+    /// Addresses to accept plain HTTP on. Requests are redirected to HTTPS unless their site or
+    /// route serves them.
+    #[serde(rename = "plain-listen", alias = "redirect-listen")]
     #[schemars(with = "Vec<String>")]
     pub redirect_listen: Vec<SocketAddr>,
     /// The HTTPS port that clients are redirected to.
@@ -55,6 +58,15 @@ pub struct ProxySettings {
     pub admin_hosts: Vec<HostPattern>,
 }
 
+/// Adds `redirect-listen` to the schema, in which schemars omits aliases.
+fn add_former_key(schema: &mut Schema) {
+    if let Some(keys) = schema.get_mut("properties") {
+        let mut alias = keys["plain-listen"].clone();
+        alias["description"] = "The former name of `plain-listen`.".into();
+        keys["redirect-listen"] = alias;
+    }
+}
+
 fn optional_port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u16>, D::Error> {
     whole_number::<1, 65_535, _, _>(deserializer).map(Some)
 }
@@ -72,7 +84,7 @@ impl ProxySettings {
 pub(crate) enum ListenerKind {
     /// TLS.
     Tls,
-    /// Plain HTTP, redirected to HTTPS.
+    /// Plain HTTP.
     Redirect,
 }
 

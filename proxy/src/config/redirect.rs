@@ -124,7 +124,7 @@ impl Redirect {
             .any(|host| address.strip_prefix(host) == Some("$request_uri"));
         if is_loop {
             return Some(format!(
-                "{self} leads to the same URL again; proxy.redirect-listen redirects HTTP to HTTPS"
+                "{self} leads to the same URL again; proxy.plain-listen redirects HTTP to HTTPS"
             ));
         }
         self.address.warning().or_else(|| non_ascii_warning("the redirect", address))

@@ -22,6 +22,7 @@ use super::destination::Destination;
 use super::headers::{self, AddedField, Hsts, RemovedField};
 use super::host::HostPattern;
 use super::network::Network;
+use super::plain::Plain;
 use super::rate::Rate;
 use super::site::{self, SiteSettings};
 use super::static_files::{self, Fallback};
@@ -85,6 +86,8 @@ pub struct RouteRule {
     pub(crate) match_headers: Vec<HeaderCondition>,
     /// Where these requests go. Defaults to the site's `to`.
     pub(crate) to: Option<Destination>,
+    /// Whether requests without TLS are redirected to HTTPS or served.
+    pub(super) plain: Option<Plain>,
     /// The body of a `respond:` destination. It may contain variables.
     body: Option<Template>,
     /// The files that a `files:` destination serves for a directory, in order of preference.
@@ -251,7 +254,7 @@ impl RouteRule {
             settings.hsts = None;
         }
         override_value!(hsts, rewrite_location, rewrite_destination, upgrades);
-        override_value!(compress, compress_min_size);
+        override_value!(compress, compress_min_size, plain);
         override_optional!(fallback);
         override_value!(index, precompressed, dotfiles, buffer_requests, buffer_responses);
         override_optional!(basic_auth_realm);

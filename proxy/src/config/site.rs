@@ -17,6 +17,7 @@ use super::files;
 use super::headers::{AddedField, Hsts, RemovedField};
 use super::host::{self, HostPattern};
 use super::network::Network;
+use super::plain::Plain;
 use super::rate::Rate;
 use super::static_files::{self, Fallback};
 use super::stream::StreamOptions;
@@ -35,12 +36,16 @@ pub struct SiteSettings {
     #[schemars(with = "host::OneOrMore")]
     pub host: Vec<HostPattern>,
     /// PEM file of the certificate chain, leaf first; an array of files for several key types; or
-    /// "acme".
+    /// "acme". A site without it serves only plain HTTP.
+    #[serde(default)]
     pub cert: CertificateSource,
     /// The addresses of `[proxy]` that serve this site. Defaults to all of them.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     pub listen: Vec<SocketAddr>,
+    /// Whether requests without TLS are redirected to HTTPS, which is the default, or served.
+    #[serde(default)]
+    pub plain: Plain,
     /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
     #[serde(default)]
     pub acme: SiteAcmeSettings,

@@ -211,7 +211,7 @@ fn rules_between_keys_are_checked() {
         ),
         (
             acme("a.example", "terms-agreed = true\nchallenge = \"http-01\""),
-            "needs proxy.redirect-listen",
+            "needs proxy.plain-listen",
         ),
         (
             acme("a.example", "challenge = \"dns-02\""),
@@ -440,6 +440,7 @@ fn the_examples_in_the_manual_can_be_used() {
         "access-control.md",
         "configuration.md",
         "from-nginx.md",
+        "http-behaviour.md",
         "routes.md",
         "static-files.md",
         "buffering.md",

@@ -48,7 +48,10 @@ fn client_certificates(config: &Config) -> Result<(), Violation> {
 fn listeners(config: &Config) -> Result<(), Violation> {
     let proxy = &config.proxy;
     let proxy_error = |key, message: String| Err(Violation::at_key("proxy", key, message));
-    if proxy.listen.is_empty() && config.sites.iter().all(|site| site.stream.is_none()) {
+    if proxy.listen.is_empty()
+        && config.needs_tls_listener()
+        && config.sites.iter().all(|site| site.stream.is_none())
+    {
         return proxy_error(
             "listen",
             "proxy.listen is empty: name at least one address, like \"[::]:443\"".to_owned(),
@@ -60,7 +63,7 @@ fn listeners(config: &Config) -> Result<(), Violation> {
     let mut seen = HashSet::new();
     for (key, addresses) in [
         ("listen", &proxy.listen[..]),
-        ("redirect-listen", &proxy.redirect_listen),
+        ("plain-listen", &proxy.redirect_listen),
         ("admin-listen", proxy.admin_listen.as_slice()),
     ] {
         for address in addresses {
@@ -127,7 +130,7 @@ fn directories(config: &Config) -> Result<(), Violation> {
     for (index, site) in config.sites.iter().enumerate() {
         let any = site.host.iter().any(HostPattern::is_any);
         let reason = match site.cert.is_looked_up() {
-            false if any => {
+            false if any && site.has_tls() => {
                 "host \"*\" needs a directory of certificates, as in cert \
                  = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": a single certificate can't \
                  cover all names"

@@ -50,6 +50,9 @@ impl Violation {
         let table = |name: &str| file.get_ref().get(name).map(Spanned::get_ref);
         let sites = table("site").and_then(DeValue::as_array).map_or(0, |sites| sites.len());
         match self.location {
+            Location::Key(key @ "plain-listen") => {
+                table(self.table).and_then(|proxy| proxy.get(key).or(proxy.get("redirect-listen")))
+            }
             Location::Key(key) => table(self.table)?.get(key),
             // The streams follow the sites in `Config::sites`.
             Location::Table(index) if self.table == "site" && index >= sites => {

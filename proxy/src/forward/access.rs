@@ -106,7 +106,7 @@ fn subrequest(
     service: &ForwardAuth,
     request: &AccessRequest<'_>,
 ) -> Result<Request<RequestBody>, ForwardError> {
-    let AccessRequest { client, head, .. } = *request;
+    let AccessRequest { client, head, info, .. } = *request;
     let authority = canonical_authority(request)?;
     let target = &canonical_target(request)?;
     let mut subrequest = head.subrequest(service.target.clone());
@@ -125,7 +125,7 @@ fn subrequest(
             subrequest.append(&PROXY_AUTHORIZATION, credentials.clone());
         }
     }
-    if let Some(identity) = &client.connection.identity {
+    if let Some(identity) = info.identity {
         subrequest.write_certificate(identity);
     }
     if let Some(host) = service.servers.host() {
@@ -138,7 +138,7 @@ fn subrequest(
         ("x-forwarded-uri", target),
         ("x-original-method", method),
         ("x-original-uri", target),
-        ("x-original-url", &format!("https://{authority}{target}")),
+        ("x-original-url", &format!("{}://{authority}{target}", client.connection.scheme())),
         ("x-real-ip", &client.connection.remote.ip().to_canonical().to_string()),
     ] {
         let name = HeaderName::from_static(name);
@@ -159,8 +159,9 @@ fn canonical_authority(request: &AccessRequest<'_>) -> Result<String, ForwardErr
     if !request.site.has_host(&host) {
         return Err(ForwardError::Misdirected);
     }
-    Ok(match port.and_then(|port| port.parse::<u16>().ok()) {
-        None | Some(443) => host,
+    let default = if request.client.connection.is_https() { 443 } else { 80 };
+    Ok(match port.and_then(|port| port.parse::<u16>().ok()).filter(|&port| port != default) {
+        None => host,
         Some(port) => format!("{host}:{port}"),
     })
 }

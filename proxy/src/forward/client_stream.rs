@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::peers::socket::Socket;
@@ -13,6 +12,9 @@ use crate::tls::handshake::HandshakeIo;
 /// A client's connection. It can distinguish a client that has only finished sending from one that
 /// has disconnected.
 pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
+    /// Whether writes go to rustls, which prefers large ones in pieces.
+    const HAS_TLS: bool = true;
+
     /// Polls for a disconnect after EOF was read. Stays pending while the client may still be
     /// waiting for a response.
     fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Poll<()>;
@@ -49,8 +51,8 @@ impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
     }
 }
 
-impl ClientStream for TcpStream {
-    /// Plain TCP can't distinguish a half-close from a disconnect, so this assumes a disconnect.
+#[cfg(test)]
+impl ClientStream for tokio::net::TcpStream {
     fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }

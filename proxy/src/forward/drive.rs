@@ -23,7 +23,7 @@ const HIBERNATE_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a drain waits for the first request of a client that has completed its handshake. The
 /// request is probably on its way.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a connection may stay in each state.
 pub(super) struct ConnectionTimeouts {

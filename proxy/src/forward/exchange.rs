@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
-    ALLOW, ALT_SVC, AUTHORIZATION, COOKIE, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, UPGRADE,
+    ALLOW, ALT_SVC, AUTHORIZATION, COOKIE, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE,
+    STRICT_TRANSPORT_SECURITY, UPGRADE,
 };
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
@@ -23,7 +24,7 @@ use super::activity::InFlight;
 use super::admission::{Admission, admit};
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
-use super::redirect::redirect;
+use super::redirect::{self, PlainSite};
 use super::response_body::{ResponseBody, Source};
 use super::stream::content_length;
 use super::target::{Target, add_missing_host, origin_form};
@@ -53,10 +54,7 @@ pub(super) async fn exchange(
     let (client, in_flight, mut record) = begin(client, &mut request, has_body);
     let version = request.version();
     let mut stall = client.forwarder.timeouts.stall;
-    let result = match client.role {
-        Role::Forward => forward(&client, split(request), &mut record, &mut stall).await,
-        Role::Redirect { port } => redirect(&client, port, request, &mut record),
-    };
+    let result = forward(&client, split(request), &mut record, &mut stall).await;
     let mut response = result.unwrap_or_else(|failure| {
         let failure = log_failure(&client, failure);
         failure.response(version).map(Source::local)
@@ -123,7 +121,16 @@ async fn forward(
     }
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::from_request(&parts)?;
-    let site = &client.site_for(target.host)?;
+    let site = &match client.role {
+        Role::Forward => client.site_for(target.host)?,
+        Role::Plain { port } => match redirect::find_site(client, target.host, &parts)? {
+            PlainSite::Routing(site) => site,
+            PlainSite::Answering(site) => {
+                record.set_site(&site);
+                return redirect::answer(client, &site, target.authority, port, &parts, &body);
+            }
+        },
+    };
     record.set_site(site);
     if is_final_hop {
         return Ok(options());
@@ -133,7 +140,7 @@ async fn forward(
     // This comes first, so that neither routes nor variables see forged values.
     let mut parts = client.forgery_filter.apply(parts);
     if site.matches_certificate_headers
-        && let Some(identity) = &client.connection.identity
+        && let Some(identity) = client.identity(site)
     {
         parts.write_certificate(identity);
     }
@@ -143,9 +150,21 @@ async fn forward(
         body = body.without_trailers(identity);
     }
     let Admission { route, policy, body_limit, path } = admit(client, site, &parts);
+    let authority = forwarded.authority();
+    // This can't fail: the value was made from a `str`.
+    let authority = authority.to_str().unwrap_or_default();
+    if let Role::Plain { port } = client.role
+        && redirect::is_required(client, site, route, path.is_ok().then_some(&*parts))
+    {
+        return match path {
+            Err(error @ ForwardError::TooManyRequests(_)) => Err(error),
+            _ => redirect::to_https(authority, port, &parts, !body.is_end_stream()),
+        };
+    }
     if parts.headers.contains_key(UPGRADE)
         && !body.is_end_stream()
         && listed_upgrade(policy, &parts).is_none()
+        && !offers_h2c(client, &parts)
     {
         return Err(ForwardError::BadRequest("an upgrade with a body"));
     }
@@ -154,10 +173,8 @@ async fn forward(
         *stall = policy.stall.unwrap_or(*stall);
     }
     let version = parts.version;
-    let authority = forwarded.authority();
-    // This can't fail: the value was made from a `str`.
-    let authority = authority.to_str().unwrap_or_default();
-    let info = RequestInfo::new(&client.connection, authority, site.name());
+    let mut info = RequestInfo::new(&client.connection, authority, site.name());
+    info.identity = client.identity(site);
     let expanded = policy.expand(&info, &parts);
     let grant = OnceCell::<Box<Grant>>::new();
     let add_headers = |head: &mut RequestHead, framing: Framing, upgrade: Option<&Upgrade>| {
@@ -168,7 +185,7 @@ async fn forward(
         if let Some(prefix) = route.and_then(|route| route.forwarded_prefix.as_ref()) {
             head.set(headers::X_FORWARDED_PREFIX, prefix.clone());
         }
-        if let Some(identity) = &client.connection.identity {
+        if let Some(identity) = info.identity {
             head.write_certificate(identity);
         }
         policy.rewrite_request(head, &expanded);
@@ -207,7 +224,27 @@ async fn forward(
     let (policy, expanded) =
         page_rules.get().map_or((policy, &expanded), |rules| (rules.0, &rules.1));
     policy.rewrite_response(&mut response, expanded);
+    if !client.connection.is_https() {
+        remove_https_headers(response.headers_mut());
+    }
     Ok(response)
+}
+
+/// Removes the response headers that clients can trust only over HTTPS (RFC 6797, section 7.2; RFC
+/// 7838, section 9.2).
+fn remove_https_headers(headers: &mut HeaderMap) {
+    // Comparing all names costs less than two lookups.
+    if headers.keys().any(|name| name == STRICT_TRANSPORT_SECURITY || name == ALT_SVC) {
+        headers.remove(STRICT_TRANSPORT_SECURITY);
+        headers.remove(ALT_SVC);
+    }
+}
+
+/// Whether a client without TLS offers to switch to HTTP/2, as Java's does by default.
+/// The offer is ignored, and never reaches the upstream.
+fn offers_h2c(client: &Client, request: &Parts) -> bool {
+    matches!(client.role, Role::Plain { .. })
+        && headers::requested_protocol(&request.headers).is_some_and(|protocol| protocol == "h2c")
 }
 
 /// Decrements `Max-Forwards` (RFC 9110, section 7.6.2), and returns whether the request may be
@@ -383,7 +420,12 @@ async fn to_upstream(
     let timeouts = &client.forwarder.timeouts;
     let url_rewriting = policy.addresses;
     let route = route.map(|entry| &entry.route);
-    let rewriter = UrlRewriter { site: info.authority, route, host_header: upstream.host() };
+    let rewriter = UrlRewriter {
+        site: info.authority,
+        is_https: client.connection.is_https(),
+        route,
+        host_header: upstream.host(),
+    };
     let upgrade = parts.take_upgrade().and_then(|client| {
         let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
         let protocol = websocket.or_else(|| listed_upgrade(policy, &parts))?;

@@ -23,7 +23,7 @@ use super::http2::inspect::{Http2Inspector, Received, Refused};
 use super::raw_target::percent_encode;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
-use crate::slices::poll_write_plaintext;
+use crate::slices::{poll_write_plaintext, poll_write_slices};
 
 /// How long to keep reading and discarding input after the last byte was sent (lingering close).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ const MAX_FLOOD_LINGER_BYTES: usize = 256 * 1024;
 const MAX_READS_PER_POLL: usize = 16;
 
 /// The maximum size of the read that wakes a hibernating connection.
-const FIRST_READ_SIZE: usize = 8192;
+pub(super) const FIRST_READ_SIZE: usize = 8192;
 
 /// A client connection that records transfer times and uses a lingering close. Closing a socket
 /// while the client is still sending resets the connection, and the client may lose a response such
@@ -395,7 +395,11 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
                 return self.record_written(written, &[io::IoSlice::new(first)]);
             }
         }
-        let written = poll_write_plaintext(Pin::new(&mut self.io), cx, slices);
+        let written = if IO::HAS_TLS {
+            poll_write_plaintext(Pin::new(&mut self.io), cx, slices)
+        } else {
+            poll_write_slices(Pin::new(&mut self.io), cx, slices)
+        };
         self.record_written(written, slices)
     }
 

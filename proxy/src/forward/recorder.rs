@@ -231,6 +231,7 @@ impl Drop for RequestRecord {
             abort_reason: self.abort_reason.map(AbortReason::label),
             referer: log_data.referer.as_ref(),
             user_agent: log_data.user_agent.as_ref(),
+            scheme: log_data.connection.scheme(),
             tls_version: handshake.version,
             cipher_suite: handshake.cipher_suite,
             resumed: handshake.resumed,

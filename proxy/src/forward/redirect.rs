@@ -1,86 +1,137 @@
-//! The listener for plain HTTP. It redirects clients to the same URL over HTTPS.
+//! Redirects requests without TLS to the same URL over HTTPS, and answers ACME challenges.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderValue, LOCATION};
-use http::{Method, Request, Response, StatusCode, Uri};
+use http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
+use http::request::Parts;
+use http::{Response, StatusCode, Uri};
 use hyper::body::Body;
 
-use super::recorder::RequestRecord;
 use super::response_body::Source;
-use super::target::{Target, origin_form};
+use super::target::origin_form;
 use super::{Client, Forwarder};
-use crate::challenges::HTTP_01_PATH;
-use crate::config::HostPattern;
+use crate::challenges::{Challenges, HTTP_01_PATH};
+use crate::config::{HostPattern, Redirect};
+use crate::http::authority::host_and_port;
 use crate::http::body::ClientBody;
-use crate::http::headers;
 use crate::http::respond::ForwardError;
 use crate::sites::Site;
+use crate::sites::routes::RouteEntry;
 
-/// Answers a request that came over plain HTTP. Requests for unknown hosts are refused.
-pub(super) fn redirect(
+/// The site of a request without TLS.
+pub(super) enum PlainSite {
+    /// The request's route decides whether it is served.
+    Routing(Arc<Site>),
+    /// [`answer`] handles the request, whichever route it has.
+    Answering(Arc<Site>),
+}
+
+/// Returns the site of a request for `host`.
+pub(super) fn find_site(
     client: &Client,
+    host: &str,
+    request: &Parts,
+) -> Result<PlainSite, ForwardError> {
+    if let Some(site) = limited_acme_site(client, host, request) {
+        return Ok(PlainSite::Answering(site));
+    }
+    let site = client.site_for(host)?;
+    let is_routed = site.plain.serves_any() && challenges(&site, request).is_none();
+    Ok(if is_routed { PlainSite::Routing(site) } else { PlainSite::Answering(site) })
+}
+
+/// Answers an ACME challenge, or else redirects the client.
+pub(super) fn answer(
+    client: &Client,
+    site: &Site,
+    authority: &str,
     port: u16,
-    request: Request<ClientBody>,
-    record: &mut RequestRecord,
+    request: &Parts,
+    body: &ClientBody,
 ) -> Result<Response<Source>, ForwardError> {
-    let (parts, body) = request.into_parts();
-    headers::check_framing(&parts.headers)?;
-    let target = Target::from_request(&parts)?;
-    let site = &match limited_acme_site(client, target.host, parts.uri.path()) {
-        Some(site) => site,
-        None => client.site_for(target.host)?,
-    };
-    record.set_site(site);
     let Forwarder { clients, limits, .. } = &*client.forwarder;
     clients
         .request(client.connection.remote.ip(), limits)
         .map_err(ForwardError::TooManyRequests)?;
-    let host = target.host.to_ascii_lowercase();
-    let challenges =
-        site.challenges.as_ref().filter(|_| parts.uri.path().starts_with(HTTP_01_PATH));
-    // Without `[acme]`, another process orders the cluster's certificates.
-    let challenges = challenges
-        .filter(|challenges| challenges.has_account() || site.certificates.lookup().is_none());
-    let mut response = if let Some(challenges) = challenges {
-        // For an ACME site, the CA expects the challenge response over plain HTTP, so don't
-        // redirect. For other sites, another ACME client may respond over HTTPS: CAs follow
-        // redirects and don't verify the certificate there.
-        if let Some(key_authorization) = challenges.http_01_response(parts.uri.path()) {
-            let mut response = Response::new(Source::local(Bytes::from(key_authorization)));
-            let binary = HeaderValue::from_static("application/octet-stream");
-            response.headers_mut().insert(CONTENT_TYPE, binary);
-            return Ok(response);
-        }
-        let mut response = Response::new(Bytes::from_static(b"404 Not Found: no such challenge\n"));
-        *response.status_mut() = StatusCode::NOT_FOUND;
-        response
-    } else {
-        let location = location(&host, port, parts.uri);
-        let safe = parts.method == Method::GET || parts.method == Method::HEAD;
-        // With 301, clients may change a POST to a GET; with 308 they don't (RFC 9110, section
-        // 15.4).
-        let status =
-            if safe { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
-        let mut response = Response::new(Bytes::from(format!("{status}: {location}\n")));
-        *response.status_mut() = status;
-        let invalid = |_| ForwardError::BadRequest("the request target is not a path");
-        response.headers_mut().insert(LOCATION, HeaderValue::try_from(location).map_err(invalid)?);
-        response
+    let has_body = !body.is_end_stream();
+    let Some(challenges) = challenges(site, request) else {
+        return to_https(authority, port, request, has_body);
     };
-    let text = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, text);
-    // The body is not read, so no other request can follow on this connection.
-    if !body.is_end_stream() {
-        response.headers_mut().insert(http::header::CONNECTION, HeaderValue::from_static("close"));
+    let Some(key_authorization) = challenges.http_01_response(request.uri.path()) else {
+        let text = Bytes::from_static(b"404 Not Found: no such challenge\n");
+        return Ok(text_response(StatusCode::NOT_FOUND, text, has_body));
+    };
+    let mut response = Response::new(Source::local(Bytes::from(key_authorization)));
+    let binary = HeaderValue::from_static("application/octet-stream");
+    response.headers_mut().insert(CONTENT_TYPE, binary);
+    Ok(response)
+}
+
+/// Whether a request without TLS must be redirected instead of being served by `route`. `request`
+/// is `None` if it is already refused, so that its path is not examined again.
+///
+/// A load balancer's HTTPS counts only for a site that serves plain HTTP itself. Other sites must
+/// not be reachable without TLS even for the load balancer.
+pub(super) fn is_required(
+    client: &Client,
+    site: &Site,
+    route: Option<&RouteEntry>,
+    request: Option<&Parts>,
+) -> bool {
+    let plain = &site.plain;
+    if plain.site_serves() && client.connection.is_https() {
+        return false;
     }
-    Ok(response.map(Source::local))
+    !plain.serves(route) || request.is_some_and(|request| !plain.serves_all_readings(request))
+}
+
+/// Returns the redirect to HTTPS on `port`.
+pub(super) fn to_https(
+    authority: &str,
+    port: u16,
+    request: &Parts,
+    has_body: bool,
+) -> Result<Response<Source>, ForwardError> {
+    let host = host_and_port(authority).0;
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    let location = location(&host, port, request.uri.clone());
+    let status = Redirect::permanent_status(&request.method);
+    let mut response = text_response(status, format!("{status}: {location}\n").into(), has_body);
+    let invalid = |_| ForwardError::BadRequest("the request target is not a path");
+    response.headers_mut().insert(LOCATION, HeaderValue::try_from(location).map_err(invalid)?);
+    Ok(response)
+}
+
+/// Returns the challenges if the request is for one that this proxy must answer. For other sites,
+/// another ACME client may respond, also over HTTPS: CAs follow redirects and don't verify the
+/// certificate there.
+fn challenges<'a>(site: &'a Site, request: &Parts) -> Option<&'a Challenges> {
+    let challenges = site.challenges.as_deref()?;
+    // Without `[acme]`, another process orders the cluster's certificates.
+    let is_answered = request.uri.path().starts_with(HTTP_01_PATH)
+        && (challenges.has_account() || site.certificates.lookup().is_none());
+    is_answered.then_some(challenges)
+}
+
+fn text_response(status: StatusCode, text: Bytes, request_has_body: bool) -> Response<Source> {
+    let mut response = Response::new(Source::local(text));
+    *response.status_mut() = status;
+    let media_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, media_type);
+    // The body is not read, so no other request can follow on this connection.
+    if request_has_body {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Returns the stream or the site of other listeners whose HTTP-01 challenge this request is for.
-fn limited_acme_site(client: &Client, host: &str, path: &str) -> Option<Arc<Site>> {
-    let settings = client.settings.upgrade().filter(|_| path.starts_with(HTTP_01_PATH))?;
+fn limited_acme_site(client: &Client, host: &str, request: &Parts) -> Option<Arc<Site>> {
+    if !request.uri.path().starts_with(HTTP_01_PATH) {
+        return None;
+    }
+    let settings = client.settings.upgrade()?;
     let site = settings.sites.limited_acme_site(host)?;
     // The host `*` must not take the challenges of names that another client orders.
     let is_any = site.hosts.iter().any(HostPattern::is_any);

@@ -70,7 +70,7 @@ pub(super) struct ReloadTracker {
 impl ReloadTracker {
     /// Creates the state of a connection whose handshake was made for one of `sites`.
     pub(super) fn new(source: Rc<dyn SettingsSource>, sites: &Sites, sni: Option<&str>) -> Self {
-        let listed = sni.and_then(|name| sites.find_listed(name));
+        let listed = sni.and_then(|name| sites.find_listed(name)).filter(|site| site.has_tls);
         let site = listed.or_else(|| sites.for_sni(sni));
         Self {
             source,
@@ -92,7 +92,7 @@ impl ReloadTracker {
         let sni = connection.sni.as_deref();
         let has_lost_site = sni.is_some_and(|name| {
             sites.find_passthrough(name).is_some()
-                || (self.was_listed && sites.find_listed(name).is_none())
+                || (self.was_listed && !sites.find_listed(name).is_some_and(|site| site.has_tls))
         });
         let Some(site) = sites.for_sni(sni).filter(|_| !has_lost_site) else { return REVOKED };
         if site.policy.min_version == MinTls::Tls13 && connection.handshake.version != "TLSv1.3" {
@@ -149,8 +149,8 @@ impl Client {
             Role::Forward => {
                 (Role::Forward, reload_tracker.check_handshake(&self.connection, &settings.sites))
             }
-            Role::Redirect { .. } => {
-                (Role::Redirect { port: settings.redirect_port }, (ReloadStatus::Current, None))
+            Role::Plain { .. } => {
+                (Role::Plain { port: settings.redirect_port }, (ReloadStatus::Current, None))
             }
         };
         if reload_status == ReloadStatus::Current

@@ -76,7 +76,7 @@ pub(super) fn add_missing_host<B>(client: &Client, request: &mut Request<B>) {
     let sites = settings.sites.on(client.connection.listener);
     let sni = client.connection.sni.as_deref().filter(|name| sites.find(name).is_some());
     let host = sni.map(str::to_owned).or_else(|| {
-        let hosts = &sites.for_sni(None)?.hosts;
+        let hosts = &sites.default_site()?.hosts;
         let exact = hosts.iter().find(|host| !host.is_any() && host.wildcard_suffix().is_none());
         // A default site with only wildcards also answers for the proxy's address.
         Some(match (exact, client.connection.local.ip().to_canonical()) {

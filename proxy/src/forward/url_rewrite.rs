@@ -1,11 +1,11 @@
-//! Rewrites URLs in headers between the site's public address and the upstream's address. Clients
-//! reach the site over HTTPS, while the upstream may use HTTP and a different host, port or path.
+//! Rewrites URLs in headers between the site's public address and the upstream's address. The
+//! upstream may use a different scheme, host, port or path.
 
 use std::borrow::Cow;
 
 use http::header::{CONTENT_LOCATION, HeaderMap, HeaderName, HeaderValue, LOCATION, REFRESH};
 
-use crate::config::{HostHeader, UpstreamAddress, UpstreamUrl};
+use crate::config::{HostHeader, UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use crate::http::authority::host_and_port;
 use crate::http::headers::RequestHead;
 use crate::sites::routes::Route;
@@ -17,6 +17,8 @@ const DESTINATION: HeaderName = HeaderName::from_static("destination");
 pub(crate) struct UrlRewriter<'a> {
     /// The site's host and port as the client wrote them.
     pub(crate) site: &'a str,
+    /// Whether the client uses HTTPS.
+    pub(crate) is_https: bool,
     /// The route that serves the request, if any.
     pub(crate) route: Option<&'a Route>,
     /// The host that was sent to the upstream instead of the site's.
@@ -81,7 +83,9 @@ impl UrlRewriter<'_> {
         let url = Url::parse(url)?;
         let port = url.port()?;
         let (site, site_port) = host_and_port(self.site);
-        let site_port: u16 = site_port.map_or(Some(443), |port| port.parse().ok())?;
+        let (scheme, default_port) = if self.is_https { ("https", 443) } else { ("http", 80) };
+        let site_port: u16 = site_port.map_or(Some(default_port), |port| port.parse().ok())?;
+        let server_has_tls = server.scheme() == UpstreamScheme::Https;
         let server = match server.address() {
             UpstreamAddress::Tcp { authority, port } => Some((authority.host(), *port)),
             UpstreamAddress::Unix(_) => None,
@@ -100,18 +104,22 @@ impl UrlRewriter<'_> {
         let is_server = server.is_some_and(|(host, expected_port)| {
             url.host().eq_ignore_ascii_case(host) && port == expected_port
         });
+        let is_site =
+            url.host().trim_end_matches('.').eq_ignore_ascii_case(site.trim_end_matches('.'));
+        // The application sends a client of plain HTTP to HTTPS. Undoing that would cause a loop.
+        if url.has_tls && !self.is_https && (!server_has_tls || (is_site && !is_server)) {
+            return None;
+        }
         let path = if is_server || is_host_header {
             self.route.map_or(Cow::Borrowed(url.path), |route| route.to_public_path(url.path))
         } else {
-            let is_site =
-                url.host().trim_end_matches('.').eq_ignore_ascii_case(site.trim_end_matches('.'));
-            let is_public = url.has_tls && port == site_port;
+            let is_public = url.has_tls == self.is_https && port == site_port;
             if !is_site || is_public || !port_matches(Some(site_port)) {
                 return None;
             }
             Cow::Borrowed(url.path)
         };
-        Some(format!("https://{}{path}{}", self.site, url.rest))
+        Some(format!("{scheme}://{}{path}{}", self.site, url.rest))
     }
 }
 
@@ -184,7 +192,7 @@ mod tests {
     ) -> String {
         let mut headers = HeaderMap::new();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
-        UrlRewriter { site, route, host_header: None }
+        UrlRewriter { site, is_https: true, route, host_header: None }
             .rewrite_response(&mut headers, &server.parse().unwrap());
         headers[name].to_str().unwrap().to_owned()
     }
@@ -241,6 +249,24 @@ mod tests {
     }
 
     #[test]
+    fn clients_of_plain_http_keep_their_scheme_unless_the_application_changes_it() {
+        for (site, server, location, expected) in [
+            ("a.example", "http://app:3000", "http://app:3000/x", "http://a.example/x"),
+            ("a.example", "https://app", "https://app/x", "http://a.example/x"),
+            ("a.example:81", "http://app", "http://a.example/x", "http://a.example:81/x"),
+            ("a.example", "http://app", "http://a.example:80/x", "http://a.example:80/x"),
+            ("a.example", "http://app", "https://a.example/x", "https://a.example/x"),
+            ("a.example", "https://app", "https://a.example/x", "https://a.example/x"),
+        ] {
+            let mut headers =
+                HeaderMap::from_iter([(LOCATION, HeaderValue::from_static(location))]);
+            UrlRewriter { site, is_https: false, route: None, host_header: None }
+                .rewrite_response(&mut headers, &server.parse().unwrap());
+            assert_eq!(headers[LOCATION], expected, "{server} {location}");
+        }
+    }
+
+    #[test]
     fn other_headers_and_route_prefixes_are_rewritten() {
         let server = "http://app:80";
         let rewrite = |name, value, route| rewritten("a.example", server, name, value, route);
@@ -290,7 +316,8 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(DESTINATION, HeaderValue::from_static(destination));
             let mut head = RequestHead::from(headers);
-            UrlRewriter { site, route, host_header: None }.rewrite_destination(&mut head, has_tls);
+            UrlRewriter { site, is_https: true, route, host_header: None }
+                .rewrite_destination(&mut head, has_tls);
             assert_eq!(head.headers[DESTINATION], expected, "{destination}");
         }
     }

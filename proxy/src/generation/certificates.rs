@@ -83,6 +83,10 @@ impl<'a> CertificateLoader<'a> {
         config: &Config,
         settings: &SiteSettings,
     ) -> Result<Certificates, StartError> {
+        if !settings.has_tls() {
+            self.sites.insert(settings.name().into(), SiteCertificates::new(Side::Server));
+            return Ok(Certificates::pending());
+        }
         if settings.cert.is_looked_up() {
             let directory = self.directory(settings.cert.directory(), settings)?;
             self.check_directory(&directory);

@@ -138,6 +138,8 @@ impl SharedResources {
             number: previous.map_or(1, |previous| previous.number + 1),
             tls: Arc::new(tls),
             sites,
+            has_only_plain_sites: config.has_only_plain_sites(),
+            needs_engines: config.needs_engines(),
             ticket_keys: config.tls.ticket_keys,
             upstreams,
             timeouts: config.timeouts.clone(),

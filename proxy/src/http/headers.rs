@@ -41,12 +41,15 @@ const MAX_CONNECTION_LEN: usize = 512;
 /// The number of elements of a list header that are read, including empty ones.
 const MAX_TOKENS: usize = 1024;
 
+const HTTP: HeaderValue = HeaderValue::from_static("http");
+const HTTPS: HeaderValue = HeaderValue::from_static("https");
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 pub(crate) const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
 /// The source of the forwarding headers for one client connection.
 pub(crate) struct Forwarding {
     address: HeaderValue,
+    is_https: bool,
     /// The headers for the authority that was requested last. Most requests name the same one.
     last: RefCell<Option<ForwardedHeaders>>,
 }
@@ -58,6 +61,7 @@ pub(crate) struct ForwardedHeaders {
     authority: HeaderValue,
     /// The value of `Forwarded` (RFC 7239).
     forwarded: HeaderValue,
+    is_https: bool,
 }
 
 /// How a request's body is framed on the way upstream.
@@ -72,12 +76,12 @@ pub(crate) enum Framing {
 }
 
 impl Forwarding {
-    /// Takes the client's address from `connection`.
+    /// Takes the client's address and scheme from `connection`.
     pub(crate) fn new(connection: &ClientConnection) -> Self {
         let address = connection.remote.ip().to_canonical().to_string();
         // The text of an IP address is always a valid header value.
         let address = HeaderValue::try_from(address).unwrap_or(HeaderValue::from_static("unknown"));
-        Self { address, last: RefCell::new(None) }
+        Self { address, is_https: connection.is_https(), last: RefCell::new(None) }
     }
 
     /// Returns the forwarding headers for a request to `authority`.
@@ -92,14 +96,16 @@ impl Forwarding {
         }
         let invalid = |_| ForwardError::BadRequest("the Host header is not a host name");
         let address = self.address.to_str().unwrap_or("unknown");
+        let proto = if self.is_https { "https" } else { "http" };
         let forwarded = match address.parse::<IpAddr>() {
-            Ok(IpAddr::V6(_)) => format!("for=\"[{address}]\";host=\"{authority}\";proto=https"),
-            _ => format!("for={address};host=\"{authority}\";proto=https"),
+            Ok(IpAddr::V6(_)) => format!("for=\"[{address}]\";host=\"{authority}\";proto={proto}"),
+            _ => format!("for={address};host=\"{authority}\";proto={proto}"),
         };
         let created = ForwardedHeaders {
             address: self.address.clone(),
             authority: HeaderValue::try_from(authority).map_err(invalid)?,
             forwarded: HeaderValue::try_from(forwarded).map_err(invalid)?,
+            is_https: self.is_https,
         };
         Ok(last.insert(created).clone())
     }
@@ -119,7 +125,7 @@ impl ForwardedHeaders {
         headers.insert(FORWARDED, self.forwarded);
         headers.insert(X_FORWARDED_FOR, self.address);
         headers.insert(X_FORWARDED_HOST, self.authority);
-        headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static("https"));
+        headers.insert(X_FORWARDED_PROTO, if self.is_https { HTTPS } else { HTTP });
     }
 }
 

@@ -15,6 +15,7 @@ use crate::header_name::FoldedName;
 use crate::http::authority::host_and_port;
 use crate::http::headers::{ClaimedAddresses, X_FORWARDED_FOR, joined};
 use crate::http::path;
+use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::ClientConnection;
 
 /// Everything but the unreserved characters (RFC 3986, section 2.3).
@@ -25,6 +26,8 @@ pub(crate) struct RequestInfo<'a> {
     pub(crate) connection: &'a ClientConnection,
     /// The host and port as the client wrote them.
     pub(crate) authority: &'a str,
+    /// The client's certificate, on sites that ask for one.
+    pub(crate) identity: Option<&'a ClientIdentity>,
     site: &'a str,
     /// `$request_id`, generated on first use.
     id: OnceCell<Box<str>>,
@@ -32,7 +35,8 @@ pub(crate) struct RequestInfo<'a> {
 
 impl<'a> RequestInfo<'a> {
     pub(crate) fn new(connection: &'a ClientConnection, authority: &'a str, site: &'a str) -> Self {
-        Self { connection, authority, site, id: OnceCell::new() }
+        let identity = connection.identity.as_ref();
+        Self { connection, authority, identity, site, id: OnceCell::new() }
     }
 
     /// Expands a template. `request` must be the head as the client sent it.
@@ -76,12 +80,15 @@ impl<'a> RequestInfo<'a> {
             Variable::Host => return owned(host_and_port(authority).0.to_ascii_lowercase()),
             Variable::HttpHost => authority,
             Variable::ServerAddr => return owned(connection.local.ip().to_canonical().to_string()),
-            Variable::ServerPort => host_and_port(authority).1.unwrap_or("443"),
+            Variable::ServerPort => {
+                let default = if connection.is_https() { "443" } else { "80" };
+                host_and_port(authority).1.unwrap_or(default)
+            }
             Variable::ServerName => site,
             Variable::ServerProtocol => return owned(format!("{:?}", request.version)),
-            // Sites are served over HTTPS only.
-            Variable::Scheme => "https",
-            Variable::Https => "on",
+            Variable::Scheme => connection.scheme(),
+            Variable::Https if connection.is_https() => "on",
+            Variable::Https => "",
             Variable::SslProtocol => connection.handshake.version,
             Variable::SslCipher => connection.handshake.cipher_suite,
             Variable::SslServerName => connection.sni.as_deref().unwrap_or_default(),
@@ -107,7 +114,7 @@ impl<'a> RequestInfo<'a> {
                 return Cow::Owned(addresses);
             }
             Variable::Header(name) if FoldedName::new(name).is_certificate_header() => {
-                let value = connection.identity.as_ref().and_then(|identity| identity.get(name));
+                let value = self.identity.and_then(|identity| identity.get(name));
                 return Cow::Borrowed(value.map(HeaderValue::as_bytes).unwrap_or_default());
             }
             Variable::Header(name) => return Cow::Owned(joined(&request.headers, name)),

@@ -322,7 +322,7 @@ impl RequestTrace {
             entry.target.split_once('?').map_or((entry.target, None), |(a, b)| (a, Some(b)));
         attributes.text("url.path", path);
         attributes.optional_text("url.query", query);
-        attributes.text("url.scheme", if entry.tls_version.is_empty() { "http" } else { "https" });
+        attributes.text("url.scheme", entry.scheme);
         attributes.optional_text("server.address", Some(entry.host));
         attributes.text("client.address", entry.client.to_canonical().to_string());
         attributes

@@ -2,7 +2,7 @@
 //! headers like those of other proxies. All sites strip such headers from client requests.
 
 use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use data_encoding::{BASE64, HEXLOWER};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
@@ -62,6 +62,13 @@ impl ClientIdentity {
             .filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?)))
             .collect();
         Self { headers, chain }
+    }
+
+    /// Returns the identity of a client without a certificate.
+    pub(crate) fn anonymous() -> &'static Self {
+        static ANONYMOUS: LazyLock<ClientIdentity> =
+            LazyLock::new(|| ClientIdentity::from_chain(None));
+        &ANONYMOUS
     }
 
     /// The client's certificates, leaf first. Empty if the client sent none.

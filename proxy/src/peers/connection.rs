@@ -27,6 +27,8 @@ pub struct ClientConnection {
     pub(crate) listener: SocketAddr,
     /// The handshake's trace span, if it was exported.
     pub(crate) handshake_span: Option<Box<SpanRef>>,
+    /// Whether a trusted load balancer reported that it received the requests over HTTPS.
+    pub(crate) is_forwarded_https: bool,
 }
 
 impl ClientConnection {
@@ -53,7 +55,18 @@ impl ClientConnection {
             handshake,
             identity: None,
             handshake_span: None,
+            is_forwarded_https: false,
         }
+    }
+
+    /// Whether the client uses HTTPS, on this connection or up to a trusted load balancer.
+    pub(crate) fn is_https(&self) -> bool {
+        !self.handshake.version.is_empty() || self.is_forwarded_https
+    }
+
+    /// Returns the scheme of the client's URLs.
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.is_https() { "https" } else { "http" }
     }
 }
 

@@ -84,7 +84,7 @@ impl Proxy {
     }
 
     /// Returns the bound addresses with their actual ports, in configuration order, with those of
-    /// `redirect-listen` last.
+    /// `plain-listen` last.
     pub fn local_addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }

@@ -4,10 +4,11 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::handler::Handler;
+use super::plain::PlainPolicy;
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
-use crate::config::{Config, Destination, Rate, RouteRule, SiteSettings};
+use crate::config::{Config, Destination, Rate, Restrictions, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::files::{ExposedFiles, FileServer};
 use crate::header_name::FoldedName;
@@ -57,7 +58,33 @@ impl SiteBuilder<'_> {
         site.access = self.access(settings);
         site.identity_headers = self.identity_headers(settings);
         site.routes = self.routes(settings)?;
+        site.has_tls = settings.has_tls();
+        site.plain = self.plain_policy(settings, site.routes.entries())?;
         Ok(())
+    }
+
+    /// `entries` are the routes that were built from `self.rules`.
+    fn plain_policy(
+        self,
+        site: &SiteSettings,
+        entries: &[RouteEntry],
+    ) -> Result<PlainPolicy, PatternError> {
+        let site_serves = site.serves_plain();
+        if entries.iter().all(|entry| entry.serves_plain == site_serves) {
+            return Ok(PlainPolicy { site_serves, exceptions: None });
+        }
+        let restrictions =
+            |serves: bool| Restrictions { refuses: !serves, ..Restrictions::default() };
+        let copies = entries.iter().zip(self.rules).map(|(entry, rule)| {
+            let Route { path, upstream, rewrite } = &entry.route;
+            let route =
+                Route { path: path.clone(), upstream: upstream.clone(), rewrite: rewrite.clone() };
+            let mut copy = RouteEntry::from_rule(route, rule, restrictions(entry.serves_plain));
+            copy.serves_plain = entry.serves_plain;
+            copy
+        });
+        let routes = Routes::from_entries(copies.collect(), restrictions(site_serves), u64::MAX)?;
+        Ok(PlainPolicy { site_serves, exceptions: Some(Box::new(routes)) })
     }
 
     fn policy(self, settings: &SiteSettings) -> HttpPolicy {
@@ -86,6 +113,7 @@ impl SiteBuilder<'_> {
             let mut entry = RouteEntry::from_rule(route, rule, settings.restrictions());
             entry.policy = Some(self.policy(&settings));
             entry.access = self.access(&settings);
+            entry.serves_plain = settings.serves_plain();
             entry.body_limit = self.body_limit(&settings);
             entry.lowers_body_limit = entry.body_limit < self.body_limit(site);
             entry.max_requests = rule.max_requests.map(|rate| {

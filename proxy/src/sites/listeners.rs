@@ -70,6 +70,10 @@ impl Sites {
             ordering.insert(site);
         }
         self.ordering = Some(Box::new(ordering));
+        let hosts = self.limited_hosts.get_or_insert_default();
+        for site in self.limited.values().filter(|site| site.stream.is_none()) {
+            hosts.insert(site);
+        }
     }
 
     fn table_for(
@@ -120,6 +124,22 @@ impl Sites {
         };
         // With port 0, the kernel has chosen the port.
         with_port(bound.port()).or_else(|| with_port(0))?.table.as_ref()
+    }
+
+    /// Returns the site that answers or redirects a request for `host` on a listener without TLS.
+    ///
+    /// The default site gets unknown hosts only if it serves plain HTTP. Neither it nor a wildcard
+    /// serves the name of a passthrough or of another listener's site, which may require TLS.
+    pub(crate) fn for_plain_request(&self, listener: SocketAddr, host: &str) -> Option<&Arc<Site>> {
+        let table = self.on(listener);
+        let default = || table.default_site().filter(|site| site.plain.site_serves());
+        let site = table.find(host).or_else(default)?;
+        let is_more_specific = |other: &Self| other.specificity(host) > table.specificity(host);
+        let is_foreign = || {
+            table.find_passthrough(host).is_some()
+                || self.limited_hosts.as_deref().is_some_and(is_more_specific)
+        };
+        (!site.plain.serves_any() || !is_foreign()).then_some(site)
     }
 
     /// Returns the site or stream with this name in logs, whatever its listeners.

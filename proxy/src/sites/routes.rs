@@ -145,6 +145,11 @@ impl Routes {
         })
     }
 
+    /// Returns the routes in the order of the configuration.
+    pub(super) fn entries(&self) -> &[RouteEntry] {
+        &self.entries
+    }
+
     /// Returns the route of a request.
     ///
     /// # Errors

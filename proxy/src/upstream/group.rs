@@ -262,11 +262,13 @@ impl ServerGroup {
     }
 
     /// Returns the `Set-Cookie` value that pins the client to this server.
-    pub(super) fn set_cookie(&self, sticky: Sticky) -> Option<String> {
+    pub(super) fn set_cookie(&self, sticky: Sticky, is_https: bool) -> Option<String> {
         let name = self.sticky_cookie.as_ref()?.as_str();
         let server = self.members.get(sticky.server)?.hash;
         let address = sticky.address.map(|hash| format!("{hash:016x}")).unwrap_or_default();
-        Some(format!("{name}={server:016x}{address}; Path=/; Secure; HttpOnly; SameSite=Lax"))
+        // Browsers reject a `Secure` cookie that arrives over plain HTTP.
+        let secure = if is_https { " Secure;" } else { "" };
+        Some(format!("{name}={server:016x}{address}; Path=/;{secure} HttpOnly; SameSite=Lax"))
     }
 }
 

@@ -17,6 +17,7 @@ use super::{Worker, WorkerGeneration};
 use crate::boxed;
 use crate::config::ListenerKind;
 use crate::forward::Role;
+use crate::forward::plain::PlainConnection;
 use crate::generation::Generation;
 use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
 use crate::observe::traces::{HandshakeFailure, HandshakeRecord};
@@ -235,6 +236,7 @@ impl Worker {
             handshake: established.handshake,
             identity: established.identity,
             handshake_span: None,
+            is_forwarded_https: false,
         };
         let connection = self.record_established(serving, &info, accepted, connection);
         Some(match generation.sites.on(listener).stream_for(connection.sni.as_deref()) {
@@ -324,7 +326,7 @@ impl Worker {
         self.shared.log_throttles.handshakes.failed(client, sni, error);
     }
 
-    /// Serves a client without TLS, which is redirected to HTTPS.
+    /// Serves a client without TLS.
     async fn plain_client(
         self: &Rc<Self>,
         stream: TcpStream,
@@ -332,14 +334,17 @@ impl Worker {
         listener: SocketAddr,
         serving: Rc<WorkerGeneration>,
     ) {
-        let role = Role::Redirect { port: serving.generation.redirect_port };
+        let role = Role::Plain { port: serving.generation.redirect_port };
         let connection = Rc::new(ClientConnection {
             listener,
             ..ClientConnection::plain(endpoints.client, endpoints.server)
         });
         let new = self.new_connection(&serving, role, connection);
         drop(serving);
-        new.serve(stream).await;
+        // The future is boxed, so that idle connections don't keep its state.
+        let detect = || PlainConnection::detect(new, Socket::new(stream));
+        let Some(connection) = boxed::pin_with(detect).await else { return };
+        connection.serve().await;
     }
 }
 

@@ -20,6 +20,7 @@ mod no_content;
 mod odd_clients;
 mod otlp;
 mod passthrough;
+mod plain;
 mod policies;
 mod proxy_protocol;
 mod reloads;

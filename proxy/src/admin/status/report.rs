@@ -270,7 +270,8 @@ fn expiring(health: &Health) -> Vec<String> {
     warnings.take(MAX_LISTED).collect()
 }
 
-/// Returns the sites with errors, followed by those whose certificates expire soonest.
+/// Returns the sites with errors, followed by those whose certificates expire soonest, and then
+/// those without TLS.
 fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -> Vec<SiteRow<'a>> {
     let mut worst: HashMap<&str, &Problem> = HashMap::new();
     let mut listed: Vec<(&str, Option<OffsetDateTime>)> = Vec::new();
@@ -286,6 +287,10 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
     let is_healthy = |site: &str| !worst.get(site).is_some_and(|problem| problem.is_error());
     let healthy = earliest.iter().filter(|expiry| is_healthy(&expiry.site));
     listed.extend(healthy.map(|expiry| (&*expiry.site, Some(expiry.not_after))));
+    let has_tls = |name: &str| generation.sites.named(name).is_none_or(|site| site.has_tls);
+    let names = generation.site_certificates.keys().map(|name| &**name);
+    let plain = names.filter(|name| !has_tls(name) && is_healthy(name));
+    listed.extend(plain.take(MAX_ROWS).map(|name| (name, None)));
     listed
         .into_iter()
         .take(MAX_ROWS)

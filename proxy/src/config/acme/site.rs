@@ -133,7 +133,7 @@ mod tests {
         effective("challenge = 'http-01'", "challenge = 'tls-alpn-01'").unwrap();
         for (own, expected) in [
             ("challenge = 'dns-01'", ":4:1: \"dns-01\" needs acme.dns-tsig-key"),
-            ("challenge = 'http-01'", "needs proxy.redirect-listen"),
+            ("challenge = 'http-01'", "needs proxy.plain-listen"),
             ("dns-program = '/a'\ndns-tsig-key = 'b'", "not both"),
             ("dns-program = 'a'", "an absolute path"),
             ("directory = 'https://a'", "it belongs in [acme]"),

@@ -6,6 +6,7 @@ use super::RequestContext;
 use crate::files::FileServer;
 use crate::forward::access::{self, AccessRequest, Decision};
 use crate::forward::response_body::Source;
+use crate::forward::{Role, redirect};
 use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
 use crate::sites::Upstream;
@@ -32,6 +33,11 @@ pub(super) async fn apply_route(
     let Some(PageRoute { entry, request: mut head, restrictions }) = found else {
         return Ok(response);
     };
+    if let Role::Plain { port } = client.role
+        && redirect::is_required(client, site, entry, Some(&*head))
+    {
+        return redirect::to_https(info.authority, port, request, false);
+    }
     let policy = entry.and_then(|entry| entry.policy.as_ref()).unwrap_or(&site.http);
     context.page_rules.get_or_init(|| Box::new((policy, policy.expand(info, request))));
     let Some(restrictions) = restrictions else { return Ok(response) };

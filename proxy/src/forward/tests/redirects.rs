@@ -5,7 +5,7 @@ use super::*;
 async fn send_plain_http(proxy: &Proxy, request: impl AsRef<[u8]>) -> String {
     let (mut client, server) = tokio::io::duplex(PIPE_CAPACITY);
     let connection = connection_from("192.0.2.7:4711", Protocol::Http1);
-    proxy.serve(server, Role::Redirect { port: 8443 }, connection);
+    proxy.serve(server, Role::Plain { port: 8443 }, connection);
     client.write_all(request.as_ref()).await.unwrap();
     let mut answer = Vec::new();
     client.read_to_end(&mut answer).await.unwrap();

@@ -1,10 +1,11 @@
-//! Finds the client's address in requests that come through a load balancer or a CDN.
+//! Finds the client's address and scheme in requests that come through a load balancer or a CDN.
 
 use std::net::{IpAddr, SocketAddr};
 
 use http::HeaderMap;
 use http::header::{FORWARDED, HeaderName};
 
+use super::X_FORWARDED_PROTO;
 use crate::config::{Network, ProxySettings};
 
 /// The number of addresses that are read, from the last one.
@@ -47,6 +48,27 @@ impl LoadBalancers {
     /// last one that does not belong to a load balancer; the client itself may have invented the
     /// ones before it. If all of them belong to load balancers, it is the first one.
     pub(crate) fn client(&self, headers: &HeaderMap) -> Option<IpAddr> {
+        self.client_element(headers).map(|(address, _)| address)
+    }
+
+    /// Whether a load balancer reports that the client used HTTPS: in the client's element of
+    /// `Forwarded` if that is the configured header, and otherwise in the last value of
+    /// `X-Forwarded-Proto`.
+    pub(crate) fn is_https(&self, headers: &HeaderMap) -> bool {
+        if self.header == FORWARDED {
+            let element = self.client_element(headers).map(|(_, element)| element);
+            return split_reversed(element.unwrap_or_default(), b';', true).any(|pair| {
+                pair.eq_ignore_ascii_case(b"proto=https")
+                    || pair.eq_ignore_ascii_case(b"proto=\"https\"")
+            });
+        }
+        let values = headers.get_all(X_FORWARDED_PROTO).into_iter().rev();
+        let mut schemes = values.flat_map(|value| split_reversed(value.as_bytes(), b',', false));
+        schemes.next().is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"https"))
+    }
+
+    /// Returns the client's address, and the element of the header that has it.
+    fn client_element<'a>(&self, headers: &'a HeaderMap) -> Option<(IpAddr, &'a [u8])> {
         let is_standard = self.header == FORWARDED;
         let mut client = None;
         let values = headers.get_all(&self.header).into_iter().rev();
@@ -56,7 +78,7 @@ impl LoadBalancers {
             // An element without a valid address ends the search: earlier ones can't be trusted
             // either.
             let Some(address) = address else { break };
-            client = Some(address);
+            client = Some((address, element));
             if !self.contains(address) {
                 break;
             }
@@ -148,6 +170,26 @@ mod tests {
             (&[], None),
         ] {
             assert_eq!(client("x-forwarded-for", values).as_deref(), expected, "{values:?}");
+        }
+    }
+
+    #[test]
+    fn the_scheme_is_not_taken_from_text_that_the_client_wrote() {
+        for (name, value, expected) in [
+            (X_FORWARDED_PROTO, "HTTPS", true),
+            (X_FORWARDED_PROTO, "http, https", true),
+            (X_FORWARDED_PROTO, "https, http", false),
+            (FORWARDED, "for=192.0.2.7;Proto=\"https\", for=10.0.0.1;proto=http", true),
+            (FORWARDED, "for=198.51.100.1;proto=https, for=192.0.2.7;proto=http", false),
+            (FORWARDED, "for=192.0.2.7;host=\"a;proto=https;\"", false),
+        ] {
+            let networks = ["10.0.0.0/8".parse::<Network>().unwrap()].into();
+            let mut balancers = LoadBalancers { networks, ..LoadBalancers::default() };
+            let is_standard = name == FORWARDED;
+            let headers = HeaderMap::from_iter([(name, HeaderValue::from_static(value))]);
+            assert_eq!(balancers.is_https(&headers), expected && !is_standard, "{value}");
+            balancers.header = FORWARDED;
+            assert_eq!(balancers.is_https(&headers), expected && is_standard, "{value}");
         }
     }
 

@@ -40,6 +40,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) abort_reason: Option<&'static str>,
     pub(crate) referer: Option<&'a HeaderValue>,
     pub(crate) user_agent: Option<&'a HeaderValue>,
+    /// The client's scheme, which a trusted load balancer may have reported.
+    pub(crate) scheme: &'static str,
     pub(crate) tls_version: &'a str,
     pub(crate) cipher_suite: &'a str,
     pub(crate) resumed: bool,
@@ -77,6 +79,9 @@ impl<'a> Entry<'a> {
         }
         append!(line, ",\"tls\":\"", self.tls_version, "\",\"cipher\":\"", self.cipher_suite);
         append!(line, "\",\"resumed\":", if self.resumed { "true" } else { "false" });
+        if self.tls_version.is_empty() {
+            append!(line, ",\"scheme\":\"", self.scheme, "\"");
+        }
         if let Some(trace) = self.trace {
             append!(line, ",\"trace_id\":\"", Displayed(trace), "\"");
         }

@@ -28,6 +28,7 @@ fn entry<'a>(
         abort_reason: None,
         referer,
         user_agent: agent,
+        scheme: "https",
         tls_version: "TLSv1.3",
         cipher_suite: "TLS13_AES_128_GCM_SHA256",
         resumed: false,

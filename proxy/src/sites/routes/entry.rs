@@ -36,6 +36,8 @@ pub(crate) struct RouteEntry {
     pub(crate) policy: Option<HttpPolicy>,
     /// The route's checks, including those that it inherits from the site.
     pub(crate) access: Option<Box<AccessControl>>,
+    /// Whether requests without TLS are served instead of redirected.
+    pub(in crate::sites) serves_plain: bool,
     /// Applies in addition to the site's rate limit.
     pub(in crate::sites) max_requests: Option<Arc<SharedBucket>>,
     /// The maximum length of a request's body in bytes, whether inherited or not.
@@ -97,6 +99,7 @@ impl RouteEntry {
             restrictions: Restrictions::default(),
             policy: None,
             access: None,
+            serves_plain: false,
             max_requests: None,
             body_limit: u64::MAX,
             lowers_body_limit: false,

@@ -2,7 +2,8 @@
 //!
 //! Generated paths and header names go through the proxy to two servers that read them differently.
 //! PHP's own server decodes and normalizes paths, has `PATH_INFO`, and turns `.` in header names
-//! into `_`. Express ignores case and a trailing slash. To explore, set `HSM_TEST_SEED`.
+//! into `_`. Express ignores case and a trailing slash. Half of the requests use plain HTTP. To
+//! explore, set `HSM_TEST_SEED`.
 
 mod cost;
 mod spellings;
@@ -87,7 +88,11 @@ const RESTRICTIONS: &[Restriction] = &[
     },
     Restriction { keys: "max-requests = '1/h'", status: "429", lifted: None },
     Restriction { keys: "body-bytes = '1B'", status: "413", lifted: None },
+    Restriction { keys: TLS_ONLY, status: "308", lifted: Some("plain = 'serve'") },
 ];
+
+/// The restriction that applies only to plain HTTP.
+const TLS_ONLY: &str = "plain = 'redirect'";
 
 /// The headers that the proxy sets or removes for the site of [`owning_site`].
 const OWNED_HEADERS: &[&str] = &[
@@ -118,13 +123,13 @@ fn no_spelling_reaches_a_protected_handler_or_forges_a_header() {
     let seed = std::env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     let random = &mut Random(seed);
     let directory = tempfile::tempdir().unwrap();
-    let [php, express] = address::free();
+    let [php, express, plain] = address::free();
     let _servers = start_servers(&directory.path().join("root"), php, express);
     let users = directory.path().join("users");
     std::fs::write(&users, testbed::USERS).unwrap();
     let testbed = Testbed::start();
 
-    let mut config = String::new();
+    let mut config = format!("[proxy]\nplain-listen = ['{plain}']\n");
     let servers = [("php", php), ("express", express)].map(|(server, address)| {
         let mut text = site(&format!("{server}-open"), &[], &[]) + &owning_site(server);
         let sites = add_guarded_sites(server, &mut text);
@@ -137,13 +142,16 @@ fn no_spelling_reaches_a_protected_handler_or_forges_a_header() {
         .replace("{ca}", testbed.certificate.to_str().unwrap());
     let proxy = testbed.proxy(directory.path(), config.parse().unwrap());
     let client = &mut testbed.client(proxy.address);
+    let plain = &mut testbed.client(plain).without_tls();
 
     let mut failures = Vec::new();
     for (server, sites) in &servers {
-        for condition in CONDITIONS {
+        for (turn, condition) in CONDITIONS.iter().enumerate() {
             let requests = effective_spellings(client, random, server, condition);
             let mut turns = requests.iter().cycle();
-            for site in sites {
+            for (index, site) in sites.iter().enumerate() {
+                let is_plain = site.restriction.keys == TLS_ONLY || (turn + index) % 2 == 1;
+                let client = if is_plain { &mut *plain } else { &mut *client };
                 let requests = turns.by_ref().take(SPELLINGS_PER_SITE.min(requests.len()));
                 failures.extend(bypasses(client, site, condition, requests));
             }
@@ -151,8 +159,12 @@ fn no_spelling_reaches_a_protected_handler_or_forges_a_header() {
         for site in sites {
             let public = Request::new("GET", &site.host, PUBLIC_HANDLER);
             assert_eq!(send(client, &public).status(), "200", "{public}");
+            assert_eq!(send(plain, &public).status(), "200", "{public}");
         }
         failures.extend(forgeries(client, random, server));
+    }
+    for (server, _) in &servers {
+        failures.extend(forgeries(plain, random, server));
     }
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
@@ -203,6 +215,9 @@ fn site(name: &str, keys: &[&str], routes: &[String]) -> String {
     let mut text = format!("[[site]]\nhost = '{host}'\ncert = ''\n{}\n", keys.join("\n"));
     if !keys.iter().any(|key| key.starts_with("to ")) {
         text += "to = '{server}'\n";
+    }
+    if !keys.contains(&TLS_ONLY) {
+        text += "plain = 'serve'\n";
     }
     for route in routes {
         text += &format!("[[route]]\nsite = '{host}'\n{}\n", route.replace(", ", "\n"));

@@ -21,6 +21,7 @@ mod names;
 mod ocsp;
 mod operator_drill;
 mod passthrough;
+mod plain;
 mod proxy_pool;
 mod proxy_protocol;
 mod python_clients;

@@ -56,7 +56,7 @@ impl Testbed {
             let default: Table = default.parse().unwrap();
             config.insert("hsm".into(), default["hsm"].clone());
             set(&mut config, "proxy", "listen", vec![address.to_string()]);
-            set(&mut config, "proxy", "redirect-listen", Vec::<String>::new());
+            config["proxy"].as_table_mut().unwrap().remove("redirect-listen");
             set(&mut config, "proxy", "workers", 1);
             set(&mut config, "limits", "buffer-dir", directory.to_str().unwrap());
             config.to_string()

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io::{BufReader, ErrorKind, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
@@ -105,6 +105,7 @@ impl fmt::Display for Request {
 pub(crate) struct Client {
     pub(super) address: SocketAddr,
     tls: Arc<ClientConfig>,
+    has_tls: bool,
     http1: HashMap<String, Http1Stream>,
     http2: HashMap<String, SendRequest<Bytes>>,
     http3: HashMap<String, http3::Connection>,
@@ -119,11 +120,17 @@ impl Client {
         Self {
             address,
             tls: Arc::new(tls),
+            has_tls: true,
             http1: HashMap::new(),
             http2: HashMap::new(),
             http3: HashMap::new(),
             runtime: Arc::new(runtime),
         }
+    }
+
+    /// Makes the client use plain HTTP. Its HTTP/2 requests still name the scheme `https`.
+    pub(crate) fn without_tls(self) -> Self {
+        Self { has_tls: false, ..self }
     }
 
     /// Returns the final response, with its whole body. A connection that fails is not reused.
@@ -168,6 +175,13 @@ impl Client {
     }
 
     fn send_http1(&mut self, request: &Request) -> Result<Message, Error> {
+        if !self.has_tls {
+            let mut socket = TcpStream::connect(self.address)?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            let head = request.http1_head(self.address.port());
+            socket.write_all(&[head.into(), request.http1_body()].concat())?;
+            return Ok(read_response(&mut BufReader::new(socket), request)?.0);
+        }
         let idle = self.http1.remove(&request.host);
         let mut stream = idle.map_or_else(|| self.connect_http1(&request.host), Ok)?;
         let head = request.http1_head(self.address.port());
@@ -189,6 +203,13 @@ impl Client {
     async fn send_http2(&mut self, request: &Request) -> Result<Message, Error> {
         let sender = match self.http2.remove(&request.host) {
             Some(sender) => sender,
+            None if !self.has_tls => {
+                let socket = tokio::net::TcpStream::connect(self.address).await?;
+                socket.set_nodelay(true)?;
+                let (sender, connection) = h2::client::handshake(socket).await?;
+                tokio::spawn(connection);
+                sender
+            }
             None => {
                 let mut tls = ClientConfig::clone(&self.tls);
                 tls.alpn_protocols = vec![b"h2".to_vec()];
@@ -250,7 +271,7 @@ impl Client {
 }
 
 /// Returns the final response, and whether it ended before the connection did.
-fn read_response(stream: &mut Http1Stream, request: &Request) -> Result<(Message, bool), Error> {
+fn read_response(stream: &mut impl BufRead, request: &Request) -> Result<(Message, bool), Error> {
     let mut response = Message::read_head(stream)?;
     while response.status() == "100" {
         response = Message::read_head(stream)?;
