@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::peers::client_identity::ClientIdentity;
-use crate::peers::proxy_protocol::{self, Endpoints};
+use crate::peers::proxy_protocol::{self, Endpoints, TlsDetails};
 use crate::trace_ids::SpanRef;
 
 /// The properties of a client connection after its handshake.
@@ -34,12 +34,19 @@ pub struct ClientConnection {
 impl ClientConnection {
     /// Returns the PROXY header that tells an upstream server which client the connection is for.
     pub(crate) fn proxy_header(&self) -> io::Result<Vec<u8>> {
+        self.proxy_header_with(Some(self.protocol.name().as_bytes()))
+    }
+
+    /// Like [`Self::proxy_header`], for any application protocol.
+    pub(crate) fn proxy_header_with(&self, alpn: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let endpoints = Endpoints { client: self.remote, server: self.local };
-        proxy_protocol::encode_header(
-            endpoints,
-            self.sni.as_deref(),
-            Some(self.protocol.name().as_bytes()),
-        )
+        let Handshake { version, cipher_suite, resumed, .. } = self.handshake;
+        if version.is_empty() {
+            return proxy_protocol::encode_header(endpoints, self.sni.as_deref(), alpn);
+        }
+        let certificate = self.identity.as_ref().and_then(|identity| identity.chain().first());
+        let tls = TlsDetails { version, cipher_suite, resumed, certificate };
+        proxy_protocol::encode_tls_header(endpoints, self.sni.as_deref(), alpn, &tls)
     }
 
     /// Describes a connection without TLS. Its handshake properties are empty.

@@ -4,13 +4,15 @@
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod read;
+mod tls;
 mod write;
 
 use std::io;
 use std::net::SocketAddr;
 
 pub(crate) use read::read;
-pub(crate) use write::{encode_header, local_header};
+pub(crate) use tls::TlsDetails;
+pub(crate) use write::{encode_header, encode_tls_header, local_header};
 
 /// The original source and destination addresses of a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,10 +11,11 @@ use tokio::net::UnixListener;
 use super::*;
 use crate::config::Config;
 
-/// The PROXY header for the addresses, ALPN and SNI that `Proxy::connect` uses.
+/// The PROXY header for the addresses, ALPN, SNI and handshake that `Proxy::connect` uses.
 const HEADER: &[u8] =
-    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x25\xc0\0\x02\x07\x7f\0\0\x01\x12\x67\x01\xbb\
-                        \x01\0\x08http/1.1\x02\0\x0bexample.org";
+    b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x50\xc0\0\x02\x07\x7f\0\0\x01\x12\x67\x01\xbb\
+                        \x01\0\x08http/1.1\x02\0\x0bexample.org\
+                        \x20\0\x28\x01\0\0\0\x01\x21\0\x07TLSv1.3\x23\0\x16TLS_AES_128_GCM_SHA256";
 
 /// For each connection that began with [`HEADER`]: the number of its requests, and whether it has
 /// ended.
@@ -235,7 +236,7 @@ fn an_http2_client_uses_one_http2_upstream_connection() {
         let headers = headers.borrow();
         assert_eq!(headers.len(), 2);
         assert!(
-            headers.iter().all(|header| header.ends_with(b"\x01\0\x02h2\x02\0\x0bexample.org"))
+            headers.iter().all(|header| header[28..].starts_with(b"\x01\0\x02h2\x02\0\x0bexample"))
         );
     });
 }

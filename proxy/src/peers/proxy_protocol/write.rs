@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ppp::v2::{Addresses, Builder, Command, Protocol, Type, Version};
 
-use super::Endpoints;
+use super::{Endpoints, TlsDetails};
 
 /// Encodes the version 2 header for a connection that is relayed for a client. If known, it
 /// includes the name that the client sent in SNI, and its protocol (ALPN).
@@ -18,6 +18,20 @@ pub(crate) fn encode_header(
     name: Option<&str>,
     alpn: Option<&[u8]>,
 ) -> io::Result<Vec<u8>> {
+    builder(endpoints, name, alpn)?.build()
+}
+
+/// Like [`encode_header`], for a connection whose TLS the proxy has terminated.
+pub(crate) fn encode_tls_header(
+    endpoints: Endpoints,
+    name: Option<&str>,
+    alpn: Option<&[u8]>,
+    tls: &TlsDetails<'_>,
+) -> io::Result<Vec<u8>> {
+    builder(endpoints, name, alpn)?.write_tlv(Type::SSL, &tls.encode()?)?.build()
+}
+
+fn builder(endpoints: Endpoints, name: Option<&str>, alpn: Option<&[u8]>) -> io::Result<Builder> {
     let mut header = Builder::with_addresses(
         Version::Two | Command::Proxy,
         Protocol::Stream,
@@ -29,7 +43,7 @@ pub(crate) fn encode_header(
     if let Some(name) = name {
         header = header.write_tlv(Type::Authority, name.as_bytes())?;
     }
-    header.build()
+    Ok(header)
 }
 
 /// Returns the header of a connection that the proxy opens for itself, for a health check.
