@@ -168,6 +168,7 @@ impl Config {
         stream::append_to_sites(&mut config);
         plain::remove_default_listener(&mut config, text);
         config.check().map_err(|violation| violation.into_error(text))?;
+        stream::postgres::mark_servers(&mut config);
         config.route_rules.retain(|rule| {
             let Some(simple) = rule.to_simple() else { return true };
             config.routes.push(simple);

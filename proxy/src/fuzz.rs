@@ -3,6 +3,7 @@
 pub use crate::commands::import::fuzz::NGINX;
 pub use crate::forward::{HTTP1_REQUEST, HTTP2, HTTP3};
 pub use crate::fuzz_target::Target;
+pub use crate::peers::postgres::fuzz::POSTGRES;
 pub use crate::peers::proxy_protocol::fuzz::PROXY_HEADER;
 pub use crate::sites::routes::fuzz::PATH;
 pub use crate::tls::handshake::QUIC_PADDING;
@@ -85,6 +86,11 @@ mod tests {
     #[test]
     fn proxy_header() {
         mutate(&PROXY_HEADER);
+    }
+
+    #[test]
+    fn postgres() {
+        mutate(&POSTGRES);
     }
 
     #[test]

@@ -5,5 +5,6 @@ pub(crate) mod abuse;
 pub(crate) mod client_identity;
 pub(crate) mod clients;
 pub(crate) mod connection;
+pub(crate) mod postgres;
 pub(crate) mod proxy_protocol;
 pub(crate) mod socket;

@@ -7,6 +7,7 @@
 mod addresses;
 mod balance;
 mod body;
+mod broadcast;
 mod budget;
 mod checks;
 mod connect;

@@ -1,5 +1,7 @@
 //! The `[[stream]]` tables.
 
+pub(super) mod postgres;
+
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,7 +18,7 @@ use super::network::Network;
 use super::site::{self, SiteSettings};
 use super::tls::{ClientAuth, MinTls};
 use super::upstream::ProxyProtocol;
-use super::upstream_url::{UpstreamAddress, UpstreamProtocol, UpstreamUrl};
+use super::upstream_url::{UpstreamAddress, UpstreamUrl};
 use super::violation::Violation;
 use super::{Config, Fallback, access, files, units};
 
@@ -155,6 +157,10 @@ impl StreamSettings {
 }
 
 impl StreamOptions {
+    pub(crate) fn is_postgresql(&self) -> bool {
+        self.protocol == Some(StreamProtocol::Postgresql)
+    }
+
     /// Returns the first host of the stream or site with this name.
     pub(crate) fn host_of(name: &str) -> &str {
         name.split_once(':').map_or(name, |(host, _)| host)
@@ -183,7 +189,7 @@ fn destination<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Destination
 }
 
 fn carries_streams(url: &UpstreamUrl) -> bool {
-    url.protocol() == UpstreamProtocol::Opaque || matches!(url.address(), UpstreamAddress::Unix(_))
+    url.protocol().is_opaque() || matches!(url.address(), UpstreamAddress::Unix(_))
 }
 
 /// Checks the streams, and the addresses and servers that they could share with sites.
@@ -234,14 +240,13 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
 }
 
 fn violation(site: &SiteSettings, options: &StreamOptions) -> Option<&'static str> {
-    let is_postgresql = options.protocol == Some(StreamProtocol::Postgresql);
     if site.listen.is_empty() {
         Some("listen is empty: name at least one address, like \"0.0.0.0:8883\"")
     } else if options.alpn.iter().any(|name| !(1..=255).contains(&name.len())) {
         Some("each protocol in alpn has 1 to 255 bytes, like \"mqtt\"")
     } else if options.alpn.iter().any(|name| name == "acme-tls/1") {
         Some("alpn can't have acme-tls/1: the proxy answers ACME challenges itself")
-    } else if is_postgresql && options.alpn != ["postgresql"] {
+    } else if options.is_postgresql() && options.alpn != ["postgresql"] {
         Some("protocol = \"postgresql\" selects its own ALPN protocol: remove alpn")
     } else if options.is_default && site.cert.is_looked_up() {
         Some("default = true needs a single certificate, not a directory or the cluster")
@@ -276,7 +281,7 @@ fn servers(config: &Config) -> Result<(), Violation> {
                     format!("{url} is an HTTP server: a stream needs tcp://, tls:// or unix:")
                 })
             } else {
-                urls.iter().find(|url| url.protocol() == UpstreamProtocol::Opaque).map(|url| {
+                urls.iter().find(|url| url.protocol().is_opaque()).map(|url| {
                     format!("{url} is a server for a [[stream]]: requests need http:// or https://")
                 })
             };

@@ -42,6 +42,15 @@ pub(crate) enum UpstreamProtocol {
     Negotiated,
     /// No HTTP: the server gets the bytes of a stream.
     Opaque,
+    /// Like `Opaque`, for a `tls://` server that expects PostgreSQL's `SSLRequest`.
+    Postgresql,
+}
+
+impl UpstreamProtocol {
+    /// Whether the server gets the bytes of a stream.
+    pub(super) fn is_opaque(self) -> bool {
+        matches!(self, Self::Opaque | Self::Postgresql)
+    }
 }
 
 /// Where an upstream listens.
@@ -90,6 +99,10 @@ impl UpstreamUrl {
     /// Returns the version of HTTP that the URL selects.
     pub(crate) fn protocol(&self) -> UpstreamProtocol {
         self.protocol
+    }
+
+    pub(super) fn set_protocol(&mut self, protocol: UpstreamProtocol) {
+        self.protocol = protocol;
     }
 
     /// Returns where the server listens.
@@ -180,7 +193,7 @@ impl fmt::Display for UpstreamUrl {
             _ => "://",
         };
         match &self.address {
-            UpstreamAddress::Tcp { authority, .. } if self.protocol == UpstreamProtocol::Opaque => {
+            UpstreamAddress::Tcp { authority, .. } if self.protocol.is_opaque() => {
                 let scheme = if self.scheme == UpstreamScheme::Https { "tls" } else { "tcp" };
                 write!(f, "{scheme}://{authority}")
             }

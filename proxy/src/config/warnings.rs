@@ -1,6 +1,6 @@
 //! Warnings about settings that are valid but probably unintended.
 
-use super::{Config, Destination, SiteSettings, access, dropped_headers};
+use super::{Config, Destination, SiteSettings, access, dropped_headers, stream};
 
 /// Returns the warnings for all sites and routes, without duplicates.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
@@ -15,6 +15,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         }
     }
     warnings.extend(dropped_headers::warnings(config));
+    warnings.extend(stream::postgres::warnings(config));
     // A warning about an inherited setting is repeated for every site and route that has it.
     warnings.sort_unstable();
     warnings.dedup();

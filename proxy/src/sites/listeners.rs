@@ -32,6 +32,11 @@ pub(super) struct Streams {
 }
 
 impl Site {
+    /// Whether this is a stream with `protocol = "postgresql"`.
+    pub(crate) fn is_postgresql(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.options.is_postgresql())
+    }
+
     /// Whether `allow` and `deny` admit this client.
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
         let filter = self.access.as_ref().and_then(|access| access.addresses.as_ref());

@@ -83,6 +83,8 @@ pub(crate) struct Origin {
     /// The address that the listening socket is bound to.
     pub(crate) listener: SocketAddr,
     pub(crate) client: IpAddr,
+    /// Whether the client began with PostgreSQL's `SSLRequest`.
+    pub(crate) sent_ssl_request: bool,
 }
 
 /// A connection whose ClientHello has been read but not yet answered.
@@ -293,7 +295,8 @@ impl<'a> Selection<'a> {
         {
             return Ok(Self { site, certificate: None, config });
         }
-        let Some(site) = site else {
+        let Some(site) = site.filter(|site| !origin.sent_ssl_request || site.is_postgresql())
+        else {
             return Err(match sni {
                 Some(_) => (UNRECOGNIZED_NAME, HandshakeError::UnknownName),
                 None => (MISSING_EXTENSION, HandshakeError::NoName),
@@ -306,6 +309,12 @@ impl<'a> Selection<'a> {
             }
             if streams::is_misdirected(hello, &stream.options) {
                 return Err((NO_APPLICATION_PROTOCOL, HandshakeError::HttpClient));
+            }
+            // Like PostgreSQL, which takes nothing else as proof that a client of direct TLS speaks
+            // its protocol. rustls refuses other protocols.
+            if site.is_postgresql() && !origin.sent_ssl_request && hello.alpn().is_none() {
+                let error = HandshakeError::Tls(rustls::Error::NoApplicationProtocol);
+                return Err((NO_APPLICATION_PROTOCOL, error));
             }
         }
         let certificate = match (site.certificates.lookup(), sni) {

@@ -32,6 +32,7 @@ use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 use crate::outgoing::trust::with_advice;
 use crate::peers::connection::ClientConnection;
+use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
 
 /// The age from which a connection gets no further requests, as in nginx. Otherwise a busy one
@@ -371,7 +372,10 @@ pub(super) async fn connect(
     // The PROXY header precedes TLS, because it is meant for the program that accepts.
     stream.write_all(header).await.map_err(ForwardError::Unreachable)?;
     let stream = match (stream, &server.tls, server.url.address()) {
-        (Stream::Tcp(stream), Some(tls), UpstreamAddress::Tcp { authority, .. }) => {
+        (Stream::Tcp(mut stream), Some(tls), UpstreamAddress::Tcp { authority, .. }) => {
+            if server.url.protocol() == UpstreamProtocol::Postgresql {
+                postgres::request_tls(&mut stream).await.map_err(ForwardError::UpstreamTls)?;
+            }
             let is_fallback = only_http1 && server.url.protocol() == UpstreamProtocol::Negotiated;
             let offer = if is_fallback { UpstreamProtocol::Http1 } else { server.url.protocol() };
             let tls = tls.connect(authority.host(), stream, offer, alpn).await;

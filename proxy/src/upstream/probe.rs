@@ -10,6 +10,7 @@ use super::tls::ClientTls;
 use crate::config::{ProxyProtocol, UpstreamProtocol, UpstreamScheme, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::outgoing::trust::{TrustError, with_advice};
+use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
 
 /// Tests the PROXY header and TLS settings of an upstream. It needs neither a worker nor the
@@ -62,6 +63,9 @@ impl UpstreamProbe {
         let Some(tls) = self.tls.as_ref().filter(|_| scheme == UpstreamScheme::Https) else {
             return Ok(());
         };
+        if protocol == UpstreamProtocol::Postgresql {
+            postgres::request_tls_blocking(&mut stream)?;
+        }
         let (config, name) = tls.for_host(host, protocol)?;
         let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
         while connection.is_handshaking() {

@@ -14,7 +14,6 @@ use super::{ServerGroup, Stream, Tried, Upstreams, update_health};
 use crate::config::UpstreamUrl;
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
-use crate::peers::proxy_protocol::{Endpoints, encode_header};
 
 /// The client of a stream, as its upstream sees it.
 #[derive(Clone, Copy)]
@@ -24,6 +23,16 @@ pub(crate) struct RelayedClient<'a> {
     pub(crate) alpn: Option<&'a [u8]>,
     /// Whether to send a PROXY header even if the upstream's settings have none.
     pub(crate) sends_proxy_header: bool,
+}
+
+impl RelayedClient<'_> {
+    /// Returns the PROXY header for the server of `pool`; empty if it gets none.
+    pub(super) fn header_for(&self, pool: &Pool) -> Result<Vec<u8>, ForwardError> {
+        if !self.sends_proxy_header && !pool.server().options.sends_proxy_header {
+            return Ok(Vec::new());
+        }
+        self.connection.proxy_header_with(self.alpn).map_err(ForwardError::Unreachable)
+    }
 }
 
 /// Counts a connection as load of its server until it is dropped.
@@ -108,18 +117,12 @@ impl Upstreams {
     async fn open_relayed(
         &self,
         pool: &Pool,
-        RelayedClient { connection, alpn, sends_proxy_header }: RelayedClient<'_>,
+        client: RelayedClient<'_>,
     ) -> Result<Stream, ForwardError> {
         let server = pool.server();
-        let header = if sends_proxy_header || server.options.sends_proxy_header {
-            let endpoints = Endpoints { client: connection.remote, server: connection.local };
-            encode_header(endpoints, connection.sni.as_deref(), alpn)
-                .map_err(ForwardError::Unreachable)?
-        } else {
-            Vec::new()
-        };
+        let header = client.header_for(pool)?;
         let limit = self.settings.connect;
-        let connecting = connect(server, pool.endpoint(), true, &header, false, alpn);
+        let connecting = connect(server, pool.endpoint(), true, &header, false, client.alpn);
         timeout(limit, connecting).await.map_err(|_| ForwardError::ConnectTimeout(limit))?
     }
 }

@@ -165,6 +165,11 @@ impl ServerPools {
         Some(Rc::clone(&pools[index]))
     }
 
+    /// Returns the pool of each address.
+    pub(super) fn all(&self) -> Vec<Rc<Pool>> {
+        self.pools.borrow().clone()
+    }
+
     /// Whether any address that is not in `tried` can get a request.
     pub(super) fn has_untried(&self, tried: &[Rc<Pool>]) -> bool {
         let pools = self.pools.borrow();

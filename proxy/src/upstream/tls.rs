@@ -114,7 +114,7 @@ impl ClientTls {
             UpstreamProtocol::Http1 => &self.http1,
             UpstreamProtocol::Http2 => &self.http2,
             UpstreamProtocol::Negotiated => &self.negotiating,
-            UpstreamProtocol::Opaque => &self.opaque,
+            UpstreamProtocol::Opaque | UpstreamProtocol::Postgresql => &self.opaque,
         };
         Ok((Arc::clone(config), name))
     }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::server::TlsStream;
 
 use super::passthrough::PassthroughConnection;
+use super::stream::cancel::CancelRequest;
 use super::{Worker, WorkerGeneration};
 use crate::boxed;
 use crate::config::ListenerKind;
@@ -23,6 +24,7 @@ use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
 use crate::observe::traces::{HandshakeFailure, HandshakeRecord};
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
+use crate::peers::postgres::{self, Preamble};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
 use crate::signing::BudgetLimits;
@@ -70,6 +72,8 @@ enum AfterHello {
     Accepted(Accepted<Socket>),
     /// The connection is passed through, and the upstream performs the handshake.
     PassthroughConnection(PassthroughConnection),
+    /// There is no ClientHello, because the client only cancels a PostgreSQL query.
+    Cancel(Box<CancelRequest>),
 }
 
 /// A connection after its handshake, or after its ClientHello if it is passed through.
@@ -77,6 +81,7 @@ enum AfterHandshake {
     Client(Box<TlsStream<HandshakeIo<Socket>>>, Rc<ClientConnection>),
     Stream(Box<TlsStream<HandshakeIo<Socket>>>, Rc<ClientConnection>, Arc<Site>),
     PassthroughConnection(Box<PassthroughConnection>),
+    Cancel(Box<CancelRequest>),
 }
 
 impl Worker {
@@ -192,6 +197,9 @@ impl Worker {
             AfterHandshake::PassthroughConnection(connection) => {
                 return Box::pin(self.pass_through(*connection, endpoints, serving)).await;
             }
+            AfterHandshake::Cancel(request) => {
+                return Box::pin(self.forward_cancel(*request, endpoints, serving)).await;
+            }
         };
         let new = self.new_connection(&serving, Role::Forward, connection);
         drop(serving);
@@ -212,7 +220,8 @@ impl Worker {
         let deadline = accepted + generation.timeouts.handshake;
         let mut info = HandshakeInfo::default();
         let handshake = {
-            let origin = Origin { listener, client: endpoints.client.ip() };
+            let origin =
+                Origin { listener, client: endpoints.client.ip(), sent_ssl_request: false };
             let handshake = pin!(self.handshake(stream, generation, origin, accepted, &mut info));
             timeout_at(deadline, handshake).await
         };
@@ -222,6 +231,7 @@ impl Worker {
             Ok(AfterHello::PassthroughConnection(connection)) => {
                 return Some(AfterHandshake::PassthroughConnection(Box::new(connection)));
             }
+            Ok(AfterHello::Cancel(request)) => return Some(AfterHandshake::Cancel(request)),
             Err(error) => {
                 self.record_failed(serving, &info, accepted, endpoints, &error);
                 return None;
@@ -292,19 +302,31 @@ impl Worker {
     /// `info` as soon as they are available.
     async fn handshake(
         &self,
-        stream: TcpStream,
+        mut stream: TcpStream,
         generation: &Generation,
-        origin: Origin,
+        mut origin: Origin,
         accepted: Instant,
         info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
         // rustls's buffers are allocated only once there is data for them.
         stream.readable().await.map_err(HandshakeError::Disconnected)?;
+        let sites = generation.sites.on(origin.listener);
+        if sites.streams().iter().any(|site| site.is_postgresql()) {
+            match Box::pin(postgres::read_preamble(&mut stream)).await? {
+                Preamble::Absent => {}
+                Preamble::SslRequest => origin.sent_ssl_request = true,
+                Preamble::Cancel(packet) => {
+                    let request = CancelRequest::new(stream, packet, sites, origin.client)?;
+                    return Ok(AfterHello::Cancel(Box::new(request)));
+                }
+            }
+        }
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
         *info = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
-        let sites = generation.sites.on(origin.listener);
-        if let Some(to) = sni.as_deref().and_then(|name| sites.find_passthrough(name)) {
+        if let Some(to) = sni.as_deref().and_then(|name| sites.find_passthrough(name))
+            && !origin.sent_ssl_request
+        {
             let (client, first_bytes) = hello.into_parts()?;
             let client = client.into_inner();
             return Ok(AfterHello::PassthroughConnection(PassthroughConnection {

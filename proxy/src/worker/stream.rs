@@ -1,5 +1,6 @@
 //! Relays the connection of a `[[stream]]` to its upstream, after the TLS handshake.
 
+pub(super) mod cancel;
 mod reset;
 mod tls_client;
 

@@ -7,6 +7,7 @@ use rustls::{AlertDescription, InvalidMessage, PeerIncompatible, PeerMisbehaved}
 use crate::certs::directory::LookupError;
 use crate::labels::labels;
 use crate::metrics::HandshakeResult;
+use crate::peers::postgres::PreambleError;
 use crate::peers::proxy_protocol::HeaderError;
 
 /// Why a handshake failed.
@@ -57,6 +58,9 @@ pub(crate) enum HandshakeError {
     /// The client speaks HTTP without TLS.
     #[error("the client sent plain HTTP to a TLS port")]
     PlainHttp,
+    /// A PostgreSQL client did not ask for TLS, or did so incorrectly.
+    #[error("{0}")]
+    Postgres(PreambleError),
     /// The client's TLS is too old.
     #[error("the client offers {0} at most, but the minimum is TLS 1.2")]
     OldVersion(&'static str),
@@ -99,6 +103,15 @@ impl From<HeaderError> for HandshakeError {
     }
 }
 
+impl From<PreambleError> for HandshakeError {
+    fn from(error: PreambleError) -> Self {
+        match error {
+            PreambleError::Disconnected(error) => Self::Disconnected(error),
+            error => Self::Postgres(error),
+        }
+    }
+}
+
 impl HandshakeError {
     /// Converts an error from tokio-rustls, which is either a TLS error or an I/O error.
     pub(super) fn from_io(error: io::Error) -> Self {
@@ -124,7 +137,7 @@ impl HandshakeError {
             Self::NoStack(_) => Category::NoStack,
             Self::Tls(error) => Category::from_rustls(error),
             Self::Quic(_) => Category::BrokenTls,
-            Self::PlainHttp => Category::NotTls,
+            Self::PlainHttp | Self::Postgres(_) => Category::NotTls,
             Self::OldVersion(_) => Category::Version,
         }
     }
@@ -147,6 +160,7 @@ impl From<&HandshakeError> for HandshakeResult {
             | HandshakeError::Quic(_)
             | HandshakeError::HttpClient
             | HandshakeError::PlainHttp
+            | HandshakeError::Postgres(_)
             | HandshakeError::OldVersion(_) => Self::NotTls,
             HandshakeError::NoStack(_) => Self::NoStack,
         }

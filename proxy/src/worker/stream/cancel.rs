@@ -1,0 +1,88 @@
+//! Forwards PostgreSQL's `CancelRequest`, which arrives without TLS on a connection of its own.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use super::Record;
+use crate::forward::relay::Transferred;
+use crate::metrics::StreamResult;
+use crate::peers::connection::ClientConnection;
+use crate::peers::postgres::PreambleError;
+use crate::peers::proxy_protocol::Endpoints;
+use crate::sites::{Site, Sites, Upstream};
+use crate::tls::handshake::HandshakeError;
+use crate::upstream::RelayedClient;
+use crate::worker::{Worker, WorkerGeneration};
+
+/// A request that a stream has admitted.
+pub(in crate::worker) struct CancelRequest {
+    client: TcpStream,
+    packet: Vec<u8>,
+    site: Arc<Site>,
+}
+
+impl CancelRequest {
+    /// Assigns a request to the only PostgreSQL stream in the table of its listener.
+    ///
+    /// # Errors
+    ///
+    /// If there are several, since one stream's servers must not learn another's keys, or if the
+    /// stream does not admit `address`.
+    pub(in crate::worker) fn new(
+        client: TcpStream,
+        packet: Vec<u8>,
+        sites: &Sites,
+        address: IpAddr,
+    ) -> Result<Self, HandshakeError> {
+        let mut streams = sites.streams().iter().filter(|site| site.is_postgresql());
+        let (Some(site), None) = (streams.next(), streams.next()) else {
+            return Err(PreambleError::AmbiguousCancel.into());
+        };
+        if let Some(stream) = site.stream.as_ref().filter(|_| !site.allows(address)) {
+            stream.counters.denied();
+            return Err(HandshakeError::Denied);
+        }
+        Ok(Self { client, packet, site: Arc::clone(site) })
+    }
+}
+
+impl Worker {
+    /// Sends the request to all servers of its stream. Those without the session ignore it.
+    pub(in crate::worker) async fn forward_cancel(
+        &self,
+        CancelRequest { client, packet, site }: CancelRequest,
+        endpoints: Endpoints,
+        serving: Rc<WorkerGeneration>,
+    ) {
+        let (Some(stream), Upstream::Http(upstream)) = (&site.stream, &site.upstream) else {
+            return;
+        };
+        stream.counters.opened();
+        let mut record = Record {
+            worker: self,
+            stream: Arc::clone(stream),
+            client: endpoints.client.ip(),
+            sni: None,
+            server: None,
+            start: Instant::now(),
+            transferred: Transferred::default(),
+            result: StreamResult::Unreachable,
+        };
+        let relayed = RelayedClient {
+            connection: &ClientConnection::plain(endpoints.client, endpoints.server),
+            alpn: None,
+            sends_proxy_header: stream.options.proxy_protocol.is_some(),
+        };
+        record.transferred.from_client.set(packet.len() as u64);
+        let upstreams = serving.settings.forwarder.upstreams();
+        if upstreams.broadcast(upstream, relayed, packet.into()).await {
+            record.result = StreamResult::Ok;
+        }
+        // Only now: libpq then sends its next query, which a late request would cancel instead.
+        drop(client);
+    }
+}
