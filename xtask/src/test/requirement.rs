@@ -80,6 +80,8 @@ static SECOND_TIER: &[Requirement] = &[
             ("terraform-provider-vault", "5.9.0"),
         ]),
     },
+    // Direct TLS needs version 17 or later.
+    Requirement { name: "psql-18", kind: Kind::Conda(&[("postgresql", "18.6")]) },
     // The programs of `hsm_e2e::runtime`, with the libraries that a minimal system lacks.
     Requirement {
         name: "containerd",
@@ -142,6 +144,11 @@ static SECOND_TIER: &[Requirement] = &[
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
         &["knotd", "kdig", "keymgr", "knsupdate", "kzonecheck"],
     ),
+    programs(
+        "mosquitto",
+        &["mosquitto", "mosquitto-clients"],
+        &["mosquitto", "mosquitto_pub", "mosquitto_sub"],
+    ),
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
@@ -156,15 +163,17 @@ static SECOND_TIER: &[Requirement] = &[
     programs("php", &["php-cli"], &["php"]),
     programs("pkcs11-engine", &["libengine-pkcs11-openssl"], &["engines-3/pkcs11.so"]),
     programs("pkcs11-provider", &["pkcs11-provider"], &["ossl-modules/pkcs11.so"]),
-    programs("postgresql", &["postgresql"], &["pg_createcluster"]),
+    programs("postgresql", &["postgresql"], &["pg_createcluster", "psql"]),
     programs("procps", &["procps"], &["ps", "pgrep"]),
     programs("promtool", &["prometheus"], &["promtool"]),
     programs("python3", &["python3"], &["python3"]),
+    programs("redis", &["redis-server"], &["redis-server", "redis-cli"]),
     programs(
         "ruby-s3",
         &["ruby", "ruby-aws-sdk-s3"],
         &["/usr/bin/ruby", "/var/lib/dpkg/info/ruby-aws-sdk-s3.list"],
     ),
+    programs("slapd", &["slapd", "ldap-utils"], &["slapd", "ldapsearch"]),
     // The header is for the test token, a library in front of SoftHSM.
     programs(
         "softhsm",

@@ -33,6 +33,7 @@ mod side_by_side;
 mod status_page;
 mod stolen_proxy;
 mod streaming;
+mod tcp_services;
 mod testbed;
 mod tickets;
 mod trust;

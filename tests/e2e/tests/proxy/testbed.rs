@@ -37,9 +37,13 @@ pub(crate) struct Testbed {
 
 impl Testbed {
     pub(crate) fn start() -> Self {
+        Self::with_names("DNS:localhost,DNS:example.org,DNS:*.example.org")
+    }
+
+    /// Starts with a certificate for other names, in openssl's syntax.
+    pub(crate) fn with_names(names: &str) -> Self {
         let stack = Stack::start();
         let directory = tempfile::tempdir().unwrap();
-        let names = "DNS:localhost,DNS:example.org,DNS:*.example.org";
         let openssl = tool::require("openssl");
         let (key, certificate) = self_signed_for(names, &openssl, directory.path(), "site");
         let import = ["key", "import", "--label", "testbed", "--usage", "tls-server", "--file"];

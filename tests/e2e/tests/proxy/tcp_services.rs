@@ -1,0 +1,140 @@
+//! Streams between real clients and servers, by the recipes of `docs/streams.md`.
+
+mod postgres;
+mod proxy_header;
+mod reconnect;
+
+use std::io::{BufRead, BufReader};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use hsm_e2e::{Program, ProxyProcess, address, run, tool, wait};
+use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use toml::Table;
+
+use crate::testbed::{Testbed, read_page};
+
+#[test]
+#[ignore = "needs mosquitto, redis, slapd"]
+fn redis_mosquitto_and_slapd_work_by_their_recipes() {
+    // These clients can't be told which address a name has.
+    let testbed = Testbed::with_names("DNS:localhost,DNS:*.example.org,IP:127.0.0.1");
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    let [redis, mqtt, ldap] = [(); 3].map(|()| address::free::<2>());
+    let recipes = [("Redis", redis), ("MQTT", mqtt), ("LDAP", ldap)]
+        .map(|(name, [listen, to])| recipe(&testbed, name, listen, &format!("tcp://{to}")));
+    let _proxy = start_proxy(&testbed, directory, &recipes.concat());
+    stores_a_value(&testbed.certificate, directory, redis);
+    delivers_a_message(&testbed.certificate, directory, mqtt);
+    finds_an_entry(&testbed.certificate, directory, ldap);
+}
+
+fn stores_a_value(ca: &Path, directory: &Path, [listen, to]: [SocketAddr; 2]) {
+    let [server, client] = tool::require_all(["redis-server", "redis-cli"]);
+    let mut server = Command::new(server);
+    server.args(["--bind", "127.0.0.1", "--save", "", "--port", &to.port().to_string()]);
+    let _server = Program::start(server.current_dir(directory).stdout(Stdio::null()));
+    address::await_port("Redis", to);
+    let redis = |arguments: &[&str]| {
+        let mut client = Command::new(&client);
+        client.args(["--tls", "--sni", "redis.example.org", "--cacert"]).arg(ca);
+        run(client.args(["-p", &listen.port().to_string()]).args(arguments)).success()
+    };
+    // Several TLS records.
+    let value = "0123456789".repeat(10_000);
+    assert_eq!(redis(&["set", "key", &value]), "OK\n");
+    assert!(redis(&["get", "key"]).trim() == value);
+}
+
+fn delivers_a_message(ca: &Path, directory: &Path, [listen, to]: [SocketAddr; 2]) {
+    let [server, publish, subscribe] =
+        tool::require_all(["mosquitto", "mosquitto_pub", "mosquitto_sub"]);
+    let file = directory.join("mosquitto.conf");
+    let text = format!("listener {} 127.0.0.1\nallow_anonymous true\n", to.port());
+    std::fs::write(&file, text).unwrap();
+    let _server = Program::start(Command::new(server).arg("-c").arg(file));
+    address::await_port("Mosquitto", to);
+    let client = |program: &Path| {
+        let mut client = Command::new(program);
+        client.args(["-h", "127.0.0.1", "-p", &listen.port().to_string(), "-t", "topic"]);
+        client.args(["-q", "1", "--cafile"]).arg(ca);
+        client
+    };
+    // The retained message shows when the subscription is in effect.
+    run(client(&publish).args(["--retain", "-m", "first"])).success();
+    let mut subscriber = client(&subscribe);
+    subscriber.args(["--tls-alpn", "mqtt", "-C", "2", "-W", "90"]).stdout(Stdio::piped());
+    let mut subscriber = Program::start(&mut subscriber);
+    let mut messages = BufReader::new(subscriber.child().stdout.take().unwrap()).lines();
+    assert_eq!(messages.next().unwrap().unwrap(), "first");
+    run(client(&publish).args(["-m", "second"])).success();
+    assert_eq!(messages.next().unwrap().unwrap(), "second");
+}
+
+fn finds_an_entry(ca: &Path, directory: &Path, [listen, to]: [SocketAddr; 2]) {
+    let [server, client] = tool::require_all(["slapd", "ldapsearch"]);
+    let file = directory.join("slapd.conf");
+    std::fs::write(&file, "include /etc/ldap/schema/core.schema\n").unwrap();
+    // With `pldap`, slapd refuses a connection without a valid PROXY header.
+    let mut server = Command::new(server);
+    server.args(["-d", "none", "-h", &format!("pldap://{to}"), "-f"]).arg(file);
+    let _server = Program::start(&mut server);
+    address::await_port("slapd", to);
+    let mut client = Command::new(client);
+    client.env("LDAPTLS_CACERT", ca).env("LDAPTLS_REQCERT", "demand");
+    client.args(["-xLLL", "-H", &format!("ldaps://{listen}"), "-s", "base", "-b", ""]);
+    let entry = run(client.arg("supportedLDAPVersion")).success();
+    assert_eq!(entry.trim(), "dn:\nsupportedLDAPVersion: 3");
+}
+
+/// Returns the stream below a heading of the manual, with this address, upstream and certificate.
+fn recipe(testbed: &Testbed, heading: &str, listen: SocketAddr, to: &str) -> String {
+    let page = read_page("streams.md");
+    let (_, section) = page.split_once(&format!("# {heading}\n")).unwrap();
+    let block = section.split("```").nth(1).unwrap().strip_prefix("toml").unwrap();
+    let mut tables: Table = block.parse().unwrap();
+    let stream = &mut tables["stream"][0];
+    stream["listen"] = vec![listen.to_string()].into();
+    stream["cert"] = testbed.certificate.to_str().unwrap().into();
+    stream["to"] = to.into();
+    tables.to_string()
+}
+
+/// Starts a proxy with a site `localhost` and these tables, in which `SHARED` is the site's address
+/// and `CERT` the testbed's certificate. Nothing times out on a loaded machine.
+fn start_proxy(testbed: &Testbed, directory: &Path, tables: &str) -> ProxyProcess {
+    let proxy =
+        ProxyProcess::start_with(&testbed.stack, directory, "respond:200", |default, address| {
+            let timeouts = "[timeouts]\nsign = '4m'\nhandshake = '1h'\nupstream-connect = '60s'\n";
+            let tables = tables.replace("SHARED", &address.to_string());
+            default + timeouts + &tables.replace("CERT", testbed.certificate.to_str().unwrap())
+        });
+    // The proxy also starts if the engines are slow to log it in.
+    let mut curl = testbed.stack.curl(&tool::require("curl"));
+    curl.arg(format!("https://localhost:{}/", proxy.address.port()));
+    wait::eventually("the proxy signs", || run(&mut curl).code == Some(0));
+    proxy
+}
+
+/// Returns the socket of a mock server, for [`accept`].
+fn listen() -> TcpListener {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    listener
+}
+
+fn accept(listener: &TcpListener) -> TcpStream {
+    let (server, _) = wait::until("a connection", wait::DEFAULT_TIMEOUT, || listener.accept().ok());
+    server.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
+    server
+}
+
+fn roots(testbed: &Testbed) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(&testbed.certificate).unwrap()).unwrap();
+    roots
+}
