@@ -9,8 +9,12 @@ use serde_json::Value;
 use super::rows::{Matrix, SERVERS};
 
 /// Tables whose keys override those of another table, and share their code.
-const OVERRIDES: [(&str, &str); 3] =
-    [("route.", "site."), ("site-defaults.", "site."), ("site.acme.", "acme.")];
+const OVERRIDES: [(&str, &str); 4] = [
+    ("route.", "site."),
+    ("site-defaults.", "site."),
+    ("site.acme.", "acme."),
+    ("stream.acme.", "acme."),
+];
 
 #[test]
 fn every_setting_has_a_row_or_is_a_plain_value() {
