@@ -32,6 +32,7 @@ mod secrets_search;
 mod side_by_side;
 mod status_page;
 mod stolen_proxy;
+mod stream_differential;
 mod streaming;
 mod tcp_services;
 mod testbed;
