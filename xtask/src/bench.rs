@@ -30,6 +30,7 @@ mod scale;
 mod scenario;
 mod sites;
 mod steal;
+mod streams;
 mod tail;
 mod upstream;
 
@@ -45,7 +46,7 @@ use cores::Cores;
 use peers::{Kind, Peer, Settings, Testbed};
 use results::{Comparison, Results};
 
-use scenario::{FILES, HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
+use scenario::{FILES, HANDSHAKES, HTTP3, PLAIN, REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER};
 use steal::CpuTimes;
 use tail::Tail;
 
@@ -61,12 +62,14 @@ pub(crate) struct Bench {
     /// The benchmark to run.
     #[arg(value_enum, default_value_t = Benchmark::Handshakes)]
     benchmark: Benchmark,
-    /// Number of measurements of each server; 15 for the comparisons of throughput.
+    /// Number of measurements of each server; 15 for the comparisons of throughput, 12 for
+    /// `streams`.
     #[arg(
         long,
         value_name = "N",
         default_value_t = 5,
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "15")),
+        default_value_if("benchmark", "streams", "12"),
         value_parser = clap::value_parser!(u16).range(1..=100)
     )]
     rounds: u16,
@@ -76,6 +79,7 @@ pub(crate) struct Bench {
         value_name = "N",
         default_value_t = 5,
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "1")),
+        default_value_if("benchmark", "streams", "1"),
         value_parser = clap::value_parser!(u16).range(1..=600)
     )]
     seconds: u16,
@@ -132,6 +136,9 @@ enum Benchmark {
     Transfer,
     /// Static files of 1 kB and 1 MB, compared with nginx.
     Files,
+    /// TCP streams, compared with HAProxy, nginx and stunnel: new connections, bulk transfer, small
+    /// messages and idle memory. Also plain HTTP, compared with nginx.
+    Streams,
     /// Tail latency of handshakes: compared with nginx at the same rate, and while engines are
     /// frozen, killed or flooded.
     Tail,
@@ -170,7 +177,8 @@ enum Benchmark {
     /// Handshakes with a key in a PKCS#11 token that is fast, slow, restarting or hanging, compared
     /// with nginx on the same token.
     Device,
-    /// Everything except files, http3, overload, instructions, routes, machines, kms and device.
+    /// Everything except files, streams, http3, overload, instructions, routes, machines, kms and
+    /// device.
     All,
 }
 
@@ -187,6 +195,7 @@ impl Benchmark {
             Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
             Self::Transfer => TRANSFER.iter().collect(),
             Self::Files => FILES.iter().collect(),
+            Self::Streams => STREAMS.iter().chain(&PLAIN).collect(),
             Self::All => all_scenarios().collect(),
             Self::Tail
             | Self::Overload
@@ -230,6 +239,9 @@ impl Benchmark {
             }
             Self::Instructions | Self::Routes => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"]
+            }
+            Self::Streams => {
+                &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-bench-clients"]
             }
             Self::Kms => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-kms", "hsm-bench-clients"],
             Self::Device => &[
@@ -307,6 +319,9 @@ impl Bench {
         if matches!(self.benchmark, Benchmark::Pkcs11 | Benchmark::Device | Benchmark::All) {
             tools::require_program("softhsm2-util", "softhsm2")?;
         }
+        if self.benchmark == Benchmark::Streams {
+            tools::require_stream_peers()?;
+        }
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(directory) => directory.clone(),
@@ -331,6 +346,7 @@ impl Bench {
         let start = CpuTimes::now();
         let result = match self.benchmark {
             Benchmark::Overload => overload::run(self, &programs, root, &cores),
+            Benchmark::Streams => streams::run(self, &scenarios, &programs, root, &cores),
             Benchmark::Engine => engine(),
             Benchmark::Pkcs11 => pkcs11::run(self, &programs, root, &cores),
             Benchmark::Scale => scale(),
@@ -384,19 +400,9 @@ impl Bench {
             Peer::start_all(&settings, self.haproxy.as_deref())?
         };
         let client = Client::new(programs, settings.scratch, self.concurrency_or_default(), cores)?;
-        let mut results = Results {
-            timestamp: results::now(),
-            machine: machine::describe(root),
-            rounds: self.rounds,
-            seconds: self.seconds,
-            concurrency: self.concurrency_or_default(),
-            comparisons: Vec::new(),
-            tail: None,
-        };
+        let mut results = self.empty_results(root);
         for scenario in scenarios {
-            println!("{}", scenario.title);
             let comparison = self.comparison(scenario, &client, &mut peers)?;
-            println!("\n{}", comparison.table());
             if let Some(goal) = scenario.p99_goal()
                 && let Some(verdict) = comparison.p99_verdict(goal, self.seconds)
             {
@@ -422,16 +428,30 @@ impl Bench {
         tail_error.map_or(Ok(()), Err)
     }
 
+    fn empty_results(&self, root: &Path) -> Results {
+        Results {
+            timestamp: results::now(),
+            machine: machine::describe(root),
+            rounds: self.rounds,
+            seconds: self.seconds,
+            concurrency: self.concurrency_or_default(),
+            comparisons: Vec::new(),
+            tail: None,
+        }
+    }
+
+    /// Measures one scenario, and prints its table.
     fn comparison(
         &self,
         scenario: &Scenario,
         client: &Client<'_>,
         peers: &mut [Peer],
     ) -> Result<Comparison, Error> {
+        println!("{}", scenario.title);
         let mut participants: Vec<&mut Peer> =
             peers.iter_mut().filter(|peer| scenario.includes(peer.kind())).collect();
-        // `files` does not start HAProxy.
-        if self.haproxy_only && self.benchmark != Benchmark::Files {
+        // Files and plain HTTP are only compared with nginx.
+        if self.haproxy_only && participants.iter().any(|peer| peer.kind() == Kind::GivenHaproxy) {
             participants.retain(|peer| matches!(peer.kind(), Kind::Ours | Kind::GivenHaproxy));
         }
         for peer in &mut participants {
@@ -451,6 +471,7 @@ impl Bench {
             // No server always runs after the same other one.
             participants.reverse();
         }
+        println!("\n{}", comparison.table());
         Ok(comparison)
     }
 

@@ -22,6 +22,9 @@ const BACKPORTS_SOURCE: &str = "\ndeb http://deb.debian.org/debian bookworm-back
 /// The system's own Python, which has the modules from packages.
 pub(crate) const SYSTEM_PYTHON: &str = "/usr/bin/python3";
 
+/// Debian builds nginx's stream module as a shared library.
+pub(crate) const NGINX_STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+
 /// testssl.sh. Only `cargo xtask scan` needs it.
 pub(crate) fn testssl() -> Result<PathBuf, Error> {
     let locate = || find("testssl").or_else(|| find("testssl.sh"));
@@ -41,6 +44,11 @@ pub(crate) fn require_load_tools() -> Result<(), Error> {
         ("h2load", "nghttp2-client"),
         ("openssl", "openssl"),
     ])
+}
+
+/// Checks for the servers that only `cargo xtask bench streams` needs.
+pub(crate) fn require_stream_peers() -> Result<(), Error> {
+    require(&[(NGINX_STREAM_MODULE, "libnginx-mod-stream"), ("stunnel", "stunnel4")])
 }
 
 /// Checks for the privileges and the programs that hosts in namespaces need.

@@ -144,12 +144,12 @@ impl<'a> Client<'a> {
     ) -> Result<LoadResult, Error> {
         peer.check()?;
         match scenario.driver {
-            Driver::Handshakes { .. } => {
+            Driver::Handshakes { .. } | Driver::Connections => {
                 let mut command = self.loadtest(scenario, peer, seconds)?;
                 command.args(["--concurrency", &self.concurrency.to_string()]);
                 handshakes(peer, &self.output(command)?)
             }
-            Driver::Wrk { path, connections } => {
+            Driver::Wrk { path, connections } | Driver::PlainWrk { path, connections } => {
                 self.wrk(scenario, peer, seconds, path, connections)
             }
             Driver::H2load { path, connections, streams } => {
@@ -194,8 +194,10 @@ impl<'a> Client<'a> {
     /// Returns the hsm-loadtest command. All servers get the same TLS version and key exchange
     /// group.
     fn loadtest(&self, scenario: &Scenario, peer: &Peer, seconds: u16) -> Result<Command, Error> {
-        let Driver::Handshakes { tls, group, resume } = scenario.driver else {
-            return Err(Error::LoadReport(format!("{} has no handshakes", scenario.name)));
+        let (tls, group, option) = match scenario.driver {
+            Driver::Handshakes { tls, group, resume } => (tls, group, resume.then_some("--resume")),
+            Driver::Connections => ("1.3", "x25519", Some("--request")),
+            _ => return Err(Error::LoadReport(format!("{} has no handshakes", scenario.name))),
         };
         let mut command = Command::new(&self.loadtest);
         command
@@ -209,9 +211,7 @@ impl<'a> Client<'a> {
             "x25519" => command.arg("--insecure-key-share"),
             _ => command.args(["--key-exchange", group]),
         };
-        if resume {
-            command.arg("--resume");
-        }
+        command.args(option);
         Ok(command)
     }
 
@@ -330,7 +330,8 @@ fn completed_handshakes(report: &Value) -> Result<LoadResult, Error> {
 }
 
 fn url(scenario: &Scenario, peer: &Peer, path: &str) -> String {
-    format!("https://{}:{}{path}", scenario.site.host(), peer.address().port())
+    let scheme = if scenario.is_plain() { "http" } else { "https" };
+    format!("{scheme}://{}:{}{path}", scenario.site.host(), peer.address().port())
 }
 
 fn number(value: &Value, name: &str) -> Result<f64, Error> {

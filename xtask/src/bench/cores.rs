@@ -5,12 +5,18 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::str::FromStr;
 use std::time::Duration;
 
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::error::Error;
+
+/// Field numbers in `proc_pid_stat(5)`.
+const PARENT_FIELD: usize = 4;
+const USER_TIME_FIELD: usize = 14;
+const SYSTEM_TIME_FIELD: usize = 15;
 
 /// The first two cores that this process may use.
 pub(crate) struct Cores {
@@ -79,8 +85,7 @@ impl Cores {
 }
 
 /// Returns the user and system CPU time of a process and its descendants. Threads that have exited
-/// are not counted, so a difference is only valid if no thread exited in between. The servers keep
-/// their threads.
+/// are not counted, so a difference is only valid if no thread exited in between.
 pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
     let mut total = Duration::ZERO;
     for pid in process_tree(root.as_raw_pid())? {
@@ -92,6 +97,17 @@ pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
         }
     }
     Ok(total)
+}
+
+/// Returns the CPU time of one process, including threads that have exited. It has only the
+/// resolution of a clock tick, usually 10 ms.
+pub(crate) fn cpu_time_with_exited_threads(process: Pid) -> Result<Duration, Error> {
+    let pid = process.as_raw_pid();
+    let ticks =
+        stat_field::<u64>(pid, USER_TIME_FIELD).zip(stat_field::<u64>(pid, SYSTEM_TIME_FIELD));
+    let (user, system) =
+        ticks.ok_or_else(|| Error::Cores(format!("can't read /proc/{pid}/stat")))?;
+    Ok(Duration::from_micros((user + system) * 1_000_000 / rustix::param::clock_ticks_per_second()))
 }
 
 /// Returns the descendants of a process.
@@ -128,7 +144,7 @@ fn process_tree(root: i32) -> Result<Vec<i32>, Error> {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        if let Some(parent) = parent(pid) {
+        if let Some(parent) = stat_field(pid, PARENT_FIELD) {
             children.entry(parent).or_default().push(pid);
         }
     }
@@ -141,10 +157,10 @@ fn process_tree(root: i32) -> Result<Vec<i32>, Error> {
     Ok(found)
 }
 
-fn parent(pid: i32) -> Option<i32> {
+fn stat_field<T: FromStr>(pid: i32, number: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may contain anything, even parentheses.
-    stat.rsplit(')').next()?.split_ascii_whitespace().nth(1)?.parse().ok()
+    // The second field is the name in parentheses. It may contain anything, even parentheses.
+    stat.rsplit(')').next()?.split_ascii_whitespace().nth(number - 3)?.parse().ok()
 }
 
 /// Checks that the kernel provides the statistics that [`cpu_time`] reads.
@@ -165,6 +181,14 @@ pub(crate) fn version_of(program: &Path, argument: &str) -> String {
 /// Returns the version of nginx or HAProxy, and of the TLS library that it runs with.
 pub(crate) fn version_with_library(program: &Path, argument: &str) -> String {
     summarize_build(&version_output(program, argument))
+}
+
+/// Returns the version of stunnel, and of the TLS library that it runs with.
+pub(crate) fn stunnel_version(program: &Path) -> String {
+    let output = version_output(program, "-version");
+    let lines =
+        output.lines().filter(|line| line.starts_with("stunnel ") || line.contains("unning "));
+    lines.collect::<Vec<_>>().join(", ")
 }
 
 fn summarize_build(output: &str) -> String {
@@ -228,6 +252,19 @@ mod tests {
             .unwrap();
         }
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn the_time_of_an_exited_thread_is_counted() {
+        let own_pid = rustix::process::getpid();
+        let before = cpu_time_with_exited_threads(own_pid).unwrap();
+        let work = || {
+            let thread = Path::new("/proc/thread-self");
+            while run_time(thread).unwrap() < Duration::from_millis(60) {}
+        };
+        std::thread::spawn(work).join().unwrap();
+        let after = cpu_time_with_exited_threads(own_pid).unwrap();
+        assert!(after >= before + Duration::from_millis(40), "{before:?}, {after:?}");
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod haproxy;
 mod in_process;
 mod nginx;
 mod ours;
+mod stunnel;
 mod token;
 
 use std::net::{SocketAddr, TcpStream};
@@ -18,7 +19,7 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 use super::certificates::Certificates;
-use super::cores::{Cores, count_processes, cpu_time};
+use super::cores::{Cores, count_processes, cpu_time, cpu_time_with_exited_threads};
 use super::upstream::Upstream;
 use crate::error::Error;
 use crate::process::Server;
@@ -61,6 +62,20 @@ pub(crate) enum Kind {
     Haproxy,
     /// The program of `--haproxy`. Its goals are meant for version 3 with AWS-LC.
     GivenHaproxy,
+    Stunnel,
+}
+
+/// The service that a server offers to clients.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Service {
+    Https,
+    /// Only this proxy and nginx are configured for it.
+    PlainHttp,
+    /// Terminates TLS, and relays the bytes to the upstream. HAProxy and nginx get buffers of this
+    /// size.
+    Stream {
+        buffer_len: usize,
+    },
 }
 
 /// The resources that all servers of a benchmark share: a directory, certificates and the upstream.
@@ -93,6 +108,7 @@ impl<'a> Testbed<'a> {
             certificates,
             upstream,
             cores,
+            service: Service::Https,
             many_idle_connections: false,
             http3: false,
             on_all_cores: false,
@@ -111,6 +127,7 @@ pub(crate) struct Settings<'a> {
     pub(crate) certificates: &'a Certificates,
     pub(crate) upstream: &'a Upstream,
     pub(crate) cores: &'a Cores,
+    pub(crate) service: Service,
     /// Whether to allow thousands of connections that are idle for up to an hour.
     pub(crate) many_idle_connections: bool,
     /// Whether this proxy and the given HAProxy serve HTTP/3, too.
@@ -157,6 +174,21 @@ impl Peer {
             println!("{:<28} {}", peer.name(), peer.version);
         }
         Ok(peers)
+    }
+
+    /// Starts the servers for [`Service::Stream`]. `given_haproxy` replaces the installed one.
+    pub(crate) fn start_for_streams(
+        settings: &Settings<'_>,
+        given_haproxy: Option<&Path>,
+    ) -> Result<Vec<Self>, Error> {
+        let haproxy = match given_haproxy {
+            Some(program) => haproxy::start(program, Kind::GivenHaproxy, settings)?,
+            None => {
+                let program = find("haproxy").ok_or(Error::MissingTool("haproxy"))?;
+                haproxy::start(&program, Kind::Haproxy, settings)?
+            }
+        };
+        Ok(vec![ours::start(settings)?, haproxy, Self::nginx(settings)?, stunnel::start(settings)?])
     }
 
     /// hsm-proxy and its engines.
@@ -218,9 +250,11 @@ impl Peer {
 
     /// The CPU time that each program has used so far, with all its processes.
     pub(crate) fn cpu_times(&self) -> Result<Vec<(&'static str, Duration)>, Error> {
+        // stunnel has a thread for each connection. The other servers keep their threads.
+        let read = if self.kind == Kind::Stunnel { cpu_time_with_exited_threads } else { cpu_time };
         self.programs
             .iter()
-            .map(|program| Ok((program.name, cpu_time(program.server.pid())?)))
+            .map(|program| Ok((program.name, read(program.server.pid())?)))
             .collect()
     }
 
@@ -295,6 +329,7 @@ impl Kind {
             Self::Library => "nginx, key in hsm-engine",
             Self::Haproxy => "HAProxy, key in a file",
             Self::GivenHaproxy => "HAProxy of --haproxy",
+            Self::Stunnel => "stunnel, key in a file",
         }
     }
 }

@@ -30,8 +30,12 @@ pub(crate) enum Unit {
 pub(crate) enum Driver {
     /// `hsm-loadtest handshakes`, which verifies every handshake.
     Handshakes { tls: &'static str, group: &'static str, resume: bool },
+    /// `hsm-loadtest handshakes --request`: TLS 1.3 with X25519, and one request per connection.
+    Connections,
     /// wrk: HTTP/1.1 on kept-alive connections.
     Wrk { path: &'static str, connections: u16 },
+    /// wrk without TLS.
+    PlainWrk { path: &'static str, connections: u16 },
     /// h2load: HTTP/2 with this many streams at a time on each connection.
     H2load { path: &'static str, connections: u16, streams: u16 },
     /// `hsm-bench-clients http3`: like h2load, with quinn and `rounds` requests on each stream.
@@ -83,6 +87,10 @@ impl Scenario {
         matches!(self.driver, Driver::Wrk { path, .. } if path == files::SMALL.0).then_some(1.5)
     }
 
+    pub(crate) fn is_plain(&self) -> bool {
+        matches!(self.driver, Driver::PlainWrk { .. })
+    }
+
     /// Returns whether this server takes part. The in-process proxy and SoftHSM have only one key,
     /// and SoftHSM is only compared on full handshakes. Debian's nginx and HAProxy have no QUIC.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
@@ -90,7 +98,7 @@ impl Scenario {
             _ if matches!(self.driver, Driver::Http3 { .. }) => {
                 matches!(kind, Kind::Ours | Kind::GivenHaproxy)
             }
-            Kind::Ours | Kind::Nginx | Kind::Haproxy | Kind::GivenHaproxy => true,
+            Kind::Ours | Kind::Nginx | Kind::Haproxy | Kind::GivenHaproxy | Kind::Stunnel => true,
             Kind::InProcess => self.site == Site::P256,
             Kind::Softhsm => {
                 self.site == Site::P256
@@ -203,6 +211,55 @@ pub(crate) static TRANSFER: [Scenario; 1] = [Scenario {
     driver: Driver::Wrk { path: "/large", connections: 4 },
     site: Site::P256,
     goals: &[(Kind::GivenHaproxy, 1.0), (Kind::Nginx, 1.0)],
+}];
+
+/// Returns the same goal for every peer that relays streams, and so for the fastest.
+const fn stream_goals(ratio: f64) -> [(Kind, f64); 4] {
+    [
+        (Kind::GivenHaproxy, ratio),
+        (Kind::Haproxy, ratio),
+        (Kind::Nginx, ratio),
+        (Kind::Stunnel, ratio),
+    ]
+}
+
+/// These need servers with `Service::Stream`. The bytes are HTTP, which only the client and the
+/// upstream parse.
+pub(crate) static STREAMS: [Scenario; 3] = [
+    Scenario {
+        name: "stream-connections",
+        title: "New streams with one message each way, TLS 1.3, ECDSA P-256, X25519",
+        unit: Unit::Handshakes,
+        driver: Driver::Connections,
+        site: Site::P256,
+        goals: &stream_goals(1.2),
+    },
+    Scenario {
+        name: "stream-transfer",
+        title: "Bulk transfer to the client, on four streams",
+        unit: Unit::Megabytes,
+        driver: Driver::Wrk { path: "/large", connections: 4 },
+        site: Site::P256,
+        goals: &stream_goals(1.0),
+    },
+    Scenario {
+        name: "stream-messages",
+        title: "Small messages and their replies, on 32 streams",
+        unit: Unit::Requests,
+        driver: Driver::Wrk { path: "/small", connections: 32 },
+        site: Site::P256,
+        goals: &stream_goals(1.0),
+    },
+];
+
+/// This needs servers with `Service::PlainHttp`.
+pub(crate) static PLAIN: [Scenario; 1] = [Scenario {
+    name: "requests-plain",
+    title: "Small responses on kept-alive connections, HTTP/1.1 without TLS, access log on",
+    unit: Unit::Requests,
+    driver: Driver::PlainWrk { path: "/small", connections: 32 },
+    site: Site::P256,
+    goals: &[(Kind::Nginx, 1.0)],
 }];
 
 /// These need servers with `Settings::files`. The large file is first, because the proxy does not

@@ -37,12 +37,13 @@ impl Upstream {
         let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
         let text = format!(
             "daemon off; worker_processes 1; {user} pid nginx.pid; error_log stderr error;\n\
-             events {{ worker_connections 4096; }}\n\
+             events {{ worker_connections 19000; }}\n\
              http {{\n  access_log off; sendfile on; keepalive_requests 1000000000;\n\
+             keepalive_timeout 1h;\n\
              client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
              uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
-             server {{ listen {address}; location = /small {{ return 200 \"hello\"; }} root \
-             {root}; }}\n}}\n",
+             server {{ listen {address}; location = /small {{ return 200 \"hello\"; }}\n\
+             location = / {{ return 200 \"hello\"; }} root {root}; }}\n}}\n",
             root = directory.display(),
         );
         std::fs::write(&config, text).map_err(Error::file(&config))?;

@@ -39,8 +39,10 @@ impl Target {
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_root_certificates(roots)
                 .with_no_client_auth();
-        let protocol: &[u8] = if http2 { b"h2" } else { b"http/1.1" };
-        config.alpn_protocols = vec![protocol.to_vec()];
+        // HTTP/1.1 needs no ALPN, and a stream would refuse a client that offers it.
+        if http2 {
+            config.alpn_protocols = vec![b"h2".to_vec()];
+        }
         Ok(Self { address, config: Arc::new(config), from: Ipv4Addr::LOCALHOST })
     }
 

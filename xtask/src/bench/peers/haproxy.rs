@@ -5,9 +5,14 @@ use std::process::Command;
 
 use hsm_hosts::address;
 
-use super::{Kind, Peer, Program, Settings, create_directory, write};
+use super::{Kind, Peer, Program, Service, Settings, create_directory, write};
 use crate::bench::cores::version_with_library;
 use crate::error::Error;
+
+const HTTP_MODE: &str = "mode http\noption httplog\noption forwardfor\nhttp-reuse always\n\
+    timeout client 10s\ntimeout server 10s";
+
+const TCP_MODE: &str = "mode tcp\noption tcplog\ntimeout client 1h\ntimeout server 1h";
 
 pub(super) fn start(program: &Path, kind: Kind, settings: &Settings<'_>) -> Result<Peer, Error> {
     let directory = create_directory(
@@ -19,15 +24,17 @@ pub(super) fn start(program: &Path, kind: Kind, settings: &Settings<'_>) -> Resu
     let p256 = settings.certificates.p256.bundle.display();
     let quic = format!("  bind quic4@{address} ssl crt {p256} alpn h3\n");
     let quic = if settings.http3 && kind == Kind::GivenHaproxy { &quic[..] } else { "" };
+    let (tuning, mode, alpn) = match settings.service {
+        Service::Stream { buffer_len } => (format!("tune.bufsize {buffer_len}"), TCP_MODE, ""),
+        _ => (String::new(), HTTP_MODE, "alpn h2,http/1.1"),
+    };
     let text = format!(
-        "global\n  nbthread 1\n  maxconn 4096\n  log stdout format raw local0 info\n  \
+        "global\n  nbthread 1\n  maxconn 4096\n  log stdout format raw local0 info\n  {tuning}\n\
          ssl-default-bind-curves X25519:P-256\n\
          ssl-default-bind-ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256\n\
          ssl-default-bind-ciphersuites TLS_AES_128_GCM_SHA256\n\
-         defaults\n  mode http\n  log global\n  option httplog\n  option dontlognull\n  option \
-         forwardfor\n  http-reuse always\n\
-         timeout client 10s\n  timeout server 10s\n  timeout connect 10s\n\
-         frontend tls\n  bind {address} ssl crt {p256} crt {rsa} alpn h2,http/1.1 ssl-min-ver \
+         defaults\n{mode}\n  log global\n  option dontlognull\n  timeout connect 10s\n\
+         frontend tls\n  bind {address} ssl crt {p256} crt {rsa} {alpn} ssl-min-ver \
          TLSv1.2\n{quic}  default_backend origin\n\
          backend origin\n  server origin {upstream}\n",
         rsa = settings.certificates.rsa2048.bundle.display(),

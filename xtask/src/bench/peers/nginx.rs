@@ -1,15 +1,17 @@
 //! nginx with its keys in files, or with one in a token through OpenSSL's PKCS#11 engine.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
 use hsm_hosts::address;
 
 use super::token::Token;
-use super::{Kind, Peer, Program, Settings, create_directory, write};
+use super::{Kind, Peer, Program, Service, Settings, create_directory, write};
 use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
 use crate::error::Error;
+use crate::tools::NGINX_STREAM_MODULE;
 
 const PROXY_LOCATION: &str = "proxy_pass http://origin;
 proxy_http_version 1.1;
@@ -41,40 +43,20 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Files => String::new(),
         Keys::Token(_, token) => token.variables().map(|name| format!("env {name}; ")).collect(),
     };
-    let (connections, keepalive) =
-        if settings.many_idle_connections { (19_000, "keepalive_timeout 1h;") } else { (4096, "") };
-    let mut text = format!(
-        "daemon off; worker_processes {workers}; {user} {environment} pid nginx.pid; \
-         error_log stderr error;\n\
-         events {{ worker_connections {connections}; }}\n\
-         http {{\n  access_log access.log combined; {keepalive}\n\
-         client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
-         uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
-         keepalive_requests 1000000000;\n\
-         upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
-        workers = settings.nginx_workers,
-        upstream = settings.upstream.address(),
-    );
-    let location = match settings.files {
-        Some(root) => format!("root {};\n", root.display()),
-        None => PROXY_LOCATION.to_owned(),
+    let connections = if settings.many_idle_connections { 19_000 } else { 4096 };
+    let (module, block) = match settings.service {
+        Service::Stream { buffer_len } => (
+            format!("load_module {NGINX_STREAM_MODULE};"),
+            stream_block(settings, &keys, address, buffer_len),
+        ),
+        _ => (String::new(), http_block(settings, &keys, address)),
     };
-    for site in keys.sites() {
-        let certificate = settings.certificates.for_site(*site);
-        text.push_str(&format!(
-            "server {{\n  listen {address} ssl http2;\n  server_name {host};\n\
-             ssl_certificate {chain};\n  ssl_certificate_key {key};\n\
-             ssl_protocols TLSv1.2 TLSv1.3;\n  ssl_ecdh_curve X25519:prime256v1;\n\
-             ssl_ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256;\n\
-             ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;\n\
-             ssl_conf_command NumTickets 1;\n\
-             location / {{\n{location}  }}\n}}\n",
-            host = site.host(),
-            chain = certificate.chain.display(),
-            key = keys.key(&certificate.key),
-        ));
-    }
-    text.push_str("}\n");
+    let text = format!(
+        "{module} daemon off; worker_processes {workers}; {user} {environment} pid nginx.pid; \
+         error_log stderr error;\n\
+         events {{ worker_connections {connections}; }}\n{block}",
+        workers = settings.nginx_workers,
+    );
     write(&config, &text)?;
     let mut command = Command::new(program);
     command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
@@ -90,6 +72,61 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
     };
     let programs = [nginx].into_iter().chain(engines).collect();
     Peer { kind, version, programs, address, ca }.wait_until_ready()
+}
+
+fn http_block(settings: &Settings<'_>, keys: &Keys, address: SocketAddr) -> String {
+    let keepalive = if settings.many_idle_connections { "keepalive_timeout 1h;" } else { "" };
+    let mut text = format!(
+        "http {{\n  access_log access.log combined; {keepalive}\n\
+         client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
+         uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
+         keepalive_requests 1000000000;\n\
+         upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
+        upstream = settings.upstream.address(),
+    );
+    let location = match settings.files {
+        Some(root) => format!("root {};\n", root.display()),
+        None => PROXY_LOCATION.to_owned(),
+    };
+    let protocols = if settings.service == Service::PlainHttp { "" } else { "ssl http2" };
+    for site in keys.sites() {
+        text.push_str(&format!(
+            "server {{\n  listen {address} {protocols};\n  server_name {host};\n{tls}\
+             location / {{\n{location}  }}\n}}\n",
+            host = site.host(),
+            tls = tls_directives(settings, keys, *site),
+        ));
+    }
+    text + "}\n"
+}
+
+fn stream_block(
+    settings: &Settings<'_>,
+    keys: &Keys,
+    address: SocketAddr,
+    buffer_len: usize,
+) -> String {
+    format!(
+        "stream {{\n  log_format basic '$remote_addr [$time_local] $status $bytes_sent \
+         $bytes_received $session_time';\n  access_log access.log basic;\n\
+         server {{\n  listen {address} ssl;\n{tls}  proxy_pass {upstream};\n\
+         proxy_buffer_size {buffer_len};\n}}\n}}\n",
+        tls = tls_directives(settings, keys, Site::P256),
+        upstream = settings.upstream.address(),
+    )
+}
+
+fn tls_directives(settings: &Settings<'_>, keys: &Keys, site: Site) -> String {
+    let certificate = settings.certificates.for_site(site);
+    format!(
+        "ssl_certificate {chain};\n  ssl_certificate_key {key};\n\
+         ssl_protocols TLSv1.2 TLSv1.3;\n  ssl_ecdh_curve X25519:prime256v1;\n\
+         ssl_ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256;\n\
+         ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;\n\
+         ssl_conf_command NumTickets 1;\n",
+        chain = certificate.chain.display(),
+        key = keys.key(&certificate.key),
+    )
 }
 
 impl Keys {

@@ -8,7 +8,7 @@ use hsm_hosts::address;
 use hsm_hosts::engines::{EngineDirectory, User};
 use rustix::process::Pid;
 
-use super::{Kind, Peer, Program, Settings, create_directory, write};
+use super::{Kind, Peer, Program, Service, Settings, create_directory, write};
 use crate::bench::cores::version_of;
 use crate::bench::engine_process::PASSWORD;
 use crate::bench::scenario::Site;
@@ -43,8 +43,25 @@ pub(super) fn start_proxy(
     let config = directory.join("hsm-proxy.toml");
     let admin = address::reserve()?;
     write(&directory.join(ADMIN_ADDRESS_FILE), &admin.to_string())?;
+    let host = Site::P256.host();
+    let upstream = settings.upstream.address();
+    let (listen, tables) = match settings.service {
+        Service::Https => (format!("listen = ['{address}']"), site_tables(settings, &Site::ALL)),
+        Service::PlainHttp => (
+            format!("listen = []\nplain-listen = ['{address}']"),
+            format!("[[site]]\nhost = '{host}'\nplain = 'serve'\nto = 'http://{upstream}'\n"),
+        ),
+        Service::Stream { .. } => (
+            "listen = []".to_owned(),
+            format!(
+                "[[stream]]\nlisten = ['{address}']\nhost = '{host}'\ncert = {chain:?}\n\
+                 to = 'tcp://{upstream}'\n",
+                chain = settings.certificates.p256.chain,
+            ),
+        ),
+    };
     let mut text = format!(
-        "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n{http3}\
+        "[proxy]\n{listen}\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
          [log]\naccess = {log:?}\nformat = \"combined\"\n",
         http3 = if settings.http3 { "http3 = true\n" } else { "" },
@@ -53,7 +70,7 @@ pub(super) fn start_proxy(
             (0..replica_count(settings)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
         log = directory.join("access.log"),
     );
-    text.push_str(&site_tables(settings, &Site::ALL));
+    text.push_str(&tables);
     text.push_str(settings.routes);
     // The HTTP/3 client exits without closing its connections, and a drain would wait for them.
     text.push_str("[timeouts]\ndrain = \"1s\"\n");
