@@ -117,7 +117,8 @@ struct Directions {
 
 impl Directions {
     fn ended(&self) -> [bool; 2] {
-        [&self.from_client, &self.to_client].map(|direction| direction.state == State::Ended)
+        [&self.from_client, &self.to_client]
+            .map(|direction| matches!(direction.state, State::Discarding | State::Ended))
     }
 
     /// Advances the directions in turn, so that neither can use up the task's budget.
@@ -157,12 +158,14 @@ struct Direction {
     written: usize,
 }
 
-#[derive(Default, PartialEq, Eq)]
+#[derive(Default)]
 enum State {
     #[default]
     Reading,
     Writing,
     Closing,
+    /// The receiver is gone. The sender may not read its last bytes until its own writes succeed.
+    Discarding,
     Ended,
 }
 
@@ -213,11 +216,19 @@ impl Direction {
                 self.state = State::Ended;
                 Ok(())
             }
+            State::Discarding => {
+                let mut buffer = ReadBuf::new(buffer);
+                ready!(Pin::new(from).poll_read(cx, &mut buffer))?;
+                if buffer.filled().is_empty() {
+                    self.state = State::Ended;
+                }
+                Ok(())
+            }
             State::Ended => return Poll::Pending,
         };
         if let Err(error) = sent {
             write_error.get_or_insert(error);
-            self.state = State::Ended;
+            self.state = State::Discarding;
         }
         Poll::Ready(Ok(()))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use socket2::SockRef;
 
 use super::{A, Server, await_result, client, start, stream, transfer};
-use crate::support::{Connection, TestProxy};
+use crate::support::{Connection, TEST_TIMEOUT, TestProxy};
 
 fn proxy(keys: &str) -> (TestProxy, Server) {
     let server = Server::new();
@@ -163,4 +163,12 @@ fn a_side_that_does_not_read_blocks_the_other() {
     fill(&accepted);
     fill(connection.stream());
     server.connect(&client(&proxy, 1), A);
+
+    // A client that reads only after it has written must not wait for a server that is gone.
+    reset(accepted);
+    connection.stream().sock.set_write_timeout(Some(TEST_TIMEOUT)).unwrap();
+    let written = connection.stream().write_all(&vec![0; 8 << 20]).map_err(|error| error.kind());
+    assert_ne!(written, Err(ErrorKind::WouldBlock));
+    assert!(read_all(connection.stream()).1.is_some());
+    await_result(&proxy, "broken", 2);
 }

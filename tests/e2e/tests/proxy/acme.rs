@@ -4,6 +4,7 @@
 mod changes;
 mod dns;
 mod sites;
+mod streams;
 
 use std::fs::File;
 use std::net::SocketAddr;

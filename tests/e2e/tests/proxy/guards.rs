@@ -6,6 +6,7 @@
 //! explore, set `HSM_TEST_SEED`.
 
 mod cost;
+mod listeners;
 mod spellings;
 
 use std::collections::BTreeSet;

@@ -6,7 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Load, Orphan, ProxyProcess, Stack, Upstream, binary, self_signed, tool, wait};
+use hsm_e2e::{
+    Load, Orphan, ProxyProcess, Stack, Upstream, address, binary, self_signed, tool, wait,
+};
 use rustix::process::Signal;
 
 #[test]
@@ -69,6 +71,32 @@ fn the_last_good_certificate_is_handed_to_the_new_process() {
     let load = Load::start(proxy.address, &stack.ca());
     load.await_progress();
     load.end();
+    second.signal(Signal::TERM);
+    second.await_exit();
+}
+
+#[test]
+fn the_socket_of_a_stream_is_handed_to_the_new_process() {
+    let curl = tool::require("curl");
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
+    let [listen] = address::free();
+    let to = upstream.url();
+    let mut proxy = ProxyProcess::start_with(&stack, directory.path(), &to, |text, _| {
+        format!(
+            "{text}[[stream]]\nlisten = ['{listen}']\nhost = 'localhost'\ncert = '{}'\n\
+             to = '{}'\nalpn = ['http/1.1']\n",
+            stack.state_dir().join("localhost.pem").display(),
+            to.replace("http:", "tcp:")
+        )
+    });
+    proxy.program().signal(Signal::USR2);
+    // It could not bind the port itself while the old process has it.
+    let second = Orphan(proxy.successor());
+    assert_eq!(proxy.program().wait(Duration::from_secs(30)), Some(0));
+    proxy.address = listen;
+    proxy.get(&stack, &curl);
     second.signal(Signal::TERM);
     second.await_exit();
 }
