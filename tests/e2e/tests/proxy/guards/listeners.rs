@@ -38,11 +38,8 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
     let certificate = testbed.certificate.to_str().unwrap();
     let to = upstream.url().replace("http:", "tcp:");
     let names: Vec<_> = (0..GUARDS.len()).map(|index| format!("s{index}.example.org")).collect();
-    let proxy = ProxyProcess::start_with(
-        &testbed.stack,
-        directory.path(),
-        "a",
-        |default, shared| {
+    let proxy =
+        ProxyProcess::start_with(&testbed.stack, directory.path(), "a", |default, shared| {
             let mut text = format!(
                 "[[site]]\nhost = '*.example.org'\ncert = '{certificate}'\nto = 'respond:{OPEN}'\n\
              [[site]]\nhost = 'limited.example.org'\ncert = '{certificate}'\n\
@@ -51,8 +48,8 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
             for (index, (name, guard)) in names.iter().zip(GUARDS).enumerate() {
                 let keys = format!("host = '{name}'\ncert = '{certificate}'\nto = '{to}'");
                 text += &format!(
-                    "[[stream]]\n{keys}\nlisten = ['{shared}', '{guarded}']\ndefault = {}\n{guard}\n\
-                 [[stream]]\n{keys}\nlisten = ['{open}']\n",
+                    "[[stream]]\n{keys}\nlisten = ['{shared}', '{guarded}']\ndefault = {}\n\
+                 {guard}\n[[stream]]\n{keys}\nlisten = ['{open}']\n",
                     index == 0
                 );
             }
@@ -62,8 +59,7 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
             testbed::set(&mut config, "proxy", "listen", listen);
             testbed::set(&mut config, "proxy", "workers", 1);
             config.to_string()
-        },
-    );
+        });
 
     let mut statuses = BTreeSet::new();
     for alpn in [None, Some("http/1.1"), Some("imap")] {
