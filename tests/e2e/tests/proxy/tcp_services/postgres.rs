@@ -99,7 +99,8 @@ fn each_kind_of_first_packet_gets_its_answer() {
     ]
     .map(|(name, listen, keys)| {
         format!(
-            "[[stream]]\nhost = '{name}.example.org'\nlisten = ['{listen}']\ncert = 'CERT'\n{keys}\n"
+            "[[stream]]\nhost = '{name}.example.org'\nlisten = ['{listen}']\ncert = 'CERT'\n\
+             {keys}\n"
         )
     });
     let pair = format!("[[upstream]]\nname = 'pair'\nservers = [{to}, {other_to}]\n");
