@@ -219,7 +219,7 @@ impl Client {
         let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
         let ClientConnection { listener, sni, .. } = &*self.connection;
         let site = match self.role {
-            Role::Forward => sites.on(*listener).for_request(sni.as_deref(), host),
+            Role::Forward => sites.for_tls_request(*listener, sni.as_deref(), host),
             Role::Plain { .. } => sites.for_plain_request(*listener, host),
         };
         site.cloned().ok_or(ForwardError::Misdirected)
@@ -367,11 +367,12 @@ impl NewConnection {
         client.with_latest_settings().finish(result);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
-            let Timeouts { idle, drain, .. } = client.with_latest_settings().forwarder.timeouts;
+            let Timeouts { idle, stall, drain, .. } =
+                client.with_latest_settings().forwarder.timeouts;
             // A tunnel may outlive many configurations, and needs none of them.
             drop(client);
             // The future is boxed because few connections need it.
-            Box::pin(tunnel.run(relay::RelayTimeouts { idle, drain, shutdown })).await;
+            Box::pin(tunnel.run(relay::RelayTimeouts { idle, stall, drain, shutdown })).await;
         } else if let Some(upgrade) = last_upgrade.take() {
             Box::pin(tunnel::close_declined(upgrade)).await;
         }

@@ -49,7 +49,7 @@ pub struct Sites {
     limited: HashMap<Box<str>, Arc<Site>>,
     /// Those of `limited` whose certificates may be ordered, by host.
     ordering: Option<Box<Self>>,
-    /// The sites of `limited`, by host.
+    /// The sites of `limited`, by host. `None` if it has only streams.
     limited_hosts: Option<Box<Self>>,
     /// The table of each listener. Empty if all listeners use this one.
     listeners: Vec<ListenerSites>,

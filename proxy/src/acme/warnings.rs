@@ -78,7 +78,7 @@ fn unreachable_stream(config: &Config, site: &SiteSettings) -> Option<String> {
     let is_ordered = site.stream.is_some() && config.may_order(site);
     let (port, key) = match is_ordered.then(|| site.acme.apply(&config.acme).challenge)? {
         ChallengeKind::TlsAlpn01 => (443, "listen"),
-        ChallengeKind::Http01 => (80, "redirect-listen"),
+        ChallengeKind::Http01 => (80, "plain-listen"),
         ChallengeKind::Dns01 => return None,
     };
     config.listeners().all(|(address, _)| address.port() != port).then(|| {

@@ -98,9 +98,9 @@ pub(crate) enum Error {
     NoSockets(PathBuf),
     #[error("engine {0} is on another machine ({1}): run the drill there")]
     RemoteEngine(u16, String),
-    #[error("no [[site]] matches {0}")]
+    #[error("no [[site]] matches {0} and has a certificate")]
     NoSite(String),
-    #[error("every [[site]] host is a wildcard: specify a name with --site")]
+    #[error("every [[site]] host is a wildcard or has no certificate: specify a name with --site")]
     OnlyWildcards,
     #[error("site {0} has no certificate file to verify the handshakes with")]
     NoCertificate(String),
@@ -253,8 +253,8 @@ fn host(site: &SiteSettings) -> Option<&str> {
     site.host
         .iter()
         .find(|host| host.wildcard_suffix().is_none() && !host.is_any())
-        // The drill sends HTTP requests.
-        .filter(|_| site.stream.is_none())
+        // The drill sends HTTPS requests.
+        .filter(|_| site.stream.is_none() && site.has_tls())
         .map(HostPattern::as_str)
 }
 
@@ -361,5 +361,9 @@ mod tests {
         assert_eq!(host(site(Some("A.example"), &config.sites).unwrap()), Some("a.example"));
         assert!(matches!(site(Some("b.example"), &config.sites), Err(Error::NoSite(_))));
         assert!(matches!(site(None, &config.sites[..1]), Err(Error::OnlyWildcards)));
+
+        let mut sites = config.sites;
+        sites[1].cert = crate::config::CertificateSource::None;
+        assert!(matches!(site(Some("a.example"), &sites), Err(Error::NoSite(_))));
     }
 }

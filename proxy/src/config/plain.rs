@@ -44,9 +44,11 @@ impl Config {
         !self.sites.is_empty() && !self.sites.iter().any(SiteSettings::has_tls)
     }
 
-    /// Whether clients connect with TLS.
+    /// Whether `proxy.listen` needs an address. Streams have their own.
     pub(super) fn needs_tls_listener(&self) -> bool {
-        !self.has_only_plain_sites() || !self.passthroughs.is_empty()
+        self.sites.is_empty()
+            || !self.passthroughs.is_empty()
+            || self.sites.iter().any(|site| site.stream.is_none() && site.has_tls())
     }
 
     /// Whether the proxy uses the engines, to sign or for the key of shared rate limits.

@@ -20,7 +20,7 @@ use super::tls::{ClientAuth, MinTls};
 use super::upstream::ProxyProtocol;
 use super::upstream_url::{UpstreamAddress, UpstreamUrl};
 use super::violation::Violation;
-use super::{Config, Fallback, access, files, units};
+use super::{Config, Fallback, UpstreamName, UpstreamScheme, access, files, units};
 
 /// `[[stream]]`: a TCP service whose TLS the proxy terminates.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
@@ -194,7 +194,7 @@ fn carries_streams(url: &UpstreamUrl) -> bool {
 
 /// Checks the streams, and the addresses and servers that they could share with sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
-    let sites = config.sites.iter().filter(|site| site.stream.is_none());
+    let sites = config.sites.iter().filter(|site| site.stream.is_none() && site.has_tls());
     let sites: HashMap<_, _> =
         sites.flat_map(|site| site.host.iter().map(move |host| (host, site))).collect();
     let mut hosts = HashSet::new();
@@ -215,6 +215,12 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         };
         if let Some(reason) = violation(site, options) {
             return error(reason.to_owned());
+        }
+        if let Some(name) = upstream_without_header(config, site, options) {
+            return error(format!(
+                "health checks and `hsm-proxy check` would send no PROXY header to the tls:// \
+                 servers of {name}: set proxy-protocol in that [[upstream]] instead"
+            ));
         }
         for address in &site.listen {
             let is_shared = config.proxy.listen.contains(address);
@@ -253,6 +259,20 @@ fn violation(site: &SiteSettings, options: &StreamOptions) -> Option<&'static st
     } else {
         None
     }
+}
+
+/// Returns the stream's `[[upstream]]` if only the stream has `proxy-protocol`, although servers
+/// expect the header before a TLS handshake.
+fn upstream_without_header<'a>(
+    config: &Config,
+    site: &'a SiteSettings,
+    options: &StreamOptions,
+) -> Option<&'a UpstreamName> {
+    let Destination::Upstream(name) = &site.to else { return None };
+    let upstream = config.upstreams.iter().find(|upstream| upstream.name == *name)?;
+    let has_tls = upstream.servers.iter().any(|url| url.scheme() == UpstreamScheme::Https);
+    (has_tls && options.proxy_protocol.is_some() && upstream.proxy_protocol.is_none())
+        .then_some(name)
 }
 
 /// Checks that streams have no HTTP servers, and that requests go to no other servers.

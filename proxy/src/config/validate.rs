@@ -48,10 +48,7 @@ fn client_certificates(config: &Config) -> Result<(), Violation> {
 fn listeners(config: &Config) -> Result<(), Violation> {
     let proxy = &config.proxy;
     let proxy_error = |key, message: String| Err(Violation::at_key("proxy", key, message));
-    if proxy.listen.is_empty()
-        && config.needs_tls_listener()
-        && config.sites.iter().all(|site| site.stream.is_none())
-    {
+    if proxy.listen.is_empty() && config.needs_tls_listener() {
         return proxy_error(
             "listen",
             "proxy.listen is empty: name at least one address, like \"[::]:443\"".to_owned(),

@@ -12,7 +12,7 @@ use super::response_body::Source;
 use super::target::origin_form;
 use super::{Client, Forwarder};
 use crate::challenges::{Challenges, HTTP_01_PATH};
-use crate::config::{HostPattern, Redirect};
+use crate::config::Redirect;
 use crate::http::authority::host_and_port;
 use crate::http::body::ClientBody;
 use crate::http::respond::ForwardError;
@@ -133,9 +133,10 @@ fn limited_acme_site(client: &Client, host: &str, request: &Parts) -> Option<Arc
     }
     let settings = client.settings.upgrade()?;
     let site = settings.sites.limited_acme_site(host)?;
-    // The host `*` must not take the challenges of names that another client orders.
-    let is_any = site.hosts.iter().any(HostPattern::is_any);
-    (!is_any || client.site_for(host).is_err()).then(|| Arc::clone(site))
+    // A wildcard or `*` must not take the challenges of names that another client orders.
+    let name = host.strip_suffix('.').unwrap_or(host);
+    let is_exact = site.hosts.iter().any(|pattern| pattern.as_str().eq_ignore_ascii_case(name));
+    (is_exact || client.site_for(host).is_err()).then(|| Arc::clone(site))
 }
 
 fn location(host: &str, port: u16, uri: Uri) -> String {

@@ -36,6 +36,8 @@ pub(crate) struct Transferred {
 pub(crate) struct RelayTimeouts {
     /// How long both sides may be idle.
     pub(crate) idle: Duration,
+    /// How long one side may leave its last bytes unread after a write to the other has failed.
+    pub(crate) stall: Duration,
     /// How long the connection continues after `shutdown` is requested. Its protocol is unknown, so
     /// the two sides can't be asked to finish.
     pub(crate) drain: Duration,
@@ -62,7 +64,7 @@ pub(crate) async fn relay(
 pub(crate) async fn relay_with<C, S>(
     client: &mut C,
     server: &mut S,
-    RelayTimeouts { idle, drain, shutdown }: RelayTimeouts,
+    RelayTimeouts { mut idle, stall, drain, shutdown }: RelayTimeouts,
     transferred: &Transferred,
     on_long_lived: impl FnOnce(&mut C, &mut S),
 ) -> io::Result<()>
@@ -89,6 +91,10 @@ where
         }
         if (total(), directions.ended()) != before {
             last_transfer = Instant::now();
+        }
+        if directions.write_error.is_some() && stall < idle {
+            idle = stall;
+            timer.as_mut().reset(last_transfer + idle);
         }
         while timer.as_mut().poll(cx).is_ready() {
             let deadline = last_transfer + idle;

@@ -284,7 +284,7 @@ impl SharedResources {
         site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
         site.listen.clone_from(&settings.listen);
         site.stream = settings.stream.as_deref().cloned().map(|options| {
-            Arc::new(SiteStream { options, counters: self.metrics.streams.for_stream(name) })
+            Arc::new(SiteStream::new(options, self.metrics.streams.for_stream(name)))
         });
         Ok((site, staple))
     }

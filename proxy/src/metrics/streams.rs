@@ -21,6 +21,8 @@ labels! {
         Timeout = "timeout",
         /// `allow` or `deny` refused the client.
         Denied = "denied",
+        /// A PostgreSQL `CancelRequest` exceeded the rate limit.
+        Limited = "limited",
     }
 }
 
@@ -58,6 +60,10 @@ impl StreamCounters {
 
     pub(crate) fn denied(&self) {
         self.results.count(StreamResult::Denied);
+    }
+
+    pub(crate) fn limited(&self) {
+        self.results.count(StreamResult::Limited);
     }
 
     /// Returns the number of open connections.

@@ -55,6 +55,9 @@ pub(crate) enum PreambleError {
     /// A `CancelRequest` names no host.
     #[error("can't cancel a query without TLS: give each PostgreSQL stream an address of its own")]
     AmbiguousCancel,
+    /// A `CancelRequest` exceeds its stream's rate limit.
+    #[error("too many PostgreSQL cancel requests without TLS: restrict the stream with `allow`")]
+    TooManyCancels,
     /// The packet is unknown, repeated or of the wrong length.
     #[error("the client sent neither TLS nor a valid PostgreSQL packet")]
     Invalid,

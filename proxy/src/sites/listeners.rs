@@ -5,13 +5,26 @@ use std::sync::Arc;
 
 use super::passthrough::Passthroughs;
 use super::{Site, Sites};
-use crate::config::{Config, ListenerKind, StreamOptions};
+use crate::config::{Config, ListenerKind, Rate, StreamOptions};
 use crate::metrics::StreamCounters;
+use crate::throttle::SharedBucket;
+
+/// The limit of a stream's PostgreSQL `CancelRequest`s without TLS. They need no authentication,
+/// and each opens a connection to every server.
+const MAX_CANCEL_RATE: Rate = Rate::per_second(100);
 
 /// The part of a [`Site`] that makes it a stream.
 pub(crate) struct SiteStream {
     pub(crate) options: StreamOptions,
     pub(crate) counters: Arc<StreamCounters>,
+    /// Applies [`MAX_CANCEL_RATE`].
+    pub(crate) cancels: SharedBucket,
+}
+
+impl SiteStream {
+    pub(crate) fn new(options: StreamOptions, counters: Arc<StreamCounters>) -> Self {
+        Self { options, counters, cancels: SharedBucket::new(MAX_CANCEL_RATE) }
+    }
 }
 
 /// A listener's configured address and its table.
@@ -75,9 +88,8 @@ impl Sites {
             ordering.insert(site);
         }
         self.ordering = Some(Box::new(ordering));
-        let hosts = self.limited_hosts.get_or_insert_default();
         for site in self.limited.values().filter(|site| site.stream.is_none()) {
-            hosts.insert(site);
+            self.limited_hosts.get_or_insert_default().insert(site);
         }
     }
 
@@ -131,6 +143,19 @@ impl Sites {
         with_port(bound.port()).or_else(|| with_port(0))?.table.as_ref()
     }
 
+    /// Like [`Self::for_request`] in the table of `listener`. No wildcard or default site serves
+    /// the name of another listener's site, whose upstream it may share.
+    #[inline]
+    pub(crate) fn for_tls_request(
+        &self,
+        listener: SocketAddr,
+        sni: Option<&str>,
+        host: &str,
+    ) -> Option<&Arc<Site>> {
+        let table = self.on(listener);
+        if self.is_served_elsewhere(table, host) { None } else { table.for_request(sni, host) }
+    }
+
     /// Returns the site that answers or redirects a request for `host` on a listener without TLS.
     ///
     /// The default site gets unknown hosts only if it serves plain HTTP. Neither it nor a wildcard
@@ -139,12 +164,16 @@ impl Sites {
         let table = self.on(listener);
         let default = || table.default_site().filter(|site| site.plain.site_serves());
         let site = table.find(host).or_else(default)?;
-        let is_more_specific = |other: &Self| other.specificity(host) > table.specificity(host);
-        let is_foreign = || {
-            table.find_passthrough(host).is_some()
-                || self.limited_hosts.as_deref().is_some_and(is_more_specific)
-        };
+        let is_foreign =
+            || table.find_passthrough(host).is_some() || self.is_served_elsewhere(table, host);
         (!site.plain.serves_any() || !is_foreign()).then_some(site)
+    }
+
+    /// Whether a site of other listeners matches `host` better than any site in `table`.
+    #[inline]
+    fn is_served_elsewhere(&self, table: &Self, host: &str) -> bool {
+        let is_more_specific = |other: &Self| other.specificity(host) > table.specificity(host);
+        self.limited_hosts.as_deref().is_some_and(is_more_specific)
     }
 
     /// Returns the site or stream with this name in logs, whatever its listeners.
@@ -169,21 +198,24 @@ impl Sites {
         let Streams { table, .. } = self.streams.as_deref()?;
         let Some(name) = sni else {
             return table.default.as_ref().or(match self.streams() {
-                [only] if self.default.is_none() && only.certificates.lookup().is_none() => {
+                [only]
+                    if self.default_with_tls().is_none()
+                        && only.certificates.lookup().is_none() =>
+                {
                     Some(only)
                 }
                 _ => None,
             });
         };
         self.find_stream(name)
-            .or_else(|| table.default.as_ref().filter(|_| self.find(name).is_none()))
+            .or_else(|| table.default.as_ref().filter(|_| self.find_with_tls(name).is_none()))
     }
 
-    /// Returns the stream with this host, unless a site has a more specific one.
+    /// Returns the stream with this host, unless a site with TLS has a more specific one.
     pub(super) fn find_stream(&self, host: &str) -> Option<&Arc<Site>> {
         let streams = &self.streams.as_ref()?.table;
         let stream = streams.find(host)?;
-        (self.find(host).is_none() || streams.specificity(host) > self.specificity(host))
+        (self.find_with_tls(host).is_none() || streams.specificity(host) > self.specificity(host))
             .then_some(stream)
     }
 

@@ -167,7 +167,7 @@ impl Worker {
         };
         match kind {
             ListenerKind::Tls => {
-                self.tls_client(stream, endpoints, listener, accepted, serving).await
+                self.tls_client(stream, endpoints, listener, accepted, serving).await;
             }
             ListenerKind::Redirect => self.plain_client(stream, endpoints, listener, serving).await,
         }

@@ -82,6 +82,7 @@ impl Worker {
         drop(first_bytes);
         let relay_timeouts = RelayTimeouts {
             idle: timeouts.idle,
+            stall: timeouts.stall,
             drain: timeouts.drain,
             shutdown: self.drain_signal.borrow().clone(),
         };

@@ -91,12 +91,13 @@ impl Worker {
         record.server = Some(Arc::clone(load.url()));
         // The result if the worker exits first.
         record.result = StreamResult::Timeout;
+        let stall = serving.generation.timeouts.stall;
         let timeouts = RelayTimeouts {
             idle: stream.options.idle,
+            stall,
             drain: serving.generation.timeouts.drain,
             shutdown: self.drain_signal.borrow().clone(),
         };
-        let stall = serving.generation.timeouts.stall;
         // The connection may outlive many configurations, and needs none of them.
         drop((serving, site, connection));
         match relay_with(&mut client, &mut server, timeouts, &record.transferred, keep_alive).await

@@ -328,3 +328,22 @@ fn a_reload_applies_to_open_connections() {
     assert!(Client::new(&proxy).connect("a.example").is_err());
     assert_eq!(status(&plain_get(&proxy, "a.example", "/")), "200");
 }
+
+#[test]
+fn a_wildcard_stream_leaves_a_site_its_acme_challenges() {
+    let state = tempfile::tempdir().unwrap();
+    let [authority] = hsm_hosts::address::free();
+    let sites = ["a.example", "own.example"].map(|host| site(host, "plain = 'serve'", "webroot"));
+    let proxy = start(&format!(
+        "[acme]; terms-agreed = true; directory = 'https://{authority}/'; state-dir = {:?}; \
+         dns-program = '/bin/false'; {} [[stream]]; listen = ['127.0.0.3:0']; \
+         host = ['own.example', '*.example']; cert = 'acme'; to = 'tcp://127.0.0.1:1'",
+        state.path(),
+        sites.concat()
+    ));
+    let challenge = |host| plain_get(&proxy, host, "/.well-known/acme-challenge/token");
+    assert!(challenge("a.example").ends_with("webroot"));
+    for host in ["b.example", "OWN.example."] {
+        assert_has(&challenge(host), &["no such challenge"]);
+    }
+}

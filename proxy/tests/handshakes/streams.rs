@@ -364,3 +364,99 @@ fn a_reload_changes_new_connections_and_closes_none() {
         transfer(server, client.stream(), b"pong");
     }
 }
+
+#[test]
+fn no_other_site_serves_the_name_of_another_listeners_site() {
+    let head = "[proxy]\nlisten = ['127.0.0.1:0', '127.0.0.2:0']\nadmin-listen = '127.0.0.1:0'\n\
+                [tls]\ndefault-site = 'default.test'\n";
+    let private = "listen = ['127.0.0.2:0']";
+    let sites = [
+        site("default.test", ""),
+        site("*.example", ""),
+        site(A, private),
+        site("a.test", private),
+    ];
+    let config = Config::parse(&(head.to_owned() + &sites.concat())).unwrap();
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let send = |listener, sni, host| get(&mut client(&proxy, listener).connect(sni).unwrap(), host);
+    for (sni, host) in [(A, A), (B, A), (B, "A.example."), ("a.test", "a.test"), (NO_SNI, "a.test")]
+    {
+        let response = send(1, sni, host);
+        assert!(response.starts_with("HTTP/1.1 421"), "{sni} {host}: {response}");
+    }
+    for (listener, host, site) in [(1, B, "*.example"), (1, "b.test", "default.test"), (2, A, A)] {
+        assert!(send(listener, host, host).ends_with(site), "{host}");
+    }
+}
+
+#[test]
+fn sites_without_tls_displace_no_stream() {
+    let server = Server::new();
+    let plain = |host| format!("[[site]]\nhost = '{host}'\nplain = 'serve'\nto = 'respond:200'\n");
+    let head = format!("plain-listen = ['127.0.0.2:0']\n[tls]\ndefault-site = '{A}'\n");
+    let sites = head + &plain(A) + &plain("*");
+    for (host, keys, names) in [
+        ("*.example", "", [A, NO_SNI]),
+        (A, "", [A, NO_SNI]),
+        (B, "default = true", [A, "other.test"]),
+    ] {
+        let proxy = start(&(sites.clone() + &stream(1, host, &server.url(), keys)));
+        for name in names {
+            server.connect(&client(&proxy, 1), name);
+        }
+    }
+}
+
+#[test]
+fn cancel_requests_are_limited() {
+    const CANCEL_REQUEST: &[u8] = b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\x30\x39key!";
+    let directory = tempfile::tempdir().unwrap();
+    let to = format!("unix:{}", directory.path().join("missing").display());
+    let proxy = start(&stream(1, A, &to, "protocol = 'postgresql'"));
+    let count = |result: &str| -> usize {
+        let series = format!("_total{{stream=\"a.example:0\",result=\"{result}\"}} ");
+        let metrics = proxy.metrics();
+        metrics.split_once(&series).unwrap().1.lines().next().unwrap().parse().unwrap()
+    };
+    let mut sent = 0;
+    while count("limited") == 0 {
+        assert!(sent < 3000, "no request was refused");
+        // Requests that arrive together exceed the rate on a slow machine, too.
+        let clients = [(); 120].map(|()| TcpStream::connect(proxy.address()).unwrap());
+        clients.iter().try_for_each(|mut client| client.write_all(CANCEL_REQUEST)).unwrap();
+        for mut client in clients {
+            client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+            assert_eq!(client.read(&mut [0]).unwrap(), 0);
+            sent += 1;
+        }
+    }
+    let forwarded = sent - count("limited");
+    assert!(forwarded >= 100, "{forwarded}");
+    await_result(&proxy, "unreachable", forwarded);
+}
+
+#[test]
+fn an_upstream_with_tls_needs_its_own_proxy_protocol() {
+    const HEADER: &str = "proxy-protocol = 'v2'\n";
+    let parse = |server: &str, keys: &str| {
+        let upstream = format!("[[upstream]]\nname = 'u'\nservers = ['{server}']\n{keys}");
+        Config::parse(&(upstream + &stream(1, A, "u", HEADER)))
+    };
+    let error = parse("tls://127.0.0.1:1", "").unwrap_err().to_string();
+    assert!(error.contains("set proxy-protocol in that [[upstream]]"), "{error}");
+    parse("tls://127.0.0.1:1", HEADER).unwrap();
+    parse("tcp://127.0.0.1:1", "").unwrap();
+}
+
+#[test]
+fn only_sites_and_passthroughs_need_proxy_listen() {
+    let stream = stream(2, A, "tcp://127.0.0.1:1", "");
+    assert!(Config::parse(&stream).unwrap().proxy.listen.is_empty());
+    assert_eq!(Config::parse("").unwrap().proxy.listen.len(), 1);
+    let passthrough = format!("[[passthrough]]\nhost = '{B}'\nto = 'tcp://127.0.0.1:1'\n");
+    for table in [site(B, ""), passthrough] {
+        assert_eq!(Config::parse(&format!("{table}{stream}")).unwrap().proxy.listen.len(), 1);
+        let error = Config::parse(&format!("[proxy]\nlisten = []\n{table}{stream}")).unwrap_err();
+        assert!(error.to_string().contains("proxy.listen is empty"), "{error}");
+    }
+}

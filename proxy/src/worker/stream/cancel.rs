@@ -31,7 +31,7 @@ impl CancelRequest {
     /// # Errors
     ///
     /// If there are several, since one stream's servers must not learn another's keys, or if the
-    /// stream does not admit `address`.
+    /// stream does not admit `address` or has had too many requests.
     pub(in crate::worker) fn new(
         client: TcpStream,
         packet: Vec<u8>,
@@ -45,6 +45,10 @@ impl CancelRequest {
         if let Some(stream) = site.stream.as_ref().filter(|_| !site.allows(address)) {
             stream.counters.denied();
             return Err(HandshakeError::Denied);
+        }
+        if let Some(stream) = site.stream.as_ref().filter(|it| it.cancels.take().is_err()) {
+            stream.counters.limited();
+            return Err(PreambleError::TooManyCancels.into());
         }
         Ok(Self { client, packet, site: Arc::clone(site) })
     }

@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
@@ -144,17 +144,34 @@ fn records_of_any_size_arrive_unchanged() {
     assert_eq!(echo.join().unwrap(), None);
 }
 
-#[test]
-fn a_side_that_does_not_read_blocks_the_other() {
+/// Writes until the socket's write timeout passes.
+fn fill(mut to: impl Write) {
     /// Far more than the kernel buffers for two connections.
     const MAX_BUFFERED: usize = 64 << 20;
 
-    fn fill(mut to: impl Write) {
-        let block = vec![0; 64 * 1024];
-        let is_blocked = (0..MAX_BUFFERED / block.len()).any(|_| to.write_all(&block).is_err());
-        assert!(is_blocked, "the proxy buffers without a limit");
-    }
+    let block = vec![0; 64 * 1024];
+    let is_blocked = (0..MAX_BUFFERED / block.len()).any(|_| to.write_all(&block).is_err());
+    assert!(is_blocked, "the proxy buffers without a limit");
+}
 
+#[test]
+fn a_client_that_never_reads_does_not_outlast_its_server() {
+    let (proxy, server) = proxy("[timeouts]\nstall = '100ms'");
+    let (mut connection, accepted) = server.connect(&client(&proxy, 1), A);
+    accepted.set_write_timeout(Some(Duration::from_millis(200))).unwrap();
+    fill(&accepted);
+    reset(accepted);
+    // The proxy is not reading from the server, so only a write reveals the reset.
+    let start = Instant::now();
+    while !proxy.metrics().contains("hsm_proxy_stream_connections{stream=\"a.example:0\"} 0\n") {
+        assert!(start.elapsed() < TEST_TIMEOUT, "the connection stays open");
+        let _ = connection.stream().write_all(b"request");
+        std::thread::sleep(Duration::from_millis(5)); // poll the metrics
+    }
+}
+
+#[test]
+fn a_side_that_does_not_read_blocks_the_other() {
     let (proxy, server) = proxy("");
     let (mut connection, accepted) = server.connect(&client(&proxy, 1), A);
     for socket in [&connection.stream().sock, &accepted] {

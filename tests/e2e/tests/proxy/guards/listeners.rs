@@ -72,6 +72,10 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
         let with_sni = Arc::new(tls.clone());
         tls.enable_sni = false;
         let without_sni = Arc::new(tls);
+        if alpn.is_none() {
+            let name = "other.example.org";
+            assert_eq!(status(proxy.address, &with_sni, name, name).as_deref(), Some(OPEN));
+        }
         for name in names.iter().map(String::as_str).chain(["limited.example.org"]) {
             for spelling in [name.to_owned(), name.to_uppercase(), format!("{name}.")] {
                 // Both the control and the source of a ticket for the same name.
@@ -90,7 +94,7 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
                         reach();
                         let status = status(address, tls, sni, &spelling);
                         assert!(
-                            matches!(status.as_deref(), None | Some(OPEN | "421")),
+                            matches!(status.as_deref(), None | Some("421")),
                             "{status:?} from {address} for {sni}, Host {spelling}, ALPN {alpn:?}"
                         );
                         statuses.insert(status);
@@ -99,7 +103,7 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
             }
         }
     }
-    assert_eq!(statuses.len(), 3, "{statuses:?}");
+    assert_eq!(statuses.len(), 2, "{statuses:?}");
 }
 
 /// Sends a request, which a stream relays to its server. Returns the status of any response.
