@@ -15,7 +15,8 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/runtime");
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Namespaces in which Docker or a Kubernetes node can run without changing this machine. They have
-/// no route out, their own `/run`, `/var/lib` and `/var/log`, and read-only cgroups.
+/// no route out, their own `/run`, `/var/lib` and `/var/log`, and read-only cgroups, kernel
+/// settings and `/opt`.
 ///
 /// Dropping this kills all processes in them, and so does the exit of the test.
 #[derive(Debug)]

@@ -55,17 +55,6 @@ impl Namespaces {
         Self::unshare(unshare, flags, &["sh"], Stdio::piped())
     }
 
-    /// Like [`Self::start`], in the network namespace of `outer`.
-    ///
-    /// # Panics
-    ///
-    /// As [`Self::start`].
-    pub fn start_within(outer: &Self, flags: &[&str], command: &[&str]) -> Self {
-        let mut unshare = Command::new("nsenter");
-        unshare.args(["--net", "--target", &outer.init_pid.to_string(), "unshare"]);
-        Self::unshare(unshare, flags, command, Stdio::null())
-    }
-
     fn unshare(mut unshare: Command, flags: &[&str], command: &[&str], input: Stdio) -> Self {
         unshare
             .args(["--pid", "--fork", "--kill-child", "--mount", "--mount-proc"])

@@ -17,16 +17,11 @@ start() {
     setsid "$@" >"$1.log" 2>&1 </dev/null &
 }
 
-# Kernel settings belong to the machine, so they are read-only here, except for the network's.
-isolate() {
+configure_kernel() {
     if [ ! -x bin/runc ] || [ -n "$(ip route show default)" ]; then
         echo 'start.sh must run in a sandbox, without a default route' >&2
         exit 1
     fi
-    mount --bind /proc/sys /proc/sys
-    mount --make-private /proc/sys
-    mount --bind /proc/sys/net /proc/sys/net
-    for target in /proc/sys /sys; do mount -o remount,bind,ro $target; done
     # The kubelet insists on these values, and reads them from private files.
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
         kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
@@ -168,7 +163,7 @@ END
 }
 
 umask 022
-isolate
+configure_kernel
 create_credentials
 start_api_server
 start_containerd

@@ -10,6 +10,11 @@ for directory in /run /var/lib /var/log; do mount -t tmpfs tmpfs $directory; don
 for directory in $(findmnt --raw --noheadings --output TARGET --submounts /sys/fs/cgroup); do
     mount -o remount,bind,ro "$directory"
 done
+# So do the kernel's settings, except for the network's. containerd would create /opt/containerd.
+mount --bind /proc/sys /proc/sys
+mount --bind /proc/sys/net /proc/sys/net
+mount --rbind /opt /opt
+for directory in /proc/sys /sys /opt; do mount -o remount,bind,ro $directory; done
 # unshare has made all mounts private, so they are shared only with containers.
 mount --make-rshared /
 
