@@ -15,7 +15,8 @@ grep -v '^#' "$shipped/directories" | while read -r path mode uid gid; do
     install -d -m "$mode" -o "$uid" -g "$gid" "$path"
 done
 for program; do
-    install "$program" usr/bin
+    # Symbols are half of a debug program, and the runtime copies and hashes each byte repeatedly.
+    install --strip "$program" usr/bin
     for library in $(ldd "$program" 2>/dev/null | grep -o '/[^ ]*'); do
         install -D "$library" ".$library"
     done

@@ -10,4 +10,6 @@ case $(dockerd --version) in 'Docker version 20.'*)
     set -- --oom-score-adjust 0
     ;;
 esac
+# Less garbage collection and fewer spinning threads save CPU time.
+export GOGC=400 GOMAXPROCS=1
 exec dockerd --config-file daemon.json --data-root "$PWD/data" "$@"
