@@ -18,7 +18,7 @@ impl Selection<'_> {
     /// selected by name, they are known only afterwards.
     pub(super) fn known_needs(&self) -> Vec<&'static Requirement> {
         match (self.names, self.second_tier) {
-            ([], true) => Requirement::all().collect(),
+            ([], true) => Requirement::of_both_tiers().collect(),
             ([], false) => Requirement::common().collect(),
             _ => Vec::new(),
         }
@@ -174,6 +174,8 @@ mod tests {
             "left out 3 tests of the second tier; to run them: cargo xtask test --all\n"
         ));
         assert!(FIRST.has_doc_tests() && !REMAINING.has_doc_tests());
+        let is_installed = |name| ALL.known_needs().contains(&Requirement::named(name).unwrap());
+        assert!(is_installed("nginx") && !is_installed("opencryptoki"));
     }
 
     #[test]

@@ -122,11 +122,6 @@ static SECOND_TIER: &[Requirement] = &[
     programs("apache2", &["apache2"], &["apache2"]),
     programs("aws-cli", &["awscli"], &["/usr/bin/aws"]),
     programs("chromium", &["chromium"], &["chromium"]),
-    programs(
-        "crypto11",
-        &["golang-go", "golang-github-thalesignite-crypto11-dev"],
-        &["go", "/usr/share/gocode/src/github.com/ThalesIgnite/crypto11/aead.go"],
-    ),
     programs("cryptsetup", &["cryptsetup-bin"], &["cryptsetup"]),
     programs("docker-registry", &["docker-registry"], &["docker-registry"]),
     programs("etcd", &["etcd-server", "etcd-client"], &["etcd", "etcdctl"]),
@@ -154,7 +149,6 @@ static SECOND_TIER: &[Requirement] = &[
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
     programs("node", &["nodejs"], &["node"]),
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),
-    programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
     programs("opensc", &["opensc"], &["pkcs11-tool"]),
     programs("openvpn", &["openvpn"], &["openvpn"]),
     programs("p11-kit", &["p11-kit", "p11-kit-modules"], &["p11-kit", "pkcs11/p11-kit-client.so"]),
@@ -215,6 +209,17 @@ static SECOND_TIER: &[Requirement] = &[
     programs("wrk", &["wrk"], &["wrk"]),
 ];
 
+/// The requirements that only manual tests have, so that CI does not install them.
+static MANUAL: &[Requirement] = &[
+    programs(
+        "crypto11",
+        &["golang-go", "golang-github-thalesignite-crypto11-dev"],
+        &["go", "/usr/share/gocode/src/github.com/ThalesIgnite/crypto11/aead.go"],
+    ),
+    programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
+    programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
+];
+
 const fn programs(
     name: &'static str,
     packages: &'static [&'static str],
@@ -233,6 +238,10 @@ const fn modules(
 
 impl Requirement {
     pub(super) fn all() -> impl Iterator<Item = &'static Self> {
+        Self::of_both_tiers().chain(MANUAL)
+    }
+
+    pub(super) fn of_both_tiers() -> impl Iterator<Item = &'static Self> {
         Self::common().chain(SECOND_TIER)
     }
 
