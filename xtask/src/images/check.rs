@@ -22,7 +22,9 @@ const LINTERS: [&str; 5] = [
     "helm version --short && helm lint --strict deploy/chart",
     "helm lint --strict deploy/chart --values deploy/site.yaml --set kms.enabled=true",
     "cfn-lint --version && cfn-lint deploy/aws/three-zones.yaml",
-    "shellcheck --version | grep version: && shellcheck -x $(find deploy docker -name '*.sh')",
+    // The scripts in deploy/packaging are fragments, which `cargo xtask dist` completes.
+    "shellcheck --version | grep version: && \
+     shellcheck -x $(find deploy docker -name '*.sh' ! -path 'deploy/packaging/*')",
     "kube-apiserver --version && etcd --version | grep etcd",
 ];
 
