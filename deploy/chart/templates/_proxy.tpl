@@ -29,6 +29,8 @@ sites, settings, user.
 {{- $ports := dict "listen" (list "0.0.0.0:8443") "admin-listen" "0.0.0.0:9443" }}
 {{- if eq .component "proxy" }}
 {{- $ports = set $ports "redirect-listen" (list "0.0.0.0:8080") }}
+{{- /* Older images know only that name of the key, and newer ones refuse both at once. */}}
+{{- $_ := unset (get $config "proxy" | default dict) "plain-listen" }}
 {{- end }}
 {{- $login := include "hsm.login" (list .root .user) | fromYaml }}
 {{- $config = mergeOverwrite $config (dict "proxy" $ports "hsm" $login "site" $sites) }}

@@ -72,6 +72,17 @@ fn the_chart_uses_the_configured_acme_challenge() {
 
 #[test]
 #[ignore = "manual: cargo xtask images --check"]
+fn the_chart_overrides_the_plain_listener_under_either_name() {
+    for key in ["plain-listen", "redirect-listen"] {
+        let settings = json!({ "proxy": { key: ["0.0.0.0:81"] } });
+        let manifests = render_chart(&json!({ "proxy": { "settings": settings } }));
+        let config = text(&find(&manifests, "ConfigMap", "hsm-proxy")["data"]["proxy.toml"]);
+        assert!(config.contains(":8080") && !config.contains(":81"), "{config}");
+    }
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check"]
 fn the_chart_passes_pod_and_service_values_on() {
     let affinity = json!({ "nodeAffinity": { "a": 1 }, "podAntiAffinity": { "b": 2 } });
     let volume = json!({ "name": "extra", "emptyDir": {} });
