@@ -34,11 +34,23 @@ x-engine: &engine
   tmpfs: [/tmp]                 # for the sessions of `hsm login`
 
 services:
-  secret:                       # provides the unseal secret, and exits
+  files:                        # copies settings and scripts from the clone, and exits
     <<: *engine
-    command: [sh, /repository/docker/scripts/secret.sh]
+    command: [sh, /repository/docker/scripts/files.sh]
+    user: "0:990"
+    cap_add: [DAC_OVERRIDE]     # to read a clone that was made with umask 077
     volumes:
       - ..:/repository:ro
+      - files:/files
+
+  secret:                       # provides the unseal secret, and exits
+    <<: *engine
+    command: [sh, /files/secret.sh]
+    depends_on:
+      files: { condition: service_completed_successfully }
+    volumes:
+      - files:/files:ro
+      - ..:/repository:ro       # for ../unseal, which may not exist
       - state:/state:ro
       # New volumes take their owner and mode from these two directories of the image.
       - secrets:/var/lib/hsm-engine
@@ -47,7 +59,13 @@ services:
   engine:
     <<: *engine
     build: *build
-    command: [hsm-engine, run, --config, /etc/hsm/engine.toml]
+    command:                    # prefers the original, so that a reload sees edits
+      - sh
+      - -c
+      - |
+        config=/etc/hsm/engine.toml
+        [ -r $$config ] || config=/files/engine.toml
+        exec hsm-engine run --config $$config
     ulimits:
       core: 0
       # Keeps the engines out of swap. Where the limit can't be raised, the container won't start.
@@ -58,6 +76,7 @@ services:
       secret: { condition: service_completed_successfully }
     volumes:
       - ./engine.toml:/etc/hsm/engine.toml:ro
+      - files:/files:ro
       - ..:/repository:ro       # for ../unseal, which may not exist
       - secrets:/run/secrets:ro
       - state:/var/lib/hsm-engine
@@ -66,11 +85,13 @@ services:
 
   setup:                        # creates the cluster and the site, and exits
     <<: *engine
-    command: [sh, /repository/docker/scripts/setup.sh]
+    command: [sh, /files/setup.sh]
     environment: *site
-    depends_on: [engine]
+    depends_on:
+      files: { condition: service_completed_successfully }
+      engine: { condition: service_started }
     volumes:
-      - ..:/repository:ro
+      - files:/files:ro
       - secrets:/run/secrets
       - site:/etc/hsm/site
       - sockets:/run/hsm-engine
@@ -101,6 +122,7 @@ services:
     restart: unless-stopped
 
 volumes:
+  files:
   secrets:
   state:
   site:

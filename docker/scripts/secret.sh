@@ -12,7 +12,7 @@ if [ -e unseal ]; then
         echo "the repository's root has a different one. Move that file elsewhere."
         exit 65
     fi
-elif [ -e /repository/unseal ]; then
+elif [ -e /files/has-unseal ]; then
     # The images of `cargo xtask images` have ln only within BusyBox.
     $(command -v busybox) ln -sf /repository/unseal unseal
 elif [ -e /state/store.db ]; then
@@ -26,6 +26,7 @@ else
     sync .
 fi
 if [ ! -r unseal ]; then
-    echo "The engines can't read the file 'unseal' in the repository's root. Make 991 its owner."
+    echo "The engines can't read the file 'unseal' in the repository's root. Make 991 its owner,"
+    echo "and let other users enter that directory (chmod o+x)."
     exit 77
 fi

@@ -3,9 +3,8 @@
 # to the volume `site`. It resumes after an interruption, and repeats no step that has succeeded.
 set -eu
 export SECRETS=/run/secrets
-scripts=/repository/deploy/chart/scripts
 # shellcheck source=deploy/chart/scripts/steps.sh
-. $scripts/steps.sh
+. /files/steps.sh
 cd /etc/hsm/site
 
 # The script logs in as the admin only while this file exists, since operators change the password.
@@ -57,8 +56,8 @@ configuration() {
     sed -e 's|^# restart-wait =|restart-wait =|' \
         -e "s|^host = \"www.example.org\"|host = \"$HSM_SITE\"|" \
         -e "s|^cert = \"/etc/hsm/certs/www.example.org.pem\"|cert = \"$certificate\"|" \
-        -e "s|^to = \"http://backend:80\"|to = \"$HSM_UPSTREAM\"|" /repository/docker/proxy.toml
-    if [ "$HSM_ACME" = true ] && ! grep -q '^\[acme\]' /repository/docker/proxy.toml; then
+        -e "s|^to = \"http://backend:80\"|to = \"$HSM_UPSTREAM\"|" /files/proxy.toml
+    if [ "$HSM_ACME" = true ] && ! grep -q '^\[acme\]' /files/proxy.toml; then
         printf '\n[acme]\nterms-agreed = true\n'
     fi
 }
@@ -82,9 +81,9 @@ if [ "$HSM_ACME" = false ]; then
     label=$HSM_SITE-$HSM_SERIAL
     certificate=$PWD/$label.pem
     if [ ! -e "$certificate" ]; then
-        sh $scripts/sites.sh issue www "$label" "$HSM_SITE"
-        sh $scripts/sites.sh fetch site-ca ca.pem
-        sh $scripts/sites.sh fetch "$label" "$certificate"
+        sh /files/sites.sh issue www "$label" "$HSM_SITE"
+        sh /files/sites.sh fetch site-ca ca.pem
+        sh /files/sites.sh fetch "$label" "$certificate"
     fi
 fi
 configuration >proxy.toml.new

@@ -43,6 +43,9 @@ fn up_serves_a_site_that_survives_restarts() {
     // So that the test does not depend on how fast the engines restart.
     docker.run("sed -i '/restart-wait =/s/5s/80s/' proxy.toml");
     docker.append("docker/proxy.toml", "[timeouts]\nhandshake = '90s'\nsign = '80s'\n");
+    docker.make_clone_private();
+    // The sandbox protects this machine.
+    docker.run("for path in /opt /proc/sys/vm/swappiness; do [ ! -w $path ]; done");
     docker.run(UP);
 
     let log = docker.run("docker compose logs --no-log-prefix setup");
@@ -61,7 +64,8 @@ fn up_serves_a_site_that_survives_restarts() {
         printed("Admin's password:")
     ));
 
-    let load = format!("cd clone/docker; until [ -e stop ]; do {} || true; done", get("localhost"));
+    let request = get("localhost");
+    let load = format!("cd clone/docker; until [ -e stop ]; do {request} || :; sleep 0.05; done");
     docker.sandbox.spawn("load", &format!("{load}; touch stopped"));
     let responses = || fs::read_to_string(docker.sandbox.directory().join("load.log"));
     let served = || responses().unwrap_or_default().matches(PAGE).count();
@@ -113,6 +117,14 @@ fn variables_select_the_site_and_its_certificate() {
     docker.run(&format!("HSM_SERIAL=2 {UP}"));
     assert_ne!(docker.await_page("shop.example.org"), first);
 
+    // The manual's steps after an edit.
+    let route = "[[route]]\nsite = 'shop.example.org'\npath = '/new'\n\
+                 to = 'respond:200'\nbody = 'edited'\n";
+    docker.append("docker/proxy.toml", route);
+    docker.run("docker compose run --rm setup; docker compose restart proxy");
+    docker.await_page("shop.example.org");
+    assert_eq!(docker.run(&get("shop.example.org").replace("/group", "/new")), "edited");
+
     // The default CA is only checked for syntax, so that nothing tries to contact it.
     docker.append("docker/.env", "HSM_ACME=true\n");
     docker.run(
@@ -162,7 +174,10 @@ fn volumes_of_the_released_file_keep_working() {
     docker.run("mv ../unseal ../elsewhere");
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert!(docker.run("docker compose logs secret").contains("its unseal secret is missing"));
-    docker.run(&format!("mv ../elsewhere ../unseal; {UP}"));
+    docker.run("mv ../elsewhere ../unseal; chmod 700 ..");
+    assert_ne!(docker.try_run(UP).code, Some(0));
+    assert!(docker.run("docker compose logs secret").contains("chmod o+x"));
+    docker.run(&format!("chmod o+x ..; {UP}"));
     assert_eq!(docker.await_page("www.example.org"), certificate);
 }
 

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use hsm_e2e::runtime::Sandbox;
-use hsm_e2e::{CommandOutput, wait};
+use hsm_e2e::{CommandOutput, binaries, run, tool, wait};
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy/docker");
@@ -46,6 +47,11 @@ impl Docker {
 
     fn load(&self, archive: &Path) {
         self.run(&format!("docker load --input '{}'", archive.display()));
+    }
+
+    /// Makes the copy of the repository look like another user's clone with umask 077.
+    pub(crate) fn make_clone_private(&self) {
+        self.run("chown -R 1000:1000 ..; chmod -R go= ..");
     }
 
     /// The path of a file in the copy of the repository.
@@ -104,4 +110,31 @@ pub(crate) const PAGE: &str = include_str!("../../../../docker/image/group");
 /// Returns the command line that prints [`PAGE`], after a full handshake at the published port.
 pub(crate) fn get(host: &str) -> String {
     format!("curl -fsS --cacert ca.pem --resolve {host}:443:127.0.0.1 https://{host}/group")
+}
+
+#[test]
+#[ignore = "manual: compiles all programs; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose, mmdebstrap, git"]
+fn up_builds_the_images_in_a_fresh_clone() {
+    tool::require_all(["mmdebstrap", "git"]);
+    let bases = binaries().with_file_name("base-images");
+    let script = format!("{SCRIPTS}/base-images.sh");
+    run(Command::new("sh").args([&script, REPOSITORY]).arg(&bases)).success();
+    let docker = Docker::start("$(git ls-files)");
+    docker.make_clone_private();
+    let import = "docker import rust.tar docker.io/library/rust:1.95-bookworm
+        docker import debian.tar docker.io/library/debian:bookworm-slim";
+    run(&mut docker.sandbox.command(&format!("cd '{}'; {import}", bases.display()))).success();
+
+    let mut up = docker.sandbox.command("cd clone/docker; docker compose up --detach");
+    assert!(up.status().unwrap().success());
+    docker.run("docker compose cp proxy:/etc/hsm/site/ca.pem .");
+    docker.await_page("localhost");
+    let containers = docker.run("docker compose ps --quiet");
+    docker.run("docker compose up --detach");
+    assert_eq!(docker.run("docker compose ps --quiet"), containers);
+    // The site does not use these programs of the image.
+    for program in ["hsm-store-link", "hsm-device-link", "hsm-loadtest"] {
+        docker.run(&format!("docker compose exec engine {program} --help"));
+    }
 }
