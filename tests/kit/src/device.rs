@@ -169,7 +169,12 @@ impl TestDevice {
     pub fn tool(&self, arguments: &[&str]) -> CommandOutput {
         let module = if self.kind == Kind::TestToken { Path::new(SOFTHSM) } else { &self.module };
         let login = ["--token-label", TOKEN, "--login", "--pin", PIN];
-        run(self.pkcs11_tool(module).args(login).args(arguments))
+        // SoftHSM rewrites the token's file at each login. A process that starts meanwhile does
+        // not find the token.
+        wait::until("pkcs11-tool finds the token", wait::DEFAULT_TIMEOUT, || {
+            let output = run(self.pkcs11_tool(module).args(login).args(arguments));
+            (!output.stderr.contains("No slot with token named")).then_some(output)
+        })
     }
 
     /// Runs a command of tpm2-tools.

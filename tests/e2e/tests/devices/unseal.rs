@@ -85,6 +85,8 @@ fn a_device_unseals_each_new_replica_and_the_link_keeps_no_secret() {
     tool::require_root();
     let device = TestDevice::test_token();
     let (link, engines, cluster) = sealed_cluster(&device.settings());
+    // While the link logs in, SoftHSM hides the token from other processes.
+    link.child_pid();
 
     device.tool(&["--keypairgen", "--key-type", "rsa:2048", "--label", "signs"]).success();
     let refusal = wrap(&link, &cluster, SECRET, &["--key", "pkcs11:object=signs"]).unwrap_err();
