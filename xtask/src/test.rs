@@ -40,6 +40,9 @@ pub(crate) struct Test {
     /// Print the selected tests and their requirements. Installs and runs nothing.
     #[arg(long)]
     list: bool,
+    /// Build the tests, and meanwhile install what they need. Runs nothing.
+    #[arg(long, conflicts_with_all = ["list", "names"])]
+    no_run: bool,
     /// Show the output of the tests, and run them one at a time.
     #[arg(long)]
     no_capture: bool,
@@ -56,6 +59,9 @@ impl Test {
             }
             catalog::build(&workspace)
         })?;
+        if self.no_run {
+            return Ok(());
+        }
         let mut plan = Plan::new(&tests, &selection);
         if self.list {
             print!("{}", plan.listing());
