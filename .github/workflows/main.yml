@@ -2,6 +2,8 @@ name: Main
 on:
   push:
     branches: [main]
+  schedule:
+    - cron: "47 4 * * 1"
   workflow_dispatch:
 permissions:
   contents: read
@@ -18,6 +20,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
+      - if: github.event_name == 'schedule'
+        run: echo HSM_TEST_FULL=1 >> "$GITHUB_ENV"
       - run: .ci/run
 
   instructions:

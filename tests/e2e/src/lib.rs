@@ -61,3 +61,8 @@ pub use stack::{Stack, StackOptions};
 pub use standalone_proxy::{SiteConnection, StandaloneProxy};
 pub use token::{Frozen, Library, Token, TokenOptions};
 pub use upstream::Upstream;
+
+/// Returns the size of a long test: `full` if `HSM_TEST_FULL` is set, and otherwise `sample`.
+pub fn sample_or_full<T>(sample: T, full: T) -> T {
+    if std::env::var_os("HSM_TEST_FULL").is_some() { full } else { sample }
+}

@@ -32,6 +32,10 @@ use recording::Event;
 /// it.
 const SEEDS: u64 = 1;
 
+/// Without `HSM_TEST_FULL`, the power is cut at one in this many calls. A prime, so that the sample
+/// does not follow the pattern of a commit.
+const STRIDE: usize = 11;
+
 #[test]
 #[ignore = "slow; needs strace"]
 fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
@@ -80,12 +84,16 @@ fn queue_power_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Power
     let mut disk = Disk::default();
     let mut expected = Expected::default();
     let mut seen = HashSet::new();
+    let stride = if std::env::var_os("HSM_TEST_FULL").is_some() { 1 } else { STRIDE };
     for (index, event) in events.iter().enumerate() {
         if let Event::Acknowledged(line) = event {
             expected.acknowledge(line);
             continue;
         }
         disk.apply(event);
+        if index % stride != 0 {
+            continue;
+        }
         let subsets =
             (0..seeds).map(|seed| PersistedWrites::RandomSubset(seed << 32 | index as u64));
         for persisted in [PersistedWrites::None, PersistedWrites::All].into_iter().chain(subsets) {

@@ -26,7 +26,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use hsm_e2e::writers::Rng;
-use hsm_e2e::{CommandOutput, binary, run, tool};
+use hsm_e2e::{CommandOutput, binary, run, sample_or_full, tool};
 use regex::Regex;
 
 use exceptions::Exception;
@@ -38,8 +38,6 @@ const PROMISED_LIMIT: Duration = Duration::from_secs(10);
 
 /// The same beside other tests, which may starve a cell.
 const GENEROUS_LIMIT: Duration = Duration::from_secs(20);
-
-const SAMPLE_SIZE: usize = 24;
 
 /// The rules that a cell violates, each with its evidence.
 type Violations = Vec<(String, String)>;
@@ -61,8 +59,8 @@ fn a_sample_of_the_cells_follows_the_rules() {
             && !matches!(matrix.rows[&cell.server][&cell.row].job, Some(Job::Backup | Job::Traces))
     });
     let mut random = Rng::seeded(env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
-    let sample =
-        (0..SAMPLE_SIZE).map(|_| cells.swap_remove(random.below(cells.len() as u64) as usize));
+    let sample = (0..sample_or_full(12, 24))
+        .map(|_| cells.swap_remove(random.below(cells.len() as u64) as usize));
     template.run_all(sample.collect(), 6, GENEROUS_LIMIT);
 }
 

@@ -1,13 +1,13 @@
-//! Sends bodies of 1 GiB in both directions, while the proxy's memory must not grow.
+//! Sends large bodies in both directions, while the proxy's memory must not grow.
 
-use hsm_e2e::{Stack, Upstream, address, memory, nginx, run, tool};
+use hsm_e2e::{Stack, Upstream, address, memory, nginx, run, sample_or_full, tool};
 
-const GIB: u64 = 1 << 30;
 const MAX_GROWTH_KIB: u64 = 32 * 1024;
 
 #[test]
 #[ignore = "slow"]
-fn a_gibibyte_each_way_in_flat_memory() {
+fn large_bodies_pass_both_ways_in_flat_memory() {
+    let mib = sample_or_full(128, 1024);
     let curl = tool::require("curl");
     let upstream = Upstream::start();
     let stack = Stack::in_front_of(&upstream.url());
@@ -16,9 +16,9 @@ fn a_gibibyte_each_way_in_flat_memory() {
         // arenas.
         transfer(&stack, &curl, protocol, 8 << 20);
         let before = memory::resident_kib(stack.proxy_pid());
-        transfer(&stack, &curl, protocol, GIB);
+        transfer(&stack, &curl, protocol, mib << 20);
         let after = memory::resident_kib(stack.proxy_pid());
-        println!("{protocol}: {before} KiB before, {after} KiB after 1 GiB down and 1 GiB up");
+        println!("{protocol}: {before} KiB before, {after} KiB after {mib} MiB each way");
         assert!(after < before + MAX_GROWTH_KIB, "{protocol}: grew from {before} to {after} KiB");
     }
 }

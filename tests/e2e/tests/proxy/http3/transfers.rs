@@ -7,7 +7,7 @@ use std::time::Duration;
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use hsm_bench_clients::http3::{Client, raw};
-use hsm_e2e::{memory, wait};
+use hsm_e2e::{memory, sample_or_full, wait};
 
 use super::Site;
 use super::relay::{Relay, slow_link};
@@ -54,15 +54,16 @@ async fn echo(site: &Site, address: SocketAddr, length: usize) {
 
 #[test]
 #[ignore = "slow"]
-fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
+fn large_bodies_arrive_whole_in_flat_memory() {
+    let mib = sample_or_full(128, 1024);
     let mut site = Site::start("");
     run_with_timeout(async {
         let [v4, v6] = site.addresses();
         echo(&site, v6, 16 << 20).await;
         let before = resident_kib(&mut site);
-        echo(&site, v4, 1 << 30).await;
+        echo(&site, v4, mib << 20).await;
         let after = resident_kib(&mut site);
-        println!("{before} KiB before, {after} KiB after 1 GiB up and 1 GiB down");
+        println!("{before} KiB before, {after} KiB after {mib} MiB each way");
         assert!(after < before + 32 * 1024);
     });
 }
@@ -138,7 +139,8 @@ async fn abort(connection: &quinn::Connection, count: usize) {
 
 #[test]
 #[ignore = "slow"]
-fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
+fn aborted_requests_leave_nothing_behind() {
+    let count = sample_or_full(25_000, 100_000);
     // The proxy inherits this. A single huge page would use up the allowed memory growth.
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 50\n");
@@ -148,10 +150,10 @@ fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
         abort(&connection.quic, 10_000).await;
         connection.get("/").await.unwrap();
         let before = resident_kib(&mut site);
-        abort(&connection.quic, 100_000).await;
+        abort(&connection.quic, count).await;
         connection.get("/").await.unwrap();
         let after = resident_kib(&mut site);
-        println!("{before} KiB before, {after} KiB after 100,000 aborted requests");
+        println!("{before} KiB before, {after} KiB after {count} aborted requests");
         assert!(after < before + 2 * 1024);
     });
 }
