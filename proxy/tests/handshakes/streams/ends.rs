@@ -22,6 +22,7 @@ pub(super) fn close(connection: &mut Connection) {
 
 fn reset(stream: TcpStream) {
     SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+    drop(stream);
 }
 
 /// Returns all bytes, and the error that follows them.
