@@ -29,7 +29,7 @@ pub const POSTGRES: Target = Target {
 const SSL_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
 const GSSENC_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x30";
 
-/// What the reader did with an input.
+/// The result of reading an input.
 struct Outcome {
     result: Result<Preamble, PreambleError>,
     consumed: usize,

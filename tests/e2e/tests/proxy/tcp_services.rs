@@ -20,7 +20,7 @@ use crate::testbed::{Testbed, read_page};
 #[test]
 #[ignore = "needs mosquitto, redis, slapd"]
 fn redis_mosquitto_and_slapd_work_by_their_recipes() {
-    // These clients can't be told which address a name has.
+    // These clients have no option to override name resolution.
     let testbed = Testbed::with_names("DNS:localhost,DNS:*.example.org,IP:127.0.0.1");
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();

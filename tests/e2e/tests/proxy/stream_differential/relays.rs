@@ -1,4 +1,4 @@
-//! The two proxies, and the servers behind them. A proxy has one port for each kind of server.
+//! The two proxies and their upstreams. A proxy has one port for each kind of server.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
