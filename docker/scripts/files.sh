@@ -11,4 +11,5 @@ for file in docker/engine.toml docker/proxy.toml docker/scripts/secret.sh docker
     mv /files/new "/files/${file##*/}"
 done
 # Only the fact is recorded: a secret in this file must stay outside the volumes.
-if [ -e unseal ]; then touch /files/has-unseal; else rm -f /files/has-unseal; fi
+# A link to a file outside the clone dangles here, and must not count as no secret.
+if [ -e unseal ] || [ -L unseal ]; then touch /files/has-unseal; else rm -f /files/has-unseal; fi

@@ -27,6 +27,6 @@ else
 fi
 if [ ! -r unseal ]; then
     echo "The engines can't read the file 'unseal' in the repository's root. Make 991 its owner,"
-    echo "and let other users enter that directory (chmod o+x)."
+    echo "and let other users enter that directory (chmod o+x). It must not be a symbolic link."
     exit 77
 fi

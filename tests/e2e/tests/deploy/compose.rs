@@ -40,9 +40,11 @@ fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
 #[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
 fn up_serves_a_site_that_survives_restarts() {
     let docker = Docker::with_images();
-    // So that the test does not depend on how fast the engines restart.
-    docker.run("sed -i '/restart-wait =/s/5s/80s/' proxy.toml");
-    docker.append("docker/proxy.toml", "[timeouts]\nhandshake = '90s'\nsign = '80s'\n");
+    // Debug programs beside other tests may restart slowly. Real images get the shipped settings.
+    if std::env::var_os("HSM_E2E_IMAGES").is_none() {
+        docker.run("sed -i '/restart-wait =/s/5s/80s/' proxy.toml");
+        docker.append("docker/proxy.toml", "[timeouts]\nhandshake = '90s'\nsign = '80s'\n");
+    }
     docker.make_clone_private();
     // The sandbox protects this machine.
     docker.run("for path in /opt /proc/sys/vm/swappiness; do [ ! -w $path ]; done");
@@ -174,7 +176,10 @@ fn volumes_of_the_released_file_keep_working() {
     docker.run("mv ../unseal ../elsewhere");
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert!(docker.run("docker compose logs secret").contains("its unseal secret is missing"));
-    docker.run("mv ../elsewhere ../unseal; chmod 700 ..");
+    docker.run("ln -s \"$PWD/../elsewhere\" ../unseal");
+    assert_ne!(docker.try_run(UP).code, Some(0));
+    assert!(docker.run("docker compose logs secret").contains("must not be a symbolic link"));
+    docker.run("docker compose rm --force secret; mv ../elsewhere ../unseal; chmod 700 ..");
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert!(docker.run("docker compose logs secret").contains("chmod o+x"));
     docker.run(&format!("chmod o+x ..; {UP}"));

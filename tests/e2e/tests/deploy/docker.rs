@@ -120,7 +120,7 @@ fn up_builds_the_images_in_a_fresh_clone() {
     let bases = binaries().with_file_name("base-images");
     let script = format!("{SCRIPTS}/base-images.sh");
     run(Command::new("sh").args([&script, REPOSITORY]).arg(&bases)).success();
-    let docker = Docker::start("$(git ls-files)");
+    let docker = Docker::start("$(git -c 'safe.directory=*' ls-files)");
     docker.make_clone_private();
     let import = "docker import rust.tar docker.io/library/rust:1.95-bookworm
         docker import debian.tar docker.io/library/debian:bookworm-slim";
