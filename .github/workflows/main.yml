@@ -20,6 +20,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
+      # One test traces a process that is not its child.
+      - run: echo 0 > /proc/sys/kernel/yama/ptrace_scope
       - if: github.event_name == 'schedule'
         run: echo HSM_TEST_FULL=1 >> "$GITHUB_ENV"
       - run: .ci/run
