@@ -58,7 +58,8 @@ pub(super) fn run(
         let defaults = testbed.settings();
         let scratch = defaults.scratch.join(name);
         std::fs::create_dir(&scratch).map_err(Error::file(&scratch))?;
-        let settings = Settings { scratch: &scratch, service, ..defaults };
+        let many_idle_connections = name == "idle";
+        let settings = Settings { scratch: &scratch, service, many_idle_connections, ..defaults };
         match service {
             Service::Stream { .. } => Peer::start_for_streams(&settings, bench.haproxy.as_deref()),
             _ => Ok(vec![Peer::ours(&settings)?, Peer::nginx(&settings)?]),
