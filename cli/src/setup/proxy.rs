@@ -431,7 +431,7 @@ fn default_redirect_addresses(
     if let Some(port) = addresses.iter().find(is_in_use).map(SocketAddr::port) {
         report.warn(format_args!(
             "port {port} is in use, so the proxy will not redirect HTTP to HTTPS: once it is free, \
-             set `redirect-listen` in {PROXY_CONFIGURATION}"
+             set `plain-listen` in {PROXY_CONFIGURATION}"
         ));
         return Vec::new();
     }
