@@ -80,6 +80,9 @@ struct State {
     accepted: Option<Secret>,
     /// Whether the next login uses `accepted`, because the file's password was refused.
     uses_accepted: bool,
+    /// Whether the password was replaced during the login in flight, whose result then says nothing
+    /// about it.
+    is_login_outdated: bool,
     /// Until this time, the uid is not tried in place of the password.
     fallback_refused_until: Option<Instant>,
     file_stamp: Option<FileStamp>,
@@ -414,7 +417,9 @@ impl Identity {
     /// Starts or extends the backoff after an engine has rejected the password.
     pub(crate) fn on_password_refused(&self, refusal: &Refusal, now: Instant) {
         let mut state = self.state();
-        if refusal.code == RefusalCode::BadCredentials && state.switch_to_accepted() {
+        if state.is_login_outdated
+            || (refusal.code == RefusalCode::BadCredentials && state.switch_to_accepted())
+        {
             return;
         }
         let previous = state.refused.as_ref().map(|previous| previous.backoff);
@@ -501,6 +506,7 @@ impl State {
         self.file_stamp = Some(file_stamp);
         self.refused = None;
         self.uses_accepted = false;
+        self.is_login_outdated = self.is_permit_held;
     }
 
     fn live_token(&self, now: Instant) -> Option<&Token> {
@@ -532,6 +538,7 @@ impl State {
             is_watched: false,
             accepted: None,
             uses_accepted: false,
+            is_login_outdated: false,
             fallback_refused_until: None,
             file_stamp: None,
             token: None,
@@ -559,7 +566,8 @@ impl LoginPermit {
         let mut state = self.identity.state();
         state.refused = None;
         // The next login tries the file again, whose password may be valid by then.
-        if state.is_server && !core::mem::take(&mut state.uses_accepted) {
+        if state.is_server && !state.is_login_outdated && !core::mem::take(&mut state.uses_accepted)
+        {
             state.accepted = state.password.as_ref().map(Secret::duplicate);
         }
     }
@@ -567,7 +575,9 @@ impl LoginPermit {
 
 impl Drop for LoginPermit {
     fn drop(&mut self) {
-        self.identity.state().is_permit_held = false;
+        let mut state = self.identity.state();
+        state.is_permit_held = false;
+        state.is_login_outdated = false;
     }
 }
 

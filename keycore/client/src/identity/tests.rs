@@ -271,3 +271,31 @@ fn server_keeps_its_last_good_password() {
     write(&path, b"new", 0o600);
     log_in(b"new", true);
 }
+
+#[test]
+fn result_of_an_earlier_login_does_not_count_for_a_new_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("password");
+    let refusal = Refusal::new(RefusalCode::BadCredentials, "");
+    let now = Instant::now();
+    for is_accepted in [false, true] {
+        write(&path, b"old", 0o600);
+        let identity = Identity::for_server("web".parse().unwrap(), &path).unwrap();
+        let finish = |credential: Credential, is_accepted| match &credential {
+            Credential::Login { permit, .. } if is_accepted => permit.on_accepted(),
+            _ => identity.on_password_refused(&refusal, now),
+        };
+        finish(identity.credential(now), true);
+
+        let in_flight = identity.credential(now);
+        write(&path, b"replaced", 0o600);
+        identity.refresh_password().unwrap();
+        finish(in_flight, is_accepted);
+
+        for expected in [&b"replaced"[..], b"old"] {
+            let credential = identity.credential(now);
+            assert_eq!(password(&credential), expected, "{is_accepted}");
+            finish(credential, false);
+        }
+    }
+}
