@@ -54,10 +54,18 @@ impl ProxyProcess {
         let name = "hsm_proxy_acme_last_attempt_success";
         self.await_metric(&format!("{name}{{site=\"{site}\"}} {value}"));
     }
+}
 
-    fn orders(&self) -> usize {
-        self.log().matches("obtained a new certificate").count()
-    }
+/// Waits until the proxies have logged exactly `count` orders. A certificate may be served before
+/// its order is logged.
+#[track_caller]
+fn await_orders(proxies: &[&ProxyProcess], count: usize) {
+    const ORDERED: &str = "obtained a new certificate";
+    let logs = wait::until("the orders are logged", TIMEOUT, || {
+        let logs: String = proxies.iter().map(|proxy| proxy.log()).collect();
+        (logs.matches(ORDERED).count() >= count).then_some(logs)
+    });
+    assert_eq!(logs.matches(ORDERED).count(), count, "{logs}");
 }
 
 fn delete_key(stack: &Stack) {
@@ -118,7 +126,7 @@ fn a_site_follows_its_settings_and_is_renewed_on_request() {
 
     delete_key(&stack);
     proxy.await_new(&root, &served);
-    assert_eq!(proxy.orders(), 7, "{}", proxy.log());
+    await_orders(&[&proxy], 7);
 
     assert!(proxy.command(&["renew", "localhost"]).stderr.contains("no site with cert"));
     proxy.program = None;
@@ -152,6 +160,7 @@ fn sites_of_the_cluster_follow_the_settings_and_are_monitored_by_all_proxies() {
     configure(&second, &settings);
     let root = production.root();
     let mut served = first.await_new(&root, "");
+    await_orders(&[&first, &second], 2);
 
     // The first proxy still has the old settings, but keeps the certificate when the site is due.
     second.program = None;
@@ -168,9 +177,7 @@ fn sites_of_the_cluster_follow_the_settings_and_are_monitored_by_all_proxies() {
         first.log().contains("reloaded").then_some(())
     });
     delete_key(&stack);
-    wait::until("the site is renewed", TIMEOUT, || {
-        (first.orders() + second.orders() >= 3).then_some(())
-    });
+    await_orders(&[&first, &second], 3);
     served = second.await_new(&root, &served);
 
     // A failure is reported by both proxies, and another site's success does not clear it.
@@ -191,5 +198,5 @@ fn sites_of_the_cluster_follow_the_settings_and_are_monitored_by_all_proxies() {
         proxy.await_metric("hsm_proxy_cluster_sites{state=\"valid\"} 2");
         proxy.await_success("cluster", 1);
     }
-    assert_eq!(first.orders() + second.orders(), 5);
+    await_orders(&[&first, &second], 5);
 }
