@@ -4,7 +4,6 @@ pub(crate) mod check;
 pub mod cli;
 pub(crate) mod dev;
 pub(crate) mod drill;
-pub(crate) mod import;
 mod renew;
 
 /// The configuration file of the systemd unit, which `hsm setup` writes.

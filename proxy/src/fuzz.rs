@@ -1,8 +1,8 @@
 //! The fuzz targets of the proxy's parsers; see `fuzz/README.md`. This is not a public API.
 
-pub use crate::commands::import::fuzz::NGINX;
 pub use crate::forward::{HTTP1_REQUEST, HTTP2, HTTP3};
 pub use crate::fuzz_target::Target;
+pub use crate::import::fuzz::NGINX;
 pub use crate::peers::postgres::fuzz::POSTGRES;
 pub use crate::peers::proxy_protocol::fuzz::PROXY_HEADER;
 pub use crate::sites::routes::fuzz::PATH;

@@ -27,6 +27,7 @@ mod fuzz_target;
 mod generation;
 mod header_name;
 mod http;
+mod import;
 mod labels;
 mod metrics;
 mod next_poll;

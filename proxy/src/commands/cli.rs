@@ -10,9 +10,9 @@ use clap::{Parser, Subcommand};
 use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
-use crate::commands::import::{self, ImportError};
 use crate::commands::{DEFAULT_CONFIG, check, drill, renew};
 use crate::config::{Config, UpstreamUrl};
+use crate::import::{self, ImportError};
 use crate::process::proxy::Proxy;
 use crate::process::reload::WatchedConfig;
 use crate::process::upgrade::Inherited;

@@ -1,7 +1,7 @@
 //! The cost of large configurations, in the steps that they are charged.
 
 use super::*;
-use crate::commands::import::budget::MAX_STEPS;
+use crate::import::budget::MAX_STEPS;
 
 /// Translates `text` after `spent` steps, and returns the steps that it adds.
 fn steps(text: &str, spent: usize) -> Result<usize, InputError> {
