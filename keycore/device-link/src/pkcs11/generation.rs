@@ -74,13 +74,14 @@ pub(super) fn destroy(session: &TokenSession, key: &KeyReference) -> Result<(), 
     };
     let mut found = find()?;
     let was_seen = !found.is_empty();
-    let mut ids = vec![key.id.clone()];
     for _ in 0..MAX_DESTROY_ROUNDS {
         if found.is_empty() {
             break;
         }
-        for &object in &found {
-            ids.push(objects::reference(session, object).map(|it| it.id).unwrap_or_default());
+        // The private key goes last, so that a request that fails can be repeated.
+        destroy_public_keys(session, key, &found)?;
+        // A token may treat both halves as one object.
+        for object in find()? {
             session.handle.destroy_object(object).map_err(fault)?;
         }
         found = find()?;
@@ -96,26 +97,33 @@ pub(super) fn destroy(session: &TokenSession, key: &KeyReference) -> Result<(), 
             key.label
         )));
     }
-    // Errors are ignored, because a repeated request could no longer confirm the destruction.
-    ids.dedup();
-    for id in ids.iter().filter(|id| !id.is_empty()) {
-        let _best_effort = destroy_public_keys(session, id, &key.label);
-    }
     if !was_seen {
+        destroy_public_keys(session, key, &[])?;
         return Err(Fault::KeyNotVisible(format!("the device has no key {}", key.label)));
     }
     Ok(())
 }
 
-/// Destroys the public keys with this id, unless they may belong to another key.
-fn destroy_public_keys(session: &TokenSession, id: &[u8], label: &str) -> Result<(), Fault> {
-    for public in search(session, ObjectClass::PUBLIC_KEY, Some(id), None)? {
-        let own = objects::reference(session, public)?.label;
-        if own == label
-            || own.is_empty()
-                && search(session, ObjectClass::PRIVATE_KEY, Some(id), None)?.is_empty()
-        {
-            session.handle.destroy_object(public).map_err(fault)?;
+/// Destroys the public halves of `key`, whose private objects are `private`. It spares those that
+/// may belong to another key.
+fn destroy_public_keys(
+    session: &TokenSession,
+    key: &KeyReference,
+    private: &[ObjectHandle],
+) -> Result<(), Fault> {
+    let mut ids = vec![key.id.clone()];
+    for &object in private {
+        ids.push(objects::id(session, object)?);
+    }
+    ids.dedup();
+    for id in ids.iter().filter(|id| !id.is_empty()) {
+        let owners = search(session, ObjectClass::PRIVATE_KEY, Some(id), None)?;
+        let is_shared = owners.iter().any(|owner| !private.contains(owner));
+        for public in search(session, ObjectClass::PUBLIC_KEY, Some(id), None)? {
+            let label = objects::reference(session, public)?.label;
+            if label == key.label || label.is_empty() && !is_shared {
+                session.handle.destroy_object(public).map_err(fault)?;
+            }
         }
     }
     Ok(())

@@ -188,6 +188,14 @@ pub(super) fn reference(
     Ok(KeyReference { id, label })
 }
 
+/// Returns an object's id. Unlike [`reference()`], it does not take an error for an empty id.
+pub(super) fn id(session: &TokenSession, object: ObjectHandle) -> Result<Vec<u8>, Fault> {
+    Ok(match session.handle.get_attributes(object, &[AttributeType::Id]).map_err(fault)?.pop() {
+        Some(Attribute::Id(id)) => id,
+        _ => Vec::new(),
+    })
+}
+
 /// Returns the SubjectPublicKeyInfo from the private key, a public key or a certificate.
 pub(super) fn public_key(
     session: &TokenSession,

@@ -49,6 +49,22 @@ fn a_generated_key_only_signs_and_is_generated_and_destroyed_once() {
 
 #[test]
 #[ignore = "needs softhsm, opensc"]
+fn a_destruction_that_fails_halfway_can_be_repeated_and_leaves_no_public_key() {
+    let mut setup = Setup::start("", "");
+    for (number, token) in [(1, ""), (2, "C_GenerateKeyPair small\nC_GenerateKeyPair own-id")] {
+        setup.device.faults(token);
+        let key = KeyReference { label: format!("hsm-{number}"), ..reference(number) };
+        setup.engine.call(Request::Generate { key: key.clone(), algorithm: P256 }).unwrap();
+        setup.device.faults(&format!("C_DestroyObject then-fail {}", ck::CKR_ACTION_PROHIBITED));
+        setup.engine.call(Request::Destroy { key: key.clone() }).unwrap_err();
+        setup.device.faults("");
+        assert_eq!(setup.engine.call(Request::Destroy { key }), Ok(Answer::Done));
+        assert_eq!(tool(&setup.device, "--list-objects"), "");
+    }
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
 fn a_key_without_a_public_object_is_described_by_its_certificate() {
     let mut setup = Setup::start("", "");
     generate_with_tool(&setup.device, "--id 01");
