@@ -18,7 +18,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{self, PemObject};
 use tokio_rustls::TlsConnector;
 
-use crate::target::base_point::BasePoint;
+use crate::target::base_point::{BasePoint, HybridBasePoint};
 use crate::target::names::{Numbers, ServerNames};
 use crate::trust::Verifier;
 
@@ -108,22 +108,32 @@ impl Target {
     ///
     /// Returns a [`TargetError`] that names the offending option.
     pub fn new(options: &TargetOptions) -> Result<Self, TargetError> {
-        Self::with_group(options, options.key_exchange.map(KeyExchange::group))
+        Self::with_other_cas(options, &[])
+    }
+
+    /// Like [`Self::new`], but also trusts the certificates in these files.
+    ///
+    /// # Errors
+    ///
+    /// The same as for that function.
+    pub fn with_other_cas(options: &TargetOptions, cas: &[PathBuf]) -> Result<Self, TargetError> {
+        Self::with_group(options, options.key_exchange.map(KeyExchange::group), cas)
     }
 
     /// Like [`Self::new`], but offers only X25519, with a key share that needs no computation.
     pub(crate) fn with_insecure_key_share(options: &TargetOptions) -> Result<Self, TargetError> {
-        Self::with_group(options, Some(&BasePoint))
+        Self::with_group(options, Some(&BasePoint), &[])
     }
 
     fn with_group(
         options: &TargetOptions,
         group: Option<&'static dyn SupportedKxGroup>,
+        other_cas: &[PathBuf],
     ) -> Result<Self, TargetError> {
         let server_names =
             ServerNames::new(&options.server_name, options.numbers.as_ref(), options.skip)?;
         let provider = Arc::new(provider(group));
-        let verifier = load_verifier(&options.ca, &provider, options.verify_one_in)?;
+        let verifier = load_verifier(&options.ca, other_cas, &provider, options.verify_one_in)?;
         let config =
             client_config(provider, verifier, options.version).map_err(TargetError::Tls)?;
         Ok(Self {
@@ -136,6 +146,13 @@ impl Target {
             request: options.request,
             verify_one_in: options.verify_one_in.get(),
         })
+    }
+
+    /// Like [`Self::with_insecure_key_share`], for X25519MLKEM768.
+    pub(crate) fn with_cheap_hybrid_key_share(
+        options: &TargetOptions,
+    ) -> Result<Self, TargetError> {
+        Self::with_group(options, Some(&HybridBasePoint), &[])
     }
 
     /// Adds further addresses, which handshakes use in round-robin order. A handshake that gets no
@@ -196,9 +213,19 @@ fn resolve(connect: &str) -> Result<SocketAddr, TargetError> {
 
 fn load_verifier(
     ca: &Path,
+    other_cas: &[PathBuf],
     provider: &Arc<CryptoProvider>,
     verify_one_in: NonZeroU32,
 ) -> Result<Verifier, TargetError> {
+    let mut certificates = read_certificates(ca)?;
+    for other in other_cas {
+        certificates.extend(read_certificates(other)?);
+    }
+    Verifier::new(certificates, provider, verify_one_in)
+        .map_err(|source| TargetError::Certificate { path: ca.to_owned(), source })
+}
+
+fn read_certificates(ca: &Path) -> Result<Vec<CertificateDer<'static>>, TargetError> {
     let failed = |source| TargetError::Ca { path: ca.to_owned(), source };
     let text = keycore_files::read(ca, keycore_files::MAX_CERTIFICATE_FILE)
         .map_err(|error| failed(pem::Error::Io(error)))?;
@@ -209,14 +236,15 @@ fn load_verifier(
     if certificates.is_empty() {
         return Err(TargetError::NoCertificate(ca.to_owned()));
     }
-    Verifier::new(certificates, provider, verify_one_in)
-        .map_err(|source| TargetError::Certificate { path: ca.to_owned(), source })
+    Ok(certificates)
 }
 
 fn provider(group: Option<&'static dyn SupportedKxGroup>) -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
-    if let Some(group) = group {
-        provider.kx_groups = vec![group];
+    match group {
+        Some(group) => provider.kx_groups = vec![group],
+        // For servers with the algorithms of CNSA 2.0 only.
+        None => provider.kx_groups.push(aws_lc_rs::kx_group::MLKEM1024),
     }
     provider
 }
@@ -288,6 +316,9 @@ pub enum TargetError {
     /// With numbers, the name must contain exactly one `{}`.
     #[error("--server-name {0}: with --numbers, the name must contain {{}} exactly once")]
     Pattern(String),
+    /// The group has no X25519 key share.
+    #[error("--insecure-key-share requires --key-exchange x25519 or x25519mlkem768")]
+    KeyShare,
     /// rustls rejects the TLS settings.
     #[error("invalid TLS settings: {0}")]
     Tls(rustls::Error),

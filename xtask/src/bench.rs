@@ -46,7 +46,10 @@ use cores::Cores;
 use peers::{Kind, Peer, Settings, Testbed};
 use results::{Comparison, Results};
 
-use scenario::{FILES, HANDSHAKES, HTTP3, PLAIN, REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER};
+use scenario::{
+    FILES, HANDSHAKES, HTTP3, HYBRID_HANDSHAKES, PLAIN, PostQuantum, REQUESTS, RESUMED, STREAMS,
+    Scenario, TRANSFER,
+};
 use steal::CpuTimes;
 use tail::Tail;
 
@@ -113,6 +116,9 @@ pub(crate) struct Bench {
     /// Leave the other servers out of the comparisons of throughput.
     #[arg(long, requires = "haproxy")]
     haproxy_only: bool,
+    /// The OpenSSL that creates the certificate of `handshakes-ml-dsa`: version 3.5 or later.
+    #[arg(long, value_name = "PROGRAM", default_value = "openssl")]
+    openssl: PathBuf,
     /// Run only this comparison of throughput, such as `handshakes-rsa`.
     #[arg(long, value_name = "NAME")]
     scenario: Option<String>,
@@ -123,7 +129,8 @@ pub(crate) struct Bench {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 enum Benchmark {
-    /// Full handshakes: TLS 1.3 with P-256 and with RSA-2048, TLS 1.2 with P-256.
+    /// Full handshakes: P-256, RSA-2048 and ML-DSA-44 with X25519MLKEM768; the first two with
+    /// X25519; TLS 1.2 with P-256.
     Handshakes,
     /// Resumed TLS 1.3 handshakes.
     Resumed,
@@ -189,7 +196,7 @@ impl Benchmark {
 
     fn scenarios(self) -> Vec<&'static Scenario> {
         match self {
-            Self::Handshakes => HANDSHAKES.iter().collect(),
+            Self::Handshakes => HYBRID_HANDSHAKES.iter().chain(&HANDSHAKES).collect(),
             Self::Resumed => RESUMED.iter().collect(),
             Self::Requests => REQUESTS.iter().collect(),
             Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
@@ -275,7 +282,7 @@ impl Benchmark {
 }
 
 fn all_scenarios() -> impl Iterator<Item = &'static Scenario> {
-    HANDSHAKES.iter().chain(&RESUMED).chain(&REQUESTS).chain(&TRANSFER)
+    HYBRID_HANDSHAKES.iter().chain(&HANDSHAKES).chain(&RESUMED).chain(&REQUESTS).chain(&TRANSFER)
 }
 
 /// Checks that this machine has the cores and programs that [`run_training_load`] needs.
@@ -298,7 +305,10 @@ pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
         let mut peer = Peer::ours(&settings)?;
         let client = Client::new(programs, settings.scratch, DEFAULT_CONCURRENCY, &cores)?;
         for scenario in scenarios {
-            client.measure(scenario, &mut peer, SECONDS)?;
+            // ML-DSA is left out: it needs a recent OpenSSL, and only the engines compute it.
+            if peer.supports(scenario) {
+                client.measure(scenario, &mut peer, SECONDS)?;
+            }
         }
         peer.stop()?;
     }
@@ -388,7 +398,10 @@ impl Bench {
         programs: &Path,
         cores: &Cores,
     ) -> Result<(), Error> {
-        let testbed = Testbed::new(programs, cores)?;
+        let mut testbed = Testbed::new(programs, cores)?;
+        if scenarios.iter().any(|scenario| scenario.post_quantum() == PostQuantum::Signatures) {
+            testbed.add_ml_dsa(&self.openssl)?;
+        }
         let serves_files = self.benchmark == Benchmark::Files;
         let files = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
         let http3 = self.benchmark == Benchmark::Http3;
@@ -402,6 +415,10 @@ impl Bench {
         let client = Client::new(programs, settings.scratch, self.concurrency_or_default(), cores)?;
         let mut results = self.empty_results(root);
         for scenario in scenarios {
+            if scenario.post_quantum() > settings.certificates.post_quantum() {
+                println!("not measured: {} (pass OpenSSL 3.5 as --openssl)\n", scenario.title);
+                continue;
+            }
             let comparison = self.comparison(scenario, &client, &mut peers)?;
             if let Some(goal) = scenario.p99_goal()
                 && let Some(verdict) = comparison.p99_verdict(goal, self.seconds)
@@ -453,6 +470,9 @@ impl Bench {
         // Files and plain HTTP are only compared with nginx.
         if self.haproxy_only && participants.iter().any(|peer| peer.kind() == Kind::GivenHaproxy) {
             participants.retain(|peer| matches!(peer.kind(), Kind::Ours | Kind::GivenHaproxy));
+        }
+        for peer in participants.extract_if(.., |peer| !peer.supports(scenario)) {
+            println!("not measured: {}, whose TLS library lacks these algorithms", peer.name());
         }
         for peer in &mut participants {
             client.warm_up(scenario, peer)?;

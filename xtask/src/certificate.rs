@@ -25,6 +25,11 @@ impl Authority {
         Ok(Self { openssl, root })
     }
 
+    /// Issues further certificates with this `openssl`.
+    pub(crate) fn use_program(&mut self, program: &Path) {
+        program.clone_into(&mut self.openssl.program);
+    }
+
     /// Returns the path of the CA's certificate.
     pub(crate) fn certificate(&self) -> &Path {
         &self.root.certificate
@@ -62,6 +67,8 @@ pub(crate) struct CertificateFiles {
 pub(crate) enum Algorithm {
     P256,
     Rsa2048,
+    /// Needs OpenSSL 3.5.
+    MlDsa44,
 }
 
 /// `openssl req`, with the settings that all certificates of a CA share.
@@ -94,6 +101,10 @@ impl OpensslReq {
         command.args(match algorithm {
             Algorithm::P256 => ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"],
             Algorithm::Rsa2048 => ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:2048"],
+            // Every library reads the seed, but not the expanded key beside it.
+            Algorithm::MlDsa44 => {
+                ["-newkey", "ml-dsa-44", "-provparam", "ml-dsa.output_formats=seed-only"]
+            }
         });
         command.arg("-keyout").arg(&files.key).arg("-out").arg(&files.certificate);
         for extension in extensions {

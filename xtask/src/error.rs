@@ -40,6 +40,8 @@ pub(crate) enum Error {
     Cores(String),
     #[error("{failed} operations failed against {name}, so the round is invalid: {reasons}")]
     FailedRound { name: String, failed: f64, reasons: String },
+    #[error("{name} negotiated {negotiated} instead of {expected}, so the round is invalid")]
+    WrongGroup { name: &'static str, negotiated: String, expected: &'static str },
     #[error("--scenario {name}: the scenarios of this benchmark are: {known}")]
     UnknownScenario { name: String, known: String },
     #[error("invalid report from the client: {0}")]

@@ -21,6 +21,12 @@ pub(crate) fn run(mut command: Command, what: &str) -> Result<(), Error> {
     if status.success() { Ok(()) } else { Err(Error::Failed { what: what.to_owned(), status }) }
 }
 
+/// Runs a program to completion without showing its output, and returns whether it succeeded.
+pub(crate) fn succeeds(mut command: Command) -> Result<bool, Error> {
+    let output = command.output().map_err(|source| start_error(&command, source))?;
+    Ok(output.status.success())
+}
+
 /// Runs a program to completion and returns its standard output. It must succeed.
 pub(crate) fn output_of(mut command: Command) -> Result<String, Error> {
     let output = command

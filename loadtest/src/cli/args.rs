@@ -159,9 +159,10 @@ pub(super) struct LoadArgs {
     /// Offer only this key exchange group.
     #[arg(long, value_name = "GROUP")]
     key_exchange: Option<KeyExchange>,
-    /// Offer only X25519, with a key share that costs the client nothing and the server as much as
-    /// usual. Anyone who sees the traffic can decrypt it.
-    #[arg(long, conflicts_with = "key_exchange")]
+    /// Offer only X25519, or the hybrid of --key-exchange, with an X25519 key share that costs the
+    /// client nothing and the server as much as usual. With X25519 alone, anyone who sees the
+    /// traffic can decrypt it.
+    #[arg(long)]
     insecure_key_share: bool,
     /// Resume sessions: each client makes one full handshake, and then resumes with the ticket of
     /// the previous one.
@@ -181,8 +182,12 @@ pub(super) struct LoadArgs {
 
 impl LoadArgs {
     pub(super) fn load(&self, connect: &str, ca: &Path) -> Result<Load, TargetError> {
-        let new_target =
-            if self.insecure_key_share { Target::with_insecure_key_share } else { Target::new };
+        let new_target = match (self.insecure_key_share, self.key_exchange) {
+            (false, _) => Target::new,
+            (true, None | Some(KeyExchange::X25519)) => Target::with_insecure_key_share,
+            (true, Some(KeyExchange::X25519Mlkem768)) => Target::with_cheap_hybrid_key_share,
+            (true, Some(_)) => return Err(TargetError::KeyShare),
+        };
         let target = new_target(&TargetOptions {
             connect: connect.to_owned(),
             ca: ca.to_owned(),

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::cores::Cores;
 use super::peers::Peer;
 use super::results::{Latency, Measurement};
-use super::scenario::{Driver, Scenario, Unit};
+use super::scenario::{Driver, HYBRID_GROUP, Scenario, Unit};
 use crate::error::Error;
 
 /// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
@@ -147,7 +147,12 @@ impl<'a> Client<'a> {
             Driver::Handshakes { .. } | Driver::Connections => {
                 let mut command = self.loadtest(scenario, peer, seconds)?;
                 command.args(["--concurrency", &self.concurrency.to_string()]);
-                handshakes(peer, &self.output(command)?)
+                let report = self.output(command)?;
+                let result = handshakes(peer, &report)?;
+                if let Driver::Handshakes { group, .. } = scenario.driver {
+                    check_group(peer, &parse_report(&report)?, group)?;
+                }
+                Ok(result)
             }
             Driver::Wrk { path, connections } | Driver::PlainWrk { path, connections } => {
                 self.wrk(scenario, peer, seconds, path, connections)
@@ -206,9 +211,10 @@ impl<'a> Client<'a> {
             .args(["--verify-one-in", &VERIFY_ONE_IN.to_string()])
             .args(["--duration", &format!("{seconds}s"), "--ca"])
             .arg(peer.ca());
-        // A client that computed the key exchange would be slower than the fastest server.
+        // A client that computed X25519 would be slower than the fastest server.
         match group {
             "x25519" => command.arg("--insecure-key-share"),
+            HYBRID_GROUP => command.args(["--insecure-key-share", "--key-exchange", group]),
             _ => command.args(["--key-exchange", group]),
         };
         command.args(option);
@@ -309,6 +315,15 @@ fn handshakes(peer: &Peer, text: &str) -> Result<LoadResult, Error> {
     let report = parse_report(text)?;
     reject_failures(peer, number(&report, "failed")?, &report["failures"].to_string())?;
     completed_handshakes(&report)
+}
+
+/// Rejects a round with another key exchange group than the scenario's.
+fn check_group(peer: &Peer, report: &Value, expected: &'static str) -> Result<(), Error> {
+    let negotiated = report["negotiated"][2].as_str().unwrap_or("no group");
+    if negotiated.eq_ignore_ascii_case(expected) {
+        return Ok(());
+    }
+    Err(Error::WrongGroup { name: peer.name(), negotiated: negotiated.to_owned(), expected })
 }
 
 fn parse_report(text: &str) -> Result<Value, Error> {

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::str::FromStr;
 use std::time::Duration;
 
+use rustix::io::Errno;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -40,7 +41,7 @@ impl Cores {
         &self,
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.with_affinity(self.server, start)
+        self.with_affinity(&[self.server], start)
     }
 
     /// Like [`Self::pinned_to_server_core`], for the client's core.
@@ -48,40 +49,67 @@ impl Cores {
         &self,
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.with_affinity(self.client, start)
+        self.with_affinity(&[self.client], start)
+    }
+
+    /// Like [`Self::pinned_to_server_core`], for both cores. An engine that starts on one core
+    /// signs in a mode of its own, so engines start on two and then [`Self::move_to_server`].
+    pub(crate) fn pinned_to_both_cores<T>(
+        &self,
+        start: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.with_affinity(&[self.server, self.client], start)
+    }
+
+    /// Moves all existing threads of a process and of its descendants to the server's core.
+    pub(crate) fn move_to_server(&self, root: Pid) -> Result<(), Error> {
+        let mut processes = std::iter::once(root).chain(descendants(root)?);
+        processes.try_for_each(|process| move_threads(process, self.server))
     }
 
     /// Moves all existing threads of a process to the client's core.
     pub(crate) fn move_to_client(&self, process: Pid) -> Result<(), Error> {
-        let mut single_core = CpuSet::new();
-        single_core.set(self.client);
-        let tasks = format!("/proc/{}/task", process.as_raw_pid());
-        for entry in fs::read_dir(&tasks).map_err(Error::file(Path::new(&tasks)))?.flatten() {
-            // Passing `None` would set the affinity of this thread.
-            let Some(thread) =
-                entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
-            else {
-                continue;
-            };
-            sched_setaffinity(Some(thread), &single_core)
-                .map_err(|error| Error::Cores(error.to_string()))?;
-        }
-        Ok(())
+        move_threads(process, self.client)
     }
 
     /// Child processes inherit the affinity of the thread that starts them.
     fn with_affinity<T>(
         &self,
-        core: usize,
+        cores: &[usize],
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut single_core = CpuSet::new();
-        single_core.set(core);
-        sched_setaffinity(None, &single_core).map_err(|error| Error::Cores(error.to_string()))?;
+        sched_setaffinity(None, &cpu_set(cores))
+            .map_err(|error| Error::Cores(error.to_string()))?;
         let result = start();
         sched_setaffinity(None, &self.all).map_err(|error| Error::Cores(error.to_string()))?;
         result
     }
+}
+
+fn move_threads(process: Pid, core: usize) -> Result<(), Error> {
+    let tasks = format!("/proc/{}/task", process.as_raw_pid());
+    for entry in fs::read_dir(&tasks).map_err(Error::file(Path::new(&tasks)))?.flatten() {
+        // Passing `None` would set the affinity of this thread.
+        let Some(thread) =
+            entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
+        else {
+            continue;
+        };
+        match sched_setaffinity(Some(thread), &cpu_set(&[core])) {
+            // The thread may have exited since it was listed.
+            Ok(()) | Err(Errno::SRCH) => {}
+            Err(error) => return Err(Error::Cores(error.to_string())),
+        }
+    }
+    Ok(())
+}
+
+fn cpu_set(cores: &[usize]) -> CpuSet {
+    let mut set = CpuSet::new();
+    for core in cores {
+        set.set(*core);
+    }
+    set
 }
 
 /// Returns the user and system CPU time of a process and its descendants. Threads that have exited

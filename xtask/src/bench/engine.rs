@@ -84,7 +84,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
     let setup = EngineSetup::prepare(scratch.path(), programs, "")?;
     let mut engine = setup.start(cores)?;
-    setup.await_ready(&mut engine)?;
+    setup.await_ready(&mut engine, cores)?;
     setup.client(cores, "provision", &[])?;
 
     let machine = machine::describe(root);
@@ -166,7 +166,7 @@ fn two_engines(bench: &Bench, programs: &Path, cores: &Cores) -> Result<Vec<f64>
     let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
     let setup = EngineSetup::prepare_replicas(2, scratch.path(), programs, "")?;
     let mut engines = setup.start(cores)?;
-    setup.await_ready(&mut engines)?;
+    setup.await_ready(&mut engines, cores)?;
     setup.client(cores, "provision", &[])?;
     cores.move_to_client(setup.replica(1)?)?;
     let in_flight = in_flight(bench).to_string();

@@ -63,15 +63,16 @@ impl EngineSetup {
         Ok(std::fs::metadata(&path).map_err(Error::file(&path))?.len())
     }
 
-    /// Starts the supervisor on the server's core and returns at once.
+    /// Starts the supervisor on both cores and returns at once.
     pub(super) fn start(&self, cores: &Cores) -> Result<Server, Error> {
         let command = self.directory.run_command(&self.programs);
-        cores.pinned_to_server_core(|| Server::start(command, &self.directory.path("log")))
+        cores.pinned_to_both_cores(|| Server::start(command, &self.directory.path("log")))
     }
 
-    /// Waits until its replicas accept connections.
-    pub(super) fn await_ready(&self, engine: &mut Server) -> Result<(), Error> {
-        engines::await_ready(&self.directory, engine, self.replicas)
+    /// Waits until its replicas accept connections, and moves them to the server's core.
+    pub(super) fn await_ready(&self, engine: &mut Server, cores: &Cores) -> Result<(), Error> {
+        engines::await_ready(&self.directory, engine, self.replicas)?;
+        cores.move_to_server(engine.pid())
     }
 
     /// Process id of a replica.

@@ -20,9 +20,10 @@ use tempfile::TempDir;
 
 use super::certificates::Certificates;
 use super::cores::{Cores, count_processes, cpu_time, cpu_time_with_exited_threads};
+use super::scenario::{PostQuantum, Scenario};
 use super::upstream::Upstream;
 use crate::error::Error;
-use crate::process::Server;
+use crate::process::{Server, succeeds};
 
 pub(crate) use device::BenchToken;
 pub(crate) use ours::Cluster;
@@ -39,6 +40,7 @@ pub(crate) struct Peer {
     programs: Vec<Program>,
     address: SocketAddr,
     ca: PathBuf,
+    post_quantum: PostQuantum,
 }
 
 /// A program of a server with all its processes.
@@ -96,6 +98,11 @@ impl<'a> Testbed<'a> {
         let certificates = Certificates::generate(directory.path())?;
         let upstream = Upstream::start(directory.path(), cores)?;
         Ok(Self { programs, cores, certificates, upstream, directory })
+    }
+
+    /// Gives the servers an ML-DSA certificate too, if this `openssl` can create one.
+    pub(crate) fn add_ml_dsa(&mut self, openssl: &Path) -> Result<(), Error> {
+        self.certificates.add_ml_dsa(openssl)
     }
 
     /// The default settings of a server.
@@ -248,6 +255,11 @@ impl Peer {
         &self.ca
     }
 
+    /// Whether the server has the algorithms and the certificate of a scenario.
+    pub(crate) fn supports(&self, scenario: &Scenario) -> bool {
+        self.post_quantum >= scenario.post_quantum()
+    }
+
     /// The CPU time that each program has used so far, with all its processes.
     pub(crate) fn cpu_times(&self) -> Result<Vec<(&'static str, Duration)>, Error> {
         // stunnel has a thread for each connection. The other servers keep their threads.
@@ -339,6 +351,20 @@ fn create_directory(settings: &Settings<'_>, name: &str) -> Result<PathBuf, Erro
     let home = settings.scratch.join(name);
     std::fs::create_dir(&home).map_err(Error::file(&home))?;
     Ok(home)
+}
+
+/// Configures a server with as many post-quantum algorithms as its TLS library has. `configure`
+/// writes the configuration, and returns the command that checks it.
+fn configure_post_quantum(
+    settings: &Settings<'_>,
+    configure: impl Fn(PostQuantum) -> Result<Command, Error>,
+) -> Result<PostQuantum, Error> {
+    for support in [PostQuantum::Signatures, PostQuantum::KeyExchange] {
+        if support <= settings.certificates.post_quantum() && succeeds(configure(support)?)? {
+            return Ok(support);
+        }
+    }
+    configure(PostQuantum::None).map(|_check| PostQuantum::None)
 }
 
 /// Writes a server's configuration.

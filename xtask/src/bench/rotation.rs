@@ -41,7 +41,7 @@ pub(super) fn run(
     let disk = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
     let setup = EngineSetup::prepare(filled.path(), programs, "")?;
     let mut engine = setup.start(cores)?;
-    setup.await_ready(&mut engine)?;
+    setup.await_ready(&mut engine, cores)?;
     setup.client(cores, "provision", &[])?;
     setup.client(
         cores,
@@ -53,7 +53,7 @@ pub(super) fn run(
 
     let setup = EngineSetup::prepare(disk.path(), programs, "")?;
     let mut engine = setup.start(cores)?;
-    setup.await_ready(&mut engine)?;
+    setup.await_ready(&mut engine, cores)?;
     let rotation = setup.client(cores, "rotate", &["--seconds", &bench.seconds.to_string()])?;
     let store_bytes = setup.store_bytes()?;
     drop(engine);

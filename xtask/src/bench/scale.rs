@@ -62,7 +62,7 @@ pub(super) fn run(
     let scratch = memory_directory()?;
     let setup = EngineSetup::prepare(scratch.path(), programs, SETTINGS)?;
     let mut engine = setup.start(cores)?;
-    setup.await_ready(&mut engine)?;
+    setup.await_ready(&mut engine, cores)?;
     setup.client(cores, "provision", &[])?;
 
     let mut results =
@@ -84,6 +84,7 @@ pub(super) fn run(
             setup.client(cores, "first", &["--number", &(numbered / 2).to_string()])?;
             first_signature_ms.push(start.elapsed().as_secs_f64() * 1000.0);
         }
+        cores.move_to_server(engine.pid())?;
         let replica = setup.replica(0)?;
         let resident_kib = resident_kib(replica)?;
         setup.client(cores, "touch", &["--keys", &numbered.to_string()])?;

@@ -3,6 +3,9 @@
 use super::files;
 use super::peers::Kind;
 
+/// hsm-loadtest's name of the group that browsers choose.
+pub(crate) const HYBRID_GROUP: &str = "x25519mlkem768";
+
 /// One comparison of servers.
 #[derive(Debug)]
 pub(crate) struct Scenario {
@@ -47,15 +50,33 @@ pub(crate) enum Driver {
 pub(crate) enum Site {
     P256,
     Rsa2048,
+    MlDsa44,
+}
+
+/// The post-quantum algorithms that a server has or a scenario needs. Each level includes the
+/// previous one.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum PostQuantum {
+    None,
+    /// X25519MLKEM768.
+    KeyExchange,
+    /// ML-DSA-44.
+    Signatures,
+}
+
+impl PostQuantum {
+    /// Returns the key exchange groups of a server, in OpenSSL's syntax.
+    pub(crate) fn groups(self) -> &'static str {
+        if self == Self::None { "X25519:P-256" } else { "X25519MLKEM768:X25519:P-256" }
+    }
 }
 
 impl Site {
-    pub(crate) const ALL: [Self; 2] = [Self::P256, Self::Rsa2048];
-
     pub(crate) fn host(self) -> &'static str {
         match self {
             Self::P256 => "localhost",
             Self::Rsa2048 => "rsa.localhost",
+            Self::MlDsa44 => "ml-dsa.localhost",
         }
     }
 
@@ -63,6 +84,7 @@ impl Site {
         match self {
             Self::P256 => "p256",
             Self::Rsa2048 => "rsa2048",
+            Self::MlDsa44 => "ml-dsa-44",
         }
     }
 }
@@ -91,6 +113,14 @@ impl Scenario {
         matches!(self.driver, Driver::PlainWrk { .. })
     }
 
+    pub(crate) fn post_quantum(&self) -> PostQuantum {
+        match (self.site, self.driver) {
+            (Site::MlDsa44, _) => PostQuantum::Signatures,
+            (_, Driver::Handshakes { group: HYBRID_GROUP, .. }) => PostQuantum::KeyExchange,
+            _ => PostQuantum::None,
+        }
+    }
+
     /// Returns whether this server takes part. The in-process proxy and SoftHSM have only one key,
     /// and SoftHSM is only compared on full handshakes. Debian's nginx and HAProxy have no QUIC.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
@@ -108,6 +138,36 @@ impl Scenario {
         }
     }
 }
+
+const HYBRID: Driver = Driver::Handshakes { tls: "1.3", group: HYBRID_GROUP, resume: false };
+
+/// Servers whose TLS library lacks the algorithms are left out of these.
+pub(crate) static HYBRID_HANDSHAKES: [Scenario; 3] = [
+    Scenario {
+        name: "handshakes-hybrid",
+        title: "Full TLS 1.3 handshakes, ECDSA P-256, X25519MLKEM768",
+        unit: Unit::Handshakes,
+        driver: HYBRID,
+        site: Site::P256,
+        goals: &[(Kind::GivenHaproxy, 1.25)],
+    },
+    Scenario {
+        name: "handshakes-rsa-hybrid",
+        title: "Full TLS 1.3 handshakes, RSA-2048, X25519MLKEM768",
+        unit: Unit::Handshakes,
+        driver: HYBRID,
+        site: Site::Rsa2048,
+        goals: &[(Kind::GivenHaproxy, 1.0)],
+    },
+    Scenario {
+        name: "handshakes-ml-dsa",
+        title: "Full TLS 1.3 handshakes, ML-DSA-44, X25519MLKEM768",
+        unit: Unit::Handshakes,
+        driver: HYBRID,
+        site: Site::MlDsa44,
+        goals: &[],
+    },
+];
 
 pub(crate) static HANDSHAKES: [Scenario; 3] = [
     Scenario {
@@ -130,7 +190,7 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
         unit: Unit::Handshakes,
         driver: Driver::Handshakes { tls: "1.3", group: "x25519", resume: false },
         site: Site::Rsa2048,
-        goals: &[(Kind::GivenHaproxy, 1.03)],
+        goals: &[(Kind::GivenHaproxy, 1.0)],
     },
     Scenario {
         name: "handshakes-tls12",

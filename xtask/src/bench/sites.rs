@@ -150,7 +150,7 @@ pub(super) fn run(
     let scratch = memory_directory()?;
     let setup = SitesSetup::prepare(scratch.path(), programs, cores, bench.cluster)?;
     let mut engine = setup.engine.start(cores)?;
-    setup.engine.await_ready(&mut engine)?;
+    setup.engine.await_ready(&mut engine, cores)?;
     setup.engine.client(cores, "provision", &[])?;
     drop(engine);
 
@@ -215,7 +215,7 @@ impl<'a> SitesSetup<'a> {
     /// Creates the keys and certificates of the sites `from..to`.
     fn create_sites(&self, from: u64, to: u64) -> Result<(), Error> {
         let mut engine = self.engine.start(self.cores)?;
-        self.engine.await_ready(&mut engine)?;
+        self.engine.await_ready(&mut engine, self.cores)?;
         let path = |name: &str| self.scratch.join(name).display().to_string();
         let from = from.to_string();
         let to = to.to_string();
@@ -283,7 +283,9 @@ impl<'a> SitesSetup<'a> {
             }
             servers.check()?;
         }
-        Ok((servers, round(start_time.elapsed().as_secs_f64() * 1000.0, 1)))
+        let start_ms = round(start_time.elapsed().as_secs_f64() * 1000.0, 1);
+        self.cores.move_to_server(servers.engine.pid())?;
+        Ok((servers, start_ms))
     }
 
     fn latency(

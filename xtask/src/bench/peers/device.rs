@@ -37,7 +37,7 @@ pub(super) fn start(
     let directory = create_directory(settings, "ours")?;
     let cluster = Cluster::from_settings(settings);
     let mut programs = vec![cluster.start_without_keys(settings, "[[device]]\nname = \"main\"\n")?];
-    cluster.import(settings, Site::Rsa2048, "tls-server")?;
+    cluster.import(&settings.certificates.rsa2048, "tls-server")?;
     for (index, token) in tokens.iter().enumerate() {
         let home = create_directory(settings, &format!("link-{index}"))?;
         let mut sockets = directory.join("run");

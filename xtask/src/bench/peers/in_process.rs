@@ -7,7 +7,7 @@ use hsm_hosts::address;
 
 use super::{Kind, Peer, Program, Settings, create_directory, ours, write};
 use crate::bench::cores::version_of;
-use crate::bench::scenario::Site;
+use crate::bench::scenario::PostQuantum;
 use crate::error::Error;
 
 pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
@@ -20,7 +20,7 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
         admin = address::reserve()?,
         log = directory.join("access.log"),
     );
-    text.push_str(&ours::site_tables(settings, &[Site::P256]));
+    text.push_str(&ours::site_tables(settings, [&settings.certificates.p256].into_iter()));
     write(&config, &text)?;
     let program = settings.programs.join("hsm-bench-inprocess");
     let version = version_of(&program, "--version");
@@ -28,5 +28,7 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     command.arg("--config").arg(&config).arg("--key").arg(&settings.certificates.p256.key);
     let proxy = Program::start("hsm-bench-inprocess", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
-    Peer { kind: Kind::InProcess, version, programs: vec![proxy], address, ca }.wait_until_ready()
+    let post_quantum = PostQuantum::KeyExchange;
+    Peer { kind: Kind::InProcess, version, programs: vec![proxy], address, ca, post_quantum }
+        .wait_until_ready()
 }

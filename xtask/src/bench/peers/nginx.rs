@@ -7,9 +7,12 @@ use std::process::Command;
 use hsm_hosts::address;
 
 use super::token::Token;
-use super::{Kind, Peer, Program, Service, Settings, create_directory, write};
+use super::{
+    Kind, Peer, Program, Service, Settings, configure_post_quantum, create_directory, write,
+};
+use crate::bench::certificates::Certificate;
 use crate::bench::cores::version_with_library;
-use crate::bench::scenario::Site;
+use crate::bench::scenario::{PostQuantum, Site};
 use crate::error::Error;
 use crate::tools::NGINX_STREAM_MODULE;
 
@@ -44,37 +47,50 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Token(_, token) => token.variables().map(|name| format!("env {name}; ")).collect(),
     };
     let connections = if settings.many_idle_connections { 19_000 } else { 4096 };
-    let (module, block) = match settings.service {
-        Service::Stream { buffer_len } => (
-            format!("load_module {NGINX_STREAM_MODULE};"),
-            stream_block(settings, &keys, address, buffer_len),
-        ),
-        _ => (String::new(), http_block(settings, &keys, address)),
+    let command = || {
+        let mut command = Command::new(program);
+        command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
+        if let Keys::Token(_, token) = &keys {
+            token.set_environment(&mut command);
+        }
+        command
     };
-    let text = format!(
-        "{module} daemon off; worker_processes {workers}; {user} {environment} pid nginx.pid; \
-         error_log stderr error;\n\
-         events {{ worker_connections {connections}; }}\n{block}",
-        workers = settings.nginx_workers,
-    );
-    write(&config, &text)?;
-    let mut command = Command::new(program);
-    command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
-    if let Keys::Token(_, token) = &keys {
-        token.set_environment(&mut command);
-    }
+    let post_quantum = configure_post_quantum(settings, |support| {
+        let (module, block) = match settings.service {
+            Service::Stream { buffer_len } => (
+                format!("load_module {NGINX_STREAM_MODULE};"),
+                stream_block(settings, &keys, address, buffer_len),
+            ),
+            _ => (String::new(), http_block(settings, &keys, address, support)),
+        };
+        let text = format!(
+            "{module} daemon off; worker_processes {workers}; {user} {environment} \
+             pid nginx.pid; error_log stderr error;\n\
+             events {{ worker_connections {connections}; }}\n{block}",
+            workers = settings.nginx_workers,
+        );
+        write(&config, &text)?;
+        let mut check = command();
+        check.arg("-t");
+        Ok(check)
+    })?;
     let version = version_with_library(program, "-V");
-    let nginx = Program::start("nginx", command, settings, &directory.join("log"))?;
+    let nginx = Program::start("nginx", command(), settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
     let engines = match keys {
         Keys::Token(_, token) => token.engines,
         Keys::Files => None,
     };
     let programs = [nginx].into_iter().chain(engines).collect();
-    Peer { kind, version, programs, address, ca }.wait_until_ready()
+    Peer { kind, version, programs, address, ca, post_quantum }.wait_until_ready()
 }
 
-fn http_block(settings: &Settings<'_>, keys: &Keys, address: SocketAddr) -> String {
+fn http_block(
+    settings: &Settings<'_>,
+    keys: &Keys,
+    address: SocketAddr,
+    support: PostQuantum,
+) -> String {
     let keepalive = if settings.many_idle_connections { "keepalive_timeout 1h;" } else { "" };
     let mut text = format!(
         "http {{\n  access_log access.log combined; {keepalive}\n\
@@ -89,12 +105,13 @@ fn http_block(settings: &Settings<'_>, keys: &Keys, address: SocketAddr) -> Stri
         None => PROXY_LOCATION.to_owned(),
     };
     let protocols = if settings.service == Service::PlainHttp { "" } else { "ssl http2" };
-    for site in keys.sites() {
+    let certificates = settings.certificates.usable_with(support);
+    for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
         text.push_str(&format!(
             "server {{\n  listen {address} {protocols};\n  server_name {host};\n{tls}\
              location / {{\n{location}  }}\n}}\n",
-            host = site.host(),
-            tls = tls_directives(settings, keys, *site),
+            host = certificate.site.host(),
+            tls = tls_directives(keys, certificate, support),
         ));
     }
     text + "}\n"
@@ -111,30 +128,27 @@ fn stream_block(
          $bytes_received $session_time';\n  access_log access.log basic;\n\
          server {{\n  listen {address} ssl;\n{tls}  proxy_pass {upstream};\n\
          proxy_buffer_size {buffer_len};\n}}\n}}\n",
-        tls = tls_directives(settings, keys, Site::P256),
+        tls = tls_directives(keys, &settings.certificates.p256, PostQuantum::None),
         upstream = settings.upstream.address(),
     )
 }
 
-fn tls_directives(settings: &Settings<'_>, keys: &Keys, site: Site) -> String {
-    let certificate = settings.certificates.for_site(site);
+fn tls_directives(keys: &Keys, certificate: &Certificate, support: PostQuantum) -> String {
     format!(
         "ssl_certificate {chain};\n  ssl_certificate_key {key};\n\
-         ssl_protocols TLSv1.2 TLSv1.3;\n  ssl_ecdh_curve X25519:prime256v1;\n\
+         ssl_protocols TLSv1.2 TLSv1.3;\n  ssl_ecdh_curve {groups};\n\
          ssl_ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256;\n\
          ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;\n\
          ssl_conf_command NumTickets 1;\n",
+        groups = support.groups(),
         chain = certificate.chain.display(),
         key = keys.key(&certificate.key),
     )
 }
 
 impl Keys {
-    fn sites(&self) -> &'static [Site] {
-        match self {
-            Self::Files => &Site::ALL,
-            Self::Token(..) => &[Site::P256],
-        }
+    fn has(&self, site: Site) -> bool {
+        matches!(self, Self::Files) || site == Site::P256
     }
 
     fn key(&self, file: &Path) -> String {

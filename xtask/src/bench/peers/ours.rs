@@ -9,6 +9,7 @@ use hsm_hosts::engines::{EngineDirectory, User};
 use rustix::process::Pid;
 
 use super::{Kind, Peer, Program, Service, Settings, create_directory, write};
+use crate::bench::certificates::Certificate;
 use crate::bench::cores::version_of;
 use crate::bench::engine_process::PASSWORD;
 use crate::bench::scenario::Site;
@@ -45,8 +46,10 @@ pub(super) fn start_proxy(
     write(&directory.join(ADMIN_ADDRESS_FILE), &admin.to_string())?;
     let host = Site::P256.host();
     let upstream = settings.upstream.address();
+    let post_quantum = settings.certificates.post_quantum();
+    let certificates = settings.certificates.usable_with(post_quantum);
     let (listen, tables) = match settings.service {
-        Service::Https => (format!("listen = ['{address}']"), site_tables(settings, &Site::ALL)),
+        Service::Https => (format!("listen = ['{address}']"), site_tables(settings, certificates)),
         Service::PlainHttp => (
             format!("listen = []\nplain-listen = ['{address}']"),
             format!("[[site]]\nhost = '{host}'\nplain = 'serve'\nto = 'http://{upstream}'\n"),
@@ -90,7 +93,7 @@ pub(super) fn start_proxy(
     let proxy = Program::start("hsm-proxy", command, settings, &directory.join("proxy.log"))?;
     let ca = settings.certificates.ca.clone();
     programs.insert(0, proxy);
-    Peer { kind: Kind::Ours, version, programs, address, ca }.wait_until_ready()
+    Peer { kind: Kind::Ours, version, programs, address, ca, post_quantum }.wait_until_ready()
 }
 
 /// Number of replicas: two, or one if instructions are counted, because hedged requests and the
@@ -115,18 +118,20 @@ fn program_command(settings: &Settings<'_>, program: &Path, out_file: &Path) -> 
 }
 
 /// Returns the `[[site]]` tables of the proxy's configuration.
-pub(super) fn site_tables(settings: &Settings<'_>, sites: &[Site]) -> String {
+pub(super) fn site_tables<'a>(
+    settings: &Settings<'_>,
+    certificates: impl Iterator<Item = &'a Certificate>,
+) -> String {
     let to = match settings.files {
         Some(root) => format!("files:{}", root.display()),
         None => format!("http://{}", settings.upstream.address()),
     };
-    sites
-        .iter()
-        .map(|site| {
+    certificates
+        .map(|certificate| {
             format!(
                 "[[site]]\nhost = \"{host}\"\ncert = {chain:?}\nto = {to:?}\n",
-                host = site.host(),
-                chain = settings.certificates.for_site(*site).chain,
+                host = certificate.site.host(),
+                chain = certificate.chain,
             )
         })
         .collect()
@@ -146,7 +151,9 @@ impl Cluster {
     /// Starts its engines, and imports the keys of the certificates with this usage.
     pub(super) fn start(&self, settings: &Settings<'_>, usage: &str) -> Result<Program, Error> {
         let engines = self.start_without_keys(settings, "")?;
-        Site::ALL.into_iter().try_for_each(|site| self.import(settings, site, usage))?;
+        for certificate in settings.certificates.usable_with(settings.certificates.post_quantum()) {
+            self.import(certificate, usage)?;
+        }
         Ok(engines)
     }
 
@@ -160,6 +167,9 @@ impl Cluster {
         engines::await_ready(&self.directory, &mut engines.server, replica_count(settings))?;
         let password = self.password().display().to_string();
         engines::initialize(&self.directory, &self.programs, &password)?;
+        if !settings.on_all_cores {
+            settings.cores.move_to_server(engines.server.pid())?;
+        }
         Ok(engines)
     }
 
@@ -210,7 +220,13 @@ impl Cluster {
         let log = directory.path("engine.log");
         if !under_valgrind {
             command.args(["run", "--config"]).arg(directory.config());
-            return Program::start("hsm-engine", command, settings, &log);
+            let start = || Server::start(command, &log);
+            let server = if settings.on_all_cores {
+                start()?
+            } else {
+                settings.cores.pinned_to_both_cores(start)?
+            };
+            return Ok(Program { name: "hsm-engine", server });
         }
         // A supervisor can't be used here: its executable would be valgrind, so it would spawn
         // valgrind instead of a replica.
@@ -223,16 +239,9 @@ impl Cluster {
     }
 
     /// Imports the key of a site's certificate.
-    pub(super) fn import(
-        &self,
-        settings: &Settings<'_>,
-        site: Site,
-        usage: &str,
-    ) -> Result<(), Error> {
-        let key = settings.certificates.for_site(site).key.display().to_string();
-        self.as_user(
-            "web",
-            &["key", "import", "--label", site.label(), "--usage", usage, "--file", &key],
-        )
+    pub(super) fn import(&self, certificate: &Certificate, usage: &str) -> Result<(), Error> {
+        let key = certificate.key.display().to_string();
+        let label = certificate.site.label();
+        self.as_user("web", &["key", "import", "--label", label, "--usage", usage, "--file", &key])
     }
 }

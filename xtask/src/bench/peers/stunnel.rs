@@ -8,6 +8,7 @@ use hsm_hosts::tool::find;
 
 use super::{Kind, Peer, Program, Settings, create_directory, write};
 use crate::bench::cores::stunnel_version;
+use crate::bench::scenario::PostQuantum;
 use crate::error::Error;
 
 pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
@@ -28,5 +29,7 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     let version = stunnel_version(&program);
     let stunnel = Program::start("stunnel", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
-    Peer { kind: Kind::Stunnel, version, programs: vec![stunnel], address, ca }.wait_until_ready()
+    let post_quantum = PostQuantum::None;
+    Peer { kind: Kind::Stunnel, version, programs: vec![stunnel], address, ca, post_quantum }
+        .wait_until_ready()
 }

@@ -9,7 +9,7 @@ use rustix::process::Pid;
 
 use super::ours::Cluster;
 use super::{BenchToken, Program, Settings, create_directory, write};
-use crate::bench::scenario::Site;
+use crate::bench::scenario::PostQuantum;
 use crate::error::Error;
 use crate::process::output_of;
 
@@ -90,10 +90,11 @@ impl Token {
             output_of(command)
         };
         util(&["--init-token", "--free", "--label", "bench", "--so-pin", PIN, "--pin", PIN])?;
-        for (site, id) in Site::ALL.into_iter().zip(["01", "02"]) {
-            let key = settings.certificates.for_site(site).key.display().to_string();
+        let certificates = settings.certificates.usable_with(PostQuantum::None);
+        for (certificate, id) in certificates.zip(["01", "02"]) {
+            let key = certificate.key.display().to_string();
             let import = ["--import", &key, "--token", "bench", "--pin", PIN];
-            util(&[&import[..], &["--label", site.label(), "--id", id]].concat())?;
+            util(&[&import[..], &["--label", certificate.site.label(), "--id", id]].concat())?;
         }
         let environment = vec![("SOFTHSM2_CONF".to_owned(), config)];
         let mut token = Self { library, environment, label: "bench", pin: PIN, engines: None };

@@ -31,7 +31,7 @@ impl Searches {
         let scratch = memory_directory()?;
         let setup = EngineSetup::prepare(scratch.path(), programs, "")?;
         let mut engine = setup.start(cores)?;
-        setup.await_ready(&mut engine)?;
+        setup.await_ready(&mut engine, cores)?;
         setup.client(cores, "provision", &[])?;
         let numbered = (keys - PROVISIONED_KEYS).to_string();
         setup.client(cores, "fill", &["--from", "0", "--to", &numbered])?;
