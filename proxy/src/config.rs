@@ -15,6 +15,7 @@ mod headers;
 mod host;
 mod host_header;
 mod hsm;
+mod http_settings;
 mod limits;
 mod log;
 mod network;
@@ -22,6 +23,7 @@ mod passthrough;
 mod plain;
 mod proxy;
 mod rate;
+mod rate_limit;
 mod redirect;
 mod route;
 mod site;
@@ -62,7 +64,7 @@ pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
 pub use error::ConfigError;
 pub use headers::{AddedField, Hsts, InvalidField, RemovedField};
 pub use host::{HostPattern, InvalidHost};
-pub use host_header::HostHeader;
+pub use host_header::{HostHeader, HostTemplate};
 pub use hsm::HsmSettings;
 pub use limits::Limits;
 pub use log::{LogFormat, LogSettings};
@@ -72,11 +74,13 @@ pub use plain::Plain;
 pub(crate) use proxy::ListenerKind;
 pub use proxy::{ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
+pub use rate_limit::RateLimit;
 pub use redirect::Redirect;
 pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch, Pattern};
 pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
 pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
+use site_defaults::Defaults;
 pub use site_defaults::SiteDefaults;
 pub use static_files::Fallback;
 pub use stream::{StreamOptions, StreamProtocol, StreamSettings};
@@ -160,7 +164,9 @@ impl Config {
         let mut config: Self =
             toml::from_str(text).map_err(|error| ConfigError::syntax(text, &error))?;
         config.acme.normalize();
-        config.site_defaults.apply(&mut config.sites, text);
+        if let Some(defaults) = Defaults::find(text) {
+            defaults.apply(&mut config.sites, text);
+        }
         for site in &mut config.sites {
             site.is_default =
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
@@ -335,6 +341,7 @@ impl Config {
         upstream::validate(self)?;
         stream::validate(self)?;
         access::validate(self)?;
+        rate_limit::validate(self)?;
         acme::validate(self)?;
         limits::validate(self)?;
         passthrough::validate(self)

@@ -85,16 +85,20 @@ pub(super) fn non_ascii_warning(subject: &str, text: &str) -> Option<String> {
     ))
 }
 
-/// Merges a route's header rules into those of its site. The site no longer adds a header that the
-/// route adds or removes.
-pub(super) fn merge(
-    (site_added, site_removed): (&mut Vec<AddedField>, &mut Vec<RemovedField>),
-    (added, removed): (&[AddedField], &[RemovedField]),
+/// Returns the names of the headers that are added or removed.
+pub(super) fn names<'a>(
+    added: &'a [AddedField],
+    removed: &'a [RemovedField],
+) -> impl Iterator<Item = &'a HeaderName> + Clone {
+    added.iter().map(|field| &field.name).chain(removed.iter().map(|field| &field.0))
+}
+
+/// Drops the inherited headers that have one of `names`.
+pub(super) fn cancel<'a>(
+    inherited: &mut Vec<AddedField>,
+    names: &(impl Iterator<Item = &'a HeaderName> + Clone),
 ) {
-    let names = added.iter().map(|field| &field.name).chain(removed.iter().map(|field| &field.0));
-    site_added.retain(|field| !names.clone().any(|name| *name == field.name));
-    site_added.extend_from_slice(added);
-    site_removed.extend_from_slice(removed);
+    inherited.retain(|field| !names.clone().any(|name| *name == field.name));
 }
 
 impl FromStr for AddedField {

@@ -1,15 +1,25 @@
-//! The `host-header` key of an upstream.
+//! The `host-header` key of upstreams, sites and routes.
 
 use http::HeaderValue;
 use http::uri::Authority;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+use super::{Destination, Fallback, Part, SiteSettings, Template, UpstreamAddress};
+
+/// The value that stands for the host of a request's destination, as in nginx.
+const PROXY_HOST: &str = "$proxy_host";
+
 /// The `Host` header sent to the upstream instead of the client's: a name or an IP address, with an
 /// optional port.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct HostHeader(pub(crate) HeaderValue);
+
+/// The `host-header` of a site or route: a host that may contain variables, or `$proxy_host`.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub struct HostTemplate(Template);
 
 impl HostHeader {
     /// The value as text.
@@ -18,7 +28,7 @@ impl HostHeader {
         self.0.to_str().unwrap_or_default()
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let authority: Authority = text.parse().ok()?;
         let is_plain =
             text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte));
@@ -38,6 +48,42 @@ impl<'de> Deserialize<'de> for HostHeader {
                  \"app.internal\" or \"app.internal:8080\""
             ))
         })
+    }
+}
+
+impl HostTemplate {
+    /// Returns the value for the destination of `settings`, unless that forwards no requests.
+    pub(crate) fn resolve(&self, settings: &SiteSettings) -> Option<Template> {
+        if self.0.as_str() != PROXY_HOST {
+            return Some(self.0.clone());
+        }
+        let fallback = settings.fallback.as_ref().and_then(Fallback::upstream);
+        Some(Template::new(match fallback.unwrap_or(&settings.to) {
+            Destination::Server(url) => match url.address() {
+                UpstreamAddress::Tcp { authority, .. } => authority.as_str(),
+                UpstreamAddress::Unix(_) => "localhost",
+            },
+            Destination::Upstream(name) => name.as_str(),
+            _ => return None,
+        }))
+    }
+}
+
+impl<'de> Deserialize<'de> for HostTemplate {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let template = Template::deserialize(deserializer)?;
+        // A digit is valid in both the name and the port.
+        let parts = template.parts().iter();
+        let example: String =
+            parts.map(|part| if let Part::Text(text) = part { &**text } else { "1" }).collect();
+        if template.as_str() == PROXY_HOST || HostHeader::parse(&example).is_some() {
+            return Ok(Self(template));
+        }
+        Err(serde::de::Error::custom(format_args!(
+            "{:?} is not a valid host: write a name like \"app.internal:8080\" or \"$host:443\", \
+             or \"{PROXY_HOST}\" for the host in `to`",
+            template.as_str()
+        )))
     }
 }
 

@@ -4,8 +4,6 @@ mod conditions;
 mod path;
 
 use std::collections::{HashMap, HashSet};
-use std::path::PathBuf;
-use std::time::Duration;
 
 use http::header::STRICT_TRANSPORT_SECURITY;
 use schemars::JsonSchema;
@@ -16,19 +14,11 @@ pub(crate) use path::PathMatch;
 pub use path::{InvalidRoutePath, RoutePath};
 
 use super::Config;
-use super::access::{self, AuthService, CopiedHeader, Realm};
-use super::coding::Coding;
 use super::destination::Destination;
-use super::headers::{self, AddedField, Hsts, RemovedField};
+use super::headers;
 use super::host::HostPattern;
-use super::network::Network;
-use super::plain::Plain;
-use super::rate::Rate;
-use super::site::{self, SiteSettings};
-use super::static_files::{self, Fallback};
-use super::template::Template;
-use super::units;
-use super::upgrade::UpgradeProtocol;
+use super::http_settings::prelude::*;
+use super::site::SiteSettings;
 use super::violation::Violation;
 
 /// A `[[route]]` that only sends a path prefix of a site to a separate destination. Any other route
@@ -50,6 +40,8 @@ pub struct RouteSettings {
     pub rewrite: Option<RoutePath>,
 }
 
+http_settings! {
+override_struct,
 /// `[[route]]`: the destination and settings for some requests of a site. Keys that it does not set
 /// are inherited from the site.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -86,103 +78,12 @@ pub struct RouteRule {
     pub(crate) match_headers: Vec<HeaderCondition>,
     /// Where these requests go. Defaults to the site's `to`.
     pub(crate) to: Option<Destination>,
-    /// Whether requests without TLS are redirected to HTTPS or served.
-    pub(super) plain: Option<Plain>,
-    /// The body of a `respond:` destination. It may contain variables.
-    body: Option<Template>,
-    /// The files that a `files:` destination serves for a directory, in order of preference.
-    #[serde(default, deserialize_with = "static_files::optional_index")]
-    index: Option<Vec<String>>,
-    /// The answer if a file does not exist: a page below the root, like "/index.html", a server, or
-    /// the name of an `[[upstream]]`.
-    pub(super) fallback: Option<Fallback>,
-    /// Whether to serve `FILE.br`, `FILE.zst` or `FILE.gz` to clients that accept them.
-    precompressed: Option<bool>,
-    /// Whether to serve names that start with a dot. `.well-known` is always served.
-    dotfiles: Option<bool>,
-    /// Whether to receive a request's whole body before the upstream is contacted.
-    pub(super) buffer_requests: Option<bool>,
-    /// Whether to read responses ahead of slow clients, to free the upstream.
-    pub(super) buffer_responses: Option<bool>,
     /// Whether to remove `path` from the upstream request.
     #[serde(default)]
     strip_prefix: bool,
     /// The replacement for `path` in the upstream request.
     rewrite: Option<RoutePath>,
-    /// Networks whose clients are admitted. If it is set, all other clients get 403.
-    #[serde(default, deserialize_with = "access::networks")]
-    allow: Option<Vec<Network>>,
-    /// Networks whose clients get 403. The most specific network of `allow` and `deny` decides.
-    #[serde(default, deserialize_with = "access::networks")]
-    deny: Option<Vec<Network>>,
-    /// An htpasswd file with the users who are admitted, or "off".
-    #[serde(default, deserialize_with = "access::override_or_off")]
-    #[schemars(with = "Option<String>")]
-    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
-    pub(super) basic_auth: Option<Option<PathBuf>>,
-    /// The name that the password prompt shows. Defaults to "Restricted".
-    basic_auth_realm: Option<Realm>,
-    /// The URL of a service that is asked about each request, or "off".
-    #[serde(default, deserialize_with = "access::override_or_off")]
-    #[schemars(with = "Option<String>")]
-    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
-    pub(super) forward_auth: Option<Option<AuthService>>,
-    /// Headers that are copied from the service's response to the request. Clients can't set them.
-    pub(crate) forward_auth_headers: Option<Vec<CopiedHeader>>,
-    /// Where clients are sent if the service answers 401, or "off". It may contain variables.
-    #[serde(default, deserialize_with = "access::override_or_off")]
-    #[schemars(with = "Option<String>")]
-    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
-    forward_auth_redirect: Option<Option<Template>>,
-    /// Maximum request rate of all clients combined, like "5/s". The site's limit also applies.
-    pub(crate) max_requests: Option<Rate>,
-    /// Maximum request body size in bytes.
-    #[serde(default, with = "units::optional_size")]
-    #[schemars(with = "Option<units::Size>")]
-    body_bytes: Option<usize>,
-    /// How long a request or response body may make no progress.
-    #[serde(default, deserialize_with = "site::timeout")]
-    #[schemars(with = "Option<units::Duration>")]
-    stall: Option<Duration>,
-    /// Time from the end of a request to the upstream's response head.
-    #[serde(default, deserialize_with = "site::timeout")]
-    #[schemars(with = "Option<units::Duration>")]
-    upstream_response: Option<Duration>,
-    /// Idle timeout of WebSockets and other upgraded connections.
-    #[serde(default, deserialize_with = "site::timeout")]
-    #[schemars(with = "Option<units::Duration>")]
-    tunnel_idle: Option<Duration>,
-    /// The value of `Strict-Transport-Security` on every response, or "off".
-    #[serde(default, deserialize_with = "hsts")]
-    #[schemars(with = "Option<String>")]
-    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
-    hsts: Option<Option<Hsts>>,
-    /// Headers added to every response, as "Name: value", besides the site's.
-    #[serde(default)]
-    add_headers: Vec<AddedField>,
-    /// Headers removed from every response, including those that the site adds.
-    #[serde(default)]
-    remove_headers: Vec<RemovedField>,
-    /// Headers added to every upstream request, as "Name: value", besides the site's.
-    #[serde(default)]
-    pub(super) add_request_headers: Vec<AddedField>,
-    /// Headers removed from every upstream request, including those that the site adds.
-    #[serde(default)]
-    remove_request_headers: Vec<RemovedField>,
-    /// Whether to rewrite references to the upstream's address in response headers.
-    rewrite_location: Option<bool>,
-    /// Whether to rewrite WebDAV's `Destination` header to the upstream's scheme.
-    rewrite_destination: Option<bool>,
-    /// Directory with pages like `502.html` for errors of this proxy.
-    pub(crate) error_pages: Option<PathBuf>,
-    /// Protocols that clients may switch to besides WebSockets.
-    upgrades: Option<Vec<UpgradeProtocol>>,
-    /// Content codings for responses, in order of preference. If empty, compression is disabled.
-    compress: Option<Vec<Coding>>,
-    /// Minimum size of a response to compress, in bytes.
-    #[serde(default, with = "units::optional_size")]
-    #[schemars(with = "Option<units::Size>")]
-    compress_min_size: Option<usize>,
+}
 }
 
 impl RouteRule {
@@ -232,45 +133,20 @@ impl RouteRule {
             settings.body = None;
             settings.fallback = None;
         }
-        // For keys that are optional for a site, too.
-        macro_rules! override_optional {
-            ($($key:ident),*) => {$(
-                if self.$key.is_some() {
-                    settings.$key.clone_from(&self.$key);
-                }
-            )*};
+        if self.sets_addresses() {
+            settings.allow = None;
+            settings.deny = None;
         }
-        macro_rules! override_value {
-            ($($key:ident),*) => {$(
-                if let Some(value) = &self.$key {
-                    settings.$key.clone_from(value);
-                }
-            )*};
-        }
-        override_optional!(body, body_bytes, stall, upstream_response, tunnel_idle, error_pages);
-        let added = self.add_headers.iter().map(|header| &header.name);
-        let mut changed = added.chain(self.remove_headers.iter().map(|header| &header.0));
-        if changed.any(|name| name == STRICT_TRANSPORT_SECURITY) {
+        let replaced = headers::names(&self.add_headers, &self.remove_headers);
+        let changed = replaced.clone().chain(headers::names(&self.append_headers, &[]));
+        if changed.clone().any(|name| name == STRICT_TRANSPORT_SECURITY) {
             settings.hsts = None;
         }
-        override_value!(hsts, rewrite_location, rewrite_destination, upgrades);
-        override_value!(compress, compress_min_size, plain);
-        override_optional!(fallback);
-        override_value!(index, precompressed, dotfiles, buffer_requests, buffer_responses);
-        override_optional!(basic_auth_realm);
-        override_value!(basic_auth, forward_auth, forward_auth_headers, forward_auth_redirect);
-        if self.sets_addresses() {
-            settings.allow.clone_from(&self.allow);
-            settings.deny.clone_from(&self.deny);
-        }
-        headers::merge(
-            (&mut settings.add_headers, &mut settings.remove_headers),
-            (&self.add_headers, &self.remove_headers),
-        );
-        headers::merge(
-            (&mut settings.add_request_headers, &mut settings.remove_request_headers),
-            (&self.add_request_headers, &self.remove_request_headers),
-        );
+        headers::cancel(&mut settings.add_headers, &replaced);
+        headers::cancel(&mut settings.append_headers, &changed);
+        let replaced = headers::names(&self.add_request_headers, &self.remove_request_headers);
+        headers::cancel(&mut settings.add_request_headers, &replaced);
+        self.override_keys(&mut settings, |_| false);
         settings
     }
 
@@ -393,11 +269,6 @@ fn non_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
         return Err(serde::de::Error::custom("list at least one value, or leave the key out"));
     }
     Ok(items)
-}
-
-#[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
-fn hsts<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Option<Hsts>>, D::Error> {
-    site::hsts(source).map(Some)
 }
 
 #[cfg(test)]

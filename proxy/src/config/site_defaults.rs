@@ -1,23 +1,29 @@
 //! The `[site-defaults]` table.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
 
-use super::coding::Coding;
-use super::headers::{AddedField, Hsts, RemovedField};
-use super::site::{self, SiteSettings};
-use super::units;
+use super::http_settings::prelude::*;
+use super::{Destination, SiteSettings, headers};
 
-/// `[site-defaults]`: the defaults of each `[[site]]`.
-#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
-#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+http_settings! {
+    override_struct,
+    /// `[site-defaults]`: the defaults of each `[[site]]`.
+    #[derive(Clone, Deserialize, JsonSchema)]
+    #[serde(rename_all = "kebab-case", deny_unknown_fields)]
+    #[schemars(rename = "SiteDefaults")]
+    pub(super) struct Defaults {}
+}
+
+/// Some keys of `[site-defaults]`. The others are visible only in the sites, because this struct
+/// can't gain fields.
+#[derive(Debug, Clone, Default, JsonSchema)]
+#[schemars(inline, with = "Defaults")]
 pub struct SiteDefaults {
     /// The value of `Strict-Transport-Security` on every response.
-    #[serde(deserialize_with = "site::hsts")]
     pub hsts: Option<Hsts>,
     /// Headers added to every response. A site's own headers are also added, and override those of
     /// the same name.
@@ -36,72 +42,75 @@ pub struct SiteDefaults {
     /// Content codings for responses, in order of preference.
     pub compress: Option<Vec<Coding>>,
     /// Minimum size of a response to compress, in bytes.
-    #[serde(with = "units::optional_size")]
-    #[schemars(with = "Option<units::Size>")]
     pub compress_min_size: Option<usize>,
 }
 
-impl SiteDefaults {
-    /// Applies the defaults to keys that a site does not set. `text` is the configuration's source.
-    pub(super) fn apply(&self, sites: &mut [SiteSettings], text: &str) {
-        if !text.contains("site-defaults") {
-            return;
+impl Defaults {
+    /// Returns the defaults in the source of a configuration that has been parsed once already.
+    pub(super) fn find(text: &str) -> Option<Self> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        struct File {
+            site_defaults: Defaults,
         }
+        let text = Some(text).filter(|text| text.contains("site-defaults"))?;
+        toml::from_str::<File>(text).ok().map(|file| file.site_defaults)
+    }
+
+    /// Applies the defaults to the keys that a site does not set. `text` is the source of `sites`.
+    pub(super) fn apply(&self, sites: &mut [SiteSettings], text: &str) {
         // The parsed values can't distinguish an absent key from one set to its default.
-        let written = ExplicitKeys::parse(text);
-        for (index, site) in sites.iter_mut().enumerate() {
-            let is_set =
-                |key: &str| written.site.get(index).is_some_and(|keys| keys.0.contains(key));
-            add(&mut site.add_headers, &self.add_headers);
-            add(&mut site.add_request_headers, &self.add_request_headers);
-            site.remove_headers.extend(self.remove_headers.iter().cloned());
-            site.remove_request_headers.extend(self.remove_request_headers.iter().cloned());
-            if !is_set("hsts") {
-                site.hsts.clone_from(&self.hsts);
+        let written: ExplicitKeys = toml::from_str(text).unwrap_or_default();
+        for (site, keys) in sites.iter_mut().zip(written.site) {
+            let mut defaults = self.clone();
+            headers::cancel(
+                &mut defaults.append_headers,
+                &headers::names(&site.add_headers, &site.remove_headers)
+                    .chain(headers::names(&site.append_headers, &[])),
+            );
+            headers::cancel(&mut defaults.add_headers, &headers::names(&site.add_headers, &[]));
+            headers::cancel(
+                &mut defaults.add_request_headers,
+                &headers::names(&site.add_request_headers, &[]),
+            );
+            if site.allow.is_some() || site.deny.is_some() {
+                defaults.allow = None;
+                defaults.deny = None;
             }
-            if let Some(rewrite) = self.rewrite_location.filter(|_| !is_set("rewrite-location")) {
-                site.rewrite_location = rewrite;
+            if !matches!(site.to, Destination::Respond(_)) {
+                defaults.body = None;
             }
-            if !is_set("error-pages") {
-                site.error_pages.clone_from(&self.error_pages);
+            if !matches!(site.to, Destination::Files(_)) {
+                defaults.fallback = None;
             }
-            if let Some(codings) = self.compress.as_ref().filter(|_| !is_set("compress")) {
-                site.compress.clone_from(codings);
-            }
-            if let Some(size) = self.compress_min_size.filter(|_| !is_set("compress-min-size")) {
-                site.compress_min_size = size;
-            }
+            defaults.override_keys(site, |field| keys.contains_key(&field.replace('_', "-")));
         }
     }
 }
 
-/// Appends the default headers whose names the site does not set itself.
-fn add(own: &mut Vec<AddedField>, defaults: &[AddedField]) {
-    let names: Vec<_> = own.iter().map(|header| header.name.clone()).collect();
-    own.extend(defaults.iter().filter(|header| !names.contains(&header.name)).cloned());
+impl<'de> Deserialize<'de> for SiteDefaults {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        let all = Defaults::deserialize(source)?;
+        Ok(Self {
+            hsts: all.hsts.flatten(),
+            add_headers: all.add_headers,
+            remove_headers: all.remove_headers,
+            add_request_headers: all.add_request_headers,
+            remove_request_headers: all.remove_request_headers,
+            rewrite_location: all.rewrite_location,
+            error_pages: all.error_pages,
+            compress: all.compress,
+            compress_min_size: all.compress_min_size,
+        })
+    }
 }
 
 /// The keys that each site sets explicitly.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ExplicitKeys {
-    site: Vec<Keys>,
-}
-
-struct Keys(BTreeSet<String>);
-
-impl<'de> Deserialize<'de> for Keys {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let keys = std::collections::BTreeMap::<String, IgnoredAny>::deserialize(deserializer)?;
-        Ok(Self(keys.into_keys().collect()))
-    }
-}
-
-impl ExplicitKeys {
-    fn parse(text: &str) -> Self {
-        // The text has been parsed once already, so this can't fail.
-        toml::from_str(text).unwrap_or_default()
-    }
+    #[allow(clippy::zero_sized_map_values, reason = "a table has values")]
+    site: Vec<BTreeMap<String, IgnoredAny>>,
 }
 
 #[cfg(test)]
