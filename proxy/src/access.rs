@@ -6,6 +6,7 @@ mod credentials;
 mod htpasswd;
 mod password_file;
 mod queue;
+mod sha_crypt;
 
 use std::sync::Arc;
 

@@ -16,6 +16,7 @@ mod host;
 mod host_header;
 mod hsm;
 mod http_settings;
+mod include;
 mod limits;
 mod log;
 mod network;
@@ -28,6 +29,7 @@ mod redirect;
 mod route;
 mod site;
 mod site_defaults;
+mod source;
 mod static_files;
 mod stream;
 mod template;
@@ -50,8 +52,6 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::file_io;
-
 pub(crate) use access::AddressFilter;
 pub use access::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
 pub use acme::{
@@ -66,13 +66,14 @@ pub use headers::{AddedField, Hsts, InvalidField, RemovedField};
 pub use host::{HostPattern, InvalidHost};
 pub use host_header::{HostHeader, HostTemplate};
 pub use hsm::HsmSettings;
+pub use include::Include;
 pub use limits::Limits;
 pub use log::{LogFormat, LogSettings};
 pub use network::{InvalidNetwork, Network};
 pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
 pub use plain::Plain;
 pub(crate) use proxy::ListenerKind;
-pub use proxy::{ForwardedHeader, ProxySettings};
+pub use proxy::{ForwardedAddress, ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
 pub use rate_limit::RateLimit;
 pub use redirect::Redirect;
@@ -82,6 +83,7 @@ pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
 use site_defaults::Defaults;
 pub use site_defaults::SiteDefaults;
+use source::Source;
 pub use static_files::Fallback;
 pub use stream::{StreamOptions, StreamProtocol, StreamSettings};
 pub use template::Template;
@@ -104,6 +106,11 @@ use violation::Violation;
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Config {
+    /// Files with more sites, routes, upstreams, passthroughs and streams, like "sites/*.toml".
+    /// The paths are relative to this file.
+    #[serde(deserialize_with = "include::one_or_more")]
+    #[schemars(with = "host::OneOrMore")]
+    pub include: Vec<Include>,
     /// Sockets and threads.
     pub proxy: ProxySettings,
     /// The engines that hold the keys.
@@ -145,6 +152,9 @@ pub struct Config {
     /// The file that [`Config::load`] read.
     #[serde(skip)]
     pub file: Option<PathBuf>,
+    /// The included files that were not empty.
+    #[serde(skip)]
+    pub included_files: Vec<PathBuf>,
 }
 
 impl Config {
@@ -155,25 +165,43 @@ impl Config {
         format!("{:#}\n", schema.as_value())
     }
 
-    /// Parses and validates a configuration.
+    /// Parses and validates a configuration. It can't have `include`.
     ///
     /// # Errors
     ///
     /// Returns a [`ConfigError`] with the line number and a suggested fix.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        let mut config: Self =
-            toml::from_str(text).map_err(|error| ConfigError::syntax(text, &error))?;
+        Self::from_source(Source { path: None, text: text.to_owned().into() })
+    }
+
+    fn from_source(main: Source) -> Result<Self, ConfigError> {
+        let mut config = Self { file: main.path.clone(), ..main.parse()? };
         config.acme.normalize();
-        if let Some(defaults) = Defaults::find(text) {
-            defaults.apply(&mut config.sites, text);
+        let defaults = Defaults::find(&main.text);
+        if let Some(defaults) = &defaults {
+            defaults.apply(&mut config.sites, &main.text);
         }
+        let mut sources = include::read(&config.include, &main)?;
+        for source in sources.iter().filter(|source| !source.text.is_empty()) {
+            let mut part = include::parse(source)?;
+            if let Some(defaults) = &defaults {
+                defaults.apply(&mut part.sites, &source.text);
+            }
+            config.sites.append(&mut part.sites);
+            config.route_rules.append(&mut part.route_rules);
+            config.upstreams.append(&mut part.upstreams);
+            config.passthroughs.append(&mut part.passthroughs);
+            config.streams.append(&mut part.streams);
+            config.included_files.extend(source.path.clone());
+        }
+        sources.insert(0, main);
         for site in &mut config.sites {
             site.is_default =
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
         stream::append_to_sites(&mut config);
-        plain::remove_default_listener(&mut config, text);
-        config.check().map_err(|violation| violation.into_error(text))?;
+        plain::remove_default_listener(&mut config, &sources[0].text);
+        config.check().map_err(|violation| violation.into_error(&sources))?;
         stream::postgres::mark_servers(&mut config);
         config.route_rules.retain(|rule| {
             let Some(simple) = rule.to_simple() else { return true };
@@ -183,18 +211,14 @@ impl Config {
         Ok(config)
     }
 
-    /// Loads a configuration file. Relative paths in it are relative to the working directory.
+    /// Loads a configuration file. Relative paths in it, except for those of `include`, are
+    /// relative to the working directory.
     ///
     /// # Errors
     ///
     /// Returns a [`ConfigError`] with the file name, the line number and a suggested fix.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let bytes = file_io::read(path, keycore_files::MAX_CONFIG_FILE)
-            .map_err(|error| ConfigError::unreadable(path, &error))?;
-        let text =
-            keycore_files::text(&bytes).map_err(|error| ConfigError::encoding(path, &error))?;
-        let config = Self::parse(&text).map_err(|error| error.in_file(path))?;
-        Ok(Self { file: Some(path.to_owned()), ..config })
+        Self::from_source(Source::read(path)?)
     }
 
     /// Returns the limits with trusted load balancers added to the exempt networks, since their

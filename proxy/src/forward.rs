@@ -120,6 +120,8 @@ struct Client {
     forgery_filter: ForgeryFilter,
     /// The `Alt-Svc` response header, which advertises HTTP/3.
     alt_svc: Option<HeaderValue>,
+    /// Whether `limits.requests-per-ip` applies even if the address is that of a load balancer.
+    is_limited: bool,
     /// Set by the request that switched protocols.
     tunnel: Rc<RefCell<Option<Tunnel>>>,
     /// Only for connections from a load balancer: caches the client of the previous request, which
@@ -155,6 +157,7 @@ impl Client {
             recorder: Rc::clone(&settings.recorder),
             activity,
             role,
+            is_limited: false,
             tunnel,
         }
     }
@@ -185,7 +188,8 @@ impl Client {
             is_forwarded_https,
             ..ClientConnection::clone(&peer.connection)
         };
-        let client = peer.forwarded(Rc::new(connection));
+        let is_limited = remote != peer.connection.remote && load_balancers.limits(remote.ip());
+        let client = peer.forwarded(Rc::new(connection), is_limited);
         if let Some(previous) = last.replace(Rc::clone(&client)) {
             previous.close_upstream_connections();
         }
@@ -193,7 +197,7 @@ impl Client {
     }
 
     /// Returns a client on whose behalf this load balancer sends requests.
-    fn forwarded(&self, connection: Rc<ClientConnection>) -> Rc<Self> {
+    fn forwarded(&self, connection: Rc<ClientConnection>, is_limited: bool) -> Rc<Self> {
         Rc::new(Self {
             forwarder: Rc::clone(&self.forwarder),
             forwarding: Forwarding::new(&connection),
@@ -206,6 +210,7 @@ impl Client {
             activity: Arc::clone(&self.activity),
             role: self.role,
             alt_svc: self.alt_svc.clone(),
+            is_limited,
             tunnel: Rc::clone(&self.tunnel),
             forwarded_client: None,
         })

@@ -6,6 +6,7 @@ pub(crate) mod listeners;
 pub(crate) mod passthrough;
 mod plain;
 pub(crate) mod policy;
+pub(crate) mod rate_limits;
 pub(crate) mod routes;
 
 use std::collections::HashMap;
@@ -25,6 +26,7 @@ use crate::sites::listeners::{ListenerSites, SiteStream, Streams};
 use crate::sites::passthrough::{Passthrough, Passthroughs};
 use crate::sites::plain::PlainPolicy;
 use crate::sites::policy::TlsPolicy;
+use crate::sites::rate_limits::RateLimiter;
 use crate::sites::routes::Routes;
 use crate::throttle::SharedBucket;
 use crate::upstream::ServerGroup;
@@ -91,6 +93,8 @@ pub struct Site {
     pub(crate) matches_certificate_headers: bool,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
+    /// The site's own `rate-limits`. `None` if its routes have none either.
+    pub(crate) rate_limits: Option<Box<[RateLimiter]>>,
     /// The maximum length of a request's body in bytes, unless `http` or a route sets another;
     /// `u64::MAX` if there is no limit.
     pub(crate) body_bytes: u64,
@@ -127,6 +131,7 @@ impl Site {
             identity_headers: None,
             matches_certificate_headers: false,
             max_requests: None,
+            rate_limits: None,
             body_bytes: u64::MAX,
             challenges: None,
             listen: Vec::new(),

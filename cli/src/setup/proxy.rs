@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use glob::MatchOptions;
 use hsm_certs::DnsName;
 use keycore_client::SOCKET_DIRECTORY;
 use keycore_wire::UserName;
@@ -306,7 +307,7 @@ pub(super) fn start_restored(
     report: &Report,
 ) -> Result<Output, CliError> {
     let Service { account, configuration, .. } = service;
-    let config: ExistingConfig = files::read_toml(configuration)?;
+    let config = ExistingConfig::load(configuration)?;
     account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
     let address = config.proxy.listen.first().copied().unwrap_or(DEFAULT_LISTEN);
     let is_listening = || ports::has_listener(account.uid, address.port());
@@ -466,6 +467,7 @@ fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ExistingConfig {
+    include: Option<Value>,
     proxy: Listeners,
     hsm: Login,
     acme: Table,
@@ -475,7 +477,25 @@ struct ExistingConfig {
 impl ExistingConfig {
     fn read() -> Result<Option<Self>, CliError> {
         let path = Path::new(PROXY_CONFIGURATION);
-        files::exists(path).then(|| files::read_toml(path)).transpose()
+        files::exists(path).then(|| Self::load(path)).transpose()
+    }
+
+    /// Reads a configuration with the sites of the files that it includes.
+    fn load(path: &Path) -> Result<Self, CliError> {
+        let mut config: Self = files::read_toml(path)?;
+        let patterns = match config.include.take() {
+            Some(Value::Array(patterns)) => patterns,
+            other => other.into_iter().collect(),
+        };
+        let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::new() };
+        for pattern in patterns.iter().filter_map(Value::as_str) {
+            // The proxy's check reports invalid patterns and missing directories.
+            let found = glob::glob_with(&path.with_file_name(pattern).to_string_lossy(), options);
+            for file in found.into_iter().flatten().flatten().filter(|file| file != path) {
+                config.site.extend(files::read_toml::<Self>(&file)?.site);
+            }
+        }
+        Ok(config)
     }
 
     fn site_for(&self, host: &DnsName) -> Option<&Site> {

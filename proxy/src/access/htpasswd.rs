@@ -4,9 +4,12 @@ use std::collections::HashSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA1_OUTPUT_LEN};
+use data_encoding::BASE64;
 use subtle::ConstantTimeEq;
 
 use super::apr1;
+use super::sha_crypt::{MAX_ROUNDS, ShaCrypt};
 
 /// The bcrypt costs that `htpasswd` can write. The highest takes about ten seconds.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=17;
@@ -23,6 +26,8 @@ pub(super) struct User {
 pub(super) enum PasswordHash {
     Bcrypt(Box<str>),
     Apr1 { salt: Box<[u8]>, digest: Box<[u8]> },
+    ShaCrypt(ShaCrypt),
+    Sha1 { salt: Box<[u8]>, digest: Box<[u8]> },
 }
 
 /// Why a line is ignored. The messages quote nothing, because the line may hold a password.
@@ -38,6 +43,8 @@ pub(super) enum InvalidLine {
     Damaged,
     #[error("the bcrypt cost must be from 4 to 17")]
     Cost,
+    #[error("SHA-crypt may have at most 1000000 rounds")]
+    Rounds,
 }
 
 /// Returns the users sorted by name, and the numbers of the lines that are ignored.
@@ -83,11 +90,18 @@ impl PasswordHash {
                 Self::Apr1 { salt: salt.as_bytes().into(), digest: digest.as_bytes().into() };
             return is_valid.then_some(hash).ok_or(InvalidLine::Damaged);
         }
-        Err(InvalidLine::Unsupported(if has_prefix(&["{SHA}", "{SSHA}"]) {
-            "SHA-1"
-        } else if has_prefix(&["$5$", "$6$"]) {
-            "SHA-crypt"
-        } else if has_prefix(&["$1$"]) {
+        if has_prefix(&["$5$", "$6$"]) {
+            let hash = ShaCrypt::parse(text).ok_or(InvalidLine::Damaged)?;
+            let is_usable = hash.rounds <= MAX_ROUNDS;
+            return is_usable.then_some(Self::ShaCrypt(hash)).ok_or(InvalidLine::Rounds);
+        }
+        if let Some(rest) = text.strip_prefix("{SHA}").or_else(|| text.strip_prefix("{SSHA}")) {
+            let bytes = BASE64.decode(rest.as_bytes()).map_err(|_| InvalidLine::Damaged)?;
+            let parts = bytes.split_at_checked(SHA1_OUTPUT_LEN);
+            let (digest, salt) = parts.ok_or(InvalidLine::Damaged)?;
+            return Ok(Self::Sha1 { salt: salt.into(), digest: digest.into() });
+        }
+        Err(InvalidLine::Unsupported(if has_prefix(&["$1$"]) {
             "MD5-crypt"
         } else if has_prefix(&["$"]) {
             "this hash format"
@@ -101,6 +115,13 @@ impl PasswordHash {
         match self {
             Self::Bcrypt(hash) => bcrypt::verify(password, hash).unwrap_or(false),
             Self::Apr1 { salt, digest } => apr1::digest(password, salt).ct_eq(digest).into(),
+            Self::ShaCrypt(hash) => hash.matches(password),
+            Self::Sha1 { salt, digest } => {
+                let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+                context.update(password);
+                context.update(salt);
+                context.finish().as_ref().ct_eq(digest).into()
+            }
         }
     }
 }
@@ -148,7 +169,7 @@ mod tests {
         let program = hsm_hosts::tool::require("htpasswd");
         for length in (0..=17).chain([31, 32, 33, 55, 56, 64, 71, 72, 73, 200]) {
             let password: String = "a:Z 9ü$".chars().cycle().take(length).collect();
-            for format in [&["-m"][..], &["-B", "-C", "4"]] {
+            for format in [&["-m"][..], &["-B", "-C", "4"], &["-s"]] {
                 let mut htpasswd = Command::new(&program);
                 let output = htpasswd.arg("-nb").args(format).args(["u", &password]).output();
                 let (users, ignored) = parse(&output.unwrap().stdout);
@@ -170,8 +191,9 @@ mod tests {
             (format!("a:{apr1}"), Some(InvalidLine::Duplicate)),
             ("c:secret".into(), Some(InvalidLine::Unsupported("DES-crypt or plain text"))),
             (format!("c:{apr1}"), Some(InvalidLine::Duplicate)),
-            ("d:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=".into(), Some(InvalidLine::Unsupported("SHA-1"))),
-            ("e:$6$salt$digest".into(), Some(InvalidLine::Unsupported("SHA-crypt"))),
+            ("d:{SHA}5en6G6MezRroT3XKqkdPOmY/".into(), Some(InvalidLine::Damaged)),
+            ("e:$6$salt$digest".into(), Some(InvalidLine::Damaged)),
+            (format!("j:$5$rounds=1000001$salt${}", "a".repeat(43)), Some(InvalidLine::Rounds)),
             (format!("f:{}", &apr1[..30]), Some(InvalidLine::Damaged)),
             (format!("g:{}", &bcrypt[..59]), Some(InvalidLine::Damaged)),
             (format!("h:{}", bcrypt.replace("$04$", "$31$")), Some(InvalidLine::Cost)),

@@ -5,7 +5,8 @@ use http::HeaderName;
 use super::{Config, Part, Variable};
 use crate::header_name::FoldedName;
 
-/// Returns a warning for each such header in `match-headers` and `add-request-headers`.
+/// Returns a warning for each such header in `match-headers`, `add-request-headers` and
+/// `rate-limits`.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let has_load_balancers = !config.proxy.accept_forwarded_from.is_empty();
     let has_client_auth = config.sites.iter().any(|site| site.client_ca.is_some());
@@ -30,6 +31,13 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             if let Part::Variable(Variable::Header(name)) = part {
                 warnings.extend(warning("add-request-headers", name));
             }
+        }
+    }
+    let of_sites = config.sites.iter().flat_map(|site| &site.rate_limits);
+    let of_routes = config.route_rules.iter().flat_map(|rule| rule.rate_limits.iter().flatten());
+    for part in of_sites.chain(of_routes).flat_map(|limit| limit.key.parts()) {
+        if let Part::Variable(Variable::Header(name)) = part {
+            warnings.extend(warning("rate-limits", name));
         }
     }
     warnings

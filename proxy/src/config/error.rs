@@ -69,8 +69,13 @@ impl ConfigError {
         Self { file: Some(path.to_owned()), position: None, message: error.to_string() }
     }
 
-    pub(super) fn in_file(self, path: &Path) -> Self {
-        Self { file: Some(path.to_owned()), ..self }
+    pub(super) fn in_file(self, file: Option<PathBuf>) -> Self {
+        Self { file, ..self }
+    }
+
+    /// Returns the file and the line, as in `a.toml:7`.
+    pub(super) fn place(&self) -> Option<String> {
+        Some(format!("{}:{}", self.file.as_ref()?.display(), self.line()?))
     }
 
     /// Returns the message without its position.
@@ -103,6 +108,7 @@ impl std::error::Error for ConfigError {}
 fn unknown_key_hint(message: &str) -> Option<String> {
     let (unknown, known) = unknown_key(message)?;
     let advice = foreign_directives::advice(unknown, &known)
+        .or_else(|| (unknown == "include").then(|| "it belongs above the first table".to_owned()))
         .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
         .or_else(|| nearest(unknown, known).map(|known| format!("did you mean `{known}`?")))
         .or_else(|| {

@@ -44,6 +44,8 @@ pub struct ProxySettings {
     pub accept_forwarded_from: Vec<Network>,
     /// The header in which trusted load balancers report the client's address.
     pub forwarded_header: ForwardedHeader,
+    /// Which of several addresses in that header is the client's.
+    pub forwarded_address: ForwardedAddress,
     /// Worker threads; 0 means one for each core.
     #[serde(deserialize_with = "whole_number::<0, 1_024, _, _>")]
     pub workers: usize,
@@ -88,6 +90,18 @@ pub(crate) enum ListenerKind {
     Redirect,
 }
 
+/// The client's place in a list of forwarded addresses.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ForwardedAddress {
+    /// The last address that is not in `accept-forwarded-from`, for a chain of load balancers.
+    #[default]
+    LastUntrusted,
+    /// The last address, for one load balancer whose network also has clients.
+    Last,
+}
+
 /// The name of the header that carries the client's address.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
@@ -129,6 +143,7 @@ impl Default for ProxySettings {
             accept_proxy_protocol_from: Vec::new(),
             accept_forwarded_from: Vec::new(),
             forwarded_header: ForwardedHeader::default(),
+            forwarded_address: ForwardedAddress::default(),
             workers: 0,
             pid_file: None,
             admin_listen: None,

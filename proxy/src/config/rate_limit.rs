@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::network::{self, Network};
 use super::violation::Violation;
-use super::{Config, Part, Rate, Template};
+use super::{Config, Part, Rate, Template, Variable};
 
 /// The most limits of one site or route.
 const MAX_LIMITS: usize = 16;
@@ -57,7 +57,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         for limit in limits {
             let Some(zone) = &limit.zone else { continue };
             let first = *zones.entry(zone).or_insert(limit);
-            if first.rate != limit.rate || first.key.parts() != limit.key.parts() {
+            if first.rate != limit.rate || first.key != limit.key {
                 let message = format!(
                     "rate-limits: zone {zone:?} has another rate or key elsewhere; make them the \
                      same, or use another zone"
@@ -104,6 +104,12 @@ fn key<'de, D: Deserializer<'de>>(source: D) -> Result<Template, D::Error> {
              \"$http_x_api_key\"",
             key.as_str()
         )));
+    }
+    let user = Variable::from_name("remote_user").map(Part::Variable);
+    if user.is_some_and(|user| key.parts().contains(&user)) {
+        return Err(Error::custom(
+            "$remote_user can't be a key, because limits apply before passwords are checked",
+        ));
     }
     Ok(key)
 }

@@ -87,6 +87,13 @@ impl Template {
         self.parts.iter().any(|part| matches!(part, Part::Variable(_)))
     }
 
+    /// Returns a template that expands like this one without `variable`.
+    pub(crate) fn without(&self, variable: &Variable) -> Self {
+        let mut template = self.clone();
+        template.parts.retain(|part| !matches!(part, Part::Variable(other) if other == variable));
+        template
+    }
+
     /// Returns a warning if the literal text looks like a variable of nginx or a placeholder of
     /// Caddy.
     pub(crate) fn warning(&self) -> Option<String> {

@@ -89,7 +89,7 @@ fn hosts(config: &Config) -> Result<(), Violation> {
                     format!("site {}", before + 1)
                 };
                 let message = format!("host {host} belongs to {owner} already");
-                return Err(Violation::at_table("site", index, message));
+                return Err(Violation::at_table("site", index, message).with_other(before));
             }
         }
     }

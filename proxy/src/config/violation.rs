@@ -6,6 +6,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::ConfigError;
+use super::source::Source;
 
 /// A violated constraint between keys, and its location in the file.
 #[derive(Debug)]
@@ -13,10 +14,14 @@ pub(super) struct Violation {
     table: &'static str,
     location: Location,
     message: String,
+    /// The index of another table of the same kind that the message refers to.
+    other: Option<usize>,
 }
 
 #[derive(Debug)]
 enum Location {
+    /// A key outside of all tables.
+    TopLevel,
     /// A key of the table.
     Key(&'static str),
     /// The index of a table in an array of tables.
@@ -31,35 +36,72 @@ impl Violation {
         key: &'static str,
         message: impl Into<String>,
     ) -> Self {
-        Self { table, location: Location::Key(key), message: message.into() }
+        Self { table, location: Location::Key(key), message: message.into(), other: None }
     }
 
     /// Reports the `[[table]]` at `index`.
     pub(super) fn at_table(table: &'static str, index: usize, message: impl Into<String>) -> Self {
-        Self { table, location: Location::Table(index), message: message.into() }
+        Self { table, location: Location::Table(index), message: message.into(), other: None }
     }
 
-    /// Converts to a [`ConfigError`], looking up the position in the configuration's source `text`.
-    pub(super) fn into_error(self, text: &str) -> ConfigError {
-        let span = self.span(text);
-        ConfigError::at(text, span, self.message)
+    /// Reports a key outside of all tables.
+    pub(super) fn at_top_level(key: &'static str, message: String) -> Self {
+        Self { table: key, location: Location::TopLevel, message, other: None }
     }
 
-    fn span(&self, text: &str) -> Option<Range<usize>> {
+    /// Notes the table that the reported one conflicts with, which may be in another file.
+    pub(super) fn with_other(self, index: usize) -> Self {
+        Self { other: Some(index), ..self }
+    }
+
+    /// Converts to a [`ConfigError`], looking up the position in `sources`: the main file, followed
+    /// by the included ones.
+    pub(super) fn into_error(mut self, sources: &[Source]) -> ConfigError {
+        let other = self.other.filter(|_| sources.len() > 1);
+        if let Some((source, span)) = other.and_then(|index| find_table(sources, self.table, index))
+            && let Some(place) = source.error(Some(span), String::new()).place()
+        {
+            self.message += &format!(" ({place})");
+        }
+        let main = &sources[0];
+        let found = match self.location {
+            Location::Table(index) => find_table(sources, self.table, index),
+            _ => self.key_span(&main.text).map(|span| (main, span)),
+        };
+        let (source, span) = found.unzip();
+        source.unwrap_or(main).error(span, self.message)
+    }
+
+    fn key_span(&self, text: &str) -> Option<Range<usize>> {
         let file = DeTable::parse(text).ok()?;
-        let table = |name: &str| file.get_ref().get(name).map(Spanned::get_ref);
-        let sites = table("site").and_then(DeValue::as_array).map_or(0, |sites| sites.len());
+        let top = file.get_ref().get(self.table)?;
+        let table = top.get_ref();
         match self.location {
-            Location::Key(key @ "plain-listen") => {
-                table(self.table).and_then(|proxy| proxy.get(key).or(proxy.get("redirect-listen")))
-            }
-            Location::Key(key) => table(self.table)?.get(key),
-            // The streams follow the sites in `Config::sites`.
-            Location::Table(index) if self.table == "site" && index >= sites => {
-                table("stream")?.get(index - sites)
-            }
-            Location::Table(index) => table(self.table)?.get(index),
+            Location::Key(key @ "plain-listen") => table.get(key).or(table.get("redirect-listen")),
+            Location::Key(key) => table.get(key),
+            Location::TopLevel | Location::Table(_) => Some(top),
         }
         .map(Spanned::span)
     }
+}
+
+/// Finds the `[[table]]` at `index`, counting through all files.
+fn find_table<'a>(
+    sources: &'a [Source],
+    table: &str,
+    mut index: usize,
+) -> Option<(&'a Source, Range<usize>)> {
+    // The streams follow the sites in `Config::sites`.
+    for name in [table].into_iter().chain((table == "site").then_some("stream")) {
+        for source in sources {
+            let file = DeTable::parse(&source.text).ok()?;
+            let tables = file.get_ref().get(name).map(Spanned::get_ref);
+            let Some(tables) = tables.and_then(DeValue::as_array) else { continue };
+            match tables.get(index) {
+                Some(found) => return Some((source, found.span())),
+                None => index -= tables.len(),
+            }
+        }
+    }
+    None
 }

@@ -24,6 +24,8 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
 
 fn site_warnings(site: &SiteSettings) -> Vec<String> {
     let responses = site.add_headers.iter().map(|field| ("add-headers", field.warning()));
+    let appended = site.append_headers.iter().map(|field| ("append-headers", field.warning()));
+    let responses = responses.chain(appended);
     let requests =
         site.add_request_headers.iter().map(|field| ("add-request-headers", field.warning()));
     let hsts = site.hsts.iter().map(|hsts| ("hsts", hsts.warning()));

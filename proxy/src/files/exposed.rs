@@ -84,7 +84,7 @@ impl Blocklist {
     }
 }
 
-/// Returns the configuration file, and the files that it names which may contain secrets.
+/// Returns the configuration files, and the files that they name which may contain secrets.
 fn private_files(config: &Config) -> BTreeSet<PathBuf> {
     let Config { file, hsm, acme, traces, .. } = config;
     let password = hsm.password_file.clone().or_else(password_credential);
@@ -97,7 +97,8 @@ fn private_files(config: &Config) -> BTreeSet<PathBuf> {
         &traces.headers_file,
     ];
     let of_sites = config.sites.iter().map(|site| &site.acme.dns_program);
-    global.into_iter().chain(of_sites).flatten().chain(config.password_files()).cloned().collect()
+    let others = config.password_files().chain(&config.included_files);
+    global.into_iter().chain(of_sites).flatten().chain(others).cloned().collect()
 }
 
 /// Returns the roots that a site or route serves with `dotfiles = true`.

@@ -1,11 +1,15 @@
 //! Applies the rate limits to a request, and selects its route.
 
-use super::{Client, Forwarder};
+use std::time::Duration;
+
+use super::{Client, Forwarder, Role, redirect};
 use crate::http::headers::RequestHead;
 use crate::http::policy::HttpPolicy;
 use crate::http::respond::ForwardError;
+use crate::http::variables::RequestInfo;
 use crate::sites::Site;
-use crate::sites::routes::{PathAction, RouteEntry};
+use crate::sites::rate_limits::{self, RateLimiter};
+use crate::sites::routes::{PathAction, RouteEntry, Selection};
 use crate::throttle::SharedBucket;
 
 /// The settings for a request, and whether it may continue to access control.
@@ -23,12 +27,21 @@ pub(super) struct Admission<'a> {
 ///
 /// Routing is the costly part, so a request that exceeds the first two limits never reaches it.
 #[inline]
-pub(super) fn admit<'a>(client: &Client, site: &'a Site, request: &RequestHead) -> Admission<'a> {
+pub(super) fn admit<'a>(
+    client: &Client,
+    site: &'a Site,
+    authority: &str,
+    request: &RequestHead,
+) -> Admission<'a> {
     let Forwarder { clients, limits, .. } = &*client.forwarder;
     let site_limit = site.max_requests.as_deref();
-    let within_limits = clients
-        .request(client.connection.remote.ip(), limits)
-        .and_then(|()| site_limit.map_or(Ok(()), SharedBucket::peek));
+    let address = client.connection.remote.ip();
+    let within_limits = match limits.requests_per_ip {
+        None => Ok(()),
+        Some(rate) if client.is_limited => clients.count_request(address, rate),
+        Some(_) => clients.request(address, limits),
+    };
+    let within_limits = within_limits.and_then(|()| site_limit.map_or(Ok(()), SharedBucket::peek));
     if let Err(wait) = within_limits {
         let route = site.routes.find_cheaply(request);
         return Admission::new(site, route, Err(ForwardError::TooManyRequests(wait)));
@@ -42,6 +55,12 @@ pub(super) fn admit<'a>(client: &Client, site: &'a Site, request: &RequestHead) 
             return Admission::new(site, None, Err(error));
         }
     };
+    // These come before `max-requests`, so that one client's refused requests don't use that up.
+    if let Some(limiters) = &site.rate_limits
+        && let Err(wait) = count_by_key(client, site, limiters, &selection, authority, request)
+    {
+        return Admission::new(site, selection.entry, Err(ForwardError::TooManyRequests(wait)));
+    }
     // The site's limit comes last, so that a flood at one route doesn't use it up.
     let counted =
         selection.count_request().and_then(|()| site_limit.map_or(Ok(()), SharedBucket::take));
@@ -49,6 +68,27 @@ pub(super) fn admit<'a>(client: &Client, site: &'a Site, request: &RequestHead) 
     let path = counted.map(|()| selection.path).map_err(ForwardError::TooManyRequests);
     let admission = Admission::new(site, selection.entry, path);
     Admission { body_limit: admission.body_limit.min(other_body_limit), ..admission }
+}
+
+/// Applies `rate-limits`. `limiters` are those of the site.
+#[inline(never)]
+fn count_by_key(
+    client: &Client,
+    site: &Site,
+    limiters: &[RateLimiter],
+    selection: &Selection<'_>,
+    authority: &str,
+    request: &RequestHead,
+) -> Result<(), Duration> {
+    // The request that follows a redirect to HTTPS must not be refused because of it.
+    if matches!(client.role, Role::Plain { .. })
+        && redirect::is_required(client, site, selection.entry, Some(&**request))
+    {
+        return Ok(());
+    }
+    let mut info = RequestInfo::new(&client.connection, authority, site.name());
+    info.identity = client.identity(site);
+    rate_limits::count_request(selection.rate_limits(limiters), &info, request)
 }
 
 impl<'a> Admission<'a> {

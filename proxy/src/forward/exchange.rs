@@ -149,10 +149,10 @@ async fn forward(
         parts.remove_identity(identity, &[AUTHORIZATION, COOKIE]);
         body = body.without_trailers(identity);
     }
-    let Admission { route, policy, body_limit, path } = admit(client, site, &parts);
     let authority = forwarded.authority();
     // This can't fail: the value was made from a `str`.
     let authority = authority.to_str().unwrap_or_default();
+    let Admission { route, policy, body_limit, path } = admit(client, site, authority, &parts);
     if let Role::Plain { port } = client.role
         && redirect::is_required(client, site, route, path.is_ok().then_some(&*parts))
     {
@@ -420,11 +420,12 @@ async fn to_upstream(
     let timeouts = &client.forwarder.timeouts;
     let url_rewriting = policy.addresses;
     let route = route.map(|entry| &entry.route);
+    let own_host = policy.host_header(info, &parts);
     let rewriter = UrlRewriter {
         site: info.authority,
         is_https: client.connection.is_https(),
         route,
-        host_header: upstream.host(),
+        host_header: upstream.host().or(own_host.as_deref()),
     };
     let upgrade = parts.take_upgrade().and_then(|client| {
         let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
@@ -446,7 +447,7 @@ async fn to_upstream(
     }
     let framing = framing_of(&parts.method, &body);
     add_headers(&mut parts, framing, upgrade.as_ref());
-    if let Some(host) = upstream.host() {
+    if let Some(host) = rewriter.host_header {
         parts.set(HOST, host.0.clone());
     }
     *parts.uri_mut() = origin_form(std::mem::take(parts.uri_mut()));

@@ -98,6 +98,7 @@ pub(crate) fn site_of(config: &Config, settings: &crate::SiteSettings) -> Site {
         passwords,
         files,
         exposed: &ExposedFiles::new(config),
+        zones: &crate::throttle::Zones::default(),
         handler: None,
         previous: None,
     };
@@ -169,6 +170,7 @@ impl Proxy {
             passwords,
             files,
             exposed: &ExposedFiles::new(&config),
+            zones: &crate::throttle::Zones::default(),
             handler: None,
             previous: None,
         };

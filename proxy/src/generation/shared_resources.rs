@@ -32,6 +32,7 @@ use crate::sites::listeners::SiteStream;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites, Upstream};
+use crate::throttle::Zones;
 use crate::tls::{TicketKeys, Tls};
 use crate::upstream::{ServerGroup, ServerGroups};
 use crate::{files, spool};
@@ -48,6 +49,7 @@ pub(crate) struct SharedResources {
     /// Shared, because an ACME order may be in progress during a reload.
     pub(crate) challenges: Arc<Challenges>,
     pub(crate) password_files: PasswordFiles,
+    zones: Zones,
     pub(crate) known_keys: Arc<KnownKeys>,
     pub(crate) logged_problems: LoggedProblems,
     /// The certificates that the previous process served instead of those on disk, by path.
@@ -81,6 +83,7 @@ impl SharedResources {
             exporters: Arc::new(Exporters::new(&metrics.spans)),
             metrics,
             password_files: PasswordFiles::default(),
+            zones: Zones::default(),
             known_keys: Arc::default(),
             logged_problems: LoggedProblems::default(),
             inherited: HashMap::new(),
@@ -192,7 +195,8 @@ impl SharedResources {
         }
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
         sites.assign_listeners(config, loader.previous.map(|previous| &*previous.sites));
-        sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
+        sites.load_balancers =
+            LoadBalancers::from_settings(&config.proxy).with_exempt(&config.limits.exempt);
         sites.alt_svc = AltSvc::from_settings(&config.proxy);
         sites.generation_guard = Some(GenerationGuard::new(&self.metrics));
         Ok((Arc::new(sites), staples))
@@ -261,6 +265,7 @@ impl SharedResources {
             passwords,
             files,
             exposed,
+            zones: &self.zones,
             handler: self.handler(settings),
             previous: previous.map(|site| &**site).filter(|site| site.name() == name),
         };

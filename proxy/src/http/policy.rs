@@ -16,7 +16,7 @@ use http::header::{
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
-use crate::config::{AddedField, SiteSettings, Timeouts, UpgradeProtocol};
+use crate::config::{AddedField, HostHeader, SiteSettings, Template, Timeouts, UpgradeProtocol};
 use crate::file_io;
 use crate::file_loader::FileLoader;
 use crate::http::compression::Compression;
@@ -38,6 +38,8 @@ pub struct HttpPolicy {
     /// The added headers that let caches store a response. They don't apply to errors.
     caching: HeaderRules,
     templates: Templates,
+    /// The `Host` of upstream requests, if it is not the client's.
+    host_header: Option<Box<Template>>,
     error_pages: ErrorPages,
     pub(crate) compression: Compression,
     pub(crate) addresses: UrlRewriteRules,
@@ -91,13 +93,17 @@ impl HttpPolicy {
         let mut templates = Templates::default();
         let (caching, added): (Vec<_>, Vec<_>) =
             site.add_headers.iter().cloned().partition(|header| allows_caching(header, site));
-        let caching = HeaderRules::new(&[], &caching, &[], &mut templates);
+        let mut caching = HeaderRules::new(&[], &caching, &[], &mut templates);
         let mut response = HeaderRules::new(
             &site.remove_headers,
             &added,
             &[SET_COOKIE, VARY, LINK],
             &mut templates,
         );
+        for header in &site.append_headers {
+            let rules = if allows_caching(header, site) { &mut caching } else { &mut response };
+            rules.append(header, &mut templates);
+        }
         if let Some(hsts) = &site.hsts {
             response.set(STRICT_TRANSPORT_SECURITY, hsts.value());
         }
@@ -112,6 +118,7 @@ impl HttpPolicy {
             response,
             caching,
             templates,
+            host_header: site.host_header.as_ref().and_then(|it| it.resolve(site)).map(Box::new),
             error_pages,
             addresses: UrlRewriteRules {
                 rewrites_location: site.rewrite_location,
@@ -135,6 +142,18 @@ impl HttpPolicy {
     #[inline]
     pub(crate) fn expand(&self, info: &RequestInfo<'_>, request: &Parts) -> ExpandedValues {
         self.templates.expand(info, request)
+    }
+
+    /// Returns the `Host` header for the upstream, unless that gets the client's. It is boxed to
+    /// keep the futures of other requests small.
+    #[inline]
+    pub(crate) fn host_header(
+        &self,
+        info: &RequestInfo<'_>,
+        request: &Parts,
+    ) -> Option<Box<HostHeader>> {
+        let host = info.expand(self.host_header.as_deref()?, request);
+        HostHeader::parse(std::str::from_utf8(&host).ok()?).map(Box::new)
     }
 
     /// Changes the headers of a request that is otherwise ready for the upstream.
@@ -200,7 +219,8 @@ fn allows_caching(header: &AddedField, site: &SiteSettings) -> bool {
                 .iter()
                 .any(|directive| value.contains(directive))
     };
-    [CACHE_CONTROL, EXPIRES].contains(&header.name) && !site.add_headers.iter().any(forbids)
+    [CACHE_CONTROL, EXPIRES].contains(&header.name)
+        && !site.add_headers.iter().chain(&site.append_headers).any(forbids)
 }
 
 /// Returns the error pages of a directory, and the directory itself, which changes when a page is

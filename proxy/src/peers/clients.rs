@@ -141,6 +141,11 @@ impl Clients {
         let Some(rate) = limits.requests_per_ip.filter(|_| !limits.is_exempt(address)) else {
             return Ok(());
         };
+        self.count_request(address, rate)
+    }
+
+    /// Like [`Self::request`], for a client that is known not to be exempt.
+    pub(crate) fn count_request(&self, address: IpAddr, rate: Rate) -> Result<(), Duration> {
         let client = Client::from_ip(address);
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);

@@ -1,6 +1,7 @@
 //! Configuration reloads. The next handshake or request uses the new configuration.
 
 mod files;
+mod sources;
 mod trigger;
 
 use std::net::{SocketAddr, TcpListener};

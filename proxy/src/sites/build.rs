@@ -5,16 +5,17 @@ use std::sync::Arc;
 
 use super::handler::Handler;
 use super::plain::PlainPolicy;
+use super::rate_limits::{Owner, RateLimiter};
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
-use crate::config::{Config, Destination, Rate, Restrictions, RouteRule, SiteSettings};
+use crate::config::{Config, Destination, Rate, RateLimit, Restrictions, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::files::{ExposedFiles, FileServer};
 use crate::header_name::FoldedName;
 use crate::http::headers::IdentityHeaders;
 use crate::http::policy::{HttpPolicy, error_pages};
-use crate::throttle::SharedBucket;
+use crate::throttle::{SharedBucket, Zones};
 use crate::upstream::ServerGroups;
 
 /// The context in which a site is built.
@@ -27,6 +28,7 @@ pub(crate) struct SiteBuilder<'a> {
     pub(crate) passwords: &'a PasswordLoader<'a>,
     pub(crate) files: &'a FileLoader<'a>,
     pub(crate) exposed: &'a ExposedFiles,
+    pub(crate) zones: &'a Zones,
     /// Replaces the site's `to`.
     pub(crate) handler: Option<&'a Handler>,
     /// The same site before a reload.
@@ -51,6 +53,10 @@ impl SiteBuilder<'_> {
         site.body_bytes = self.config.limits.body_bytes.map_or(u64::MAX, |size| size as u64);
         let previous = self.previous.and_then(|previous| previous.max_requests.as_ref());
         site.max_requests = settings.max_requests.map(|rate| rate_limiter(rate, previous));
+        let has_rate_limits = !settings.rate_limits.is_empty()
+            || self.rules.iter().any(|rule| rule.rate_limits.is_some());
+        site.rate_limits = has_rate_limits
+            .then(|| self.rate_limits(&settings.rate_limits, (settings.name(), None)));
         site.matches_certificate_headers = self.rules.iter().any(|rule| {
             let mut names = rule.match_headers.iter().map(|header| FoldedName::new(&header.name));
             names.any(FoldedName::is_certificate_header)
@@ -120,9 +126,17 @@ impl SiteBuilder<'_> {
                 let previous = limiters.as_ref().and_then(|find| find(&entry));
                 rate_limiter(rate, previous.as_ref())
             });
+            let limits = rule.rate_limits.as_deref();
+            entry.rate_limits = limits
+                .map(|limits| self.rate_limits(limits, (site.name(), Some(entry.fingerprint()))));
             entries.push(entry);
         }
         Ok(Routes::from_entries(entries, site.restrictions(), self.body_limit(site))?)
+    }
+
+    fn rate_limits(self, limits: &[RateLimit], owner: Owner<'_>) -> Box<[RateLimiter]> {
+        let global = &self.config.limits;
+        limits.iter().map(|limit| RateLimiter::new(limit, owner, global, self.zones)).collect()
     }
 
     fn body_limit(self, settings: &SiteSettings) -> u64 {

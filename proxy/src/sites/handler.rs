@@ -51,7 +51,9 @@ impl Handler {
 
     /// Creates a handler that responds with `status` and the `body` of the settings.
     pub(super) fn fixed(status: StatusCode, settings: &SiteSettings) -> Self {
-        let header = settings.add_headers.iter().find(|header| header.name == CONTENT_TYPE);
+        // Browsers use the last of several types.
+        let mut headers = settings.append_headers.iter().rev().chain(&settings.add_headers);
+        let header = headers.find(|header| header.name == CONTENT_TYPE);
         let media_type = header.and_then(|header| header.value.to_str().ok()).unwrap_or_default();
         let has = |name| media_type.to_ascii_lowercase().contains(name);
         let escape: fn(&[u8], &mut Vec<u8>) = if has("html") || has("xml") {

@@ -39,6 +39,7 @@ use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
 use crate::prefix_map::PrefixMap;
 use crate::sites::Upstream;
+use crate::sites::rate_limits::RateLimiter;
 use crate::throttle::SharedBucket;
 
 const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous");
@@ -78,6 +79,8 @@ pub(crate) struct Selection<'a> {
     pub(crate) path: PathAction,
     /// The [`rivals`] that have rate limits.
     limited: Vec<&'a RouteEntry>,
+    /// Whether a rival has the site's `rate-limits`.
+    has_site_limits: bool,
     /// The lowest limit on the body's length among the rivals.
     pub(crate) other_body_limit: u64,
 }
@@ -219,7 +222,13 @@ impl Routes {
 
     fn selection(&self, index: Option<usize>, path: PathAction) -> Selection<'_> {
         let entry = index.map(|index| &self.entries[index]);
-        Selection { entry, path, limited: Vec::new(), other_body_limit: u64::MAX }
+        Selection {
+            entry,
+            path,
+            limited: Vec::new(),
+            has_site_limits: false,
+            other_body_limit: u64::MAX,
+        }
     }
 }
 
@@ -232,13 +241,25 @@ impl<'a> Selection<'a> {
         routes.filter_map(|route| route.max_requests.as_deref()).try_for_each(SharedBucket::take)
     }
 
+    /// Returns the `rate-limits` of all routes that the request could belong to.
+    pub(crate) fn rate_limits<'s>(
+        &'s self,
+        of_site: &'s [RateLimiter],
+    ) -> impl Iterator<Item = &'s RateLimiter> {
+        let own = self.entry.and_then(|entry| entry.rate_limits.as_deref());
+        let inherited = (own.is_none() || self.has_site_limits).then_some(of_site);
+        let of_rivals = self.limited.iter().filter_map(|route| route.rate_limits.as_deref());
+        own.into_iter().chain(inherited).chain(of_rivals).flatten()
+    }
+
     /// Applies the limits of another route, or of the rest of the site.
     fn add_limits(&mut self, routes: &'a Routes, index: Option<usize>) {
         let route = index.map(|index| &routes.entries[index]);
         let body_limit = route.map_or(routes.site_body_limit, |route| route.body_limit);
         self.other_body_limit = self.other_body_limit.min(body_limit);
+        self.has_site_limits |= route.is_none_or(|route| route.rate_limits.is_none());
         let mut counted = self.entry.iter().chain(&self.limited);
-        if let Some(route) = route.filter(|route| route.max_requests.is_some())
+        if let Some(route) = route.filter(|route| route.has_limits())
             && !counted.any(|other| std::ptr::eq(*other, route))
         {
             self.limited.push(route);

@@ -27,8 +27,19 @@ impl Bucket {
     /// Counts one event at `now`, measured from any fixed epoch. If the rate is exceeded, returns
     /// the time until the next event is allowed.
     pub(crate) fn take(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
-        let arrival_time = self.arrival_time.max(now) + rate.period();
-        match arrival_time.checked_sub(now + rate.burst()) {
+        self.take_within(rate.period(), rate.burst(), now)
+    }
+
+    /// Like [`Self::take`], for a burst of `allowance` divided by `period` events.
+    #[inline]
+    pub(super) fn take_within(
+        &mut self,
+        period: Duration,
+        allowance: Duration,
+        now: Duration,
+    ) -> Result<(), Duration> {
+        let arrival_time = self.arrival_time.max(now) + period;
+        match arrival_time.checked_sub(now + allowance) {
             Some(wait) if !wait.is_zero() => Err(wait),
             _ => {
                 self.arrival_time = arrival_time;

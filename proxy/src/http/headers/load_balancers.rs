@@ -6,7 +6,7 @@ use http::HeaderMap;
 use http::header::{FORWARDED, HeaderName};
 
 use super::X_FORWARDED_PROTO;
-use crate::config::{Network, ProxySettings};
+use crate::config::{ForwardedAddress, Network, ProxySettings};
 
 /// The number of addresses that are read, from the last one.
 const MAX_HOPS: usize = 32;
@@ -15,6 +15,9 @@ const MAX_HOPS: usize = 32;
 pub(crate) struct LoadBalancers {
     networks: Box<[Network]>,
     header: HeaderName,
+    address: ForwardedAddress,
+    /// The networks of `limits.exempt`.
+    exempt: Box<[Network]>,
 }
 
 impl Default for LoadBalancers {
@@ -28,7 +31,20 @@ impl LoadBalancers {
         Self {
             networks: settings.accept_forwarded_from.as_slice().into(),
             header: settings.forwarded_header.0.clone(),
+            address: settings.forwarded_address,
+            exempt: Box::default(),
         }
+    }
+
+    pub(crate) fn with_exempt(self, exempt: &[Network]) -> Self {
+        Self { exempt: exempt.into(), ..self }
+    }
+
+    /// Whether a reported address is subject to per-client limits even if it is in a trusted
+    /// network. The last address is a client's in any case.
+    pub(crate) fn limits(&self, reported: IpAddr) -> bool {
+        self.address == ForwardedAddress::Last
+            && !self.exempt.iter().any(|network| network.contains(reported))
     }
 
     /// Returns the header with the client's address, unless there are no load balancers.
@@ -46,7 +62,8 @@ impl LoadBalancers {
     ///
     /// Each server appends the address that the request came from. So the client's address is the
     /// last one that does not belong to a load balancer; the client itself may have invented the
-    /// ones before it. If all of them belong to load balancers, it is the first one.
+    /// ones before it. If all of them belong to load balancers, it is the first one. With
+    /// [`ForwardedAddress::Last`], only the last one counts.
     pub(crate) fn client(&self, headers: &HeaderMap) -> Option<IpAddr> {
         self.client_element(headers).map(|(address, _)| address)
     }
@@ -79,7 +96,7 @@ impl LoadBalancers {
             // either.
             let Some(address) = address else { break };
             client = Some((address, element));
-            if !self.contains(address) {
+            if self.address == ForwardedAddress::Last || !self.contains(address) {
                 break;
             }
         }

@@ -45,17 +45,25 @@ impl HeaderRules {
                 rules.removed.push(name.clone());
             }
         }
-        for field in added.iter().filter(|field| !field.value.is_empty()) {
-            let template = field.template();
-            let value = if template.has_variables() {
-                templates.0.push(template);
-                Value::Expanded(templates.0.len() - 1)
-            } else {
-                Value::Fixed(field.value.clone())
-            };
-            rules.added.push((field.name.clone(), value));
+        for field in added {
+            rules.append(field, templates);
         }
         rules
+    }
+
+    /// Adds a rule that appends a header, unless its value is empty.
+    pub(super) fn append(&mut self, field: &AddedField, templates: &mut Templates) {
+        if field.value.is_empty() {
+            return;
+        }
+        let template = field.template();
+        let value = if template.has_variables() {
+            templates.0.push(template);
+            Value::Expanded(templates.0.len() - 1)
+        } else {
+            Value::Fixed(field.value.clone())
+        };
+        self.added.push((field.name.clone(), value));
     }
 
     /// Adds a rule that sets a header, in place of any other rule for it.

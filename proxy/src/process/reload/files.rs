@@ -65,6 +65,19 @@ impl WatchedFiles {
         self.paths = [&self.paths[..], &more[..]].concat().into();
     }
 
+    /// Replaces the set of files. A different set counts as a change that is not yet stable.
+    pub(super) fn replace(&mut self, paths: Vec<PathBuf>) {
+        if *self.paths != *paths {
+            self.paths = paths.into();
+            self.loaded.clear();
+            self.last.clear();
+        }
+    }
+
+    pub(super) fn paths(&self) -> &[PathBuf] {
+        &self.paths
+    }
+
     /// Takes the current state as the baseline. Call this before rereading the files.
     pub(super) fn mark_loaded(&mut self) {
         self.last = states(&self.paths);

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::Reloader;
 use super::files::WatchedFiles;
+use super::sources::Sources;
 use crate::config::Config;
 use crate::files;
 use crate::http::policy::page_files;
@@ -29,7 +30,7 @@ pub(crate) async fn watch_config(
     loop {
         let trigger = tokio::select! {
             Some(()) = hangup.recv() => Trigger::Signal,
-            () = sleep(watched.referenced.interval) => {
+            () = sleep(watched.referenced.interval.max(watched.configuration.interval)) => {
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
                 let Ok((changed, returned)) = polled else { return std::future::pending().await };
                 watched = returned;
@@ -118,7 +119,8 @@ struct Outcome {
 
 /// The configuration file and the files that it refers to.
 pub(crate) struct WatchedConfig {
-    path: PathBuf,
+    sources: Sources,
+    /// The main file and the included ones.
     configuration: WatchedFiles,
     /// The files that the last valid configuration refers to.
     referenced: WatchedFiles,
@@ -128,11 +130,9 @@ impl WatchedConfig {
     /// Starts watching a configuration file. Call this before reading it, so that no change is
     /// missed.
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self {
-            configuration: WatchedFiles::new(vec![path.clone()]),
-            path,
-            referenced: WatchedFiles::new(Vec::new()),
-        }
+        let mut sources = Sources::new(path);
+        let configuration = WatchedFiles::new(sources.list());
+        Self { sources, configuration, referenced: WatchedFiles::new(Vec::new()) }
     }
 
     /// Also watches the files that `config` refers to. Call this before reading them.
@@ -140,7 +140,24 @@ impl WatchedConfig {
         Self { referenced: referenced(config), ..self }
     }
 
+    /// Follows the files that were added to the configuration, or removed from it.
+    fn list_sources(&mut self) {
+        self.configuration.replace(self.sources.list());
+    }
+
+    /// Returns an included file of the running configuration that is empty in `config`.
+    fn emptied_file(&self, config: &Config, reloader: &Reloader) -> Option<PathBuf> {
+        let with_text: BTreeSet<_> = config.included_files.iter().collect();
+        let included = self.configuration.paths().iter().skip(1);
+        let empty: BTreeSet<_> = included.filter(|file| !with_text.contains(file)).collect();
+        if empty.is_empty() {
+            return None;
+        }
+        reloader.configuration().included_files.into_iter().find(|file| empty.contains(file))
+    }
+
     fn poll(&mut self) -> bool {
+        self.list_sources();
         // Not `||`: both have to update their state.
         (self.configuration.poll() | self.referenced.poll()) || self.referenced.is_overdue()
     }
@@ -152,14 +169,21 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
     let why = trigger.description();
     let is_requested = trigger == Trigger::Signal;
     if is_requested {
+        watched.list_sources();
         watched.configuration.mark_loaded();
     }
-    let loaded = Config::load(&watched.path).map_err(|error| error.to_string());
+    let loaded = Config::load(&watched.sources.main).map_err(|error| error.to_string());
+    if !is_requested {
+        watched.list_sources();
+    }
     let loaded = loaded.and_then(|config| {
         // A shell empties the file before it runs a command whose output is redirected there.
         if config.serves_nothing() && !is_requested && !reloader.configuration().serves_nothing() {
-            let path = watched.path.display();
+            let path = watched.sources.main.display();
             return Err(format!("{path} has no [[site]]; send SIGHUP to remove all sites"));
+        }
+        if !is_requested && let Some(file) = watched.emptied_file(&config, reloader) {
+            return Err(format!("{} is empty; remove it, or send SIGHUP", file.display()));
         }
         Ok(config)
     });

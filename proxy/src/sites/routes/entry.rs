@@ -1,6 +1,7 @@
 //! One route: the requests that it matches, and how it rewrites their paths.
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use http::HeaderValue;
@@ -14,6 +15,7 @@ use crate::http::headers::{is_connection_specific, is_same_name, tokens};
 use crate::http::path::{self, Budget, Interpretations};
 use crate::http::policy::HttpPolicy;
 use crate::sites::Upstream;
+use crate::sites::rate_limits::RateLimiter;
 use crate::throttle::SharedBucket;
 
 /// A part of a site.
@@ -40,6 +42,8 @@ pub(crate) struct RouteEntry {
     pub(in crate::sites) serves_plain: bool,
     /// Applies in addition to the site's rate limit.
     pub(in crate::sites) max_requests: Option<Arc<SharedBucket>>,
+    /// Replaces the site's `rate-limits`.
+    pub(in crate::sites) rate_limits: Option<Box<[RateLimiter]>>,
     /// The maximum length of a request's body in bytes, whether inherited or not.
     pub(in crate::sites) body_limit: u64,
     /// Whether `body_limit` is lower than the site's.
@@ -101,14 +105,20 @@ impl RouteEntry {
             access: None,
             serves_plain: false,
             max_requests: None,
+            rate_limits: None,
             body_limit: u64::MAX,
             lowers_body_limit: false,
         }
     }
 
-    /// Whether the route limits requests more than its site does.
+    /// Returns a hash of the path and the conditions, which identifies the route across reloads.
+    pub(in crate::sites) fn fingerprint(&self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::default().hash_one((&self.route.path, &self.selector))
+    }
+
+    /// Whether the route may limit requests more than its site does.
     pub(super) fn has_limits(&self) -> bool {
-        self.max_requests.is_some() || self.lowers_body_limit
+        self.max_requests.is_some() || self.rate_limits.is_some() || self.lowers_body_limit
     }
 
     /// Whether a client could gain something by avoiding the route.
