@@ -29,6 +29,7 @@ mod recipes;
 mod reload;
 mod rolling_restart;
 mod secrets_search;
+mod settings;
 mod side_by_side;
 mod status_page;
 mod stolen_proxy;
