@@ -17,56 +17,56 @@ use super::stream::StreamOptions;
 use super::tls::{ClientAuth, MinTls};
 
 http_settings! {
-    site_struct,
-    /// `[[site]]`: a virtual host with one or more host names.
-    #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..SiteSettings::new(…)`.")]
-    #[derive(Debug, Clone, Deserialize, JsonSchema)]
-    #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-    pub struct SiteSettings {
-        /// Host names, exact or with a `*.` wildcard.
-        #[serde(deserialize_with = "host::one_or_more")]
-        #[schemars(with = "host::OneOrMore")]
-        pub host: Vec<HostPattern>,
-        /// PEM file of the certificate chain, leaf first; an array of files for several key types;
-        /// or "acme". A site without it serves only plain HTTP.
-        #[serde(default)]
-        pub cert: CertificateSource,
-        /// The addresses of `[proxy]` that serve this site. Defaults to all of them.
-        #[serde(default)]
-        #[schemars(with = "Vec<String>")]
-        pub listen: Vec<SocketAddr>,
-        /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
-        #[serde(default)]
-        pub acme: SiteAcmeSettings,
-        /// DER files of OCSP responses for these certificates, to be stapled.
-        #[serde(default, deserialize_with = "files::one_or_more")]
-        #[schemars(with = "host::OneOrMore")]
-        pub ocsp: Vec<PathBuf>,
-        /// Where requests go: a server, the name of an `[[upstream]]`, a redirect, a fixed
-        /// response, or a directory of files.
-        pub to: Destination,
-        /// The minimum TLS version. Defaults to the preset's.
-        pub min_tls: Option<MinTls>,
-        /// Whether clients need a certificate.
-        pub client_auth: Option<ClientAuth>,
-        /// PEM file of the CAs trusted for client certificates.
-        pub client_ca: Option<PathBuf>,
-        /// PEM files of the CAs' revocation lists.
-        #[serde(default, deserialize_with = "files::one_or_more")]
-        #[schemars(with = "host::OneOrMore")]
-        pub client_crl: Vec<PathBuf>,
-        /// Common names or DNS names, one of which a client certificate must have. By default, any
-        /// name is accepted.
-        #[serde(default, deserialize_with = "client_names")]
-        #[schemars(length(min = 1))]
-        pub client_names: Vec<String>,
-        /// Whether this site is the `tls.default-site`.
-        #[serde(skip)]
-        pub is_default: bool,
-        /// The further settings of a `[[stream]]`. `None` for a `[[site]]`.
-        #[serde(skip)]
-        pub stream: Option<Box<StreamOptions>>,
-    }
+site_struct,
+/// `[[site]]`: a virtual host with one or more host names.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..SiteSettings::new(…)`.")]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct SiteSettings {
+    /// Host names, exact or with a `*.` wildcard.
+    #[serde(deserialize_with = "host::one_or_more")]
+    #[schemars(with = "host::OneOrMore")]
+    pub host: Vec<HostPattern>,
+    /// PEM file of the certificate chain, leaf first; an array of files for several key types; or
+    /// "acme". A site without it serves only plain HTTP.
+    #[serde(default)]
+    pub cert: CertificateSource,
+    /// The addresses of `[proxy]` that serve this site. Defaults to all of them.
+    #[serde(default)]
+    #[schemars(with = "Vec<String>")]
+    pub listen: Vec<SocketAddr>,
+    /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
+    #[serde(default)]
+    pub acme: SiteAcmeSettings,
+    /// DER files of OCSP responses for these certificates, to be stapled.
+    #[serde(default, deserialize_with = "files::one_or_more")]
+    #[schemars(with = "host::OneOrMore")]
+    pub ocsp: Vec<PathBuf>,
+    /// Where requests go: a server, the name of an `[[upstream]]`, a redirect, a fixed response, or
+    /// a directory of files.
+    pub to: Destination,
+    /// The minimum TLS version. Defaults to the preset's.
+    pub min_tls: Option<MinTls>,
+    /// Whether clients need a certificate.
+    pub client_auth: Option<ClientAuth>,
+    /// PEM file of the CAs trusted for client certificates.
+    pub client_ca: Option<PathBuf>,
+    /// PEM files of the CAs' revocation lists.
+    #[serde(default, deserialize_with = "files::one_or_more")]
+    #[schemars(with = "host::OneOrMore")]
+    pub client_crl: Vec<PathBuf>,
+    /// Common names or DNS names, one of which a client certificate must have. By default, any name
+    /// is accepted.
+    #[serde(default, deserialize_with = "client_names")]
+    #[schemars(length(min = 1))]
+    pub client_names: Vec<String>,
+    /// Whether this site is the `tls.default-site`.
+    #[serde(skip)]
+    pub is_default: bool,
+    /// The further settings of a `[[stream]]`. `None` for a `[[site]]`.
+    #[serde(skip)]
+    pub stream: Option<Box<StreamOptions>>,
+}
 }
 
 /// The settings that keep requests from their destination. Paths are checked more strictly if the
