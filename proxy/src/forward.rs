@@ -176,9 +176,11 @@ impl Client {
             None if is_forwarded_https => peer.connection.remote,
             None => return peer,
         };
+        let is_limited = remote != peer.connection.remote && load_balancers.limits(remote.ip());
         let mut last = forwarded_client.borrow_mut();
         if let Some(last) = last.as_ref()
             && last.connection.remote == remote
+            && last.is_limited == is_limited
             && last.connection.is_forwarded_https == is_forwarded_https
         {
             return Rc::clone(last);
@@ -188,7 +190,6 @@ impl Client {
             is_forwarded_https,
             ..ClientConnection::clone(&peer.connection)
         };
-        let is_limited = remote != peer.connection.remote && load_balancers.limits(remote.ip());
         let client = peer.forwarded(Rc::new(connection), is_limited);
         if let Some(previous) = last.replace(Rc::clone(&client)) {
             previous.close_upstream_connections();

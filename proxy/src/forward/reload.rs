@@ -192,7 +192,9 @@ impl Client {
         }
         let Some(last) = previous.forwarded_client.as_ref().and_then(RefCell::take) else { return };
         match &self.forwarded_client {
-            Some(cache) => drop(cache.replace(Some(self.forwarded(Rc::clone(&last.connection))))),
+            Some(cache) => {
+                cache.replace(Some(self.forwarded(Rc::clone(&last.connection), last.is_limited)));
+            }
             None => last.close_upstream_connections(),
         }
     }
