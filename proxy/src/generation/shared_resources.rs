@@ -49,7 +49,7 @@ pub(crate) struct SharedResources {
     /// Shared, because an ACME order may be in progress during a reload.
     pub(crate) challenges: Arc<Challenges>,
     pub(crate) password_files: PasswordFiles,
-    zones: Zones,
+    pub(crate) zones: Zones,
     pub(crate) known_keys: Arc<KnownKeys>,
     pub(crate) logged_problems: LoggedProblems,
     /// The certificates that the previous process served instead of those on disk, by path.
