@@ -128,6 +128,7 @@ pub struct Config {
     /// Export of request traces to a collector.
     pub traces: TraceSettings,
     /// Defaults for every site, already applied by [`Config::parse`].
+    #[schemars(with = "Defaults")]
     pub site_defaults: SiteDefaults,
     /// The sites to serve.
     #[serde(rename = "site")]

@@ -59,7 +59,7 @@ pub(crate) enum ForwardError {
     MethodNotAllowed,
     #[error("no site has this host name, or the site requires a separate connection")]
     Misdirected,
-    #[error("limits.requests-per-ip or max-requests is reached; try again in {0:?}")]
+    #[error("limits.requests-per-ip, rate-limits or max-requests is reached; try again in {0:?}")]
     TooManyRequests(Duration),
     #[error("allow or deny excludes the client's address")]
     AddressDenied,
