@@ -143,7 +143,8 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     write(&machine, ANSWERS, &documented_answers().replace("www.example.org", "*.example.net"));
     let lines = assert_fails(&machine.run(SETUP), 73, "has no site *.example.net");
     assert_eq!(read(&machine, PROXY), edited);
-    write(&machine, PROXY, &(edited + &lines));
+    write(&machine, "/etc/hsm-proxy/shop.site.toml", &lines);
+    write(&machine, PROXY, &format!("include = \"*.site.toml\"\n{edited}"));
     set_up(&machine);
     assert_served(&machine, OWN_CA, "shop.example.net:443");
     assert_served(&machine, OWN_CA, "www.example.org:443");
