@@ -21,11 +21,25 @@ pub fn tls_alpn_challenge(
     authorization: [u8; 32],
     now: OffsetDateTime,
 ) -> Result<Certificate, Error> {
+    tls_alpn_challenge_for(key, &AlternativeName::Dns(name.clone()), authorization, now)
+}
+
+/// Like [`tls_alpn_challenge`], but also for an IP address (RFC 8738, section 6).
+///
+/// # Errors
+///
+/// [`Error::TlsBound`], [`Error::Engine`].
+pub fn tls_alpn_challenge_for(
+    key: &RemoteKey<'_>,
+    name: &AlternativeName,
+    authorization: [u8; 32],
+    now: OffsetDateTime,
+) -> Result<Certificate, Error> {
     let day = Days::new(1)?;
     sign_self(key, || {
         let mut params = CertificateParams::default();
         set_serial_and_validity(&mut params, Validity::starting(now, day))?;
-        params.subject_alt_names = vec![AlternativeName::Dns(name.clone()).to_rcgen()?];
+        params.subject_alt_names = vec![name.to_rcgen()?];
         params.is_ca = IsCa::ExplicitNoCa;
         params.custom_extensions = vec![CustomExtension::new_acme_identifier(&authorization)];
         Ok(params)

@@ -54,19 +54,20 @@ pub use certificate::Certificate;
 #[expect(deprecated, reason = "keeps the released path")]
 pub use chain::in_order;
 pub use chain::sort_chain;
-pub use challenge::tls_alpn_challenge;
+pub use challenge::{tls_alpn_challenge, tls_alpn_challenge_for};
 pub use client::ClientKey;
 pub use error::Error;
 pub use issuer::{Issuer, root_ca, self_signed};
 pub use key::{RemoteKey, RemoteSigner, SubjectKey};
 pub use names::{
-    AlternativeName, DnsName, InvalidCertificateName, ServerNames, SubjectText, name_covers,
+    AlternativeName, DnsName, InvalidCertificateName, ServerNames, SubjectText, UriName,
+    name_covers,
 };
 pub use objects::{ObjectStore, with_label};
 use pem::secret_to_pem;
 pub use pem::to_pem;
 pub use placeholder::placeholder;
 pub use profile::{CaProfile, ClientProfile, Days, ServerProfile, Subject, Validity};
-pub use request::{CertificateRequest, client_request, request};
+pub use request::{CertificateRequest, client_request, request, request_with_uris};
 pub use site_status::{SiteState, SiteStatus};
 pub use stored_site::{Renewal, SiteTooLarge, StoredSite, dns_names};

@@ -97,6 +97,55 @@ impl fmt::Display for DnsName {
     }
 }
 
+/// A URI that identifies a client or server, such as the SPIFFE ID `spiffe://example.org/web` (RFC
+/// 5280, section 4.2.1.6). URIs are compared exactly.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct UriName(String);
+
+impl UriName {
+    /// The limit of SPIFFE IDs.
+    const MAX_LEN: usize = 2048;
+
+    /// The URI as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn to_rcgen(&self) -> Result<SanType, rcgen::Error> {
+        Ok(SanType::URI(self.as_str().try_into()?))
+    }
+}
+
+impl FromStr for UriName {
+    type Err = InvalidCertificateName;
+
+    /// Requires `://` or `urn:`, so that a host with a port is not read as a URI.
+    fn from_str(text: &str) -> Result<Self, InvalidCertificateName> {
+        let invalid = |rule| Err(InvalidCertificateName::new("URI", text, rule));
+        let is_scheme = |scheme: &str| {
+            scheme.starts_with(|first: char| first.is_ascii_alphabetic())
+                && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
+        };
+        let rest = match text.split_once("://") {
+            Some((scheme, rest)) if is_scheme(scheme) => Some(rest),
+            _ => text.strip_prefix("urn:"),
+        };
+        if rest.is_none_or(str::is_empty) {
+            return invalid("write it like spiffe://example.org/web or urn:example:web");
+        }
+        if text.len() > Self::MAX_LEN || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return invalid("at most 2,048 ASCII characters, without spaces");
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl fmt::Display for UriName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// A name of a TLS server: a subject alternative name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum AlternativeName {

@@ -11,7 +11,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
 use crate::key::{RemoteKey, SubjectKey};
-use crate::names::{AlternativeName, InvalidCertificateName, SubjectText, is_host};
+use crate::names::{AlternativeName, InvalidCertificateName, SubjectText, UriName, is_host};
 use crate::profile::{Subject, server_params};
 use crate::verify::verify;
 use crate::x509::ip_address;
@@ -28,13 +28,7 @@ pub fn request(
     subject: &Subject,
     names: &ServerNames,
 ) -> Result<String, Error> {
-    let der = key
-        .encode(|key| Ok(server_params(subject, names)?.serialize_request(key)?.der().to_vec()))?;
-    CertificateRequest::from_der(&der).map_err(|error| match error {
-        Error::RequestSignature => Error::SelfCheck,
-        other => other,
-    })?;
-    Ok(to_pem("CERTIFICATE REQUEST", &der))
+    request_with_uris(key, subject, Some(names), &[])
 }
 
 /// Creates a certificate signing request for a TLS client, in PEM. It contains only the client's
@@ -44,9 +38,32 @@ pub fn request(
 ///
 /// [`Error::Engine`].
 pub fn client_request(key: &RemoteKey<'_>, subject: &Subject) -> Result<String, Error> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = subject.to_rcgen();
-    let der = key.encode(|key| Ok(params.serialize_request(key)?.der().to_vec()))?;
+    request_with_uris(key, subject, None, &[])
+}
+
+/// Like [`request()`] if there are `names`, and otherwise like [`client_request`], with URIs as
+/// further alternative names.
+///
+/// # Errors
+///
+/// [`Error::Engine`].
+pub fn request_with_uris(
+    key: &RemoteKey<'_>,
+    subject: &Subject,
+    names: Option<&ServerNames>,
+    uris: &[UriName],
+) -> Result<String, Error> {
+    let der = key.encode(|key| {
+        let mut params = match names {
+            Some(names) => server_params(subject, names)?,
+            None => CertificateParams::default(),
+        };
+        params.distinguished_name = subject.to_rcgen();
+        for uri in uris {
+            params.subject_alt_names.push(uri.to_rcgen()?);
+        }
+        Ok(params.serialize_request(key)?.der().to_vec())
+    })?;
     CertificateRequest::from_der(&der).map_err(|error| match error {
         Error::RequestSignature => Error::SelfCheck,
         other => other,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use hsm_certs::{
     AlternativeName, CaProfile, Certificate, CertificateRequest, Days, Issuer, RemoteKey,
-    ServerProfile, Subject, SubjectText, Validity, root_ca, self_signed,
+    ServerProfile, Subject, SubjectText, UriName, Validity, root_ca, self_signed,
 };
 use keycore_wire::PublicKey;
 use serde_json::json;
@@ -48,12 +48,12 @@ impl CertCommand {
             | Self::Placeholder(_) => {}
         }
         match self {
-            Self::Csr { key, dns, ip, subject, out } => {
+            Self::Csr { key, dns, ip, uri, subject, out } => {
                 let names = alternative_names(dns, ip);
                 let subject = subject.to_subject();
                 connection.as_user(|engine| {
                     let key = load_key(engine, key)?;
-                    let pem = csr(&key, names, &subject)?;
+                    let pem = csr(&key, names, uri, &subject)?;
                     out.write("the request", &pem, json!({ "request": pem }))
                 })
             }
@@ -116,6 +116,7 @@ impl CertCommand {
 fn csr(
     key: &RemoteKey<'_>,
     names: Vec<AlternativeName>,
+    uris: &[UriName],
     subject: &Subject,
 ) -> Result<String, CliError> {
     let usage = |problem: &str| Err(CliError::Usage(problem.to_owned()));
@@ -124,6 +125,9 @@ fn csr(
             "this is the key of a TLS client, which has no --dns and no --ip: identify it with \
              --cn",
         ),
+        (_, true) if !uris.is_empty() => {
+            Ok(hsm_certs::request_with_uris(key, subject, None, uris)?)
+        }
         (true, true) if subject.common_name.is_none() => {
             usage("specify the client's name: --cn NAME")
         }
@@ -133,7 +137,7 @@ fn csr(
             let mut subject = subject.clone();
             let names = server_names(names)?;
             subject.common_name = subject.common_name.or_else(|| names.common_name());
-            Ok(hsm_certs::request(key, &subject, &names)?)
+            Ok(hsm_certs::request_with_uris(key, &subject, Some(&names), uris)?)
         }
     }
 }

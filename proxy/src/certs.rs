@@ -2,6 +2,7 @@
 
 pub(crate) mod chain;
 pub(crate) mod client_auth;
+pub(crate) mod cnsa2;
 pub(crate) mod directory;
 pub(crate) mod files;
 pub(crate) mod health;

@@ -5,6 +5,7 @@ pub(crate) mod certificate;
 mod shared;
 
 use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::ServerConfig;
@@ -105,6 +106,22 @@ impl Challenges {
 /// Whether the client offers only `acme-tls/1`.
 pub(crate) fn is_acme_validation(hello: &ClientHello<'_>) -> bool {
     hello.alpn().is_some_and(|protocols| protocols.eq([ACME_TLS]))
+}
+
+/// Returns the IP address that a CA validates if it sends this reverse DNS name as SNI (RFC 8738,
+/// section 6).
+pub(crate) fn validated_address(sni: &str) -> Option<IpAddr> {
+    if let Some(reversed) = sni.strip_suffix(".in-addr.arpa") {
+        let reversed: Ipv4Addr = reversed.parse().ok()?;
+        return Some(Ipv4Addr::from_bits(reversed.to_bits().swap_bytes()).into());
+    }
+    let reversed = sni.strip_suffix(".ip6.arpa")?;
+    let nibbles: Vec<_> = reversed.rsplit('.').collect();
+    let is_nibble = |label: &&str| matches!(label.as_bytes(), [digit] if digit.is_ascii_hexdigit());
+    if nibbles.len() != 32 || !nibbles.iter().all(is_nibble) {
+        return None;
+    }
+    Some(Ipv6Addr::from_bits(u128::from_str_radix(&nibbles.concat(), 16).ok()?).into())
 }
 
 fn challenge_config(mut certificate: CertifiedKey) -> Result<Arc<ServerConfig>, rustls::Error> {

@@ -117,6 +117,9 @@ pub struct Config {
     pub hsm: HsmSettings,
     /// TLS settings.
     pub tls: TlsSettings,
+    /// Whether clients are restricted to the algorithms of CNSA 2.0, as by `tls.preset = "cnsa2"`.
+    #[serde(skip)]
+    pub is_cnsa2: bool,
     /// The CA that certificates are ordered from.
     pub acme: AcmeSettings,
     /// Time limits.
@@ -177,6 +180,7 @@ impl Config {
 
     fn from_source(main: Source) -> Result<Self, ConfigError> {
         let mut config = Self { file: main.path.clone(), ..main.parse()? };
+        config.is_cnsa2 = config.tls.is_cnsa2(&main.text);
         config.acme.normalize();
         let defaults = Defaults::find(&main.text);
         if let Some(defaults) = &defaults {

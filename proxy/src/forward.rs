@@ -223,9 +223,9 @@ impl Client {
         let settings =
             self.settings.upgrade().filter(|_| self.reload_status != ReloadStatus::Revoked);
         let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
-        let ClientConnection { listener, sni, .. } = &*self.connection;
+        let ClientConnection { listener, sni, local, .. } = &*self.connection;
         let site = match self.role {
-            Role::Forward => sites.for_tls_request(*listener, sni.as_deref(), host),
+            Role::Forward => sites.for_tls_request(*listener, sni.as_deref(), local.ip(), host),
             Role::Plain { .. } => sites.for_plain_request(*listener, host),
         };
         site.cloned().ok_or(ForwardError::Misdirected)
@@ -390,8 +390,7 @@ impl NewConnection {
 
     fn into_client_with(self, activity: Arc<Activity>) -> Rc<Client> {
         let Self { role, connection, settings, source, .. } = self;
-        let sites = settings.sites.on(connection.listener);
-        let reload_tracker = ReloadTracker::new(source, sites, connection.sni.as_deref());
+        let reload_tracker = ReloadTracker::new(source, &settings.sites, &connection);
         Rc::new(Client {
             reload_tracker: Some(reload_tracker),
             ..Client::new(&settings, role, connection, activity, Rc::default())

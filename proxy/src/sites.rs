@@ -1,5 +1,6 @@
 //! The site table, which maps host names to sites.
 
+mod addresses;
 pub(crate) mod build;
 pub(crate) mod handler;
 pub(crate) mod listeners;
@@ -9,8 +10,8 @@ pub(crate) mod policy;
 pub(crate) mod rate_limits;
 pub(crate) mod routes;
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::access::AccessControl;
@@ -21,6 +22,7 @@ use crate::http::alt_svc::AltSvc;
 use crate::http::headers::{IdentityHeaders, LoadBalancers};
 use crate::http::policy::HttpPolicy;
 use crate::metrics::{GenerationGuard, SiteRequests};
+use crate::sites::addresses::AddressHost;
 use crate::sites::handler::Handler;
 use crate::sites::listeners::{ListenerSites, SiteStream, Streams};
 use crate::sites::passthrough::{Passthrough, Passthroughs};
@@ -41,6 +43,8 @@ pub struct Sites {
     exact: HashMap<Box<str>, Arc<Site>>,
     /// Wildcard names, by the part after `*.`, in lower case.
     wildcard: HashMap<Box<str>, Arc<Site>>,
+    /// The hosts of `exact` that are IP addresses and have TLS.
+    addresses: BTreeMap<IpAddr, AddressHost>,
     /// The site with the host `*`, which serves all names that no other site has.
     any: Option<Arc<Site>>,
     /// Serves clients that send no name, or one that no site has.
@@ -59,6 +63,8 @@ pub struct Sites {
     streams: Option<Box<Streams>>,
     /// The load balancers that are trusted to report a request's client address.
     pub(crate) load_balancers: LoadBalancers,
+    /// Whether clients are restricted to the algorithms of CNSA 2.0.
+    pub(crate) is_cnsa2: bool,
     /// The HTTP/3 advertisement of all sites.
     pub(crate) alt_svc: AltSvc,
     /// Counts the configuration in the metrics for as long as its sites are in memory.
@@ -153,7 +159,7 @@ impl Site {
         let parent = host.split_once('.').map(|(_, parent)| parent);
         self.hosts.iter().any(|pattern| {
             pattern.is_any()
-                || pattern.as_str() == host
+                || pattern.is_url_host(host)
                 || pattern.wildcard_suffix().is_some_and(|suffix| parent == Some(suffix))
         })
     }
@@ -207,6 +213,10 @@ impl Sites {
             if host.is_any() {
                 self.any = Some(Arc::clone(site));
                 continue;
+            }
+            if let Some(address) = host.address().filter(|_| site.has_tls) {
+                let entry = AddressHost { host: host.clone(), site: Arc::clone(site) };
+                self.addresses.insert(address, entry);
             }
             match host.wildcard_suffix() {
                 Some(suffix) => self.wildcard.insert(suffix.into(), Arc::clone(site)),
@@ -297,6 +307,9 @@ impl Sites {
     fn find_lowercase(&self, host: &str) -> Option<&Arc<Site>> {
         let host = host.strip_suffix('.').unwrap_or(host);
         self.exact.get(host).or_else(|| {
+            if let Some(address) = HostPattern::address_in_brackets(host) {
+                return self.exact.get(&*address.to_string());
+            }
             let (label, suffix) = host.split_once('.')?;
             if label.is_empty() { None } else { self.wildcard.get(suffix) }
         })

@@ -1,5 +1,6 @@
 //! TLS termination for client connections.
 
+mod compression;
 pub(crate) mod handshake;
 mod sha256;
 mod streams;
@@ -9,9 +10,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use ::aws_lc_rs::digest::{SHA256, digest};
 use quinn_proto::crypto::rustls::QuicServerConfig;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::{self, cipher_suite};
+use rustls::crypto::aws_lc_rs::{self, cipher_suite, kx_group};
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert, WebPkiClientVerifier,
 };
@@ -75,13 +77,22 @@ impl Tls {
         sites: &Arc<Sites>,
         tickets: &Arc<TicketKeys>,
     ) -> Result<Self, rustls::Error> {
+        let is_cnsa2 = sites.is_cnsa2;
+        let ticketer_for = |mut context: [u8; 32]| {
+            // A session that another preset authenticated must not be resumed.
+            if is_cnsa2 {
+                let bound = digest(&SHA256, &[&context[..], b"cnsa2"].concat());
+                context.copy_from_slice(bound.as_ref());
+            }
+            tickets.ticketer_for(context)
+        };
         let mut by_policy = HashMap::new();
         let mut by_name = HashMap::new();
         for site in sites.iter() {
             if !site.listen.is_empty() {
                 let resolver = SniResolver::Site(Arc::clone(site));
-                let ticketer = tickets.ticketer_for(streams::ticket_context(site));
-                let mut configs = Configs::new(&site.policy, resolver, ticketer)?;
+                let ticketer = ticketer_for(streams::ticket_context(site));
+                let mut configs = Configs::new(&site.policy, is_cnsa2, resolver, ticketer)?;
                 if let Some(stream) = &site.stream {
                     configs = configs.with_alpn(&stream.options.alpn);
                 }
@@ -89,14 +100,17 @@ impl Tls {
                 by_name.insert(site.name().into(), [configs, quic]);
             } else if !by_policy.contains_key(&site.policy) {
                 let resolver = SniResolver::Sites(Arc::clone(sites));
-                let configs = Configs::new(&site.policy, resolver, tickets.ticketer(&site.policy))?;
+                let ticketer = ticketer_for(site.policy.ticket_context());
+                let configs = Configs::new(&site.policy, is_cnsa2, resolver, ticketer)?;
                 let quic = configs.for_quic();
                 by_policy.insert(site.policy.clone(), [configs, quic]);
             }
         }
         let policy = TlsPolicy::default();
         let resolver = SniResolver::Sites(Arc::default());
-        let fallback = Configs::new(&policy, resolver, tickets.ticketer(&policy))?.server_order;
+        // Initial packets use AES-128-GCM under any preset (RFC 9001, section 5.2).
+        let fallback =
+            Configs::new(&policy, false, resolver, tickets.ticketer(&policy))?.server_order;
         let quic_initial = QuicServerConfig::try_from(fallback)
             .map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(Self {
@@ -127,14 +141,19 @@ impl Tls {
 impl Configs {
     fn new(
         policy: &TlsPolicy,
+        is_cnsa2: bool,
         resolver: SniResolver,
         ticketer: Arc<dyn ProducesTickets>,
     ) -> Result<Self, rustls::Error> {
-        // The key exchange groups begin with X25519MLKEM768 (feature `prefer-post-quantum`).
-        let provider = CryptoProvider {
-            cipher_suites: [&[sha256::fastest_suite()], &OTHER_SUITES[..]].concat(),
-            ..aws_lc_rs::default_provider()
+        let (cipher_suites, mut kx_groups) = if is_cnsa2 {
+            (vec![cipher_suite::TLS13_AES_256_GCM_SHA384], Vec::new())
+        } else {
+            // The groups begin with X25519MLKEM768 (feature `prefer-post-quantum`).
+            let suites = [&[sha256::fastest_suite()], &OTHER_SUITES[..]].concat();
+            (suites, aws_lc_rs::default_provider().kx_groups)
         };
+        kx_groups.push(kx_group::MLKEM1024);
+        let provider = CryptoProvider { cipher_suites, kx_groups, ..aws_lc_rs::default_provider() };
         let verifier = policy
             .client_certificates
             .as_ref()
@@ -156,6 +175,7 @@ impl Configs {
         // 9149).
         config.send_tls13_tickets = 1;
         config.max_tls13_tickets = 4;
+        compression::enable(&mut config);
         let client_order = Arc::new(config.clone());
         config.ignore_client_order = true;
         Ok(Self { server_order: Arc::new(config), client_order })
@@ -209,7 +229,11 @@ enum SniResolver {
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let site = match self {
-            Self::Sites(sites) => sites.for_sni(client_hello.server_name())?,
+            Self::Sites(sites) => match client_hello.server_name() {
+                Some(name) => sites.for_sni(Some(name))?,
+                // The site may have been selected by the address that the client connected to.
+                None => sites.find(&signing::in_progress::current()?.site)?,
+            },
             Self::Site(site) => site,
         };
         if site.certificates.lookup().is_some() {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use hsm_certs::{AlternativeName, Days, DnsName, ServerNames, Subject, SubjectText};
+use hsm_certs::{AlternativeName, Days, DnsName, ServerNames, Subject, SubjectText, UriName};
 
 use crate::error::CliError;
 use crate::file::OutputFile;
@@ -23,11 +23,14 @@ pub(crate) enum CertCommand {
         #[arg(long)]
         key: KeyArgument,
         /// A DNS name of the server, such as www.example.org or *.example.org; may be repeated
-        #[arg(long = "dns", value_name = "NAME", required_unless_present_any = ["ip", "cn"])]
+        #[arg(long = "dns", value_name = "NAME", required_unless_present_any = ["ip", "uri", "cn"])]
         dns: Vec<DnsName>,
         /// An IP address of the server; may be repeated
         #[arg(long = "ip", value_name = "ADDRESS")]
         ip: Vec<IpAddr>,
+        /// A URI of the server or client, such as spiffe://example.org/web; may be repeated
+        #[arg(long = "uri", value_name = "URI")]
+        uri: Vec<UriName>,
         #[command(flatten)]
         subject: SubjectArguments,
         #[command(flatten)]

@@ -173,6 +173,17 @@ fn the_insecure_key_share_completes_handshakes_and_requests() {
 }
 
 #[test]
+fn the_cheap_hybrid_key_share_completes_handshakes_and_requests() {
+    let server = TestServer::start(Behaviour::Normal(200));
+    let options = crate::TargetOptions { request: true, ..server.options() };
+    let mut load = load(&options, LoadLimit::Count(3));
+    load.target = Target::with_cheap_hybrid_key_share(&options).unwrap();
+    let tally = run(load);
+    assert_eq!((tally.handshakes(), categories(&tally)), (3, vec![]));
+    assert_eq!(tally.negotiated.unwrap().key_exchange, "X25519MLKEM768");
+}
+
+#[test]
 fn unexpected_resumption_is_a_failure() {
     let server = TestServer::start(Behaviour::Normal(200));
     let mut load = server.load(LoadLimit::Count(5));

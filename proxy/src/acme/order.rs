@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
-use hsm_certs::{DnsName, RemoteKey, ServerNames, Subject, SubjectText};
+use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject, SubjectText};
 use keycore_wire::{KeyId, PublicKeyReply};
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
@@ -113,8 +113,9 @@ impl OrderFlow<'_> {
     /// that it renews (RFC 9773, section 5).
     pub(super) async fn begin(&self, replaces: Option<&str>) -> Result<AcmeUrl, AcmeError> {
         let names = self.names.as_slice().iter();
-        let identifiers: Vec<Value> =
-            names.map(|name| json!({ "type": "dns", "value": name.to_string() })).collect();
+        let identifiers: Vec<Value> = names
+            .map(|name| json!({ "type": identifier_type(name), "value": name.to_string() }))
+            .collect();
         let mut payload = json!({ "identifiers": identifiers });
         if let Some(profile) = &self.settings.profile {
             self.account.directory.check_profile(profile)?;
@@ -312,12 +313,10 @@ impl OrderFlow<'_> {
         let authorization: Authorization = self.account.read(url).await?.json()?;
         let Identifier { kind, value: name } = authorization.identifier;
         let full_name = if authorization.wildcard { format!("*.{name}") } else { name.clone() };
-        let is_ordered = self
-            .names
-            .as_slice()
-            .iter()
-            .any(|ordered| ordered.to_string().eq_ignore_ascii_case(&full_name));
-        if kind != "dns" || !is_ordered {
+        let is_ordered = full_name.parse().is_ok_and(|name: AlternativeName| {
+            kind == identifier_type(&name) && self.names.as_slice().contains(&name)
+        });
+        if !is_ordered {
             return Err(AcmeError::NotOrdered(format!("{kind} {full_name}")));
         }
         match authorization.status {
@@ -382,17 +381,18 @@ impl OrderFlow<'_> {
         name: &str,
         digest: [u8; 32],
     ) -> Result<ChallengeAnswer, AcmeError> {
-        let name: DnsName = name.parse().map_err(hsm_certs::Error::from)?;
+        let name: AlternativeName = name.parse().map_err(hsm_certs::Error::from)?;
         let keys = Arc::clone(self.keys);
         let challenges = Arc::clone(self.challenges);
         on_blocking_thread(move || {
             let key = certificate::generate_key(&*keys).ok_or(AcmeError::Interrupted)??;
             let key_guard = KeyGuard { keys: Arc::clone(&keys), key: key.info.id };
             let certified = certificate::issue(&*keys, &key, &name, digest)?;
-            let answer = challenges.register(name.as_str(), certified).map_err(|error| {
+            let name = name.to_string();
+            let answer = challenges.register(&name, certified).map_err(|error| {
                 AcmeError::Trust(crate::outgoing::trust::TrustError::Tls(error))
             })?;
-            let published = challenges.publish(name.as_str(), digest);
+            let published = challenges.publish(&name, digest);
             Ok(ChallengeAnswer { _answer: answer, published, _key: key_guard })
         })
         .await
@@ -416,6 +416,14 @@ impl OrderFlow<'_> {
                 .map_err(|_| AcmeError::Malformed("the certification request"))
         })
         .await
+    }
+}
+
+/// Returns the type of a name's identifier (RFC 8555, section 9.7.7; RFC 8738, section 3).
+fn identifier_type(name: &AlternativeName) -> &'static str {
+    match name {
+        AlternativeName::Dns(_) => "dns",
+        AlternativeName::Ip(_) => "ip",
     }
 }
 

@@ -65,6 +65,15 @@ pub enum ChainError {
         /// The file.
         path: PathBuf,
     },
+    /// The chain has algorithms that `tls.preset = "cnsa2"` excludes.
+    #[error(
+        "{}: tls.preset = \"cnsa2\" serves only chains whose keys and signatures are all \
+         ML-DSA-87: replace this certificate, or use another preset", .path.display()
+    )]
+    NotCnsa2 {
+        /// The file.
+        path: PathBuf,
+    },
     /// A certificate is malformed.
     #[error("certificate {number} of {} is malformed: {reason}", .path.display())]
     Malformed {
@@ -230,6 +239,9 @@ fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, Ch
 
 /// Whether one of a certificate's `names` covers every name that `host` matches.
 pub(crate) fn names_cover(names: &[Box<str>], host: &HostPattern) -> bool {
+    if host.address().is_some() {
+        return names.iter().any(|name| **name == *host.as_str());
+    }
     names.iter().any(|name| hsm_certs::name_covers(name, host.as_str()))
 }
 
@@ -271,6 +283,10 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {
     let names = extension.value.general_names.iter();
     names
         .filter_map(|name| match name {
+            // Clients compare an address only with IP address names.
+            GeneralName::DNSName(name) if name.parse::<IpAddr>().is_ok() => {
+                Some(format!("DNS:{name}").into())
+            }
             GeneralName::DNSName(name) => Some(name.to_ascii_lowercase().into()),
             GeneralName::IPAddress(bytes) => {
                 ip_address(bytes).map(|address| address.to_string().into())

@@ -22,6 +22,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use zeroize::Zeroizing;
 
 use crate::certs::chain::parse;
+use crate::certs::cnsa2;
 use crate::certs::health::{Dependency, Problem};
 use crate::certs::pinned::PinnedCertificates;
 use crate::config::ClientAuth;
@@ -62,7 +63,7 @@ pub enum ClientAuthError {
 impl ClientCertificates {
     /// Loads the trust anchors and any revocation lists. If there are lists, every issuer in a
     /// client's chain must have one. If `names` is not empty, a certificate must contain one of
-    /// them.
+    /// them. `is_cnsa2` restricts all signatures to ML-DSA-87.
     ///
     /// # Errors
     ///
@@ -72,16 +73,27 @@ impl ClientCertificates {
         anchors: &Path,
         lists: &[PathBuf],
         names: &[String],
+        is_cnsa2: bool,
         files: &FileLoader<'_>,
     ) -> Result<Self, ClientAuthError> {
-        let provider = Arc::new(aws_lc_rs::default_provider());
+        let mut provider = aws_lc_rs::default_provider();
         let mut digest = Context::new(&SHA256);
         digest.update(match auth {
             ClientAuth::Require => b"require",
             ClientAuth::Request => b"request",
         });
         let role = format!("the client CA in {}", anchors.display());
-        let anchors = Anchors::load(anchors, files)?;
+        let path = anchors;
+        let anchors = Anchors::load(path, files)?;
+        if is_cnsa2 {
+            if !anchors.certificates.iter().any(cnsa2::has_allowed_key) {
+                let reason = "tls.preset = \"cnsa2\" needs a client-ca with an ML-DSA-87 key";
+                return Err(file_error(path, &reason));
+            }
+            provider.signature_verification_algorithms = cnsa2::ALGORITHMS;
+            digest.update(b"cnsa2");
+        }
+        let algorithms = provider.signature_verification_algorithms;
         anchors.certificates.iter().for_each(|anchor| hash_field(&mut digest, anchor));
         let mut pinned_anchors = anchors.certificates.clone();
         let expiries =
@@ -97,7 +109,7 @@ impl ClientCertificates {
         }
         let roots = Arc::clone(&anchors.roots);
         names.iter().for_each(|name| hash_field(&mut digest, name.as_bytes()));
-        let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
+        let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::new(provider));
         if !crls.is_empty() {
             // If there are lists, a certificate is refused if its issuer has no list, or only an
             // outdated one. Otherwise a missing file would let revoked clients in.
@@ -112,6 +124,7 @@ impl ClientCertificates {
             Some(verifier),
             PinnedCertificates::new(&pinned_anchors),
             names,
+            algorithms,
         ));
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
@@ -120,7 +133,8 @@ impl ClientCertificates {
 
     /// Returns a policy that refuses all clients, for a site whose files can't be loaded.
     pub(crate) fn refuse_all() -> Self {
-        let verifier = Verifier::new(None, PinnedCertificates::new(&[]), &[]);
+        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
+        let verifier = Verifier::new(None, PinnedCertificates::new(&[]), &[], algorithms);
         Self {
             verifier: Arc::new(verifier),
             digest: REFUSE_ALL_DIGEST,

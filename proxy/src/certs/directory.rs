@@ -437,7 +437,8 @@ pub(crate) fn host_from_file_name(file_name: &str) -> Option<HostPattern> {
         None => stem.parse().ok()?,
     };
     // A file with another spelling, such as upper case, is never looked for.
-    (self::file_name(&host) == file_name && !host.is_any()).then_some(host)
+    (self::file_name(&host) == file_name && !host.is_any() && host.address().is_none())
+        .then_some(host)
 }
 
 #[cfg(test)]

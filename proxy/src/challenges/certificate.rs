@@ -1,6 +1,6 @@
 //! The certificate for a TLS-ALPN-01 challenge (RFC 8737, section 3). Both functions block.
 
-use hsm_certs::{DnsName, RemoteKey};
+use hsm_certs::{AlternativeName, RemoteKey};
 use keycore_wire::{
     Attribute, Attributes, KeyAlgorithm, KeyTemplate, PublicKeyReply, Refusal, RefusalCode,
 };
@@ -33,12 +33,16 @@ pub(crate) fn generate_key(
 pub(crate) fn issue(
     keys: &dyn CertificateKeys,
     key: &PublicKeyReply,
-    name: &DnsName,
+    name: &AlternativeName,
     digest: [u8; 32],
 ) -> Result<CertifiedKey, hsm_certs::Error> {
     let signer = SignerAdapter(keys);
     let now = OffsetDateTime::now_utc();
-    let certificate =
-        hsm_certs::tls_alpn_challenge(&RemoteKey::new(key.clone(), &signer)?, name, digest, now)?;
+    let certificate = hsm_certs::tls_alpn_challenge_for(
+        &RemoteKey::new(key.clone(), &signer)?,
+        name,
+        digest,
+        now,
+    )?;
     Ok(CertifiedKey::new(vec![certificate.der().to_vec().into()], keys.challenge_key(key)))
 }

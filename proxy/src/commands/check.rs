@@ -215,14 +215,14 @@ fn check_certificate(
 ) -> SiteReport {
     let file = (site.cert.files().len() > 1).then(|| path.to_owned());
     let mut report = SiteReport { hosts: hosts(site), file, ..SiteReport::default() };
-    if let Err(error) = TlsPolicy::from_settings(&config.tls, site, &FileLoader::default()) {
+    if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
         report.errors.push(error.to_string());
     }
     if site.cert.is_acme() && !path.exists() {
         report.warnings.push(format!("{NO_CERTIFICATE_YET}: it will be ordered"));
         return report;
     }
-    let chain = match Chain::load(path) {
+    let chain = match Chain::load_for_site(path, config.is_cnsa2) {
         Ok(chain) => chain,
         Err(error) if site.cert.is_acme() => {
             report.warnings.push(format!("{error}: a replacement will be ordered"));

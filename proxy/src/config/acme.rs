@@ -417,10 +417,17 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                 hsm_certs::ServerNames::MAX
             ));
         }
+        let address = site.host.iter().find(|host| host.address().is_some());
+        if let Some(address) = address.filter(|_| settings.challenge == ChallengeKind::Dns01) {
+            return site_error(format!(
+                "\"dns-01\" can't validate the address {address}: set the site's acme.challenge \
+                 to \"tls-alpn-01\" or \"http-01\""
+            ));
+        }
         if let Some(Err(error)) = site
             .host
             .iter()
-            .map(|host| host.as_str().parse::<hsm_certs::DnsName>())
+            .map(|host| host.as_str().parse::<hsm_certs::AlternativeName>())
             .find(Result::is_err)
         {
             return site_error(format!("cert = \"acme\": {error}"));

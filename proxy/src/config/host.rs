@@ -1,14 +1,14 @@
 //! Host name patterns.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// A host name of a site, in lower case: an exact DNS name, `*.` and a DNS name, or `*` for all
-/// names.
+/// A host of a site, in lower case: an exact DNS name, `*.` and a DNS name, `*` for all names, or
+/// an IP address in its canonical form, without brackets.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HostPattern(Box<str>);
 
@@ -19,10 +19,6 @@ pub struct InvalidHost {
     text: String,
     reason: &'static str,
 }
-
-/// Clients that connect by IP address send no name (RFC 6066, section 3).
-const IP_ADDRESS_HINT: &str = "SNI can't carry an IP address. Give the site any name and set \
-     tls.default-site to it: clients that send no name get its certificate";
 
 impl HostPattern {
     /// The pattern as text, with its `*.` if it has one.
@@ -39,13 +35,36 @@ impl HostPattern {
     pub fn wildcard_suffix(&self) -> Option<&str> {
         self.0.strip_prefix("*.")
     }
+
+    /// Returns the IP address, if this is one.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        self.0.parse().ok()
+    }
+
+    /// Returns the host as in a URL, where an IPv6 address has brackets.
+    pub(crate) fn to_url_host(&self) -> String {
+        if self.0.contains(':') { format!("[{self}]") } else { self.to_string() }
+    }
+
+    /// Whether this is `host`, the host of a URL, in any spelling.
+    pub(crate) fn is_url_host(&self, host: &str) -> bool {
+        self.0.eq_ignore_ascii_case(host)
+            || Self::address_in_brackets(host)
+                .is_some_and(|address| self.address() == Some(address))
+    }
+
+    /// Parses an IPv6 address as in a URL.
+    pub(crate) fn address_in_brackets(host: &str) -> Option<IpAddr> {
+        let address: Ipv6Addr = host.strip_prefix('[')?.strip_suffix(']')?.parse().ok()?;
+        Some(address.to_canonical())
+    }
 }
 
 impl FromStr for HostPattern {
     type Err = InvalidHost;
 
-    /// Accepts names as in RFC 1123, section 2.1, up to 253 bytes, and lowercases them.
-    /// Internationalized names must be in `xn--` form (RFC 5890).
+    /// Accepts IP addresses, and names as in RFC 1123, section 2.1, up to 253 bytes, and lowercases
+    /// them. Internationalized names must be in `xn--` form (RFC 5890).
     fn from_str(text: &str) -> Result<Self, InvalidHost> {
         let invalid = |reason| InvalidHost { text: text.to_owned(), reason };
         if text == "*" {
@@ -58,8 +77,12 @@ impl FromStr for HostPattern {
         if name.contains('*') {
             return Err(invalid("a '*' may only be the whole first label, as in *.example.org"));
         }
-        if text.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
-            return Err(invalid(IP_ADDRESS_HINT));
+        if let Some(address) = text.parse().ok().or_else(|| Self::address_in_brackets(text)) {
+            let address = IpAddr::to_canonical(&address);
+            if address.is_unspecified() {
+                return Err(invalid("write the address that clients connect to"));
+            }
+            return Ok(Self(address.to_string().into()));
         }
         if name.contains(':') {
             return Err(invalid("it must not include a port or a scheme"));
@@ -81,7 +104,7 @@ impl FromStr for HostPattern {
             .next()
             .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
         {
-            return Err(invalid(IP_ADDRESS_HINT));
+            return Err(invalid("it ends with a number, but is not an IP address"));
         }
         Ok(Self(text.to_ascii_lowercase().into()))
     }

@@ -104,6 +104,13 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     }
     for (index, passthrough) in config.passthroughs.iter().enumerate() {
         for host in &passthrough.host {
+            if host.address().is_some() {
+                let message = format!(
+                    "host {host}: connections are passed through by SNI, which can't carry an IP \
+                     address"
+                );
+                return Err(Violation::at_table("passthrough", index, message));
+            }
             if let Some(owner) = seen.insert(host, format!("passthrough {}", index + 1)) {
                 let message = format!(
                     "host {host} belongs to {owner} already: a host can be passed through or \

@@ -23,7 +23,7 @@ site_struct,
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct SiteSettings {
-    /// Host names, exact or with a `*.` wildcard.
+    /// Host names, exact or with a `*.` wildcard, or IP addresses.
     #[serde(deserialize_with = "host::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub host: Vec<HostPattern>,
@@ -55,8 +55,8 @@ pub struct SiteSettings {
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub client_crl: Vec<PathBuf>,
-    /// Common names or DNS names, one of which a client certificate must have. By default, any name
-    /// is accepted.
+    /// Common names, DNS names or URIs, one of which a client certificate must have. By default,
+    /// any name is accepted.
     #[serde(default, deserialize_with = "client_names")]
     #[schemars(length(min = 1))]
     pub client_names: Vec<String>,

@@ -74,8 +74,8 @@ pub struct StreamSettings {
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub client_crl: Vec<PathBuf>,
-    /// Common names or DNS names, one of which a client certificate must have. By default, any name
-    /// is accepted.
+    /// Common names, DNS names or URIs, one of which a client certificate must have. By default,
+    /// any name is accepted.
     #[serde(default, deserialize_with = "site::client_names")]
     #[schemars(length(min = 1))]
     pub client_names: Vec<String>,
@@ -120,7 +120,7 @@ const DEFAULT_IDLE: Duration = Duration::from_secs(60 * 60);
 impl StreamSettings {
     /// Converts the stream to a site. Its name differs from all in `names`, and is added to them.
     fn into_site(mut self, names: &mut HashSet<String>) -> SiteSettings {
-        let mut name = self.host.first().map_or("", HostPattern::as_str).to_owned();
+        let mut name = self.host.first().map(HostPattern::to_url_host).unwrap_or_default();
         if let Some(address) = self.listen.first() {
             name += &format!(":{}", address.port());
             if !names.insert(name.clone()) {
@@ -163,7 +163,11 @@ impl StreamOptions {
 
     /// Returns the first host of the stream or site with this name.
     pub(crate) fn host_of(name: &str) -> &str {
-        name.split_once(':').map_or(name, |(host, _)| host)
+        if name.parse::<std::net::Ipv6Addr>().is_ok() {
+            return name;
+        }
+        let in_brackets = name.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+        in_brackets.or_else(|| name.split_once(':')).map_or(name, |(host, _)| host)
     }
 }
 

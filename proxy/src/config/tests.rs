@@ -122,8 +122,8 @@ fn rules_between_keys_are_checked() {
             ":1:1: host a.example belongs to this site already",
         ),
         (site("[]"), "at least one host name"),
-        (site("\"127.0.0.1\""), "set tls.default-site to it"),
-        (site("\"[::1]\""), "set tls.default-site to it"),
+        (site("\"127.0.1\""), "is not an IP address"),
+        (site("\"[::]\""), "the address that clients connect to"),
         (site("\"a b\""), "only letters"),
         (site("\"a.*.b\""), "first label"),
         (site("\"a.example:443\""), "not include a port"),
@@ -372,7 +372,7 @@ fn hosts_are_dns_names() {
     }
     let long = format!("{}.example", "a".repeat(64));
     for invalid in [
-        "", "*.", ".", "a..b", "a.", "-a.b", "a-.b", "*a.b", "**.b", "a/b", "10.0.0.1", "[::1]",
+        "", "*.", ".", "a..b", "a.", "-a.b", "a-.b", "*a.b", "**.b", "a/b", "*.0.0.1", "[::1",
         &long,
     ] {
         assert!(invalid.parse::<HostPattern>().is_err(), "{invalid}");

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use hsm_certs::UriName;
 use http::uri::PathAndQuery;
 use http::{HeaderName, StatusCode};
 use keycore_files::whole_number;
@@ -102,7 +103,8 @@ pub struct UpstreamSettings {
     pub host_header: Option<HostHeader>,
     /// PEM file of trust anchors for `https://` servers. Defaults to the system trust store.
     pub tls_ca: Option<PathBuf>,
-    /// The name expected in the certificates of `https://` servers. Defaults to the URL's host.
+    /// The DNS name, IP address or URI expected in the certificates of `https://` servers. Defaults
+    /// to the URL's host.
     pub tls_name: Option<TlsName>,
     /// The PROXY protocol version that sends the client's address to the server. Disabled by
     /// default.
@@ -138,10 +140,33 @@ pub enum HealthCheck {
 #[schemars(inline, with = "u16")]
 pub struct HealthStatus(pub(crate) StatusCode);
 
-/// A DNS name or an IP address that a certificate is for.
+/// A DNS name, an IP address or a URI that a certificate is for.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
-pub struct TlsName(pub(crate) ServerName<'static>);
+pub struct TlsName(ExpectedName);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ExpectedName {
+    Host(ServerName<'static>),
+    Uri(UriName),
+}
+
+impl TlsName {
+    /// Returns the DNS name or IP address; `None` for a URI.
+    pub(crate) fn server_name(&self) -> Option<&ServerName<'static>> {
+        match &self.0 {
+            ExpectedName::Host(name) => Some(name),
+            ExpectedName::Uri(_) => None,
+        }
+    }
+
+    pub(crate) fn uri(&self) -> Option<&UriName> {
+        match &self.0 {
+            ExpectedName::Host(_) => None,
+            ExpectedName::Uri(uri) => Some(uri),
+        }
+    }
+}
 
 /// The load balancing method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, JsonSchema)]
@@ -336,10 +361,11 @@ impl<'de> Deserialize<'de> for HealthStatus {
 impl<'de> Deserialize<'de> for TlsName {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let name = ServerName::try_from(text.as_str()).map(|name| Self(name.to_owned()));
-        name.map_err(|_| {
+        let host = ServerName::try_from(text.as_str()).map(|it| ExpectedName::Host(it.to_owned()));
+        host.or_else(|_| text.parse().map(ExpectedName::Uri)).map(Self).map_err(|_| {
             serde::de::Error::custom(format_args!(
-                "{text:?} is neither a DNS name nor an IP address"
+                "{text:?} is neither a DNS name nor an IP address, nor a URI like \
+                 spiffe://a.example/b"
             ))
         })
     }

@@ -12,6 +12,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     directories(config)?;
     redirects(config)?;
     default_site(config)?;
+    cnsa2(config)?;
+    engine_name(config)?;
     client_certificates(config)?;
     requests(config)
 }
@@ -21,6 +23,27 @@ fn requests(config: &Config) -> Result<(), Violation> {
         if let Some(reason) = site.violation() {
             return Err(Violation::at_table("site", index, reason));
         }
+    }
+    Ok(())
+}
+
+fn engine_name(config: &Config) -> Result<(), Violation> {
+    if config.hsm.tls_name.as_ref().is_some_and(|name| name.uri().is_some()) {
+        let message = "hsm.tls-name can't be a URI: write a DNS name or an IP address of the \
+                       cluster's certificate";
+        return Err(Violation::at_key("hsm", "tls-name", message));
+    }
+    Ok(())
+}
+
+fn cnsa2(config: &Config) -> Result<(), Violation> {
+    for (index, site) in config.sites.iter().enumerate().filter(|_| config.is_cnsa2) {
+        let reason = if site.min_tls == Some(super::MinTls::Tls12) {
+            "tls.preset = \"cnsa2\" has no TLS 1.2: remove min-tls"
+        } else {
+            continue;
+        };
+        return Err(Violation::at_table("site", index, reason));
     }
     Ok(())
 }
@@ -103,7 +126,7 @@ fn redirects(config: &Config) -> Result<(), Violation> {
     for (index, (site, routes)) in config.sites_with_routes().enumerate() {
         let hosts: HashSet<_> = site.host.iter().map(HostPattern::as_str).collect();
         let is_this_site = |(host, port): (String, u16)| {
-            hosts.contains(host.to_ascii_lowercase().as_str())
+            hosts.contains(host.to_ascii_lowercase().trim_matches(['[', ']']))
                 && (port == config.proxy.redirect_port || ports.contains(&port))
         };
         let destinations =
@@ -131,6 +154,10 @@ fn directories(config: &Config) -> Result<(), Violation> {
                 "host \"*\" needs a directory of certificates, as in cert \
                  = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": a single certificate can't \
                  cover all names"
+            }
+            true if site.host.iter().any(|host| host.address().is_some()) => {
+                "certificates from a directory or the cluster are found by SNI, which can't carry \
+                 an IP address: give the address a site with a certificate file or \"acme\""
             }
             true if !site.ocsp.is_empty() => {
                 "ocsp requires explicit certificate files: certificates from a directory or the \

@@ -135,7 +135,7 @@ fn limited_acme_site(client: &Client, host: &str, request: &Parts) -> Option<Arc
     let site = settings.sites.limited_acme_site(host)?;
     // A wildcard or `*` must not take the challenges of names that another client orders.
     let name = host.strip_suffix('.').unwrap_or(host);
-    let is_exact = site.hosts.iter().any(|pattern| pattern.as_str().eq_ignore_ascii_case(name));
+    let is_exact = site.hosts.iter().any(|pattern| pattern.is_url_host(name));
     (is_exact || client.site_for(host).is_err()).then(|| Arc::clone(site))
 }
 

@@ -63,19 +63,29 @@ pub(super) struct ReloadTracker {
     latest: RefCell<Option<Rc<Client>>>,
     /// Whether the SNI name had a site of its own, rather than a catch-all or default site.
     was_listed: bool,
+    /// Whether the handshake was restricted to the algorithms of CNSA 2.0.
+    was_cnsa2: bool,
     /// The digest of the last client certificate policy that accepted the client.
     accepted_by: Cell<[u8; 32]>,
 }
 
 impl ReloadTracker {
     /// Creates the state of a connection whose handshake was made for one of `sites`.
-    pub(super) fn new(source: Rc<dyn SettingsSource>, sites: &Sites, sni: Option<&str>) -> Self {
+    pub(super) fn new(
+        source: Rc<dyn SettingsSource>,
+        sites: &Sites,
+        connection: &ClientConnection,
+    ) -> Self {
+        let was_cnsa2 = sites.is_cnsa2;
+        let sites = sites.on(connection.listener);
+        let sni = sites.handshake_host(connection.sni.as_deref(), connection.local.ip());
         let listed = sni.and_then(|name| sites.find_listed(name)).filter(|site| site.has_tls);
         let site = listed.or_else(|| sites.for_sni(sni));
         Self {
             source,
             latest: RefCell::default(),
             was_listed: listed.is_some(),
+            was_cnsa2,
             accepted_by: Cell::new(site.map_or([0; 32], |site| site.policy.ticket_context())),
         }
     }
@@ -88,9 +98,12 @@ impl ReloadTracker {
         sites: &Sites,
     ) -> (ReloadStatus, Option<ClientIdentity>) {
         const REVOKED: (ReloadStatus, Option<ClientIdentity>) = (ReloadStatus::Revoked, None);
+        if sites.is_cnsa2 && !self.was_cnsa2 {
+            return REVOKED;
+        }
         let sites = sites.on(connection.listener);
-        let sni = connection.sni.as_deref();
-        let has_lost_site = sni.is_some_and(|name| {
+        let sni = sites.handshake_host(connection.sni.as_deref(), connection.local.ip());
+        let has_lost_site = sni.map_or(self.was_listed, |name| {
             sites.find_passthrough(name).is_some()
                 || (self.was_listed && !sites.find_listed(name).is_some_and(|site| site.has_tls))
         });

@@ -9,6 +9,7 @@ use http::{HeaderValue, Method, Request, Version};
 
 use super::Client;
 use crate::http::respond::ForwardError;
+use crate::peers::connection::ClientConnection;
 
 /// The host that a request is for.
 #[derive(Debug)]
@@ -66,7 +67,8 @@ impl<'a> Target<'a> {
 }
 
 /// Adds `Host` to an HTTP/1.0 request that names no host, as health checks often do. The value is
-/// the SNI name, or else a name of the default site. Without either, the request is left unchanged.
+/// the host of the handshake, or else a name of the default site. Without either, the request is
+/// left unchanged.
 #[cold]
 pub(super) fn add_missing_host<B>(client: &Client, request: &mut Request<B>) {
     if request.headers().contains_key(HOST) || request.uri().authority().is_some() {
@@ -74,13 +76,17 @@ pub(super) fn add_missing_host<B>(client: &Client, request: &mut Request<B>) {
     }
     let Some(settings) = client.settings.upgrade() else { return };
     let sites = settings.sites.on(client.connection.listener);
-    let sni = client.connection.sni.as_deref().filter(|name| sites.find(name).is_some());
-    let host = sni.map(str::to_owned).or_else(|| {
+    let ClientConnection { sni, local, .. } = &*client.connection;
+    let name = sites.handshake_host(sni.as_deref(), local.ip());
+    let name = name.filter(|name| client.connection.is_https() && sites.find(name).is_some());
+    let in_url =
+        |name: &str| if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+    let host = name.map(in_url).or_else(|| {
         let hosts = &sites.default_site()?.hosts;
         let exact = hosts.iter().find(|host| !host.is_any() && host.wildcard_suffix().is_none());
         // A default site with only wildcards also answers for the proxy's address.
         Some(match (exact, client.connection.local.ip().to_canonical()) {
-            (Some(name), _) => name.as_str().to_owned(),
+            (Some(name), _) => name.to_url_host(),
             (None, IpAddr::V4(address)) => address.to_string(),
             (None, IpAddr::V6(address)) => format!("[{address}]"),
         })

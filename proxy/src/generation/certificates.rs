@@ -12,6 +12,7 @@ use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
 use crate::certs::chain::{ChainError, missing_intermediates, parse};
+use crate::certs::cnsa2;
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate};
 use crate::certs::health::{KeyState, Problem};
@@ -29,6 +30,18 @@ struct Purpose<'a> {
     name: &'a str,
     /// The site, or `None` for an upstream client certificate, whose names are not checked.
     site: Option<&'a SiteSettings>,
+    is_cnsa2: bool,
+}
+
+impl Purpose<'_> {
+    /// Checks the algorithms of a certificate from `path` against the preset.
+    fn check(self, certificate: &LoadedCertificate, path: &Path) -> Result<(), ChainError> {
+        if self.is_cnsa2 {
+            cnsa2::check_chain(&certificate.certified_key.cert, path)
+        } else {
+            Ok(())
+        }
+    }
 }
 
 /// Loads and collects the certificates of a new generation.
@@ -94,7 +107,12 @@ impl<'a> CertificateLoader<'a> {
             return Ok(Certificates::from_lookup(directory));
         }
         let files = config.certificate_files(settings);
-        let purpose = Purpose { side: Side::Server, name: settings.name(), site: Some(settings) };
+        let purpose = Purpose {
+            side: Side::Server,
+            name: settings.name(),
+            site: Some(settings),
+            is_cnsa2: config.is_cnsa2,
+        };
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
@@ -134,6 +152,9 @@ impl<'a> CertificateLoader<'a> {
             };
             // Each file is usable, but the combination is not, because one file now has the wrong
             // key type. It could be any of them, so keep all previous certificates.
+            let is_allowed =
+                |it: &ServedCertificate| purpose.check(&it.certificate, &it.path).is_ok();
+            let old = old.filter(|old| old.served.iter().all(is_allowed));
             let old = old.filter(|old| old.served.len() == files.len()).ok_or(source);
             let old = old.map_err(failed)?;
             let reason = Arc::from(format!("{}: {source}", redundant.display()));
@@ -161,8 +182,8 @@ impl<'a> CertificateLoader<'a> {
         let name: Box<str> = format!("upstream {upstream}").into();
         let old = self.previous.and_then(|previous| previous.client_certs.get(&name));
         let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
-        let served =
-            self.choose(path, Purpose { side: Side::Client, name: upstream, site: None }, old);
+        let purpose = Purpose { side: Side::Client, name: upstream, site: None, is_cnsa2: false };
+        let served = self.choose(path, purpose, old);
         let served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
@@ -183,10 +204,12 @@ impl<'a> CertificateLoader<'a> {
     ) -> Result<ServedCertificate, CertificateError> {
         let old_files = self.previous.map(|previous| &previous.certificates);
         let read = self.files.load(path, &*self.resources.keys, self.loader, old_files);
+        let read = read.and_then(|read| Ok(purpose.check(&read, path).map(|()| read)?));
         // A site that has switched to ACME has no certificate until its order is complete.
         let is_acme = purpose.site.is_some_and(|site| site.cert.is_acme());
         let old = old.filter(|old| read.is_ok() || old.path == path || !is_acme);
         let old = old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
+        let old = old.filter(|old| purpose.check(old, path).is_ok());
         let old = old.map(|old| Candidate::new(old, purpose.site));
         let (candidate, old) = match (read, old) {
             (Ok(read), None) => return Ok(Candidate::new(&read, purpose.site).serve(path, None)),

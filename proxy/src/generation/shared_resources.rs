@@ -199,6 +199,7 @@ impl SharedResources {
             LoadBalancers::from_settings(&config.proxy).with_exempt(&config.limits.exempt);
         sites.alt_svc = AltSvc::from_settings(&config.proxy);
         sites.generation_guard = Some(GenerationGuard::new(&self.metrics));
+        sites.is_cnsa2 = config.is_cnsa2;
         Ok((Arc::new(sites), staples))
     }
 
@@ -270,11 +271,10 @@ impl SharedResources {
             previous: previous.map(|site| &**site).filter(|site| site.name() == name),
         };
         let built = builder.build(&mut site, settings);
-        site.policy =
-            TlsPolicy::from_settings(&config.tls, settings, files).unwrap_or_else(|source| {
-                refuse(StartError::ClientAuth { site: name.to_owned(), source });
-                TlsPolicy::refuse_all()
-            });
+        site.policy = TlsPolicy::from_settings(config, settings, files).unwrap_or_else(|source| {
+            refuse(StartError::ClientAuth { site: name.to_owned(), source });
+            TlsPolicy::refuse_all()
+        });
         let site_error = |source| StartError::Site { site: name.to_owned(), source };
         for problem in files.take_problems() {
             errors.extend(problem.is_error.then(|| site_error(problem.reason.to_string().into())));

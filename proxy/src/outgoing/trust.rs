@@ -4,19 +4,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
+use hsm_certs::UriName;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs as provider};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{
-    ClientConfig, DigitallySignedStruct, Error, ExtendedKeyPurpose, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, ExtendedKeyPurpose, OtherError,
+    RootCertStore, SignatureScheme,
 };
+use x509_parser::extensions::GeneralName;
 
 use keycore_files::{Kind, MAX_CERTIFICATE_FILE, pem_of_kind};
 
-use crate::certs::chain::ChainError;
+use crate::certs::chain::{ChainError, abbreviate_names, parse};
 use crate::certs::pinned::{self, PinnedCertificates};
 use crate::signing::keys::KeyError;
 
@@ -70,6 +74,17 @@ pub(crate) struct ServerVerifier {
     webpki: Arc<WebPkiServerVerifier>,
     pinned: PinnedCertificates,
     algorithms: WebPkiSupportedAlgorithms,
+    roots: Arc<RootCertStore>,
+    /// The name that certificates must have instead of the server's.
+    uri: Option<UriName>,
+}
+
+/// A trusted certificate lacks the expected URI.
+#[derive(Debug, thiserror::Error)]
+#[error("the certificate is not for {expected}; its URIs: {presented}")]
+struct UriMismatch {
+    expected: UriName,
+    presented: String,
 }
 
 impl ServerVerifier {
@@ -84,6 +99,14 @@ impl ServerVerifier {
 
     /// Trusts these anchors. `None` if none of the certificates can be an anchor.
     pub(crate) fn new(anchors: &[CertificateDer<'static>]) -> Result<Option<Arc<Self>>, Error> {
+        Self::with_uri(anchors, None)
+    }
+
+    /// Like [`Self::new`]. If `uri` is set, it is verified instead of the server name.
+    pub(crate) fn with_uri(
+        anchors: &[CertificateDer<'static>],
+        uri: Option<UriName>,
+    ) -> Result<Option<Arc<Self>>, Error> {
         let provider: Arc<CryptoProvider> = Arc::new(provider::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let mut roots = RootCertStore::empty();
@@ -92,9 +115,17 @@ impl ServerVerifier {
         if roots.is_empty() {
             return Ok(None);
         }
-        let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        let roots = Arc::new(roots);
+        let webpki =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider).build();
         let webpki = webpki.map_err(|error| Error::General(error.to_string()))?;
-        Ok(Some(Arc::new(Self { webpki, pinned: PinnedCertificates::new(anchors), algorithms })))
+        Ok(Some(Arc::new(Self {
+            webpki,
+            pinned: PinnedCertificates::new(anchors),
+            algorithms,
+            roots,
+            uri,
+        })))
     }
 
     /// Returns a TLS client configuration that uses this verifier. With a client certificate only
@@ -103,7 +134,9 @@ impl ServerVerifier {
         self: Arc<Self>,
         client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<ClientConfig, Error> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
+        let mut provider = provider::default_provider();
+        provider.kx_groups.push(provider::kx_group::MLKEM1024);
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = match client_cert {
             Some(_) => builder.with_protocol_versions(&[&TLS13])?,
             None => builder.with_safe_default_protocol_versions()?,
@@ -127,6 +160,23 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if let Some(uri) = &self.uri {
+            let verified = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
+                let Self { roots, algorithms, .. } = self;
+                verify_server_cert_signed_by_trust_anchor(
+                    &parsed,
+                    roots,
+                    intermediates,
+                    now,
+                    algorithms.all,
+                )
+            });
+            if let Err(tls_error) = verified {
+                self.pinned.accept(end_entity, now, tls_error)?;
+                pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ServerAuth)?;
+            }
+            return verify_uri(end_entity, uri).map(|()| ServerCertVerified::assertion());
+        }
         let verified = self.webpki.verify_server_cert(
             end_entity,
             intermediates,
@@ -163,6 +213,23 @@ impl ServerCertVerifier for ServerVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
     }
+}
+
+/// Verifies that a certificate has exactly this URI among its alternative names.
+fn verify_uri(certificate: &CertificateDer<'_>, expected: &UriName) -> Result<(), Error> {
+    let parsed = parse(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let names = parsed.subject_alternative_name().map_err(|_| CertificateError::BadEncoding)?;
+    let names = names.iter().flat_map(|names| &names.value.general_names);
+    let uris = names.filter_map(|name| match name {
+        GeneralName::URI(uri) => Some(*uri),
+        _ => None,
+    });
+    if uris.clone().any(|uri| uri == expected.as_str()) {
+        return Ok(());
+    }
+    let presented: Vec<Box<str>> = uris.map(|uri| uri.escape_debug().to_string().into()).collect();
+    let error = UriMismatch { expected: expected.clone(), presented: abbreviate_names(&presented) };
+    Err(Error::Other(OtherError(Arc::new(error))))
 }
 
 /// Reads the anchors in the file `ca`, or the system's.

@@ -106,6 +106,7 @@ impl Sites {
         if !is_for_streams {
             table.exact.clone_from(&self.exact);
             table.wildcard.clone_from(&self.wildcard);
+            table.addresses.clone_from(&self.addresses);
             table.any.clone_from(&self.any);
             table.passthroughs = Passthroughs::new(&config.passthroughs);
         }
@@ -150,9 +151,11 @@ impl Sites {
         &self,
         listener: SocketAddr,
         sni: Option<&str>,
+        server: IpAddr,
         host: &str,
     ) -> Option<&Arc<Site>> {
         let table = self.on(listener);
+        let sni = table.handshake_host(sni, server);
         if self.is_served_elsewhere(table, host) { None } else { table.for_request(sni, host) }
     }
 
@@ -190,6 +193,11 @@ impl Sites {
     /// Returns the streams of a listener's table.
     pub(crate) fn streams(&self) -> &[Arc<Site>] {
         self.streams.as_ref().map_or(&[], |streams| &streams.all)
+    }
+
+    /// Returns the streams of a listener's table, by host.
+    pub(super) fn stream_table(&self) -> Option<&Self> {
+        self.streams.as_ref().map(|streams| &streams.table)
     }
 
     /// Returns the stream of a listener's table for a client that sent `sni`. `None` if the client

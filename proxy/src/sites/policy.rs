@@ -4,7 +4,7 @@ use rustls::SupportedProtocolVersion;
 use rustls::version::{TLS12, TLS13};
 
 use crate::certs::client_auth::{ClientAuthError, ClientCertificates};
-use crate::config::{MinTls, SiteSettings, TlsPreset, TlsSettings};
+use crate::config::{Config, MinTls, SiteSettings, TlsPreset};
 use crate::file_loader::FileLoader;
 
 /// A site's requirements for TLS. Sites with the same requirements share a `ServerConfig`, and may
@@ -25,11 +25,11 @@ impl TlsPolicy {
     ///
     /// [`ClientAuthError`] if one of these files can't be used.
     pub(crate) fn from_settings(
-        settings: &TlsSettings,
+        config: &Config,
         site: &SiteSettings,
         files: &FileLoader<'_>,
     ) -> Result<Self, ClientAuthError> {
-        let preset = match settings.preset {
+        let preset = match config.tls.preset {
             TlsPreset::Intermediate => MinTls::Tls12,
             TlsPreset::Modern => MinTls::Tls13,
         };
@@ -39,6 +39,7 @@ impl TlsPolicy {
                 anchors,
                 &site.client_crl,
                 &site.client_names,
+                config.is_cnsa2,
                 files,
             )?),
             _ => None,

@@ -13,6 +13,7 @@ use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -45,8 +46,12 @@ use reject::reject_client;
 use super::{Tls, TransportKind, streams};
 use crate::boxed;
 use crate::capacity::Capacity;
+use crate::certs::cnsa2;
+use crate::certs::directory::LookupError;
+use crate::challenges::{is_acme_validation, validated_address};
 use crate::metrics::Metrics;
 use crate::next_poll::next_poll;
+use crate::peers::proxy_protocol::Endpoints;
 use crate::peers::socket::Socket;
 use crate::signing::in_progress::{Admission, InProgress};
 use crate::signing::{BudgetLimits, SignatureTime, SigningBudget};
@@ -83,8 +88,17 @@ pub(crate) struct Origin {
     /// The address that the listening socket is bound to.
     pub(crate) listener: SocketAddr,
     pub(crate) client: IpAddr,
+    /// The address that the client connected to, which may come from a PROXY header.
+    pub(crate) server: IpAddr,
     /// Whether the client began with PostgreSQL's `SSLRequest`.
     pub(crate) sent_ssl_request: bool,
+}
+
+impl Origin {
+    pub(crate) fn new(listener: SocketAddr, endpoints: Endpoints) -> Self {
+        let Endpoints { client, server } = endpoints;
+        Self { listener, client: client.ip(), server: server.ip(), sent_ssl_request: false }
+    }
 }
 
 /// A connection whose ClientHello has been read but not yet answered.
@@ -281,19 +295,16 @@ impl<'a> Selection<'a> {
         transport: TransportKind,
     ) -> Result<Self, ([u8; 7], HandshakeError)> {
         let sites = tls.sites.on(origin.listener);
-        let site = match sites.stream_for(sni) {
+        let host = sites.handshake_host(sni, origin.server);
+        let site = match sites.stream_for(host) {
             Some(stream) => Some(stream).filter(|_| transport == TransportKind::Tcp),
-            None => sites.for_sni(sni),
+            None => sites.for_sni(host),
         };
         if let (Some(name), TransportKind::Tcp) = (sni, transport)
-            && let Some(site) = site
-                .filter(|it| it.challenges.is_some())
-                .or_else(|| tls.sites.limited_acme_site(name))
-            && let Some(challenges) = &site.challenges
-            && crate::challenges::is_acme_validation(hello)
-            && let Some(config) = Box::pin(challenges.tls_alpn_01_config(name)).await
+            && is_acme_validation(hello)
+            && let Some(selection) = Box::pin(Self::for_acme_validation(name, site, tls)).await
         {
-            return Ok(Self { site, certificate: None, config });
+            return Ok(selection);
         }
         let Some(site) = site.filter(|site| !origin.sent_ssl_request || site.is_postgresql())
         else {
@@ -327,6 +338,12 @@ impl<'a> Selection<'a> {
             // certificate directory on the default site.
             _ => None,
         };
+        if let (true, Some(found), Some(name)) = (tls.sites.is_cnsa2, &certificate, sni)
+            && let Err(error) = cnsa2::check_chain(&found.cert, Path::new(name))
+        {
+            let error = LookupError::Unusable(error.to_string().into());
+            return Err((INTERNAL_ERROR, HandshakeError::Lookup(error)));
+        }
         if site.certificates.is_pending() {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
         }
@@ -337,6 +354,23 @@ impl<'a> Selection<'a> {
                 Err((INTERNAL_ERROR, HandshakeError::Tls(error)))
             }
         }
+    }
+
+    /// Selects the pending TLS-ALPN-01 response for `sni`, whose usual site is `site`.
+    async fn for_acme_validation(
+        sni: &str,
+        site: Option<&'a Arc<Site>>,
+        tls: &'a Tls,
+    ) -> Option<Self> {
+        let address = validated_address(sni).map(|address| address.to_string());
+        let (name, site) = match &address {
+            Some(address) => (&**address, tls.sites.find_listed(address)),
+            None => (sni, site),
+        };
+        let site = site.filter(|site| site.challenges.is_some());
+        let site = site.or_else(|| tls.sites.limited_acme_site(name))?;
+        let config = site.challenges.as_ref()?.tls_alpn_01_config(name).await?;
+        Some(Self { site, certificate: None, config })
     }
 }
 

@@ -125,7 +125,7 @@ impl ServerGroup {
     ) -> Result<Arc<Self>, TrustError> {
         let tls = if settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https)
         {
-            let name = settings.tls_name.as_ref().map(|name| name.0.clone());
+            let name = settings.tls_name.as_ref();
             let client_cert = match &settings.client_cert {
                 Some(path) => {
                     Some(client_cert.ok_or(TrustError::NoKeys)?(&settings.label(), path)?)

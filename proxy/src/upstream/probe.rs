@@ -33,7 +33,7 @@ impl UpstreamProbe {
     pub(crate) fn from_settings(settings: &UpstreamSettings) -> Result<Self, TrustError> {
         let is_secure =
             settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
-        let name = settings.tls_name.as_ref().map(|name| name.0.clone());
+        let name = settings.tls_name.as_ref();
         let tls = is_secure
             .then(|| ClientTls::new(settings.tls_ca.as_deref(), name, None, &FileLoader::default()))
             .transpose()?;

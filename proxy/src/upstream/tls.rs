@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::config::UpstreamProtocol;
+use crate::config::{TlsName, UpstreamProtocol};
 use crate::file_loader::FileLoader;
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
@@ -35,7 +35,8 @@ pub(super) struct ClientTls {
     http2: Arc<ClientConfig>,
     /// Offers no protocol, for streams.
     opaque: Arc<ClientConfig>,
-    /// The name in SNI and in the server's certificate. If absent, the host of the URL.
+    /// The name in SNI and, unless a URI is expected, in the server's certificate. If absent, the
+    /// host of the URL.
     name: Option<ServerName<'static>>,
     /// The hash of the settings, to compare them.
     fingerprint: [u8; 32],
@@ -50,7 +51,7 @@ impl ClientTls {
     /// certificate for the servers, if they need one.
     pub(super) fn new(
         ca: Option<&Path>,
-        name: Option<ServerName<'static>>,
+        name: Option<&TlsName>,
         client_cert: Option<Arc<CertifiedKey>>,
         files: &FileLoader<'_>,
     ) -> Result<Self, TrustError> {
@@ -61,7 +62,7 @@ impl ClientTls {
     /// Returns `None` if none of the certificates can be used as a trust anchor.
     fn from_anchors(
         mut anchors: Vec<CertificateDer<'static>>,
-        name: Option<ServerName<'static>>,
+        name: Option<&TlsName>,
         client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<Option<Self>, TrustError> {
         // The order in which a directory lists the anchors does not matter.
@@ -70,7 +71,8 @@ impl ClientTls {
         anchors
             .iter()
             .for_each(|anchor| fingerprint.extend_from_slice(digest(&SHA256, anchor).as_ref()));
-        let Some(verifier) = ServerVerifier::new(&anchors)? else { return Ok(None) };
+        let uri = name.and_then(TlsName::uri).cloned();
+        let Some(verifier) = ServerVerifier::with_uri(&anchors, uri)? else { return Ok(None) };
         if let Some(client_cert) = &client_cert {
             fingerprint.push(0);
             for certificate in &client_cert.cert {
@@ -92,7 +94,7 @@ impl ClientTls {
             http1,
             http2,
             opaque,
-            name,
+            name: name.and_then(TlsName::server_name).cloned(),
             fingerprint: hash,
         }))
     }
@@ -173,10 +175,11 @@ mod tests {
             let generated = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
             generated.cert.der().clone()
         });
-        let name = || Some(ServerName::try_from("a.test").unwrap());
-        let from_anchors = |anchors: &[&CertificateDer<'static>], name| {
+        let parsed: TlsName = serde_json::from_str("\"a.test\"").unwrap();
+        let name = || Some(parsed.clone());
+        let from_anchors = |anchors: &[&CertificateDer<'static>], name: Option<TlsName>| {
             let anchors = anchors.iter().map(|&anchor| anchor.clone()).collect();
-            ClientTls::from_anchors(anchors, name, None).unwrap().unwrap()
+            ClientTls::from_anchors(anchors, name.as_ref(), None).unwrap().unwrap()
         };
         let before = from_anchors(&[&one, &other], None);
         assert!(before == from_anchors(&[&other, &one], None));

@@ -220,8 +220,7 @@ impl Worker {
         let deadline = accepted + generation.timeouts.handshake;
         let mut info = HandshakeInfo::default();
         let handshake = {
-            let origin =
-                Origin { listener, client: endpoints.client.ip(), sent_ssl_request: false };
+            let origin = Origin::new(listener, endpoints);
             let handshake = pin!(self.handshake(stream, generation, origin, accepted, &mut info));
             timeout_at(deadline, handshake).await
         };
@@ -249,7 +248,9 @@ impl Worker {
             is_forwarded_https: false,
         };
         let connection = self.record_established(serving, &info, accepted, connection);
-        Some(match generation.sites.on(listener).stream_for(connection.sni.as_deref()) {
+        let sites = generation.sites.on(listener);
+        let host = sites.handshake_host(connection.sni.as_deref(), connection.local.ip());
+        Some(match sites.stream_for(host) {
             Some(site) => AfterHandshake::Stream(established.stream, connection, Arc::clone(site)),
             None => AfterHandshake::Client(established.stream, connection),
         })

@@ -218,7 +218,7 @@ impl Worker {
         let endpoints = Endpoints::new(attempt.remote(), attempt.local());
         let mut info = HandshakeInfo::default();
         let limits = BudgetLimits::for_quic(&generation.limits, &generation.timeouts, accepted);
-        let origin = Origin { listener, client: endpoints.client.ip(), sent_ssl_request: false };
+        let origin = Origin::new(listener, endpoints);
         let settings = (&*generation.tls, origin, limits);
         let handshake = {
             let handshake = pin!(self.handshaker.accept_quic(attempt, tls, settings, &mut info));

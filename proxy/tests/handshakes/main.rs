@@ -5,7 +5,9 @@
 
 mod access_control;
 mod access_log;
+mod addresses;
 mod budget;
+mod certificate_compression;
 mod certificate_directory;
 mod certificate_health;
 mod certificates;

@@ -31,6 +31,7 @@ fn accepted(
         &anchors,
         &lists,
         &[],
+        false,
         &FileLoader::default(),
     );
     let verifier = clients.map_err(|error| error.to_string())?.verifier();
@@ -109,7 +110,8 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
         fs::write(&crl, list.pem().unwrap()).unwrap();
         let files = FileLoader::new(previous.as_ref());
         let lists = std::slice::from_ref(&crl);
-        let clients = ClientCertificates::load(ClientAuth::Require, &anchors, lists, &[], &files);
+        let clients =
+            ClientCertificates::load(ClientAuth::Require, &anchors, lists, &[], false, &files);
         assert!(!clients.unwrap().accepts(std::slice::from_ref(&certificate)));
         previous = Some(files.finish());
     }

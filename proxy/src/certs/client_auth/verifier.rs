@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
@@ -32,8 +32,8 @@ impl Verifier {
         webpki: Option<Arc<dyn ClientCertVerifier>>,
         pinned: PinnedCertificates,
         names: &[String],
+        algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
-        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
         Self { webpki, pinned, names: names.to_vec(), algorithms }
     }
 
@@ -51,6 +51,7 @@ impl Verifier {
                 common_name.as_str().is_ok_and(|common_name| common_name == name)
             }) || alt_names.iter().any(|alt_name| match alt_name {
                 GeneralName::DNSName(alt_name) => alt_name.eq_ignore_ascii_case(name),
+                GeneralName::URI(uri) => uri == name,
                 _ => false,
             })
         };

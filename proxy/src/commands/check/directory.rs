@@ -34,7 +34,7 @@ pub(super) fn check(
         file: Some(directory.to_owned()),
         ..SiteReport::default()
     };
-    if let Err(error) = TlsPolicy::from_settings(&config.tls, site, &FileLoader::default()) {
+    if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
         directory_report.errors.push(error.to_string());
     }
     let entries = match std::fs::read_dir(directory) {
@@ -49,7 +49,7 @@ pub(super) fn check(
         let name = entry.file_name();
         let Some(name) = name.to_str().filter(|name| name.ends_with(".pem")) else { continue };
         match host_from_file_name(name) {
-            Some(host) => reports.push(check_file(&entry.path(), &host, keys, now)),
+            Some(host) => reports.push(check_file(config, &entry.path(), &host, keys, now)),
             None => directory_report.warnings.push(format!(
                 "{name} is never served: the file must be named after a lower-case host, or \
                  _.DOMAIN for a wildcard"
@@ -69,6 +69,7 @@ pub(super) fn check(
 }
 
 fn check_file(
+    config: &Config,
     path: &Path,
     host: &HostPattern,
     keys: &EngineKeys,
@@ -79,7 +80,7 @@ fn check_file(
         file: Some(path.to_owned()),
         ..SiteReport::default()
     };
-    match Chain::load(path) {
+    match Chain::load_for_site(path, config.is_cnsa2) {
         Ok(chain) => {
             let hosts = std::slice::from_ref(host);
             report

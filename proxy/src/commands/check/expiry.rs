@@ -14,7 +14,7 @@ pub(super) fn reports(config: &Config, now: OffsetDateTime) -> Vec<SiteReport> {
     let mut reports = Vec::new();
     for site in &config.sites {
         // Unusable files are reported with the site.
-        let policy = TlsPolicy::from_settings(&config.tls, site, &files).unwrap_or_default();
+        let policy = TlsPolicy::from_settings(config, site, &files).unwrap_or_default();
         let problems = policy.client_certificates.iter().flat_map(|clients| clients.problems(now));
         reports.extend(problems.map(|problem| report(hosts(site), &problem)));
     }

@@ -51,7 +51,8 @@ impl EngineKeys {
             certificate: settings.tls_certificate.clone(),
             key: settings.tls_key.clone(),
         };
-        let name = settings.tls_name.clone().map(|name| keycore_client::TlsName::from(name.0));
+        let name = settings.tls_name.as_ref().and_then(crate::config::TlsName::server_name);
+        let name = name.cloned().map(keycore_client::TlsName::from);
         let files = CredentialFiles::new(password, files, name);
         let location = match directory(settings) {
             Some(directory) => Location::Directory(directory.to_owned()),

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use hsm_bench_clients::http3;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
+use rustls::compress::CertDecompressor;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
@@ -33,6 +34,7 @@ pub(crate) struct Client {
     early_data: bool,
     shares_tickets: bool,
     small_records: bool,
+    decompressors: Vec<&'static dyn CertDecompressor>,
     /// Created for the first connection, because sessions can be resumed only with the same
     /// configuration.
     config: OnceLock<Arc<ClientConfig>>,
@@ -57,12 +59,18 @@ impl Client {
             early_data: false,
             shares_tickets: false,
             small_records: false,
+            decompressors: Vec::new(),
             config: OnceLock::new(),
         }
     }
 
     pub(crate) fn versions(self, versions: &[&'static SupportedProtocolVersion]) -> Self {
         Self { versions: versions.to_vec(), ..self }
+    }
+
+    /// Offers certificate compression.
+    pub(crate) fn decompressing(self, decompressor: &'static dyn CertDecompressor) -> Self {
+        Self { decompressors: vec![decompressor], ..self }
     }
 
     pub(crate) fn alpn(self, protocols: &[&str]) -> Self {
@@ -182,6 +190,7 @@ impl Client {
                 None => config.with_no_client_auth(),
             };
             config.alpn_protocols.clone_from(&self.alpn);
+            config.cert_decompressors.clone_from(&self.decompressors);
             config.enable_early_data = self.early_data;
             config.max_fragment_size = self.small_records.then_some(64);
             if self.shares_tickets {

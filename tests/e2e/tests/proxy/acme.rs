@@ -3,6 +3,7 @@
 
 mod changes;
 mod dns;
+mod ip_addresses;
 mod sites;
 mod streams;
 

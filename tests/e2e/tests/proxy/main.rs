@@ -43,3 +43,4 @@ mod upgrade;
 mod upgrade_in_container;
 mod upstream_failures;
 mod upstream_identity;
+mod uri_names;
