@@ -41,7 +41,7 @@ pub struct SqliteStore {
 }
 
 /// The cached last commit. Valid as long as SQLite's `data_version` is unchanged.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct CachedHead {
     data_version: i64,
     revision: Revision,

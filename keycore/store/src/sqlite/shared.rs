@@ -22,7 +22,7 @@ pub use copy::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy};
 use crate::archive::{Archive, Inventory};
 use crate::error::{CommitError, StoreError};
 use crate::sharing::{CommitOutcome, Sharing};
-use crate::sqlite::read;
+use crate::sqlite::{CachedHead, read};
 use crate::store::Store;
 
 /// Maximum number of attempts at an erasure that conflicts with other commits.
@@ -39,6 +39,8 @@ pub struct SharedStore {
     copy: SharedCopy,
     /// The last commit that [`Store::changes_since`] returned, with its id if the store was shared.
     followed: Option<(Revision, Option<CommitId>)>,
+    /// The last result of [`Store::is_shared`], which is polled, and the state that it describes.
+    is_shared: Option<(CachedHead, bool)>,
 }
 
 impl SharedStore {
@@ -48,7 +50,7 @@ impl SharedStore {
     ///
     /// As [`SqliteStore::open`](crate::SqliteStore::open).
     pub fn open(path: &Path, sharing: Arc<Sharing>) -> Result<Self, StoreError> {
-        Ok(Self { copy: SharedCopy::open(path, sharing)?, followed: None })
+        Ok(Self { copy: SharedCopy::open(path, sharing)?, followed: None, is_shared: None })
     }
 
     /// Commits to the shared store, and then to the local copy.
@@ -182,11 +184,18 @@ impl Store for SharedStore {
 
     /// A store that is being published for the first time is not shared yet.
     fn is_shared(&mut self) -> Result<bool, StoreError> {
+        // Only other connections publish, join or leave, so each of these changes `last`.
+        let last = self.copy.store.last()?;
+        if let Some((_, is_shared)) = self.is_shared.filter(|(state, _)| *state == last) {
+            return Ok(is_shared);
+        }
         let store = &self.copy.store;
         let copy =
             store.db.unchecked_transaction().and_then(|snapshot| tables::copy_meta(&snapshot));
         let copy = copy.map_err(|error| store.fail(error))?;
-        Ok(copy.is_some_and(|copy| copy.stage != tables::Stage::Publishing))
+        let is_shared = copy.is_some_and(|copy| copy.stage != tables::Stage::Publishing);
+        self.is_shared = Some((last, is_shared));
+        Ok(is_shared)
     }
 
     fn verify(&mut self) -> Result<bool, StoreError> {
