@@ -26,6 +26,15 @@ jobs:
         run: echo HSM_TEST_FULL=1 >> "$GITHUB_ENV"
       - run: .ci/run
 
+  windows:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup component add clippy && rustup target add x86_64-pc-windows-gnu
+      - run: cargo xtask windows --lint
+
   instructions:
     runs-on: ubuntu-24.04
     container:

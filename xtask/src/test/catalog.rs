@@ -125,6 +125,8 @@ impl Artifact {
 pub(super) fn build(workspace: &Workspace) -> Result<Vec<TestCase>, Error> {
     let mut command = workspace.cargo(&["build", "--workspace", "--bins", "--lib", "--tests"]);
     command.arg("--message-format=json-render-diagnostics");
+    // With transparent huge pages for its allocator, rustc is about 7 % faster.
+    command.env("MALLOC_CONF", "thp:always,metadata_thp:always");
     let libraries = standard_library()?;
     let mut tests = Vec::new();
     for line in output_of(command)?.lines() {
