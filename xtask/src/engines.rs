@@ -3,17 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+pub(crate) use hsm_hosts::engines::UNSEAL_KEY;
 use hsm_hosts::engines::{EngineDirectory, User};
 
 use crate::error::Error;
 use crate::process::Server;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The unseal secret, in the form of a key. A passphrase would be hashed at each start, which would
-/// distort the measurements.
-pub(crate) const UNSEAL_KEY: &str =
-    "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
 /// Waits until the first `replicas` replicas accept connections.
 pub(crate) fn await_ready(

@@ -48,7 +48,7 @@ pub use certificate::{ExternalKey, self_signed, self_signed_for};
 pub use front::ProxyProcess;
 pub use hsm_hosts::{
     CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
-    namespaces, run, tool, wait, write_private,
+    namespaces, run, sample_or_full, tool, wait, write_private,
 };
 pub use kms_device::KmsDevice;
 pub use kms_mock::{KmsKey, KmsMock};
@@ -61,8 +61,3 @@ pub use stack::{Stack, StackOptions};
 pub use standalone_proxy::{SiteConnection, StandaloneProxy};
 pub use token::{Frozen, Library, Token, TokenOptions};
 pub use upstream::Upstream;
-
-/// Returns the size of a long test: `full` if `HSM_TEST_FULL` is set, and otherwise `sample`.
-pub fn sample_or_full<T>(sample: T, full: T) -> T {
-    if std::env::var_os("HSM_TEST_FULL").is_some() { full } else { sample }
-}

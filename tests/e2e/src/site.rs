@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hsm_hosts::engines::{EngineDirectory, Replica, Unseal, User};
+use hsm_hosts::engines::{EngineDirectory, Replica, UNSEAL_KEY, Unseal, User};
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Identity};
 use keycore_wire::{Attributes, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyTemplate};
@@ -37,8 +37,7 @@ pub struct InstallationOptions<'a> {
 
 impl Default for InstallationOptions<'_> {
     fn default() -> Self {
-        let unseal = Some("d41d8cd98f00b204e9800998ecf8427ed41d8cd98f00b204e9800998ecf8427e\n");
-        Self { parent: None, unseal, ports: false, configuration: "" }
+        Self { parent: None, unseal: Some(UNSEAL_KEY), ports: false, configuration: "" }
     }
 }
 

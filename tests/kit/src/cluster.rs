@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::engines::User;
+use crate::engines::{UNSEAL_KEY, User};
 use crate::etcd::Etcd;
 use crate::file::write_private;
 use crate::host::Host;
@@ -65,7 +65,7 @@ impl Cluster {
         let directory = directory.expect("a temporary directory");
         let root = directory.path();
         write_private(&root.join("password"), PASSWORD);
-        write_private(&root.join("unseal"), "the unseal secret of a cluster for trials");
+        write_private(&root.join("unseal"), UNSEAL_KEY);
         let settings = Arc::new(SharedSettings {
             programs: programs.canonicalize().expect("the directory of the programs"),
             directory: root.to_owned(),

@@ -12,6 +12,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::file::{try_write_private, with_path};
 use crate::wait;
 
+/// An unseal secret that counts as a random key. With a passphrase, each start of a replica would
+/// take as long as five logins.
+pub const UNSEAL_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A directory with `engine.toml`, the state directory `state` and the socket directory `run`.

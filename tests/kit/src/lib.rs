@@ -50,3 +50,8 @@ pub use openssl_authority::{NEW_KEY, OpensslAuthority};
 pub use orphan::Orphan;
 pub use postgres::PostgresServer;
 pub use program::{CommandOutput, Program, binaries, binary, run};
+
+/// Returns the size of a long test: `full` if `HSM_TEST_FULL` is set, and otherwise `sample`.
+pub fn sample_or_full<T>(sample: T, full: T) -> T {
+    if std::env::var_os("HSM_TEST_FULL").is_some() { full } else { sample }
+}

@@ -36,6 +36,8 @@ impl<'a> Runner<'a> {
             if self.has_nextest() { self.nextest(tests) } else { self.libtest(tests) };
         command.env("HSM_E2E_BIN_DIR", self.workspace.debug());
         command.env("HSM_E2E_DECLARED", file.path());
+        // Go programs such as etcd need much less CPU time with one thread and fewer collections.
+        command.env("GOMAXPROCS", "1").env("GOGC", "400");
         succeeds(command)
     }
 

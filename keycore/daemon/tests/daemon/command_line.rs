@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
+use hsm_hosts::engines::UNSEAL_KEY;
 use keycore_wire::InitializeCluster;
 
 use crate::fixture::{Daemon, TestEnv};
@@ -167,10 +168,10 @@ fn a_wrong_unseal_secret_exits_with_70() {
     daemon.close_stdin();
     assert!(daemon.await_exit().success());
     // The same secret, as an editor may save it.
-    daemon.env().write_unseal("\u{feff}an unseal secret of a test \r\n");
+    daemon.env().write_unseal(&format!("\u{feff}{UNSEAL_KEY} \r\n"));
     let (status, output) = daemon.env().run_to_exit("check");
     assert!(status.success(), "{output}");
-    daemon.env().write_unseal("'an unseal secret of a test'\n");
+    daemon.env().write_unseal(&format!("'{UNSEAL_KEY}'\n"));
     for command in ["check", "run"] {
         fs::write(daemon.env().path("log"), "").unwrap();
         let (status, output) = daemon.env().run_to_exit(command);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
+use hsm_hosts::engines::UNSEAL_KEY;
 use keycore_link::device::{self, Answer, FromEngine, FromLink, Request, Status, VERSION};
 use keycore_link::{decode, frame, frame_length};
 use keycore_wire::{
@@ -246,7 +247,7 @@ fn a_reload_stops_no_replica_until_the_previous_one_is_unsealed() {
     let unseal = |index, before| {
         let pid = daemon.await_replica(index, before);
         let link = (before.is_some()).then(|| Link::connect(&daemon, index));
-        let part = Secret::new(b"an unseal secret of a test".to_vec());
+        let part = Secret::new(UNSEAL_KEY.into());
         daemon.connect(index).greet().call(&UnsealCluster { part }).unwrap();
         (pid, link)
     };

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use hsm_hosts::engines::EngineDirectory;
+use hsm_hosts::engines::{EngineDirectory, UNSEAL_KEY};
 use hsm_hosts::{Program, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ impl TestEnv {
         fs::set_permissions(dir.path(), Permissions::from_mode(0o700)).unwrap();
         let engines = EngineDirectory::new(dir.path());
         let settings = format!("worker-threads = 2\n{config}\n");
-        engines.prepare("an unseal secret of a test\n", &settings).unwrap();
+        engines.prepare(UNSEAL_KEY, &settings).unwrap();
         Self { engines, _dir: dir }
     }
 

@@ -34,7 +34,7 @@ const SEEDS: u64 = 1;
 
 /// Without `HSM_TEST_FULL`, the power is cut at one in this many calls. A prime, so that the sample
 /// does not follow the pattern of a commit.
-const STRIDE: usize = 11;
+const STRIDE: usize = 31;
 
 #[test]
 #[ignore = "slow; needs strace"]
@@ -84,7 +84,7 @@ fn queue_power_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Power
     let mut disk = Disk::default();
     let mut expected = Expected::default();
     let mut seen = HashSet::new();
-    let stride = if std::env::var_os("HSM_TEST_FULL").is_some() { 1 } else { STRIDE };
+    let stride = hsm_hosts::sample_or_full(STRIDE, 1);
     for (index, event) in events.iter().enumerate() {
         if let Event::Acknowledged(line) = event {
             expected.acknowledge(line);

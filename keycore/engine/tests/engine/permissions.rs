@@ -101,10 +101,10 @@ fn allowed_roles(operation: &str, body: &[u8]) -> [bool; 5] {
     root.create_user("appliance", Role::ApplianceUser).unwrap();
     let fresh = World::new();
     let initialized = fresh.replica(0);
-    let (_sealed_world, sealed) = crate::unseal::sealed();
+    let sealed = std::cell::LazyCell::new(crate::unseal::sealed);
     let mut anonymous = match operation {
         "InitializeCluster" | "InitializeBy" | "BackupRestore" => initialized.client(),
-        "UnsealCluster" => sealed.client(),
+        "UnsealCluster" => sealed.1.client(),
         "Hello" => active.raw_client(),
         _ => active.client(),
     };

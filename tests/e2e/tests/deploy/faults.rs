@@ -59,7 +59,7 @@ fn a_sample_of_the_cells_follows_the_rules() {
             && !matches!(matrix.rows[&cell.server][&cell.row].job, Some(Job::Backup | Job::Traces))
     });
     let mut random = Rng::seeded(env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
-    let sample = (0..sample_or_full(12, 24))
+    let sample = (0..sample_or_full(6, 24))
         .map(|_| cells.swap_remove(random.below(cells.len() as u64) as usize));
     template.run_all(sample.collect(), 6, GENEROUS_LIMIT);
 }

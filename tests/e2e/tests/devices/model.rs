@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{env, fs, thread};
 
 use hsm_e2e::writers::Rng;
-use hsm_e2e::{CommandOutput, run, wait};
+use hsm_e2e::{CommandOutput, run, sample_or_full, wait};
 use hsm_hosts::device::DeviceLink;
 use serde_json::Value;
 
@@ -29,7 +29,6 @@ const SITES: [&str; 3] = ["a.example", "b.example", "faulty.example"];
 /// and the default settings.
 const SETTINGS: &str = "restart-wait = '1s'\nprobe-interval = '1s'\n";
 
-const ROUNDS: usize = 2;
 const OPERATIONS_PER_FAULT: usize = 3;
 
 /// The pause between a client's handshakes.
@@ -117,7 +116,7 @@ impl Model<'_> {
         let listed = listed_keys(self.cluster);
         let faulty = listed.iter().find(|key| key["label"] == SITES[2]).unwrap();
         let faulty = text(&faulty["object_label"]);
-        for _ in 0..ROUNDS {
+        for _ in 0..sample_or_full(1, 2) {
             for scope in [Scope::Key(&faulty), Scope::Management, Scope::Device] {
                 self.run_with_faults(scope);
             }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use hsm_e2e::needle::encodings;
 use hsm_e2e::{ExternalKey, Installation, InstallationOptions, binary, files, run, tool, wait};
+use hsm_hosts::engines::UNSEAL_KEY;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -224,7 +225,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
     let offsite = tempfile::tempdir().unwrap();
     let backups = offsite.path().join("backups");
     let (shares, backup) = keygen(offsite.path(), &backups);
-    let installation = start("the unseal secret of these engines\n", &backup);
+    let installation = start(UNSEAL_KEY, &backup);
     initialize(&installation);
     installation.generate_keys(400);
     let unfinished = || -> Vec<_> {
@@ -276,8 +277,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
 fn scheduled_backups_are_made_automatically() {
     let offsite = tempfile::tempdir().unwrap();
     let (_, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
-    let installation =
-        start("the unseal secret of these engines\n", &backup.replace("never", "24h"));
+    let installation = start(UNSEAL_KEY, &backup.replace("never", "24h"));
     initialize(&installation);
     let created = wait::until("a backup exists", TIMEOUT, || {
         installation.json("alice", "backup list")["backups"].as_array()?.first().cloned()

@@ -13,9 +13,7 @@ use serde_json::Value;
 
 /// A cluster with its users.
 fn active_cluster() -> Installation {
-    let unseal = Some("an unseal secret for this test\n");
-    let cluster =
-        Installation::start(InstallationOptions { unseal, ..InstallationOptions::default() });
+    let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
     cluster
 }

@@ -21,9 +21,7 @@ const PASSWORD: &str = "correct horse battery";
 #[ignore = "slow"]
 fn killed_engines_lose_nothing_that_was_acknowledged() {
     let kills = std::env::var("KEYCORE_KILLS").map_or(KILLS, |text| text.parse().unwrap());
-    let unseal = Some("an unseal secret of a test");
-    let mut installation =
-        Installation::start(InstallationOptions { unseal, ..InstallationOptions::default() });
+    let mut installation = Installation::start(InstallationOptions::default());
     provision(&installation);
     let stop = AtomicBool::new(false);
     let histories = std::thread::scope(|scope| {

@@ -8,8 +8,7 @@ use serde_json::Value;
 
 #[test]
 fn cluster_info_lists_a_replica_that_cannot_start_and_fails() {
-    let unseal = Some("an unseal secret of a test");
-    let engines = Installation::start(InstallationOptions { unseal, ..Default::default() });
+    let engines = Installation::start(InstallationOptions::default());
     let info = || {
         let arguments = ["--engine", "run", "--output", "json", "cluster", "info"];
         run(&mut engines.command(&hsm_e2e::binary("hsm"), &arguments))

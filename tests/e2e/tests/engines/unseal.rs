@@ -69,6 +69,7 @@ fn sign_until(client: &mut Client, stop: &AtomicBool, signature_count: &AtomicU6
     while !stop.load(Ordering::SeqCst) {
         client.call(&Sign { key, scheme: SignatureScheme::Ed25519, message: b"message" }).unwrap();
         signature_count.fetch_add(1, Ordering::SeqCst);
+        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

@@ -98,7 +98,9 @@ impl Cluster {
     pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = self.installation.command(program, &[]);
         let directory = self.installation.path("");
-        let is_inherited = |name: &str| name == "PATH" || name.starts_with("HSM_TEST_");
+        let is_inherited = |name: &str| {
+            ["PATH", "GOGC", "GOMAXPROCS"].contains(&name) || name.starts_with("HSM_TEST_")
+        };
         command.env_clear().envs(std::env::vars().filter(|(name, _)| is_inherited(name)));
         command.env("HOME", &directory).env("XDG_RUNTIME_DIR", &directory);
         command.env("HSM_E2E_BIN_DIR", binaries()).envs([

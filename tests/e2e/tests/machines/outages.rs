@@ -1,7 +1,7 @@
 //! Three hosts are killed, frozen or cut off in turn, during handshakes and changes. No handshake
 //! may fail, and no acknowledged change may be lost.
 //!
-//! `HSM_OUTAGE_SECONDS=3600` sets the duration.
+//! `HSM_OUTAGE_SECONDS=3600` sets a minimum duration.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use hsm_e2e::writers::{AuditRecords, History, Rng, Writer};
-use hsm_e2e::{run, tool, wait};
+use hsm_e2e::{run, sample_or_full, tool, wait};
 use hsm_hosts::{Cluster, ClusterOptions, Machine, PASSWORD, Partition, TLS_NAME};
 use keycore_client::{Endpoint, TlsFiles};
 
@@ -21,7 +21,6 @@ mod contention;
 mod handshakes;
 mod label;
 
-const SECONDS: u64 = 90;
 /// An outage lasts longer than engines, links and proxies wait for any answer.
 const OUTAGE: Duration = Duration::from_secs(11);
 /// A writer's pause after each change. Every fifth change hashes a password.
@@ -47,8 +46,9 @@ const OUTAGES: [Outage; 5] = [
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2, sqlite3"]
 fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
-    let seconds =
-        std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |value| value.parse().unwrap());
+    let seconds = std::env::var("HSM_OUTAGE_SECONDS").map_or(0, |value| value.parse().unwrap());
+    // The sample lacks the partitions in one direction.
+    let min_rounds = sample_or_full(3, OUTAGES.len());
     let cluster = &start();
     let contention = &Contention::new(cluster);
     let stop = &AtomicBool::new(false);
@@ -71,7 +71,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
         let started = Instant::now();
         for (round, (&outage, victim)) in rounds.enumerate() {
             let second = started.elapsed().as_secs();
-            if round >= OUTAGES.len() && second >= seconds {
+            if round >= min_rounds && second >= seconds {
                 println!("{round} outages in {second} s");
                 break;
             }

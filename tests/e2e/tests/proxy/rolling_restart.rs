@@ -47,9 +47,13 @@ fn engines_are_restarted_in_turn_under_load_and_no_request_fails() {
             .args(["-n", "2500", "-c", "500", "-r", "20", "--rate-period=1s", &url])
             .stdout(Stdio::piped()),
     );
-    // A new connection for each request.
+    // A new connection for each request. Without the delay, wrk would occupy all cores.
+    let script = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&script, "function delay() return 50 end").unwrap();
     let mut http1 = Program::start(
         Command::new(wrk)
+            .arg("--script")
+            .arg(script.path())
             .args([
                 "-t",
                 "1",

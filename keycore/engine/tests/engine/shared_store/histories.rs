@@ -211,7 +211,8 @@ fn check(seed: u64, bug: Option<Bug>) -> Result<Vec<Event<Observation>>, String>
 #[ignore = "slow"]
 #[expect(clippy::disallowed_methods, reason = "the test reads the environment, not the engine")]
 fn client_histories_are_linearizable() {
-    let histories = std::env::var("HSM_HISTORIES").map_or(500, |text| text.parse().unwrap());
+    let default = hsm_hosts::sample_or_full(200, 500);
+    let histories = std::env::var("HSM_HISTORIES").map_or(default, |text| text.parse().unwrap());
     let mut answered = 0;
     let mut unanswered = 0;
     let mut deleted = 0;

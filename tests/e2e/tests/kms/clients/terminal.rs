@@ -96,6 +96,8 @@ impl Terminal {
         // Older SDKs ignore `AWS_ENDPOINT_URL`. Ansible passes this variable to all its clients.
         shell.env("AWS_URL", &self.dev.exported["AWS_ENDPOINT_URL_KMS"]);
         shell.env("CHECKPOINT_DISABLE", "1").env("LANG", "C.UTF-8");
+        // OpenTofu's providers spend much of their time collecting garbage.
+        shell.env("GOGC", "400");
         // Disable retries, which would hide failures.
         shell.env("AWS_RETRY_MODE", "standard").env("AWS_MAX_ATTEMPTS", "1");
         shell

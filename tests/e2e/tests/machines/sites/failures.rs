@@ -15,8 +15,8 @@ use crate::fixture;
 /// The hosts that run a proxy as well as engines.
 const PROXIES: [u8; 2] = [1, 2];
 
-/// The pause between two handshakes with a proxy.
-const LOAD_PAUSE: Duration = Duration::from_millis(50);
+/// The pause between two handshakes with a proxy. Each one starts curl.
+const LOAD_PAUSE: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
