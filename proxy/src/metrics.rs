@@ -8,6 +8,7 @@ mod abuses;
 mod acme;
 mod connections;
 mod counters;
+mod evictions;
 mod handshakes;
 mod histogram;
 mod log_linear;
@@ -30,6 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) use abuses::Abuse;
 pub(crate) use acme::AcmeMetrics;
 pub(crate) use counters::Counters;
+pub(crate) use evictions::Evictions;
 pub(crate) use handshakes::HandshakeResult;
 pub(crate) use histogram::RequestTimes;
 pub(crate) use keycore_service::metrics::{Page, quoted};
@@ -94,6 +96,7 @@ collectors! {
     abuses: abuses::Abuses,
     quic: quic::Quic,
     shared_limits: shared_limits::SharedLimits,
+    evictions: Arc<Evictions>,
 }
 
 impl Metrics {

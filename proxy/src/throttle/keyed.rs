@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use lru::LruCache;
 
 use super::Bucket;
+use crate::metrics::Evictions;
 
 /// The keys that all zones remember together, in about 80 MB. Each zone has a fixed share, so that
 /// a flood of invented keys can't evict those of another zone.
@@ -27,6 +28,7 @@ pub(crate) struct Zones {
     hasher: RandomState,
     /// Each zone holds a reference, so the references count the zones.
     count: Arc<()>,
+    evictions: Arc<Evictions>,
 }
 
 /// The buckets of one limit, shared by all workers.
@@ -37,6 +39,7 @@ pub(crate) struct Zone {
     hasher: RandomState,
     buckets: Mutex<LruCache<KeyHash, Bucket>>,
     count: Arc<()>,
+    evictions: Arc<Evictions>,
 }
 
 /// A key of any length. The hash has a secret seed, so clients can't aim at another key's bucket.
@@ -44,6 +47,10 @@ pub(crate) struct Zone {
 pub(crate) struct KeyHash(u64);
 
 impl Zones {
+    pub(crate) fn new(evictions: &Arc<Evictions>) -> Self {
+        Self { evictions: Arc::clone(evictions), ..Self::default() }
+    }
+
     /// Returns the zone with this identity and period, which is created unless it is in use.
     pub(crate) fn get(&self, identity: impl Hash, period: Duration) -> Arc<Zone> {
         let mut in_use = lock(&self.in_use);
@@ -58,6 +65,7 @@ impl Zones {
                 hasher: RandomState::new(),
                 buckets: Mutex::new(LruCache::unbounded()),
                 count: Arc::clone(&self.count),
+                evictions: Arc::clone(&self.evictions),
             });
             *entry = Arc::downgrade(&zone);
             zone
@@ -83,8 +91,11 @@ impl Zone {
             // Removing two for each new key lets the table shrink.
             for _ in 0..2 {
                 let is_idle = buckets.peek_lru().is_some_and(|(_, old)| old.arrival_time <= now);
-                if is_idle || buckets.len() >= capacity {
+                if is_idle {
                     buckets.pop_lru();
+                } else if buckets.len() >= capacity {
+                    buckets.pop_lru();
+                    self.evictions.count();
                 }
             }
         }
@@ -121,6 +132,7 @@ mod tests {
             assert!(!take(0, 0), "a key that is in use stays");
         }
         assert_eq!(lock(&all[0].buckets).len(), MIN_KEYS);
+        assert_eq!(zones.evictions.get(), 2 * MIN_KEYS as u64);
         assert!(!take(1, 0));
     }
 }

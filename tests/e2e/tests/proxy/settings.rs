@@ -157,6 +157,7 @@ fn each_client_has_its_own_burst_across_reloads() {
         assert_eq!(admitted(target, client), expected, "{target} {client}");
     }
     assert!(proxy.metrics().contains("hsm_proxy_refused_requests_total{status=\"429\"} 9\n"));
+    assert!(proxy.metrics().contains("hsm_proxy_rate_limit_evictions_total 0\n"));
 
     proxy.configure("", &config("new"));
     proxy.program.as_ref().unwrap().signal(Signal::HUP);
