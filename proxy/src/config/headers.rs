@@ -124,10 +124,11 @@ impl FromStr for RemovedField {
         let name = HeaderName::from_bytes(text.as_bytes())
             .map_err(|_| invalid("expected a header name, like X-Frame-Options"))?;
         match name.as_str() {
-            "connection" | "content-length" | "expect" | "host" | "keep-alive"
-            | "proxy-connection" | "te" | "trailer" | "transfer-encoding" | "upgrade" => Err(
-                invalid("this header frames or routes the message, so only the proxy may set it"),
-            ),
+            "host" => Err(invalid("only the proxy may set this header: use `host-header`")),
+            "connection" | "content-length" | "expect" | "keep-alive" | "proxy-connection"
+            | "te" | "trailer" | "transfer-encoding" | "upgrade" => Err(invalid(
+                "this header frames or routes the message, so only the proxy may set it",
+            )),
             _ => Ok(Self(name)),
         }
     }
@@ -176,6 +177,7 @@ mod tests {
             ("X: a\nb", "characters"),
             ("Content-Length: 5", "only the proxy"),
             ("connection: close", "only the proxy"),
+            ("Host: a", "use `host-header`"),
             (": x", "expected a header name"),
         ] {
             let error = text.parse::<AddedField>().unwrap_err().to_string();

@@ -421,7 +421,7 @@ async fn to_upstream(
     let url_rewriting = policy.addresses;
     let route = route.map(|entry| &entry.route);
     let own_host = policy.host_header(info, &parts);
-    let rewriter = UrlRewriter {
+    let mut rewriter = UrlRewriter {
         site: info.authority,
         is_https: client.connection.is_https(),
         route,
@@ -449,6 +449,10 @@ async fn to_upstream(
     add_headers(&mut parts, framing, upgrade.as_ref());
     if let Some(host) = rewriter.host_header {
         parts.set(HOST, host.0.clone());
+        // With `host-header = "$host"`, the upstream's URLs for the site are public ones already.
+        if upstream.host().is_none() && rewriter.is_site(host.as_str()) {
+            rewriter.host_header = None;
+        }
     }
     *parts.uri_mut() = origin_form(std::mem::take(parts.uri_mut()));
 

@@ -67,6 +67,12 @@ impl UrlRewriter<'_> {
         }
     }
 
+    /// Whether `authority` has the site's host, with any port.
+    pub(crate) fn is_site(self, authority: &str) -> bool {
+        let [host, site] = [authority, self.site].map(|text| host_and_port(text).0);
+        host.trim_end_matches('.').eq_ignore_ascii_case(site.trim_end_matches('.'))
+    }
+
     fn rewrite(
         self,
         headers: &mut HeaderMap,
@@ -82,7 +88,7 @@ impl UrlRewriter<'_> {
     fn public_url(self, url: &str, server: &UpstreamUrl) -> Option<String> {
         let url = Url::parse(url)?;
         let port = url.port()?;
-        let (site, site_port) = host_and_port(self.site);
+        let site_port = host_and_port(self.site).1;
         let (scheme, default_port) = if self.is_https { ("https", 443) } else { ("http", 80) };
         let site_port: u16 = site_port.map_or(Some(default_port), |port| port.parse().ok())?;
         let server_has_tls = server.scheme() == UpstreamScheme::Https;
@@ -104,8 +110,7 @@ impl UrlRewriter<'_> {
         let is_server = server.is_some_and(|(host, expected_port)| {
             url.host().eq_ignore_ascii_case(host) && port == expected_port
         });
-        let is_site =
-            url.host().trim_end_matches('.').eq_ignore_ascii_case(site.trim_end_matches('.'));
+        let is_site = self.is_site(url.authority);
         // The application sends a client of plain HTTP to HTTPS. Undoing that would cause a loop.
         if url.has_tls && !self.is_https && (!server_has_tls || (is_site && !is_server)) {
             return None;

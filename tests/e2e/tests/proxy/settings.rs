@@ -256,6 +256,7 @@ fn a_site_or_route_sets_the_host_header() {
             + &route("a", "/port", "host-header = '$host:443'")
             + &route("a", "/header", "host-header = '$http_x_host'")
             + &route("a", "/off", "host-header = 'off'")
+            + &route("a", "/strip", "host-header = '$host'\nstrip-prefix = true")
             + &route("a", "/group", "to = 'app'")),
     );
     for (target, expected) in [
@@ -269,7 +270,9 @@ fn a_site_or_route_sets_the_host_header() {
     ] {
         assert_eq!(values(&proxy.get(target, &["X-Host: x/y"]), "x-host"), [expected], "{target}");
     }
-    assert_eq!(values(&proxy.get("a/fixed", &[]), "location"), ["http://a/next"]);
+    for target in ["a/fixed", "a/strip/"] {
+        assert_eq!(values(&proxy.get(target, &[]), "location"), ["http://a/next"], "{target}");
+    }
 }
 
 #[test]
