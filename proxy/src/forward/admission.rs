@@ -33,15 +33,9 @@ pub(super) fn admit<'a>(
     authority: &str,
     request: &RequestHead,
 ) -> Admission<'a> {
-    let Forwarder { clients, limits, .. } = &*client.forwarder;
     let site_limit = site.max_requests.as_deref();
-    let address = client.connection.remote.ip();
-    let within_limits = match limits.requests_per_ip {
-        None => Ok(()),
-        Some(rate) if client.is_limited => clients.count_request(address, rate),
-        Some(_) => clients.request(address, limits),
-    };
-    let within_limits = within_limits.and_then(|()| site_limit.map_or(Ok(()), SharedBucket::peek));
+    let within_limits =
+        count_for_client(client).and_then(|()| site_limit.map_or(Ok(()), SharedBucket::peek));
     if let Err(wait) = within_limits {
         let route = site.routes.find_cheaply(request);
         return Admission::new(site, route, Err(ForwardError::TooManyRequests(wait)));
@@ -68,6 +62,18 @@ pub(super) fn admit<'a>(
     let path = counted.map(|()| selection.path).map_err(ForwardError::TooManyRequests);
     let admission = Admission::new(site, selection.entry, path);
     Admission { body_limit: admission.body_limit.min(other_body_limit), ..admission }
+}
+
+/// Applies `limits.requests-per-ip`.
+#[inline]
+pub(super) fn count_for_client(client: &Client) -> Result<(), Duration> {
+    let Forwarder { clients, limits, .. } = &*client.forwarder;
+    let address = client.connection.remote.ip();
+    match limits.requests_per_ip {
+        None => Ok(()),
+        Some(rate) if client.is_limited => clients.count_request(address, rate),
+        Some(_) => clients.request(address, limits),
+    }
 }
 
 /// Applies `rate-limits`. `limiters` are those of the site.

@@ -10,7 +10,7 @@ use hyper::body::Body;
 
 use super::response_body::Source;
 use super::target::origin_form;
-use super::{Client, Forwarder};
+use super::{Client, admission};
 use crate::challenges::{Challenges, HTTP_01_PATH};
 use crate::config::Redirect;
 use crate::http::authority::host_and_port;
@@ -50,10 +50,7 @@ pub(super) fn answer(
     request: &Parts,
     body: &ClientBody,
 ) -> Result<Response<Source>, ForwardError> {
-    let Forwarder { clients, limits, .. } = &*client.forwarder;
-    clients
-        .request(client.connection.remote.ip(), limits)
-        .map_err(ForwardError::TooManyRequests)?;
+    admission::count_for_client(client).map_err(ForwardError::TooManyRequests)?;
     let has_body = !body.is_end_stream();
     let Some(challenges) = challenges(site, request) else {
         return to_https(authority, port, request, has_body);

@@ -4,6 +4,8 @@ use std::io::Read;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use hsm_proxy::ForwardedAddress;
+
 use crate::support::{Client, Signing, TestProxy, config, get, request};
 
 fn is_closed_at_once(proxy: &TestProxy) -> bool {
@@ -94,9 +96,10 @@ fn rate_limits_cover_plain_http_and_survive_a_reload() {
     assert_eq!([status(), status()], ["200", "200"]);
     let plain = |requests: usize| {
         let mut stream = TcpStream::connect(proxy.plain.unwrap()).unwrap();
-        let kept = "GET / HTTP/1.1\r\nHost: b.example\r\n\r\n".repeat(requests - 1);
-        let last = "GET / HTTP/1.1\r\nHost: b.example\r\nConnection: close\r\n\r\n";
-        std::io::Write::write_all(&mut stream, (kept + last).as_bytes()).unwrap();
+        let head = "GET / HTTP/1.1\r\nHost: b.example\r\nX-Forwarded-For: 127.0.0.2\r\n";
+        let kept = format!("{head}\r\n").repeat(requests - 1);
+        let all = format!("{kept}{head}Connection: close\r\n\r\n");
+        std::io::Write::write_all(&mut stream, all.as_bytes()).unwrap();
         let mut responses = String::new();
         stream.read_to_string(&mut responses).unwrap();
         responses
@@ -112,4 +115,11 @@ fn rate_limits_cover_plain_http_and_survive_a_reload() {
     config.sites[0].max_requests = Some("3/h".parse().unwrap());
     proxy.reload(&config).unwrap();
     assert_eq!(status(), "200", "a changed rate resets the limit");
+
+    config.limits.requests_per_ip = Some("1/h".parse().unwrap());
+    config.proxy.accept_forwarded_from = vec!["127.0.0.0/8".parse().unwrap()];
+    config.proxy.forwarded_address = ForwardedAddress::Last;
+    proxy.reload(&config).unwrap();
+    let responses = plain(3);
+    assert_eq!(responses.matches("HTTP/1.1 429").count(), 2, "{responses}");
 }
