@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use glob::{MatchOptions, Pattern};
 use schemars::JsonSchema;
@@ -40,7 +40,9 @@ impl Include {
             return Err("only the file name may have wildcards, as in \"sites/*.toml\"");
         }
         let name = Pattern::new(name).map_err(|_| "the wildcards are *, ? and [a-z]")?;
-        Ok(Self { directory: directory.into(), name })
+        // Paths that differ in a leading `./` are not equal.
+        let directory = Path::new(directory).components().filter(|part| *part != Component::CurDir);
+        Ok(Self { directory: directory.collect(), name })
     }
 
     /// Returns the entries in a configuration file without validating the rest of it, or `None` if
@@ -52,7 +54,8 @@ impl Include {
             include: Vec<Include>,
         }
         let source = Source::read(file).ok()?;
-        if !source.text.contains("include") {
+        // Parsing a large file is slow, and many have `includeSubDomains`.
+        if source.text.split("include").skip(1).all(|rest| rest.starts_with(char::is_alphabetic)) {
             return Some(Vec::new());
         }
         // The error in such a file is reported until the file changes.

@@ -122,17 +122,20 @@ impl SiteSettings {
         matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400)
     }
 
+    /// Whether the destination is a fixed response that can have a body.
+    pub(super) fn takes_body(&self) -> bool {
+        let Destination::Respond(status) = self.to else { return false };
+        !matches!(status.as_u16(), 204 | 205 | 304)
+    }
+
     /// Returns the reason why keys that a route can also set contradict each other, if they do.
     pub(super) fn violation(&self) -> Option<&'static str> {
         if self.fallback.is_some() && !matches!(self.to, Destination::Files(_)) {
             return Some("fallback needs a directory of files, like to = \"files:/srv/www\"");
         }
         match self.to {
-            _ if self.body.is_none() => None,
-            Destination::Respond(status) if matches!(status.as_u16(), 204 | 205 | 304) => {
-                Some("a response with this status can't have a body")
-            }
-            Destination::Respond(_) => None,
+            _ if self.body.is_none() || self.takes_body() => None,
+            Destination::Respond(_) => Some("a response with this status can't have a body"),
             _ => Some("body needs a fixed response, like to = \"respond:200\""),
         }
     }

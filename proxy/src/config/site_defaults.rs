@@ -77,7 +77,7 @@ impl Defaults {
                 defaults.allow = None;
                 defaults.deny = None;
             }
-            if !matches!(site.to, Destination::Respond(_)) {
+            if !site.takes_body() {
                 defaults.body = None;
             }
             if !matches!(site.to, Destination::Files(_)) {

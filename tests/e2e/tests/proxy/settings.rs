@@ -298,7 +298,8 @@ fn sha_passwords_and_access_defaults_apply() {
             + "\nfallback = '/index.html'\nbody = 'default'"
             + &site("a", "deny = []")
             + &site("b", "basic-auth = 'off'")
-            + &site("c", "basic-auth = 'off'\ndeny = []")),
+            + &site("c", "basic-auth = 'off'\ndeny = []")
+            + &site("d", "to = 'respond:204'")),
     );
     let report = run(&mut proxy.command("check")).success();
     assert!(report.contains("users:7 is ignored: SHA-crypt may have at most"), "{report}");
@@ -354,9 +355,12 @@ fn errors_name_the_file_and_line() {
         assert!(expected.iter().all(|text| output.stderr.contains(text)), "{}", output.stderr);
     };
     let limits = |keys: &str| site("c", &format!("rate-limits = [{{ rate = '1/s', {keys} }}]"));
-    proxy.configure("include = ['*.toml', 'sites/*.toml', 'sites/a.toml']", &site("main", ""));
+    proxy.configure("include = ['./*.toml', 'sites/*.toml', 'sites/a.toml']", &site("main", ""));
     proxy.write("sites/a.toml", site("a", "rate-limits = [{ rate = '2/s', zone = 'z' }]"));
     assert_eq!(proxy.check().code, Some(0));
+    let mut relative = Command::new(binary("hsm-proxy"));
+    relative.args(["check", "--syntax-only", "--config", "proxy.toml"]);
+    assert_eq!(run(relative.current_dir(proxy.directory.path())).code, Some(0));
     let stream = "\n[[stream]]\nlisten = ['[::1]:1']\nhost = 's'\ncert = '/c'\nto = 'tcp://b:1'\n\
                   client-auth = 'require'";
     for (text, expected) in [
