@@ -77,7 +77,10 @@ pub use proxy::{ForwardedAddress, ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
 pub use rate_limit::RateLimit;
 pub use redirect::Redirect;
-pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch, Pattern};
+pub(crate) use route::{
+    ClientCondition, HeaderCondition, MethodCondition, PairCondition, PathMatch, Pattern, Scheme,
+    ValueCondition,
+};
 pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
 pub(crate) use site::Restrictions;
 pub use site::SiteSettings;

@@ -36,11 +36,11 @@ pub(crate) use exposed::ExposedFiles;
 use lookup::{Directory, LookupError, Representation};
 use root::IoMode;
 
-use crate::config::{Coding, Config, Destination, Fallback, SiteSettings};
+use crate::config::{Coding, Config, Destination, Fallback, SiteSettings, Template};
 use crate::file_io;
 use crate::file_loader::{Effect, FileLoader};
 use crate::http::policy::HttpPolicy;
-use crate::http::{compression, headers, path, respond};
+use crate::http::{captures, compression, headers, path, respond};
 use crate::throttle::Throttle;
 use crate::unix_time;
 use crate::upstream::{ServerGroup, ServerGroups};
@@ -65,6 +65,8 @@ pub(crate) struct FileServer {
     blocking_lookups: Arc<Semaphore>,
     precompressed: bool,
     dotfiles: bool,
+    /// Empty if only the requested path is tried.
+    try_files: Vec<Template>,
     /// Relative to the root.
     fallback_page: Option<Box<str>>,
     fallback_upstream: Option<Arc<ServerGroup>>,
@@ -74,10 +76,17 @@ pub(crate) struct FileServer {
 /// The result of a request for a file.
 pub(crate) enum Outcome<'a> {
     Response(Response<FileBody>),
-    /// The response has an index or fallback page, whose decoded path from the root is given.
-    Page(Response<FileBody>, Vec<u8>),
+    /// The response has a file that the request did not name.
+    Page(Response<FileBody>, Page),
     /// The request must be forwarded to this upstream.
     Forward(&'a Arc<ServerGroup>),
+}
+
+/// An index file, a fallback page or an entry of `try-files`.
+pub(crate) struct Page {
+    /// The decoded path below the root, with a leading slash.
+    pub(crate) path: Vec<u8>,
+    pub(crate) is_tried: bool,
 }
 
 impl FileServer {
@@ -108,6 +117,7 @@ impl FileServer {
             }),
             precompressed: settings.precompressed,
             dotfiles: settings.dotfiles,
+            try_files: settings.try_files.clone(),
             fallback_page: match fallback {
                 Some(Fallback::Page(page)) => Some(page.0.trim_start_matches('/').into()),
                 _ => None,
@@ -121,13 +131,15 @@ impl FileServer {
         &self.directory.root
     }
 
-    /// Answers a request, whose route may have `rewritten` its target.
+    /// Answers a request, whose route may have `rewritten` its target. `is_replaced` says that the
+    /// new target is not just the old one with another prefix.
     pub(crate) async fn respond(
         &self,
         cache: &FileCache,
         policy: &HttpPolicy,
         request: &Parts,
         rewritten: Option<&PathAndQuery>,
+        is_replaced: bool,
     ) -> Outcome<'_> {
         let is_read = request.method == Method::GET || request.method == Method::HEAD;
         if let Some(upstream) = &self.fallback_upstream
@@ -143,14 +155,24 @@ impl FileServer {
         let codings =
             compression::rank(if self.precompressed { &CODINGS } else { &[] }, &request.headers);
         let target = rewritten.map_or(request.uri.path(), PathAndQuery::path);
+        let mut tried = None;
         let mut found = match relative_path(target, self.dotfiles) {
+            own if !self.try_files.is_empty() && target.starts_with('/') => {
+                let found = Box::pin(self.try_each(cache, request.uri.path(), target, &codings));
+                found.await.map(|(file, path)| {
+                    tried = Some(path).filter(|path| !names_same(path, own.as_deref()));
+                    file
+                })
+            }
             Some(path) => self.find(cache, &path, &codings).await,
             None => Err(LookupError::NotFound),
         };
         let mut fallback = None;
         match (&found, &self.fallback_upstream, &self.fallback_page) {
-            (Ok(file), ..) if file.index_path.is_some() => {
-                if let Some(redirect) = directory_redirect(request) {
+            (Ok(file), ..) if file.index_path.is_some() && tried.is_none() => {
+                if !(is_replaced && target.ends_with('/'))
+                    && let Some(redirect) = directory_redirect(request)
+                {
                     return Outcome::Response(redirect.map(FileBody::Complete));
                 }
             }
@@ -168,10 +190,35 @@ impl FileServer {
             Err(error) => return Outcome::Response(response::error(error.status(), policy)),
         };
         let response = response::for_file(&file, request, policy, self.precompressed);
-        match file.index_path.as_deref().or(fallback) {
-            Some(page) => Outcome::Page(response, [b"/", page].concat()),
-            None => Outcome::Response(response),
+        let Some(page) = file.index_path.as_deref().or(tried.as_deref()).or(fallback) else {
+            return Outcome::Response(response);
+        };
+        Outcome::Page(response, Page { path: [b"/", page].concat(), is_tried: tried.is_some() })
+    }
+
+    /// Returns the first of `try-files` that exists, and its path below the root. `target` is the
+    /// `requested` path after rewriting.
+    async fn try_each(
+        &self,
+        cache: &FileCache,
+        requested: &str,
+        target: &str,
+        codings: &[Coding],
+    ) -> Result<(Rc<Representation>, Vec<u8>), LookupError> {
+        for template in &self.try_files {
+            let expanded = captures::target(template, requested, target);
+            let Some(path) = expanded.and_then(|(path, _)| relative_path(&path, self.dotfiles))
+            else {
+                continue;
+            };
+            let is_directory = template.as_str().ends_with('/');
+            match self.find(cache, &path, codings).await {
+                Ok(file) if file.index_path.is_some() == is_directory => return Ok((file, path)),
+                Ok(_) | Err(LookupError::NotFound) => {}
+                Err(error) => return Err(error),
+            }
         }
+        Err(LookupError::NotFound)
     }
 
     /// Returns the file for a path below the root, in the first of `codings` that exists.
@@ -282,6 +329,13 @@ fn relative_path(target: &str, dotfiles: bool) -> Option<Vec<u8>> {
     }
     relative.pop();
     Some(relative)
+}
+
+/// Whether a tried path is the requested one, apart from a final slash.
+fn names_same(tried: &[u8], requested: Option<&[u8]>) -> bool {
+    requested
+        .and_then(|path| tried.strip_prefix(path))
+        .is_some_and(|rest| matches!(rest, [] | [b'/']))
 }
 
 /// Whether a name is served only with `dotfiles = true`.

@@ -3,6 +3,7 @@
 pub(crate) mod alt_svc;
 pub(crate) mod authority;
 pub(crate) mod body;
+pub(crate) mod captures;
 pub(crate) mod compression;
 pub(crate) mod headers;
 pub(crate) mod http2_frames;

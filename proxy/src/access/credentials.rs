@@ -33,7 +33,7 @@ impl Credentials {
         (joined.len() <= MAX_LEN && !joined.contains(&0)).then_some(Self { joined, colon })
     }
 
-    pub(super) fn user(&self) -> &[u8] {
+    pub(crate) fn user(&self) -> &[u8] {
         &self.joined[..self.colon]
     }
 

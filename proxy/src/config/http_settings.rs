@@ -34,6 +34,12 @@ macro_rules! http_settings {
             => [#[serde(default, deserialize_with = "static_files::optional_index")]]
                 Option<Vec<String>>, replace;
 
+        /// The paths that a `files:` destination tries in order, like "$uri.html". One with a final
+        /// slash is a directory. Defaults to "$uri" and "$uri/".
+        try_files: [#[serde(default, deserialize_with = "static_files::try_files")]] Vec<Template>
+            => [#[serde(default, deserialize_with = "static_files::optional_try_files")]]
+                Option<Vec<Template>>, replace;
+
         /// The answer if a file does not exist: a page below the root, like "/index.html", a
         /// server, or the name of an `[[upstream]]`.
         fallback: [] Option<Fallback> => [] Option<Fallback>, replace_optional;

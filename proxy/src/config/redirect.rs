@@ -19,6 +19,8 @@ pub struct Redirect {
     address: Template,
     keeps_path: bool,
     kind: Kind,
+    /// The target as it was written, if it may have captures. Only its route can resolve them.
+    written: Option<Box<Template>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,11 +50,12 @@ impl Redirect {
 
     fn new(address: &str, kind: Kind) -> Result<Self, &'static str> {
         let template = Template::new(address);
-        let example = example(&template);
+        let written = address.contains('$').then(|| Box::new(template.clone()));
+        let example = example(template.parts());
         let uri = Uri::from_str(&example).map_err(|_| SYNTAX_HINT)?;
         HeaderValue::from_str(address).map_err(|_| SYNTAX_HINT)?;
         if example.starts_with('/') && !example.starts_with("//") {
-            return Ok(Self { address: template, keeps_path: false, kind });
+            return Ok(Self { address: template, keeps_path: false, kind, written });
         }
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
             return Err(SYNTAX_HINT);
@@ -66,7 +69,28 @@ impl Redirect {
         // `http::Uri` gives an address without a path the path "/".
         let keeps_path = !is_exact && uri.path().ends_with('/');
         let address = if keeps_path { address.trim_end_matches('/') } else { address };
-        Ok(Self { address: Template::new(address), keeps_path, kind })
+        Ok(Self { address: Template::new(address), keeps_path, kind, written })
+    }
+
+    /// Returns this redirect with the captures that `resolve` finds in its target, if any.
+    pub(super) fn with_captures(&self, resolve: impl Fn(&Template) -> Template) -> Option<Self> {
+        let address = resolve(self.written.as_deref()?);
+        address.pattern()?;
+        Some(Self { address, keeps_path: false, kind: self.kind, written: None })
+    }
+
+    /// Whether a capture is meant as a part of the host. One that follows a complete host starts
+    /// the path.
+    pub(super) fn has_capture_in_host(&self) -> bool {
+        let parts = self.address.parts();
+        let Some(index) = parts.iter().position(Part::is_capture) else { return false };
+        let before = example(&parts[..index]);
+        let Some((_, host)) = before.split_once("://") else { return false };
+        !self.is_relative()
+            && !host.contains(['/', '?', '#'])
+            && (host.is_empty()
+                || host.ends_with(['.', '-', ':'])
+                || example(&parts[index + 1..]).starts_with(['.', '-', ':']))
     }
 
     /// Returns the status for a request with this method.
@@ -100,7 +124,7 @@ impl Redirect {
 
     /// Whether the target is a path of the same site.
     pub(super) fn is_relative(&self) -> bool {
-        example(&self.address).starts_with('/')
+        example(self.address.parts()).starts_with('/')
     }
 
     /// Returns the target's host and port if its scheme is HTTPS and it has no variables.
@@ -117,12 +141,12 @@ impl Redirect {
     }
 
     /// Returns a warning if the target was probably pasted from another server's configuration.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(super) fn warning(&self, serves_https: bool) -> Option<String> {
         let address = self.address.as_str();
         let is_loop = ["https://$host", "https://$http_host", "https://$server_name"]
             .iter()
             .any(|host| address.strip_prefix(host) == Some("$request_uri"));
-        if is_loop {
+        if is_loop && serves_https {
             return Some(format!(
                 "{self} leads to the same URL again; proxy.plain-listen redirects HTTP to HTTPS"
             ));
@@ -147,8 +171,8 @@ fn is_get_or_head(method: &Method) -> bool {
 }
 
 /// Replaces each variable by a typical value, so that the result can be checked as a URL.
-fn example(template: &Template) -> String {
-    let parts = template.parts().iter().map(|part| match part {
+fn example(parts: &[Part]) -> String {
+    let parts = parts.iter().map(|part| match part {
         Part::Text(text) => &**text,
         Part::Variable(Variable::Scheme) => "https",
         Part::Variable(Variable::RequestUri | Variable::Uri) => "/x",

@@ -2,6 +2,7 @@
 
 mod conditions;
 mod path;
+mod rewriting;
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,7 +10,10 @@ use http::header::STRICT_TRANSPORT_SECURITY;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-pub(crate) use conditions::{HeaderCondition, MethodCondition, Pattern};
+pub(crate) use conditions::{
+    ClientCondition, HeaderCondition, MethodCondition, PairCondition, Pattern, Scheme,
+    ValueCondition,
+};
 pub(crate) use path::PathMatch;
 pub use path::{InvalidRoutePath, RoutePath};
 
@@ -69,13 +73,34 @@ pub struct RouteRule {
     /// Whether routes with `suffix` or `pattern` are skipped if this is the longest matching
     /// prefix. By default they are skipped only where they would lift this route's restrictions.
     pub(crate) skip_patterns: Option<bool>,
-    /// Request methods, one of which must match. GET includes HEAD.
+    /// A regular expression for decoded paths that the route skips.
+    pub(crate) except_pattern: Option<Pattern>,
+    /// Whether the route is tried before all others. It must respond, redirect or reroute.
+    #[serde(default)]
+    pub(crate) first: bool,
+    /// Request methods, one of which must match. GET includes HEAD. "not GET" excludes one.
     #[serde(default, deserialize_with = "non_empty")]
     #[schemars(length(min = 1))]
     pub(crate) methods: Vec<MethodCondition>,
-    /// Request headers that must all match, as "Name: regular expression".
+    /// Request headers that must all match, as "Name: regular expression" or "not Name: …".
     #[serde(default)]
     pub(crate) match_headers: Vec<HeaderCondition>,
+    /// Like `match-headers`, for decoded query parameters. The name "*" is the query as sent.
+    #[serde(default)]
+    pub(crate) match_query: Vec<PairCondition>,
+    /// Like `match-headers`, for decoded cookies.
+    #[serde(default)]
+    pub(crate) match_cookies: Vec<PairCondition>,
+    /// Regular expressions that the path and query must all match as they were sent. "not " negates
+    /// one.
+    #[serde(default)]
+    pub(crate) match_uri: Vec<ValueCondition>,
+    /// Networks, one of which must contain the client's address. "not 10.0.0.0/8" excludes one.
+    #[serde(default, deserialize_with = "non_empty")]
+    #[schemars(length(min = 1))]
+    pub(crate) match_clients: Vec<ClientCondition>,
+    /// The scheme that the client must use.
+    pub(crate) scheme: Option<Scheme>,
     /// Where these requests go. Defaults to the site's `to`.
     pub(crate) to: Option<Destination>,
     /// Whether to remove `path` from the upstream request.
@@ -83,6 +108,12 @@ pub struct RouteRule {
     strip_prefix: bool,
     /// The replacement for `path` in the upstream request.
     rewrite: Option<RoutePath>,
+    /// The replacement for the whole path, with an optional query. It may contain `$uri` and the
+    /// captures of `pattern`, like `$1`.
+    rewrite_uri: Option<Template>,
+    /// Whether the route is selected again after `rewrite-uri`.
+    #[serde(default)]
+    pub(crate) reroute: bool,
 }
 }
 
@@ -104,9 +135,16 @@ impl RouteRule {
         self.rewrite.as_ref().map(|path| &*path.0).or(self.strip_prefix.then_some("/"))
     }
 
-    /// Whether the route depends on more than the path.
-    pub(super) fn is_conditional(&self) -> bool {
-        !self.methods.is_empty() || !self.match_headers.is_empty()
+    /// Whether the route may leave some requests for its path to another route.
+    pub(crate) fn is_conditional(&self) -> bool {
+        !(self.methods.is_empty()
+            && self.match_headers.is_empty()
+            && self.match_query.is_empty()
+            && self.match_cookies.is_empty()
+            && self.match_uri.is_empty()
+            && self.match_clients.is_empty()
+            && self.scheme.is_none()
+            && self.except_pattern.is_none())
     }
 
     /// Whether the route replaces the site's `allow` and `deny`.
@@ -132,6 +170,7 @@ impl RouteRule {
             settings.to = to.clone();
             settings.body = None;
             settings.fallback = None;
+            settings.try_files.clear();
         }
         if self.sets_addresses() {
             settings.allow = None;
@@ -147,6 +186,7 @@ impl RouteRule {
         let replaced = headers::names(&self.add_request_headers, &self.remove_request_headers);
         headers::cancel(&mut settings.add_request_headers, &replaced);
         self.override_keys(&mut settings, |_| false);
+        self.bind_captures(&mut settings);
         settings
     }
 
@@ -173,7 +213,7 @@ impl RouteRule {
         } else if self.suffix.iter().any(|suffix| suffix.contains('*')) {
             "write a suffix like \".php\"".to_owned()
         } else {
-            return None;
+            return self.rewriting_warning();
         };
         Some(format!("{}: * and $ match only themselves; {advice}", self.name()))
     }
@@ -207,8 +247,10 @@ impl RouteRule {
             "ignore-case applies only to suffix and pattern"
         } else if self.skip_patterns.is_some() && (has_pattern || is_exact) {
             "skip-patterns applies only to a route for a prefix"
+        } else if self.except_pattern.is_some() && is_exact {
+            "match = \"exact\" can't be combined with except-pattern"
         } else {
-            return None;
+            return self.rewriting_violation();
         })
     }
 }
@@ -241,7 +283,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
             None => Some("no [[site]] has this host"),
             Some(owner) => {
                 let key = (owner, route.path(), route.path_match, route.regex());
-                let is_duplicate = !route.is_conditional() && !seen.insert(key);
+                let is_duplicate = !route.is_conditional() && !route.first && !seen.insert(key);
                 route
                     .violation()
                     .or(is_duplicate.then_some("this path of the site has a route already"))

@@ -133,6 +133,9 @@ impl SiteSettings {
         if self.fallback.is_some() && !matches!(self.to, Destination::Files(_)) {
             return Some("fallback needs a directory of files, like to = \"files:/srv/www\"");
         }
+        if let Some(reason) = static_files::try_files_violation(&self.try_files, &self.to) {
+            return Some(reason);
+        }
         match self.to {
             _ if self.body.is_none() || self.takes_body() => None,
             Destination::Respond(_) => Some("a response with this status can't have a body"),

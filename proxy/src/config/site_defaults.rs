@@ -82,6 +82,7 @@ impl Defaults {
             }
             if !matches!(site.to, Destination::Files(_)) {
                 defaults.fallback = None;
+                defaults.try_files = None;
             }
             defaults.override_keys(site, |field| keys.contains_key(&field.replace('_', "-")));
         }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::destination::Destination;
 use super::route::RoutePath;
+use super::template::Template;
 
 /// `fallback`: the answer to a request for a file that does not exist.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
@@ -69,6 +70,34 @@ pub(super) fn optional_index<'de, D: Deserializer<'de>>(
     source: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
     index(source).map(Some)
+}
+
+/// Deserializes `try-files`. An empty list would look like "none", but mean the default.
+pub(super) fn try_files<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Template>, D::Error> {
+    let files = Vec::deserialize(source)?;
+    if files.is_empty() {
+        return Err(Error::custom("list at least one path, like \"$uri\", or leave the key out"));
+    }
+    Ok(files)
+}
+
+/// Like [`try_files`], for a route that overrides its site's.
+pub(super) fn optional_try_files<'de, D: Deserializer<'de>>(
+    source: D,
+) -> Result<Option<Vec<Template>>, D::Error> {
+    try_files(source).map(Some)
+}
+
+/// Returns the reason why `try-files` can't be used. Its captures must be resolved.
+pub(super) fn try_files_violation(files: &[Template], to: &Destination) -> Option<&'static str> {
+    if !files.is_empty() && !matches!(to, Destination::Files(_)) {
+        return Some("try-files needs a directory of files, like to = \"files:/srv/www\"");
+    }
+    files.iter().any(|file| !file.is_target() || file.as_str().contains('?')).then_some(
+        "write try-files like [\"$uri.html\", \"/a/$1\"]: percent-encoded paths without . or .. \
+         segments, and with no variables but $uri and the groups of `pattern`; for a last resort, \
+         use `fallback`",
+    )
 }
 
 #[cfg(test)]

@@ -7,12 +7,16 @@ use http::HeaderName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+use super::route::Pattern;
+
 /// Text in which `$name` and `${name}` stand for properties of a request. Any other `$` is literal.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct Template {
     source: Box<str>,
     parts: Vec<Part>,
+    /// Present only if `parts` has captures.
+    pattern: Option<Pattern>,
 }
 
 /// A piece of a [`Template`].
@@ -38,6 +42,14 @@ pub(crate) enum Variable {
     SslProtocol,
     SslCipher,
     SslServerName,
+    SslClientVerify,
+    SslClientSubject,
+    SslClientIssuer,
+    SslClientSerial,
+    SslClientFingerprint,
+    SslClientEscapedCert,
+    RemoteUser,
+    Msec,
     RequestUri,
     EscapedRequestUri,
     Uri,
@@ -52,16 +64,24 @@ pub(crate) enum Variable {
     Argument(Box<str>),
     /// `$cookie_NAME`.
     Cookie(Box<str>),
+    /// The group of [`Template::pattern`] with this index.
+    Capture(usize),
 }
 
 impl Template {
     /// Finds the variables in `source`.
     pub(crate) fn new(source: &str) -> Self {
+        Self::with_captures(source, None)
+    }
+
+    /// Finds the variables in `source`, and the references to groups of `pattern`.
+    pub(super) fn with_captures(source: &str, pattern: Option<Pattern>) -> Self {
         let mut parts = Vec::new();
         let mut text_start = 0;
         for (start, _) in source.match_indices('$') {
             let Some((name, len)) = reference(&source[start..]) else { continue };
-            let Some((variable, len)) = resolve(name, len) else { continue };
+            let capture = pattern.as_ref().and_then(|pattern| capture(pattern, name, len));
+            let Some((variable, len)) = capture.or_else(|| resolve(name, len)) else { continue };
             if start > text_start {
                 parts.push(Part::Text(source[text_start..start].into()));
             }
@@ -71,7 +91,32 @@ impl Template {
         if text_start < source.len() {
             parts.push(Part::Text(source[text_start..].into()));
         }
-        Self { source: source.into(), parts }
+        let pattern = pattern.filter(|_| parts.iter().any(Part::is_capture));
+        Self { source: source.into(), parts, pattern }
+    }
+
+    /// The pattern whose captures the template uses.
+    pub(crate) fn pattern(&self) -> Option<&Pattern> {
+        self.pattern.as_ref()
+    }
+
+    /// Whether this is an encoded path with an optional query, without dot segments, and without
+    /// variables other than `$uri` and captures.
+    pub(super) fn is_target(&self) -> bool {
+        let is_escape = |rest: &str| {
+            rest.get(..2).is_some_and(|hex| hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        };
+        let is_valid = |part: &Part| match part {
+            Part::Text(text) => {
+                text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"#$<>\\`".contains(&byte))
+                    && text.split('%').skip(1).all(is_escape)
+            }
+            Part::Variable(variable) => matches!(variable, Variable::Uri | Variable::Capture(_)),
+        };
+        let path = self.source.split('?').next().unwrap_or_default();
+        path.starts_with(['/', '$'])
+            && !path.split('/').any(|segment| matches!(segment, "." | ".."))
+            && self.parts.iter().all(is_valid)
     }
 
     /// The text as it was written.
@@ -108,6 +153,12 @@ impl Template {
     }
 }
 
+impl Part {
+    pub(super) fn is_capture(&self) -> bool {
+        matches!(self, Self::Variable(Variable::Capture(_)))
+    }
+}
+
 impl fmt::Display for Template {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.source)
@@ -137,6 +188,14 @@ impl Variable {
             "ssl_protocol" => Self::SslProtocol,
             "ssl_cipher" => Self::SslCipher,
             "ssl_server_name" => Self::SslServerName,
+            "ssl_client_verify" => Self::SslClientVerify,
+            "ssl_client_s_dn" => Self::SslClientSubject,
+            "ssl_client_i_dn" => Self::SslClientIssuer,
+            "ssl_client_serial" => Self::SslClientSerial,
+            "ssl_client_fingerprint" => Self::SslClientFingerprint,
+            "ssl_client_escaped_cert" => Self::SslClientEscapedCert,
+            "remote_user" => Self::RemoteUser,
+            "msec" => Self::Msec,
             "request_uri" => Self::RequestUri,
             "escaped_request_uri" => Self::EscapedRequestUri,
             "uri" => Self::Uri,
@@ -178,6 +237,15 @@ fn resolve(name: &str, len: usize) -> Option<(Variable, usize)> {
     let is_braced = len > name.len() + 1;
     let end = name.find(|c: char| c.is_ascii_uppercase()).filter(|_| !is_braced)?;
     Some((Variable::from_name(&name[..end])?, end + 1))
+}
+
+/// Like [`resolve`], for a group of `pattern`. Without braces, a number has one digit, as in nginx.
+/// A group can't hide a variable.
+fn capture(pattern: &Pattern, name: &str, len: usize) -> Option<(Variable, usize)> {
+    let is_digit = len == name.len() + 1 && name.starts_with(|c: char| c.is_ascii_digit());
+    let (name, len) = if is_digit { (&name[..1], "$1".len()) } else { (name, len) };
+    let index = pattern.group(name).filter(|_| Variable::from_name(name).is_none())?;
+    Some((Variable::Capture(index), len))
 }
 
 fn unknown_variable(text: &str) -> Option<&str> {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
 use super::violation::Violation;
-use super::{Config, Destination, HostPattern};
+use super::{Config, Destination, HostPattern, Scheme};
 
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     listeners(config)?;
@@ -129,8 +129,9 @@ fn redirects(config: &Config) -> Result<(), Violation> {
             hosts.contains(host.to_ascii_lowercase().trim_matches(['[', ']']))
                 && (port == config.proxy.redirect_port || ports.contains(&port))
         };
+        let for_https = routes.iter().filter(|route| route.scheme != Some(Scheme::Http));
         let destinations =
-            std::iter::once(&site.to).chain(routes.iter().filter_map(|route| route.to.as_ref()));
+            std::iter::once(&site.to).chain(for_https.filter_map(|route| route.to.as_ref()));
         for to in destinations {
             if let Destination::Redirect(redirect) = to
                 && (redirect.is_relative() || redirect.https().is_some_and(is_this_site))

@@ -1,17 +1,18 @@
 //! Warnings about settings that are valid but probably unintended.
 
-use super::{Config, Destination, SiteSettings, access, dropped_headers, stream};
+use super::{Config, Destination, Scheme, SiteSettings, access, dropped_headers, stream};
 
 /// Returns the warnings for all sites and routes, without duplicates.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for (site, routes) in config.sites_with_routes() {
         let site = &site.for_routes();
-        warnings.extend(site_warnings(site));
+        warnings.extend(site_warnings(site, true));
         warnings.extend(access::warnings(site, &routes));
         for route in routes {
             warnings.extend(route.warning());
-            warnings.extend(site_warnings(&route.apply(site)));
+            let serves_https = route.scheme != Some(Scheme::Http);
+            warnings.extend(site_warnings(&route.apply(site), serves_https));
         }
     }
     warnings.extend(dropped_headers::warnings(config));
@@ -22,7 +23,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
-fn site_warnings(site: &SiteSettings) -> Vec<String> {
+fn site_warnings(site: &SiteSettings, serves_https: bool) -> Vec<String> {
     let responses = site.add_headers.iter().map(|field| ("add-headers", field.warning()));
     let appended = site.append_headers.iter().map(|field| ("append-headers", field.warning()));
     let responses = responses.chain(appended);
@@ -30,7 +31,7 @@ fn site_warnings(site: &SiteSettings) -> Vec<String> {
         site.add_request_headers.iter().map(|field| ("add-request-headers", field.warning()));
     let hsts = site.hsts.iter().map(|hsts| ("hsts", hsts.warning()));
     let redirect = match &site.to {
-        Destination::Redirect(redirect) => Some(("to", redirect.warning())),
+        Destination::Redirect(redirect) => Some(("to", redirect.warning(serves_https))),
         _ => None,
     };
     let sign_in =
@@ -52,6 +53,7 @@ mod tests {
             ("add-headers = ['X-A: \"DENY\" always']".to_owned(), "`always`"),
             ("hsts = 'max-age=1;\u{a0}preload'".to_owned(), "U+00A0"),
             (route("path = '/a'\nadd-headers = ['X-A: a\u{a0}b']"), "U+00A0"),
+            (route("pattern = '(a)'\nrewrite = '/$1'"), "use `rewrite-uri`"),
             (route("path = '/a/*'\nto = 'http://b'"), "write path = \"/a/\""),
             (route("path = '/*.php'\nto = 'http://b'"), "`suffix`"),
             (route("path = '/a'\nto = 'redirect:https://b.example$url'"), "$url is not"),

@@ -94,6 +94,12 @@ fn count_by_key(
     }
     let mut info = RequestInfo::new(&client.connection, authority, site.name());
     info.identity = client.identity(site);
+    // A key such as `$arg_user` must have the value that the upstream gets.
+    let rerouted = match &selection.path {
+        PathAction::Reroute(rerouted) => Some(request.with_uri(rerouted.0.clone())),
+        _ => None,
+    };
+    let request = rerouted.as_ref().unwrap_or(request);
     rate_limits::count_request(selection.rate_limits(limiters), &info, request)
 }
 

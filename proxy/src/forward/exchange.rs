@@ -31,6 +31,7 @@ use super::target::{Target, add_missing_host, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
 use super::{Client, Role, buffering, no_content};
+use crate::access::Credentials;
 use crate::config::Redirect;
 use crate::files::Outcome;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
@@ -41,7 +42,7 @@ use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
-use crate::sites::routes::{PathAction, RouteEntry};
+use crate::sites::routes::{PathAction, Peer, RouteEntry};
 use crate::sites::{Site, Upstream};
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse};
 
@@ -139,6 +140,10 @@ async fn forward(
     let host_is_sent = target.host_is_sent;
     // This comes first, so that neither routes nor variables see forged values.
     let mut parts = client.forgery_filter.apply(parts);
+    if site.routes.needs_peer() {
+        let address = client.connection.remote.ip();
+        parts.insert_extension(Peer { address, is_https: client.connection.is_https() });
+    }
     if site.matches_certificate_headers
         && let Some(identity) = client.identity(site)
     {
@@ -175,6 +180,11 @@ async fn forward(
     let version = parts.version;
     let mut info = RequestInfo::new(&client.connection, authority, site.name());
     info.identity = client.identity(site);
+    if let Some(access) = route.map_or(&site.access, |route| &route.access)
+        && access.basic_auth.is_some()
+    {
+        info.user = Credentials::from_headers(&parts.headers).map(|it| it.user().into());
+    }
     let expanded = policy.expand(&info, &parts);
     let grant = OnceCell::<Box<Grant>>::new();
     let add_headers = |head: &mut RequestHead, framing: Framing, upgrade: Option<&Upgrade>| {
@@ -300,7 +310,14 @@ async fn route_request(
     add_headers: impl FnOnce(&mut RequestHead, Framing, Option<&Upgrade>),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, route, policy, info, .. } = *context;
-    let path = path?;
+    let path = match path? {
+        PathAction::Reroute(rerouted) => {
+            let (uri, path) = *rerouted;
+            parts.replace_uri(uri);
+            path
+        }
+        path => path,
+    };
     // If the declared length is too large, reject the body before the client sends any of it.
     if body.size_hint().lower() > context.body_limit {
         return Err(ForwardError::BodyTooLarge);
@@ -318,7 +335,7 @@ async fn route_request(
         }
     }
     let rewritten = match path {
-        PathAction::Keep => None,
+        PathAction::Keep | PathAction::Reroute(_) => None,
         PathAction::Rewrite(target) => Some(target),
         PathAction::Redirect(target) => {
             let status = Redirect::permanent_status(&parts.method);
@@ -336,10 +353,12 @@ async fn route_request(
                     break 'response response.map(Source::local);
                 };
                 let cache = &client.forwarder.files;
-                match Box::pin(files.respond(cache, policy, &parts, rewritten.as_ref())).await {
-                    Outcome::Page(response, path) if !site.routes.is_empty() => {
+                let is_replaced = route.is_some_and(RouteEntry::rewrites_uri);
+                let outcome = files.respond(cache, policy, &parts, rewritten.as_ref(), is_replaced);
+                match Box::pin(outcome).await {
+                    Outcome::Page(response, page) if !site.routes.is_empty() => {
                         let response = response.map(Source::file);
-                        let routed = page::apply_route(context, files, &parts, &path, response);
+                        let routed = page::apply_route(context, files, &parts, &page, response);
                         break 'response Box::pin(routed).await?;
                     }
                     Outcome::Response(response) | Outcome::Page(response, _) => {

@@ -199,9 +199,13 @@ pub(crate) fn decode_unreserved(path: &str) -> Option<String> {
     let starts_with_hex = |rest: &str| {
         rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
-    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let is_valid = path.split('%').skip(1).all(starts_with_hex);
-    String::from_utf8(decode(path.as_bytes(), is_unreserved)).ok().filter(|_| is_valid)
+    String::from_utf8(with_unreserved_decoded(path)).ok().filter(|_| is_valid)
+}
+
+/// Like [`decode_unreserved`], but invalid escapes stay as they are.
+pub(crate) fn with_unreserved_decoded(text: &str) -> Vec<u8> {
+    decode(text.as_bytes(), |byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte))
 }
 
 /// Whether some server could find a `.` or `..` segment in the path.
@@ -292,7 +296,7 @@ fn decode(mut path: &[u8], should_decode: impl Fn(u8) -> bool) -> Vec<u8> {
 
 /// Returns the byte that is percent-encoded at the start of `text`.
 #[inline]
-fn escape_at(text: &[u8]) -> Option<u8> {
+pub(crate) fn escape_at(text: &[u8]) -> Option<u8> {
     let &[b'%', high, low, ..] = text else { return None };
     if !high.is_ascii_hexdigit() || !low.is_ascii_hexdigit() {
         return None;
@@ -338,7 +342,7 @@ fn remove_authority(path: &[u8]) -> Vec<u8> {
     memchr::memchr(b'/', host).map_or(&b"/"[..], |end| &host[end..]).to_vec()
 }
 
-fn merge_slashes(path: &[u8]) -> Vec<u8> {
+pub(super) fn merge_slashes(path: &[u8]) -> Vec<u8> {
     let mut follows_slash = false;
     filter(path, |byte| {
         let is_repeated = follows_slash & (byte == b'/');

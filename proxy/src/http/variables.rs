@@ -3,19 +3,22 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::hash::{BuildHasher, RandomState};
+use std::time::UNIX_EPOCH;
 
-use http::HeaderValue;
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use data_encoding::{BASE64, HEXLOWER};
 use http::header::COOKIE;
 use http::request::Parts;
 use http::uri::PathAndQuery;
+use http::{HeaderName, HeaderValue, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::config::{Part, Template, Variable};
 use crate::header_name::FoldedName;
 use crate::http::authority::host_and_port;
 use crate::http::headers::{ClaimedAddresses, X_FORWARDED_FOR, joined};
-use crate::http::path;
-use crate::peers::client_identity::ClientIdentity;
+use crate::http::{captures, path};
+use crate::peers::client_identity::{ClientIdentity, ISSUER, SERIAL, SUBJECT, VERIFIED};
 use crate::peers::connection::ClientConnection;
 
 /// Everything but the unreserved characters (RFC 3986, section 2.3).
@@ -28,15 +31,21 @@ pub(crate) struct RequestInfo<'a> {
     pub(crate) authority: &'a str,
     /// The client's certificate, on sites that ask for one.
     pub(crate) identity: Option<&'a ClientIdentity>,
+    /// The user name in the request, if access control is going to check its password.
+    pub(crate) user: Option<Box<[u8]>>,
     site: &'a str,
     /// `$request_id`, generated on first use.
     id: OnceCell<Box<str>>,
 }
 
+/// The URI that the client sent, as an extension of a request whose URI was replaced.
+#[derive(Clone)]
+struct SentUri(Uri);
+
 impl<'a> RequestInfo<'a> {
     pub(crate) fn new(connection: &'a ClientConnection, authority: &'a str, site: &'a str) -> Self {
         let identity = connection.identity.as_ref();
-        Self { connection, authority, identity, site, id: OnceCell::new() }
+        Self { connection, authority, identity, user: None, site, id: OnceCell::new() }
     }
 
     /// Expands a template. `request` must be the head as the client sent it.
@@ -61,6 +70,16 @@ impl<'a> RequestInfo<'a> {
         expanded
     }
 
+    /// Expands the target of a redirect. `None` if its captures would lead out of a directory.
+    pub(crate) fn location(&self, template: &Template, request: &Parts) -> Option<Vec<u8>> {
+        if template.pattern().is_none() {
+            return Some(self.expand(template, request));
+        }
+        captures::location(template, request.uri.path(), |variable, out| {
+            out.extend_from_slice(&self.value(variable, request));
+        })
+    }
+
     /// Expands a template to a header value. `None` if it is empty, or has characters that are not
     /// allowed in a header.
     pub(crate) fn header_value(&self, template: &Template, request: &Parts) -> Option<HeaderValue> {
@@ -72,7 +91,10 @@ impl<'a> RequestInfo<'a> {
         let Self { connection, authority, site, .. } = *self;
         let owned = |text: String| Cow::Owned(text.into_bytes());
         let remote_addr = || connection.remote.ip().to_canonical().to_string();
-        let request_uri = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        let certificate = |name: HeaderName| {
+            self.identity.and_then(|identity| identity.get(&name)?.to_str().ok())
+        };
+        let leaf = || self.identity.and_then(|identity| identity.chain().first());
         let query = request.uri.query().unwrap_or_default();
         let text = match variable {
             Variable::RemoteAddr => return owned(remote_addr()),
@@ -92,9 +114,32 @@ impl<'a> RequestInfo<'a> {
             Variable::SslProtocol => connection.handshake.version,
             Variable::SslCipher => connection.handshake.cipher_suite,
             Variable::SslServerName => connection.sni.as_deref().unwrap_or_default(),
-            Variable::RequestUri => request_uri,
+            Variable::SslClientVerify => certificate(VERIFIED).unwrap_or("NONE"),
+            Variable::SslClientSubject => certificate(SUBJECT).unwrap_or_default(),
+            Variable::SslClientIssuer => certificate(ISSUER).unwrap_or_default(),
+            Variable::SslClientSerial => {
+                // OpenSSL omits the zero byte that keeps a DER integer positive.
+                let serial = certificate(SERIAL).unwrap_or_default();
+                let digits = serial.strip_prefix("00").filter(|rest| !rest.is_empty());
+                return owned(digits.unwrap_or(serial).to_ascii_uppercase());
+            }
+            Variable::SslClientFingerprint => {
+                let hash = leaf().map(|leaf| digest(&SHA1_FOR_LEGACY_USE_ONLY, leaf));
+                return owned(hash.map(|hash| HEXLOWER.encode(hash.as_ref())).unwrap_or_default());
+            }
+            Variable::SslClientEscapedCert => {
+                return owned(leaf().map(|leaf| escaped_pem(leaf)).unwrap_or_default());
+            }
+            Variable::RemoteUser => return Cow::Borrowed(self.user.as_deref().unwrap_or_default()),
+            Variable::Msec => {
+                let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+                return owned(format!("{}.{:03}", now.as_secs(), now.subsec_millis()));
+            }
+            // Only `location` has the path that was matched.
+            Variable::Capture(_) => "",
+            Variable::RequestUri => request_uri(request),
             Variable::EscapedRequestUri => {
-                return owned(utf8_percent_encode(request_uri, RESERVED).to_string());
+                return owned(utf8_percent_encode(request_uri(request), RESERVED).to_string());
             }
             Variable::Uri => return owned(path::normalize(request.uri.path()).into_owned()),
             Variable::Args => query,
@@ -129,6 +174,26 @@ impl<'a> RequestInfo<'a> {
         };
         Cow::Borrowed(text.as_bytes())
     }
+}
+
+/// Returns the path and query as the client sent them.
+pub(crate) fn request_uri(request: &Parts) -> &str {
+    let uri = request.extensions.get::<SentUri>().map_or(&request.uri, |sent| &sent.0);
+    uri.path_and_query().map_or("/", PathAndQuery::as_str)
+}
+
+/// Replaces the URI of a request, without an effect on [`request_uri`].
+pub(crate) fn replace_uri(request: &mut Parts, uri: Uri) {
+    let previous = std::mem::replace(&mut request.uri, uri);
+    request.extensions.get_or_insert(SentUri(previous));
+}
+
+/// Returns a certificate in PEM (RFC 7468), percent-encoded.
+fn escaped_pem(der: &[u8]) -> String {
+    let lines: Vec<_> = der.chunks(48).map(|line| BASE64.encode(line)).collect();
+    let pem =
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));
+    utf8_percent_encode(&pem, RESERVED).to_string()
 }
 
 /// Returns 32 random hexadecimal digits. Each `RandomState` has a new key.

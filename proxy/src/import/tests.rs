@@ -122,6 +122,10 @@ fn outcome(site: &Site, request: &str) -> String {
         PathAction::Redirect(path) => return format!("301 {path}"),
         PathAction::Rewrite(path) => Some(path),
         PathAction::Keep => None,
+        PathAction::Reroute(rerouted) => match *rerouted {
+            (_, PathAction::Rewrite(path)) => Some(path),
+            (uri, _) => uri.into_parts().path_and_query,
+        },
     };
     let (first, second) = match entry.map_or(&site.upstream, |entry| &entry.route.upstream) {
         Upstream::Http(group) => (group.name().to_owned(), rewritten.map(|path| path.to_string())),

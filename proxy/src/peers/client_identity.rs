@@ -15,10 +15,10 @@ use x509_parser::x509::X509Name;
 use crate::certs::chain::{ip_address, parse};
 
 const CLIENT_CERT: HeaderName = HeaderName::from_static("client-cert");
-const VERIFIED: HeaderName = HeaderName::from_static("x-client-cert-verified");
-const SUBJECT: HeaderName = HeaderName::from_static("x-client-cert-subject");
-const ISSUER: HeaderName = HeaderName::from_static("x-client-cert-issuer");
-const SERIAL: HeaderName = HeaderName::from_static("x-client-cert-serial");
+pub(crate) const VERIFIED: HeaderName = HeaderName::from_static("x-client-cert-verified");
+pub(crate) const SUBJECT: HeaderName = HeaderName::from_static("x-client-cert-subject");
+pub(crate) const ISSUER: HeaderName = HeaderName::from_static("x-client-cert-issuer");
+pub(crate) const SERIAL: HeaderName = HeaderName::from_static("x-client-cert-serial");
 const SAN: HeaderName = HeaderName::from_static("x-client-cert-san");
 const FINGERPRINT: HeaderName = HeaderName::from_static("x-client-cert-fingerprint");
 

@@ -12,7 +12,7 @@ use http::{Response, StatusCode};
 use crate::config::{Redirect, SiteSettings, Template};
 use crate::files::FileServer;
 use crate::http::policy::HttpPolicy;
-use crate::http::respond;
+use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::peers::connection::ClientConnection;
 
@@ -100,7 +100,10 @@ impl Handler {
                 answer(info.connection, request)
             }
             Kind::Redirect(redirect) => {
-                let mut location = info.expand(redirect.address(), request);
+                let Some(mut location) = info.location(redirect.address(), request) else {
+                    let failure = ForwardError::BadRequest("the path is ambiguous");
+                    return policy.error_response(&failure, request.version);
+                };
                 if redirect.keeps_path() {
                     let target = rewritten.as_ref().or(request.uri.path_and_query());
                     // `OPTIONS *` has no path.

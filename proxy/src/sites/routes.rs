@@ -7,12 +7,14 @@
 //! interpretations, and a [`Budget`] bounds that work.
 
 mod caseless;
+mod conditions;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod page;
 mod patterns;
 mod restricted;
+mod rewrite_uri;
 mod rivals;
 #[cfg(test)]
 mod tests;
@@ -22,12 +24,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Method;
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::uri::PathAndQuery;
+use http::{Method, Uri};
 
-use entry::Acceptance;
+pub(crate) use conditions::Peer;
+use conditions::{Acceptance, Conditions};
 pub use entry::Route;
 pub(crate) use entry::RouteEntry;
 pub(crate) use page::PageRoute;
@@ -51,6 +54,10 @@ const MAX_CHEAP_PATH_LEN: usize = 256;
 #[derive(Default)]
 pub struct Routes {
     entries: Vec<RouteEntry>,
+    /// The indexes of the routes that are tried before all others.
+    first: Vec<usize>,
+    /// Whether requests must have a [`Peer`].
+    needs_peer: bool,
     paths: PrefixMap<PathRoutes>,
     patterns: Patterns,
     /// Present only if some requests of the site are restricted or limited differently from others.
@@ -91,6 +98,8 @@ pub(crate) enum PathAction {
     Rewrite(PathAndQuery),
     /// The client is redirected to this path and query.
     Redirect(PathAndQuery),
+    /// The route was selected for this URI instead of the request's, and the action applies to it.
+    Reroute(Box<(Uri, Self)>),
 }
 
 /// The search for the route of one request. A route is identified by its index, and the rest of the
@@ -98,9 +107,20 @@ pub(crate) enum PathAction {
 struct Lookup<'a, 'r> {
     routes: &'a Routes,
     request: &'r Parts,
+    stage: Stage,
     /// Whether the request meets the conditions of a route. Each interpretation of the path needs
     /// this.
     acceptances: RefCell<BTreeMap<usize, Acceptance>>,
+}
+
+/// The origin of the path in a [`Lookup`].
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    Client,
+    /// This many routes have replaced it.
+    Rerouted(u8),
+    /// The path is only checked for its restrictions, so no route may divert it.
+    Check,
 }
 
 /// One interpretation of a path.
@@ -133,7 +153,10 @@ impl Routes {
         let highest = entries.iter().map(|entry| entry.body_limit).max().unwrap_or(0);
         let restricts_uploads =
             |entry: &RouteEntry| entry.is_guarded() || entry.body_limit < highest;
+        let mut conditions = entries.iter().filter_map(|it| it.selector.conditions.as_deref());
         Ok(Self {
+            first: (0..entries.len()).filter(|&index| entries[index].selector.is_first).collect(),
+            needs_peer: conditions.any(Conditions::needs_peer),
             paths: index_paths(&entries),
             patterns: Patterns::new(regexes.collect())?,
             restricted: (!is_uniform)
@@ -151,6 +174,12 @@ impl Routes {
     /// Returns the routes in the order of the configuration.
     pub(super) fn entries(&self) -> &[RouteEntry] {
         &self.entries
+    }
+
+    /// Whether [`Self::find`] needs a [`Peer`] among the request's extensions.
+    #[inline]
+    pub(crate) fn needs_peer(&self) -> bool {
+        self.needs_peer
     }
 
     /// Returns the route of a request.
@@ -209,6 +238,7 @@ impl Routes {
     fn matches(&self, index: usize, reading: &Reading<'_>) -> bool {
         let entry = &self.entries[index];
         entry.matches_path(reading.path)
+            && !entry.excepts(reading.path)
             && (entry.selector.regex.is_none() || self.patterns_of(reading).contains(&index))
     }
 
@@ -269,7 +299,11 @@ impl<'a> Selection<'a> {
 
 impl<'a, 'r> Lookup<'a, 'r> {
     fn new(routes: &'a Routes, request: &'r Parts) -> Self {
-        Self { routes, request, acceptances: RefCell::default() }
+        Self::at_stage(routes, request, Stage::Client)
+    }
+
+    fn at_stage(routes: &'a Routes, request: &'r Parts, stage: Stage) -> Self {
+        Self { routes, request, stage, acceptances: RefCell::default() }
     }
 
     fn select(&self) -> Result<Selection<'a>, ForwardError> {
@@ -295,6 +329,10 @@ impl<'a, 'r> Lookup<'a, 'r> {
             return Ok(selection);
         }
         if let Some(entry) = selection.entry {
+            if entry.selector.reroutes {
+                // No upstream reads this path, so it has no rivals.
+                return self.reroute(entry);
+            }
             selection.path = path_action(entry, raw, reading.path, request, budget)?;
         }
         let is_upload =
@@ -331,7 +369,7 @@ impl<'a, 'r> Lookup<'a, 'r> {
     #[cold]
     fn select_without_path(&self) -> Selection<'a> {
         let routes = self.routes;
-        let root = self.route_of(&Reading::new(b"/"));
+        let root = Self::at_stage(routes, self.request, Stage::Check).route_of(&Reading::new(b"/"));
         let is_restricted = ![&Restrictions::default(), &routes.site_restrictions]
             .contains(&routes.restrictions(root));
         let mut selection = routes.selection(root.filter(|_| is_restricted), PathAction::Keep);
@@ -343,17 +381,25 @@ impl<'a, 'r> Lookup<'a, 'r> {
         self.route_among(reading, |index| self.acceptance(index).is_accepted)
     }
 
-    /// Returns the route for one interpretation of a path, in nginx's order: an exact path, the
-    /// first pattern, the longest prefix. Only the routes that `is_candidate` accepts take part.
+    /// Returns the route for one interpretation of a path, in nginx's order: a route with `first`,
+    /// an exact path, the first pattern, the longest prefix. Only the routes that `is_candidate`
+    /// accepts take part.
     fn route_among(
         &self,
         reading: &Reading<'_>,
         is_candidate: impl Fn(usize) -> bool,
     ) -> Option<usize> {
-        let Routes { entries, paths, .. } = self.routes;
+        let Routes { entries, first, paths, .. } = self.routes;
         let path = reading.path;
         let accepts = |index: &usize| is_candidate(*index);
-        let matches = |index: &usize| entries[*index].matches_path(path) && accepts(index);
+        if let Some(&index) = first.iter().find(|&i| self.routes.matches(*i, reading) && accepts(i))
+        {
+            return Some(index);
+        }
+        let matches = |index: &usize| {
+            let entry = &entries[*index];
+            entry.matches_path(path) && !entry.excepts(path) && accepts(index)
+        };
         let mut prefixes = paths.prefixes_of(path);
         if let Some((_, routes)) = prefixes.clone().next().filter(|(key, _)| *key == path) {
             let exact = routes.exact.iter().copied().find(accepts);
@@ -370,10 +416,15 @@ impl<'a, 'r> Lookup<'a, 'r> {
 
     fn acceptance(&self, index: usize) -> Acceptance {
         let entry = &self.routes.entries[index];
-        if !entry.selector.is_conditional() {
-            return Acceptance::certain(true);
-        }
-        let evaluate = || entry.acceptance(self.request);
+        let is_skipped = match self.stage {
+            Stage::Client => false,
+            Stage::Rerouted(_) => entry.selector.is_first && entry.diverts(),
+            Stage::Check => entry.diverts(),
+        };
+        let Some(conditions) = entry.selector.conditions.as_ref().filter(|_| !is_skipped) else {
+            return Acceptance::certain(!is_skipped);
+        };
+        let evaluate = || conditions.acceptance(entry, self.request);
         *self.acceptances.borrow_mut().entry(index).or_insert_with(evaluate)
     }
 }
@@ -399,7 +450,9 @@ fn index_paths(entries: &[RouteEntry]) -> PrefixMap<PathRoutes> {
     for index in indexes {
         let RouteEntry { route, selector, .. } = &entries[index];
         let key = route.path.as_bytes().to_vec();
-        if let (Some(directory), Upstream::Http(_)) = (key.strip_suffix(b"/"), &route.upstream) {
+        if let (Some(directory), Upstream::Http(_)) = (key.strip_suffix(b"/"), &route.upstream)
+            && !selector.reroutes
+        {
             paths.entry(directory.to_vec()).or_default().directory.push(index);
         }
         let routes = paths.entry(key).or_default();
@@ -443,6 +496,7 @@ fn path_action(
     match &route.rewrite {
         Some(rewrite) => with_query(entry.rewritten(rewrite, raw, budget).ok_or(AMBIGUOUS)?)
             .map(PathAction::Rewrite),
+        None if entry.rewrites_uri() => entry.new_target(request).map(PathAction::Rewrite),
         None => Ok(PathAction::Keep),
     }
 }

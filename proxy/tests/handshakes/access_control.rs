@@ -11,8 +11,8 @@ use super::support::{Client, ScriptedUpstream, Signing, TestProxy, config, get, 
 const HOST: &str = "app.example.org";
 
 /// A user whose password is `secret`, and the same credentials as a header.
-const ANN: &str = "ann:$2y$04$vQJpDInvW/Jmtuq8PEX43eUnagNIglo6vn6Ng.QrYz1UR6h8Ddwgq\n";
-const AS_ANN: &str = "Authorization: Basic YW5uOnNlY3JldA==";
+pub(crate) const ANN: &str = "ann:$2y$04$vQJpDInvW/Jmtuq8PEX43eUnagNIglo6vn6Ng.QrYz1UR6h8Ddwgq\n";
+pub(crate) const AS_ANN: &str = "Authorization: Basic YW5uOnNlY3JldA==";
 
 /// Sends a request, and returns the response after its protocol version.
 fn send(proxy: &TestProxy, line: &str, header: &str, body: &str) -> String {

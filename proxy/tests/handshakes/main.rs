@@ -26,6 +26,7 @@ mod plain;
 mod policies;
 mod proxy_protocol;
 mod reloads;
+mod routing;
 mod slow_peers;
 mod status;
 mod streams;

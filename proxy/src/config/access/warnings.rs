@@ -121,6 +121,8 @@ impl<'a> Route<'a> {
         let own = AccessRules::from_settings(&settings);
         let unset =
             [!rule.sets_addresses(), rule.basic_auth.is_none(), rule.forward_auth.is_none()];
+        // Such a route serves no content.
+        let diverts = rule.first || rule.reroute || settings.refuses_all_requests();
         Self {
             rule,
             regex: rule.regex(),
@@ -131,7 +133,7 @@ impl<'a> Route<'a> {
                 own.password_file.is_some() && own.password_file != inherited.password_file,
                 own.service.is_some() && own.service != inherited.service,
             ],
-            lacks: unset.map(|is_unset| is_unset && !settings.refuses_all_requests()),
+            lacks: unset.map(|is_unset| is_unset && !diverts),
             settings,
         }
     }
@@ -141,6 +143,10 @@ impl<'a> Route<'a> {
     fn takes_requests_from(&self, outer: &Self, is_earlier: bool) -> bool {
         let path = self.rule.path();
         let is_exact = self.rule.path_match == PathMatch::Exact;
+        let except = outer.rule.except_pattern.as_ref();
+        if outer.rule.first || except.is_some_and(|except| except.is_match(path.as_bytes())) {
+            return false;
+        }
         if outer.regex.is_some() && !is_exact {
             return self.overlaps(outer) && self.precedes_pattern(outer, is_earlier);
         }

@@ -1,13 +1,16 @@
-//! Conditions of routes: regular expressions, methods and headers.
+//! Conditions of routes. An entry of a list is negated if it starts with `not `.
 
 use std::hash::{Hash, Hasher};
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use http::{HeaderName, Method};
-use regex::bytes::{Regex, RegexBuilder};
+use regex::bytes::{Captures, Regex, RegexBuilder};
 use schemars::JsonSchema;
+use serde::Deserialize;
 
 use crate::config::from_str::deserialize_from_str;
+use crate::config::network::{InvalidNetwork, Network};
 
 /// The size limit of one compiled pattern in bytes.
 const MAX_COMPILED_SIZE: usize = 1024 * 1024;
@@ -20,14 +23,49 @@ pub(crate) struct Pattern(Regex);
 /// A request method that a route matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
-pub(crate) struct MethodCondition(Method);
+pub(crate) struct MethodCondition {
+    method: Method,
+    pub(crate) is_negated: bool,
+}
+
+/// A network of clients that a route matches.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub(crate) struct ClientCondition {
+    network: Network,
+    pub(crate) is_negated: bool,
+}
+
+/// The scheme of the client's URL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Scheme {
+    Http,
+    Https,
+}
+
+/// A pattern that a value must match or, if it is negated, must not match.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub(crate) struct ValueCondition {
+    pub(crate) pattern: Pattern,
+    pub(crate) is_negated: bool,
+}
 
 /// A header that a route matches, written as `Name: pattern`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub(crate) struct HeaderCondition {
     pub(crate) name: HeaderName,
-    pub(crate) value: Pattern,
+    pub(crate) value: ValueCondition,
+}
+
+/// A query parameter or a cookie that a route matches, written as `name: pattern`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub(crate) struct PairCondition {
+    pub(crate) name: Box<str>,
+    pub(crate) value: ValueCondition,
 }
 
 /// Error parsing a condition of a route.
@@ -39,6 +77,8 @@ pub(crate) enum InvalidCondition {
     Method(String),
     #[error("{0:?}: write it as \"Name: regular expression\"")]
     Header(String),
+    #[error(transparent)]
+    Network(#[from] InvalidNetwork),
 }
 
 impl Pattern {
@@ -48,6 +88,18 @@ impl Pattern {
 
     pub(crate) fn is_match(&self, text: &[u8]) -> bool {
         self.0.is_match(text)
+    }
+
+    pub(crate) fn captures<'t>(&self, text: &'t [u8]) -> Option<Captures<'t>> {
+        self.0.captures(text)
+    }
+
+    /// Returns the index of the group with this name or number. Group 0 does not count.
+    pub(in crate::config) fn group(&self, name: &str) -> Option<usize> {
+        match name.parse() {
+            Ok(index) => (1..self.0.captures_len()).contains(&index).then_some(index),
+            Err(_) => self.0.capture_names().position(|other| other == Some(name)),
+        }
     }
 }
 
@@ -81,11 +133,11 @@ impl FromStr for Pattern {
 }
 
 impl MethodCondition {
-    /// Whether a request has this method. GET includes HEAD. Case is ignored, as in many web
-    /// frameworks.
+    /// Whether a request has this method, negated or not. GET includes HEAD. Case is ignored, as in
+    /// many web frameworks.
     pub(crate) fn matches(&self, method: &Method) -> bool {
         let is = |expected: &Method| method.as_str().eq_ignore_ascii_case(expected.as_str());
-        is(&self.0) || (self.0 == Method::GET && is(&Method::HEAD))
+        is(&self.method) || (self.method == Method::GET && is(&Method::HEAD))
     }
 }
 
@@ -93,8 +145,41 @@ impl FromStr for MethodCondition {
     type Err = InvalidCondition;
 
     fn from_str(text: &str) -> Result<Self, InvalidCondition> {
-        let method = text.to_ascii_uppercase().parse().ok().filter(|_| !text.contains(['|', '*']));
-        method.map(Self).ok_or_else(|| InvalidCondition::Method(text.to_owned()))
+        let (is_negated, name) = split_negation(text);
+        let method = name.to_ascii_uppercase().parse().ok().filter(|_| !name.contains(['|', '*']));
+        let method = method.ok_or_else(|| InvalidCondition::Method(text.to_owned()))?;
+        Ok(Self { method, is_negated })
+    }
+}
+
+impl ClientCondition {
+    /// Whether the network contains an address, negated or not.
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.network.contains(address)
+    }
+}
+
+impl FromStr for ClientCondition {
+    type Err = InvalidCondition;
+
+    fn from_str(text: &str) -> Result<Self, InvalidCondition> {
+        let (is_negated, network) = split_negation(text);
+        Ok(Self { network: network.parse::<Network>()?.canonical(), is_negated })
+    }
+}
+
+impl ValueCondition {
+    pub(crate) fn holds(&self, value: &[u8]) -> bool {
+        self.pattern.is_match(value) != self.is_negated
+    }
+}
+
+impl FromStr for ValueCondition {
+    type Err = InvalidCondition;
+
+    fn from_str(text: &str) -> Result<Self, InvalidCondition> {
+        let (is_negated, pattern) = split_negation(text);
+        Ok(Self { pattern: pattern.parse()?, is_negated })
     }
 }
 
@@ -102,10 +187,31 @@ impl FromStr for HeaderCondition {
     type Err = InvalidCondition;
 
     fn from_str(text: &str) -> Result<Self, InvalidCondition> {
-        let invalid = || InvalidCondition::Header(text.to_owned());
-        let (name, value) = text.split_once(':').ok_or_else(invalid)?;
-        Ok(Self { name: name.parse().map_err(|_| invalid())?, value: value.trim().parse()? })
+        let PairCondition { name, value } = text.parse()?;
+        let name = name.parse().map_err(|_| InvalidCondition::Header(text.to_owned()))?;
+        Ok(Self { name, value })
     }
 }
 
-deserialize_from_str!(Pattern, MethodCondition, HeaderCondition);
+impl FromStr for PairCondition {
+    type Err = InvalidCondition;
+
+    fn from_str(text: &str) -> Result<Self, InvalidCondition> {
+        let (is_negated, pair) = split_negation(text);
+        // A name such as `a=1` or `$arg_a` is a mistake, and its route would never match.
+        let is_name = |name: &str| {
+            !name.is_empty() && !name.contains([' ', '=']) && !name.starts_with("$arg_")
+        };
+        let pair = pair.split_once(':').filter(|(name, _)| is_name(name));
+        let (name, pattern) = pair.ok_or_else(|| InvalidCondition::Header(text.to_owned()))?;
+        let value = ValueCondition { pattern: pattern.trim().parse()?, is_negated };
+        Ok(Self { name: name.into(), value })
+    }
+}
+
+fn split_negation(text: &str) -> (bool, &str) {
+    text.strip_prefix("not ").map_or((false, text), |rest| (true, rest.trim_start()))
+}
+
+deserialize_from_str!(Pattern, MethodCondition, ClientCondition);
+deserialize_from_str!(ValueCondition, HeaderCondition, PairCondition);

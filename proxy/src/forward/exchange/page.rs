@@ -3,7 +3,7 @@
 use http::Response;
 
 use super::RequestContext;
-use crate::files::FileServer;
+use crate::files::{FileServer, Page};
 use crate::forward::access::{self, AccessRequest, Decision};
 use crate::forward::response_body::Source;
 use crate::forward::{Role, redirect};
@@ -18,7 +18,7 @@ pub(super) async fn apply_route(
     context: &RequestContext<'_>,
     files: &FileServer,
     request: &RequestHead,
-    page: &[u8],
+    page: &Page,
     mut response: Response<Source>,
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, route, info, record, .. } = *context;

@@ -10,6 +10,7 @@ use super::{
     ForwardedHeaders, Framing, IdentityHeaders, is_same_name, prepare_request,
     remove_all_spellings, remove_matching,
 };
+use crate::http::variables;
 use crate::peers::client_identity::ClientIdentity;
 
 /// A request head without forged headers. Only a [`ForgeryFilter`](super::ForgeryFilter) creates
@@ -30,9 +31,19 @@ impl RequestHead {
 
     /// Returns a copy of this head with another URI.
     pub(crate) fn with_uri(&self, uri: Uri) -> Self {
-        let mut head = self.0.clone();
-        head.uri = uri;
-        Self(head)
+        let mut head = Self(self.0.clone());
+        head.replace_uri(uri);
+        head
+    }
+
+    /// Changes the URI that routes and destinations see, but not `$request_uri`.
+    pub(crate) fn replace_uri(&mut self, uri: Uri) {
+        variables::replace_uri(&mut self.0, uri);
+    }
+
+    /// Attaches a value that is not part of the message.
+    pub(crate) fn insert_extension<T: Clone + Send + Sync + 'static>(&mut self, value: T) {
+        self.0.extensions.insert(value);
     }
 
     pub(crate) fn set(&mut self, name: HeaderName, value: HeaderValue) {

@@ -5,13 +5,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use http::HeaderValue;
-use http::header::{CONNECTION, COOKIE, HOST};
-use http::request::Parts;
 
+use super::conditions::Conditions;
 use crate::access::AccessControl;
-use crate::config::{HeaderCondition, MethodCondition, PathMatch, Restrictions, RouteRule};
-use crate::http::authority::host_and_port;
-use crate::http::headers::{is_connection_specific, is_same_name, tokens};
+use crate::config::{PathMatch, Pattern, Restrictions, RouteRule, Template};
 use crate::http::path::{self, Budget, Interpretations};
 use crate::http::policy::HttpPolicy;
 use crate::sites::Upstream;
@@ -33,6 +30,8 @@ pub struct Route {
 pub(crate) struct RouteEntry {
     pub(crate) route: Route,
     pub(super) selector: Selector,
+    /// The replacement for the whole path.
+    pub(super) rewrite_uri: Option<Template>,
     pub(super) restrictions: Restrictions,
     /// Replaces the site's policy.
     pub(crate) policy: Option<HttpPolicy>,
@@ -60,17 +59,10 @@ pub(super) struct Selector {
     pub(super) has_path: bool,
     pub(super) regex: Option<String>,
     pub(super) skip_patterns: Option<bool>,
-    methods: Vec<MethodCondition>,
-    headers: Vec<HeaderCondition>,
-}
-
-/// Whether a request has the method and the headers that a route requires.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) struct Acceptance {
-    pub(super) is_accepted: bool,
-    /// Whether an upstream could conclude the opposite, because it reads only one of a header's
-    /// values, or only one spelling of its name.
-    pub(super) is_ambiguous: bool,
+    pub(super) except: Option<Pattern>,
+    pub(super) is_first: bool,
+    pub(super) reroutes: bool,
+    pub(super) conditions: Option<Box<Conditions>>,
 }
 
 impl RouteEntry {
@@ -85,10 +77,18 @@ impl RouteEntry {
             has_path: rule.has_path(),
             regex: rule.regex(),
             skip_patterns: rule.skip_patterns,
-            methods: rule.methods.clone(),
-            headers: rule.match_headers.clone(),
+            except: rule.except_pattern.clone(),
+            is_first: rule.first,
+            reroutes: rule.reroute,
+            conditions: rule.is_conditional().then(|| Box::new(Conditions::new(rule))),
         };
-        Self { restrictions, ..Self::with_selector(route, selector) }
+        // The route of the new path decides.
+        let restrictions = if rule.reroute { Restrictions::default() } else { restrictions };
+        Self {
+            restrictions,
+            rewrite_uri: rule.rewrite_uri(),
+            ..Self::with_selector(route, selector)
+        }
     }
 
     fn with_selector(route: Route, selector: Selector) -> Self {
@@ -100,6 +100,7 @@ impl RouteEntry {
             forwarded_prefix: HeaderValue::from_str(&prefix).ok().filter(|_| is_stripped),
             route,
             selector,
+            rewrite_uri: None,
             restrictions: Restrictions::default(),
             policy: None,
             access: None,
@@ -126,69 +127,19 @@ impl RouteEntry {
         self.restrictions != Restrictions::default() || self.has_limits()
     }
 
-    /// Compares a request with the route's methods and headers.
-    pub(super) fn acceptance(&self, request: &Parts) -> Acceptance {
-        let Selector { methods, headers, .. } = &self.selector;
-        let has_method = |condition: &MethodCondition| condition.matches(&request.method);
-        if !methods.is_empty() && !methods.iter().any(has_method) {
-            return Acceptance::certain(false);
-        }
-        let mut all = Acceptance::certain(true);
-        for condition in headers {
-            let one = self.header_acceptance(condition, request);
-            if one == Acceptance::certain(false) {
-                return one;
-            }
-            all.is_accepted &= one.is_accepted;
-            all.is_ambiguous |= one.is_ambiguous;
-        }
-        all
+    /// Whether the route only sends requests elsewhere, ahead of the route for their path.
+    pub(super) fn diverts(&self) -> bool {
+        self.selector.reroutes || (self.selector.is_first && !self.restrictions.refuses)
     }
 
-    /// Compares a request with one of the route's headers.
-    ///
-    /// If the header has several values, one must match if the route is restricted, and otherwise
-    /// all. So a client gains nothing by adding a value to one that a load balancer has set.
-    fn header_acceptance(&self, condition: &HeaderCondition, request: &Parts) -> Acceptance {
-        let is_host = condition.name == HOST;
-        let is_match = |value: &[u8]| {
-            condition.value.is_match(value)
-                || (is_host && self.is_guarded() && matches_canonical_host(condition, value))
-        };
-        // HTTP/2 and HTTP/3 have the host in the request's target.
-        if let Some(authority) = request.uri.authority().filter(|_| is_host) {
-            return Acceptance::certain(is_match(authority.as_str().as_bytes()));
-        }
-        let mut count = 0;
-        let mut matching = 0;
-        let mut has_exact_name = false;
-        for name in request.headers.keys().filter(|name| is_same_name(name, &condition.name)) {
-            has_exact_name |= *name == condition.name;
-            for value in request.headers.get_all(name) {
-                count += 1;
-                matching += usize::from(is_match(value.as_bytes()));
-            }
-        }
-        if count == 0 {
-            return Acceptance::certain(is_match(b""));
-        }
-        if condition.name == COOKIE {
-            // HTTP/2 splits the cookies over several headers.
-            return Acceptance::certain(matching > 0);
-        }
-        // Most servers ignore other spellings of the name, and none gets a header that `Connection`
-        // lists.
-        let is_listed = |token: &str| token.eq_ignore_ascii_case(condition.name.as_str());
-        let is_dropped = tokens(&request.headers, CONNECTION).any(is_listed)
-            && !is_connection_specific(&condition.name);
-        let absent = (!has_exact_name || is_dropped).then(|| is_match(b""));
-        let may_match = matching > 0 || absent == Some(true);
-        let may_differ = matching < count || absent == Some(false);
-        let is_restricted = self.restrictions != Restrictions::default();
-        Acceptance {
-            is_accepted: if is_restricted { may_match } else { matching == count },
-            is_ambiguous: may_match && may_differ,
-        }
+    /// Whether the route has `rewrite-uri`.
+    pub(crate) fn rewrites_uri(&self) -> bool {
+        self.rewrite_uri.is_some()
+    }
+
+    /// Whether an interpretation of a request's path matches the route's `except-pattern`.
+    pub(super) fn excepts(&self, interpretation: &[u8]) -> bool {
+        self.selector.except.as_ref().is_some_and(|except| except.is_match(interpretation))
     }
 
     /// Whether an interpretation of a request's path matches the route's path.
@@ -229,15 +180,9 @@ impl RouteEntry {
 }
 
 impl Selector {
-    /// Whether the route depends on more than the path.
+    /// Whether the route may leave some requests for its path to another route.
     pub(super) fn is_conditional(&self) -> bool {
-        !self.methods.is_empty() || !self.headers.is_empty()
-    }
-}
-
-impl Acceptance {
-    pub(super) fn certain(is_accepted: bool) -> Self {
-        Self { is_accepted, is_ambiguous: false }
+        self.conditions.is_some()
     }
 }
 
@@ -273,16 +218,6 @@ impl Route {
         let rest = path::strip_prefix(encoded, &self.path)?;
         (self.path.ends_with('/') || rest.is_empty() || rest.starts_with('/')).then_some(rest)
     }
-}
-
-/// Whether a condition matches an authority in lower case and without a final dot, with or without
-/// its port. Upstreams treat all of these as one host.
-fn matches_canonical_host(condition: &HeaderCondition, authority: &[u8]) -> bool {
-    let authority = String::from_utf8_lossy(authority).to_ascii_lowercase();
-    let (host, port) = host_and_port(&authority);
-    let host = host.trim_end_matches(['.', ':']);
-    condition.value.is_match(host.as_bytes())
-        || port.is_some_and(|port| condition.value.is_match(format!("{host}:{port}").as_bytes()))
 }
 
 /// Appends `rest`, the end of `requested`, to `prefix` with one slash between them.

@@ -23,10 +23,13 @@ pub const PATH: Target = Target {
         b"/staff/a%2Fb%5Cc\\d",
         b"/api/v1/../users/admin%00",
         b"/CRON/7/a.bak.txt/%C5%BF%20/%252F",
+        b"/user/a%2Fb/c;d%3F&e",
+        b"/moved/x/%5C../staff/open",
     ],
 };
 
-/// The first five routes are those of [`restricted_routes`]. The next one is [`STRIPPED_ROUTE`].
+/// The first five routes are those of [`restricted_routes`]. Then come [`STRIPPED_ROUTE`] and
+/// [`CAPTURING_ROUTE`].
 const CONFIG: &str = "
     site = [{ host = 'a.example', cert = '/c', to = 'http://b' }]
     route = [
@@ -34,12 +37,15 @@ const CONFIG: &str = "
         { site = 'a.example', path = '/status', match = 'exact', to = 'respond:403' },
         { site = 'a.example', suffix = ['.bak'], to = 'respond:403' },
         { site = 'a.example', pattern = '^/cron/[a-z]+$', allow = ['192.0.2.0/24'] },
-        { site = 'a.example', path = '/staff', allow = ['198.51.100.0/24'] },
+        { site = 'a.example', path = '/staff', except-pattern = '^/staff/open$', allow = [] },
         { site = 'a.example', path = '/api', strip-prefix = true, to = 'http://c' },
+        { site = 'a.example', pattern = '^/user/([^/]+)/(.*)', rewrite-uri = '/u/$1/p/$2?a=$2?' },
         { site = 'a.example', path = '/api/admin', to = 'respond:403' },
+        { site = 'a.example', pattern = '^/moved/x(.*)', rewrite-uri = '$1', reroute = true },
     ]";
 
 const STRIPPED_ROUTE: usize = 5;
+const CAPTURING_ROUTE: usize = 6;
 
 static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
     // `Config::parse` would change the order of the routes.
@@ -72,15 +78,24 @@ fn check(bytes: &[u8], _: usize) -> bool {
 
     let Ok(Selection { entry, path, .. }) = ROUTES.find(&request) else {
         let is_ordinary = raw.bytes().all(|byte| byte == b'/' || byte.is_ascii_lowercase());
-        assert!(!is_ordinary || raw.contains("//") || raw.ends_with('/'), "{raw} is refused");
+        let may_loop = raw.matches("moved/x").count() > 5;
+        assert!(!is_ordinary || raw.contains("//") || raw.ends_with('/') || may_loop, "{raw}");
         return false;
     };
     let is_selected = |other: &RouteEntry| entry.is_some_and(|entry| std::ptr::eq(entry, other));
     let selected = ROUTES.entries.iter().position(is_selected);
+    let (uri, path) = match path {
+        PathAction::Reroute(rerouted) => *rerouted,
+        path => (request.uri.clone(), path),
+    };
+    if let (Some(CAPTURING_ROUTE), PathAction::Rewrite(target)) = (selected, &path) {
+        assert!(!target.query().unwrap_or_default().contains(['&', ';', '+']), "{raw}: {target}");
+    }
     let forwarded = match &path {
         _ if ROUTES.restrictions(selected).refuses => return false,
         PathAction::Redirect(_) => return false,
-        PathAction::Keep => raw,
+        PathAction::Reroute(_) => unreachable!("{raw} has nested actions"),
+        PathAction::Keep => uri.path(),
         PathAction::Rewrite(target) => target.path(),
     };
     for reading in readings(forwarded) {
@@ -89,6 +104,9 @@ fn check(bytes: &[u8], _: usize) -> bool {
         let reading = reading.strip_suffix('/').unwrap_or(&reading);
         if selected == Some(STRIPPED_ROUTE) {
             assert!(!is_below(reading, "/admin"), "{raw} is read as /api{reading}");
+        } else if selected == Some(CAPTURING_ROUTE) {
+            let segments: Vec<_> = reading.split('/').filter(|name| !name.is_empty()).collect();
+            assert!(matches!(segments[..], ["u", _, "p", ..]), "{raw} is read as {reading}");
         } else {
             let bypassed = restricted_routes(reading).find(|&route| Some(route) != selected);
             assert_eq!(bypassed, None, "{raw} is read as {reading}");
@@ -105,7 +123,7 @@ fn restricted_routes(path: &str) -> impl Iterator<Item = usize> {
         path == "/status",
         path.ends_with(".bak"),
         path.strip_prefix("/cron/").is_some_and(is_job),
-        is_below(path, "/staff"),
+        is_below(path, "/staff") && path != "/staff/open",
     ];
     (0..matches.len()).filter(move |&index| matches[index])
 }

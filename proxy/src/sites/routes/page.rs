@@ -1,12 +1,13 @@
-//! Selects the route of an index or fallback page, which is not the file that a request named.
+//! Selects the route of an index, tried or fallback page, which the request did not name.
 
 use std::ptr;
 
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use super::{RouteEntry, Routes};
+use super::{Lookup, RouteEntry, Routes, Stage};
 use crate::config::Restrictions;
+use crate::files::Page;
 use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
 
@@ -23,14 +24,20 @@ pub(crate) struct PageRoute<'a> {
     pub(crate) restrictions: Option<&'a Restrictions>,
 }
 
+impl PageRoute<'_> {
+    fn is_restricted(&self) -> bool {
+        self.restrictions.is_some_and(|restrictions| *restrictions != Restrictions::default())
+    }
+}
+
 impl Routes {
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Returns the route of the page that answers a request for the route `origin`. `page` is the
-    /// decoded path below the root, with a leading slash. `has_same_root` reports whether a route,
-    /// or the site for `None`, serves files from that root.
+    /// Returns the route of the page that answers a request for the route `origin`.
+    /// `has_same_root` reports whether a route, or the site for `None`, serves files from the
+    /// page's root.
     ///
     /// # Errors
     ///
@@ -38,26 +45,38 @@ impl Routes {
     pub(crate) fn find_page(
         &self,
         origin: Option<&RouteEntry>,
-        page: &[u8],
+        page: &Page,
         request: &RequestHead,
         has_same_root: impl Fn(Option<&RouteEntry>) -> bool,
     ) -> Result<Option<PageRoute<'_>>, ForwardError> {
-        let public = origin
-            .and_then(|origin| origin.undo_rewrite(page).filter(|path| origin.matches_path(path)));
-        let path = public.as_deref().unwrap_or(page);
-        let request = with_path(request, path)
-            .map_err(|_| ForwardError::BadRequest("the path is not valid"))?;
-        let entry = self.find(&request)?.entry;
-        if entry.map(ptr::from_ref) == origin.map(ptr::from_ref) {
-            return Ok(None);
+        // Clients choose tried and rewritten paths, so any route that restricts them applies.
+        let is_chosen = page.is_tried || origin.is_some_and(RouteEntry::rewrites_uri);
+        let route_of = |path: &[u8]| {
+            let request = with_path(request, path)
+                .map_err(|_| ForwardError::BadRequest("the path is not valid"))?;
+            let entry = Lookup::at_stage(self, &request, Stage::Check).select()?.entry;
+            if entry.map(ptr::from_ref) == origin.map(ptr::from_ref) {
+                return Ok(None);
+            }
+            let restrictions = Some(self.restrictions_of(entry))
+                .filter(|&restrictions| restrictions != self.restrictions_of(origin));
+            let route = PageRoute { entry, request, restrictions };
+            // A route with a root of its own may fall back to a page that has no public path.
+            let is_public = has_same_root(None)
+                || has_same_root(entry)
+                || origin.is_some_and(|origin| self.covers(origin, path))
+                || (is_chosen && entry.is_some() && route.is_restricted());
+            Ok::<_, ForwardError>(is_public.then_some(route))
+        };
+        let path = &*page.path;
+        if let Some(public) = origin.and_then(|it| it.undo_rewrite_uri(path, request.uri.path()))
+            && let Some(route) = route_of(&public)?.filter(PageRoute::is_restricted)
+        {
+            return Ok(Some(route));
         }
-        // A route with a root of its own may fall back to a page that has no public path.
-        let is_public = has_same_root(None)
-            || has_same_root(entry)
-            || origin.is_some_and(|origin| self.covers(origin, path));
-        let restrictions = Some(self.restrictions_of(entry))
-            .filter(|&restrictions| restrictions != self.restrictions_of(origin));
-        Ok(is_public.then_some(PageRoute { entry, request, restrictions }))
+        let public = origin
+            .and_then(|origin| origin.undo_rewrite(path).filter(|path| origin.matches_path(path)));
+        route_of(public.as_deref().unwrap_or(path))
     }
 
     /// Whether a decoded path matches the path and the pattern of a route, whichever route wins.

@@ -1,7 +1,7 @@
 //! Finds the *rivals* of a request's route: the other routes that the request matches as some
 //! upstream reads it. Their restrictions and limits must not be bypassed.
 
-use super::entry::Acceptance;
+use super::conditions::Acceptance;
 use super::restricted::RestrictedRoutes;
 use super::{Lookup, Reading};
 use crate::http::path::{self, Budget, TooManyInterpretations};
@@ -27,10 +27,21 @@ impl Lookup<'_, '_> {
                 let is_certain = |index| self.acceptance(index) == Acceptance::certain(true);
                 rivals.push(self.route_among(reading, is_certain));
             }
+            if let Some(winner) = winner.filter(|&it| routes.entries[it].selector.except.is_some())
+            {
+                let excepted = restricted.excepting(reading.path, budget)?;
+                if excepted.contains(&winner) {
+                    let remains = |it| !excepted.contains(&it) && self.acceptance(it).is_accepted;
+                    rivals.push(self.route_among(reading, remains));
+                }
+            }
             if reading.path == decided.path && self.is_named_by(winner, reading) {
                 return Ok(());
             }
             for index in restricted.matching(reading.path, budget)? {
+                if routes.entries[index].excepts(reading.path) {
+                    continue;
+                }
                 let Acceptance { is_accepted, is_ambiguous } = self.acceptance(index);
                 let has_lost = || routes.matches(index, decided) && routes.matches(index, reading);
                 let is_rival = if is_accepted { !has_lost() } else { is_ambiguous };
@@ -43,16 +54,25 @@ impl Lookup<'_, '_> {
             add(normalized, selected, normalized)?;
         } else {
             let reading = &Reading::new(interpretation);
-            add(reading, self.route_of(reading), normalized)?;
+            add(reading, self.owner_of(reading, selected), normalized)?;
         }
         for script in path::scripts(interpretation) {
             budget.charge_comparison(script)?;
             let script = &Reading::new(script);
             if !selected.is_some_and(|selected| self.is_below_script(selected, script)) {
-                add(script, self.route_of(script), script)?;
+                add(script, self.owner_of(script, selected), script)?;
             }
         }
         Ok(rivals)
+    }
+
+    /// Returns the route whose restrictions protect a path on the upstream. A route that would have
+    /// diverted the request has none to offer.
+    fn owner_of(&self, reading: &Reading<'_>, selected: Option<usize>) -> Option<usize> {
+        self.route_among(reading, |index| {
+            (Some(index) == selected || !self.routes.entries[index].diverts())
+                && self.acceptance(index).is_accepted
+        })
     }
 
     /// Whether a route is configured for exactly this spelling of a path, and is certain to win.

@@ -55,6 +55,7 @@ fn outcome(routes: &Routes, request: &str) -> String {
         PathAction::Keep => route,
         PathAction::Rewrite(path) => format!("{route} {path}"),
         PathAction::Redirect(path) => format!("{route} -> {path}"),
+        PathAction::Reroute(rerouted) => format!("{route} as {}", rerouted.0),
     }
 }
 
