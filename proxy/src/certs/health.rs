@@ -191,13 +191,18 @@ impl Validity {
     }
 }
 
-/// Returns a problem for each host of the site that `names` does not cover. The default site is
-/// exempt if its certificate has only IP addresses: it is then meant for clients that connect by
-/// address.
+/// Returns a problem for each host of the site that `names` does not cover. The default site's DNS
+/// names are exempt if its certificate has only IP addresses: it is then meant for clients that
+/// connect by address.
 pub(crate) fn uncovered_site_hosts(names: &[Box<str>], site: &SiteSettings) -> Vec<Problem> {
     let is_by_address =
         !names.is_empty() && names.iter().all(|name| name.parse::<IpAddr>().is_ok());
-    if site.is_default && is_by_address { Vec::new() } else { uncovered_hosts(names, &site.host) }
+    let mut problems = uncovered_hosts(names, &site.host);
+    if site.is_default && is_by_address {
+        problems
+            .retain(|it| matches!(it, Problem::NameMismatch(host, _) if host.address().is_some()));
+    }
+    problems
 }
 
 /// Returns a problem for each of these hosts that a certificate with these names does not cover.

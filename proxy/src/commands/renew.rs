@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hsm_certs::DnsName;
+use hsm_certs::AlternativeName;
 
 use super::DEFAULT_CONFIG;
 use crate::acme::{RenewError, Request};
@@ -18,7 +18,7 @@ use crate::signing::keys::KeySource;
 pub(crate) struct Options {
     /// A host of a site with cert = "acme", or the name of an ACME site of the cluster.
     #[arg(required = true, value_name = "HOST")]
-    hosts: Vec<DnsName>,
+    hosts: Vec<AlternativeName>,
     /// Configuration file [default: /etc/hsm-proxy/hsm-proxy.toml, for which root uses --as
     /// hsm-proxy].
     #[arg(long, value_name = "FILE")]
@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode, Box<dyn std::error::Err
         let cluster = || -> Result<_, HostError> {
             Ok(EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?.objects())
         };
-        let request = Request::send(&config, host.as_str(), cluster);
+        let request = Request::send(&config, &host.to_string(), cluster);
         // If a write fails, the exit code still gives the result.
         let _ = match request.and_then(|request| Ok(request.wait()?)) {
             Ok(not_after) => {

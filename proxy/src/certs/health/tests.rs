@@ -65,4 +65,9 @@ fn default_site_may_have_an_ip_only_certificate() {
             "{tls}{name}"
         );
     }
+    let text = format!("[tls]\ndefault-site = \"by-address\"\n{site}");
+    let config = Config::parse(&text.replace("by-address", "192.0.2.1")).unwrap();
+    for (name, missing) in [("192.0.2.1", 0), ("192.0.2.2", 1)] {
+        assert_eq!(uncovered_site_hosts(&[name.into()], &config.sites[0]).len(), missing, "{name}");
+    }
 }

@@ -50,4 +50,7 @@ fn addresses_get_certificates_with_either_challenge() {
         report.lines().any(|line| line.contains(" ::1: ") && line.ends_with("key proven")),
         "{report}"
     );
+    let mut renew = Command::new(binary("hsm-proxy"));
+    let outcome = run(renew.args(["renew", "127.0.0.2", "--config"]).arg(&file)).success();
+    assert!(outcome.contains("127.0.0.2: renewed until"), "{outcome}");
 }
