@@ -136,6 +136,9 @@ pub struct Config {
     /// Defaults for every site, already applied by [`Config::parse`].
     #[schemars(with = "Defaults")]
     pub site_defaults: SiteDefaults,
+    /// The keys of access control that `[site-defaults]` sets. They affect only warnings.
+    #[serde(skip)]
+    pub default_access_keys: Vec<&'static str>,
     /// The sites to serve.
     #[serde(rename = "site")]
     pub sites: Vec<SiteSettings>,
@@ -188,6 +191,7 @@ impl Config {
         let defaults = Defaults::find(&main.text);
         if let Some(defaults) = &defaults {
             defaults.apply(&mut config.sites, &main.text);
+            config.default_access_keys = defaults.access_keys();
         }
         let mut sources = include::read(&config.include, &main)?;
         for source in sources.iter().filter(|source| !source.text.is_empty()) {

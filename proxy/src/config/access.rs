@@ -14,7 +14,7 @@ use serde::de::value::StringDeserializer;
 use serde::{Deserialize, Deserializer};
 
 pub use service::{AuthService, CopiedHeader};
-pub(super) use warnings::warnings;
+pub(super) use warnings::{ineffective_defaults, warnings};
 
 use super::network::{self, Network};
 use super::violation::Violation;

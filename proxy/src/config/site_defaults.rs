@@ -57,6 +57,20 @@ impl Defaults {
         toml::from_str::<File>(text).ok().map(|file| file.site_defaults)
     }
 
+    /// Returns the keys of access control that are set, and not to "off".
+    pub(super) fn access_keys(&self) -> Vec<&'static str> {
+        let has_headers = self.forward_auth_headers.as_ref().is_some_and(|list| !list.is_empty());
+        let keys = [
+            ("allow", self.allow.is_some()),
+            ("basic-auth", matches!(self.basic_auth, Some(Some(_)))),
+            ("basic-auth-realm", self.basic_auth_realm.is_some()),
+            ("forward-auth", matches!(self.forward_auth, Some(Some(_)))),
+            ("forward-auth-headers", has_headers),
+            ("forward-auth-redirect", matches!(self.forward_auth_redirect, Some(Some(_)))),
+        ];
+        keys.into_iter().filter(|&(_, is_set)| is_set).map(|(key, _)| key).collect()
+    }
+
     /// Applies the defaults to the keys that a site does not set. `text` is the source of `sites`.
     pub(super) fn apply(&self, sites: &mut [SiteSettings], text: &str) {
         // The parsed values can't distinguish an absent key from one set to its default.

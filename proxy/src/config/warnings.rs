@@ -8,13 +8,14 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     for (site, routes) in config.sites_with_routes() {
         let site = &site.for_routes();
         warnings.extend(site_warnings(site, true));
-        warnings.extend(access::warnings(site, &routes));
+        warnings.extend(access::warnings(site, &routes, &config.default_access_keys));
         for route in routes {
             warnings.extend(route.warning());
             let serves_https = route.scheme != Some(Scheme::Http);
             warnings.extend(site_warnings(&route.apply(site), serves_https));
         }
     }
+    warnings.extend(access::ineffective_defaults(config));
     warnings.extend(dropped_headers::warnings(config));
     warnings.extend(stream::postgres::warnings(config));
     // A warning about an inherited setting is repeated for every site and route that has it.

@@ -1,11 +1,11 @@
-//! Warnings about access control that protects less than it appears to.
+//! Warnings about access control and rate limits that protect less than they appear to.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use super::AccessRules;
 use crate::config::route::Pattern;
-use crate::config::{PathMatch, RouteRule, SiteSettings};
+use crate::config::{Config, PathMatch, RouteRule, SiteSettings};
 use crate::prefix_map::PrefixMap;
 
 /// The limit per site for pairs of routes that are compared. Routes with unrelated paths are not
@@ -16,7 +16,18 @@ const MAX_COMPARISONS: usize = 1_000_000;
 const MAX_WARNINGS: usize = 1_000;
 
 /// The keys of each kind of check.
-const CHECKS: [&str; 3] = ["`allow` or `deny`", "`basic-auth`", "`forward-auth`"];
+const CHECKS: [&str; 4] = ["`allow` or `deny`", "`basic-auth`", "`forward-auth`", "`rate-limits`"];
+
+/// The index of `rate-limits` in [`CHECKS`]. Unlike the others, it doesn't make a prefix skip
+/// patterns.
+const RATE_LIMITS: usize = 3;
+
+/// The keys that only configure a check, each with the key that enables it.
+const DEPENDENT_KEYS: [(&str, &str); 3] = [
+    ("basic-auth-realm", "basic-auth"),
+    ("forward-auth-redirect", "forward-auth"),
+    ("forward-auth-headers", "forward-auth"),
+];
 
 /// A route with its effective settings.
 struct Route<'a> {
@@ -27,22 +38,51 @@ struct Route<'a> {
     /// Whether the route has checks that differ from the site's.
     has_own_checks: bool,
     /// For each of [`CHECKS`], whether the route has one that differs from the site's.
-    adds: [bool; 3],
+    adds: [bool; 4],
     /// For each of [`CHECKS`], whether the route serves requests without setting its keys.
-    lacks: [bool; 3],
+    lacks: [bool; 4],
 }
 
-/// Returns the warnings for a site and its routes.
+/// Returns the warnings for a site and its routes. `defaults` is [`Config::default_access_keys`].
 pub(in crate::config) fn warnings(
     site: &SiteSettings,
     rules: &[Cow<'_, RouteRule>],
+    defaults: &[&'static str],
 ) -> Vec<String> {
     let inherited = AccessRules::from_settings(site);
     let routes: Vec<_> = rules.iter().map(|rule| Route::new(rule, site, &inherited)).collect();
     let mut warnings = unprotected_routes(site, &routes);
-    warnings.extend(ineffective_keys(site, &routes));
+    warnings.extend(ineffective_keys(site, &routes, defaults));
     warnings.extend(redirect_loop(site, &routes));
+    // `deny = []` is how a site lifts the default on purpose.
+    let has_deny = site.deny.as_ref().is_some_and(|networks| !networks.is_empty());
+    if has_deny && site.allow.is_none() && defaults.contains(&"allow") {
+        warnings.push(format!(
+            "site {}: its `deny` also replaces the `allow` of [site-defaults], so all other \
+             clients are admitted: set `allow` in the site too",
+            site.name()
+        ));
+    }
     warnings
+}
+
+/// Finds keys of `[site-defaults]` whose check is enabled nowhere.
+pub(in crate::config) fn ineffective_defaults(config: &Config) -> Vec<String> {
+    let Config { sites, route_rules, default_access_keys: defaults, .. } = config;
+    let has_passwords = sites.iter().any(|site| site.basic_auth.is_some())
+        || route_rules.iter().any(|rule| matches!(rule.basic_auth, Some(Some(_))));
+    let has_service = sites.iter().any(|site| site.forward_auth.is_some())
+        || route_rules.iter().any(|rule| matches!(rule.forward_auth, Some(Some(_))));
+    DEPENDENT_KEYS
+        .into_iter()
+        .zip([has_passwords, has_service, has_service])
+        .filter(|&((key, needed), is_used)| {
+            !is_used && defaults.contains(&key) && !defaults.contains(&needed)
+        })
+        .map(|((key, needed), _)| {
+            format!("[site-defaults]: `{key}` protects nothing without `{needed}`")
+        })
+        .collect()
 }
 
 /// Finds routes that take requests from a protected route without setting the same kind of check.
@@ -56,7 +96,7 @@ fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> 
         }
         let rivals = Rivals::new(routes, check);
         for (index, outer) in protected {
-            for other in rivals.candidates(outer) {
+            for other in rivals.candidates(outer, check) {
                 if comparisons == MAX_COMPARISONS || warnings.len() == MAX_WARNINGS {
                     warnings.push(format!(
                         "site {}: too many routes overlap, so more of them may take requests from \
@@ -72,6 +112,13 @@ fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> 
                     warnings.push(format!(
                         "{} takes requests from {} without its {key}, because routes inherit only \
                          from the site: set the key in both, even if only to lift it",
+                        inner.rule.name(),
+                        outer.rule.name(),
+                    ));
+                } else if check == RATE_LIMITS && is_first && inner.overrides_prefix(outer) {
+                    warnings.push(format!(
+                        "{} takes requests from {} without its {key}, because routes inherit only \
+                         from the site: set the key in both, or `skip-patterns` in the second",
                         inner.rule.name(),
                         outer.rule.name(),
                     ));
@@ -105,12 +152,13 @@ impl Rivals {
     }
 
     /// Returns the indexes of the routes that may take requests from `outer`.
-    fn candidates<'a>(&'a self, outer: &'a Route<'_>) -> impl Iterator<Item = usize> {
+    fn candidates<'a>(&'a self, outer: &'a Route<'_>, check: usize) -> impl Iterator<Item = usize> {
         let is_pattern = outer.regex.is_some();
         let map = if is_pattern { &self.of_patterns } else { &self.by_path };
         let prefix = outer.common_prefix().as_bytes();
+        let has_shorter = is_pattern || check == RATE_LIMITS;
         let shorter =
-            map.prefixes_of(prefix).filter(move |(key, _)| is_pattern && key.len() < prefix.len());
+            map.prefixes_of(prefix).filter(move |(key, _)| has_shorter && key.len() < prefix.len());
         map.starting_with(prefix).chain(shorter).flat_map(|(_, indexes)| indexes).copied()
     }
 }
@@ -119,8 +167,15 @@ impl<'a> Route<'a> {
     fn new(rule: &'a RouteRule, site: &SiteSettings, inherited: &AccessRules) -> Self {
         let settings = rule.apply(site);
         let own = AccessRules::from_settings(&settings);
-        let unset =
-            [!rule.sets_addresses(), rule.basic_auth.is_none(), rule.forward_auth.is_none()];
+        let unset = [
+            !rule.sets_addresses(),
+            rule.basic_auth.is_none(),
+            rule.forward_auth.is_none(),
+            rule.rate_limits.is_none(),
+        ];
+        // A zone is meant for the routes that name it, as in nginx.
+        let mut limits = settings.rate_limits.iter();
+        let adds_limit = limits.any(|it| it.zone.is_none() && !site.rate_limits.contains(it));
         // Such a route serves no content.
         let diverts = rule.first || rule.reroute || settings.refuses_all_requests();
         Self {
@@ -132,6 +187,7 @@ impl<'a> Route<'a> {
                 own.addresses.is_some() && own.addresses != inherited.addresses,
                 own.password_file.is_some() && own.password_file != inherited.password_file,
                 own.service.is_some() && own.service != inherited.service,
+                adds_limit && !diverts,
             ],
             lacks: unset.map(|is_unset| is_unset && !diverts),
             settings,
@@ -168,6 +224,14 @@ impl<'a> Route<'a> {
         } else {
             is_exact || path != outer.rule.path() || wins_tie
         }
+    }
+
+    /// Whether this route's pattern wins below the prefix of `outer` implicitly, rather than
+    /// through an explicit `skip-patterns`.
+    fn overrides_prefix(&self, outer: &Self) -> bool {
+        let is_prefix = outer.regex.is_none() && outer.rule.path_match != PathMatch::Exact;
+        let allows_patterns = outer.rule.skip_patterns.is_none() && !outer.has_own_checks;
+        self.regex.is_some() && is_prefix && allows_patterns && self.overlaps(outer)
     }
 
     /// Whether this route takes precedence over the pattern of `outer` implicitly, rather than
@@ -210,8 +274,12 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Finds keys whose check is enabled nowhere in the site.
-fn ineffective_keys(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
+/// Finds keys whose check is enabled nowhere in the site. `defaults` may be meant for other sites.
+fn ineffective_keys(
+    site: &SiteSettings,
+    routes: &[Route<'_>],
+    defaults: &[&'static str],
+) -> Vec<String> {
     let any = |has: fn(&SiteSettings) -> bool| {
         has(site) || routes.iter().any(|route| has(&route.settings))
     };
@@ -220,17 +288,18 @@ fn ineffective_keys(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
     let has_realm = any(|settings| settings.basic_auth_realm.is_some());
     let has_redirect = any(|settings| settings.forward_auth_redirect.is_some());
     let has_headers = any(|settings| !settings.forward_auth_headers.is_empty());
-    [
-        ("basic-auth-realm", "basic-auth", has_realm && lacks_passwords),
-        ("forward-auth-redirect", "forward-auth", has_redirect && lacks_service),
-        ("forward-auth-headers", "forward-auth", has_headers && lacks_service),
-    ]
-    .into_iter()
-    .filter(|&(_, _, is_ineffective)| is_ineffective)
-    .map(|(key, needed, _)| {
-        format!("site {}: `{key}` protects nothing without `{needed}`", site.name())
-    })
-    .collect()
+    DEPENDENT_KEYS
+        .into_iter()
+        .zip([
+            has_realm && lacks_passwords,
+            has_redirect && lacks_service,
+            has_headers && lacks_service,
+        ])
+        .filter(|&((key, _), is_ineffective)| is_ineffective && !defaults.contains(&key))
+        .map(|((key, needed), _)| {
+            format!("site {}: `{key}` protects nothing without `{needed}`", site.name())
+        })
+        .collect()
 }
 
 /// Warns if the sign-in page is on the site, and no route exempts it from `forward-auth`.
@@ -265,6 +334,7 @@ mod tests {
     fn a_route_that_drops_the_checks_of_another_gets_a_warning() {
         let admin = "|path = '/admin', basic-auth = '/p'";
         let php = "|suffix = ['.php'], allow = []";
+        let limited = "|path = '/api', rate-limits = [{ rate = '1/s' }]";
         for (tables, is_reported) in [
             (format!("{admin}|path = '/admin/api', to = 'http://c'"), true),
             (format!("{admin}|path = '/admin/api', allow = ['::1']"), true),
@@ -286,6 +356,13 @@ mod tests {
             (format!("{admin}|path = '/administrator'|suffix = ['.css']"), false),
             (format!("{admin}, methods = ['PUT']|path = '/admin'"), false),
             (format!("basic-auth = '/p'{admin}|path = '/admin/api'"), false),
+            (format!("{limited}|path = '/api/v2'"), true),
+            (format!("{limited}|suffix = ['.css']"), true),
+            (format!("{limited}|path = '/api/v2', rate-limits = []"), false),
+            (format!("{limited}, skip-patterns = true|suffix = ['.css']"), false),
+            (format!("{limited}, allow = []|suffix = ['.css']"), false),
+            (format!("{limited}|path = '/'|pattern = '^/static/'"), false),
+            ("|path = '/a', rate-limits = [{rate='1/s',zone='z'}]|path = '/a/b'".to_owned(), false),
         ] {
             let warnings = warnings(&tables);
             assert_eq!(warnings.len(), usize::from(is_reported), "{tables}: {warnings:?}");
@@ -319,10 +396,21 @@ mod tests {
             ("basic-auth-realm = 'Staff'", "without `basic-auth`"),
             ("|path = '/a', forward-auth-headers = ['X-User']", "without `forward-auth`"),
             (login, "requires a login itself"),
+            ("[site-defaults], basic-auth-realm = 'Staff'", "[site-defaults]: `basic-auth-realm`"),
+            ("deny = ['::2'], [site-defaults], allow = ['::1']", "also replaces the `allow`"),
         ] {
             let warnings = warnings(tables);
             assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
         }
         assert_eq!(warnings(&format!("{login}|path = '/oauth2/', forward-auth = 'off'")), [""; 0]);
+        for tables in [
+            "deny = [], [site-defaults], allow = ['::1']",
+            "deny = ['::2'], allow = ['::/0'], [site-defaults], allow = ['::1']",
+            "basic-auth = 'off', [site-defaults], basic-auth = '/p', basic-auth-realm = 'Staff'",
+            "forward-auth = 'off', [site-defaults], forward-auth = 'http://c/auth', \
+             forward-auth-headers = ['X-User'], forward-auth-redirect = '/login'",
+        ] {
+            assert_eq!(warnings(tables), [""; 0], "{tables}");
+        }
     }
 }
