@@ -180,9 +180,12 @@ async fn forward(
     let version = parts.version;
     let mut info = RequestInfo::new(&client.connection, authority, site.name());
     info.identity = client.identity(site);
+    // The header values for a refusal, which must not show an unverified `$remote_user`.
+    let mut anonymous = None;
     if let Some(access) = route.map_or(&site.access, |route| &route.access)
         && access.basic_auth.is_some()
     {
+        anonymous = Some(policy.expand(&info, &parts));
         info.user = Credentials::from_headers(&parts.headers).map(|it| it.user().into());
     }
     let expanded = policy.expand(&info, &parts);
@@ -231,8 +234,8 @@ async fn forward(
     if let Some(grant) = grant.get() {
         grant.add_to_response(response.headers_mut());
     }
-    let (policy, expanded) =
-        page_rules.get().map_or((policy, &expanded), |rules| (rules.0, &rules.1));
+    let own = anonymous.as_ref().filter(|_| grant.get().is_none()).unwrap_or(&expanded);
+    let (policy, expanded) = page_rules.get().map_or((policy, own), |rules| (rules.0, &rules.1));
     policy.rewrite_response(&mut response, expanded);
     if !client.connection.is_https() {
         remove_https_headers(response.headers_mut());

@@ -99,7 +99,10 @@ impl<'a> RequestInfo<'a> {
         let text = match variable {
             Variable::RemoteAddr => return owned(remote_addr()),
             Variable::RemotePort => return owned(connection.remote.port().to_string()),
-            Variable::Host => return owned(host_and_port(authority).0.to_ascii_lowercase()),
+            Variable::Host => {
+                let host = host_and_port(authority).0;
+                return owned(host.trim_end_matches('.').to_ascii_lowercase());
+            }
             Variable::HttpHost => authority,
             Variable::ServerAddr => return owned(connection.local.ip().to_canonical().to_string()),
             Variable::ServerPort => {
@@ -233,6 +236,7 @@ mod tests {
             ("$server_port", "[2001:db8::1]:8443", "8443"),
             ("$server_port", "[2001:db8::1]", "443"),
             ("$host|$http_host", "Example.org:8443", "example.org|Example.org:8443"),
+            ("$host|$http_host", "a.example.:8443", "a.example|a.example.:8443"),
             ("$scheme://$host/$server_name", "a.example", "https://a.example/*.example.org"),
             (
                 "$ssl_protocol $ssl_cipher $ssl_server_name",

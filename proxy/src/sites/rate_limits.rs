@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::request::Parts;
+use percent_encoding::percent_decode;
 
 use crate::config::{Limits, Network, RateLimit, Template, Variable};
 use crate::http::variables::RequestInfo;
@@ -44,7 +45,10 @@ impl RateLimiter {
             return None;
         }
         let client = self.is_per_client.then(|| Client::from_ip(address));
-        let text = info.expand(&self.other_parts, request);
+        // Otherwise each spelling of `$uri` or `$arg_user` would have a counter of its own.
+        let text = info.expand_with(&self.other_parts, request, |value, out| {
+            out.extend(percent_decode(value));
+        });
         (client.is_some() || !text.is_empty()).then(|| self.zone.hash((client, text)))
     }
 }

@@ -173,6 +173,9 @@ fn a_route_that_lifts_restrictions_needs_every_reading() {
             "path = '/q' | match-query = ['view: ^public$'] | deny = ['192.0.2.1']",
             "path = '/open' | except-pattern = '^/open/admin$' | deny = ['192.0.2.1']",
             "pattern = '^/old/(.*)' | rewrite-uri = '/open/$1' | reroute = true",
+            "path = '/r' | rewrite-uri = '/closed' | reroute = true",
+            "path = '/r/q' | match-query = ['view: ^public$'] | deny = ['192.0.2.1']",
+            "path = '/r/open' | except-pattern = '^/r/open/admin$' | deny = ['192.0.2.1']",
         ],
     );
     assert_answers(
@@ -189,6 +192,10 @@ fn a_route_that_lifts_restrictions_needs_every_reading() {
             ("/old/a", "site /open/a"),
             ("/old/admin", "403"),
             ("/old/../open/a", "400"),
+            ("/r/q?view=public", "site /r/q?view=public"),
+            ("/r/q?view=public&view=private", "400"),
+            ("/r/open/a", "site /r/open/a"),
+            ("/r/open/ADMIN", "400"),
         ],
     );
 }
@@ -290,6 +297,7 @@ fn captures_rewrite_the_path_and_the_query() {
             "pattern = '^/old/(.*)' | rewrite-uri = '/$1?old=1' | reroute = true",
             "pattern = '^/as/(.*)' | rewrite-uri = '/login?user=$1' | reroute = true",
             "path = '/login' | rate-limits = [{ rate = '1/h', burst = 0, key = '$arg_user' }]",
+            "path = '/once' | rate-limits = [{ rate = '1/h', burst = 0, key = '$host$uri' }]",
             "path = '/loop' | rewrite-uri = '/loop' | reroute = true",
         ],
     );
@@ -318,6 +326,10 @@ fn captures_rewrite_the_path_and_the_query() {
             ("/loop", "400"),
             ("/login?user=ann", "/login?user=ann"),
             ("/as/ann", "429"),
+            ("/login?user=%61nn", "429"),
+            ("/once", "/once"),
+            ("/%6Fnce", "429"),
+            ("/once\nHost: a.example.", "429"),
         ],
     );
 }
@@ -435,7 +447,10 @@ fn the_user_variable_has_only_checked_names() {
             echo.plain.unwrap()
         ),
         &[
-            &format!("path = '/in' | basic-auth = '{}'", users.display()),
+            &format!(
+                "path = '/in' | basic-auth = '{}' | add-headers = ['X-Name: $remote_user']",
+                users.display()
+            ),
             "path = '/time' | to = 'respond:200' | body = '$msec'",
         ],
     );
@@ -447,6 +462,8 @@ fn the_user_variable_has_only_checked_names() {
             (&*format!("/out\n{AS_ANN}\nX-User: root"), "[]"),
         ],
     );
+    assert!(send(&proxy, &format!("/in\n{AS_ANN}")).contains("x-name: ann\r\n"));
+    assert!(!send(&proxy, "/in\nAuthorization: Basic YW5uOng=").contains("x-name"));
     let time = summary(&send(&proxy, "/time"));
     assert!(
         time.parse::<f64>().unwrap() > 1e9 && time.rfind('.') == Some(time.len() - 4),

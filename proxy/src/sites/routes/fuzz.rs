@@ -23,8 +23,8 @@ pub const PATH: Target = Target {
         b"/staff/a%2Fb%5Cc\\d",
         b"/api/v1/../users/admin%00",
         b"/CRON/7/a.bak.txt/%C5%BF%20/%252F",
-        b"/user/a%2Fb/c;d%3F&e",
-        b"/moved/x/%5C../staff/open",
+        b"/user/a/b%2Fc;d%3F&e",
+        b"/moved/x/a/../staff/open",
     ],
 };
 

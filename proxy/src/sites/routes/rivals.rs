@@ -25,14 +25,14 @@ impl Lookup<'_, '_> {
             rivals.extend(Some(winner).filter(|&winner| winner != selected));
             if winner.is_some_and(|winner| self.acceptance(winner).is_ambiguous) {
                 let is_certain = |index| self.acceptance(index) == Acceptance::certain(true);
-                rivals.push(self.route_among(reading, is_certain));
+                rivals.push(self.owner_among(reading, selected, is_certain));
             }
             if let Some(winner) = winner.filter(|&it| routes.entries[it].selector.except.is_some())
             {
                 let excepted = restricted.excepting(reading.path, budget)?;
                 if excepted.contains(&winner) {
                     let remains = |it| !excepted.contains(&it) && self.acceptance(it).is_accepted;
-                    rivals.push(self.route_among(reading, remains));
+                    rivals.push(self.owner_among(reading, selected, remains));
                 }
             }
             if reading.path == decided.path && self.is_named_by(winner, reading) {
@@ -69,9 +69,19 @@ impl Lookup<'_, '_> {
     /// Returns the route whose restrictions protect a path on the upstream. A route that would have
     /// diverted the request has none to offer.
     fn owner_of(&self, reading: &Reading<'_>, selected: Option<usize>) -> Option<usize> {
+        self.owner_among(reading, selected, |index| self.acceptance(index).is_accepted)
+    }
+
+    /// Like [`Self::owner_of`], among the routes that `is_candidate` accepts.
+    fn owner_among(
+        &self,
+        reading: &Reading<'_>,
+        selected: Option<usize>,
+        is_candidate: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
         self.route_among(reading, |index| {
             (Some(index) == selected || !self.routes.entries[index].diverts())
-                && self.acceptance(index).is_accepted
+                && is_candidate(index)
         })
     }
 
