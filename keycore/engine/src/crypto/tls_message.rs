@@ -8,7 +8,7 @@
 use aws_lc_rs::agreement::{
     Algorithm, ECDH_P256, ECDH_P384, ECDH_P521, ParsedPublicKey, UnparsedPublicKey,
 };
-use keycore_wire::SignatureScheme;
+use keycore_wire::{SignMechanism, SignatureScheme};
 
 /// The context string of a TLS 1.3 server's CertificateVerify, between 64 spaces and a zero byte
 /// (RFC 8446, section 4.4.3).
@@ -65,6 +65,8 @@ pub(crate) enum TlsMessageError {
     TranscriptHash,
     #[error("TLS 1.3 does not sign handshakes with RSASSA-PKCS1-v1_5")]
     Pkcs1InTls13,
+    #[error("not a TLS 1.3 server CertificateVerify, and TLS 1.2 has no ML-DSA")]
+    MlDsaWithoutTls13,
 }
 
 impl TlsMessage {
@@ -90,6 +92,9 @@ impl TlsMessage {
             };
         }
         match side {
+            Side::Server if scheme.mechanism() == SignMechanism::MlDsa => {
+                Err(TlsMessageError::MlDsaWithoutTls13)
+            }
             Side::Server if is_server_key_exchange(message) => Ok(Self::Tls12ServerKeyExchange),
             Side::Server => Err(TlsMessageError::Unrecognised),
             Side::Client => Err(TlsMessageError::NotClientCertificateVerify),

@@ -115,11 +115,11 @@ pub(crate) fn usages(algorithm: KeyAlgorithm) -> Attributes {
         KeyAlgorithm::P256 | KeyAlgorithm::P384 | KeyAlgorithm::P521 => {
             TLS_BOUND.with(SIGN).with(DERIVE)
         }
-        KeyAlgorithm::Ed25519 => TLS_BOUND.with(SIGN),
-        KeyAlgorithm::Secp256k1
+        KeyAlgorithm::Ed25519
         | KeyAlgorithm::MlDsa44
         | KeyAlgorithm::MlDsa65
-        | KeyAlgorithm::MlDsa87 => SIGN,
+        | KeyAlgorithm::MlDsa87 => TLS_BOUND.with(SIGN),
+        KeyAlgorithm::Secp256k1 => SIGN,
         KeyAlgorithm::Aes128 | KeyAlgorithm::Aes192 | KeyAlgorithm::Aes256 => {
             SIGN.with(ENCRYPT).with(WRAP).with(DERIVE)
         }
