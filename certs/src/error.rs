@@ -21,8 +21,8 @@ pub enum Error {
     },
     /// Keys of this algorithm can't be used in certificates.
     #[error(
-        "key {label} is of type {algorithm}; certificates support RSA, P-256, P-384, P-521 and \
-         Ed25519 keys"
+        "key {label} is of type {algorithm}; certificates support RSA, P-256, P-384, P-521, \
+         Ed25519 and ML-DSA keys"
     )]
     NotForCertificates {
         /// The key's label.
@@ -136,7 +136,7 @@ pub enum Error {
     /// An algorithm that is not accepted: SHA-1, DSA, RSA below 2048 bits, curves other than
     /// NIST's, …
     #[error(
-        "{what} has an unsupported algorithm or size: use P-256, P-384, P-521, \
+        "{what} has an unsupported algorithm or size: use P-256, P-384, P-521, ML-DSA, \
          Ed25519, or RSA of 2048 bits or more with PKCS#1 v1.5, and SHA-256 or longer"
     )]
     UnsupportedAlgorithm {

@@ -77,8 +77,8 @@ impl<'a> RemoteKey<'a> {
         let hash = digest::digest(&digest::SHA256, &spki);
         let subject = SubjectKey::from_spki(&spki).ok().filter(|subject| {
             info.spki_sha256.is_some_and(|spki| spki.0 == hash.as_ref())
-                && subject.0.subject_public_key_info()
-                    == RawPublicKey { bytes: subject.0.der_bytes(), algorithm: signature_algorithm }
+                && subject.spki()
+                    == RawPublicKey::new(subject.0.der_bytes(), signature_algorithm)
                         .subject_public_key_info()
         });
         let Some(subject) = subject else {
@@ -166,20 +166,20 @@ impl SigningKey for RemoteKey<'_> {
 
 /// A public key that can be certified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SubjectKey(pub(crate) rcgen::SubjectPublicKeyInfo);
+pub struct SubjectKey(pub(crate) RawPublicKey);
 
 impl SubjectKey {
     /// Reads a DER SubjectPublicKeyInfo.
     ///
     /// # Errors
     ///
-    /// [`Error::UnsupportedAlgorithm`] unless it is RSA, P-256, P-384, P-521 or Ed25519.
+    /// [`Error::UnsupportedAlgorithm`] unless it is RSA, P-256, P-384, P-521, Ed25519 or ML-DSA.
     pub fn from_spki(spki: &[u8]) -> Result<Self, Error> {
-        let unsupported = Error::UnsupportedAlgorithm { what: "the public key" };
-        match rcgen::SubjectPublicKeyInfo::from_der(spki) {
-            Ok(subject) => Ok(Self(subject)),
-            Err(_) => Err(unsupported),
-        }
+        let key = match rcgen::SubjectPublicKeyInfo::from_der(spki) {
+            Ok(key) => Some(RawPublicKey::new(key.der_bytes(), key.algorithm())),
+            Err(_) => RawPublicKey::from_ml_dsa_spki(spki),
+        };
+        key.map(Self).ok_or(Error::UnsupportedAlgorithm { what: "the public key" })
     }
 
     /// The DER SubjectPublicKeyInfo.
@@ -188,14 +188,35 @@ impl SubjectKey {
     }
 }
 
-struct RawPublicKey<'a> {
-    bytes: &'a [u8],
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RawPublicKey {
+    bytes: Vec<u8>,
     algorithm: &'static SignatureAlgorithm,
 }
 
-impl PublicKeyData for RawPublicKey<'_> {
+impl RawPublicKey {
+    fn new(bytes: &[u8], algorithm: &'static SignatureAlgorithm) -> Self {
+        Self { bytes: bytes.to_vec(), algorithm }
+    }
+
+    /// Reads an ML-DSA key, which rcgen can write but not parse. Each parameter set has one length
+    /// and one encoding (RFC 9881, section 4).
+    fn from_ml_dsa_spki(spki: &[u8]) -> Option<Self> {
+        let sets = [
+            (&rcgen::PKCS_ML_DSA_44, 1312),
+            (&rcgen::PKCS_ML_DSA_65, 1952),
+            (&rcgen::PKCS_ML_DSA_87, 2592),
+        ];
+        sets.into_iter().find_map(|(algorithm, length)| {
+            let key = Self::new(&spki[spki.len().checked_sub(length)?..], algorithm);
+            (key.subject_public_key_info() == spki).then_some(key)
+        })
+    }
+}
+
+impl PublicKeyData for RawPublicKey {
     fn der_bytes(&self) -> &[u8] {
-        self.bytes
+        &self.bytes
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
@@ -222,10 +243,10 @@ fn signature_algorithm_for(
             Some((&rcgen::PKCS_ECDSA_P521_SHA512, SignatureScheme::EcdsaP521Sha512))
         }
         KeyAlgorithm::Ed25519 => Some((&rcgen::PKCS_ED25519, SignatureScheme::Ed25519)),
+        KeyAlgorithm::MlDsa44 => Some((&rcgen::PKCS_ML_DSA_44, SignatureScheme::MlDsa44)),
+        KeyAlgorithm::MlDsa65 => Some((&rcgen::PKCS_ML_DSA_65, SignatureScheme::MlDsa65)),
+        KeyAlgorithm::MlDsa87 => Some((&rcgen::PKCS_ML_DSA_87, SignatureScheme::MlDsa87)),
         KeyAlgorithm::Secp256k1
-        | KeyAlgorithm::MlDsa44
-        | KeyAlgorithm::MlDsa65
-        | KeyAlgorithm::MlDsa87
         | KeyAlgorithm::Aes128
         | KeyAlgorithm::Aes192
         | KeyAlgorithm::Aes256

@@ -13,6 +13,9 @@ const MIN_RSA_BITS: usize = 2048;
 const RSA: &str = "1.2.840.113549.1.1.1";
 const EC: &str = "1.2.840.10045.2.1";
 const ED25519: &str = "1.3.101.112";
+const ML_DSA_44: &str = "2.16.840.1.101.3.4.3.17";
+const ML_DSA_65: &str = "2.16.840.1.101.3.4.3.18";
+const ML_DSA_87: &str = "2.16.840.1.101.3.4.3.19";
 const P256: &str = "1.2.840.10045.3.1.7";
 const P384: &str = "1.3.132.0.34";
 const P521: &str = "1.3.132.0.35";
@@ -83,6 +86,9 @@ fn verification_algorithm(
         ("1.2.840.10045.4.3.3", EC, P521) => &signature::ECDSA_P521_SHA384_ASN1,
         ("1.2.840.10045.4.3.4", EC, P521) => &signature::ECDSA_P521_SHA512_ASN1,
         (ED25519, ED25519, _) => &signature::ED25519,
+        (ML_DSA_44, ML_DSA_44, _) => &signature::ML_DSA_44,
+        (ML_DSA_65, ML_DSA_65, _) => &signature::ML_DSA_65,
+        (ML_DSA_87, ML_DSA_87, _) => &signature::ML_DSA_87,
         _ => return None,
     })
 }
