@@ -7,6 +7,7 @@ pub(crate) mod directory;
 pub(crate) mod files;
 pub(crate) mod health;
 pub(crate) mod metrics;
+mod ml_dsa;
 pub(crate) mod ocsp;
 pub(crate) mod pinned;
 pub(crate) mod retained;

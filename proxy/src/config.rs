@@ -55,8 +55,8 @@ use serde::Deserialize;
 pub(crate) use access::AddressFilter;
 pub use access::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
 pub use acme::{
-    AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl, InvalidNameServer,
-    NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
+    AcmeKeyAlgorithm, AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl,
+    InvalidNameServer, NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
 };
 pub use certificate::CertificateSource;
 pub use coding::Coding;

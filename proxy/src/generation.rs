@@ -122,6 +122,11 @@ impl Generation {
 
     /// Re-evaluates the health of the certificates.
     pub(crate) fn update_health(&self, keys: &KnownKeys, now: OffsetDateTime) {
+        for site in self.sites.iter().filter(|site| site.certificates.iter().nth(1).is_some()) {
+            if let Some(certificates) = self.site_certificates.get(site.name()) {
+                certificates.update_order(&site.certificates, keys, now);
+            }
+        }
         let mut seen = HashSet::new();
         let sites = self.sites.iter().filter(|site| site.policy.client_certificates.is_some());
         let client_auth = sites.filter(|site| seen.insert(Arc::as_ptr(site))).flat_map(|site| {

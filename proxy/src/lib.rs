@@ -58,10 +58,10 @@ pub use certs::selection::{Certificates, NeverChosen};
 pub use commands::check::{Report, SiteReport, check};
 pub use commands::cli;
 pub use config::{
-    AcmeKeyType, AcmeSettings, AcmeUrl, AddedField, Balance, CertificateSource, ChallengeKind,
-    ClientAuth, Coding, CollectorUrl, Config, ConfigError, Contact, CookieName, Destination,
-    Fallback, ForwardedHeader, HashBy, HealthCheck, HealthStatus, HostHeader, HostPattern,
-    HsmSettings, Hsts, InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost,
+    AcmeKeyAlgorithm, AcmeKeyType, AcmeSettings, AcmeUrl, AddedField, Balance, CertificateSource,
+    ChallengeKind, ClientAuth, Coding, CollectorUrl, Config, ConfigError, Contact, CookieName,
+    Destination, Fallback, ForwardedHeader, HashBy, HealthCheck, HealthStatus, HostHeader,
+    HostPattern, HsmSettings, Hsts, InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost,
     InvalidNameServer, InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
     InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
     MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,

@@ -81,6 +81,7 @@ macro_rules! collectors {
 
 collectors! {
     handshakes: handshakes::Handshakes,
+    signatures: handshakes::Signatures,
     connections: connections::Connections,
     requests: requests::Requests,
     access_log: Arc<LogLines>,

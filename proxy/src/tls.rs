@@ -240,7 +240,7 @@ impl ResolvesServerCert for SniResolver {
             // It was looked up before the handshake began.
             return signing::in_progress::current()?.certificate.clone();
         }
-        site.certificates.for_client(client_hello.signature_schemes()).cloned()
+        site.certificates.for_client(&client_hello).cloned()
     }
 }
 

@@ -114,7 +114,7 @@ impl AcmeSite {
 
     /// Returns the label of the site's newest key.
     pub(super) fn key_label(&self, settings: &AcmeSettings) -> Result<KeyLabel, AcmeError> {
-        let kind = settings.key_type.algorithm();
+        let kind = settings.site_key_algorithm();
         let label = format!("hsm-proxy-acme-{}-{kind}", self.name);
         if let Ok(label) = label.parse() {
             return Ok(label);
@@ -506,7 +506,7 @@ impl AcmeClient {
     ) -> Result<PublicKeyReply, AcmeError> {
         let keys = Arc::clone(&self.keys);
         let label = site.key_label(&self.settings)?;
-        let algorithm = self.settings.key_type.algorithm();
+        let algorithm = self.settings.site_key_algorithm();
         let current_certificate =
             current.map(|chain| (chain.spki().clone(), renewal::lifetime(chain)));
         let renew = self.settings.renew_key;
@@ -566,7 +566,7 @@ pub(super) fn changed_setting(
         Some("profile")
     } else {
         let key_type = algorithm::from_spki(chain.spki()).ok();
-        (key_type != Some(settings.key_type.algorithm())).then_some("key-type")
+        (key_type != Some(settings.site_key_algorithm())).then_some("key-type")
     }
 }
 

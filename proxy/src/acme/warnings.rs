@@ -170,7 +170,7 @@ fn check_keys(
         let file = settings.certificate_file(site);
         let Some(site) = AcmeSite::new(&site.host, &site.acme, &file) else { continue };
         let label = site.key_label(settings)?;
-        let algorithm = settings.key_type.algorithm();
+        let algorithm = settings.site_key_algorithm();
         let found = site_key::find(keys, label, algorithm, settings.renew_key)?;
         warnings.extend(found.warnings.iter().map(|text| format!("acme: {}: {text}", site.name)));
         if let Some(key) = found.existing

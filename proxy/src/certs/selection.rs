@@ -7,9 +7,12 @@ use std::time::SystemTime;
 
 use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs;
+use rustls::server::ClientHello;
 use rustls::sign::CertifiedKey;
 
 use crate::certs::directory::CertificateLookup;
+use crate::certs::ml_dsa::MlDsaChain;
+use crate::signing::in_progress;
 
 /// The certificates of a site. Each client gets the best one that it can verify. Empty until the
 /// first ACME order completes.
@@ -18,6 +21,7 @@ pub struct Certificates {
     served: Box<[Served]>,
     /// Set if the site has a separate certificate for each name.
     lookup: Option<Arc<dyn CertificateLookup>>,
+    prefers_ml_dsa: bool,
 }
 
 /// A certificate, with and without an OCSP response.
@@ -25,6 +29,10 @@ pub struct Certificates {
 struct Served {
     certificate: Arc<CertifiedKey>,
     stapled: Option<Arc<Stapled>>,
+    /// Set if the key is ML-DSA.
+    ml_dsa: Option<Arc<MlDsaChain>>,
+    /// Whether only clients that can use no other certificate get this one.
+    is_last_resort: Arc<AtomicBool>,
 }
 
 /// A certificate with an OCSP response.
@@ -51,17 +59,17 @@ pub struct NeverChosen {
 impl Certificates {
     /// The same certificate for all clients.
     pub fn one(certificate: Arc<CertifiedKey>) -> Self {
-        Self { served: Box::new([Served { certificate, stapled: None }]), lookup: None }
+        Self { served: Box::new([Served::new(certificate, None)]), ..Self::pending() }
     }
 
     /// An empty set, for a site whose first certificate is still being ordered.
     pub fn pending() -> Self {
-        Self { served: Box::new([]), lookup: None }
+        Self { served: Box::new([]), lookup: None, prefers_ml_dsa: false }
     }
 
     /// A separate certificate for each name, found by `lookup`.
     pub(crate) fn from_lookup(lookup: Arc<dyn CertificateLookup>) -> Self {
-        Self { served: Box::new([]), lookup: Some(lookup) }
+        Self { lookup: Some(lookup), ..Self::pending() }
     }
 
     /// Returns the per-name lookup; `None` if all names share the same certificates.
@@ -74,8 +82,9 @@ impl Certificates {
         self.served.is_empty() && self.lookup.is_none()
     }
 
-    /// Several certificates, the best first. RSA always goes last, since its signatures cost the
-    /// engines ten times as much.
+    /// Several certificates, the best first. RSA follows the other classical keys, since its
+    /// signatures cost the engines ten times as much. ML-DSA goes last, since clients offer it
+    /// whether or not they trust its CA.
     ///
     /// # Errors
     ///
@@ -83,7 +92,8 @@ impl Certificates {
     pub fn several(certificates: Vec<Arc<CertifiedKey>>) -> Result<Self, NeverChosen> {
         let mut ordered: Vec<_> = certificates.into_iter().enumerate().collect();
         ordered.sort_by_key(|(_, certificate)| {
-            certificate.key.algorithm() == rustls::SignatureAlgorithm::RSA
+            let is_rsa = certificate.key.algorithm() == rustls::SignatureAlgorithm::RSA;
+            (MlDsaChain::is_ml_dsa(certificate), is_rsa)
         });
         let mut verifiable = Vec::new();
         for (index, certificate) in &ordered {
@@ -102,22 +112,63 @@ impl Certificates {
         if ordered.is_empty() {
             return Err(NeverChosen { at: 0 });
         }
-        let served =
-            ordered.into_iter().map(|(_, certificate)| Served { certificate, stapled: None });
-        Ok(Self { served: served.collect(), lookup: None })
+        let all = || ordered.iter().map(|(_, certificate)| certificate);
+        let served = all().map(|certificate| {
+            let ml_dsa = MlDsaChain::new(certificate, all().map(Arc::as_ref));
+            Served::new(Arc::clone(certificate), ml_dsa)
+        });
+        Ok(Self { served: served.collect(), ..Self::pending() })
     }
 
-    /// Returns the first certificate that a client can verify if it offers these schemes. rustls
-    /// has already removed schemes that fit none of the client's cipher suites. If no certificate
-    /// fits, returns the first one: rustls then sends the right alert.
-    pub(crate) fn for_client(&self, offered: &[SignatureScheme]) -> Option<&Arc<CertifiedKey>> {
+    /// Applies the site's `prefer-ml-dsa`.
+    pub(crate) fn with_ml_dsa_preferred(self, prefers_ml_dsa: bool) -> Self {
+        Self { prefers_ml_dsa, ..self }
+    }
+
+    pub(crate) fn prefers_ml_dsa(&self) -> bool {
+        self.prefers_ml_dsa
+    }
+
+    /// Returns the best certificate that a client can verify. If no certificate fits, returns the
+    /// first one: rustls then sends the right alert.
+    pub(crate) fn for_client(&self, hello: &ClientHello<'_>) -> Option<&Arc<CertifiedKey>> {
         let chosen = match &*self.served {
             [only] => Some(only),
-            all => {
-                all.iter().find(|served| supports_any(&served.certificate, offered)).or(all.first())
-            }
+            all => self.choose(hello).or(all.first()),
         };
         chosen.map(Served::current)
+    }
+
+    fn choose(&self, hello: &ClientHello<'_>) -> Option<&Served> {
+        // rustls has already removed the schemes that fit none of the client's cipher suites.
+        let offered = hello.signature_schemes();
+        let fits = |served: &&Served| supports_any(&served.certificate, offered);
+        let usable = || self.served.iter().filter(|served| !served.is_last_resort.load(Relaxed));
+        let ml_dsa = |is_trusted: &dyn Fn(&MlDsaChain) -> bool| {
+            let is_accepted = |chain: &MlDsaChain| chain.fits(offered) && is_trusted(chain);
+            usable().find(|served| served.ml_dsa.as_deref().is_some_and(is_accepted))
+        };
+        let authorities = hello.certificate_authorities().unwrap_or_default();
+        let has_tls13 = || in_progress::current().is_none_or(|it| !it.lacks_tls13.get());
+        ml_dsa(&|chain| chain.is_issued_by_any(authorities))
+            .or_else(|| ml_dsa(&|_| self.prefers_ml_dsa && has_tls13()))
+            .or_else(|| usable().find(fits))
+            .or_else(|| self.served.iter().find(fits))
+    }
+
+    /// Moves a certificate behind the others while it has problems, or restores its place. A
+    /// classical certificate whose key signs stays in place, because clients that accept it may not
+    /// trust the others.
+    pub(crate) fn set_health(
+        &self,
+        certificate: &Arc<CertifiedKey>,
+        can_sign: bool,
+        is_valid: bool,
+    ) {
+        for served in self.served.iter().filter(|it| Arc::ptr_eq(&it.certificate, certificate)) {
+            let is_usable = can_sign && (is_valid || served.ml_dsa.is_none());
+            served.is_last_resort.store(!is_usable, Relaxed);
+        }
     }
 
     /// Staples an OCSP response to each certificate that it is valid for. `valid_until` checks the
@@ -158,6 +209,7 @@ impl Certificates {
     pub(crate) fn has_same_leaves(&self, other: &Self) -> bool {
         self.lookup.is_none()
             && other.lookup.is_none()
+            && self.prefers_ml_dsa == other.prefers_ml_dsa
             && self.served.len() == other.served.len()
             && self
                 .served
@@ -173,6 +225,11 @@ impl Certificates {
 }
 
 impl Served {
+    fn new(certificate: Arc<CertifiedKey>, ml_dsa: Option<MlDsaChain>) -> Self {
+        let ml_dsa = ml_dsa.map(Arc::new);
+        Self { certificate, stapled: None, ml_dsa, is_last_resort: Arc::default() }
+    }
+
     /// Returns the certificate, with its OCSP response unless that has expired.
     fn current(&self) -> &Arc<CertifiedKey> {
         let Some(stapled) = &self.stapled else { return &self.certificate };

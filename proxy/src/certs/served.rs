@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
 use crate::certs::retained::RetainedChain;
+use crate::certs::selection::Certificates;
 use crate::config::SiteSettings;
 use crate::file_loader::{Effect, FileProblem};
 use crate::signing::Side;
@@ -78,6 +79,22 @@ impl SiteCertificates {
         };
         let files = self.file_problems.iter().cloned().map(Problem::File);
         self.served.iter().flat_map(problems_of).chain(self.pending.clone()).chain(files)
+    }
+
+    /// Passes the health of each certificate to the site's `selection`, so that clients get one
+    /// that works.
+    pub(crate) fn update_order(
+        &self,
+        selection: &Certificates,
+        keys: &KnownKeys,
+        now: OffsetDateTime,
+    ) {
+        for ServedCertificate { certificate, name_problems, .. } in &self.served {
+            let can_sign = !matches!(certificate.key_state(keys), KeyState::Unusable(_));
+            let is_valid = name_problems.is_empty()
+                && certificate.problems(keys, now).all(|problem| problem.severity() == 0);
+            selection.set_health(&certificate.certified_key, can_sign, is_valid);
+        }
     }
 
     /// Whether all handshakes fail because a file can't be used.

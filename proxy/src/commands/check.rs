@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use keycore_service::proxy_output::{NO_CERTIFICATE_YET, SITE_WARNING, WARNING};
 use time::OffsetDateTime;
 
-use crate::certs::chain::Chain;
+use crate::certs::chain::{Chain, parse};
 use crate::certs::health::{KeyState, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
@@ -235,8 +235,36 @@ fn check_certificate(
     };
     report.errors.extend(uncovered_site_hosts(chain.names(), site).iter().map(ToString::to_string));
     report.warnings.extend(ocsp::inspect(site, &chain, now));
+    report.warnings.extend(ml_dsa_warning(config, site, &chain, path).map(str::to_owned));
     check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
     report
+}
+
+/// Returns the warning about the site's kinds of keys, if `chain` is its first certificate.
+fn ml_dsa_warning(
+    config: &Config,
+    site: &SiteSettings,
+    chain: &Chain,
+    path: &Path,
+) -> Option<&'static str> {
+    let files = config.certificate_files(site);
+    let (_, others) = files.split_first().filter(|(first, _)| *first == path)?;
+    let is_ml_dsa =
+        |chain: &Chain| parse(chain.leaf()).is_ok_and(|leaf| certificate::has_ml_dsa_key(&leaf));
+    let mut kinds = vec![is_ml_dsa(chain)];
+    for other in others {
+        kinds.push(is_ml_dsa(&Chain::load(other).ok()?));
+    }
+    if !kinds.contains(&false) {
+        Some(
+            "the site has only ML-DSA keys: clients need TLS 1.3, ML-DSA and its CA. To serve \
+             others too, add a classical certificate to `cert`",
+        )
+    } else if site.prefer_ml_dsa && !kinds.contains(&true) {
+        Some("prefer-ml-dsa has no effect: the site has no ML-DSA certificate")
+    } else {
+        None
+    }
 }
 
 impl Report {

@@ -270,12 +270,13 @@ fn site<'a>(requested: Option<&str>, sites: &'a [SiteSettings]) -> Result<&'a Si
     }
 }
 
-/// Returns the load target. Clients trust the site's own certificate, so no CA file is needed.
+/// Returns the load target. Clients trust the site's own certificates, so no CA file is needed.
 fn target(address: SocketAddr, config: &Config, site: &SiteSettings) -> Result<Target, Error> {
     let name = host(site).ok_or(Error::OnlyWildcards)?;
     let files = config.certificate_files(site);
-    let certificate = files.first().ok_or_else(|| Error::NoCertificate(name.to_owned()))?;
-    Ok(Target::new(&TargetOptions {
+    let (certificate, others) =
+        files.split_first().ok_or_else(|| Error::NoCertificate(name.to_owned()))?;
+    let options = TargetOptions {
         connect: address.to_string(),
         ca: certificate.clone(),
         server_name: name.to_owned(),
@@ -286,7 +287,8 @@ fn target(address: SocketAddr, config: &Config, site: &SiteSettings) -> Result<T
         resume: false,
         request: false,
         verify_one_in: NonZeroU32::MIN,
-    })?)
+    };
+    Ok(Target::with_other_cas(&options, others)?)
 }
 
 /// Asks for confirmation at the terminal.

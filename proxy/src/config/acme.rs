@@ -40,8 +40,13 @@ pub struct AcmeSettings {
     pub challenge: ChallengeKind,
     /// The CA's certificate profile, like "shortlived". By default, the CA chooses.
     pub profile: Option<String>,
-    /// The type of sites' keys.
+    /// The type of sites' keys, unless `key_algorithm` is set.
+    #[serde(skip)]
     pub key_type: AcmeKeyType,
+    /// The type of sites' keys. Defaults to "p256". Only private CAs accept ML-DSA.
+    // A second field, because `AcmeKeyType` is released as an exhaustive enum.
+    #[serde(rename = "key-type")]
+    pub key_algorithm: Option<AcmeKeyAlgorithm>,
     /// Whether each renewal generates a new key.
     pub renew_key: bool,
     /// The label of the account's key in the engines.
@@ -131,14 +136,61 @@ pub enum AcmeKeyType {
 }
 
 impl AcmeKeyType {
+    const ALL: [Self; 5] = [Self::P256, Self::P384, Self::Rsa2048, Self::Rsa3072, Self::Rsa4096];
+
     /// Returns the engines' name for the type.
-    pub(crate) fn algorithm(self) -> KeyAlgorithm {
+    fn algorithm(self) -> KeyAlgorithm {
         match self {
             Self::P256 => KeyAlgorithm::P256,
             Self::P384 => KeyAlgorithm::P384,
             Self::Rsa2048 => KeyAlgorithm::Rsa2048,
             Self::Rsa3072 => KeyAlgorithm::Rsa3072,
             Self::Rsa4096 => KeyAlgorithm::Rsa4096,
+        }
+    }
+}
+
+/// The type of a site's key, including those that [`AcmeKeyType`] lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub enum AcmeKeyAlgorithm {
+    /// ECDSA on P-256.
+    #[serde(rename = "p256")]
+    P256,
+    /// ECDSA on P-384.
+    #[serde(rename = "p384")]
+    P384,
+    /// RSA, 2,048 bits.
+    #[serde(rename = "rsa-2048")]
+    Rsa2048,
+    /// RSA, 3,072 bits.
+    #[serde(rename = "rsa-3072")]
+    Rsa3072,
+    /// RSA, 4,096 bits.
+    #[serde(rename = "rsa-4096")]
+    Rsa4096,
+    /// ML-DSA-44.
+    #[serde(rename = "ml-dsa-44")]
+    MlDsa44,
+    /// ML-DSA-65.
+    #[serde(rename = "ml-dsa-65")]
+    MlDsa65,
+    /// ML-DSA-87.
+    #[serde(rename = "ml-dsa-87")]
+    MlDsa87,
+}
+
+impl AcmeKeyAlgorithm {
+    fn algorithm(self) -> KeyAlgorithm {
+        match self {
+            Self::P256 => KeyAlgorithm::P256,
+            Self::P384 => KeyAlgorithm::P384,
+            Self::Rsa2048 => KeyAlgorithm::Rsa2048,
+            Self::Rsa3072 => KeyAlgorithm::Rsa3072,
+            Self::Rsa4096 => KeyAlgorithm::Rsa4096,
+            Self::MlDsa44 => KeyAlgorithm::MlDsa44,
+            Self::MlDsa65 => KeyAlgorithm::MlDsa65,
+            Self::MlDsa87 => KeyAlgorithm::MlDsa87,
         }
     }
 }
@@ -259,6 +311,7 @@ impl Default for AcmeSettings {
             challenge: ChallengeKind::default(),
             profile: None,
             key_type: AcmeKeyType::default(),
+            key_algorithm: None,
             renew_key: true,
             account_key: "hsm-proxy-acme-account".parse().unwrap(),
             eab_kid: None,
@@ -305,9 +358,19 @@ impl AcmeSettings {
         self.dns_tsig_hash.unwrap_or(self.dns_tsig_algorithm.into())
     }
 
-    /// Moves a parsed algorithm to `dns_tsig_algorithm` if it fits, where users of this crate
-    /// expect it.
+    /// Returns the engines' name for the type of sites' keys.
+    pub(crate) fn site_key_algorithm(&self) -> KeyAlgorithm {
+        self.key_algorithm.map_or(self.key_type.algorithm(), AcmeKeyAlgorithm::algorithm)
+    }
+
+    /// Moves parsed algorithms to `key_type` and `dns_tsig_algorithm` if they fit, where users of
+    /// this crate expect them.
     pub(super) fn normalize(&mut self) {
+        let algorithm = self.site_key_algorithm();
+        if let Some(key_type) = AcmeKeyType::ALL.into_iter().find(|it| it.algorithm() == algorithm)
+        {
+            (self.key_type, self.key_algorithm) = (key_type, None);
+        }
         if let Some(algorithm) = self.dns_tsig_hash.and_then(TsigHash::algorithm) {
             (self.dns_tsig_algorithm, self.dns_tsig_hash) = (algorithm, None);
         }

@@ -31,6 +31,10 @@ pub struct SiteSettings {
     /// "acme". A site without it serves only plain HTTP.
     #[serde(default)]
     pub cert: CertificateSource,
+    /// Whether all clients that offer ML-DSA get the ML-DSA certificate, if there is also a
+    /// classical one. Those that don't trust its CA then fail.
+    #[serde(default)]
+    pub prefer_ml_dsa: bool,
     /// The addresses of `[proxy]` that serve this site. Defaults to all of them.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]

@@ -64,6 +64,10 @@ pub struct StreamSettings {
     #[serde(default, deserialize_with = "site::timeout")]
     #[schemars(with = "Option<units::Duration>")]
     pub idle: Option<Duration>,
+    /// Whether all clients that offer ML-DSA get the ML-DSA certificate, if there is also a
+    /// classical one. Those that don't trust its CA then fail.
+    #[serde(default)]
+    pub prefer_ml_dsa: bool,
     /// The minimum TLS version. Defaults to the preset's.
     pub min_tls: Option<MinTls>,
     /// Whether clients need a certificate.
@@ -141,6 +145,7 @@ impl StreamSettings {
         SiteSettings {
             listen: self.listen,
             cert: self.cert,
+            prefer_ml_dsa: self.prefer_ml_dsa,
             acme: self.acme,
             ocsp: self.ocsp,
             min_tls: self.min_tls,

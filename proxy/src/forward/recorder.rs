@@ -235,6 +235,7 @@ impl Drop for RequestRecord {
             tls_version: handshake.version,
             cipher_suite: handshake.cipher_suite,
             resumed: handshake.resumed,
+            signature: log_data.connection.signature,
             signed_by: handshake.signed_by.as_deref(),
             trace: self.trace.as_ref().map(|trace| trace.trace()),
             upstream: upstream.as_deref(),

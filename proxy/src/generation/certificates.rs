@@ -170,7 +170,7 @@ impl<'a> CertificateLoader<'a> {
             build_certificates(&site).map_err(failed)
         })?;
         self.sites.insert(settings.name().into(), site);
-        Ok(certificates)
+        Ok(certificates.with_ml_dsa_preferred(settings.prefer_ml_dsa))
     }
 
     /// Loads an upstream's client certificate.

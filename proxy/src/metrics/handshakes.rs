@@ -1,5 +1,9 @@
 //! Handshake counters.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use keycore_wire::SignatureScheme;
+
 use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
@@ -40,5 +44,32 @@ impl Collector for Handshakes {
     fn write(&self, page: &mut Page) {
         let family = page.counter("hsm_proxy_handshakes_total", "TLS handshakes by result.");
         self.write_series("result", family);
+    }
+}
+
+/// Full handshakes by signature scheme, in the order of [`SignatureScheme::ALL`].
+#[derive(Default)]
+pub(crate) struct Signatures([AtomicU64; SignatureScheme::ALL.len()]);
+
+impl Signatures {
+    pub(crate) fn count(&self, scheme: SignatureScheme) {
+        if let Some(index) = SignatureScheme::ALL.iter().position(|known| *known == scheme) {
+            self.0[index].fetch_add(1, Relaxed);
+        }
+    }
+}
+
+impl Collector for Signatures {
+    fn write(&self, page: &mut Page) {
+        let mut family = page.counter(
+            "hsm_proxy_handshake_signatures_total",
+            "Full TLS handshakes by the signature scheme of the site's key.",
+        );
+        for (scheme, count) in SignatureScheme::ALL.into_iter().zip(&self.0) {
+            // TLS does not have this curve.
+            if scheme != SignatureScheme::EcdsaSecp256k1Sha256 {
+                family.series(&[("scheme", scheme.name())], count.load(Relaxed));
+            }
+        }
     }
 }

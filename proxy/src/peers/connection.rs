@@ -4,6 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use keycore_wire::SignatureScheme;
+
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::proxy_protocol::{self, Endpoints, TlsDetails};
 use crate::trace_ids::SpanRef;
@@ -25,6 +27,8 @@ pub struct ClientConnection {
     pub identity: Option<ClientIdentity>,
     /// The address that the listening socket is bound to, which selects the table of sites.
     pub(crate) listener: SocketAddr,
+    /// The scheme with which the site's key signed the handshake; `None` if it signed nothing.
+    pub(crate) signature: Option<SignatureScheme>,
     /// The handshake's trace span, if it was exported.
     pub(crate) handshake_span: Option<Box<SpanRef>>,
     /// Whether a trusted load balancer reported that it received the requests over HTTPS.
@@ -61,6 +65,7 @@ impl ClientConnection {
             sni: None,
             handshake,
             identity: None,
+            signature: None,
             handshake_span: None,
             is_forwarded_https: false,
         }

@@ -52,6 +52,10 @@ const RESET_RATE: (u64, Duration) = (200, Duration::from_millis(5));
 /// and 1,325 if that fails, instead of sending four probes on every path.
 const MIN_MTU_STEP: u16 = 127;
 
+/// How much handshake data may follow a lost packet. More closes the connection, and a client's
+/// ML-DSA-87 chain and signature exceed quinn's default of 16 KiB.
+const CRYPTO_BUFFER_SIZE: usize = 32 * 1024;
+
 /// Returns the QUIC transport settings for a configuration.
 pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<TransportConfig> {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
@@ -67,6 +71,7 @@ pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<Tr
         .stream_receive_window(STREAM_WINDOW.into())
         .receive_window(CONNECTION_WINDOW.into())
         .send_window(SEND_WINDOW)
+        .crypto_buffer_size(CRYPTO_BUFFER_SIZE)
         .datagram_receive_buffer_size(None);
     Arc::new(settings)
 }

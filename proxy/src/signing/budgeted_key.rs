@@ -48,7 +48,7 @@ impl Signer for BudgetedSigner {
         let start = Instant::now();
         let signature = self.0.sign(message);
         if let Some(handshake) = handshake {
-            handshake.record_signature_time(start);
+            handshake.record_signature_time(start, self.0.scheme());
             if signature.is_err() {
                 handshake.mark_signing_failed();
             }

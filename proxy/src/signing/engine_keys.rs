@@ -229,6 +229,10 @@ impl SigningKey for EngineSigningKey {
                 SignatureAlgorithm::ECDSA
             }
             KeyAlgorithm::Ed25519 => SignatureAlgorithm::ED25519,
+            // Like rustls's own ML-DSA keys. No TLS 1.2 cipher suite matches this value.
+            KeyAlgorithm::MlDsa44 | KeyAlgorithm::MlDsa65 | KeyAlgorithm::MlDsa87 => {
+                SignatureAlgorithm::Unknown(0)
+            }
             // `algorithm::from_spki` returns no other algorithm.
             _ => SignatureAlgorithm::Anonymous,
         }

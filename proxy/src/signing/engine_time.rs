@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use keycore_wire::TimedSignature;
+use rustls::SignatureScheme;
 
 pub(crate) use crate::metrics::EngineTime;
 
@@ -20,4 +21,5 @@ pub(crate) struct SignatureTime {
     pub(crate) latency: Duration,
     /// The part of that time that the engine took, if the engine reports it.
     pub(crate) engine: Option<EngineTime>,
+    pub(crate) scheme: SignatureScheme,
 }

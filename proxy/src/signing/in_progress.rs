@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
+use rustls::SignatureScheme;
 use rustls::sign::CertifiedKey;
 use tokio::task::futures::TaskLocalFuture;
 
@@ -26,6 +27,9 @@ pub(crate) struct InProgress {
     pub(crate) site: Arc<str>,
     /// The certificate that was looked up for that name, if the site has per-name certificates.
     pub(crate) certificate: Option<Arc<CertifiedKey>>,
+    /// Set if the client offers no TLS 1.3, on sites that prefer ML-DSA. rustls does not pass the
+    /// version to the certificate resolver.
+    pub(crate) lacks_tls13: Cell<bool>,
     /// The engine that signed, once one has.
     signed_by: RefCell<Option<Arc<str>>>,
     /// How long that engine took for the signature, if it reports that.
@@ -98,6 +102,7 @@ impl InProgress {
         Self {
             site,
             certificate,
+            lacks_tls13: Cell::new(false),
             signed_by,
             engine_time,
             signature,
@@ -165,11 +170,11 @@ impl InProgress {
     }
 
     /// Records the duration of a signature request, whether or not it succeeded.
-    pub(super) fn record_signature_time(&self, requested_at: Instant) {
+    pub(super) fn record_signature_time(&self, requested_at: Instant, scheme: SignatureScheme) {
         let latency = requested_at.elapsed();
         let engine = self.engine_time.take();
         self.metrics.timings.record_signature(latency, engine);
-        self.signature.set(Some(SignatureTime { requested_at, latency, engine }));
+        self.signature.set(Some(SignatureTime { requested_at, latency, engine, scheme }));
     }
 
     /// Records that signing failed. No further handshake messages may reach the client.

@@ -253,7 +253,7 @@ pub enum KeyError {
     /// No engine has keys of this kind.
     #[error(
         "the certificate's key is {0}; engines have RSA of 2048, 3072 and 4096 bits, P-256, P-384, \
-         P-521 and Ed25519"
+         P-521, Ed25519 and ML-DSA"
     )]
     Unsupported(String),
     /// The public key is malformed.

@@ -40,7 +40,7 @@ use alert::{
     refuse,
 };
 use established::{Established, establish};
-use offered_tickets::{offered_tickets, session_matches_name};
+use offered_tickets::{lacks_tls13, offered_tickets, session_matches_name};
 use reject::reject_client;
 
 use super::{Tls, TransportKind, streams};
@@ -119,7 +119,7 @@ impl<IO> Hello<IO> {
     ///
     /// # Errors
     ///
-    /// If more than 16 KiB were read, which exceeds the buffer.
+    /// If more than 32 KiB were read, which exceeds the buffer.
     pub(crate) fn into_parts(mut self) -> Result<(IO, Vec<u8>), HandshakeError> {
         match self.start.io.take_first_bytes() {
             bytes if bytes.is_empty() => {
@@ -184,11 +184,16 @@ impl Handshaker {
             Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
         };
         let info = HandshakeInfo { sni, signature };
-        let resumes = will_resume(&start.io.take_first_bytes(), &selection.config, name.as_deref());
+        let (resumes, is_tls12) = {
+            let records = start.io.take_first_bytes();
+            let is_tls12 = selection.site.certificates.prefers_ml_dsa() && lacks_tls13(&records);
+            (will_resume(&records, &selection.config, name.as_deref()), is_tls12)
+        };
         let Some(progress) = self.admit(&selection, &info, signing_failed, resumes, limits).await
         else {
             return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
         };
+        progress.lacks_tls13.set(is_tls12);
         if progress.was_queued() && start.io.get_mut().is_closed_by_client() {
             return Err(HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into()));
         }

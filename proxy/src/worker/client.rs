@@ -244,6 +244,7 @@ impl Worker {
             sni: established.sni,
             handshake: established.handshake,
             identity: established.identity,
+            signature: None,
             handshake_span: None,
             is_forwarded_https: false,
         };
@@ -278,7 +279,12 @@ impl Worker {
         };
         metrics.handshakes.count(result);
         timing.observe(accepted.elapsed());
-        Rc::new(ClientConnection { handshake_span: handshake_span.map(Box::new), ..connection })
+        let signature = info.signature.get().and_then(|it| u16::from(it.scheme).try_into().ok());
+        if let Some(scheme) = signature {
+            metrics.signatures.count(scheme);
+        }
+        let handshake_span = handshake_span.map(Box::new);
+        Rc::new(ClientConnection { signature, handshake_span, ..connection })
     }
 
     /// Records a failed handshake in metrics, logs and traces.

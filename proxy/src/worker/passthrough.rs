@@ -129,6 +129,7 @@ impl Drop for Record<'_> {
             client: self.client.client.ip(),
             name: &self.to.name,
             sni: self.sni,
+            signature: None,
             upstream: Some(&self.to.to),
             result: self.result.label(),
             from_client,

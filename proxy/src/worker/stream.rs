@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keycore_wire::SignatureScheme;
 use socket2::{SockRef, TcpKeepalive};
 use time::OffsetDateTime;
 use tokio::time::Instant;
@@ -46,6 +47,7 @@ struct Record<'a> {
     stream: Arc<SiteStream>,
     client: IpAddr,
     sni: Option<Arc<str>>,
+    signature: Option<SignatureScheme>,
     server: Option<Arc<UpstreamUrl>>,
     start: Instant,
     transferred: Transferred,
@@ -71,6 +73,7 @@ impl Worker {
             stream: Arc::clone(stream),
             client: connection.remote.ip(),
             sni: connection.sni.clone(),
+            signature: connection.signature,
             server: None,
             start: Instant::now(),
             transferred: Transferred::default(),
@@ -157,6 +160,7 @@ impl Drop for Record<'_> {
             client: self.client,
             name: &self.stream.options.name,
             sni: self.sni.as_deref().unwrap_or_default(),
+            signature: self.signature,
             upstream: self.server.as_ref().map(|url| url as &dyn Display),
             result: self.result.label(),
             from_client,

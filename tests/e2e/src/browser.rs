@@ -24,6 +24,19 @@ impl Browser {
         Self { program, directory: tempfile::tempdir().expect("a temporary directory") }
     }
 
+    /// Adds a root certificate to the browser's trust store, with NSS's `certutil`.
+    ///
+    /// # Panics
+    ///
+    /// If that fails.
+    pub fn trust(&self, root: &Path) {
+        let database = self.directory.path().join(".pki/nssdb");
+        std::fs::create_dir_all(&database).expect("a writable directory");
+        let mut add = Command::new(tool::require("certutil"));
+        add.args(["-A", "-n", "root", "-t", "C,,", "-d"]);
+        run(add.arg(format!("sql:{}", database.display())).arg("-i").arg(root)).success();
+    }
+
     /// Loads a page in a window of `size` (`WIDTH,HEIGHT` in pixels) and runs it for four seconds
     /// of virtual time. Virtual time skips ahead while the page is idle.
     pub fn load(&self, size: &str, url: &str, arguments: &[&str]) -> CommandOutput {

@@ -21,6 +21,8 @@ pub struct StandaloneProxy {
     pub tls: SocketAddr,
     /// The address of the admin listener.
     pub admin: SocketAddr,
+    /// Whether the next start enables HTTP/3.
+    pub http3: bool,
     directory: PathBuf,
     program: Option<Program>,
 }
@@ -29,7 +31,7 @@ impl StandaloneProxy {
     /// Reserves addresses for a proxy whose files are in `directory`.
     pub fn new(directory: &Path) -> Self {
         let [tls, admin] = address::free();
-        Self { tls, admin, directory: directory.to_owned(), program: None }
+        Self { tls, admin, http3: false, directory: directory.to_owned(), program: None }
     }
 
     /// Returns the table of a site that answers with 200, and whose certificate is `HOST.pem`.
@@ -53,10 +55,11 @@ impl StandaloneProxy {
         stderr: Stdio,
     ) {
         self.program = None;
-        let Self { tls, admin, .. } = self;
+        let Self { tls, admin, http3, .. } = self;
+        let http3 = if *http3 { "http3 = true\n" } else { "" };
         let text = format!(
             "[proxy]\nlisten = ['{tls}']\nredirect-listen = []\nadmin-listen = '{admin}'\n\
-             workers = 1\n[hsm]\nengines = {engines:?}\nuser = 'web'\n\
+             workers = 1\n{http3}[hsm]\nengines = {engines:?}\nuser = 'web'\n\
              password-file = {password_file:?}\n\
              [timeouts]\nsign = '50s'\nhandshake = '60s'\n{tables}"
         );

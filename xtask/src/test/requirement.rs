@@ -72,6 +72,8 @@ static SECOND_TIER: &[Requirement] = &[
         ]),
     },
     Requirement { name: "oauth2-proxy", kind: Kind::Conda(&[("oauth2-proxy", "7.15.1")]) },
+    // ML-DSA needs version 3.5 or later.
+    Requirement { name: "openssl-4", kind: Kind::Conda(&[("openssl", "4.0.1")]) },
     Requirement {
         name: "opentofu",
         kind: Kind::Conda(&[

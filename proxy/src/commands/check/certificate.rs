@@ -10,6 +10,7 @@ use super::SiteReport;
 use crate::certs::chain::{Chain, missing_intermediates, parse};
 use crate::certs::health::KeyState;
 use crate::signing::Side;
+use crate::signing::engine_keys::algorithm::ml_dsa;
 
 pub(super) fn inspect(
     side: Side,
@@ -45,6 +46,7 @@ pub(super) fn inspect(
     let Some((leaf, issuers)) = parsed.split_first() else { return };
     check_key_usage(side, &leaf.certificate, report);
     parsed.iter().for_each(|certificate| check_signature(certificate, report));
+    check_ml_dsa_issuers(&parsed, report);
     check_path(leaf, issuers, path, now, report);
 }
 
@@ -90,6 +92,23 @@ fn check_signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
             .warnings
             .push(format!("certificate {number} is signed with SHA-1, which clients refuse"));
     }
+}
+
+fn check_ml_dsa_issuers(chain: &[Numbered<'_>], report: &mut SiteReport) {
+    let is_classical =
+        |it: &&Numbered<'_>| ml_dsa(&it.certificate.signature_algorithm.algorithm).is_none();
+    if chain.first().is_some_and(|leaf| has_ml_dsa_key(&leaf.certificate))
+        && let Some(Numbered { number, .. }) = chain.iter().find(is_classical)
+    {
+        report.warnings.push(format!(
+            "the key is ML-DSA, but certificate {number} has a classical signature, so the chain \
+             is not post-quantum: use CAs with ML-DSA keys"
+        ));
+    }
+}
+
+pub(super) fn has_ml_dsa_key(certificate: &X509Certificate<'_>) -> bool {
+    ml_dsa(&certificate.public_key().algorithm.algorithm).is_some()
 }
 
 fn check_key_usage(side: Side, leaf: &X509Certificate<'_>, report: &mut SiteReport) {

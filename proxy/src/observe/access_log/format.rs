@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use http::{HeaderValue, Method, Version};
+use keycore_wire::SignatureScheme;
 use time::OffsetDateTime;
 
 use super::field::{Displayed, Field, Json, Ncsa, Quoted, Rfc3339, append};
@@ -45,6 +46,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) tls_version: &'a str,
     pub(crate) cipher_suite: &'a str,
     pub(crate) resumed: bool,
+    /// The scheme of the signature in the connection's handshake.
+    pub(crate) signature: Option<SignatureScheme>,
     /// The engine that signed the connection's handshake.
     pub(crate) signed_by: Option<&'a str>,
     /// The request's trace ID, if tracing is enabled.
@@ -84,6 +87,9 @@ impl<'a> Entry<'a> {
         }
         if let Some(trace) = self.trace {
             append!(line, ",\"trace_id\":\"", Displayed(trace), "\"");
+        }
+        if let Some(scheme) = self.signature {
+            append!(line, ",\"signature\":\"", scheme.name(), "\"");
         }
         if let Some(engine) = self.signed_by {
             append!(line, ",\"engine\":", Json(engine.as_bytes()));
@@ -149,6 +155,8 @@ pub(crate) struct RelayEntry<'a> {
     pub(crate) name: &'a str,
     /// The server name that the client sent.
     pub(crate) sni: &'a str,
+    /// The scheme of the signature in a stream's handshake.
+    pub(crate) signature: Option<SignatureScheme>,
     /// The server that the connection was forwarded to.
     pub(crate) upstream: Option<&'a dyn Display>,
     /// How the connection ended, as in the metrics.
@@ -169,6 +177,9 @@ impl RelayEntry<'_> {
         append!(line, ",\"sni\":", Json(self.sni.as_bytes()), ",\"result\":\"", self.result);
         append!(line, "\",\"received\":", self.from_client, ",\"bytes\":", self.to_client);
         append!(line, ",\"seconds\":", self.duration);
+        if let Some(scheme) = self.signature {
+            append!(line, ",\"signature\":\"", scheme.name(), "\"");
+        }
         if let Some(upstream) = self.upstream {
             append!(line, ",\"upstream\":", Json(upstream.to_string().as_bytes()));
         }

@@ -32,6 +32,7 @@ fn entry<'a>(
         tls_version: "TLSv1.3",
         cipher_suite: "TLS13_AES_128_GCM_SHA256",
         resumed: false,
+        signature: Some(keycore_wire::SignatureScheme::MlDsa44),
         signed_by: Some("/run/hsm-engine/engine-0.sock"),
         trace: None,
         upstream: None,
@@ -64,7 +65,7 @@ fn json_common_and_combined_formats() {
          \"target\":\"/a\",\"protocol\":\"HTTP/2.0\",\"status\":200,\"bytes\":1234,\
          \"seconds\":0.001500,\
          \"referer\":\"https://a.example/\",\"user-agent\":\"curl/8\",\"tls\":\"TLSv1.3\",\
-         \"cipher\":\"TLS13_AES_128_GCM_SHA256\",\"resumed\":false,\
+         \"cipher\":\"TLS13_AES_128_GCM_SHA256\",\"resumed\":false,\"signature\":\"mldsa44\",\
          \"engine\":\"/run/hsm-engine/engine-0.sock\"}"
     );
     let common = "2001:db8::1 - - [25/Nov/2026:16:03:09 +0000] \"GET /a HTTP/2.0\" 200 1234";

@@ -1,10 +1,10 @@
 //! Determines the algorithm of a public key.
 
-use keycore_wire::KeyAlgorithm;
+use keycore_wire::{KeyAlgorithm, der};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use x509_parser::oid_registry::{
     OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_NIST_EC_P521,
-    OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,
+    OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519, Oid,
 };
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
@@ -12,7 +12,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::signing::keys::KeyError;
 
-/// The algorithm of a public key (RFC 3279, RFC 5480, RFC 8410).
+/// The algorithm of a public key (RFC 3279, RFC 5480, RFC 8410, RFC 9881).
 pub(crate) fn from_spki(spki: &SubjectPublicKeyInfoDer<'_>) -> Result<KeyAlgorithm, KeyError> {
     let (rest, spki) = SubjectPublicKeyInfo::from_der(spki).map_err(|_| KeyError::Malformed)?;
     if !rest.is_empty() {
@@ -31,6 +31,9 @@ pub(crate) fn from_spki(spki: &SubjectPublicKeyInfoDer<'_>) -> Result<KeyAlgorit
     if *oid == OID_SIG_ED25519 {
         return Ok(KeyAlgorithm::Ed25519);
     }
+    if let Some(algorithm) = ml_dsa(oid) {
+        return Ok(algorithm);
+    }
     if *oid != OID_KEY_TYPE_EC_PUBLIC_KEY {
         return Err(KeyError::Unsupported(format!("of type {oid}")));
     }
@@ -40,5 +43,15 @@ pub(crate) fn from_spki(spki: &SubjectPublicKeyInfoDer<'_>) -> Result<KeyAlgorit
         curve if curve == OID_NIST_EC_P384 => Ok(KeyAlgorithm::P384),
         curve if curve == OID_NIST_EC_P521 => Ok(KeyAlgorithm::P521),
         curve => Err(KeyError::Unsupported(format!("on the curve {curve}"))),
+    }
+}
+
+/// Returns the ML-DSA parameter set of a key or a signature with this identifier.
+pub(crate) fn ml_dsa(oid: &Oid<'_>) -> Option<KeyAlgorithm> {
+    match oid.as_bytes() {
+        der::ML_DSA_44 => Some(KeyAlgorithm::MlDsa44),
+        der::ML_DSA_65 => Some(KeyAlgorithm::MlDsa65),
+        der::ML_DSA_87 => Some(KeyAlgorithm::MlDsa87),
+        _ => None,
     }
 }

@@ -30,6 +30,9 @@ fn the_algorithm_is_read_from_the_public_key() {
         (&rcgen::PKCS_ECDSA_P384_SHA384, KeyAlgorithm::P384),
         (&rcgen::PKCS_ECDSA_P521_SHA512, KeyAlgorithm::P521),
         (&rcgen::PKCS_ED25519, KeyAlgorithm::Ed25519),
+        (&rcgen::PKCS_ML_DSA_44, KeyAlgorithm::MlDsa44),
+        (&rcgen::PKCS_ML_DSA_65, KeyAlgorithm::MlDsa65),
+        (&rcgen::PKCS_ML_DSA_87, KeyAlgorithm::MlDsa87),
     ] {
         let key = rcgen::KeyPair::generate_for(kind).unwrap();
         assert_eq!(algorithm::from_spki(&spki(&key)), Ok(expected));

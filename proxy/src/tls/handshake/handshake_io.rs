@@ -48,8 +48,9 @@ enum Phase {
     Finished,
 }
 
-/// Maximum number of initial bytes that are recorded. A ClientHello takes about 2 KiB.
-const MAX_RECORDED: usize = 16 * 1024;
+/// Maximum number of initial bytes that are recorded. A ClientHello takes about 2 KiB, and its
+/// ticket 15 KiB more if that contains a client's ML-DSA-87 chain.
+const MAX_RECORDED: usize = 32 * 1024;
 
 /// The content type of encrypted TLS 1.3 records (RFC 8446, section 5.2). It does not occur in a
 /// TLS 1.2 handshake.

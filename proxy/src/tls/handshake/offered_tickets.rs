@@ -1,17 +1,26 @@
-//! Extracts the tickets from a ClientHello (RFC 8446, section 4.2.11; RFC 5077). rustls does not
-//! expose them.
+//! Extracts the tickets (RFC 8446, section 4.2.11; RFC 5077) and the versions from a ClientHello.
+//! rustls does not expose them.
 
 /// Maximum number of tickets to examine. Browsers offer one.
 const MAX_TICKETS: usize = 8;
 
 /// Returns the first few tickets that the ClientHello in these TLS records offers. Empty if the
 /// bytes are malformed: then rustls refuses the client.
-pub(super) fn offered_tickets(mut records: &[u8]) -> Vec<Vec<u8>> {
+pub(super) fn offered_tickets(records: &[u8]) -> Vec<Vec<u8>> {
+    parse_tickets(&defragment(records)).unwrap_or_default()
+}
+
+/// Whether the ClientHello in these TLS records is well-formed and does not offer TLS 1.3.
+pub(super) fn lacks_tls13(records: &[u8]) -> bool {
+    has_tls13(&defragment(records)) == Some(false)
+}
+
+fn defragment(mut records: &[u8]) -> Vec<u8> {
     let mut message = Vec::with_capacity(records.len());
     while let Some(fragment) = record(&mut records) {
         message.extend_from_slice(fragment);
     }
-    parse_client_hello(&message).unwrap_or_default()
+    message
 }
 
 /// Whether a decrypted session belongs to this server name; rustls resumes no other. This relies on
@@ -34,11 +43,10 @@ fn record<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     (head[0] == HANDSHAKE).then(|| vector::<2>(bytes))?
 }
 
-fn parse_client_hello(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
+/// Returns the extensions of a ClientHello.
+fn extensions(mut message: &[u8]) -> Option<&[u8]> {
     const CLIENT_HELLO: u8 = 1;
     const VERSION_AND_RANDOM: usize = 2 + 32;
-    const SESSION_TICKET: [u8; 2] = [0, 35];
-    const PRE_SHARED_KEY: [u8; 2] = [0, 41];
 
     if take(&mut message, 1)? != [CLIENT_HELLO] {
         return None;
@@ -48,7 +56,29 @@ fn parse_client_hello(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
     let _session_id = vector::<1>(&mut hello)?;
     let _suites = vector::<2>(&mut hello)?;
     let _compression = vector::<1>(&mut hello)?;
-    let mut extensions = vector::<2>(&mut hello)?;
+    vector::<2>(&mut hello)
+}
+
+fn has_tls13(message: &[u8]) -> Option<bool> {
+    const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
+    const TLS13: [u8; 2] = [3, 4];
+
+    let mut extensions = extensions(message)?;
+    while !extensions.is_empty() {
+        let kind = take(&mut extensions, 2)?;
+        let mut content = vector::<2>(&mut extensions)?;
+        if kind == SUPPORTED_VERSIONS {
+            return Some(vector::<1>(&mut content)?.as_chunks::<2>().0.contains(&TLS13));
+        }
+    }
+    Some(false)
+}
+
+fn parse_tickets(message: &[u8]) -> Option<Vec<Vec<u8>>> {
+    const SESSION_TICKET: [u8; 2] = [0, 35];
+    const PRE_SHARED_KEY: [u8; 2] = [0, 41];
+
+    let mut extensions = extensions(message)?;
     let mut tickets = Vec::new();
     while !extensions.is_empty() {
         let kind = take(&mut extensions, 2)?;

@@ -15,6 +15,10 @@ use super::{PERIOD, TicketKeys};
 /// reusing a key and nonce.
 const SALT_LEN: usize = 16;
 
+/// Maximum length of a session that gets a ticket. It contains the client's certificates. A client
+/// that offers a longer ticket could exceed the 32 KiB of a ClientHello, and fail to connect.
+const MAX_SESSION_LEN: usize = 24 * 1024;
+
 /// A ticket consists of the key name, the salt, the nonce, and the session encrypted with
 /// AES-256-GCM.
 pub(super) struct Ticketer {
@@ -34,7 +38,7 @@ impl Ticketer {
     }
 
     pub(super) fn seal(&self, ring: &Ring, session: &[u8]) -> Option<Vec<u8>> {
-        let key = ring.current()?;
+        let key = ring.current().filter(|_| session.len() <= MAX_SESSION_LEN)?;
         let mut random = [0; SALT_LEN + NONCE_LEN];
         default_provider().secure_random.fill(&mut random).ok()?;
         let (salt, nonce) = random.split_at(SALT_LEN);

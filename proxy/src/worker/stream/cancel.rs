@@ -71,6 +71,7 @@ impl Worker {
             stream: Arc::clone(stream),
             client: endpoints.client.ip(),
             sni: None,
+            signature: None,
             server: None,
             start: Instant::now(),
             transferred: Transferred::default(),

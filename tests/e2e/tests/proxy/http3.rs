@@ -2,7 +2,7 @@
 //! reloads and upgrades.
 
 mod foreign;
-mod relay;
+pub(crate) mod relay;
 mod transfers;
 mod uploads;
 

@@ -16,6 +16,7 @@ mod guards;
 mod http2_upstreams;
 mod http3;
 mod main_job;
+mod ml_dsa;
 mod monitoring;
 mod names;
 mod ocsp;

@@ -12,8 +12,8 @@ use hsm_e2e::{ExternalKey, Stack, address, binary, files, memory, run, tool};
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{
-    Attribute, FindKey, KeyLabel, KeySelector, ListKeys, PublicKey, RefusalCode, Sign,
-    SignatureScheme, TlsSign,
+    Attribute, Attributes, FindKey, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyLabel,
+    KeySelector, KeyTemplate, ListKeys, PublicKey, RefusalCode, Sign, SignatureScheme, TlsSign,
 };
 
 fn log_in(stack: &Stack, user: &str) -> Client {
@@ -77,6 +77,59 @@ fn a_tls_bound_key_signs_only_server_handshakes() {
         .success();
         (audit.matches("NotATlsHandshake").count() == 2 * attempts.len()).then_some(())
     });
+}
+
+#[test]
+fn an_ml_dsa_tls_key_signs_only_its_sides_tls_13_handshakes() {
+    use SignatureScheme::{MlDsa44, MlDsa65, MlDsa87};
+    let stack = Stack::start();
+    let mut web = log_in(&stack, "web");
+    let certificate = std::fs::read_to_string(stack.state_dir().join("localhost.pem")).unwrap();
+    let verify = |side: &str| {
+        [&[0x20; 64][..], format!("TLS 1.3, {side} CertificateVerify\0").as_bytes(), &[7; 32]]
+            .concat()
+    };
+    let key_exchange = [&[1; 56][..], b"DOWNGRD\x01", &[3, 0, 29, 32], &[5; 32]].concat();
+    let label = KeySelector::Label("localhost".parse().unwrap());
+    let key = web.call(&FindKey { key: label }).unwrap().spki_sha256.unwrap();
+    let scheme = SignatureScheme::EcdsaP256Sha256;
+    web.call(&TlsSign { key, scheme, site: "", message: &key_exchange }).expect("valid TLS 1.2");
+
+    for (set, scheme, other_set) in
+        [("44", MlDsa44, MlDsa65), ("65", MlDsa65, MlDsa87), ("87", MlDsa87, MlDsa44)]
+    {
+        for (side, other_side) in [("server", "client"), ("client", "server")] {
+            let label = format!("{side}-{set}");
+            let attributes = match side {
+                "server" => Attributes::TLS_SERVER,
+                _ => Attributes::TLS_CLIENT,
+            };
+            let mut idempotency_key = [0; 16];
+            idempotency_key[..label.len()].copy_from_slice(label.as_bytes());
+            let mut algorithms = KeyAlgorithm::PAIRS.into_iter();
+            let generate = GenerateKey {
+                idempotency_key: IdempotencyKey(idempotency_key),
+                algorithm: algorithms.find(|it| it.schemes() == [scheme]).unwrap(),
+                template: KeyTemplate::new(label.parse().unwrap(), attributes),
+            };
+            let info = web.call(&generate).unwrap();
+            let key = info.spki_sha256.unwrap();
+            for message in [
+                &key_exchange,
+                &verify(other_side),
+                &tbs_certificate(&certificate),
+                &vec![0xab; 64],
+            ] {
+                let tls = refusal(web.call(&TlsSign { key, scheme, site: "", message }));
+                let other = refusal(web.call(&Sign { key: info.id, scheme, message }));
+                assert_eq!([tls, other], [RefusalCode::NotATlsHandshake; 2], "{label}");
+            }
+            let message = &verify(side);
+            let mismatched = TlsSign { key, scheme: other_set, site: "", message };
+            assert_eq!(refusal(web.call(&mismatched)), RefusalCode::KeyNotSuitable, "{label}");
+            web.call(&TlsSign { key, scheme, site: "", message }).unwrap();
+        }
+    }
 }
 
 #[test]
