@@ -16,9 +16,6 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
     mapping: &[(SignatureScheme::ML_DSA_87, &[ML_DSA_87])],
 };
 
-/// 2.16.840.1.101.3.4.3.19 (RFC 9881, section 2).
-const ML_DSA_87_OID: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x03, 0x13];
-
 impl Chain {
     /// Like [`Self::load`], for a chain that the preset must allow.
     pub(crate) fn load_for_site(path: &Path, is_cnsa2: bool) -> Result<Self, ChainError> {
@@ -50,5 +47,5 @@ pub(super) fn has_allowed_key(certificate: &CertificateDer<'_>) -> bool {
 }
 
 fn is_ml_dsa_87(identifier: &AlgorithmIdentifier<'_>) -> bool {
-    identifier.algorithm.as_bytes() == ML_DSA_87_OID
+    identifier.algorithm.as_bytes() == keycore_wire::der::ML_DSA_87
 }

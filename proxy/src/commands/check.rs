@@ -255,7 +255,7 @@ fn ml_dsa_warning(
     for other in others {
         kinds.push(is_ml_dsa(&Chain::load(other).ok()?));
     }
-    if !kinds.contains(&false) {
+    if !kinds.contains(&false) && !config.is_cnsa2 {
         Some(
             "the site has only ML-DSA keys: clients need TLS 1.3, ML-DSA and its CA. To serve \
              others too, add a classical certificate to `cert`",

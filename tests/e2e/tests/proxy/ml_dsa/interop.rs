@@ -1,5 +1,7 @@
 //! OpenSSL 4 as client, upstream and verifier, and HTTP/3 with its client keys.
 
+mod cnsa2;
+
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
