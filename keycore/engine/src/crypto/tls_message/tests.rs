@@ -52,6 +52,17 @@ fn accepts_tls12_server_key_exchanges_on_each_group() {
 }
 
 #[test]
+fn ml_dsa_signs_only_tls13_handshakes() {
+    let tls13 = certificate_verify(SERVER_CONTEXT, 48);
+    let tls12 = server_key_exchange(29, &point_of(&X25519));
+    for scheme in [SignatureScheme::MlDsa44, SignatureScheme::MlDsa65, SignatureScheme::MlDsa87] {
+        let parse = |message: &[u8]| TlsMessage::parse(Side::Server, message, scheme);
+        assert_eq!(parse(&tls13), Ok(TlsMessage::Tls13CertificateVerify));
+        assert_eq!(parse(&tls12), Err(TlsMessageError::MlDsaWithoutTls13));
+    }
+}
+
+#[test]
 fn rejects_mutated_tls13_handshakes() {
     let valid = certificate_verify(SERVER_CONTEXT, 32);
     let mut messages = vec![
