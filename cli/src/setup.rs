@@ -143,6 +143,9 @@ impl Setup {
 
         let engine_account = Account::ensure("hsm-engine", None, &report)?;
         let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), &report)?;
+        if let Source::Nginx(import) = &answers.source {
+            import.check_readable(&proxy_account)?;
+        }
         let engine_service = Service::engine(engine_program, &engine_account);
         let proxy_service = Service::proxy(proxy_program, &proxy_account);
 

@@ -43,6 +43,13 @@ pub(crate) struct ForwardAuth {
     pub(crate) redirect: Option<Template>,
 }
 
+/// Returns the first line of a password file whose user can't log in, and the reason.
+pub(crate) fn first_unusable_password(text: &[u8]) -> Option<(usize, String)> {
+    let (_, ignored) = htpasswd::parse(text);
+    let mut lines = ignored.into_iter().filter(|it| it.1 != htpasswd::InvalidLine::Duplicate);
+    lines.next().map(|(line, reason)| (line, reason.to_string()))
+}
+
 impl AccessControl {
     /// Returns `None` if the settings admit every request.
     pub(crate) fn from_settings(

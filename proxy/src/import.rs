@@ -4,29 +4,43 @@
 //! a [`Note`](notes::Note) as an error, which becomes a route that refuses those requests.
 
 mod access;
+mod access_log;
 mod action;
 mod budget;
+mod certificate;
 mod condition;
 mod content;
 mod directives;
 mod document;
+mod dump;
+mod explore;
+mod files;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod globals;
 mod headers;
+mod hosts;
 mod include;
 mod internal_redirects;
 mod listen;
+mod listeners;
 mod location;
+mod map;
+mod names;
 mod notes;
 mod pcre;
+mod plain;
+mod rate_limits;
 mod route_table;
 mod routes;
 mod scope;
 mod script;
 mod server;
 mod settings;
+mod sharing;
 mod site;
+mod stream;
+mod summary;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -56,27 +70,27 @@ const EXIT_REFUSED: u8 = 3;
 pub(crate) enum Source {
     /// Print the equivalent of an nginx configuration; see docs/from-nginx.md.
     ///
-    /// Reports each directive that it can't translate, with file and line. A location whose
-    /// restrictions can't be translated is refused. Exits with 0 if everything was translated, with
-    /// 2 if directives were ignored or changed, with 3 if a location or server is refused, and with
-    /// 64, printing no configuration, if the input is unreadable, invalid or too large.
+    /// Reports whether each site works, and each directive that it can't translate. A location
+    /// whose restrictions can't be translated is refused. Exits with 0 if the proxy behaves like
+    /// nginx, with 2 if directives were ignored or changed, with 3 if a location or server is
+    /// refused, and with 64, printing no configuration, if the input is unreadable, invalid or too
+    /// large.
     Nginx(Options),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// nginx.conf, or a file with `server` blocks.
+    /// nginx.conf, a file with `server` blocks, or the output of `nginx -T`; - for standard input.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Import the servers that listen on this address, like 127.0.0.1:8443 [default: the public
-    /// address with the most servers, preferably on port 443]
+    /// Import only the servers that listen on this address, like 127.0.0.1:8443.
     #[arg(long, value_name = "ADDRESS")]
     address: Option<SocketAddr>,
     /// Directory of nginx.conf, where relative paths start [default: FILE's directory, or its
     /// parent if only that has an nginx.conf]
     #[arg(long, value_name = "DIRECTORY")]
     conf_dir: Option<PathBuf>,
-    /// Print the configuration, the notes and the key files as JSON.
+    /// Print the configuration, the state of each site, the notes and the key files as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -86,7 +100,7 @@ pub(crate) struct Options {
 pub(crate) enum ImportError {
     #[error(transparent)]
     Input(#[from] InputError),
-    #[error("the translated configuration is invalid: {}", notes::printable(&.0.to_string()))]
+    #[error("the translated configuration is invalid: {}", notes::printable(&.0.message().to_string()))]
     Invalid(#[from] ConfigError),
     #[error("can't write the configuration: {0}")]
     Write(#[from] io::Error),
@@ -99,9 +113,9 @@ pub(crate) fn run(Source::Nginx(options): &Source) -> Result<ExitCode, ImportErr
     let mut stdout = io::stdout();
     stdout.write_all(text.as_bytes())?;
     stdout.flush()?;
-    for note in document.notes.iter().filter(|note| note.severity != Severity::Unneeded) {
-        // The notes are in the output too.
-        let _ = writeln!(io::stderr(), "{note}");
+    for line in document.report() {
+        // The report is in the output too.
+        let _ = writeln!(io::stderr(), "{line}");
     }
     Ok(ExitCode::from(exit_code(&document)))
 }
@@ -122,7 +136,7 @@ fn import(options: &Options) -> Result<document::Document, ImportError> {
 fn exit_code(document: &document::Document) -> u8 {
     match document.notes.iter().map(|note| note.severity).max() {
         None | Some(Severity::Unneeded) => 0,
-        Some(Severity::Ignored | Severity::Changed) => EXIT_DIFFERENT,
+        Some(Severity::Ignored | Severity::Changed | Severity::Needed) => EXIT_DIFFERENT,
         Some(Severity::Refused) => EXIT_REFUSED,
     }
 }

@@ -19,6 +19,7 @@ use super::answers::{Answers, CA_FILE, CertificateFiles, site_name};
 use super::cluster::{Cluster, PasswordUser, Session};
 use super::diagnostics::CA_NAME;
 use super::report::Report;
+use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
 use super::{files, handshake};
 use crate::error::CliError;
@@ -81,11 +82,12 @@ fn ensure_imported(
     let source = if has_copy { path } else { *certificate };
     let chain = import(cluster, hosts, source, key, advice)?;
     files::ensure(path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
-    if !has_copy {
+    // An earlier run may have failed after making the copy.
+    if !has_copy || !files::exists(Path::new(PROXY_CONFIGURATION)) {
         report.warn(format_args!(
             "{} is a copy, which renewals of {} don't update: install the hook under \
                  \"certbot\" in docs/tls.md, or remove the copy and rerun hsm setup each time. \
-                 certbot --standalone can't renew while the proxy listens on port 80",
+                 certbot --nginx and --standalone can't renew while the proxy listens on port 80",
             path.display(),
             certificate.display()
         ));

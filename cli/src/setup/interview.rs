@@ -125,14 +125,18 @@ impl Interview<'_> {
             Ok(port)
         };
         let mut https = listen.first().map_or(ports::HTTPS, SocketAddr::port);
-        if let Some(used) = listen.iter().find(|address| ports::is_in_use(address))
+        let mut moved = listen.to_vec();
+        while let Some(used) = moved.iter().find(|it| ports::is_in_use(it)).map(SocketAddr::port)
             && !proxy::has_socket_unit()
         {
-            let text = format!("Port {} is in use. Another port", used.port());
-            https = question(&text, "8443", |line| free_port(line, ADMIN_LISTEN.port()))?;
-            let mut moved: Vec<_> =
-                listen.iter().map(|address| SocketAddr::new(address.ip(), https)).collect();
-            moved.dedup();
+            let text = format!("Port {used} is in use. Another port");
+            https = question(&text, "8443", |line| match free_port(line, ADMIN_LISTEN.port())? {
+                port if moved.iter().any(|address| address.port() == port) => {
+                    Err(Retry::because(format!("port {port} is not available either")))
+                }
+                port => Ok(port),
+            })?;
+            moved.iter_mut().filter(|it| it.port() == used).for_each(|it| it.set_port(https));
             self.set("listen", ports::to_toml(&moved));
         }
         if ports::is_in_use(&ADMIN_LISTEN) {

@@ -1,5 +1,6 @@
 //! Has `hsm-proxy import nginx` translate the sites of nginx. Setup never changes or stops nginx.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,9 @@ use keycore_files::is_unprintable;
 use serde::Deserialize;
 use toml::{Table, Value};
 
+use super::account::Account;
 use super::files;
+use super::ports;
 use super::program::command;
 use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
@@ -23,6 +26,9 @@ const LOCATIONS: [&str; 3] = [
     "/usr/local/openresty/nginx/conf/nginx.conf",
 ];
 
+/// The keys whose files are not copied.
+const FILE_KEYS: [&str; 5] = ["basic-auth", "client-ca", "client-crl", "ocsp", "tls-ca"];
+
 /// A translated configuration with at least one site.
 #[derive(Default)]
 pub(super) struct Import {
@@ -33,6 +39,15 @@ pub(super) struct Import {
     pub(super) certificates: Vec<(KeyFiles, Vec<DnsName>)>,
     pub(super) listen: Vec<SocketAddr>,
     pub(super) redirect_listen: Vec<SocketAddr>,
+    /// Whether the sites are invalid without `plain-listen`.
+    pub(super) needs_plain_listener: bool,
+    /// Whether a site has its own `listen`.
+    has_limited_sites: bool,
+    stream_listen: Vec<SocketAddr>,
+    /// The files that the proxy reads where they are.
+    named_files: BTreeSet<PathBuf>,
+    /// A line for each site.
+    states: Vec<String>,
     /// The comments above `[proxy]`.
     pub(super) preamble: String,
     /// The other keys of `[proxy]`.
@@ -55,6 +70,13 @@ struct Translation {
     files: Vec<PathBuf>,
     keys: Vec<KeyFiles>,
     notes: Vec<Note>,
+    #[serde(default)]
+    sites: Vec<SiteState>,
+}
+
+#[derive(Deserialize)]
+struct SiteState {
+    summary: String,
 }
 
 #[derive(Deserialize)]
@@ -97,7 +119,7 @@ impl Import {
     }
 
     fn new(file: &Path, translation: Translation) -> Option<Self> {
-        let Translation { configuration, keys, mut notes, .. } = translation;
+        let Translation { configuration, keys, mut notes, sites, .. } = translation;
         let parsed: Table = configuration.parse().ok()?;
         let (preamble, rest) = configuration.split_once("\n[proxy]\n")?;
         let mut proxy_keys = parsed.get("proxy")?.as_table()?.clone();
@@ -105,6 +127,18 @@ impl Import {
             let addresses = proxy_keys.remove(key).map(Value::try_into::<Vec<SocketAddr>>);
             addresses.and_then(Result::ok).unwrap_or_default()
         };
+        let listen = addresses("listen");
+        // Older proxies write the former name.
+        let redirect_listen = [addresses("plain-listen"), addresses("redirect-listen")].concat();
+        let first = listen.first()?.to_string();
+        let is_on_first = |site: &Value| {
+            site.get("listen").is_none() || strings(site, "listen").any(|own| own == first)
+        };
+        let all = || tables(&parsed, &["site", "route", "stream", "upstream"]);
+        let has_limited_sites = tables(&parsed, &["site"]).any(|it| it.get("listen").is_some());
+        let streams = tables(&parsed, &["stream"]).flat_map(|stream| strings(stream, "listen"));
+        let named_files =
+            all().flat_map(|table| FILE_KEYS.map(|key| strings(table, key))).flatten();
         let certificates = keys.into_iter().map(|files| {
             let uses_it = |site: &Value| {
                 strings(site, "cert").any(|path| Path::new(path) == files.certificate)
@@ -115,10 +149,15 @@ impl Import {
         notes.retain(|note| note.severity != "unneeded");
         Some(Self {
             file: file.to_owned(),
-            hosts: hosts(&parsed, |_| true).into_iter().next()?,
+            hosts: hosts(&parsed, is_on_first).into_iter().next()?,
             certificates: certificates.filter(|(_, hosts)| !hosts.is_empty()).collect(),
-            listen: addresses("listen"),
-            redirect_listen: addresses("redirect-listen"),
+            listen,
+            redirect_listen,
+            needs_plain_listener: has_limited_sites || all().any(|it| it.get("plain").is_some()),
+            has_limited_sites,
+            stream_listen: streams.filter_map(|address| address.parse().ok()).collect(),
+            named_files: named_files.filter(|path| *path != "off").map(PathBuf::from).collect(),
+            states: sites.iter().map(|site| site.summary.replace(is_unprintable, "?")).collect(),
             preamble: preamble.to_owned(),
             proxy_keys,
             tables: rest.split_once("\n\n")?.1.to_owned(),
@@ -126,13 +165,75 @@ impl Import {
         })
     }
 
+    /// Fails if the sites can't move to these TLS and plain addresses.
+    pub(super) fn check_addresses(
+        &self,
+        listen: &[SocketAddr],
+        plain: &[SocketAddr],
+        advice: &str,
+    ) -> Result<(), CliError> {
+        if let Some(address) = self.stream_listen.iter().find(|it| ports::is_in_use(it)) {
+            let problem =
+                format!("another program is listening on {address}, which a stream needs");
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                problem,
+                "stop it, and rerun hsm setup",
+            ));
+        }
+        for (key, own, new) in
+            [("listen", &self.listen, listen), ("redirect-listen", &self.redirect_listen, plain)]
+        {
+            if self.has_limited_sites && own.len() != new.len() {
+                let problem = format!(
+                    "nginx's sites have different addresses, so `{key}` needs one for each of {}",
+                    ports::to_toml(own)
+                );
+                return Err(CliError::setup(CliError::REFUSED, problem, advice));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `tables`, with nginx's addresses replaced by these in the same order.
+    pub(super) fn tables_on(&self, listen: &[SocketAddr], plain: &[SocketAddr]) -> String {
+        let moves = self.listen.iter().zip(listen).chain(self.redirect_listen.iter().zip(plain));
+        let moved = |word: &str| {
+            let found = moves.clone().find(|(old, _)| word.parse::<SocketAddr>() == Ok(**old));
+            found.map_or_else(|| word.to_owned(), |(_, new)| new.to_string())
+        };
+        let line = |line: &str| match line.starts_with("listen = [") {
+            true => line.split('"').map(moved).collect::<Vec<_>>().join("\""),
+            false => line.to_owned(),
+        };
+        self.tables.split_inclusive('\n').map(line).collect()
+    }
+
+    /// Fails if the proxy's user can't read a file that a new configuration names.
+    pub(super) fn check_readable(&self, proxy: &Account) -> Result<(), CliError> {
+        if files::exists(Path::new(PROXY_CONFIGURATION)) {
+            return Ok(());
+        }
+        proxy.impersonate(|| {
+            for path in &self.named_files {
+                if let Err(error) = keycore_files::open(path) {
+                    let problem = format!("{} can't read {}: {error}", proxy.name, path.display());
+                    let advice = format!(
+                        "allow that, as by `setfacl -m u:{}:r {}`, and rerun hsm setup",
+                        proxy.name,
+                        keycore_files::shell_path(path)
+                    );
+                    return Err(CliError::setup(CliError::REFUSED, problem, advice));
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Returns the lines that describe the import before the operator accepts it.
     pub(super) fn summary(&self) -> String {
-        let mut text = format!("{} has these HTTPS sites:\n", self.file.display());
-        for (_, hosts) in &self.certificates {
-            let names: Vec<_> = hosts.iter().map(DnsName::as_str).collect();
-            text += &format!("  {}\n", names.join(" "));
-        }
+        let mut text = format!("{} has these sites:\n", self.file.display());
+        text.extend(self.states.iter().map(|state| format!("  {state}\n")));
         if !self.notes.is_empty() {
             text += "These directives have no exact equivalent:\n";
             text.extend(self.notes.iter().map(|note| format!("  {note}\n")));
@@ -172,9 +273,14 @@ impl fmt::Display for Note {
     }
 }
 
-/// Returns the names of each site that satisfies `predicate`. No list is empty.
+/// Returns the entries of these arrays of tables.
+fn tables<'a>(configuration: &'a Table, names: &'a [&str]) -> impl Iterator<Item = &'a Value> {
+    names.iter().filter_map(|name| configuration.get(*name)?.as_array()).flatten()
+}
+
+/// Returns the names of each TLS site or stream that satisfies `predicate`. No list is empty.
 fn hosts(configuration: &Table, predicate: impl Fn(&Value) -> bool) -> Vec<Vec<DnsName>> {
-    let sites = configuration.get("site").and_then(Value::as_array).into_iter().flatten();
+    let sites = tables(configuration, &["site", "stream"]).filter(|it| it.get("cert").is_some());
     let names = |site| strings(site, "host").filter_map(|name| name.parse().ok()).collect();
     let names = sites.filter(|site| predicate(site)).map(names);
     names.filter(|names: &Vec<DnsName>| !names.is_empty()).collect()

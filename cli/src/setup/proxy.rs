@@ -55,6 +55,9 @@ impl<'a> Proxy<'a> {
                 let redirect_listen = answers.redirect_listen.clone();
                 let redirect_listen = redirect_listen
                     .unwrap_or_else(|| default_redirect_addresses(answers, &listen, report));
+                if let Source::Nginx(import) = &answers.source {
+                    import.check_addresses(&listen, &redirect_listen, &answers.advice())?;
+                }
                 (listen, redirect_listen)
             }
         };
@@ -120,7 +123,12 @@ impl<'a> Proxy<'a> {
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         files::ensure(configuration, files::PUBLIC, report, || {
             let text = self.configuration(sockets);
-            let advice = self.answers.advice();
+            let advice = match self.answers.source {
+                Source::Nginx(_) => {
+                    "fix these files or nginx's configuration, and rerun hsm setup".to_owned()
+                }
+                _ => self.answers.advice(),
+            };
             draft::with_file(&text, |draft| self.check(service, draft, advice, report))?;
             Ok(text)
         })?;
@@ -245,7 +253,7 @@ impl<'a> Proxy<'a> {
         text += "# Every setting and its default: configuration.md\n[proxy]\n";
         text += &format!("listen = {}\n", ports::to_toml(&self.listen));
         if !self.redirect_listen.is_empty() {
-            text += &format!("redirect-listen = {}\n", ports::to_toml(&self.redirect_listen));
+            text += &format!("plain-listen = {}\n", ports::to_toml(&self.redirect_listen));
         }
         text += &format!("admin-listen = \"{}\"\n", answers.admin_listen.unwrap_or(ADMIN_LISTEN));
         if !has_systemd() {
@@ -264,7 +272,10 @@ impl<'a> Proxy<'a> {
             );
         }
         match import {
-            Some(import) => format!("{text}\n{}", self.with_copies(&import.tables)),
+            Some(import) => {
+                let tables = import.tables_on(&self.listen, &self.redirect_listen);
+                format!("{text}\n{}", self.with_copies(&tables))
+            }
             None => format!("{text}\n{}{}", self.acme_table(), self.site_table()),
         }
     }
@@ -430,11 +441,39 @@ fn default_redirect_addresses(
     };
     let is_in_use = |address: &&SocketAddr| listen.contains(address) || ports::is_in_use(address);
     if let Some(port) = addresses.iter().find(is_in_use).map(SocketAddr::port) {
+        if let Source::Nginx(import) = &answers.source
+            && import.needs_plain_listener
+        {
+            return spare_addresses(addresses, listen, report);
+        }
         report.warn(format_args!(
             "port {port} is in use, so the proxy will not redirect HTTP to HTTPS: once it is free, \
              set `plain-listen` in {PROXY_CONFIGURATION}"
         ));
         return Vec::new();
+    }
+    addresses
+}
+
+/// Moves the plain addresses that are in use to free ports, for sites that can't do without them.
+fn spare_addresses(
+    mut addresses: Vec<SocketAddr>,
+    listen: &[SocketAddr],
+    report: &Report,
+) -> Vec<SocketAddr> {
+    let is_in_use = |address: &&SocketAddr| listen.contains(address) || ports::is_in_use(address);
+    for spare in 8080..8180 {
+        let Some(used) = addresses.iter().find(is_in_use).map(SocketAddr::port) else { break };
+        if addresses.iter().chain(listen).any(|address| address.port() == spare)
+            || ports::wildcard_addresses(spare).iter().any(ports::is_in_use)
+        {
+            continue;
+        }
+        addresses.iter_mut().filter(|it| it.port() == used).for_each(|it| it.set_port(spare));
+        report.warn(format_args!(
+            "port {used} is in use, so the proxy serves its plain HTTP on port {spare}: once it is \
+             free, replace {spare} in {PROXY_CONFIGURATION}"
+        ));
     }
     addresses
 }

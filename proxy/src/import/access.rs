@@ -6,10 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use super::action::Keys;
+use super::explore::Check;
 use super::headers;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
-use super::variables::Variables;
+use super::syntax::Directive;
+use super::variables::{self, Variables};
 
 /// The headers that the proxy sends to an authentication service, with their values in nginx.
 const AUTH_HEADERS: &[(&str, &[&str])] = &[
@@ -39,28 +41,57 @@ pub(super) enum Addresses {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Network {
     address: IpAddr,
-    length: u32,
+    pub(super) length: u32,
 }
 
-/// Fails if passing one of several checks is enough.
-pub(super) fn check_satisfy(scope: &Scope<'_>) -> Result<(), Note> {
-    let has_addresses = scope.innermost(&["allow", "deny"]).is_some();
-    let checks = [has_addresses, scope.is_on("auth_basic"), scope.is_on("auth_request")];
-    match scope.with_value("satisfy", "any") {
-        Some(satisfy) if checks.iter().filter(|&&is_on| is_on).count() > 1 => {
-            Err(Note::refused(satisfy, "the proxy requires all access checks to pass"))
-        }
-        _ => Ok(()),
+/// Whether passing one of several checks is enough. Fails if those are not the address and a login.
+pub(super) fn satisfies_any(scope: &Scope<'_>) -> Result<bool, Note> {
+    let Some(satisfy) = scope.with_value("satisfy", "any") else { return Ok(false) };
+    match (scope.is_on("auth_basic"), scope.is_on("auth_request")) {
+        (true, true) => Err(Note::refused(satisfy, "the proxy requires both logins")),
+        (has_password, has_service) => Ok(has_password || has_service),
     }
+}
+
+/// Whether the first of `allow` and `deny` that matches the client is an `allow`.
+pub(super) fn is_allowed(scope: &Scope<'_>, variables: &Variables<'_>) -> Result<bool, Note> {
+    let directives = address_rules(scope);
+    for run in directives.chunk_by(|a, b| a.name == b.name) {
+        let mut all: Vec<Network> = Vec::new();
+        for directive in run {
+            all.extend(networks(directive)?);
+        }
+        let texts = all.iter().map(ToString::to_string).collect();
+        if all.ends_with(&Network::ALL)
+            || (!all.is_empty() && variables.decide(Check::Clients(texts)))
+        {
+            return Ok(run[0].name == "allow");
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the `allow` and `deny` directives that apply, in the order of the file.
+fn address_rules<'a>(scope: &Scope<'a>) -> Vec<&'a Directive> {
+    let Some(owner) = scope.innermost(&["allow", "deny"]) else { return Vec::new() };
+    let mut directives = [owner.own("allow"), owner.own("deny")].concat();
+    // They are elements of one slice.
+    directives.sort_by_key(|directive| std::ptr::from_ref(*directive));
+    directives
+}
+
+fn networks(directive: &Directive) -> Result<Vec<Network>, Note> {
+    Ok(match directive.arguments()[..] {
+        ["all"] => Network::ALL.to_vec(),
+        ["unix:"] => Vec::new(),
+        [text] => vec![Network::parse(text).ok_or_else(|| Note::invalid(directive))?],
+        _ => return Err(Note::invalid(directive)),
+    })
 }
 
 /// Translates `allow` and `deny`. nginx applies the first match, and the proxy the most specific
 /// one. They agree once the networks within an earlier one are dropped.
 pub(super) fn addresses(scope: &Scope<'_>) -> Result<Addresses, Note> {
-    let Some(owner) = scope.innermost(&["allow", "deny"]) else { return Ok(Addresses::All) };
-    let mut directives = [owner.own("allow"), owner.own("deny")].concat();
-    // They are elements of one slice, so this is the order of the file.
-    directives.sort_by_key(|directive| std::ptr::from_ref(*directive));
     let mut rules: Vec<(Network, bool)> = Vec::new();
     let mut earlier = HashSet::new();
     let mut lengths = BTreeSet::<u32>::new();
@@ -72,14 +103,8 @@ pub(super) fn addresses(scope: &Scope<'_>) -> Result<Addresses, Note> {
             rules.push((network, is_allowed));
         }
     };
-    for directive in directives {
-        let networks = match directive.arguments()[..] {
-            ["all"] => Network::ALL.to_vec(),
-            ["unix:"] => Vec::new(),
-            [text] => vec![Network::parse(text).ok_or_else(|| Note::invalid(directive))?],
-            _ => return Err(Note::invalid(directive)),
-        };
-        for network in networks {
+    for directive in address_rules(scope) {
+        for network in networks(directive)? {
             add(network, directive.name == "allow");
         }
     }
@@ -137,15 +162,23 @@ pub(super) fn check_auth_headers(
         if headers::is_automatic(name) || name.eq_ignore_ascii_case("host") {
             continue;
         }
-        let value = variables.template(directive, value)?;
+        let value = variables.template(directive, value)?.replace("$scheme", "https");
         let is_sent = |(header, values): &(&str, &[&str])| {
             name.eq_ignore_ascii_case(header) && values.contains(&&*value)
         };
-        let is_unchanged =
-            value == format!("$http_{}", name.to_ascii_lowercase().replace('-', "_"));
+        let variable = format!("http_{}", name.to_ascii_lowercase().replace('-', "_"));
+        let is_unchanged = value.strip_prefix('$') == Some(&*variable);
         if TLS_HEADERS.contains(&(&name.to_ascii_lowercase(), &value)) {
             notes.ignored(directive, "the service gets X-Forwarded-Proto instead");
-        } else if !is_unchanged && !AUTH_HEADERS.iter().any(is_sent) {
+        } else if is_unchanged || AUTH_HEADERS.iter().any(is_sent) || variable == "http_proxy" {
+            continue;
+        } else if variables::is_forwarded_header(&variable)
+            && !variables.site.has_load_balancer
+            && !AUTH_HEADERS.iter().any(|(header, _)| name.eq_ignore_ascii_case(header))
+        {
+            // The proxy drops the client's header of this name.
+            notes.changed(directive, format!("the service does not get {name}"));
+        } else {
             let reason =
                 format!("`forward-auth` can't set {name}; remove it if the service allows");
             return Err(Note::refused(directive, reason));

@@ -2,7 +2,9 @@
 
 use toml::Value;
 
+use super::explore::Test;
 use super::notes::{Note, Notes};
+use super::pcre::Regex;
 use super::syntax::Directive;
 use crate::config::UpstreamName;
 
@@ -17,6 +19,8 @@ pub(super) struct Action<'a> {
     pub(super) source: &'a Directive,
     pub(super) keys: Keys,
     pub(super) rewrite: Option<Rewrite>,
+    /// The pattern whose captures the keys use.
+    pub(super) pattern: Option<Regex>,
     /// The path to which `try_files` redirects internally if a file is missing.
     pub(super) fallback: Option<(&'a Directive, String)>,
     /// The reason why the requests are refused, although nginx may serve them.
@@ -30,14 +34,11 @@ pub(super) struct Rewrite {
     pub(super) to: String,
 }
 
-/// An action for the requests that have one of the methods and all of the headers. In a list of
-/// cases, the first match applies, and the last case matches all requests.
+/// An action for the requests that pass all of the tests. In a list of cases, the first match
+/// applies.
 #[derive(Clone)]
 pub(super) struct Case<'a> {
-    /// Empty for any method. GET does not include HEAD.
-    pub(super) methods: Vec<String>,
-    /// Values of `match-headers`.
-    pub(super) headers: Vec<String>,
+    pub(super) tests: Vec<Test>,
     pub(super) action: Action<'a>,
 }
 
@@ -102,7 +103,8 @@ impl Keys {
             let text = value.as_str().unwrap_or_default();
             let escapes = 6 * text.bytes().filter(u8::is_ascii_control).count();
             let items: usize = value.as_array().into_iter().flatten().map(size).sum();
-            64 + text.len() + escapes + items
+            let fields = value.as_table().into_iter().flatten().map(|(_, value)| 64 + size(value));
+            64 + text.len() + escapes + items + fields.sum::<usize>()
         }
         self.0.iter().map(|(_, value)| size(value)).sum()
     }
@@ -111,13 +113,37 @@ impl Keys {
 impl<'a> Action<'a> {
     pub(super) fn new(source: &'a Directive, to: impl Into<String>) -> Self {
         let keys = Keys(vec![("to", Value::String(to.into()))]);
-        Self { source, keys, rewrite: None, fallback: None, refusal: None }
+        Self { source, keys, rewrite: None, pattern: None, fallback: None, refusal: None }
     }
 
     /// Creates the action for requests that can't be translated, and reports the reason.
     pub(super) fn refusal(source: &'a Directive, reason: Note, notes: &Notes) -> Self {
         notes.add(reason.clone());
         Self { refusal: Some(reason), ..Self::new(source, "respond:403") }
+    }
+
+    /// Creates the action that selects the route again for a new path and query.
+    pub(super) fn reroute(source: &'a Directive, target: String) -> Self {
+        let keys = Keys(vec![("rewrite-uri", target.into()), ("reroute", true.into())]);
+        Self { keys, ..Self::new(source, "") }
+    }
+
+    pub(super) fn is_reroute(&self) -> bool {
+        self.keys.get("reroute").is_some()
+    }
+
+    /// Returns the value of `rewrite-uri`.
+    pub(super) fn new_uri(&self) -> Option<&str> {
+        self.keys.get("rewrite-uri")?.as_str()
+    }
+
+    /// Returns the status of a `respond:` destination.
+    pub(super) fn status(&self) -> Option<u16> {
+        self.to().strip_prefix("respond:")?.parse().ok()
+    }
+
+    pub(super) fn is_upstream(&self) -> bool {
+        !self.is_fixed() && !self.serves_files() && !self.is_reroute()
     }
 
     pub(super) fn to(&self) -> &str {
@@ -153,6 +179,15 @@ impl<'a> Action<'a> {
     }
 }
 
+/// Actions are equal if they have the same effect, whatever their source.
+impl PartialEq for Action<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        let page = |action: &Self| action.fallback.as_ref().map(|(_, page)| page.clone());
+        (&self.keys, &self.rewrite, &self.pattern, &self.refusal, page(self))
+            == (&other.keys, &other.rewrite, &other.pattern, &other.refusal, page(other))
+    }
+}
+
 impl Rewrite {
     pub(super) fn new(from: impl Into<String>, to: impl Into<String>) -> Self {
         Self { from: from.into(), to: to.into() }
@@ -167,21 +202,16 @@ impl Rewrite {
 impl<'a> Case<'a> {
     /// Creates a case that matches all requests.
     pub(super) fn new(action: Action<'a>) -> Self {
-        Self { methods: Vec::new(), headers: Vec::new(), action }
+        Self { tests: Vec::new(), action }
+    }
+
+    /// Whether no request gets past this case.
+    pub(super) fn answers_all(&self) -> bool {
+        self.tests.is_empty() && !self.action.is_reroute()
     }
 
     /// Estimates the memory of the case and of the routes that it becomes, in bytes.
     pub(super) fn size(&self) -> usize {
-        let conditions = self.methods.iter().chain(&self.headers).map(|text| 64 + text.len());
-        3 * (self.action.size() + conditions.sum::<usize>())
-    }
-
-    /// Limits the case to these methods. Returns `None` if no request matches then.
-    pub(super) fn with_methods(mut self, methods: &[String]) -> Option<Self> {
-        if self.methods.is_empty() {
-            self.methods = methods.to_vec();
-        }
-        self.methods.retain(|method| methods.contains(method));
-        (!self.methods.is_empty()).then_some(self)
+        3 * (self.action.size() + self.tests.iter().map(Test::size).sum::<usize>())
     }
 }

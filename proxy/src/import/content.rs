@@ -1,325 +1,381 @@
-//! The phases of a location that follow its script: access control, and an upstream or files.
+//! The phases of a request in its location: the script, access control, and an upstream or files.
 
 use std::collections::HashSet;
 use std::path::Path;
 
 use super::access::{self, Addresses};
 use super::action::{Action, Keys, Rewrite};
+use super::condition::MAX_METHODS;
+use super::directives::Context;
+use super::explore::Check;
+use super::files::TryFiles;
 use super::globals::Globals;
 use super::location::{Kind, Location};
 use super::notes::{Note, Notes};
 use super::scope::Scope;
-use super::script::{Effect, Interpreter, Script};
-use super::syntax::Directive;
+use super::script::{self, Flow, State, Uri};
+use super::syntax::{self, Directive};
 use super::upstream::{Target, Upstreams};
-use super::variables::Variables;
-use super::{headers, settings};
+use super::variables::{self, Variables};
+use super::{headers, rate_limits, settings};
+
+/// The most internal redirects that are followed for one request.
+const MAX_REDIRECTS: usize = 4;
+
+const ERROR_PAGES_HINT: &str = "see `error-pages`, a directory with pages like 502.html";
+
+/// Groups of keys that restrict requests.
+const RESTRICTIONS: [&[&str]; 4] = [
+    &["allow", "deny"],
+    &["basic-auth", "basic-auth-realm"],
+    &["forward-auth", "forward-auth-redirect"],
+    &["rate-limits"],
+];
 
 /// Translates the locations of one server.
 pub(super) struct Handlers<'a, 'b> {
     pub(super) root: &'b Location<'a>,
-    /// The arguments of the server's `auth_request` directives.
-    pub(super) auth_paths: &'b HashSet<&'a str>,
-    /// The variables after the server's script.
-    pub(super) variables: &'b Variables,
-    /// The site's URL without a path, if it has only one host.
-    pub(super) origin: Option<&'b str>,
+    /// The `internal` locations to which the configuration itself redirects.
+    internal_targets: HashSet<*const Directive>,
     /// The directory of `nginx.conf`.
     pub(super) directory: &'b Path,
-    pub(super) globals: &'b Globals<'a>,
-    pub(super) upstreams: &'b Upstreams<'a>,
+    globals: &'b Globals<'a>,
+    upstreams: &'b Upstreams<'a>,
     pub(super) notes: &'b Notes,
 }
 
-impl<'a> Handlers<'a, '_> {
-    /// Returns a location's own script, which runs after the server's.
-    pub(super) fn script(&self, location: &Location<'a>) -> Script<'a> {
-        let variables = self.variables.clone();
-        match location.kind {
-            Kind::Server => Script { rules: Vec::new(), last: None, variables },
-            _ => Interpreter { scope: &location.scope, origin: self.origin, notes: self.notes }
-                .run(variables),
+/// An `error_page` directive.
+pub(super) struct ErrorPage<'a> {
+    pub(super) directive: &'a Directive,
+    statuses: Vec<&'a str>,
+    /// The text after `=`, if the status is replaced.
+    pub(super) new_status: Option<&'a str>,
+    pub(super) target: &'a str,
+}
+
+impl<'a, 'b> Handlers<'a, 'b> {
+    pub(super) fn new(
+        root: &'b Location<'a>,
+        directory: &'b Path,
+        globals: &'b Globals<'a>,
+        upstreams: &'b Upstreams<'a>,
+        notes: &'b Notes,
+    ) -> Self {
+        let block = root.scope.block();
+        let mut internal_targets = HashSet::new();
+        if !syntax::find_all(vec![block], &["internal"]).is_empty() {
+            let names = ["auth_request", "error_page", "mirror", "rewrite", "try_files"];
+            let users = syntax::find_all(vec![block], &names);
+            let users = users.iter().chain(root.scope.all("error_page"));
+            let paths = users.filter_map(|user| match &user.arguments()[..] {
+                [_, path, ..] if user.name == "rewrite" => Some(*path),
+                all => all.last().copied(),
+            });
+            let paths = paths.filter(|path| path.starts_with('/') && !path.contains('$'));
+            internal_targets.extend(paths.map(|it| std::ptr::from_ref(root.find(it).directive)));
         }
+        Self { root, internal_targets, directory, globals, upstreams, notes }
     }
 
-    /// Returns the action of a location with `internal`, which is 404 for all clients.
-    pub(super) fn internal(&self, location: &Location<'a>) -> Action<'a> {
-        if let Some(internal) = location.scope.get("internal")
-            && !location.kind.path().is_some_and(|path| self.auth_paths.contains(path))
-        {
-            let reason =
-                "clients get 404, and internal redirects like X-Accel-Redirect are not followed";
-            self.notes.add(Note::refused(internal, reason));
+    /// Returns the action for a client's request to a location.
+    pub(super) fn request(&self, location: &Location<'a>, variables: Variables<'a>) -> Action<'a> {
+        let Location { directive, scope, .. } = location;
+        let mut state = State::new(scope, variables);
+        if let Kind::Regex(regex) = &location.kind {
+            state.variables.capture_path(regex);
         }
-        self.error(location, 404, &location.scope, self.variables)
+        let result = scope.check().and_then(|()| {
+            let mut action = match scope.get("internal") {
+                Some(internal) => {
+                    if !self.internal_targets.contains(&std::ptr::from_ref(*directive)) {
+                        let reason = "clients get 404, and X-Accel-Redirect is not followed";
+                        self.notes.needed(internal, reason);
+                    }
+                    self.fixed(directive, 404, scope, &state.variables)
+                }
+                None => self.enter(location, state)?,
+            };
+            // nginx checks the length of the body before it runs the script.
+            let limit = settings::body_limit(scope)?;
+            if let Some(size) = limit.filter(|_| action.refusal.is_none() && !action.is_reroute()) {
+                action.keys.set("body-bytes", size);
+            }
+            Ok(action)
+        });
+        result.unwrap_or_else(|reason| Action::refusal(directive, reason, self.notes))
     }
 
-    /// Reports each `error_page`, except for one that redirects to a login page.
-    pub(super) fn report_error_pages(&self, scope: &Scope<'a>) {
-        let has_auth = || scope.get("auth_request").is_some() || !self.auth_paths.is_empty();
-        for page in scope.all("error_page") {
-            if self.login_page(page, self.variables).is_none() || !has_auth() {
-                self.notes.ignored(page, "see `error-pages`, a directory with pages like 502.html");
+    /// Returns the action after an internal redirect by `source` to a named location or a path.
+    pub(super) fn redirect_to(
+        &self,
+        source: &'a Directive,
+        target: &str,
+        state: &State<'a>,
+    ) -> Result<Action<'a>, Note> {
+        let redirects = state.redirects + 1;
+        if redirects > MAX_REDIRECTS {
+            return Err(Note::refused(source, "it leads to too many internal redirects"));
+        }
+        let mut state = State { rewritten_by: None, if_missing: None, redirects, ..state.clone() };
+        if target.starts_with('@') {
+            let missing = || Note::refused(source, "its named location was not found");
+            return self.enter(self.root.named(target).ok_or_else(missing)?, state);
+        }
+        // Unlike `rewrite`, these directives drop the query.
+        let target = state.variables.path(source, target)?;
+        let target = script::new_uri(source, &format!("{target}?"))?;
+        state.uri = Uri::Whole(target.clone(), state.variables.pattern_for(&target));
+        state.rewritten_by = Some(source);
+        self.reroute(state)
+    }
+
+    /// Returns the action for a status that nginx generates itself, which `error_page` may handle.
+    pub(super) fn error(
+        &self,
+        source: &'a Directive,
+        status: u16,
+        scope: &Scope<'a>,
+        state: &State<'a>,
+    ) -> Result<Action<'a>, Note> {
+        let page = ErrorPage::find(scope, status).filter(|_| state.redirects == 0);
+        if let Some(page) = page {
+            let redirect_status = match page.new_status {
+                Some(status @ ("301" | "302" | "303" | "307" | "308")) => status,
+                _ => "302",
+            };
+            if script::is_url(page.target) {
+                let url = state.variables.template(page.directive, page.target)?;
+                return Ok(Action::new(source, format!("redirect-{redirect_status}:{url}")));
+            }
+            // Only a response may follow the server's script, and only its own status is final.
+            if page.new_status == Some("") && state.scope.context() != Context::Server {
+                return self.redirect_to(page.directive, page.target, state);
+            }
+            page.report(self.notes);
+        }
+        Ok(self.fixed(source, status, scope, &state.variables))
+    }
+
+    fn fixed(
+        &self,
+        source: &'a Directive,
+        status: u16,
+        scope: &Scope<'a>,
+        variables: &Variables<'a>,
+    ) -> Action<'a> {
+        let mut action = Action::new(source, format!("respond:{status}"));
+        headers::add_to_fixed_response(&mut action, status, scope, variables, self.notes);
+        action
+    }
+
+    /// Runs all phases of a location.
+    fn enter(&self, location: &Location<'a>, mut state: State<'a>) -> Result<Action<'a>, Note> {
+        let scope = &location.scope;
+        scope.check()?;
+        state.scope = scope.clone();
+        // For the other methods, nginx runs neither the location's script nor its `try_files`.
+        if let Some(&directive) = scope.own("limit_except").first() {
+            let others = scope.enter(directive, Context::LimitExcept);
+            others.check()?;
+            if !state.variables.decide(Check::Methods(limited_methods(directive)?)) {
+                state.scope = others;
+                return self.content(location, state);
             }
         }
+        let flow = match location.kind {
+            Kind::Server => Flow::Continue,
+            _ => self.script(scope, &mut state),
+        };
+        self.after_script(location, flow, state)
     }
 
-    /// Sets the body limit, which nginx checks before it runs a location's script.
-    pub(super) fn limit_body(&self, action: &mut Action<'a>, scope: &Scope<'a>) {
-        match settings::body_limit(scope) {
-            Ok(Some(size)) if action.refusal.is_none() => action.keys.set("body-bytes", size),
-            Ok(_) => {}
-            Err(reason) => *action = Action::refusal(action.source, reason, self.notes),
-        }
-    }
-
-    /// Returns the action for a location. `scope` is the location's, or that of its `limit_except`.
-    pub(super) fn content(
+    pub(super) fn after_script(
         &self,
         location: &Location<'a>,
-        scope: &Scope<'a>,
-        variables: &Variables,
-        rewrite: Option<&Rewrite>,
-    ) -> Action<'a> {
-        self.try_content(location, scope, variables, rewrite)
-            .unwrap_or_else(|reason| Action::refusal(location.directive, reason, self.notes))
-    }
-
-    fn try_content(
-        &self,
-        location: &Location<'a>,
-        scope: &Scope<'a>,
-        variables: &Variables,
-        rewrite: Option<&Rewrite>,
+        flow: Flow<'a>,
+        state: State<'a>,
     ) -> Result<Action<'a>, Note> {
+        match (flow, state.rewritten_by) {
+            (Flow::Answer(action), _) => Ok(action),
+            (_, Some(rewrite)) => {
+                if !location.scope.own("set").is_empty() || !state.scope.own("set").is_empty() {
+                    self.notes.needed(rewrite, "the next location does not get the variables");
+                }
+                self.reroute(state)
+            }
+            (_, None) => self.content(location, state),
+        }
+    }
+
+    /// Searches for the location of a rewritten path.
+    fn reroute(&self, mut state: State<'a>) -> Result<Action<'a>, Note> {
+        let action = state.reroute().ok_or_else(|| Note::invalid(self.root.directive))?;
+        let path = action.new_uri().and_then(|uri| uri.split('?').next()).unwrap_or_default();
+        // The route of an internal location responds with 404, so it is run here.
+        let may_be_internal = !path.contains('$') && !self.internal_targets.is_empty();
+        let location = may_be_internal.then(|| self.root.find(path));
+        match location.filter(|location| location.scope.get("internal").is_some()) {
+            Some(location) if state.redirects < MAX_REDIRECTS => {
+                state.variables.set("uri", path);
+                let redirects = state.redirects + 1;
+                self.enter(location, State { rewritten_by: None, redirects, ..state })
+            }
+            _ => Ok(action),
+        }
+    }
+
+    /// Runs the phases that follow the script.
+    fn content(&self, location: &Location<'a>, mut state: State<'a>) -> Result<Action<'a>, Note> {
+        let scope = &state.scope.clone();
         scope.check()?;
-        access::check_satisfy(scope)?;
-        let mut keys = match access::addresses(scope)? {
-            Addresses::None => return Ok(self.error(location, 403, scope, variables)),
-            Addresses::All => Keys::default(),
-            Addresses::Some(keys) => self.globals.check_client_address(scope).map(|()| keys)?,
-        };
-        keys.extend(access::basic_auth(scope, variables, self.directory)?);
-        keys.extend(self.forward_auth(scope, variables)?);
-        if let Some(rate) = self.globals.max_requests(scope, self.notes)? {
-            keys.set("max-requests", rate);
+        for set in scope.all("auth_request_set") {
+            let [name, value] = set.arguments()[..] else { return Err(Note::invalid(set)) };
+            state.variables.set(name.trim_start_matches('$'), value);
         }
-        keys.set_list("add-headers", headers::response(scope, true, variables, self.notes));
+        let variables = &state.variables;
+        let Some(mut keys) = self.restrictions(scope, &state)? else {
+            return self.error(location.directive, 403, scope, &state);
+        };
+        let pass = pass_directive(scope).or_else(|| pass_directive(&location.scope));
+        let try_files = TryFiles::parse(scope)?;
+        // Without a `root`, the files of an application are not in nginx's default directory.
+        let never_finds = |it: &TryFiles<'_>| {
+            it.candidates.is_empty()
+                || (pass.is_some()
+                    && it.last.starts_with('@')
+                    && scope.innermost(&["alias", "root"]).is_none())
+        };
+        let mut action = match (pass, &try_files) {
+            (_, Some(try_files)) if never_finds(try_files) => {
+                if !try_files.candidates.is_empty() {
+                    self.notes
+                        .changed(try_files.directive, "without `root`, all files count as missing");
+                }
+                let action = match try_files.status() {
+                    Some(status) => self.error(try_files.directive, status, scope, &state)?,
+                    None => self.redirect_to(try_files.directive, try_files.last, &state)?,
+                };
+                return restrict(action, &keys, try_files.directive);
+            }
+            (Some(pass), _) => {
+                if let Some(test) = try_files.as_ref().map(|it| it.directive).or(state.if_missing) {
+                    return Err(Note::refused(test, "it can't be combined with an upstream"));
+                }
+                keys.extend(headers::response(scope, true, variables, self.notes));
+                self.upstream(location, pass, &state)?
+            }
+            (None, _) => {
+                keys.extend(headers::for_files(scope, variables, self.notes));
+                keys.extend(settings::compression(scope));
+                return self.files(location, try_files.as_ref(), keys, &state);
+            }
+        };
         keys.extend(settings::compression(scope));
-        let mut action = match pass_directive(scope).or_else(|| pass_directive(&location.scope)) {
-            Some(pass) => self.upstream(location, pass, scope, variables, rewrite)?,
-            None => self.files(location, scope, variables, rewrite)?,
-        };
+        let removed = [action.keys.list("remove-headers"), keys.list("remove-headers")].concat();
         action.keys.extend(keys);
-        self.add_fallback(&mut action, scope);
-        if action.serves_files() {
-            headers::add_to_files(&mut action, scope, self.notes);
-        }
+        action.keys.set_list("remove-headers", removed);
         Ok(action)
     }
 
-    fn error(
-        &self,
-        location: &Location<'a>,
-        status: u16,
-        scope: &Scope<'a>,
-        variables: &Variables,
-    ) -> Action<'a> {
-        let mut action = Action::new(location.directive, format!("respond:{status}"));
-        headers::add_to_fixed_response(&mut action, status, scope, variables, self.notes);
-        action
+    /// Returns the keys for rate limits and access control, or `None` if all clients are denied.
+    fn restrictions(&self, scope: &Scope<'a>, state: &State<'a>) -> Result<Option<Keys>, Note> {
+        let variables = &state.variables;
+        let mut keys = Keys::default();
+        let mut needs_login = true;
+        if access::satisfies_any(scope)? {
+            if scope.innermost(&["allow", "deny"]).is_some() {
+                self.globals.check_client_address(scope)?;
+            }
+            needs_login = !access::is_allowed(scope, variables)?;
+        } else {
+            match access::addresses(scope)? {
+                Addresses::None => return Ok(None),
+                Addresses::All => {}
+                Addresses::Some(own) => {
+                    self.globals.check_client_address(scope)?;
+                    keys = own;
+                }
+            }
+        }
+        if needs_login {
+            keys.extend(access::basic_auth(scope, variables, self.directory)?);
+            keys.extend(self.forward_auth(scope, state)?);
+        }
+        let limits = rate_limits::translate(scope, self.globals, variables, self.notes)?;
+        keys.set_list("rate-limits", limits);
+        Ok(Some(keys))
     }
 
     fn upstream(
         &self,
         location: &Location<'a>,
         pass: &'a Directive,
-        scope: &Scope<'a>,
-        variables: &Variables,
-        rewrite: Option<&Rewrite>,
+        state: &State<'a>,
     ) -> Result<Action<'a>, Note> {
-        if let Some(try_files) = scope.own("try_files").first() {
-            return Err(Note::refused(try_files, "it can't be combined with an upstream"));
-        }
-        let target = Target::parse(pass, variables)?;
-        let rewrite = match (&target.path, rewrite) {
-            (Some(_), _) if target.has_variables => {
-                return Err(Note::refused(pass, "with variables, a path is not supported"));
+        let scope = &state.scope;
+        let mut variables = state.variables.clone();
+        let target = Target::parse(pass, &variables)?;
+        let is_exact = matches!(location.kind, Kind::Exact(_));
+        let uri = match (target.path.as_deref(), &state.uri) {
+            (Some("${request_uri}"), _) => Uri::Original,
+            // With variables, the path replaces the request's whole target.
+            (Some(path), _) if target.has_variables => {
+                match script::new_uri(pass, &format!("{path}?"))? {
+                    uri if uri == "${uri}" => Uri::Original,
+                    uri => Uri::Whole(uri.clone(), variables.pattern_for(&uri)),
+                }
             }
-            (None, Some(_)) if pass.value().ends_with("$request_uri") => None,
+            (Some(path), Uri::Original) if path.contains('?') && is_exact => {
+                Uri::Whole(path.to_owned(), None)
+            }
+            (Some(path), Uri::Original) => {
+                Uri::Prefix(Rewrite::new(scope.path().ok_or_else(|| Note::invalid(pass))?, path))
+            }
             // After `rewrite … break`, nginx ignores the path of `proxy_pass`.
-            (_, Some(rewrite)) => Some(rewrite.clone()),
-            (Some(path), None) => {
-                Some(Rewrite::new(scope.path().ok_or_else(|| Note::invalid(pass))?, path))
-            }
-            (None, None) => None,
+            (_, uri) => uri.clone(),
         };
-        let mut variables = variables.clone();
         variables.set("proxy_host", target.proxy_host());
-        let to = self.upstreams.destination(&target, scope, &variables, self.notes)?;
-        let mut action = Action { rewrite, ..Action::new(location.directive, to) };
+        let keys = self.upstreams.route_keys(&target, scope, &variables, self.notes)?;
+        let mut action = Action { keys, ..Action::new(location.directive, "") };
+        match uri {
+            Uri::Original => {}
+
+            Uri::Prefix(rewrite) => action.rewrite = Some(rewrite),
+            Uri::Whole(uri, pattern) => {
+                action.keys.set("rewrite-uri", variables::print(&uri));
+                action.pattern = pattern;
+            }
+        }
         action.keys.extend(headers::forwarded(scope, target.module, &variables, self.notes)?);
         action.keys.extend(settings::forwarding(scope, target.module, self.notes)?);
+        if target.module == "proxy" {
+            let authority = &target.authority;
+            let keys = headers::addresses_in_responses(scope, authority, &variables, self.notes);
+            action.keys.extend(keys);
+        }
+        self.report_upstream_errors(scope, state, target.module);
         Ok(action)
     }
 
-    fn files(
-        &self,
-        location: &Location<'a>,
-        scope: &Scope<'a>,
-        variables: &Variables,
-        rewrite: Option<&Rewrite>,
-    ) -> Result<Action<'a>, Note> {
-        let try_files = scope.own("try_files").first().copied();
-        let Some(owner) = scope.innermost(&["alias", "root"]) else {
-            let reason = "it has no `root`, and nginx's default directory is not served";
-            if !matches!(location.kind, Kind::Server) || try_files.is_some() {
-                self.notes.add(Note::refused(location.directive, reason));
+    /// Reports the `error_page` directives for the errors of an upstream.
+    fn report_upstream_errors(&self, scope: &Scope<'a>, state: &State<'a>, module: &str) {
+        let intercepts = scope.is_on(&format!("{module}_intercept_errors"));
+        for page in ErrorPage::all(scope) {
+            let is_login = page.statuses == ["401"] && scope.is_on("auth_request");
+            if is_login && self.login_page(&page, state).is_some() {
+                continue;
             }
-            return Ok(Action::new(location.directive, "respond:404"));
-        };
-        if let Some(directive) =
-            scope.get("disable_symlinks").filter(|_| scope.is_on("disable_symlinks"))
-        {
-            return Err(Note::refused(directive, "links within the root are always followed"));
-        }
-        let alias = owner.own("alias").first().copied();
-        let directive = alias.or_else(|| owner.get("root")).unwrap_or(location.directive);
-        let path = variables.constant(directive, directive.value())?;
-        if !path.starts_with('/') {
-            return Err(Note::refused(
-                directive,
-                "write an absolute path: nginx's prefix is unknown",
-            ));
-        }
-        let is_rewritten = rewrite.is_some();
-        let (root, rewrite) = match (alias, owner.path(), rewrite) {
-            (None, ..) => (path.trim_end_matches('/'), rewrite.cloned()),
-            // nginx appends the rest of the path to the alias, even within its last segment.
-            (Some(_), Some(prefix), None) => {
-                let (root, name) = path.split_at(path.rfind('/').unwrap_or_default());
-                (root, Some(Rewrite::new(prefix, name)))
-            }
-            _ => return Err(Note::refused(directive, "it can't be combined with a pattern")),
-        };
-        let to = format!("files:{}", if root.is_empty() { "/" } else { root });
-        let mut action = Action { rewrite, ..Action::new(location.directive, to) };
-        action.keys.set("index", self.index_files(scope));
-        if !scope.is_on("gzip_static") && !scope.is_on("brotli_static") {
-            action.keys.set("precompressed", false);
-        }
-        if let Some(try_files) = try_files {
-            self.try_files(&mut action, try_files)?;
-        }
-        if is_rewritten && !action.keys.list("index").is_empty() {
-            // nginx looks for the location of an index file by the rewritten path.
-            self.notes.changed(location.directive, "index files are not served after `rewrite`");
-            action.keys.set("index", Vec::<String>::new());
-        }
-        Ok(action)
-    }
-
-    fn index_files(&self, scope: &Scope<'a>) -> Vec<&'a str> {
-        let mut names = Vec::new();
-        for directive in scope.all("index") {
-            for name in directive.arguments() {
-                if name.contains(['/', '$']) {
-                    self.notes
-                        .changed(directive, format!("{name} is left out: it is not a file name"));
-                } else {
-                    names.push(name);
-                }
+            let has_client_errors = page.statuses.iter().any(|status| *status < "500");
+            if is_login || (intercepts && has_client_errors && page.is_functional()) {
+                self.notes.needed(page.directive, "the error is passed on to the client");
+            } else {
+                self.notes.ignored(page.directive, ERROR_PAGES_HINT);
             }
         }
-        if scope.get("index").is_none() { vec!["index.html"] } else { names }
-    }
-
-    /// Translates a `try_files` that begins with the requested file, except for a named location.
-    fn try_files(&self, action: &mut Action<'a>, directive: &'a Directive) -> Result<(), Note> {
-        let arguments = directive.arguments();
-        let [candidates @ .., last] = &arguments[..] else { return Err(Note::invalid(directive)) };
-        if !candidates.contains(&"$uri") {
-            return Err(Note::refused(directive, "it does not try $uri"));
-        }
-        let is_page = |path: &str| path.starts_with('/') && !path.contains('$');
-        let mut index = Vec::new();
-        let mut page = None;
-        for &candidate in candidates.iter().skip_while(|candidate| **candidate != "$uri") {
-            match candidate.strip_prefix("$uri/") {
-                Some("") if !self.notes.budget.hold(action.size()) => break,
-                Some("") => index.extend(action.keys.list("index")),
-                Some(name) if !name.contains(['/', '$']) => index.push(name.to_owned()),
-                _ if candidate == "$uri" => {}
-                _ if is_page(candidate) && action.rewrite.is_none() => {
-                    page = page.or(Some(candidate));
-                }
-                _ => self.notes.changed(directive, format!("{candidate} is not tried")),
-            }
-        }
-        if candidates[0] != "$uri" {
-            self.notes.changed(directive, "the files before $uri are not tried");
-        }
-        index.dedup();
-        action.keys.set("index", index);
-        let path = last.split('?').next().unwrap_or_default().trim_end_matches("$is_args$args");
-        match page {
-            Some(page) if !last.starts_with('@') => action.keys.set("fallback", page),
-            Some(page) => self.notes.changed(directive, format!("{page} is not tried")),
-            None if is_page(path) => action.fallback = Some((directive, path.to_owned())),
-            None if *last == "=404" || last.starts_with('@') => {}
-            None => self.notes.changed(directive, "missing files get 404"),
-        }
-        Ok(())
-    }
-
-    /// Makes the named location of a `try_files` the fallback of `action`.
-    fn add_fallback(&self, action: &mut Action<'a>, scope: &Scope<'a>) {
-        let Some(&try_files) = scope.own("try_files").first() else { return };
-        let name = try_files.arguments().pop().filter(|name| name.starts_with('@'));
-        let Some(name) = name.filter(|_| action.serves_files()) else { return };
-        let fallback = self.root.named(name).and_then(|named| {
-            let script = self.script(named);
-            let is_plain = script.rules.is_empty()
-                && script.last.is_none()
-                && pass_directive(&named.scope).is_some()
-                && named.scope.own("limit_except").is_empty();
-            is_plain.then(|| self.content(named, &named.scope, &script.variables, None))
-        });
-        let fallback = fallback.filter(|fallback| {
-            // An alias would also rewrite the upstream's path.
-            !fallback.is_fixed() && fallback.admits_clients_of(action) && action.rewrite.is_none()
-        });
-        let Some(Action { mut keys, .. }) = fallback else {
-            let reason =
-                format!("missing files get 404: {name} must only pass requests to an upstream");
-            return self.notes.add(Note::refused(try_files, reason));
-        };
-        // One route has one list of headers. The upstream's responses must not become cacheable.
-        let mut merged = keys.list("add-headers");
-        let own = action.keys.list("add-headers");
-        if merged != own && self.notes.budget.step(merged.len() * own.len()) {
-            let reason =
-                format!("files and {name} get the headers of both, but only its Cache-Control");
-            self.notes.changed(try_files, reason);
-            let is_new = |header: &String| {
-                let name = header.split(':').next().unwrap_or_default();
-                !["cache-control", "expires"].iter().any(|name| headers::has_name(header, name))
-                    && !merged.iter().any(|other| headers::has_name(other, name))
-            };
-            let added: Vec<_> = own.into_iter().filter(is_new).collect();
-            merged.extend(added);
-        }
-        action.keys.remove(&["add-headers"]);
-        keys.set_list("add-headers", merged);
-        if let Some(to) = keys.get("to") {
-            action.keys.set("fallback", to.clone());
-        }
-        keys.remove(&["to"]);
-        action.keys.extend(keys);
     }
 
     /// Translates `auth_request`, whose location must only pass requests to an upstream.
-    fn forward_auth(&self, scope: &Scope<'a>, variables: &Variables) -> Result<Keys, Note> {
+    fn forward_auth(&self, scope: &Scope<'a>, state: &State<'a>) -> Result<Keys, Note> {
         let mut keys = Keys::default();
         let Some(directive) = scope.get("auth_request").filter(|auth| auth.value() != "off") else {
             return Ok(keys);
@@ -327,54 +383,131 @@ impl<'a> Handlers<'a, '_> {
         let unsupported =
             || Note::refused(directive, "its location must only pass requests to an upstream");
         let path = directive.value();
-        let location = self.root.find(path);
-        let service = &location.scope;
-        service.check()?;
-        let script = self.script(location);
-        let is_plain = script.rules.is_empty()
-            && script.last.is_none()
-            && ["limit_except", "try_files"].iter().all(|name| service.own(name).is_empty())
+        let mut service = &self.root.find(path).scope;
+        // A pattern without an equivalent may match here, although it does not in nginx.
+        let own_path = service.path().filter(|_| !path.contains(['$', '?']));
+        let own_path = own_path.ok_or_else(unsupported)?;
+        let mut request = State::new(service, state.variables.clone());
+        for _ in 0..2 {
+            service.check()?;
+            // `return` and `rewrite` could lead back here.
+            let is_plain = ["if", "limit_except", "return", "rewrite"]
+                .iter()
+                .all(|name| service.own(name).is_empty());
+            if !is_plain || matches!(self.script(service, &mut request), Flow::Answer(_)) {
+                return Err(unsupported());
+            }
+            let Some(try_files) = TryFiles::parse(service)? else { break };
+            let named = self.root.named(try_files.last).filter(|_| try_files.candidates.is_empty());
+            service = &named.ok_or_else(unsupported)?.scope;
+        }
+        let is_plain = service.own("try_files").is_empty()
             && ["proxy_method", "proxy_set_body"].iter().all(|name| service.get(name).is_none())
-            && service.with_value("proxy_pass_request_headers", "off").is_none()
-            && !path.contains(['$', '?'])
-            // A pattern without an equivalent may match here, although it does not in nginx.
-            && service.path().is_some();
+            && service.with_value("proxy_pass_request_headers", "off").is_none();
         let pass =
             service.own("proxy_pass").first().filter(|_| is_plain).ok_or_else(unsupported)?;
-        let target = Target::parse(pass, &script.variables)?;
-        access::check_auth_headers(service, &script.variables, self.notes)?;
-        let path = match (&target.path, service.path()) {
-            (Some(to), _) if target.has_variables => Some(to.clone()),
-            (Some(to), Some(from)) => Rewrite::new(from, to).apply(path),
-            (None, _) if !pass.value().ends_with("$request_uri") => Some(path.to_owned()),
-            _ => None,
+        let variables = &request.variables;
+        let target = Target::parse(pass, variables)?;
+        access::check_auth_headers(service, variables, self.notes)?;
+        let path = match &target.path {
+            Some(to) if target.has_variables => Some(to.clone()).filter(|to| !to.contains('$')),
+            Some(to) => Rewrite::new(own_path, to).apply(path),
+            None => Some(path.to_owned()),
         };
         let path = path.ok_or_else(unsupported)?;
-        let server = self.upstreams.destination(&target, service, &script.variables, self.notes)?;
+        let server = self.upstreams.destination(&target, service, variables, self.notes)?;
         let separator = if server.starts_with("unix:") { ":" } else { "" };
         keys.set("forward-auth", format!("{server}{separator}{path}"));
-        let mut pages = scope.all("error_page").iter();
-        if let Some(url) = pages.find_map(|page| self.login_page(page, variables)) {
+        if let Some(url) = ErrorPage::find(scope, 401).and_then(|it| self.login_page(&it, state)) {
             keys.set("forward-auth-redirect", url);
         }
         Ok(keys)
     }
 
     /// Returns the URL to which an `error_page 401` redirects.
-    fn login_page(&self, page: &Directive, variables: &Variables) -> Option<String> {
-        let target = match page.arguments()[..] {
-            ["401", target] => target,
-            ["401", status, target] if status.starts_with('=') => target,
-            _ => return None,
+    fn login_page(&self, page: &ErrorPage<'a>, state: &State<'a>) -> Option<String> {
+        if matches!(page.target, "/oauth2/sign_in" | "/oauth2/start") {
+            self.notes.changed(page.directive, "the client is redirected to this page");
+            return Some(format!("{}?rd=$escaped_request_uri", page.target));
+        }
+        let Some(named) = self.root.named(page.target) else {
+            let is_url = |url: &String| script::is_url(url) || page.new_status == Some("302");
+            return state.variables.expand(page.target).ok().filter(is_url);
         };
-        let Some(named) = self.root.named(target) else {
-            return variables.expand(target).ok().filter(|url| url.starts_with("http"));
-        };
-        let script = self.script(named);
-        let Some(Effect::Answer(action)) = script.last else { return None };
+        // With further redirects used up, `error_page` does not apply again.
+        let state = State::new(&named.scope, state.variables.clone());
+        let mut state = State { redirects: MAX_REDIRECTS, ..state };
+        let Flow::Answer(action) = self.script(&named.scope, &mut state) else { return None };
         let (_, url) = action.to().strip_prefix("redirect-")?.split_once(':')?;
-        (script.rules.is_empty() && action.rewrite.is_none()).then(|| url.to_owned())
+        action.pattern.is_none().then(|| url.to_owned())
     }
+}
+
+impl<'a> ErrorPage<'a> {
+    pub(super) fn all(scope: &Scope<'a>) -> Vec<Self> {
+        let parse = |&directive: &&'a Directive| {
+            let mut statuses = directive.arguments();
+            let target = statuses.pop()?;
+            let new_status = statuses.pop_if(|it| it.starts_with('=')).map(|it| &it[1..]);
+            Some(Self { directive, statuses, new_status, target })
+        };
+        scope.all("error_page").iter().filter_map(parse).collect()
+    }
+
+    pub(super) fn find(scope: &Scope<'a>, status: u16) -> Option<Self> {
+        Self::all(scope).into_iter().find(|page| page.statuses.contains(&&*status.to_string()))
+    }
+
+    /// Whether it does more than change the look of an error.
+    pub(super) fn is_functional(&self) -> bool {
+        self.new_status.is_some_and(|status| status < "400")
+            || script::is_url(self.target)
+            || self.target.ends_with("/index.html")
+    }
+
+    /// Reports that it is left out.
+    pub(super) fn report(&self, notes: &Notes) {
+        match self.is_functional() {
+            true => notes.needed(self.directive, "the error is passed on to the client"),
+            false => notes.ignored(self.directive, ERROR_PAGES_HINT),
+        }
+    }
+}
+
+/// Adds the restrictions of the location that has redirected a request to `action`.
+pub(super) fn restrict<'a>(
+    mut action: Action<'a>,
+    own: &Keys,
+    source: &Directive,
+) -> Result<Action<'a>, Note> {
+    if action.refusal.is_some() {
+        return Ok(action);
+    }
+    for group in RESTRICTIONS {
+        let own = own.select(group);
+        let other = action.keys.select(group);
+        // nginx applies only the rate limits of the first location that has some.
+        let fits = other.is_empty() || other == own || group == ["rate-limits"];
+        if !own.is_empty() && (action.is_reroute() || !fits) {
+            return Err(Note::refused(source, "a route can't have the checks of both locations"));
+        }
+        action.keys.extend(own);
+    }
+    Ok(action)
+}
+
+/// Returns the methods that a `limit_except` lists.
+fn limited_methods(directive: &Directive) -> Result<Vec<String>, Note> {
+    let mut methods: Vec<_> =
+        directive.arguments().into_iter().map(str::to_ascii_uppercase).collect();
+    if methods.is_empty() || methods.len() > MAX_METHODS {
+        return Err(Note::invalid(directive));
+    }
+    let has = |name: &str| methods.iter().any(|method| method == name);
+    if has("GET") && !has("HEAD") {
+        methods.push("HEAD".to_owned());
+    }
+    Ok(methods)
 }
 
 /// Returns the block's own `proxy_pass` or `grpc_pass`, which nested locations don't inherit.

@@ -1,16 +1,18 @@
 //! The translated configuration, and its output as TOML or JSON.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::path::PathBuf;
 
-use keycore_files::{is_unprintable, shell_path};
+use keycore_files::is_unprintable;
 use serde_json::json;
 use toml::Value;
 
 use super::action::Keys;
+use super::certificate::KeyFile;
 use super::notes::{Note, Severity, printable};
 use super::pcre::compiled_size;
+use super::summary::Summary;
 use super::syntax::{Directive, Position};
 
 pub(super) struct Document {
@@ -19,6 +21,7 @@ pub(super) struct Document {
     pub(super) files: BTreeSet<PathBuf>,
     pub(super) tables: Vec<Table>,
     pub(super) key_files: Vec<KeyFile>,
+    pub(super) sites: Vec<Summary>,
     pub(super) notes: Vec<Note>,
 }
 
@@ -30,36 +33,57 @@ pub(super) struct Table {
     pub(super) keys: Keys,
 }
 
-/// A certificate file of a site, and its key unless that is not in a file.
-#[derive(Clone, PartialEq, Eq, Hash)]
-pub(super) struct KeyFile {
-    pub(super) certificate: PathBuf,
-    pub(super) key: Option<PathBuf>,
-}
-
 impl Document {
+    /// Returns a line for each site, and then one for each difference.
+    pub(super) fn report(&self) -> impl Iterator<Item = String> {
+        self.sites.iter().map(|site| site.line.clone()).chain(self.differences())
+    }
+
+    fn differences(&self) -> impl Iterator<Item = String> {
+        let notes = self.notes.iter().filter(|note| note.severity != Severity::Unneeded);
+        notes.map(ToString::to_string)
+    }
+
     pub(super) fn to_toml(&self) -> String {
         self.format(&self.key_files)
     }
 
-    /// Formats the configuration, with a comment on how to import `key_files`.
+    /// Formats the configuration, with the commands that install `key_files`.
     fn format(&self, key_files: &[KeyFile]) -> String {
-        let (unneeded, notes): (Vec<_>, Vec<_>) =
-            self.notes.iter().partition(|note| note.severity == Severity::Unneeded);
-        let keys = key_files.iter().filter_map(|files| files.key.as_deref());
-        let keys = keys.map(|key| {
-            format!("hsm key import --usage tls-server --label NAME --file {}", shell_path(key))
+        let copies = key_files.iter().filter_map(|files| {
+            Some((files.certificate.to_str()?, files.copy.as_ref()?.to_str()?))
         });
+        let copies: HashMap<_, _> = copies.collect();
         let mut text = comment(&format!("Imported from {}; see docs/from-nginx.md.", self.source));
-        text += &section("Import the keys as the proxy's user:", keys);
-        text += &section("Not translated exactly:", notes.iter().map(ToString::to_string));
-        text.extend(self.tables.iter().map(|table| format!("\n{table}")));
-        let unneeded = unneeded.iter().map(|note| format!("{}: {}", note.position, note.directive));
+        text += &section("Sites:", self.sites.iter().map(|site| site.line.clone()));
+        text += &section("Not translated exactly:", self.differences());
+        text += &section(
+            "Run as root; for other logins of the proxy, see docs/operations.md:",
+            key_files.iter().flat_map(KeyFile::commands),
+        );
+        if key_files.iter().any(|files| files.lineage().is_some()) {
+            text += &comment("Renewals need certbot's hook in docs/tls.md, or cert = \"acme\".");
+        }
+        for table in &self.tables {
+            text += &match table.keys.get("cert").filter(|_| !copies.is_empty()) {
+                Some(cert) => {
+                    let mut table = table.clone();
+                    table.keys.set("cert", with_copies(cert, &copies));
+                    format!("\n{table}")
+                }
+                None => format!("\n{table}"),
+            };
+        }
+        let unneeded = self.notes.iter().filter(|note| note.severity == Severity::Unneeded);
+        let unneeded = unneeded.map(|Note { position, directive, reason, .. }| match &**reason {
+            "" => format!("{position}: {directive}"),
+            _ => format!("{position}: {directive}: {reason}"),
+        });
         text + &section("Not needed:", unneeded)
     }
 
     pub(super) fn to_json(&self) -> String {
-        let keys = self.key_files.iter().map(|KeyFile { certificate, key }| {
+        let keys = self.key_files.iter().map(|KeyFile { certificate, key, .. }| {
             let key = key.as_ref().map(|key| key.to_string_lossy());
             json!({ "certificate": certificate.to_string_lossy(), "key": key })
         });
@@ -72,12 +96,23 @@ impl Document {
                 "reason": note.reason,
             })
         });
+        let sites = self.sites.iter().map(|site| {
+            json!({
+                "hosts": site.hosts,
+                "file": site.position.file.to_string_lossy(),
+                "line": site.position.line,
+                "status": site.status.name(),
+                "summary": site.line,
+                "notes": site.notes,
+            })
+        });
         // `json!` would copy the arrays.
         let json = serde_json::Value::from_iter([
             ("configuration", serde_json::Value::from(self.format(&[]))),
             ("files", self.files.iter().map(|file| file.to_string_lossy()).collect()),
             ("keys", keys.collect()),
             ("notes", notes.collect()),
+            ("sites", sites.collect()),
         ]);
         let mut text = String::new();
         // Apart from line breaks, unprintable characters can occur only in strings.
@@ -123,19 +158,44 @@ impl fmt::Display for Table {
         for (key, value) in self.keys.iter() {
             let text = to_toml(value);
             let is_long = text.len() > 80;
-            match value
-                .as_array()
-                .filter(|items| is_long && items.len() > 1 && self.header != "[proxy]")
-            {
+            // `hsm setup` replaces the lines with addresses.
+            let may_wrap = self.header != "[proxy]" && *key != "listen";
+            match value.as_array().filter(|items| is_long && items.len() > 1 && may_wrap) {
                 Some(items) => {
                     writeln!(f, "{key} = [")?;
-                    items.iter().try_for_each(|item| writeln!(f, "    {},", to_toml(item)))?;
+                    lines(items).iter().try_for_each(|line| writeln!(f, "   {line}"))?;
                     writeln!(f, "]")?;
                 }
                 None => writeln!(f, "{key} = {text}")?,
             }
         }
         Ok(())
+    }
+}
+
+/// Formats the items of a long array. Single words like hosts and networks share their lines.
+fn lines(items: &[Value]) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    let mut follows_word = false;
+    for item in items.iter().map(to_toml) {
+        let is_word = !item.contains(' ');
+        match lines
+            .last_mut()
+            .filter(|line| is_word && follows_word && line.len() + item.len() < 96)
+        {
+            Some(line) => *line += &format!(" {item},"),
+            None => lines.push(format!(" {item},")),
+        }
+        follows_word = is_word;
+    }
+    lines
+}
+
+/// Replaces the paths in a value of `cert` that have a copy.
+fn with_copies(cert: &Value, copies: &HashMap<&str, &str>) -> Value {
+    match cert {
+        Value::Array(all) => Value::Array(all.iter().map(|it| with_copies(it, copies)).collect()),
+        _ => cert.as_str().and_then(|it| copies.get(it)).map_or(cert.clone(), |it| (*it).into()),
     }
 }
 
@@ -150,6 +210,10 @@ fn to_toml(value: &Value) -> String {
     match value {
         Value::Array(items) => {
             format!("[{}]", items.iter().map(to_toml).collect::<Vec<_>>().join(", "))
+        }
+        Value::Table(table) => {
+            let keys = table.iter().map(|(key, value)| format!("{key} = {}", to_toml(value)));
+            format!("{{ {} }}", keys.collect::<Vec<_>>().join(", "))
         }
         Value::String(text) if text.contains(|c: char| !c.is_ascii() && is_unprintable(c)) => {
             format!("\"{}\"", text.chars().map(escape).collect::<String>())

@@ -1,14 +1,16 @@
 //! Request and response headers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::action::{Action, Keys};
 use super::directives::Context;
+use super::explore::Check;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
 use super::units;
-use super::variables::Variables;
+use super::variables::{CONTENT_TYPE, VariableError, Variables};
 use crate::config::{AddedField, RemovedField};
 
 /// The statuses that get the headers of `expires`, and of `add_header` without `always`.
@@ -24,6 +26,19 @@ const AUTOMATIC: [&str; 6] = [
     "upgrade",
 ];
 
+/// Parts of the names of response headers that protect a page.
+const PROTECTIVE: [&str; 5] = ["-options", "-policy", "-security", "x-robots-tag", "x-xss"];
+
+/// Parts of the names of response headers without which a page may not work.
+const FUNCTIONAL: [&str; 5] =
+    ["access-control-", "cache-control", "content-", "cookie", "location"];
+
+/// Request headers that the proxy sets without being asked.
+const FORWARDED: [&str; 4] =
+    ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
+
+const REWRITTEN_ADDRESSES: &str = "only the upstream's and the site's address are rewritten";
+
 /// Adds the response headers to a `return` or a redirect.
 pub(super) fn add_to_fixed_response(
     action: &mut Action<'_>,
@@ -32,12 +47,14 @@ pub(super) fn add_to_fixed_response(
     variables: &Variables,
     notes: &Notes,
 ) {
-    let mut headers = response(scope, SUCCESS_STATUSES.contains(&status), variables, notes);
+    let mut keys = response(scope, SUCCESS_STATUSES.contains(&status), variables, notes);
+    let mut headers = keys.list("add-headers");
     let has_type = headers.iter().any(|header| has_name(header, "content-type"));
     if action.keys.get("body").is_some() && !has_type {
         headers.push(format!("Content-Type: {}", media_type(scope)));
     }
-    action.keys.set_list("add-headers", headers);
+    keys.set_list("add-headers", headers);
+    action.keys.extend(keys);
     scope.budget().hold(action.size());
 }
 
@@ -60,24 +77,99 @@ pub(super) fn add_to_files(action: &mut Action<'_>, scope: &Scope<'_>, notes: &N
     }
 }
 
-/// Returns the value of `add-headers`, for successful responses or for errors.
+/// Returns the keys for the headers of files. Those that depend on the media type are chosen by
+/// the extension.
+pub(super) fn for_files(scope: &Scope<'_>, variables: &Variables, notes: &Notes) -> Keys {
+    let has_type = |value| matches!(variables.expand(value), Err(VariableError::ContentType));
+    let all = scope.all("add_header").iter().chain(scope.all("expires"));
+    let by_type: Vec<_> = all.filter(|it| it.arguments().into_iter().any(has_type)).collect();
+    if by_type.is_empty() || scope.get("types").is_none() || variables.explorer.has_pattern() {
+        return response(scope, true, variables, notes);
+    }
+    for directive in by_type {
+        notes.changed(directive, "it follows the path's extension, also for errors and redirects");
+    }
+    let with_type = |name: &str| {
+        let mut variables = variables.clone();
+        variables.set(CONTENT_TYPE, name);
+        response(scope, true, &variables, notes)
+    };
+    let default = with_type(scope.get("default_type").map_or("text/plain", Directive::value));
+    let types = scope.all("types").iter().flat_map(|types| types.children());
+    let mut by_extension = BTreeMap::<&str, &str>::new();
+    for entry in types {
+        by_extension.extend(entry.arguments().into_iter().map(|it| (it, entry.name.as_str())));
+    }
+    let mut groups: Vec<(Keys, Vec<String>)> = Vec::new();
+    for (extension, name) in by_extension {
+        let keys = with_type(name);
+        notes.budget.step(groups.len() * 4);
+        match groups.iter_mut().find(|(other, _)| *other == keys) {
+            Some((_, extensions)) => extensions.push(regex::escape(extension)),
+            None if keys == default => {}
+            None => groups.push((keys, vec![regex::escape(extension)])),
+        }
+    }
+    let is_requested = |(_, extensions): &(Keys, Vec<String>)| {
+        let pcre = format!(r"\.(?:{})\z", extensions.join("|"));
+        variables.decide(Check::Path(variables.regex(&pcre, true)))
+    };
+    groups.into_iter().find(is_requested).map_or(default, |(keys, _)| keys)
+}
+
+/// Returns the keys for the headers of successful responses, or of errors.
 pub(super) fn response(
     scope: &Scope<'_>,
     is_success: bool,
     variables: &Variables,
     notes: &Notes,
-) -> Vec<String> {
-    let mut headers = Vec::new();
+) -> Keys {
+    let mut replaced: Vec<String> = Vec::new();
+    let mut appended: Vec<String> = Vec::new();
+    let mut removed: Vec<&str> = Vec::new();
     if let Some(directive) = scope.get("expires").filter(|_| is_success) {
-        match cache_control(directive) {
-            Some(value) => headers.extend(value.map(|value| format!("Cache-Control: {value}"))),
+        let time = variables.expand(&directive.arguments().join(" ")).ok();
+        match time.and_then(|time| cache_control(&time)) {
+            Some(value) => replaced.extend(value.map(|value| format!("Cache-Control: {value}"))),
             None => notes.ignored(directive, "only a fixed time after the request is supported"),
         }
     }
-    for directive in scope.all("add_header") {
+    // Unlike others, these directives add to those of the enclosing blocks.
+    let levels: Vec<_> = scope.levels().collect();
+    let more = levels.iter().rev().flat_map(|level| {
+        level.own("more_clear_headers").iter().chain(level.own("more_set_headers"))
+    });
+    for directive in more {
+        let arguments = directive.arguments();
+        if arguments.iter().any(|it| it.starts_with('-') || (!it.contains(':') && it.contains('*')))
+        {
+            notes.needed(directive, "options and wildcards are not supported");
+            continue;
+        }
+        for argument in arguments {
+            let (name, value) = argument.split_once(':').unwrap_or((argument, ""));
+            notes.budget.step(replaced.len() + removed.len());
+            replaced.retain(|header| !has_name(header, name));
+            removed.retain(|header| !header.eq_ignore_ascii_case(name));
+            match value.trim() {
+                _ if is_automatic(name) => {}
+                "" => removed.push(name),
+                value => replaced.extend(response_header(directive, name, value, variables, notes)),
+            }
+        }
+    }
+    let server = scope.levels().find(|level| level.context() == Context::Server);
+    let site_wide = server.filter(|_| !is_success).map(added_headers).unwrap_or_default();
+    notes.budget.step(site_wide.len() * site_wide.len() / 16);
+    for directive in added_headers(scope) {
         let (name, value) = match directive.arguments()[..] {
             [name, value, "always"] => (name, value),
-            [name, value] if is_success => (name, value),
+            // The site's headers are added to every response anyway.
+            [name, value]
+                if is_success || site_wide.iter().any(|it| std::ptr::eq(*it, directive)) =>
+            {
+                (name, value)
+            }
             [_, _] => continue,
             _ => {
                 notes.ignored(directive, "it needs a name and a value");
@@ -86,12 +178,62 @@ pub(super) fn response(
         };
         // The proxy passes on all cookies of an authentication service.
         let is_copied = auth_response_header(scope, value).is_some_and(|from| from == "set-cookie");
-        if !is_copied && !value.is_empty() && !is_automatic(name) {
-            let header = added(directive, name, value, variables);
-            headers.extend(header.map_err(|note| notes.ignored(directive, note.reason)));
+        notes.budget.step(replaced.len() + removed.len());
+        if is_copied || is_automatic(name) || removed.iter().any(|it| it.eq_ignore_ascii_case(name))
+        {
+            continue;
+        }
+        let replaces = name.eq_ignore_ascii_case("content-type")
+            || replaced.iter().any(|header| has_name(header, name));
+        let list = if replaces { &mut replaced } else { &mut appended };
+        list.extend(response_header(directive, name, value, variables, notes));
+    }
+    let mut keys = Keys::default();
+    keys.set_list("add-headers", replaced);
+    keys.set_list("append-headers", appended);
+    keys.set_list("remove-headers", removed);
+    keys
+}
+
+/// Returns the `add_header` directives that apply.
+fn added_headers<'a>(scope: &Scope<'a>) -> Vec<&'a Directive> {
+    let mut all: Vec<&Directive> = Vec::new();
+    for level in scope.levels() {
+        let own = level.own("add_header");
+        all.extend(own);
+        match level.get("add_header_inherit").map(Directive::value) {
+            Some("merge") => {}
+            Some("off") => break,
+            _ if !own.is_empty() => break,
+            _ => {}
         }
     }
-    headers
+    all
+}
+
+/// Translates a header of responses. Returns `None` if it is empty or can't be sent.
+fn response_header(
+    directive: &Directive,
+    name: &str,
+    value: &str,
+    variables: &Variables,
+    notes: &Notes,
+) -> Option<String> {
+    let lower = name.to_ascii_lowercase();
+    let is_protective = PROTECTIVE.iter().any(|part| lower.contains(part));
+    let mut variables = variables.clone();
+    if is_protective && matches!(variables.expand(value), Err(VariableError::ContentType)) {
+        notes.changed(directive, "responses of all types get the value for text/html");
+        variables.set(CONTENT_TYPE, "text/html");
+    }
+    match added(directive, name, value, &variables) {
+        Ok(header) => return Some(header).filter(|header| header.len() > name.len() + ": ".len()),
+        Err(note) if is_protective || FUNCTIONAL.iter().any(|part| lower.contains(part)) => {
+            notes.needed(directive, note.reason);
+        }
+        Err(note) => notes.ignored(directive, note.reason),
+    }
+    None
 }
 
 /// Returns the header keys for requests to an upstream. `module` is `proxy` or `grpc`.
@@ -109,12 +251,11 @@ pub(super) fn forwarded(
         if is_automatic(name) || name.eq_ignore_ascii_case("host") {
             continue;
         }
+        let lower = name.to_ascii_lowercase();
         if let Err(error) = name.parse::<RemovedField>() {
             notes.ignored(directive, error.to_string());
-        } else if value.is_empty() {
-            remove.push(name);
         } else if let Some(from) = auth_response_header(scope, value) {
-            if ["authorization", "cookie"].contains(&&*name.to_ascii_lowercase()) {
+            if ["authorization", "cookie"].contains(&&*lower) {
                 notes.changed(
                     directive,
                     format!("no route of the site passes on the client's {name}"),
@@ -124,10 +265,28 @@ pub(super) fn forwarded(
             copy.push(if is_renamed { format!("{from}>{name}") } else { name.to_owned() });
         } else {
             match added(directive, name, value, variables) {
-                Ok(header) => add.push(header),
+                Ok(header) => match (&*lower, &header[name.len() + ": ".len()..]) {
+                    ("x-forwarded-proto", "$scheme") | ("proxy", "") => {}
+                    (_, "") => remove.push(name),
+                    ("range", "$http_range") => {}
+                    (_, value) => {
+                        if value.contains("$remote_user") && !scope.is_on("auth_basic") {
+                            notes.needed(directive, "$remote_user is empty without a password");
+                        }
+                        add.push(header);
+                    }
+                },
+                Err(Note { reason, .. }) if FORWARDED.contains(&&*lower) => {
+                    notes
+                        .changed(directive, format!("{reason}, so the proxy sends its own {name}"));
+                }
                 Err(Note { reason, .. }) => {
                     // The upstream trusts this header, so it must not get the client's.
-                    notes.changed(directive, format!("{reason}, so {name} is removed"));
+                    let reason = format!("{reason}, so {name} is removed");
+                    match ["start", "time", "queue", "server"].iter().any(|it| lower.contains(it)) {
+                        true => notes.changed(directive, reason),
+                        false => notes.needed(directive, reason),
+                    }
                     remove.push(name);
                 }
             }
@@ -140,6 +299,54 @@ pub(super) fn forwarded(
     keys.set_list("remove-request-headers", remove);
     keys.set_list("remove-headers", hidden.filter(|name| !is_automatic(name)).collect());
     Ok(keys)
+}
+
+/// Translates `proxy_redirect`, and reports the directives that change cookies.
+pub(super) fn addresses_in_responses(
+    scope: &Scope<'_>,
+    authority: &str,
+    variables: &Variables,
+    notes: &Notes,
+) -> Keys {
+    let mut keys = Keys::default();
+    let split = |url: &str| {
+        let url = variables.expand(url).ok()?.replace("localhost", "127.0.0.1");
+        let rest = url.split_once("://").map_or(&*url, |(_, rest)| rest);
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        Some((host.to_owned(), path.trim_end_matches('/').to_owned()))
+    };
+    let is_site = |host: &str| {
+        let name = host.split(':').next().unwrap_or_default();
+        matches!(name, "" | "$host" | "$http_host")
+            || variables.site.hosts.iter().any(|own| own == name)
+    };
+    let upstream = authority.replace("localhost", "127.0.0.1");
+    for directive in scope.all("proxy_redirect") {
+        match directive.arguments()[..] {
+            ["off"] => keys.set("rewrite-location", false),
+            ["default"] => {}
+            [from, to] => {
+                let urls = split(from).zip(split(to));
+                match urls.filter(|(from, to)| from.1 == to.1 && is_site(&to.0)) {
+                    Some(((from, _), _)) if from == upstream || is_site(&from) => {}
+                    Some(_) => notes.changed(directive, REWRITTEN_ADDRESSES),
+                    None => notes.needed(directive, REWRITTEN_ADDRESSES),
+                }
+            }
+            _ => notes.ignored(directive, "these arguments are not supported"),
+        }
+    }
+    for name in ["proxy_cookie_domain", "proxy_cookie_flags", "proxy_cookie_path"] {
+        for directive in scope.all(name) {
+            match directive.arguments()[..] {
+                ["off"] => {}
+                [from, to] if from == to && name != "proxy_cookie_flags" => {}
+                _ => notes
+                    .needed(directive, "cookies are not rewritten: set this in the application"),
+            }
+        }
+    }
+    keys
 }
 
 /// Whether a header in the form `Name: value` has this name.
@@ -173,15 +380,14 @@ fn auth_response_header(scope: &Scope<'_>, value: &str) -> Option<String> {
 
 /// Returns the `Cache-Control` of an `expires`, or `None` if that is not supported.
 #[expect(clippy::option_option, reason = "`off` is supported, and adds no header")]
-fn cache_control(expires: &Directive) -> Option<Option<String>> {
+fn cache_control(time: &str) -> Option<Option<String>> {
     let max_age = |time: Duration| format!("max-age={}", time.as_secs());
-    Some(Some(match expires.arguments()[..] {
-        ["off"] => return Some(None),
-        ["epoch"] => "no-cache".to_owned(),
-        ["max"] => max_age(units::time("10y")?),
-        [time] if time.starts_with('-') => "no-cache".to_owned(),
-        [time] => max_age(units::time(time.trim_start_matches('+'))?),
-        _ => return None,
+    Some(Some(match time {
+        "off" | "" => return Some(None),
+        "epoch" => "no-cache".to_owned(),
+        "max" => max_age(units::time("10y")?),
+        _ if time.starts_with('-') => "no-cache".to_owned(),
+        _ => max_age(units::time(time.trim_start_matches('+'))?),
     }))
 }
 

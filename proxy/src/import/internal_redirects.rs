@@ -2,7 +2,7 @@
 //!
 //! nginx reaches them by an internal redirect, so their own location handles them. The proxy takes
 //! only headers and restrictions from their route. One is therefore kept only if its own location
-//! would serve the same file to the same clients.
+//! would serve the same file to the same clients, or differs only in some directories.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -70,8 +70,9 @@ struct Reach {
 
 impl<'a, 'b> Targets<'a, 'b> {
     fn new(entries: &'b [Entry<'a>], budget: &'b Budget) -> Self {
-        let describe = |Case { methods, headers, action }: &Case<'a>| {
-            format!("{:?}", (methods, headers, action.to(), &action.rewrite, action.checks()))
+        let describe = |Case { tests, action }: &Case<'a>| {
+            let files = (action.to(), &action.rewrite, action.new_uri());
+            format!("{:?}", (tests.is_empty(), files, action.checks()))
         };
         let mut first = HashMap::new();
         let classes = entries.iter().enumerate().map(|(index, entry)| {
@@ -141,11 +142,19 @@ fn may_handle(entry: &Entry<'_>, name: &str, reach: Reach) -> bool {
     match &entry.matcher {
         Matcher::Exact => last_segment == name,
         Matcher::Prefix { .. } => ends_in_name || reach.may_leave,
+        // The proxy applies a refusal to the index file.
+        Matcher::Pattern(regex) if entry.cases.iter().all(|case| refuses(&case.action)) => {
+            !reach.skips_patterns && regex.is_match(&format!("/{name}"))
+        }
         Matcher::Pattern(regex) => {
             !reach.skips_patterns
                 && (ends_in_name || reach.may_leave || regex.may_end_in(&format!("/{name}"), 1))
         }
     }
+}
+
+fn refuses(action: &Action<'_>) -> bool {
+    action.status().is_some_and(|status| status >= 400)
 }
 
 /// A case of an entry that serves files.
@@ -168,14 +177,40 @@ impl<'a> Origin<'a, '_, '_> {
             Matcher::Prefix { .. } => true,
             Matcher::Pattern(regex) => !regex.depends_on_end() || regex.may_end_in("/", 0),
         };
+        // With `rewrite-uri`, the path of the file is not that of the request.
+        if let Some(target) = self.action().new_uri() {
+            let ends_like_path = target.ends_with(|c: char| c.is_ascii_digit());
+            return if ends_like_path && !has_directories { Vec::new() } else { names };
+        }
         names.retain(|name| {
             let other = self.targets.other_handler(self, name);
             let Some(case) = other.and_then(|other| other.cases.last()) else { return true };
+            // A page is no script, and the proxy applies the restrictions of its route. So the other
+            // directories keep their index if only some of them are affected.
+            let direct = self.targets.table.find(&format!("{path}{name}"));
+            let is_affected =
+                !self.entry.is_pattern() && direct.is_some_and(|it| !self.is_served_by(it));
+            if has_directories
+                && !is_affected
+                && (name.ends_with(".html") || name.ends_with(".htm"))
+            {
+                if !refuses(&case.action) {
+                    let position = &case.action.source.position;
+                    let reason =
+                        format!("{name} is an index file even where {position} handles it");
+                    notes.changed(self.action().source, reason);
+                }
+                return true;
+            }
             if has_directories {
                 let position = &case.action.source.position;
                 let reason =
                     format!("{name} is not an index file, because {position} may handle it");
-                notes.changed(self.action().source, reason);
+                // A default list often names a script that the site does not have.
+                match name.ends_with(".php") && refuses(&case.action) {
+                    true => notes.changed(self.action().source, reason),
+                    false => notes.needed(self.action().source, reason),
+                }
             }
             false
         });
@@ -186,14 +221,24 @@ impl<'a> Origin<'a, '_, '_> {
     fn fallback_page(&self, notes: &Notes) -> Option<String> {
         let action = self.action();
         let (try_files, path) = action.fallback.as_ref()?;
-        let target = self.targets.table.find(path).filter(|target| self.is_served_by(target));
-        let page = target.and_then(|_| match &action.rewrite {
-            Some(rewrite) => rewrite.apply(path),
-            None => Some(path.clone()),
+        let page = self.targets.table.find(path).and_then(|target| {
+            let served = match self.is_served_by(target) {
+                true => action,
+                false => target.cases.first().map(|case| &case.action).filter(|other| {
+                    target.cases.len() == 1
+                        && other.to() == action.to()
+                        && other.admits_clients_of(action)
+                })?,
+            };
+            match (&served.rewrite, served.new_uri().filter(|_| !std::ptr::eq(served, action))) {
+                (Some(rewrite), _) => rewrite.apply(path),
+                (None, Some(file)) => (!file.contains('$')).then(|| file.to_owned()),
+                (None, None) => Some(path.clone()),
+            }
         });
         if page.is_none() {
             let reason = format!("missing files get 404, because another location handles {path}");
-            notes.changed(try_files, reason);
+            notes.needed(try_files, reason);
         }
         page
     }
@@ -204,18 +249,20 @@ impl<'a> Origin<'a, '_, '_> {
         let is_equivalent = |action: &Action<'_>| {
             action.to() == own.to()
                 && action.rewrite == own.rewrite
+                && action.new_uri().is_none()
                 && action.admits_clients_of(own)
         };
         let cases = other.cases.iter().chain(&self.entry.cases);
         if !self.targets.budget.step(cases.map(Case::size).sum::<usize>() / 512) {
             return false;
         }
-        let has_same_conditions = other.cases.len() == self.entry.cases.len()
-            && std::iter::zip(&other.cases, &self.entry.cases)
-                .all(|(a, b)| a.methods == b.methods && a.headers == b.headers);
-        match has_same_conditions {
+        // A conditional response, as to a preflight request, does not replace the file.
+        let is_exception = |case: &&Case<'_>| !case.tests.is_empty() && case.action.is_fixed();
+        let mut cases = other.cases.iter().filter(|case| !is_exception(case));
+        let tests = other.cases.iter().map(|case| &case.tests);
+        match tests.eq(self.entry.cases.iter().map(|case| &case.tests)) {
             true => is_equivalent(&other.cases[self.index].action),
-            false => other.cases.iter().all(|case| is_equivalent(&case.action)),
+            false => cases.all(|case| is_equivalent(&case.action)),
         }
     }
 }

@@ -1,15 +1,11 @@
-//! `listen` directives, and the choice of the addresses that the proxy serves.
-//!
-//! The proxy serves every site on all of its addresses. So it gets only addresses on which nginx
-//! serves all imported servers, and no server becomes reachable where it was not.
+//! `listen` directives.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::scope::Scope;
 use super::syntax::Directive;
 
-const HTTP_PORT: u16 = 80;
+pub(super) const HTTP_PORT: u16 = 80;
 pub(super) const HTTPS_PORT: u16 = 443;
 
 /// One address of a server.
@@ -50,27 +46,6 @@ impl<'a> Listen<'a> {
     }
 }
 
-/// Chooses the address whose servers are imported, given the number of servers on each.
-pub(super) fn primary_address(servers: &BTreeMap<SocketAddr, usize>) -> Option<SocketAddr> {
-    let rank = |(address, count): &(&SocketAddr, &usize)| {
-        let ip = address.ip();
-        (
-            !ip.is_loopback(),
-            address.port() == HTTPS_PORT,
-            **count,
-            ip.is_unspecified(),
-            ip.is_ipv4(),
-        )
-    };
-    servers.iter().rev().max_by_key(rank).map(|(address, _)| *address)
-}
-
-/// Formats addresses, without those that a wildcard address includes. Both can't be bound.
-pub(super) fn to_strings(addresses: &BTreeSet<SocketAddr>) -> Vec<String> {
-    let is_included = |address| wildcard(address).is_some_and(|other| addresses.contains(&other));
-    addresses.iter().filter(|address| !is_included(**address)).map(ToString::to_string).collect()
-}
-
 /// Returns the other address that accepts connections to `address`, unless it is a wildcard itself.
 pub(super) fn wildcard(address: SocketAddr) -> Option<SocketAddr> {
     let any: IpAddr =
@@ -78,7 +53,12 @@ pub(super) fn wildcard(address: SocketAddr) -> Option<SocketAddr> {
     (address.ip() != any).then(|| SocketAddr::new(any, address.port()))
 }
 
-fn address(text: &str) -> Option<SocketAddr> {
+/// Whether the proxy can't bind both addresses.
+pub(super) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+    a == b || wildcard(a) == Some(b) || wildcard(b) == Some(a)
+}
+
+pub(super) fn address(text: &str) -> Option<SocketAddr> {
     if let Ok(port) = text.parse::<u16>() {
         return Some((Ipv4Addr::UNSPECIFIED, port).into());
     }

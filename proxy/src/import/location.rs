@@ -148,7 +148,7 @@ impl<'a> Kind<'a> {
             "" if name.starts_with('@') => Self::Named(name),
             "" | "^~" => Self::Prefix { path: name, skips_patterns: modifier == "^~" },
             "=" => Self::Exact(name),
-            "~" | "~*" => Self::Regex(Regex::new(name, modifier == "~*", budget)),
+            "~" | "~*" => Self::Regex(Regex::for_location(name, modifier == "~*", budget)),
             _ => return None,
         })
     }

@@ -1,7 +1,7 @@
 //! Reports about directives that have no exact equivalent.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::budget::Budget;
@@ -25,15 +25,22 @@ pub(super) enum Severity {
     Ignored,
     /// It is translated to something similar.
     Changed,
+    /// It is left out, which may break pages or weaken a protection until the operator acts.
+    Needed,
     /// The requests that it affects are refused.
     Refused,
 }
 
 /// The notes of a translation. An inherited directive is reported only once.
 pub(super) struct Notes {
-    all: RefCell<BTreeSet<Note>>,
+    all: RefCell<BTreeMap<Note, Origins>>,
+    /// The position of the server that is being translated.
+    server: RefCell<Option<Position>>,
     pub(super) budget: Budget,
 }
+
+/// The positions of the servers whose translation added a note. `None` stands for any other code.
+pub(super) type Origins = BTreeSet<Option<Position>>;
 
 impl Note {
     pub(super) fn new(
@@ -75,7 +82,7 @@ impl Severity {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Unneeded => "unneeded",
-            Self::Ignored => "ignored",
+            Self::Ignored | Self::Needed => "ignored",
             Self::Changed => "changed",
             Self::Refused => "refused",
         }
@@ -84,15 +91,40 @@ impl Severity {
 
 impl Notes {
     pub(super) fn new(budget: &Budget) -> Self {
-        Self { all: RefCell::default(), budget: budget.clone() }
+        Self { all: RefCell::default(), server: RefCell::default(), budget: budget.clone() }
+    }
+
+    /// Runs `work`, and attributes its notes to the server at this position.
+    pub(super) fn for_server<T>(&self, server: Option<&Position>, work: impl FnOnce() -> T) -> T {
+        let outer = self.server.replace(server.cloned());
+        let result = work();
+        self.server.replace(outer);
+        result
     }
 
     pub(super) fn add(&self, note: Note) {
         let size = note.size();
-        if self.budget.step(20 + size / 16) && self.all.borrow_mut().insert(note) {
+        if !self.budget.step(20 + size / 16) {
+            return;
+        }
+        let is_listed = note.severity != Severity::Unneeded;
+        let mut all = self.all.borrow_mut();
+        let origins = all.entry(note).or_insert_with(|| {
             // As JSON, a note is an object and a comment, and escapes may lengthen it.
             self.budget.output(1024 + 8 * size);
+            Origins::new()
+        });
+        if is_listed && origins.insert(self.server.borrow().clone()) {
+            self.budget.output(128);
         }
+    }
+
+    pub(super) fn unneeded(&self, directive: &Directive, reason: impl Into<String>) {
+        self.add(Note::new(Severity::Unneeded, directive, reason));
+    }
+
+    pub(super) fn needed(&self, directive: &Directive, reason: impl Into<String>) {
+        self.add(Note::new(Severity::Needed, directive, reason));
     }
 
     pub(super) fn ignored(&self, directive: &Directive, reason: impl Into<String>) {
@@ -104,7 +136,7 @@ impl Notes {
     }
 
     /// Returns the notes, sorted by file and line.
-    pub(super) fn take(&self) -> Vec<Note> {
+    pub(super) fn take(&self) -> Vec<(Note, Origins)> {
         self.all.take().into_iter().collect()
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use regex::bytes::RegexBuilder;
+use regex::bytes::{Captures, RegexBuilder};
 
 use super::budget::Budget;
 use crate::config::Pattern;
@@ -19,6 +19,10 @@ const MAX_NEGATED_LEN: usize = 64;
 pub(super) struct Regex {
     tokens: Rc<[Token]>,
     compiled: Rc<Pattern>,
+    /// The names of groups, with their numbers.
+    names: Rc<[(String, usize)]>,
+    /// The paths that don't match although the pattern does. It replaces a negative look-ahead.
+    pub(super) except: Option<Rc<Self>>,
     budget: Budget,
     /// Whether the translation matches only what the original pattern matches.
     pub(super) is_lossless: bool,
@@ -42,17 +46,54 @@ pub(super) struct Split {
     pub(super) rest: String,
 }
 
+impl PartialEq for Regex {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_str() == other.as_str() && self.except == other.except
+    }
+}
+
 impl Regex {
     pub(super) fn new(pcre: &str, ignore_case: bool, budget: &Budget) -> Self {
-        let mut lexer = Lexer { rest: pcre.as_bytes(), tokens: Vec::new(), is_lossless: true };
+        let mut lexer = Lexer {
+            rest: pcre.as_bytes(),
+            tokens: Vec::new(),
+            names: Vec::new(),
+            is_lossless: true,
+        };
         if ignore_case {
             lexer.syntax("(?i)");
         }
         budget.step(pcre.len());
         let translated =
             lexer.run().and_then(|()| Self::compile(lexer.tokens, lexer.is_lossless, budget));
-        translated
-            .unwrap_or_else(|| Self { is_lossless: false, ..Self::starting_with("/", budget) })
+        match translated {
+            Some(regex) => Self { names: lexer.names.into(), ..regex },
+            None => Self { is_lossless: false, ..Self::starting_with("/", budget) },
+        }
+    }
+
+    /// Like [`Self::new`], but a negative look-ahead after literal text, as in `^/(?!api/).*\.js`,
+    /// becomes [`Self::except`].
+    pub(super) fn for_location(pcre: &str, ignore_case: bool, budget: &Budget) -> Self {
+        let regex = Self::new(pcre, ignore_case, budget);
+        let split = || {
+            let (start, rest) = pcre.split_once("(?!").filter(|_| !regex.is_lossless)?;
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_".contains(c);
+            start.strip_prefix('^').filter(|text| text.chars().all(is_plain))?;
+            let new = |pcre: String| Self::new(&pcre, ignore_case, budget);
+            // The look-ahead ends at the first parenthesis that leaves a valid pattern.
+            let mut ends = rest.match_indices(')').map(|(end, _)| end).take(16);
+            let (except, rest) = ends.find_map(|end| {
+                let except = new(format!("{start}(?:{})", &rest[..end]));
+                except.is_lossless.then(|| (except, &rest[end + 1..]))
+            })?;
+            let own = new(format!("{start}{}{rest}", "()".repeat(except.groups())));
+            let is_exact = own.is_lossless
+                && !has_alternatives(&own.tokens)
+                && !rest.starts_with(['*', '+', '?', '{']);
+            is_exact.then(|| Self { except: Some(Rc::new(except)), ..own })
+        };
+        split().unwrap_or(regex)
     }
 
     /// Creates a pattern for the texts that start with `prefix`.
@@ -81,7 +122,14 @@ impl Regex {
         budget.hold(size + 64 * tokens.len());
         budget.step(size / 16);
         let compiled = Rc::new(pattern.parse().ok()?);
-        Some(Self { tokens: tokens.into(), compiled, budget: budget.clone(), is_lossless })
+        Some(Self {
+            tokens: tokens.into(),
+            compiled,
+            names: Rc::new([]),
+            except: None,
+            budget: budget.clone(),
+            is_lossless,
+        })
     }
 
     /// Returns the pattern for paths, which may contain line breaks.
@@ -94,8 +142,72 @@ impl Regex {
         render(&self.tokens, "$")
     }
 
+    /// Returns the pattern with `end` in place of each `$`.
+    pub(super) fn with_end(&self, end: &str) -> String {
+        let is_end = |token: &Token| is(token, "$");
+        let tokens = self.tokens.iter().map(|it| if is_end(it) { Token::End } else { it.clone() });
+        render(&tokens.collect::<Vec<_>>(), end)
+    }
+
     pub(super) fn is_match(&self, text: &str) -> bool {
-        self.budget.step(1 + text.len() / 16) && self.compiled.is_match(text.as_bytes())
+        self.budget.step(1 + text.len() / 16)
+            && self.compiled.is_match(text.as_bytes())
+            && !self.except.as_ref().is_some_and(|except| except.is_match(text))
+    }
+
+    /// Returns the number of capturing groups.
+    pub(super) fn groups(&self) -> usize {
+        groups(&self.tokens)
+    }
+
+    pub(super) fn names(&self) -> &[(String, usize)] {
+        &self.names
+    }
+
+    /// Returns the match in `text` and its groups, or nothing if there is none.
+    pub(super) fn captures(&self, text: &str) -> Vec<String> {
+        if self.groups() == 0 || !self.budget.step(compiled_size(self.as_str()) / 16) {
+            return Vec::new();
+        }
+        let regex = RegexBuilder::new(self.as_str()).unicode(false).build().ok();
+        let found = regex.and_then(|regex| regex.captures(text.as_bytes()));
+        let groups = found.iter().flat_map(Captures::iter);
+        let groups = groups.map(|group| group.map(|it| it.as_bytes()).unwrap_or_default());
+        groups.map(|group| String::from_utf8_lossy(group).into_owned()).collect()
+    }
+
+    /// Whether all paths with this prefix match, apart from those with a line break. There may be
+    /// false negatives.
+    pub(super) fn matches_all_with(&self, prefix: &str) -> bool {
+        self.budget.step(self.tokens.len() / 4);
+        let has_open_end = |quantifier: &str| {
+            [format!(".{quantifier}$"), format!("(.{quantifier})$"), format!("(/.{quantifier})$")]
+                .iter()
+                .any(|tail| strip_tail(&self.tokens, tail).is_some_and(|it| !depends_on_end(it)))
+        };
+        self.except.is_none()
+            && self.is_match(prefix)
+            && (!depends_on_end(&self.tokens) || has_open_end("*") || has_open_end("+"))
+    }
+
+    /// Whether all paths that match also match `other`, apart from those with a line break. There
+    /// may be false negatives.
+    pub(super) fn implies(&self, other: &Self) -> bool {
+        if self == other || other.matches_all_with(&self.common_prefix()) {
+            return true;
+        }
+        let mut stem = stem(&other.tokens);
+        if stem.first().is_some_and(|flag| is(flag, "(?i)") && self.tokens.first() != Some(flag)) {
+            stem = &stem[1..];
+        }
+        let is_quantifier = |token: &Token| matches!(token, Token::Syntax(text) if text.starts_with(['*', '+', '?', '{']));
+        other.except.is_none()
+            && !has_alternatives(&self.tokens)
+            && !has_alternatives(stem)
+            && self
+                .tokens
+                .strip_prefix(stem)
+                .is_some_and(|it| !it.first().is_some_and(is_quantifier))
     }
 
     pub(super) fn split(&self) -> Split {
@@ -115,14 +227,33 @@ impl Regex {
     /// Returns the prefix of the paths that match, if the pattern tests nothing else.
     pub(super) fn as_prefix(&self) -> Option<String> {
         let Split { is_anchored, literal, rest } = self.split();
-        let is_prefix = self.is_lossless && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
+        let is_plain = self.is_lossless && self.except.is_none();
+        let is_prefix = is_plain && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
         is_prefix.then_some(literal)
+    }
+
+    /// Returns the prefixes of the paths that match a pattern like `^/(a|b)/`.
+    pub(super) fn as_prefixes(&self) -> Option<Vec<String>> {
+        if let Some(prefix) = self.as_prefix() {
+            return Some(vec![prefix]);
+        }
+        let Split { is_anchored, literal, .. } = self.split();
+        let is_plain = is_anchored && self.is_lossless && self.except.is_none();
+        let (open, rest) =
+            self.tokens.get(1 + literal.len()..).filter(|_| is_plain)?.split_first()?;
+        let close = rest.iter().position(|token| is(token, ")"));
+        let (list, tail) = rest.split_at(close.filter(|_| is(open, "(") || is(open, "(?:"))?);
+        let [tail] = &alternatives(&tail[1..])?[..] else { return None };
+        let join = |text: Vec<u8>| {
+            String::from_utf8([literal.as_bytes(), &text[..], &tail[..]].concat()).ok()
+        };
+        alternatives(list)?.into_iter().map(join).collect()
     }
 
     /// Returns text that all matching paths start with. It may be shorter than possible.
     pub(super) fn common_prefix(&self) -> String {
         let Split { is_anchored, mut literal, rest } = self.split();
-        if !is_anchored || rest.contains('|') {
+        if !is_anchored || has_alternatives(&self.tokens) {
             return String::new();
         }
         if rest.starts_with(['?', '*', '{']) {
@@ -131,44 +262,10 @@ impl Regex {
         literal
     }
 
-    /// Returns the pattern for the header values that this one does not match, if this one lists
-    /// texts, like `^(a|b)$` or `^a`.
-    pub(super) fn complement(&self) -> Option<Self> {
-        let is = |token: &Token, syntax: &str| matches!(token, Token::Syntax(own) if own == syntax);
-        let ignore_case = is(self.tokens.first()?, "(?i)");
-        let (start, rest) = self.tokens[usize::from(ignore_case)..].split_first()?;
-        let (is_whole, rest) = match rest {
-            [rest @ .., end] if *end == Token::End || is(end, "$") => (true, rest),
-            _ => (false, rest),
-        };
-        let list = match rest {
-            [open, list @ .., close] if (is(open, "(") || is(open, "(?:")) && is(close, ")") => {
-                list
-            }
-            _ if rest.iter().any(|token| is(token, "|")) => return None,
-            _ => rest,
-        };
-        let mut texts = alternatives(list).filter(|_| is(start, "^"))?;
-        let mut lexer = Lexer { rest: &[], tokens: Vec::new(), is_lossless: true };
-        if ignore_case {
-            lexer.syntax("(?i)");
-            texts.iter_mut().for_each(|text| text.make_ascii_lowercase());
-        }
-        if !is_whole && texts.iter().any(Vec::is_empty) {
-            return None;
-        }
-        lexer.syntax("^");
-        lexer.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>(), is_whole);
-        Self::compile(lexer.tokens, true, &self.budget)
-    }
-
     /// Whether a path that matches can stop matching when text is appended.
     pub(super) fn depends_on_end(&self) -> bool {
         self.budget.step(self.tokens.len() / 16);
-        self.tokens.iter().any(|token| match token {
-            Token::Syntax(syntax) => matches!(&**syntax, "$" | r"\b" | r"\B"),
-            other => *other == Token::End,
-        })
+        depends_on_end(&self.tokens) || self.except.is_some()
     }
 
     /// Whether a path that ends with `tail` may have a match that extends beyond the first `skip`
@@ -176,9 +273,8 @@ impl Regex {
     /// positives, but no false negatives.
     pub(super) fn may_end_in(&self, tail: &str, skip: usize) -> bool {
         self.budget.step(4 * tail.len() + compiled_size(self.as_str()) / 8);
-        let any = [Token::Class(".".to_owned()), Token::Syntax("*".to_owned())];
         // A final `.*` extends a match, but never causes one.
-        let tokens = self.tokens.strip_suffix(&any).unwrap_or(&self.tokens);
+        let tokens = stem(&self.tokens);
         // Only `tail` is searched, so each byte of the pattern may also match `^`, which stands for
         // the unknown text before `tail`.
         let relaxed = tokens.iter().map(|token| match token {
@@ -215,6 +311,7 @@ pub(super) fn compiled_size(pattern: &str) -> usize {
 struct Lexer<'a> {
     rest: &'a [u8],
     tokens: Vec<Token>,
+    names: Vec<(String, usize)>,
     is_lossless: bool,
 }
 
@@ -332,8 +429,11 @@ impl Lexer<'_> {
             self.is_lossless = false;
             self.syntax("(?:");
         } else if self.skip("?<") || self.skip("?P<") || self.skip("?'") {
-            while !matches!(self.take()?, b'>' | b'\'') {}
+            let len = self.rest.iter().position(|byte| b">'".contains(byte))?;
+            let name = String::from_utf8_lossy(&self.rest[..len]).into_owned();
+            self.rest = &self.rest[len + 1..];
             self.syntax("(");
+            self.names.push((name, groups(&self.tokens)));
         } else if self.rest.starts_with(b"?") || self.rest.starts_with(b"*") {
             let flags = ["?:", "?i:", "?-i:"].into_iter().find(|flags| self.skip(flags));
             // The parenthesis that closes `(?i)` is translated like any other.
@@ -363,7 +463,7 @@ impl Lexer<'_> {
             Some(texts) if is_outer_negative && is_last => {
                 self.is_lossless &= self.rest != b".*$";
                 self.rest = b"";
-                self.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>(), false);
+                self.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>());
             }
             _ => {
                 self.is_lossless = false;
@@ -372,26 +472,23 @@ impl Lexer<'_> {
         }
     }
 
-    /// Adds a group that matches unless the rest of the text starts with one of `texts`, or with
-    /// `is_whole`, equals one.
-    fn none_of(&mut self, texts: &[&[u8]], is_whole: bool) {
+    /// Adds a group that matches unless the rest of the text starts with one of `texts`, which are
+    /// not empty.
+    fn none_of(&mut self, texts: &[&[u8]]) {
         let first: BTreeSet<u8> = texts.iter().filter_map(|text| text.first().copied()).collect();
         let excluded: String =
             first.iter().map(|&byte| class_item(&Token::Literal(byte))).collect();
         self.syntax("(?:");
-        if texts.iter().all(|text| !text.is_empty()) {
-            self.syntax("$");
-            self.syntax("|");
-        }
-        let other = if first.is_empty() { ".".to_owned() } else { format!("[^{excluded}]") };
-        self.tokens.push(Token::Class(other));
+        self.syntax("$");
+        self.syntax("|");
+        self.tokens.push(Token::Class(format!("[^{excluded}]")));
         for byte in first {
             let rests: Vec<_> =
                 texts.iter().filter_map(|text| text.strip_prefix(&[byte])).collect();
-            if is_whole || rests.iter().all(|rest| !rest.is_empty()) {
+            if rests.iter().all(|rest| !rest.is_empty()) {
                 self.syntax("|");
                 self.tokens.push(Token::Literal(byte));
-                self.none_of(&rests, is_whole);
+                self.none_of(&rests);
             }
         }
         self.syntax(")");
@@ -433,6 +530,41 @@ impl Lexer<'_> {
     fn skip(&mut self, text: &str) -> bool {
         self.rest.strip_prefix(text.as_bytes()).map(|rest| self.rest = rest).is_some()
     }
+}
+
+fn is(token: &Token, syntax: &str) -> bool {
+    matches!(token, Token::Syntax(own) if own == syntax)
+}
+
+fn groups(tokens: &[Token]) -> usize {
+    tokens.iter().filter(|token| is(token, "(")).count()
+}
+
+fn depends_on_end(tokens: &[Token]) -> bool {
+    tokens.iter().any(|it| *it == Token::End || ["$", r"\b", r"\B"].iter().any(|end| is(it, end)))
+}
+
+/// Whether there is a `|` outside of all groups.
+fn has_alternatives(tokens: &[Token]) -> bool {
+    let mut depth = 0_usize;
+    tokens.iter().any(|token| {
+        let Token::Syntax(text) = token else { return false };
+        depth += usize::from(text.starts_with('(') && !text.ends_with(')'));
+        depth = depth.saturating_sub(usize::from(text.ends_with(')') && !text.starts_with('(')));
+        depth == 0 && text == "|"
+    })
+}
+
+/// Removes `tail`, which has one character for each token.
+fn strip_tail<'a>(tokens: &'a [Token], tail: &str) -> Option<&'a [Token]> {
+    let (rest, end) = tokens.split_at_checked(tokens.len().checked_sub(tail.len())?)?;
+    (render(end, "$") == tail).then_some(rest)
+}
+
+/// Removes a tail that matches any rest of a path.
+fn stem(tokens: &[Token]) -> &[Token] {
+    let tails = [".*", ".*$", "(.*)", "(.*)$"];
+    tails.into_iter().find_map(|tail| strip_tail(tokens, tail)).unwrap_or(tokens)
 }
 
 /// Returns the texts in `a|b|c`, or `None` if an alternative is not literal or is too long.
@@ -495,17 +627,28 @@ mod tests {
     }
 
     #[test]
-    fn a_complement_matches_exactly_the_other_texts() {
-        let long = format!("^{}$", "a".repeat(MAX_NEGATED_LEN));
-        for pcre in ["^ab$", "^(a|ab|b)$", "^ab", "^$", "^(?:aB|Ac)$", &long] {
-            let regex = Regex::new(pcre, pcre.contains('B'), &Budget::default());
-            let complement = regex.complement().unwrap();
-            for text in ["", "a", "ab", "AB", "ac", "abc", "b", "ba", &long[1..=MAX_NEGATED_LEN]] {
-                assert_ne!(regex.is_match(text), complement.is_match(text), "{pcre} {text}");
-            }
+    fn a_look_ahead_after_literal_text_becomes_an_exception() {
+        let regex = Regex::for_location(r"^/(?!(api|v\d)/)(.*)\.js", false, &Budget::default());
+        assert!(regex.is_lossless && !regex.is_match("/api/a.js") && !regex.is_match("/v1/a.js"));
+        assert_eq!(regex.captures("/b/a.js")[2], "b/a");
+        for pcre in ["^/(?!a)b|c", "/(?!a)b", "^/a+(?!a)b"] {
+            assert!(!Regex::for_location(pcre, false, &Budget::default()).is_lossless, "{pcre}");
         }
-        for pcre in ["a", "^a|b", "^a+$", "^(a)|(b)$", "^"] {
-            assert!(Regex::new(pcre, false, &Budget::default()).complement().is_none(), "{pcre}");
+    }
+
+    #[test]
+    fn a_pattern_implies_only_patterns_that_match_more() {
+        for (own, other, expected) in [
+            ("^/(a|b)/(c.*)", "^/(a|b)/", true),
+            ("^/(a|b)/", "^/(a|b)/(.*)$", true),
+            ("^/api/v(1|2)", "(?i)^/API", true),
+            ("^/ab?", "^/ab", false),
+            ("^/a|/b", "^/a", false),
+            ("^/a/b", "^/a/b$", false),
+            ("^/a", "^/(a|b.*)$", false),
+        ] {
+            let [own, other] = [own, other].map(|it| Regex::new(it, false, &Budget::default()));
+            assert_eq!(own.implies(&other), expected, "{} {}", own.as_str(), other.as_str());
         }
     }
 
@@ -533,6 +676,7 @@ mod tests {
             (r"^/a/in", true),
             (r"(?x)unknown", true),
             (r"\.php$", false),
+            (r"^(.+\.php)(.*)$", false),
             (r"/\.(?!well-known).*", false),
             (r"^/(build|tests)($|/)", false),
             (r"^/private/.*", false),

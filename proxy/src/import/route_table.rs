@@ -1,10 +1,13 @@
 //! The flat list of a site's routes, and the proxy's search in it.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::rc::Rc;
 
-use super::action::Case;
+use super::action::{Action, Case, Keys, Rewrite};
 use super::budget::Budget;
+use super::explore::{Check, Test, intersect};
+use super::notes::{Note, Notes};
 use super::pcre::Regex;
 use crate::prefix_map::PrefixMap;
 
@@ -51,7 +54,15 @@ impl<'a, 'b> RouteTable<'a, 'b> {
     }
 }
 
-/// The routes that match the same paths.
+/// A `[[route]]` table without its `site`.
+#[derive(Clone)]
+pub(super) struct Route<'a> {
+    /// The keys that select requests.
+    pub(super) selector: Keys,
+    pub(super) action: Action<'a>,
+}
+
+/// The routes that match the same paths. Only a pattern may lack a case for all requests.
 pub(super) struct Entry<'a> {
     pub(super) path: String,
     pub(super) matcher: Matcher,
@@ -68,13 +79,93 @@ pub(super) enum Matcher {
     Pattern(Regex),
 }
 
-impl Entry<'_> {
+impl<'a> Entry<'a> {
+    /// Returns a route for each case. With `is_first`, they take precedence over all others.
+    pub(super) fn into_routes(mut self, is_first: bool, notes: &Notes) -> Vec<Route<'a>> {
+        let cases = std::mem::take(&mut self.cases).into_iter();
+        let cases = cases.take_while(|_| notes.budget.check().is_ok());
+        cases.map(|case| self.route(case, is_first, notes)).collect()
+    }
+
+    fn route(&self, case: Case<'a>, is_first: bool, notes: &Notes) -> Route<'a> {
+        let Case { tests, mut action } = case;
+        // A prefix that is replaced must be the route's path.
+        let from = action.rewrite.as_ref().map(|rewrite| rewrite.from.clone());
+        let from =
+            from.filter(|it| it.starts_with(&self.path) && self.common_prefix().starts_with(it));
+        let path = from.as_ref().unwrap_or(&self.path);
+        let mut selector = Keys::default();
+        if path != "/" || !self.is_pattern() || action.rewrite.is_some() {
+            selector.set("path", &**path);
+        }
+        let is_within_segment = |it: &Rewrite| it.apply(path).is_some_and(|it| !it.ends_with('/'));
+        if !path.ends_with('/') || action.rewrite.as_ref().is_some_and(is_within_segment) {
+            selector.set("match", "prefix");
+        }
+        let mut exceptions = Vec::new();
+        match &self.matcher {
+            Matcher::Exact => selector.set("match", "exact"),
+            // Only a route with restrictions skips patterns by default.
+            Matcher::Prefix { skips_patterns: Some(skips) }
+                if *skips || action.is_fixed() || !action.checks().is_empty() =>
+            {
+                selector.set("skip-patterns", *skips);
+            }
+            Matcher::Prefix { .. } => {}
+            Matcher::Pattern(regex) => {
+                selector.set("pattern", regex.as_str());
+                exceptions.extend(regex.except.as_ref().map(|except| except.as_str().to_owned()));
+            }
+        }
+        if is_first {
+            selector.set("first", true);
+        }
+        let mut problem = add_conditions(&mut selector, &tests, exceptions, &notes.budget).err();
+        match action.rewrite.as_ref().map(|rewrite| rewrite.apply(path)) {
+            Some(Some(path)) if path == "/" => action.keys.set("strip-prefix", true),
+            Some(Some(path)) => action.keys.set("rewrite", path),
+            Some(None) => problem = Some("this path can't be rewritten"),
+            None => {}
+        }
+        if let Some(problem) = problem {
+            action = Action::refusal(action.source, Note::refused(action.source, problem), notes);
+        }
+        notes.budget.hold(2 * selector.size());
+        Route { selector, action }
+    }
+
+    /// Makes a pattern skip the paths with these prefixes.
+    pub(super) fn except(mut self, prefixes: &[&str], budget: &Budget) -> Self {
+        if prefixes.is_empty() {
+            return self;
+        }
+        let own = self.common_prefix();
+        budget.step(prefixes.len());
+        let prefixes = prefixes.iter().filter(|prefix| intersect(&own, prefix).is_some());
+        let mut all: Vec<_> =
+            prefixes.map(|prefix| format!("^{}", regex::escape(prefix))).collect();
+        if let Matcher::Pattern(regex) = &mut self.matcher
+            && !all.is_empty()
+        {
+            all.extend(regex.except.as_ref().map(|it| format!("(?:{})", it.with_end(r"\n?\z"))));
+            regex.except = Some(Rc::new(Regex::new(&all.join("|"), false, budget)));
+        }
+        self
+    }
+
+    /// Whether it has a case for all requests.
+    pub(super) fn is_total(&self) -> bool {
+        self.cases.last().is_some_and(|case| case.tests.is_empty())
+    }
+
     /// Returns a key that is equal for entries that match the same paths in the same way.
     pub(super) fn key(&self) -> (String, String) {
         let matcher = match &self.matcher {
             Matcher::Exact => "=".to_owned(),
             Matcher::Prefix { .. } => String::new(),
-            Matcher::Pattern(regex) => format!("~{}", regex.as_str()),
+            Matcher::Pattern(regex) => {
+                format!("~{:?}", (regex.as_str(), regex.except.as_ref().map(|it| it.as_str())))
+            }
         };
         (self.path.clone(), matcher)
     }
@@ -106,8 +197,58 @@ impl Entry<'_> {
     }
 }
 
-/// Returns the prefix of the paths that have both prefixes, or `None` if there are no such paths.
-pub(super) fn intersect<'a>(a: &'a str, b: &'a str) -> Option<&'a str> {
-    let (shorter, longer) = if a.len() < b.len() { (a, b) } else { (b, a) };
-    longer.starts_with(shorter).then_some(longer)
+/// Adds the keys for `tests`. After an error, they select more requests than the tests do.
+fn add_conditions(
+    selector: &mut Keys,
+    tests: &[Test],
+    mut exceptions: Vec<String>,
+    budget: &Budget,
+) -> Result<(), &'static str> {
+    let mut result = Ok(());
+    let mut lists = BTreeMap::<_, Vec<String>>::new();
+    let mut methods: Option<Vec<String>> = None;
+    let mut other_methods = BTreeSet::<&String>::new();
+    let mut has_networks = false;
+    for Test { check, is_negated } in tests {
+        let not = if *is_negated { "not " } else { "" };
+        match check {
+            Check::Methods(list) if *is_negated => other_methods.extend(list),
+            Check::Methods(list) => {
+                methods.get_or_insert_with(|| list.clone()).retain(|it| list.contains(it));
+            }
+            Check::Prefix(prefix) if *is_negated => {
+                exceptions.push(Regex::starting_with(prefix, budget).as_str().to_owned());
+            }
+            Check::Path(regex) if *is_negated && regex.except.is_none() => {
+                exceptions.push(regex.as_str().to_owned());
+            }
+            Check::Text { key, name, regex, .. } => {
+                let separator = if name.is_empty() { "" } else { ": " };
+                let entry = format!("{not}{name}{separator}{}", regex.for_header());
+                lists.entry(*key).or_default().push(entry);
+            }
+            Check::Clients(networks) if *is_negated || !has_networks => {
+                has_networks |= !is_negated;
+                let entries = networks.iter().map(|network| format!("{not}{network}"));
+                lists.entry("match-clients").or_default().extend(entries);
+            }
+            _ => result = Err("a route can't have all of these conditions"),
+        }
+    }
+    // GET includes HEAD.
+    let has_get = methods.iter().flatten().any(|it| it == "GET" && !other_methods.contains(it));
+    let negated =
+        other_methods.iter().filter(|it| methods.is_none() || (has_get && **it == "HEAD"));
+    let listed = methods.iter().flatten().filter(|it| !other_methods.contains(*it)).cloned();
+    let methods: Vec<_> = listed.chain(negated.map(|method| format!("not {method}"))).collect();
+    selector.set_list("methods", methods);
+    for (key, entries) in lists {
+        selector.set(key, entries);
+    }
+    match &exceptions[..] {
+        [] => {}
+        [only] => selector.set("except-pattern", &**only),
+        all => selector.set("except-pattern", format!("(?:{})", all.join(")|(?:"))),
+    }
+    result
 }

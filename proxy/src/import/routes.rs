@@ -2,77 +2,147 @@
 //!
 //! nginx decides by the longest prefix which patterns it tries, whereas the proxy has one list of
 //! patterns, each limited to a prefix. So the list has a group of patterns for each prefix, the
-//! longest prefix first. Where the groups of shorter prefixes must not apply, the prefix skips all
-//! patterns, or its group ends with a pattern that matches everything.
+//! longest prefix first. Where a group of a shorter prefix must not apply, it gets an exception for
+//! the longer one. Otherwise that prefix skips all patterns, or its own groups end with a pattern
+//! that matches everything.
 //!
-//! A script is the list of `return`, `rewrite`, `if`, `set` and `break` directives of a server or
-//! a location.
+//! The outcomes of the server's own script become routes with `first`.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet};
+use std::path::Path;
+use std::rc::Rc;
 
-use super::action::{Action, Case, Rewrite};
+use super::action::{Action, Case};
 use super::budget::Budget;
-use super::condition::{MAX_METHODS, PathTest, RequestTest};
 use super::content::Handlers;
-use super::directives::Context;
+use super::explore::{Check, Paths, Test, intersect};
+use super::globals::Globals;
+use super::internal_redirects;
 use super::location::{Kind, Location};
-use super::notes::Note;
+use super::notes::{Note, Notes};
 use super::pcre::Regex;
-use super::route_table::{Entry, Matcher, RouteTable, intersect};
-use super::script::{Effect, LOSSY_PATTERN, Rule, Script};
-use super::syntax::Directive;
+use super::route_table::{Entry, Matcher, Route};
+use super::script::{LOSSY_PATTERN, TOO_MANY_OUTCOMES};
+use super::server::Server;
+use super::syntax::{self, Directive};
+use super::upstream::Upstreams;
+use super::variables::{Cache, SiteFacts, Variables};
 use crate::config::RoutePath;
 use crate::http::path;
 use crate::prefix_map::PrefixMap;
 
-/// Returns the routes of a server. There is always one for the prefix `/`.
-pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> Vec<Entry<'a>> {
-    handlers.report_error_pages(&handlers.root.scope);
-    let budget = &handlers.notes.budget;
-    let mut flattener =
-        Flattener { handlers, budget, tests: Vec::new(), priority_patterns: Vec::new() };
-    for rule in script.rules.iter().take_while(|_| budget.check().is_ok()) {
-        match rule {
-            Rule::Request(test, action) => flattener.tests.push((test.clone(), action.clone())),
-            Rule::Path(test, _, Effect::Answer(action)) => {
-                let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
-                flattener.priority_patterns.extend(pattern_entry("/", test, cases, budget));
-            }
-            // Only locations have this effect.
-            Rule::Path(_, _, Effect::Rewrite(_)) => {}
+/// The most prefixes that are listed as exceptions of one pattern.
+const MAX_EXCEPTIONS: usize = 32;
+
+/// The longest of those prefixes in bytes, so that their pattern can always be compiled.
+const MAX_EXCEPTION_LEN: usize = 256;
+
+/// A server, and the site that it becomes.
+pub(super) struct Request<'a, 'b> {
+    pub(super) server: &'b Server<'a>,
+    pub(super) hosts: &'b [String],
+    /// The port of all addresses, if they have only one.
+    pub(super) port: Option<u16>,
+    pub(super) is_tls: bool,
+    /// Whether the site also gets the requests for unknown hosts.
+    pub(super) is_default: bool,
+    /// The directory of `nginx.conf`.
+    pub(super) directory: &'b Path,
+    pub(super) globals: &'b Globals<'a>,
+    pub(super) upstreams: &'b Upstreams<'a>,
+    pub(super) notes: &'b Notes,
+}
+
+/// Returns the routes of a server. There is always one for all requests with the prefix `/`.
+pub(super) fn translate<'a>(request: &Request<'a, '_>) -> Result<Vec<Route<'a>>, Note> {
+    let Request { server, directory, globals, upstreams, notes, .. } = *request;
+    server.scope.check()?;
+    let root = Location::tree(server.directive, server.scope.clone())?;
+    let handlers = Handlers::new(&root, directory, globals, upstreams, notes);
+    let (cases, variables) = handlers.server_script(variables(request));
+    let budget = &notes.budget;
+    let flattener =
+        Flattener { handlers: &handlers, variables, budget, priority_patterns: Vec::new() };
+    let prefix = Matcher::Prefix { skips_patterns: None };
+    let is_complete = cases.last().is_some_and(Case::answers_all);
+    let first = cases.into_iter().take_while(|_| budget.check().is_ok());
+    let mut first: Vec<_> = first.filter_map(|case| flattener.entry("/", None, case)).collect();
+    let mut entries = match first.pop_if(|last| is_complete && !last.is_pattern()) {
+        Some(last) => vec![last],
+        None if is_complete => {
+            vec![Entry { path: "/".into(), matcher: prefix, cases: not_found(server.directive) }]
         }
-    }
-    let mut entries = match &script.last {
-        Some(Effect::Answer(action)) => {
-            let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
-            let skips_patterns = (!flattener.priority_patterns.is_empty()).then_some(false);
-            let root =
-                Entry { path: "/".into(), matcher: Matcher::Prefix { skips_patterns }, cases };
-            std::iter::once(root).chain(flattener.priority_patterns).collect()
-        }
-        _ => flattener.locations(),
+        None => flattener.locations(),
     };
+    let mut complete = HashSet::new();
     let mut seen = HashSet::new();
-    entries.retain(|entry| seen.insert(entry.key()));
+    entries.retain(|entry| match entry.is_total() {
+        true => complete.insert(entry.key()),
+        false => !complete.contains(&entry.key()),
+    });
     remove_automatic_redirects(&mut entries);
-    entries
+    internal_redirects::check(&mut entries, notes);
+    let first = first.into_iter().flat_map(|entry| entry.into_routes(true, notes));
+    let others = entries.into_iter().flat_map(|entry| entry.into_routes(false, notes));
+    Ok(first.chain(others).filter(|route| seen.insert(format!("{:?}", route.selector))).collect())
+}
+
+/// Returns the variables at the start of a request.
+fn variables<'a>(request: &Request<'a, '_>) -> Variables<'a> {
+    let Request { server, globals, notes, .. } = *request;
+    let names = |directive: &str| -> HashSet<String> {
+        let all = syntax::find_all(vec![server.scope.block()], &[directive]);
+        all.iter().map(|it| it.value().trim_start_matches('$').to_ascii_lowercase()).collect()
+    };
+    let facts = SiteFacts {
+        hosts: request.hosts.to_vec(),
+        is_default: request.is_default,
+        port: request.port,
+        is_tls: request.is_tls,
+        has_load_balancer: globals.proxy.get("accept-forwarded-from").is_some(),
+        maps: Rc::clone(&globals.maps),
+        declared: &names("set") - &names("auth_request_set"),
+        cache: Cache::default(),
+    };
+    let mut variables = Variables::new(facts, &notes.budget);
+    variables.set("server_name", &server.first_name());
+    if !request.is_tls || !server.scope.is_on("ssl_verify_client") {
+        variables.set("ssl_client_verify", if request.is_tls { "NONE" } else { "" });
+    } else if server.scope.with_value("ssl_verify_client", "on").is_some() {
+        variables.set("ssl_client_verify", "SUCCESS");
+    }
+    if globals.proxy.get("accept-proxy-protocol-from").is_some() {
+        variables.set("proxy_protocol_addr", "$remote_addr");
+    }
+    variables
 }
 
 struct Flattener<'a, 'b> {
     handlers: &'b Handlers<'a, 'b>,
+    /// The variables after the server's script.
+    variables: Variables<'a>,
     budget: &'b Budget,
-    /// The server's `if` blocks that test a method or a header.
-    tests: Vec<(RequestTest, Action<'a>)>,
     /// Patterns that take precedence over all locations.
     priority_patterns: Vec<Entry<'a>>,
 }
 
-/// The patterns that are limited to one prefix.
+/// Patterns that are limited to one prefix.
 struct Group<'a> {
     path: &'a str,
-    /// The blocks whose patterns these are. `None` marks patterns that longer prefixes never share.
-    levels: Vec<Option<&'a Directive>>,
+    role: Role<'a>,
     patterns: Vec<Entry<'a>>,
+    /// The longer prefixes to which the patterns don't apply, in ascending order.
+    exceptions: Vec<&'a str>,
+}
+
+#[derive(Clone, Copy)]
+enum Role<'a> {
+    /// The locations with a pattern in this block, which longer prefixes may share.
+    Level(&'a Directive),
+    /// Patterns that hide those of all shorter prefixes.
+    Final,
+    /// The cases of a prefix's own script, which follow the patterns of all locations.
+    Script,
 }
 
 impl<'a> Flattener<'a, '_> {
@@ -81,17 +151,12 @@ impl<'a> Flattener<'a, '_> {
         let budget = self.budget;
         let locations = root.descendants();
         let affordable = || locations.iter().copied().take_while(|_| budget.check().is_ok());
-        let priority = RouteTable::new(&self.priority_patterns, budget);
         // These come first, because they hide the exact locations of inner levels.
-        let mut entries: Vec<_> = affordable()
-            .filter_map(|location| self.slash_redirect(location))
-            .filter(|redirect| priority.find(&redirect.path).is_none())
-            .collect();
+        let mut entries: Vec<_> = affordable().filter_map(|it| self.slash_redirect(it)).collect();
         let mut refusals = Vec::new();
         for location in affordable() {
             if let Kind::Exact(path) = location.kind
                 && std::ptr::eq(root.find(path), location)
-                && priority.find(path).is_none()
             {
                 let (_, cases) = self.translate(location, path, &Matcher::Exact);
                 if is_route_path(path) {
@@ -101,7 +166,6 @@ impl<'a> Flattener<'a, '_> {
                 }
             }
         }
-        drop(priority);
         self.priority_patterns.append(&mut refusals);
 
         let prefixes = locations.iter().filter_map(|location| match location.kind {
@@ -126,75 +190,93 @@ impl<'a> Flattener<'a, '_> {
                     .next()
                     .is_none();
             while enclosing.pop_if(|index| !path.starts_with(groups[*index].path)).is_some() {}
-            let outer = enclosing.iter().rev().flat_map(|&index| &groups[index].levels);
-            let outer: Vec<_> = outer.copied().collect();
             budget.step(enclosing.len());
-            let (entry, group) = self.prefix(path, &outer, may_skip);
-            entries.extend(entry);
-            enclosing.extend(group.is_some().then_some(groups.len()));
-            groups.extend(group);
+            let applies = |&index: &usize| {
+                groups[index].exceptions.last().is_none_or(|it| !path.starts_with(it))
+            };
+            let outer: Vec<_> = enclosing.iter().rev().copied().filter(applies).collect();
+            let start = groups.len();
+            entries.extend(self.prefix(path, &mut groups, &outer, may_skip));
+            enclosing.extend(start..groups.len());
         }
         entries.append(&mut self.priority_patterns);
-        entries.extend(groups.into_iter().rev().flat_map(|group| group.patterns));
+        groups.reverse();
+        groups.sort_by_key(|group| matches!(group.role, Role::Script));
+        for Group { patterns, exceptions, .. } in groups {
+            entries.extend(patterns.into_iter().map(|entry| entry.except(&exceptions, budget)));
+        }
         entries
     }
 
-    /// Returns the route and the patterns for the requests whose longest prefix is `path`. `outer`
-    /// has the levels of the groups of shorter prefixes, the longest prefix first.
+    /// Returns the route for the requests whose longest prefix is `path`, and adds their patterns
+    /// to `groups`, where the last group comes first. `outer` has the indexes of the groups of
+    /// shorter prefixes that apply, in that order.
     fn prefix(
         &self,
         path: &'a str,
-        outer: &[Option<&'a Directive>],
+        groups: &mut Vec<Group<'a>>,
+        outer: &[usize],
         may_skip: bool,
-    ) -> (Option<Entry<'a>>, Option<Group<'a>>) {
+    ) -> Option<Entry<'a>> {
         let root = self.handlers.root;
         let chain = root.prefix_chain(path);
         let location = chain.last().copied().unwrap_or(root);
         if location.kind.path().unwrap_or("/") != path {
             // It is nested, and a longer prefix of an outer level hides it.
-            return (None, None);
+            return None;
         }
+        let group = |role, patterns| Group { path, role, patterns, exceptions: Vec::new() };
         if !is_route_path(path) {
             let refusal = self.unsupported_path(location, Regex::starting_with(path, self.budget));
-            return (None, Some(Group { path, levels: vec![None], patterns: vec![refusal] }));
+            groups.push(group(Role::Final, vec![refusal]));
+            return None;
         }
-        let (script_patterns, cases) =
+        let (mut script_patterns, cases) =
             self.translate(location, path, &Matcher::Prefix { skips_patterns: None });
         let mut wanted = Location::pattern_levels(&chain);
-        // If `wanted` ends with the levels of the shorter prefixes, their groups supply those
-        // patterns. This is then the number of levels that precede them.
-        let own_count = wanted.len().checked_sub(outer.len()).filter(|&own| {
-            let is_same = |(wanted, outer): (&&Location<'a>, &Option<&Directive>)| {
-                outer.is_some_and(|outer| std::ptr::eq(outer, wanted.directive))
-            };
-            (script_patterns.is_empty() || outer.is_empty())
-                && wanted[own..].iter().zip(outer).all(is_same)
+        // The outermost groups supply the last of the wanted levels.
+        let levels = outer.iter().rev().filter(|&&it| !matches!(groups[it].role, Role::Script));
+        let levels: Vec<_> = levels.copied().collect();
+        let shared = levels.iter().zip(wanted.iter().rev()).take_while(|&(&index, wanted)| {
+            matches!(groups[index].role, Role::Level(block) if std::ptr::eq(block, wanted.directive))
         });
+        let shared = &levels[..shared.count()];
+        let unwanted: Vec<_> = outer.iter().copied().filter(|it| !shared.contains(it)).collect();
+        self.budget.step(outer.len() * shared.len());
         let skips =
-            own_count.is_none() && wanted.is_empty() && script_patterns.is_empty() && may_skip;
-        wanted.truncate(own_count.unwrap_or(wanted.len()));
-        let mut levels: Vec<_> = wanted.iter().map(|level| Some(level.directive)).collect();
-        let own = wanted.into_iter().flat_map(Location::nested_patterns);
-        let mut patterns: Vec<_> = own.flat_map(|pattern| self.pattern(pattern, path)).collect();
-        if !script_patterns.is_empty() {
-            levels.push(None);
-            patterns.extend(script_patterns);
+            !unwanted.is_empty() && wanted.is_empty() && script_patterns.is_empty() && may_skip;
+        let can_share = (levels.is_empty() || !shared.is_empty())
+            && path.len() <= MAX_EXCEPTION_LEN
+            && unwanted.iter().all(|&index| groups[index].exceptions.len() < MAX_EXCEPTIONS);
+        if can_share && !skips {
+            wanted.truncate(wanted.len() - shared.len());
+            unwanted.iter().for_each(|&index| groups[index].exceptions.push(path));
+            if !script_patterns.is_empty() {
+                groups.push(group(Role::Script, script_patterns));
+            }
+        } else if !skips {
+            let matcher = Matcher::Pattern(self.variables.regex("^/", false));
+            self.budget.hold(cases.iter().map(Case::size).sum());
+            script_patterns.push(Entry { path: path.to_owned(), matcher, cases: cases.clone() });
+            groups.push(group(Role::Final, script_patterns));
         }
-        if own_count.is_none() && !skips {
-            let all = PathTest::Prefix(path.to_owned());
-            levels.push(None);
-            patterns.extend(pattern_entry(path, &all, cases.clone(), self.budget));
+        for level in wanted.into_iter().rev() {
+            let patterns = level.nested_patterns().flat_map(|pattern| self.pattern(pattern, path));
+            groups.push(group(Role::Level(level.directive), patterns.collect()));
         }
-        let has_patterns =
-            !(outer.is_empty() && levels.is_empty() && self.priority_patterns.is_empty());
+        let has_patterns = !outer.is_empty()
+            || groups.last().is_some_and(|last| last.path == path)
+            || !self.priority_patterns.is_empty();
         let matcher = Matcher::Prefix { skips_patterns: has_patterns.then_some(skips) };
-        let entry = Entry { path: path.to_owned(), matcher, cases };
-        (Some(entry), Some(Group { path, levels, patterns }))
+        Some(Entry { path: path.to_owned(), matcher, cases })
     }
 
     /// Returns the routes of a regex location, for the paths with this prefix.
     fn pattern(&self, location: &Location<'a>, path: &str) -> Vec<Entry<'a>> {
         let Kind::Regex(regex) = &location.kind else { return Vec::new() };
+        if regex.is_lossless && intersect(path, &regex.common_prefix()).is_none() {
+            return Vec::new();
+        }
         let matcher = Matcher::Pattern(regex.clone());
         let refuse = |reason| {
             self.budget.hold(4 * (path.len() + regex.as_str().len()));
@@ -210,11 +292,36 @@ impl<'a> Flattener<'a, '_> {
         let Some(path) = intersect(path, prefix.as_deref().unwrap_or(path)) else {
             return Vec::new();
         };
-        if prefix.is_none() && !location.children.is_empty() {
-            return refuse("locations can be nested only in a pattern like ^/prefix");
+        // A route has one pattern, so that of a location or of the one in it must be paths.
+        let paths = |regex: &Regex| {
+            let prefixes =
+                regex.as_prefixes().filter(|all| all.iter().all(|it| is_route_path(it)))?;
+            Some(
+                prefixes
+                    .iter()
+                    .filter_map(|it| Some(intersect(path, it)?.to_owned()))
+                    .collect::<Vec<_>>(),
+            )
+        };
+        let mut entries = Vec::new();
+        for nested in location.nested_patterns() {
+            if let Some(paths) = paths(regex) {
+                entries.extend(paths.iter().flat_map(|path| self.pattern(nested, path)));
+                continue;
+            }
+            let inner = match &nested.kind {
+                Kind::Regex(inner) if nested.children.is_empty() => paths(inner),
+                _ => None,
+            };
+            let Some(inner) = inner else {
+                return refuse("of two nested patterns, one must be like ^/prefix or ^/(a|b)");
+            };
+            for path in inner {
+                let (script_patterns, cases) = self.translate(nested, &path, &matcher);
+                entries.extend(script_patterns);
+                entries.push(Entry { path, matcher: matcher.clone(), cases });
+            }
         }
-        let mut entries: Vec<_> =
-            location.nested_patterns().flat_map(|nested| self.pattern(nested, path)).collect();
         self.budget.hold(4 * (path.len() + regex.as_str().len()));
         let (script_patterns, cases) = self.translate(location, path, &matcher);
         entries.extend(script_patterns);
@@ -230,82 +337,67 @@ impl<'a> Flattener<'a, '_> {
         path: &str,
         matcher: &Matcher,
     ) -> (Vec<Entry<'a>>, Vec<Case<'a>>) {
-        let handlers = self.handlers;
-        let Location { directive, scope, .. } = location;
-        if let Err(reason) = scope.check() {
-            return (Vec::new(), self.refusal(directive, reason));
-        }
-        if scope.get("internal").is_some() {
-            let not_found = vec![Case::new(handlers.internal(location))];
-            return (Vec::new(), self.after_server_tests(not_found));
-        }
-        let other_methods = match self.limit_except(location) {
-            Ok(other_methods) => other_methods,
-            Err(reason) => return (Vec::new(), self.refusal(directive, reason)),
+        let pattern = match matcher {
+            Matcher::Pattern(regex) => Some(regex),
+            _ => None,
         };
-        handlers.report_error_pages(scope);
-        let script = handlers.script(location);
-        let cases = |tests: &[(RequestTest, Action<'a>)], effect: Option<&Effect<'a>>| {
-            let content = |rewrite: Option<&Rewrite>| {
-                handlers.content(location, scope, &script.variables, rewrite)
-            };
-            let action = match effect {
-                Some(Effect::Answer(action)) => action.clone(),
-                Some(Effect::Rewrite(rewrite)) => content(Some(rewrite)),
-                None => content(None),
-            };
-            let tests = other_methods.iter().chain(tests);
-            let mut cases = after_tests(tests, vec![Case::new(action)], self.budget);
-            for case in &mut cases {
-                handlers.limit_body(&mut case.action, scope);
-            }
-            self.after_server_tests(cases)
+        let is_exact = matches!(matcher, Matcher::Exact);
+        let paths = Paths { prefix: path.to_owned(), is_exact, pattern: pattern.cloned() };
+        let run = |variables| Some(self.handlers.request(location, variables));
+        let Some(outcomes) = self.variables.explore(paths, run) else {
+            let reason = Note::refused(location.directive, TOO_MANY_OUTCOMES);
+            return (Vec::new(), self.refusal(location.directive, reason));
         };
-        let mut tests = Vec::new();
-        let mut script_patterns = Vec::new();
-        for rule in script.rules.iter().take_while(|_| self.budget.hold(4 * path.len())) {
-            match rule {
-                Rule::Request(test, action) => tests.push((test.clone(), action.clone())),
-                Rule::Path(test, source, effect) => match overlap(test, path, matcher) {
-                    Overlap::None => {}
-                    Overlap::All => return (script_patterns, cases(&tests, Some(effect))),
-                    Overlap::Some => {
-                        let cases = cases(&tests, Some(effect));
-                        script_patterns.extend(pattern_entry(path, test, cases, self.budget));
-                    }
-                    Overlap::Unknown => {
-                        let reason = "its pattern can't be combined with the location's";
-                        return (
-                            script_patterns,
-                            self.refusal(directive, Note::refused(source, reason)),
-                        );
-                    }
-                },
+        let mut cases: Vec<_> =
+            outcomes.into_iter().map(|(tests, action)| Case { tests, action }).collect();
+        self.budget.hold(cases.iter().map(Case::size).sum());
+        // Patterns take precedence, so the cases before one that needs its own also get one.
+        let needs_pattern = |case: &Case<'_>| {
+            case.tests.iter().any(is_path_test)
+                || case.action.pattern.as_ref().is_some_and(|own| Some(own) != pattern)
+        };
+        let rest = cases.split_off(cases.iter().rposition(needs_pattern).map_or(0, |it| it + 1));
+        let entries = cases.into_iter().filter_map(|case| {
+            let mut entry = self.entry(path, pattern, case)?;
+            if !entry.is_pattern() {
+                entry.matcher = Matcher::Pattern(self.variables.regex("^/", false));
             }
-        }
-        (script_patterns, cases(&tests, script.last.as_ref()))
+            Some(entry)
+        });
+        (entries.collect(), if rest.is_empty() { not_found(location.directive) } else { rest })
     }
 
-    /// Translates `limit_except`. For the other methods, nginx runs neither the location's script
-    /// nor its `try_files`.
-    fn limit_except(
-        &self,
-        location: &Location<'a>,
-    ) -> Result<Option<(RequestTest, Action<'a>)>, Note> {
-        let Some(&directive) = location.scope.own("limit_except").first() else { return Ok(None) };
-        let scope = location.scope.enter(directive, Context::LimitExcept);
-        scope.check()?;
-        let mut methods: Vec<_> =
-            directive.arguments().into_iter().map(str::to_ascii_uppercase).collect();
-        if methods.len() > MAX_METHODS {
-            return Err(Note::invalid(directive));
+    /// Returns the entry for a case of the paths with this prefix and pattern. The case's tests of
+    /// the path become the entry's path and pattern.
+    fn entry(&self, path: &str, own: Option<&Regex>, case: Case<'a>) -> Option<Entry<'a>> {
+        let Case { tests, mut action } = case;
+        let (path_tests, tests): (Vec<_>, Vec<_>) = tests.into_iter().partition(is_path_test);
+        let mut path = path.to_owned();
+        let mut patterns: Vec<_> = own.into_iter().chain(&action.pattern).cloned().collect();
+        for test in path_tests {
+            match test.check {
+                Check::Prefix(prefix) if is_route_path(&prefix) => {
+                    path = intersect(&path, &prefix)?.to_owned();
+                }
+                Check::Prefix(prefix) => patterns.push(Regex::starting_with(&prefix, self.budget)),
+                Check::Path(regex) => patterns.push(regex),
+                _ => {}
+            }
         }
-        let has = |name: &str| methods.iter().any(|method| method == name);
-        if has("GET") && !has("HEAD") {
-            methods.push("HEAD".to_owned());
+        let narrowest = patterns.iter().find(|&candidate| {
+            action.pattern.as_ref().is_none_or(|needed| needed == candidate)
+                && patterns.iter().all(|it| candidate.implies(it) || it.matches_all_with(&path))
+        });
+        if narrowest.is_none() && !patterns.is_empty() {
+            let reason = Note::refused(action.source, "a route can't have all of these patterns");
+            action = Action::refusal(action.source, reason, self.handlers.notes);
         }
-        let action = self.handlers.content(location, &scope, self.handlers.variables, None);
-        Ok(Some((RequestTest::OtherMethods(methods), action)))
+        let matcher = match narrowest.or(patterns.first()) {
+            Some(regex) => Matcher::Pattern(regex.clone()),
+            None => Matcher::Prefix { skips_patterns: None },
+        };
+        self.budget.hold(4 * path.len());
+        Some(Entry { path, matcher, cases: vec![Case { tests, action }] })
     }
 
     /// Returns the redirect from `/app` to the location `/app/`, if that has an upstream.
@@ -330,8 +422,8 @@ impl<'a> Flattener<'a, '_> {
             return None;
         }
         let target = format!("redirect-301:{}$is_args$args", path::encode(directory));
-        let cases =
-            self.after_server_tests(vec![Case::new(Action::new(location.directive, target))]);
+        let cases = vec![Case::new(Action::new(location.directive, target))];
+        self.budget.hold(cases[0].size());
         Some(Entry { path: path.to_owned(), matcher: Matcher::Exact, cases })
     }
 
@@ -346,66 +438,15 @@ impl<'a> Flattener<'a, '_> {
         self.budget.hold(case.size());
         vec![case]
     }
-
-    fn after_server_tests(&self, cases: Vec<Case<'a>>) -> Vec<Case<'a>> {
-        self.budget.hold(cases.iter().map(Case::size).sum());
-        after_tests(self.tests.iter(), cases, self.budget)
-    }
 }
 
-/// How many of the paths of a route pass a test.
-enum Overlap {
-    None,
-    All,
-    /// Those that a pattern with the route's prefix can select.
-    Some,
-    Unknown,
+fn is_path_test(test: &Test) -> bool {
+    !test.is_negated && matches!(test.check, Check::Prefix(_) | Check::Path(_))
 }
 
-fn overlap(test: &PathTest, path: &str, matcher: &Matcher) -> Overlap {
-    match (test, matcher) {
-        (_, Matcher::Exact) if test.matches(path) => Overlap::All,
-        (_, Matcher::Exact) => Overlap::None,
-        (PathTest::Prefix(prefix), _) if path.starts_with(prefix) => Overlap::All,
-        (PathTest::Prefix(prefix), _) if !prefix.starts_with(path) => Overlap::None,
-        (PathTest::Regex(test), Matcher::Pattern(own)) if test.as_str() == own.as_str() => {
-            Overlap::All
-        }
-        (_, Matcher::Pattern(own)) if own.as_prefix().is_none_or(|own| !path.starts_with(&own)) => {
-            Overlap::Unknown
-        }
-        _ => Overlap::Some,
-    }
-}
-
-/// Returns a pattern for the paths that have the prefix `path` and pass `test`.
-fn pattern_entry<'a>(
-    path: &str,
-    test: &PathTest,
-    cases: Vec<Case<'a>>,
-    budget: &Budget,
-) -> Option<Entry<'a>> {
-    let (path, regex) = match test {
-        PathTest::Prefix(prefix) if is_route_path(prefix) => {
-            (intersect(path, prefix)?, Regex::starting_with("/", budget))
-        }
-        PathTest::Prefix(prefix) => (path, Regex::starting_with(prefix, budget)),
-        PathTest::Regex(regex) => (path, regex.clone()),
-    };
-    Some(Entry { path: path.to_owned(), matcher: Matcher::Pattern(regex), cases })
-}
-
-/// Returns the cases for requests that reach `cases` only if none of the tests succeeds.
-fn after_tests<'a: 'b, 'b>(
-    tests: impl DoubleEndedIterator<Item = &'b (RequestTest, Action<'a>)>,
-    cases: Vec<Case<'a>>,
-    budget: &Budget,
-) -> Vec<Case<'a>> {
-    let mut cases = VecDeque::from(cases);
-    for (test, action) in tests.rev().take_while(|_| budget.check().is_ok()) {
-        test.branch(action.clone(), &mut cases, budget);
-    }
-    cases.into()
+/// Returns the cases for the paths that a pattern leaves over, which have a line break.
+fn not_found(source: &Directive) -> Vec<Case<'_>> {
+    vec![Case::new(Action::new(source, "respond:404"))]
 }
 
 /// Removes the redirects from `/app` to `/app/` that the proxy sends without a route.
@@ -414,7 +455,7 @@ fn remove_automatic_redirects(entries: &mut Vec<Entry<'_>>) {
     let prefixes: HashSet<_> = paths.clone().map(|entry| entry.path.clone()).collect();
     let automatic: HashSet<_> = paths
         .filter_map(|entry| match &entry.cases[..] {
-            [Case { action, .. }] if !action.is_fixed() && !action.serves_files() => {
+            [.., Case { action, .. }] if action.is_upstream() => {
                 Some((entry.path.strip_suffix('/')?.to_owned(), action.source.position.clone()))
             }
             _ => None,

@@ -1,126 +1,258 @@
-//! `return`, `rewrite`, `if`, `set` and `break`. They run in order, before access control, and
-//! nested locations don't inherit them.
+//! Scripts: the `return`, `rewrite`, `if`, `set` and `break` directives of a server or a location.
+//! They run in order, before access control, and nested locations don't inherit them.
 
-use super::action::{Action, Rewrite};
-use super::condition::{Condition, PathTest, RequestTest};
+use super::action::{Action, Case, Rewrite};
+use super::condition::Condition;
+use super::content::Handlers;
 use super::directives::Context;
+use super::explore::{Check, Paths, intersect};
 use super::headers;
-use super::notes::{Note, Notes};
+use super::notes::Note;
 use super::pcre::{Regex, Split};
 use super::scope::Scope;
-use super::syntax::Directive;
+use super::syntax::{self, Directive};
 use super::variables::{self, Variables};
+use crate::config::RoutePath;
+
+pub(super) const LOSSY_PATTERN: &str =
+    "the pattern has no equivalent, so all paths that it may match are refused";
+
+pub(super) const TOO_MANY_OUTCOMES: &str = "its conditions have more than 2000 combinations";
 
 /// The directives of nginx's rewrite module.
 const DIRECTIVES: [&str; 5] = ["break", "if", "return", "rewrite", "set"];
 
-/// The translated directives of one block.
-pub(super) struct Script<'a> {
-    /// The first rule that matches a request ends the script.
-    pub(super) rules: Vec<Rule<'a>>,
-    /// The effect on all other requests.
-    pub(super) last: Option<Effect<'a>>,
-    /// The variables at the end of the script.
-    pub(super) variables: Variables,
-}
+/// Variables that health checks like to print, and that the proxy does not have.
+const INFORMATIONAL: &str = "hostname nginx_version pid request_time time_iso8601 time_local";
 
-pub(super) enum Rule<'a> {
-    Request(RequestTest, Action<'a>),
-    Path(PathTest, &'a Directive, Effect<'a>),
-}
+/// A variable that is set once `break` has ended a server's script. No text can name it.
+const STOPPED: &str = "$stopped";
 
+/// A request on its way through nginx.
 #[derive(Clone)]
-pub(super) enum Effect<'a> {
+pub(super) struct State<'a> {
+    pub(super) variables: Variables<'a>,
+    /// The settings that apply: those of a location, or of an `if` or `limit_except` in it.
+    pub(super) scope: Scope<'a>,
+    pub(super) uri: Uri,
+    /// The `rewrite` after which nginx must search for the location again.
+    pub(super) rewritten_by: Option<&'a Directive>,
+    /// An `if` whose block runs if the requested file is missing.
+    pub(super) if_missing: Option<&'a Directive>,
+    /// The number of internal redirects so far.
+    pub(super) redirects: usize,
+}
+
+/// The path and the query of a request.
+#[derive(Clone)]
+pub(super) enum Uri {
+    Original,
+    Prefix(Rewrite),
+    /// A template for `rewrite-uri`, and the pattern of its captures.
+    Whole(String, Option<Regex>),
+}
+
+/// The result of a directive or a block.
+#[expect(clippy::large_enum_variant, reason = "it is only returned, never stored")]
+pub(super) enum Flow<'a> {
+    Continue,
+    Stop,
     Answer(Action<'a>),
-    /// The location handles the request with another path.
-    Rewrite(Rewrite),
 }
 
-/// Translates the script of a block.
-pub(super) struct Interpreter<'a, 'b> {
-    pub(super) scope: &'b Scope<'a>,
-    /// The site's URL without a path, if it has only one host.
-    pub(super) origin: Option<&'b str>,
-    pub(super) notes: &'b Notes,
+impl<'a> State<'a> {
+    pub(super) fn new(scope: &Scope<'a>, variables: Variables<'a>) -> Self {
+        Self {
+            variables,
+            scope: scope.clone(),
+            uri: Uri::Original,
+            rewritten_by: None,
+            if_missing: None,
+            redirects: 0,
+        }
+    }
+
+    /// Runs `break`, which keeps a request in its location.
+    fn stop(&mut self) -> Flow<'a> {
+        if self.scope.context() != Context::Server {
+            self.rewritten_by = None;
+        }
+        Flow::Stop
+    }
+
+    /// Returns the action that selects the route again, if the script has asked for that.
+    pub(super) fn reroute(&self) -> Option<Action<'a>> {
+        let Uri::Whole(target, pattern) = &self.uri else { return None };
+        let action = Action::reroute(self.rewritten_by?, variables::print(target));
+        Some(Action { pattern: pattern.clone(), ..action })
+    }
 }
 
-impl<'a> Interpreter<'a, '_> {
-    pub(super) fn run(&self, variables: Variables) -> Script<'a> {
-        let mut script = Script { rules: Vec::new(), last: None, variables };
-        for directive in self.scope.block() {
-            let result = match &*directive.name {
-                "break" => break,
-                "if" => self.conditional(directive, &mut script),
-                "return" => self
-                    .response(directive, self.scope, &script.variables)
-                    .map(|action| script.last = Some(Effect::Answer(action))),
-                "rewrite" => self.rewrite(directive, &mut script),
-                "set" => assignment(directive).map(|(name, text)| script.variables.set(name, text)),
-                _ => continue,
+impl<'a> Handlers<'a, '_> {
+    /// Returns the cases in which the server's script answers or rewrites a request, and the
+    /// variables of the other requests.
+    pub(super) fn server_script(
+        &self,
+        mut variables: Variables<'a>,
+    ) -> (Vec<Case<'a>>, Variables<'a>) {
+        let scope = &self.root.scope;
+        let budget = &self.notes.budget;
+        let mut cases: Vec<Case<'a>> = Vec::new();
+        // Each `rewrite` without a flag, and the start of its result, which later steps would see.
+        let mut rewrites: Vec<(&Directive, String)> = Vec::new();
+        for directive in scope.block().iter().filter(|step| is_step(step)) {
+            let run = |variables: Variables<'a>| {
+                let mut state = State::new(scope, variables);
+                let is_stopped = state.variables.get(STOPPED).is_ok();
+                let flow = if is_stopped {
+                    Flow::Continue
+                } else {
+                    self.step(directive, scope, &mut state)
+                };
+                let action = match flow {
+                    Flow::Answer(action) => Some(action),
+                    Flow::Stop if state.rewritten_by.is_none() => {
+                        state.variables.set(STOPPED, "");
+                        None
+                    }
+                    _ => state.reroute(),
+                };
+                (action, state.variables)
             };
-            if let Err(reason) = result {
-                script.last = Some(Effect::Answer(Action::refusal(directive, reason, self.notes)));
+            let outcomes = variables.explore(Paths::all(), |variables| run(variables).0);
+            let outcomes = outcomes.unwrap_or_else(|| {
+                let reason = Note::refused(directive, TOO_MANY_OUTCOMES);
+                vec![(Vec::new(), Action::refusal(directive, reason, self.notes))]
+            });
+            for (tests, action) in outcomes {
+                let prefix = tests.iter().find_map(|test| match &test.check {
+                    Check::Path(regex) if !test.is_negated => Some(regex.common_prefix()),
+                    _ => None,
+                });
+                let prefix = prefix.unwrap_or_default();
+                let is_skipped = action.status().is_none_or(|status| status < 400);
+                for (rewrite, start) in rewrites.iter().take_while(|_| budget.step(1)) {
+                    if is_skipped && intersect(start, &prefix).is_some() {
+                        self.notes.changed(rewrite, "later steps don't apply to its result");
+                    }
+                }
+                if let Some(uri) = action.new_uri().filter(|_| action.source.arguments().len() == 2)
+                {
+                    let start = uri.split(['$', '?']).next().unwrap_or_default();
+                    rewrites.push((action.source, start.to_owned()));
+                }
+                let case = Case { tests, action };
+                budget.hold(case.size());
+                cases.push(case);
             }
-            if script.last.is_some() || !self.scope.budget().step(directive.steps()) {
+            if cases.last().is_some_and(Case::answers_all) || !budget.step(directive.steps()) {
                 break;
             }
+            let steps = syntax::find_all(vec![std::slice::from_ref(directive)], &["set", "break"]);
+            let names = steps.iter().map(|step| match step.value().strip_prefix('$') {
+                Some(name) => name.to_ascii_lowercase(),
+                None => STOPPED.to_owned(),
+            });
+            let values = names.map(|name| {
+                let value = |variables| {
+                    let value = run(variables).1.get(&name).ok();
+                    Some(value.filter(|value| !variables::has_captures(value)))
+                };
+                let cases = variables.explore(Paths::all(), value).unwrap_or_default();
+                (name, cases)
+            });
+            for (name, cases) in values.collect::<Vec<_>>() {
+                variables.set_cases(&name, cases);
+            }
         }
-        script
+        (cases, variables)
     }
 
-    fn conditional(&self, directive: &'a Directive, script: &mut Script<'a>) -> Result<(), Note> {
-        let condition = Condition::parse(directive, &script.variables);
-        if matches!(condition, Some(Condition::Constant(false))) {
-            return Ok(());
-        }
-        let scope = self.scope.enter(directive, Context::If);
-        let action = match self.conditional_action(&scope, &mut script.variables) {
-            Ok(Some(action)) => Ok(action),
-            Err(reason) => Err(reason),
-            Ok(None) => {
-                self.notes.ignored(directive, "settings can't depend on a condition");
-                return Ok(());
+    /// Runs the script of a block.
+    pub(super) fn script(&self, scope: &Scope<'a>, state: &mut State<'a>) -> Flow<'a> {
+        for directive in scope.block().iter().filter(|step| is_step(step)) {
+            match self.step(directive, scope, state) {
+                Flow::Continue if self.notes.budget.step(directive.steps()) => {}
+                flow => return flow,
             }
+        }
+        Flow::Continue
+    }
+
+    fn step(&self, directive: &'a Directive, block: &Scope<'a>, state: &mut State<'a>) -> Flow<'a> {
+        let result = match &*directive.name {
+            "if" => self.conditional(directive, block, state),
+            "return" => self.response(directive, block, state).map(Flow::Answer),
+            "rewrite" => self.rewrite(directive, block, state),
+            "set" => assignment(directive).map(|(name, text)| {
+                if name == "limit_rate" {
+                    self.notes.ignored(directive, "bandwidth is not limited");
+                }
+                state.variables.set(name, text);
+                Flow::Continue
+            }),
+            _ => Ok(state.stop()),
         };
-        let condition = condition.ok_or_else(|| {
-            Note::refused(
-                directive,
-                "routes can't test this condition, which may restrict requests",
-            )
-        })?;
-        let action = action.unwrap_or_else(|reason| Action::refusal(directive, reason, self.notes));
-        match condition {
-            Condition::Constant(_) => script.last = Some(Effect::Answer(action)),
-            Condition::Request(test) => script.rules.push(Rule::Request(test, action)),
-            Condition::Path(test) => {
-                script.rules.push(Rule::Path(test, directive, Effect::Answer(action)));
-            }
-        }
-        Ok(())
+        result.unwrap_or_else(|reason| Flow::Answer(Action::refusal(directive, reason, self.notes)))
     }
 
-    /// Translates the block of an `if`. Returns `None` if it only has settings.
-    fn conditional_action(
+    fn conditional(
         &self,
-        scope: &Scope<'a>,
-        variables: &mut Variables,
-    ) -> Result<Option<Action<'a>>, Note> {
-        scope.check()?;
-        let is_step = |directive: &&Directive| DIRECTIVES.contains(&&*directive.name);
-        // The script's variables are dropped at once, so that ours can be changed in place.
-        let Script { rules, last, .. } = Interpreter { scope, ..*self }.run(variables.clone());
-        if let (true, Some(Effect::Answer(action))) = (rules.is_empty(), last) {
-            return Ok(Some(action));
+        directive: &'a Directive,
+        block: &Scope<'a>,
+        state: &mut State<'a>,
+    ) -> Result<Flow<'a>, Note> {
+        let condition = Condition::parse(directive);
+        let in_location = block.context() == Context::Location;
+        let steps = || directive.children().iter();
+        match condition.as_ref().and_then(Condition::requested_file).filter(|_| in_location) {
+            Some("!-f" | "!-e") if state.if_missing.is_none() && is_last_step(directive, block) => {
+                state.if_missing = Some(directive);
+                return Ok(Flow::Continue);
+            }
+            // An existing file is served anyway, if the rest of the script is for missing ones.
+            Some("-f" | "-e")
+                if steps().all(|it| matches!(&*it.name, "break" | "expires" | "add_header"))
+                    && block.block().iter().filter(|it| is_step(it)).all(tests_requested_file) =>
+            {
+                if steps().any(|step| step.name != "break") {
+                    self.notes.ignored(directive, "headers can't depend on a file");
+                }
+                return Ok(Flow::Continue);
+            }
+            _ => {}
         }
-        let steps = scope.block().iter().filter(is_step).filter(|step| step.name != "set");
-        let handlers = scope.own("proxy_pass").iter().chain(scope.own("root")).copied();
-        if let Some(directive) = steps.chain(handlers).next() {
-            return Err(Note::refused(directive, "it is not supported within `if`"));
+        let holds =
+            condition.and_then(|it| it.holds(directive, block, &mut state.variables, self.notes));
+        if holds == Some(false) {
+            return Ok(Flow::Continue);
+        }
+        let scope = block.enter(directive, Context::If);
+        scope.check()?;
+        if holds.is_some() {
+            // In nginx, any `if` that holds disables `try_files`. No `set` is meant to do that.
+            let only_sets = steps().all(|step| step.name == "set");
+            if in_location && only_sets && !state.scope.own("try_files").is_empty() {
+                self.notes.changed(directive, "`try_files` also applies if this holds");
+            } else if in_location {
+                state.scope = scope.clone();
+            }
+            return Ok(self.script(&scope, state));
+        }
+        let decisive = ["break", "proxy_pass", "return", "rewrite", "root"];
+        if steps().any(|step| decisive.contains(&&*step.name)) {
+            let reason = "routes can't test this condition, which may restrict requests";
+            return Err(Note::refused(directive, reason));
         }
         for directive in scope.own("set") {
-            variables.set_unknown(assignment(directive)?.0);
+            state.variables.set_template(assignment(directive)?.0, None);
         }
-        Ok(None)
+        if steps().any(|step| matches!(&*step.name, "add_header" | "more_set_headers")) {
+            self.notes.needed(directive, "routes can't test this condition");
+        } else if steps().any(|step| step.name != "set") {
+            self.notes.ignored(directive, "routes can't test this condition");
+        }
+        Ok(Flow::Continue)
     }
 
     /// Translates `return`.
@@ -128,29 +260,38 @@ impl<'a> Interpreter<'a, '_> {
         &self,
         directive: &'a Directive,
         scope: &Scope<'a>,
-        variables: &Variables,
+        state: &State<'a>,
     ) -> Result<Action<'a>, Note> {
+        let variables = &state.variables;
         let (status, text) = match directive.arguments()[..] {
             [url] if is_url(url) => ("302", Some(url)),
             [status] => (status, None),
             [status, text] => (status, Some(text)),
             _ => return Err(Note::invalid(directive)),
         };
-        let text = text.map(|text| variables.template(directive, text)).transpose()?;
         let status = status.parse().map_err(|_| Note::invalid(directive))?;
         let mut action = match (status, text) {
             (301 | 302 | 303 | 307 | 308, Some(url)) => {
-                Action::new(directive, format!("redirect-{status}:{url}"))
+                redirect(directive, status, url, variables)?
             }
-            (444, None) => {
+            (444, _) => {
                 self.notes
                     .changed(directive, "it responds with 403, without closing the connection");
                 Action::new(directive, "respond:403")
             }
+            (300.., None) => return self.error(directive, status, scope, state),
             (204 | 205 | 304, _) | (_, None) => Action::new(directive, format!("respond:{status}")),
             (_, Some(body)) => {
                 let mut action = Action::new(directive, format!("respond:{status}"));
-                action.keys.set("body", body);
+                let mut variables = variables.clone();
+                for name in INFORMATIONAL
+                    .split_whitespace()
+                    .filter(|name| body.contains(&format!("${name}")))
+                {
+                    self.notes.changed(directive, format!("${name} is left out"));
+                    variables.set(name, "");
+                }
+                action.keys.set("body", variables.template(directive, body)?);
                 action
             }
         };
@@ -158,127 +299,174 @@ impl<'a> Interpreter<'a, '_> {
         Ok(action)
     }
 
-    fn rewrite(&self, directive: &'a Directive, script: &mut Script<'a>) -> Result<(), Note> {
+    fn rewrite(
+        &self,
+        directive: &'a Directive,
+        block: &Scope<'a>,
+        state: &mut State<'a>,
+    ) -> Result<Flow<'a>, Note> {
         let (pattern, replacement, flag) = match directive.arguments()[..] {
             [pattern, replacement] => (pattern, replacement, ""),
-            [pattern, replacement, flag] => (pattern, replacement, flag),
+            [pattern, replacement, flag @ ("break" | "last" | "permanent" | "redirect")] => {
+                (pattern, replacement, flag)
+            }
             _ => return Err(Note::invalid(directive)),
         };
-        let regex = Regex::new(pattern, false, self.scope.budget());
+        let regex = state.variables.regex(pattern, false);
         let status = match flag {
             "permanent" => Some(301),
             _ => (flag == "redirect" || is_url(replacement)).then_some(302),
         };
-        for (test, capture) in path_tests(&regex, self.scope.path()) {
-            let variables = &script.variables;
-            let effect = match status {
-                _ if !regex.is_lossless => Err(Note::refused(directive, LOSSY_PATTERN)),
-                Some(status) => self
-                    .redirect(directive, status, replacement, capture, variables)
-                    .map(Effect::Answer),
-                None if flag == "break" && self.scope.context() == Context::Location => {
-                    replace_prefix(directive, replacement, capture, variables).map(Effect::Rewrite)
-                }
-                None => Err(Note::refused(directive, "internal redirects are not supported")),
+        let stays = flag == "break" && status.is_none() && state.scope.context() != Context::Server;
+        if let Some(rewrites) = prefix_rewrites(directive, &regex, block, state).filter(|_| stays) {
+            let applies = |it: &Rewrite| state.variables.decide(Check::Prefix(it.from.clone()));
+            let Some(rewrite) = rewrites.into_iter().find(applies) else {
+                return Ok(Flow::Continue);
             };
-            let effect = effect.unwrap_or_else(|reason| {
-                Effect::Answer(Action::refusal(directive, reason, self.notes))
-            });
-            match test {
-                PathTest::Prefix(prefix) if prefix == "/" => script.last = Some(effect),
-                test => script.rules.push(Rule::Path(test, directive, effect)),
-            }
+            state.uri = Uri::Prefix(rewrite);
+            state.variables.set_template("uri", None);
+            return Ok(state.stop());
         }
-        Ok(())
-    }
-
-    /// Translates a `rewrite` that redirects the client.
-    fn redirect(
-        &self,
-        directive: &'a Directive,
-        status: u16,
-        replacement: &str,
-        capture: Option<Rewrite>,
-        variables: &Variables,
-    ) -> Result<Action<'a>, Note> {
-        let without_query = replacement.strip_suffix('?');
-        let url = without_query.unwrap_or(replacement);
-        let query = match without_query {
-            Some(_) => "",
-            None if url.contains('?') => "&$args",
-            None => "$is_args$args",
-        };
-        let exact = |url: &str| {
-            let url = variables.template(directive, &format!("{url}{query}"))?;
-            Ok::<_, Note>(Action::new(directive, format!("redirect-{status}:{url}")))
-        };
-        let mut action = match url.strip_suffix("$1").zip(capture) {
-            None => exact(url)?,
-            Some((start, capture)) => {
-                let start = format!("{start}{}", capture.to);
-                let base = start.strip_suffix('/').ok_or_else(|| Note::invalid(directive))?;
-                if capture.from == "/" {
-                    exact(&format!("{base}$uri"))?
-                } else {
-                    // Only this form of redirect appends the rest of the path, and the query.
-                    let origin = if start.starts_with('/') { self.origin } else { Some("") };
-                    let origin = origin.filter(|_| query == "$is_args$args");
-                    let origin = origin.ok_or_else(|| Note::invalid(directive))?;
-                    let kind = if status == 301 { "redirect" } else { "redirect-temporary" };
-                    let start = variables.constant(directive, &start)?;
-                    let action = Action::new(directive, format!("{kind}:{origin}{start}"));
-                    Action { rewrite: Some(Rewrite::new(capture.from, "/")), ..action }
-                }
-            }
-        };
-        headers::add_to_fixed_response(&mut action, status, self.scope, variables, self.notes);
-        Ok(action)
+        if !matches_path(directive, &regex, state)? {
+            return Ok(Flow::Continue);
+        }
+        if !regex.is_lossless {
+            return Err(Note::refused(directive, LOSSY_PATTERN));
+        }
+        if matches!(&state.uri, Uri::Whole(earlier, _) if earlier.contains('?')) {
+            return Err(Note::refused(directive, "an earlier `rewrite` has changed the query"));
+        }
+        let variables = &mut state.variables;
+        if let Some(status) = status {
+            let url = match replacement.strip_suffix('?') {
+                Some(url) => url.to_owned(),
+                None if replacement.contains('?') => format!("{replacement}&$args"),
+                None => format!("{replacement}$is_args$args"),
+            };
+            let mut action = redirect(directive, status, &url, variables)?;
+            headers::add_to_fixed_response(&mut action, status, block, variables, self.notes);
+            return Ok(Flow::Answer(action));
+        }
+        let target = new_uri(directive, &variables.path(directive, replacement)?)?;
+        variables.set_template("uri", target.split('?').next().map(str::to_owned));
+        state.uri = Uri::Whole(target.clone(), variables.pattern_for(&target));
+        state.rewritten_by = Some(directive);
+        Ok(match flag {
+            "" => Flow::Continue,
+            "break" => state.stop(),
+            _ => Flow::Stop,
+        })
     }
 }
 
-pub(super) const LOSSY_PATTERN: &str =
-    "the pattern has no equivalent, so all paths that it may match are refused";
+/// Returns the template of `rewrite-uri` for a target in the syntax of `rewrite`.
+pub(super) fn new_uri(directive: &Directive, target: &str) -> Result<String, Note> {
+    let bare = target.strip_suffix('?').unwrap_or(target);
+    let mut query = ["${is_args}${args}", "?${args}", "&${args}"].into_iter();
+    let target = match query.find_map(|it| bare.strip_suffix(it)) {
+        Some(path) => path.to_owned(),
+        None if bare.ends_with("${request_uri}") => bare.replace("${request_uri}", "${uri}"),
+        None => target.to_owned(),
+    };
+    let is_supported =
+        |part: &str| part.starts_with("uri}") || part.starts_with(|c: char| c.is_ascii_digit());
+    match target.split("${").skip(1).all(is_supported) {
+        true => Ok(target),
+        false => Err(Note::refused(directive, "a path can have only captures and $uri")),
+    }
+}
 
-/// Returns the tests that replace the pattern of a `rewrite` in a location for `location_path`. If
-/// `$1` is the end of the path, a test comes with the rewrite that turns the path into `$1`.
-fn path_tests(regex: &Regex, location_path: Option<&str>) -> Vec<(PathTest, Option<Rewrite>)> {
+fn redirect<'a>(
+    directive: &'a Directive,
+    status: u16,
+    url: &str,
+    variables: &Variables<'_>,
+) -> Result<Action<'a>, Note> {
+    let mut url = variables.url(directive, url)?;
+    // The proxy merges the slashes at the start.
+    if url.split('}').next().is_some_and(|it| it.starts_with('$') && variables::has_captures(it)) {
+        url.insert(0, '/');
+    }
+    let action = Action::new(directive, format!("redirect-{status}:{}", variables::print(&url)));
+    Ok(Action { pattern: variables.pattern_for(&url), ..action })
+}
+
+/// Returns whether the pattern of a `rewrite` matches the request's path, and sets the captures.
+fn matches_path(directive: &Directive, regex: &Regex, state: &mut State<'_>) -> Result<bool, Note> {
+    let variables = &mut state.variables;
+    let path = match &state.uri {
+        Uri::Original => {
+            let matches = variables.decide(Check::Path(regex.clone()));
+            if matches {
+                variables.capture_path(regex);
+            }
+            return Ok(matches);
+        }
+        Uri::Prefix(rewrite) => format!("{}$", rewrite.to),
+        Uri::Whole(target, _) => target.split('?').next().unwrap_or_default().to_owned(),
+    };
+    let Some((start, _)) = path.split_once('$') else {
+        let groups = regex.captures(&path);
+        variables.capture(regex, |index| groups.get(index).cloned());
+        return Ok(regex.is_match(&path));
+    };
+    if intersect(start, &regex.common_prefix()).is_none() {
+        return Ok(false);
+    }
+    if regex.matches_all_with(if start.is_empty() { "/" } else { start }) {
+        variables.capture(regex, |_| None);
+        return Ok(true);
+    }
+    Err(Note::refused(directive, "it may match the result of an earlier `rewrite`"))
+}
+
+/// If a `rewrite` replaces a prefix, as in `^/a/(.*) /b/$1`, returns the replacements in the order
+/// in which they are tried.
+fn prefix_rewrites(
+    directive: &Directive,
+    regex: &Regex,
+    block: &Scope<'_>,
+    state: &State<'_>,
+) -> Option<Vec<Rewrite>> {
+    // Unlike a prefix, a whole path can be used again.
+    let reads_uri = state.scope.get("proxy_pass").is_some_and(|it| it.value().contains("$uri"));
+    if !regex.is_lossless || !matches!(state.uri, Uri::Original) || reads_uri {
+        return None;
+    }
+    let start = *directive.arguments().get(1)?;
+    let start = start.strip_suffix("$1").filter(|start| !start.contains(['$', '?']))?;
     let Split { is_anchored, literal, rest } = regex.split();
     let starts_path = is_anchored
         || matches!(&*literal, "" | "/")
-        || location_path.is_some_and(|path| path.starts_with(&literal));
-    let capturing =
-        |from: &str, to: &str| (PathTest::Prefix(from.to_owned()), Some(Rewrite::new(from, to)));
-    match &*rest {
-        _ if !starts_path || !regex.is_lossless => {}
-        "" | ".*" | ".*$" if literal.is_empty() => {
-            return vec![(PathTest::Prefix("/".into()), None)];
+        || block.path().is_some_and(|path| path.starts_with(&literal));
+    let rewrite = |from: &str, to: &str| Rewrite::new(from, format!("{start}{to}"));
+    let rewrites = match rest.trim_end_matches('$') {
+        _ if !starts_path => return None,
+        "(.*)" if literal.is_empty() => vec![rewrite("/", "/")],
+        // The result must start with a slash.
+        "(.*)" if start.is_empty() && !literal.ends_with('/') => {
+            vec![rewrite(&format!("{literal}/"), "/"), rewrite(&literal, "/")]
         }
-        "" | ".*" | ".*$" => return vec![(PathTest::Prefix(literal), None)],
-        "(.*)" | "(.*)$" if literal.is_empty() => return vec![capturing("/", "/")],
-        "(.*)" | "(.*)$" => return vec![capturing(&literal, "")],
-        "(/.*)" | "(/.*)$" => return vec![capturing(&format!("{literal}/"), "/")],
-        "?(.*)" | "?(.*)$" if literal == "/" => return vec![capturing("/", "")],
-        "?(.*)" | "?(.*)$" if literal.ends_with('/') => {
-            return vec![capturing(&literal, ""), capturing(&literal[..literal.len() - 1], "")];
-        }
-        _ => {}
-    }
-    vec![(PathTest::Regex(regex.clone()), None)]
+        "(.*)" => vec![rewrite(&literal, "")],
+        "(/.*)" => vec![rewrite(&format!("{literal}/"), "/")],
+        "?(.*)" if literal == "/" => vec![rewrite("/", "")],
+        "?(.*)" => vec![rewrite(&literal, ""), rewrite(literal.strip_suffix('/')?, "")],
+        _ => return None,
+    };
+    let is_path = |path: &String| path.parse::<RoutePath>().is_ok();
+    Some(rewrites).filter(|all| all.iter().all(|it| is_path(&it.from) && is_path(&it.to)))
 }
 
-/// Translates a `rewrite` with the flag `break`.
-fn replace_prefix(
-    directive: &Directive,
-    replacement: &str,
-    capture: Option<Rewrite>,
-    variables: &Variables,
-) -> Result<Rewrite, Note> {
-    let reason = "only a prefix can be replaced, as in `rewrite ^/a/(.*) /b/$1 break`";
-    let (start, capture) = replacement
-        .strip_suffix("$1")
-        .zip(capture)
-        .ok_or_else(|| Note::refused(directive, reason))?;
-    Ok(Rewrite::new(capture.from, variables.constant(directive, start)? + &capture.to))
+fn is_step(directive: &Directive) -> bool {
+    DIRECTIVES.contains(&&*directive.name)
+}
+
+fn is_last_step(directive: &Directive, block: &Scope<'_>) -> bool {
+    block.block().iter().rfind(|it| is_step(it)).is_some_and(|it| std::ptr::eq(it, directive))
+}
+
+fn tests_requested_file(directive: &Directive) -> bool {
+    Condition::parse(directive).is_some_and(|condition| condition.requested_file().is_some())
 }
 
 /// Returns the name and the value of a `set`.
@@ -291,6 +479,6 @@ fn assignment(directive: &Directive) -> Result<(&str, &str), Note> {
     Ok((name, value))
 }
 
-fn is_url(text: &str) -> bool {
+pub(super) fn is_url(text: &str) -> bool {
     ["http://", "https://", "$scheme"].iter().any(|start| text.starts_with(start))
 }

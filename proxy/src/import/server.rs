@@ -1,41 +1,24 @@
-//! A `server` block: its addresses, names and TLS settings.
+//! A `server` block: its addresses and TLS settings.
 
-use std::collections::HashSet;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::action::Keys;
 use super::directives::Context;
-use super::document::KeyFile;
 use super::listen::Listen;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
-use super::syntax::{self, Directive};
-use crate::config::HostPattern;
+use super::syntax::Directive;
 
 pub(super) struct Server<'a> {
     pub(super) directive: &'a Directive,
     pub(super) scope: Scope<'a>,
     pub(super) listens: Vec<Listen<'a>>,
-    /// The arguments of its `auth_request` directives, at any depth.
-    pub(super) auth_paths: HashSet<&'a str>,
 }
 
 impl<'a> Server<'a> {
     pub(super) fn new(directive: &'a Directive, http: &Scope<'a>) -> Self {
         let scope = http.enter(directive, Context::Server);
-        let auth = syntax::find_all(vec![scope.block()], &["auth_request"]);
-        let auth_paths = auth.into_iter().map(Directive::value).collect();
-        Self { directive, listens: Listen::all(directive, &scope), scope, auth_paths }
-    }
-
-    pub(super) fn listens_on(&self, address: SocketAddr) -> bool {
-        self.listens.iter().any(|listen| listen.tcp_address() == Some(address))
-    }
-
-    /// Returns the `listen` for this address that has `parameter`.
-    pub(super) fn listen_with(&self, address: SocketAddr, parameter: &str) -> Option<&Listen<'a>> {
-        self.listens.iter().find(|listen| listen.address == Some(address) && listen.has(parameter))
+        Self { directive, listens: Listen::all(directive, &scope), scope }
     }
 
     /// Returns nginx's `$server_name`.
@@ -44,62 +27,18 @@ impl<'a> Server<'a> {
         name.trim_start_matches('.').to_ascii_lowercase()
     }
 
-    /// Returns the names in the proxy's syntax, and whether they match all that nginx's match.
-    pub(super) fn hosts(&self, notes: &Notes) -> (Vec<String>, bool) {
-        let mut hosts = Vec::new();
-        let mut is_complete = true;
-        for directive in self.scope.own("server_name") {
-            for name in directive.arguments() {
-                if !notes.budget.hold(512 + 8 * name.len()) {
-                    break;
-                }
-                let name = name.to_ascii_lowercase();
-                let names = match name.strip_prefix('.') {
-                    Some(domain) => vec![domain.to_owned(), format!("*{name}")],
-                    None if matches!(&*name, "" | "_") => Vec::new(),
-                    None => vec![name],
-                };
-                for name in names {
-                    // A wildcard matches one label here, and several in nginx.
-                    is_complete &= !name.contains('*');
-                    if name.parse::<HostPattern>().is_ok_and(|host| !host.is_any()) {
-                        hosts.push(name);
-                    } else {
-                        is_complete = false;
-                        let reason = format!("{name} is not served: it is not a DNS name");
-                        notes.add(Note::refused(directive, reason));
-                    }
-                }
-            }
-        }
-        (hosts, is_complete)
-    }
-
-    /// Returns the certificate files and their keys.
-    pub(super) fn key_files(&self, directory: &Path) -> Result<Vec<KeyFile>, Note> {
-        let scope = &self.scope;
-        if let Some(reject) = scope.with_value("ssl_reject_handshake", "on") {
-            return Err(Note::refused(reject, "the server is left out, so its handshakes fail"));
-        }
-        let certificates = scope.all("ssl_certificate");
-        let keys = scope.all("ssl_certificate_key");
-        if certificates.is_empty() {
-            return Err(Note::refused(self.directive, "it is left out: it has no ssl_certificate"));
-        }
-        let path = |directive: &Directive| {
-            let name = directive.value();
-            let is_file = !name.contains('$')
-                && !["data:", "engine:", "store:"].iter().any(|kind| name.starts_with(kind));
-            is_file.then(|| directory.join(name))
+    /// Whether it answers every request with an error, like the usual catch-all server.
+    pub(super) fn refuses_all(&self) -> bool {
+        let is_error = |directive: &Directive| match &*directive.name {
+            "return" => directive.value().parse::<u16>().is_ok_and(|status| status >= 400),
+            _ => directive.name == "deny" && directive.value() == "all",
         };
-        let key_file = |(index, certificate): (usize, &&Directive)| {
-            let reason = "the server is left out: its certificate must be a fixed file";
-            Ok(KeyFile {
-                certificate: path(certificate).ok_or_else(|| Note::refused(certificate, reason))?,
-                key: keys.get(index).and_then(|key| path(key)),
-            })
+        let may_answer = |directive: &Directive| match &*directive.name {
+            "return" => !is_error(directive),
+            "location" => directive.arguments().pop() != Some("/"),
+            name => matches!(name, "allow" | "if" | "rewrite" | "satisfy"),
         };
-        certificates.iter().enumerate().map(key_file).collect()
+        self.directive.contains(&is_error) && !self.directive.contains(&may_answer)
     }
 
     /// Returns the site's keys for TLS versions, OCSP and client certificates.
@@ -110,8 +49,14 @@ impl<'a> Server<'a> {
             Some(path.display().to_string())
         };
         let mut keys = Keys::default();
-        if scope.get("ssl_protocols").is_some_and(|versions| versions.arguments() == ["TLSv1.3"]) {
-            keys.set("min-tls", "1.3");
+        if let Some(directive) = scope.get("ssl_protocols") {
+            let has = |version| directive.arguments().contains(&version);
+            match (has("TLSv1.2"), has("TLSv1.3")) {
+                (false, true) => keys.set("min-tls", "1.3"),
+                (false, false) => notes.changed(directive, "only TLS 1.2 and 1.3 are supported"),
+                (true, true) if directive.arguments().len() == 2 => {}
+                (true, _) => notes.unneeded(directive, "the proxy has TLS 1.2 and 1.3"),
+            }
         }
         if let Some(response) = file("ssl_stapling_file") {
             keys.set("ocsp", response);

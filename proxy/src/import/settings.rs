@@ -53,16 +53,6 @@ pub(super) fn forwarding(scope: &Scope<'_>, module: &str, notes: &Notes) -> Resu
     if let Some(directive) = unlimited.filter(|_| keys.get("buffer-requests").is_some()) {
         notes.changed(directive, "buffered bodies are limited by `buffer-body-bytes` in [limits]");
     }
-    for directive in scope.all("proxy_redirect") {
-        match directive.arguments()[..] {
-            ["off"] => keys.set("rewrite-location", false),
-            ["default"] | ["http://", "https://" | "$scheme://"] => {}
-            _ => {
-                notes
-                    .changed(directive, "only the upstream's and the site's address are rewritten");
-            }
-        }
-    }
     Ok(keys)
 }
 
@@ -80,10 +70,21 @@ fn timeouts(scope: &Scope<'_>, module: &str) -> Result<Keys, Note> {
     if stall != DEFAULT_TIMEOUT {
         keys.set("stall", units::timeout(stall));
     }
-    // Both default to `stall`.
+    // Both default to `stall`, unless `[timeouts]` has a longer one; see `keep_tunnels`.
     if read != stall {
         keys.set("upstream-response", units::timeout(read));
         keys.set("tunnel-idle", units::timeout(read));
     }
     Ok(keys)
+}
+
+/// Keeps a short `keepalive_timeout` from closing the quiet WebSockets of a route with these keys.
+/// `timeouts` has the keys of `[timeouts]`, whose `idle` is the default of `tunnel-idle`.
+pub(super) fn keep_tunnels(keys: &mut Keys, timeouts: &Keys) {
+    let idle = timeouts.get("idle").and_then(|idle| units::time(idle.as_str()?));
+    if idle.is_some_and(|idle| idle < DEFAULT_TIMEOUT)
+        && keys.select(&["stall", "tunnel-idle"]).is_empty()
+    {
+        keys.set("tunnel-idle", units::timeout(DEFAULT_TIMEOUT));
+    }
 }

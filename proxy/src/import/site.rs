@@ -1,32 +1,20 @@
-//! Turns the routes of a server into its `[[site]]` and `[[route]]` tables.
+//! Turns the routes of a site into its `[[site]]` and `[[route]]` tables.
 
 use std::collections::{BTreeSet, HashSet};
 
 use toml::Value;
 
-use super::action::{Action, Case, Keys};
+use super::action::{Action, Keys};
 use super::document::Table;
 use super::notes::{Note, Notes};
-use super::route_table::{Entry, Matcher};
+use super::route_table::Route;
+use super::sharing::{self, Member, Parent, Uses};
 use super::syntax::Directive;
+use super::{plain, settings, units};
 use crate::config::Config;
 
-/// Groups of keys that move to the site if all routes agree, and whether they matter for fixed
-/// responses.
-const SHARED_KEYS: &[(&[&str], bool)] = &[
-    (&["allow", "deny"], true),
-    (&["basic-auth", "basic-auth-realm"], true),
-    (&["forward-auth", "forward-auth-headers", "forward-auth-redirect"], true),
-    (&["max-requests"], true),
-    (&["body-bytes"], true),
-    (&["add-headers", "remove-headers"], true),
-    (&["compress", "compress-min-size"], false),
-    (&["add-request-headers", "remove-request-headers"], false),
-    (&["stall", "upstream-response", "tunnel-idle"], false),
-    (&["buffer-requests"], false),
-    (&["buffer-responses"], false),
-    (&["rewrite-location"], false),
-];
+/// The keys that a route with its own `to` does not inherit.
+const DESTINATION: [&str; 4] = ["to", "body", "try-files", "fallback"];
 
 /// The parts of a site that don't depend on its routes.
 pub(super) struct Site<'a, 'b> {
@@ -37,115 +25,148 @@ pub(super) struct Site<'a, 'b> {
     pub(super) keys: Keys,
     /// The `[proxy]` table, whose ports matter for detecting redirect loops.
     pub(super) proxy: &'b Table,
+    /// The keys of `[timeouts]`.
+    pub(super) timeouts: &'b Keys,
     pub(super) notes: &'b Notes,
 }
 
-struct Route<'a> {
-    /// The keys that select requests.
-    selector: Keys,
-    action: Action<'a>,
+/// A translated site.
+pub(super) struct SiteTables {
+    pub(super) site: Table,
+    pub(super) routes: Vec<Table>,
+    /// The kinds of requests that the site and its routes have.
+    pub(super) uses: Uses,
 }
 
 impl<'a> Site<'a, '_> {
-    pub(super) fn tables(&self, entries: Vec<Entry<'a>>) -> Vec<Table> {
-        let mut routes = Vec::new();
+    pub(super) fn tables(&self, mut routes: Vec<Route<'a>>) -> SiteTables {
+        let budget = &self.notes.budget;
         let hosts: HashSet<_> = self.hosts.iter().map(String::as_str).collect();
-        for mut entry in entries {
-            for case in separate_head(std::mem::take(&mut entry.cases)) {
-                if self.notes.budget.check().is_err() {
-                    return Vec::new();
-                }
-                routes.push(self.route(&entry, case, &hosts));
-            }
-        }
-        let shared = take_shared_keys(&mut routes);
-        let site = |action: &Action<'_>| {
-            let mut table = self.site_table(self.hosts.to_vec(), action);
-            table.keys.extend(shared.clone());
-            table
-        };
-        // Routes inherit the site's keys, so the route for `/` may not bring any of its own.
-        let root = routes.iter().position(|Route { selector, action }| {
-            let mut conditions = selector.clone();
-            conditions.remove(&["site", "path"]);
-            selector.get("path").is_some_and(|path| path.as_str() == Some("/"))
-                && conditions
-                    .iter()
-                    .all(|(key, value)| (*key, value.as_bool()) == ("skip-patterns", Some(false)))
-                && action.rewrite.is_none()
-                && (routes.len() == 1 || action.keys.iter().count() == 1)
-                && self.validate(&site(action), None, action).is_ok()
+        routes.retain_mut(|route| {
+            self.refuse_if_invalid(route, &hosts);
+            budget.hold(3 * (route.selector.size() + route.action.keys.size()))
         });
-        let site = match root {
-            Some(index) => site(&routes.remove(index).action),
-            None => site(&Action::new(self.server, "respond:404")),
-        };
-        std::iter::once(site).chain(routes.iter().map(route_table)).collect()
+        let mut members: Vec<_> = routes.iter().map(|route| Member::new(&route.action)).collect();
+        for member in members.iter_mut().filter(|member| member.uses & sharing::UPSTREAM != 0) {
+            settings::keep_tunnels(&mut member.keys, self.timeouts);
+        }
+        let root = routes.iter().position(|route| self.can_be_site(route));
+        let [by_root, by_majority] = [true, false].map(|follows_root| {
+            let mut members = members.clone();
+            let shared = sharing::share(&mut members, Parent::Site { root, follows_root }, budget);
+            self.assemble(&routes, members, root, shared)
+        });
+        // Settings beside their destination are easier to read, and worth a few lines.
+        if by_majority.lines() + 4 < by_root.lines() { by_majority } else { by_root }
     }
 
-    fn site_table(&self, hosts: Vec<String>, action: &Action<'_>) -> Table {
+    /// Creates the tables from the routes, the keys that remain for each, and the shared ones.
+    fn assemble(
+        &self,
+        routes: &[Route<'a>],
+        members: Vec<Member>,
+        root: Option<usize>,
+        shared: Keys,
+    ) -> SiteTables {
+        let mut site = self.table(self.hosts.to_vec());
+        let mut inherited = None;
+        if let Some(Route { action, .. }) = root.map(|root| &routes[root]) {
+            site.keys.extend(action.keys.select(&DESTINATION));
+            site.comments.extend(action.refusal.as_ref().map(ToString::to_string));
+            inherited = Some(action.to()).filter(|_| !action.is_fixed() && !action.serves_files());
+        } else {
+            site.keys.set("to", "respond:404");
+        }
+        site.keys.extend(shared);
+        if self.keys.get("cert").is_none() {
+            site.keys.set("plain", "serve");
+        }
+        let uses = members.iter().fold(0, |all, member| all | member.uses);
+        let serves_plain_pattern = routes.iter().any(|Route { selector, action }| {
+            selector.get("pattern").is_some() && action.keys.get("plain").is_some()
+        });
+        let mut tables = Vec::new();
+        for (index, (route, Member { mut keys, .. })) in routes.iter().zip(members).enumerate() {
+            if root == Some(index) {
+                keys.remove(&DESTINATION);
+                if keys.is_empty() && route.selector.get("skip-patterns") != Some(&true.into()) {
+                    continue;
+                }
+            } else if inherited == Some(route.action.to()) && keys.iter().count() > 1 {
+                keys.remove(&["to"]);
+            }
+            // `stall` is the default of `tunnel-idle`.
+            let time = |key| units::time(keys.get(key)?.as_str()?);
+            let is_implied = time("stall").is_some() && time("stall") == time("tunnel-idle");
+            if is_implied && site.keys.get("tunnel-idle").is_none() {
+                keys.remove(&["tunnel-idle"]);
+            }
+            // Only a prefix that refuses, redirects plain HTTP or has its own access control skips
+            // patterns by default.
+            let is_open = route.action.status().is_none_or(|status| status < 400)
+                && keys.select(&["allow", "deny", "basic-auth", "forward-auth"]).is_empty()
+                && !serves_plain_pattern;
+            let mut table = self.route_table(route, keys);
+            if is_open && route.selector.get("skip-patterns") == Some(&false.into()) {
+                table.keys.remove(&["skip-patterns"]);
+            }
+            tables.push(table);
+        }
+        SiteTables { site, routes: tables, uses }
+    }
+
+    fn table(&self, hosts: Vec<String>) -> Table {
         let mut table = Table::new("[[site]]", self.server, Keys::default());
         table.keys.set("host", one_or_more(hosts));
         table.keys.extend(self.keys.clone());
-        table.comments.extend(action.refusal.as_ref().map(ToString::to_string));
-        table.keys.extend(action.keys.clone());
         table
     }
 
-    /// Creates the route for a case. It refuses its requests if the proxy rejects its settings.
-    fn route(&self, entry: &Entry<'a>, case: Case<'a>, hosts: &HashSet<&str>) -> Route<'a> {
-        let Case { methods, headers, mut action } = case;
-        let mut selector = Keys::default();
-        selector.set("site", self.hosts[0].as_str());
-        if entry.path != "/" || !entry.is_pattern() {
-            selector.set("path", &*entry.path);
-        }
-        if !entry.path.ends_with('/') {
-            selector.set("match", "prefix");
-        }
-        match &entry.matcher {
-            Matcher::Exact => selector.set("match", "exact"),
-            Matcher::Prefix { skips_patterns: Some(skips) } => {
-                selector.set("skip-patterns", *skips);
-            }
-            Matcher::Prefix { skips_patterns: None } => {}
-            Matcher::Pattern(regex) => selector.set("pattern", regex.as_str()),
-        }
-        selector.set_list("methods", methods);
-        selector.set_list("match-headers", headers);
-        let mut result = Ok(());
-        if let Some(rewrite) = &action.rewrite {
-            if selector.get("match").is_none() {
-                selector.set("match", "prefix");
-            }
-            match rewrite.apply(&entry.path) {
-                Some(path) if path == "/" => action.keys.set("strip-prefix", true),
-                Some(path) => action.keys.set("rewrite", path),
-                None => result = Err(Note::refused(action.source, "this path can't be rewritten")),
-            }
-        }
-        self.notes.budget.hold(2 * selector.size());
+    fn route_table(&self, Route { selector, action }: &Route<'_>, keys: Keys) -> Table {
+        let mut table = Table::new("[[route]]", action.source, Keys::default());
+        table.comments.extend(action.refusal.as_ref().map(ToString::to_string));
+        table.keys.set("site", self.hosts[0].as_str());
+        table.keys.extend(selector.clone());
+        table.keys.extend(keys);
+        table
+    }
+
+    /// Whether the site itself can have the destination of this route.
+    fn can_be_site(&self, route: &Route<'a>) -> bool {
+        let action = &route.action;
+        let is_valid = || {
+            let mut site = self.table(self.hosts.to_vec());
+            site.keys.extend(action.keys.select(&DESTINATION));
+            self.validate(site, None, action).is_ok()
+        };
+        plain::is_root(route)
+            && route.selector.get("scheme") != Some(&"http".into())
+            && action.keys.select(&["reroute", "rewrite", "rewrite-uri"]).is_empty()
+            && (!action.to().starts_with("redirect") || is_valid())
+    }
+
+    /// Makes a route refuse its requests if the proxy rejects its settings.
+    fn refuse_if_invalid(&self, route: &mut Route<'a>, hosts: &HashSet<&str>) {
         // The site's other hosts matter only if the route redirects to them.
-        let to = action.to().to_ascii_lowercase();
+        let to = route.action.to().to_ascii_lowercase();
         let words = to.split(|c: char| !c.is_ascii_alphanumeric() && !"*-._".contains(c));
         let named = words.filter(|word| hosts.contains(*word)).chain([self.hosts[0].as_str()]);
         let named: BTreeSet<_> = named.map(str::to_owned).collect();
-        let site =
-            self.site_table(named.into_iter().collect(), &Action::new(self.server, "respond:404"));
-        let mut route = Route { selector, action };
-        let result =
-            result.and_then(|()| self.validate(&site, Some(&route_table(&route)), &route.action));
-        if let Err(reason) = result {
+        let mut site = self.table(named.into_iter().collect());
+        site.keys.set("to", "respond:404");
+        let table = self.route_table(route, route.action.keys.clone());
+        if let Err(reason) = self.validate(site, Some(&table), &route.action) {
+            let plain = route.action.keys.select(&["plain"]);
             route.action = Action::refusal(route.action.source, reason, self.notes);
+            route.action.keys.extend(plain);
         }
-        route
     }
 
     /// Checks that the proxy accepts `site` and `route`. `action` is the source of their keys: it
     /// names the upstreams that they need, and the directive to report.
     fn validate(
         &self,
-        site: &Table,
+        mut site: Table,
         route: Option<&Table>,
         action: &Action<'_>,
     ) -> Result<(), Note> {
@@ -153,6 +174,9 @@ impl<'a> Site<'a, '_> {
         let budget = &self.notes.budget;
         if !budget.scoped(|| budget.hold(size)) || !budget.step(size / 16) {
             return Ok(());
+        }
+        if self.keys.get("cert").is_none() {
+            site.keys.set("plain", "serve");
         }
         let mut text = format!("{}{site}", self.proxy);
         text.extend(route.map(ToString::to_string));
@@ -165,45 +189,21 @@ impl<'a> Site<'a, '_> {
     }
 }
 
+impl SiteTables {
+    pub(super) fn tables(&self) -> impl Iterator<Item = &Table> {
+        std::iter::once(&self.site).chain(&self.routes)
+    }
+
+    /// Estimates the lines of the tables.
+    fn lines(&self) -> usize {
+        let lines = |(key, value): &(&str, Value)| match value.as_array() {
+            Some(entries) if key.ends_with("-headers") => entries.len(),
+            _ => 1,
+        };
+        self.tables().map(|table| 1 + table.keys.iter().map(lines).sum::<usize>()).sum()
+    }
+}
+
 pub(super) fn one_or_more(mut values: Vec<String>) -> Value {
     if values.len() == 1 { values.remove(0).into() } else { values.into() }
-}
-
-fn route_table(Route { selector, action }: &Route<'_>) -> Table {
-    let mut table = Table::new("[[route]]", action.source, selector.clone());
-    table.comments.extend(action.refusal.as_ref().map(ToString::to_string));
-    table.keys.extend(action.keys.clone());
-    table
-}
-
-/// Puts separate cases for HEAD first if a case is only for GET, which includes HEAD in a route.
-fn separate_head(cases: Vec<Case<'_>>) -> Vec<Case<'_>> {
-    let has = |case: &Case<'_>, name: &str| case.methods.iter().any(|method| method == name);
-    if !cases.iter().any(|case| has(case, "GET") && !has(case, "HEAD")) {
-        return cases;
-    }
-    let head = ["HEAD".to_owned()];
-    let mut separated: Vec<_> =
-        cases.iter().filter_map(|case| case.clone().with_methods(&head)).collect();
-    separated.extend(cases);
-    separated
-}
-
-/// Removes the keys that all routes agree on, and returns them.
-fn take_shared_keys(routes: &mut [Route<'_>]) -> Keys {
-    let mut shared = Keys::default();
-    for &(group, applies_to_fixed) in SHARED_KEYS {
-        let actions = routes.iter().map(|route| &route.action);
-        let mut values = actions
-            .filter(|action| action.refusal.is_none() && (applies_to_fixed || !action.is_fixed()))
-            .map(|action| action.keys.select(group));
-        let Some(first) = values.next() else { continue };
-        if values.all(|other| other == first) {
-            shared.extend(first);
-            for route in &mut *routes {
-                route.action.keys.remove(group);
-            }
-        }
-    }
-    shared
 }

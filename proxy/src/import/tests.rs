@@ -68,7 +68,9 @@ impl Imported {
     /// Returns the keys of the first route with this path, after those of the first site.
     fn settings(&self, path: &str) -> Table {
         let table = self.table();
-        let mut settings = table["site"][0].as_table().unwrap().clone();
+        let defaults = table.get("site-defaults").and_then(toml::Value::as_table);
+        let mut settings = defaults.cloned().unwrap_or_default();
+        settings.extend(table["site"][0].as_table().unwrap().clone());
         let routes = table.get("route").and_then(toml::Value::as_array).into_iter().flatten();
         let mut routes = routes.filter(|route| route.get("path") == Some(&path.into()));
         settings.extend(routes.next().and_then(toml::Value::as_table).cloned().unwrap_or_default());
@@ -143,7 +145,7 @@ fn outcome(site: &Site, request: &str) -> String {
 
 #[test]
 fn the_example_in_the_manual_is_what_the_command_prints() {
-    let page = include_str!("../../../../docs/from-nginx.md");
+    let page = include_str!("../../../docs/from-nginx.md");
     let block = |language| {
         let start = format!("```{language}\n");
         page.split_once(&start).unwrap().1.split_once("```").unwrap().0

@@ -1,516 +1,741 @@
-//! Translates a whole configuration: chooses the servers, and makes a site of each.
+//! Translates a whole configuration: makes sites of its servers, and adds the shared tables.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::rc::Rc;
 
-use super::action::{Action, Case, Keys};
-use super::content::Handlers;
+use toml::Value;
+
+use super::action::{Action, Keys};
+use super::certificate::{self, Certificates};
 use super::directives::{self, Context};
-use super::document::{Document, KeyFile, Table};
+use super::document::{Document, Table};
 use super::globals::Globals;
+use super::hosts::{Choice, Group, Hosts};
 use super::include::Input;
-use super::listen::{self, HTTPS_PORT, Listen};
-use super::location::Location;
-use super::notes::{Note, Notes, Severity};
-use super::route_table::{Entry, Matcher};
+use super::listen::{self, HTTPS_PORT};
+use super::listeners::Listener;
+use super::names::Names;
+use super::notes::{Note, Notes};
+use super::route_table::Route;
+use super::routes::{self, Request};
 use super::scope::Scope;
-use super::script::Interpreter;
 use super::server::Server;
-use super::site::{Site, one_or_more};
+use super::sharing::{self, Member, Parent};
+use super::site::{Site, SiteTables, one_or_more};
+use super::stream::Streams;
+use super::summary::{self, Subject};
 use super::syntax::{Directive, InputError};
 use super::upstream::Upstreams;
-use super::variables::Variables;
-use super::{internal_redirects, routes};
-use crate::certs::chain::Chain;
-use crate::config::HostPattern;
+use super::{access_log, plain};
 
-/// The host of a default server without a name or a readable certificate (RFC 2606).
-const UNNAMED_HOST: &str = "default.invalid";
+/// The maximum size of a password file that is examined, in bytes.
+const MAX_PASSWORD_FILE: usize = 16 << 20;
 
-/// Translates the servers that listen on `address`, or on the most important address.
+/// Translates all servers, or those that listen on `address`.
 pub(super) fn translate(
     input: &Input,
     address: Option<SocketAddr>,
 ) -> Result<Document, InputError> {
     let budget = &input.budget;
     let notes = Notes::new(budget);
-    let http_block = input.directives.iter().find(|directive| directive.name == "http");
-    let http = Scope::http(http_block.map_or(&input.directives, Directive::children), budget);
-    for directive in input.directives.iter().filter(|_| http_block.is_some()) {
-        match &*directive.name {
-            "http" => {}
-            "stream" | "mail" => {
-                directives::report(std::slice::from_ref(directive), Context::Http, &notes);
-            }
-            _ => notes.add(Note::new(Severity::Unneeded, directive, "")),
-        }
+    for (note, server) in &input.notes {
+        notes.for_server(server.as_ref(), || notes.add(note.clone()));
     }
-    directives::report(http.block(), Context::Http, &notes);
-    let blocks = http.own("server").iter().take_while(|_| budget.check().is_ok());
-    let servers: Vec<_> = blocks.map(|server| Server::new(server, &http)).collect();
+    let Blocks { http, stream, is_complete, mut subjects } = Blocks::new(input, &notes)?;
+    let [servers, stream_servers] = [&http, &stream].map(|scope| {
+        let blocks = scope.own("server").iter().take_while(|_| budget.check().is_ok());
+        blocks.map(|server| Server::new(server, scope)).collect::<Vec<_>>()
+    });
+    let listeners = Listener::all(&servers, address, &notes);
     input.file.check(budget)?;
-    if servers.is_empty() {
-        return Err(input
-            .file
-            .error("it has no `server` block: name nginx.conf, or a site's file"));
+    if servers.is_empty() && stream_servers.is_empty() {
+        let problem = "it has no `server` block: name nginx.conf, or a site's file";
+        return Err(input.file.error(problem));
     }
-    let selection = Selection::new(&servers, address, &notes);
-    input.file.check(budget)?;
-    let mut selection = selection.ok_or_else(|| {
-        input.file.error("no server has `listen … ssl` for the address of --address")
-    })?;
-    let scopes: Vec<_> = selection.servers.iter().map(|server| &server.scope).collect();
-    let proxy_protocol = selection.listen_with("proxy_protocol");
-    let globals = Globals::new(&http, &scopes, proxy_protocol.is_some(), &notes);
-    if let Some(listen) =
-        proxy_protocol.filter(|_| globals.proxy.get("accept-proxy-protocol-from").is_none())
-    {
-        notes.changed(listen, "list the load balancers in `accept-proxy-protocol-from`");
+    if address.is_some_and(|wanted| !listeners.iter().any(|it| it.address == wanted)) {
+        return Err(input.file.error("no server can be imported for the address of --address"));
     }
-    selection.proxy.extend(globals.proxy.clone());
-    let proxy = Table::without_source("[proxy]", selection.proxy.clone());
-    let upstreams = Upstreams::new(&http, &input.directory);
+    let names: Vec<_> = servers.iter().map(|server| Names::new(server, &notes)).collect();
+    let certificates = Certificates::new(&input.directory, budget);
+    let hosts = Hosts::new(&servers, &names, &listeners, is_complete, &certificates, &notes);
+    let globals = globals(&http, &servers, &listeners, &notes);
+    let upstreams = Upstreams::new(&http, &stream, &input.directory);
+    let redirect_port = redirect_port(&servers, &listeners);
+    let all = listeners.iter().map(|listener| (listener.address, listener.is_tls));
     let translator = Translator {
         directory: &input.directory,
-        port: selection.address.map_or(HTTPS_PORT, |address| address.port()),
-        variables: defined_variables(&http, selection.port),
-        proxy: &proxy,
+        servers: &servers,
+        hosts: &hosts,
+        proxy: proxy_table(all, redirect_port, &globals),
+        redirect_port,
         globals: &globals,
+        upstreams: &upstreams,
+        certificates: &certificates,
+        password_files: RefCell::default(),
+        notes: &notes,
+    };
+    let with_plain_only = address.is_none() || listeners.iter().all(|it| !it.is_tls);
+    let mut sites = translator.sites(with_plain_only)?;
+    let tls = translator.default_site(&sites, &listeners);
+    if with_plain_only {
+        let other = translator.other_hosts(&sites, &tls)?;
+        sites.extend(other);
+    }
+    let imported: BTreeSet<_> = sites.iter().flat_map(|site| &site.servers).copied().collect();
+    let mut site_subjects: Vec<_> = sites.iter().map(|site| site.subject(&servers)).collect();
+    for (index, server) in servers.iter().enumerate() {
+        if imported.contains(&index) {
+            directives::report(server.scope.block(), Context::Server, &notes);
+        } else if translator.report_omitted(index, &names[index], &listeners) {
+            let hosts = names[index].hosts.iter().map(|(host, _)| host.clone()).collect();
+            site_subjects.push(Subject { hosts, blocks: vec![server.directive], is_http: false });
+        }
+    }
+    let streams = Streams {
+        directory: &input.directory,
+        certificates: &certificates,
         upstreams: &upstreams,
         notes: &notes,
     };
-    // In a site's file, the first server is probably not the first of the whole configuration.
-    let first = selection.servers.first().map(|server| server.directive);
-    let default = selection.default_server().or(first.filter(|_| http_block.is_some()));
-    let Sites { tables: sites, key_files, tls } = translator.sites(&selection.servers, default)?;
-    input.file.check(budget)?;
+    let stream_servers = if address.is_none() { &stream_servers[..] } else { &[] };
+    let mut forwarded = Forwarded::new(&streams, stream_servers, &mut sites, &listeners);
+    site_subjects.append(&mut forwarded.subjects);
+    site_subjects.append(&mut subjects);
 
-    let used: HashSet<_> = sites.iter().flat_map(|table| table.keys.upstream_names()).collect();
-    let upstreams = upstreams.tables(|name| used.contains(name));
+    let mut addresses = forwarded.addresses;
+    addresses.extend(sites.iter().flat_map(|site| &site.addresses));
+    let mut proxy = proxy_table(addresses.iter().copied(), redirect_port, &globals);
+    let mut listens = imported.iter().flat_map(|&index| &servers[index].listens);
+    if listens.any(|listen| listen.has("quic")) {
+        proxy.keys.set("http3", true);
+    }
+    let scopes: Vec<_> = imported.iter().map(|&index| &servers[index].scope).collect();
     let others = [
         ("[tls]", tls),
         ("[timeouts]", globals.timeouts.clone()),
         ("[limits]", globals.limits.clone()),
+        ("[log]", access_log::translate(&http, &scopes, is_complete, &notes)),
+        ("[site-defaults]", share_defaults(&mut sites, &notes)),
     ];
     let others = others.into_iter().filter(|(_, keys)| !keys.is_empty());
-    let others = others.map(|(header, keys)| Table::without_source(header, keys));
-    let tables =
-        std::iter::once(proxy.clone()).chain(others).chain(sites).chain(upstreams).collect();
+    let mut tables = vec![proxy];
+    tables.extend(others.map(|(header, keys)| Table::without_source(header, keys)));
+    tables.extend(sites.into_iter().flat_map(|site| site.into_tables(&addresses)));
+    tables.append(&mut forwarded.tables);
+    let used: HashSet<_> = tables.iter().flat_map(|table| table.keys.upstream_names()).collect();
+    let upstreams = upstreams.tables(|name| used.contains(name));
+    tables.extend(upstreams);
+    let notes = notes.take();
+    let sites = summary::summarize(site_subjects, &notes, budget);
+    input.file.check(budget)?;
     Ok(Document {
         source: input.file.clone(),
         files: input.files.clone(),
         tables,
-        key_files,
-        notes: notes.take(),
+        key_files: certificates.take_used(),
+        sites,
+        notes: notes.into_iter().map(|(note, _)| note).collect(),
     })
 }
 
-/// The servers that are imported, and their addresses.
-struct Selection<'a, 'b> {
-    address: Option<SocketAddr>,
-    /// The port of all addresses, if they have only one.
-    port: Option<u16>,
-    servers: Vec<&'b Server<'a>>,
-    /// The keys of `[proxy]`.
-    proxy: Keys,
+/// The blocks at the top of a configuration.
+struct Blocks<'a> {
+    http: Scope<'a>,
+    stream: Scope<'a>,
+    /// Whether the input is `nginx.conf`, and not a site's file.
+    is_complete: bool,
+    /// The other blocks, like `mail`.
+    subjects: Vec<Subject<'a>>,
 }
 
-impl<'a, 'b> Selection<'a, 'b> {
-    /// Returns `None` if no server has TLS on the `wanted` address.
-    fn new(all: &'b [Server<'a>], wanted: Option<SocketAddr>, notes: &Notes) -> Option<Self> {
-        // `ssl` on one `listen` applies to all servers of that address.
-        let tls = all.iter().flat_map(|server| {
-            let listens = server.listens.iter();
-            listens.filter(|listen| listen.has("ssl") || server.scope.is_on("ssl"))
-        });
-        let tls: BTreeSet<_> = tls.filter_map(Listen::tcp_address).collect();
-        let by_address = servers_by_address(all);
-        let tls: BTreeMap<_, _> =
-            tls.into_iter().map(|own| (own, by_address[&own].len())).collect();
-        if wanted.is_some_and(|address| !tls.contains_key(&address)) {
-            return None;
-        }
-        let shadowing = shadowing_addresses(all, &by_address);
-        let (shadowed, tls): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            tls.into_iter().partition(|(address, _)| shadowing.contains_key(address));
-        let address = match wanted {
-            Some(wanted) => Some(wanted).filter(|address| tls.contains_key(address)),
-            None => listen::primary_address(&tls),
-        };
-        let is_selected = |server: &&Server<'_>| address.is_some_and(|own| server.listens_on(own));
-        let servers: Vec<_> = all.iter().filter(is_selected).collect();
-        let is_shared = |own: &SocketAddr| {
-            address.is_none_or(|address| by_address[&address].is_subset(&by_address[own]))
-        };
-        let shared: BTreeSet<_> = tls.keys().copied().filter(is_shared).collect();
-
-        let mut redirects = BTreeSet::new();
-        let mut redirect_port = None;
-        for server in all {
-            let is_imported = is_selected(&server);
-            if is_imported {
-                directives::report(server.scope.block(), Context::Server, notes);
+impl<'a> Blocks<'a> {
+    fn new(input: &'a Input, notes: &Notes) -> Result<Self, InputError> {
+        let mut http = None;
+        let mut stream = None;
+        for directive in &input.directives {
+            let block = match &*directive.name {
+                "http" => &mut http,
+                "stream" => &mut stream,
+                _ => continue,
+            };
+            if block.replace(directive.children()).is_some() {
+                return Err(directive.position.error("nginx allows this block only once"));
             }
-            let redirect = server.https_redirect();
-            let mut is_redirected = false;
-            for listen in server.listens.iter().filter(|listen| !listen.has("quic")) {
-                let refuse = |reason: &str| notes.add(Note::refused(listen.directive, reason));
-                match (listen.address, redirect) {
-                    (None, _) => refuse("only IP addresses and ports are supported"),
-                    (Some(own), _) if is_imported && shared.contains(&own) => {}
-                    (Some(own), _) if shadowed.contains_key(&own) => refuse(&format!(
-                        "{own} is not served, because nginx has other servers on {}: write the \
-                         addresses that this server should have",
-                        shadowing[&own]
-                    )),
-                    (Some(own), _) if tls.contains_key(&own) => refuse(&format!(
-                        "all sites share the proxy's addresses, so {own} is not served: import it \
-                         with --address for another proxy"
-                    )),
-                    (Some(own), Some(_)) => {
-                        redirects.insert(own);
-                        is_redirected = true;
-                    }
-                    (Some(own), None) if is_imported => {
-                        redirects.insert(own);
-                        notes.changed(listen.directive, "plain HTTP is redirected to HTTPS");
-                    }
-                    (Some(_), None) => refuse("the server is left out: plain HTTP is not served"),
+        }
+        let mut subjects = Vec::new();
+        for directive in input.directives.iter().filter(|it| http.is_some() || it.name == "mail") {
+            if !matches!(&*directive.name, "http" | "stream") {
+                directives::report_main(directive, notes)?;
+                if directive.block.is_some() && !matches!(&*directive.name, "events" | "mgmt") {
+                    let blocks = vec![directive];
+                    subjects.push(Subject { hosts: Vec::new(), blocks, is_http: false });
                 }
             }
-            if let Some(redirect) = redirect.filter(|_| is_redirected) {
-                let port = redirect_target(server, redirect, is_imported, notes);
-                redirect_port = redirect_port.or(port);
-            }
         }
-
-        let port = address.map(|address| address.port());
-        let port = port.filter(|&port| shared.iter().all(|address| address.port() == port));
-        let mut selection = Self { address, port, servers, proxy: Keys::default() };
-        selection.proxy.set_list("listen", listen::to_strings(&shared));
-        if selection.listen_with("quic").is_some() {
-            selection.proxy.set("http3", true);
-        }
-        selection.proxy.set_list("redirect-listen", listen::to_strings(&redirects));
-        let port = redirect_port.or(address.map(|address| address.port()));
-        if let Some(port) = port.filter(|&port| port != HTTPS_PORT && !redirects.is_empty()) {
-            selection.proxy.set("redirect-port", i64::from(port));
-        }
-        Some(selection)
-    }
-
-    fn listen_with(&self, parameter: &str) -> Option<&'a Directive> {
-        let address = self.address?;
-        let listen = self.servers.iter().find_map(|server| server.listen_with(address, parameter));
-        listen.map(|listen| listen.directive)
-    }
-
-    fn default_server(&self) -> Option<&'a Directive> {
-        let address = self.address?;
-        let is_default = |server: &&&Server<'a>| {
-            ["default_server", "default"]
-                .iter()
-                .any(|flag| server.listen_with(address, flag).is_some())
-        };
-        self.servers.iter().find(is_default).map(|server| server.directive)
+        let is_complete = http.is_some();
+        let http = Scope::http(http.unwrap_or(&input.directives), &input.budget);
+        directives::report(http.block(), Context::Http, notes);
+        let stream = Scope::http(stream.unwrap_or_default(), &input.budget);
+        Ok(Self { http, stream, is_complete, subjects })
     }
 }
 
-/// Returns the indexes of the servers that listen on each TCP address.
-fn servers_by_address(all: &[Server<'_>]) -> BTreeMap<SocketAddr, BTreeSet<usize>> {
-    let mut by_address = BTreeMap::<_, BTreeSet<_>>::new();
-    for (index, server) in all.iter().enumerate() {
-        for address in server.listens.iter().filter_map(Listen::tcp_address) {
-            by_address.entry(address).or_default().insert(index);
-        }
-    }
-    by_address
+/// An address, and whether it has TLS.
+type Address = (SocketAddr, bool);
+
+/// A site with its origin.
+struct Imported {
+    tables: SiteTables,
+    hosts: Vec<String>,
+    /// The index of its TLS server, and then that of a different plain one.
+    servers: Vec<usize>,
+    addresses: BTreeSet<Address>,
 }
 
-/// Maps wildcard addresses to an address within them on which nginx does not serve all of their
-/// servers. A specific `listen` takes all connections to its address, but the proxy would serve
-/// those servers there.
-fn shadowing_addresses(
-    all: &[Server<'_>],
-    by_address: &BTreeMap<SocketAddr, BTreeSet<usize>>,
-) -> BTreeMap<SocketAddr, SocketAddr> {
-    let mut shadowing = BTreeMap::new();
-    let mut seen = HashSet::new();
-    for address in all.iter().flat_map(|server| &server.listens).filter_map(Listen::tcp_address) {
-        if let Some(wildcard) = listen::wildcard(address)
-            && !address.ip().is_loopback()
-            && seen.insert(address)
-            && by_address.get(&wildcard).is_some_and(|it| !it.is_subset(&by_address[&address]))
-        {
-            shadowing.entry(wildcard).or_insert(address);
-        }
+impl Imported {
+    fn subject<'a>(&self, servers: &[Server<'a>]) -> Subject<'a> {
+        let blocks = self.servers.iter().map(|&index| servers[index].directive).collect();
+        Subject { hosts: self.hosts.clone(), blocks, is_http: true }
     }
-    shadowing
-}
 
-/// Returns the port to which a plain HTTP server redirects, and reports how `redirect-listen`
-/// differs from that server.
-fn redirect_target(
-    server: &Server<'_>,
-    (directive, target): (&Directive, &str),
-    is_imported: bool,
-    notes: &Notes,
-) -> Option<u16> {
-    let (authority, path) = ["$request_uri", "$request_uri?", "/$1", "$1"]
-        .into_iter()
-        .find_map(|path| Some((target.strip_suffix(path)?, path)))
-        .unwrap_or((target, ""));
-    let (host, port) = authority.split_once(':').unwrap_or((authority, "443"));
-    let names = server.scope.own("server_name");
-    let is_only_name = matches!(names, [names] if names.arguments() == [host]);
-    let is_same_host = matches!(host, "$host" | "$http_host" | "$server_name") || is_only_name;
-    if !is_imported {
-        if path.is_empty() || !is_same_host {
-            notes.changed(directive, "plain HTTP is redirected to the same host and path");
-        }
-        // A server's own `return` runs before all locations.
-        let is_redirect = |step: &Directive| matches!(&*step.name, "return" | "rewrite");
-        if !server.scope.block().iter().any(is_redirect) {
-            let (redirecting, other): (Vec<_>, Vec<_>) =
-                server.scope.own("location").iter().copied().partition(|location| {
-                    location.arguments() == ["/"] && location.children().iter().any(is_redirect)
-                });
-            for block in other.into_iter().chain(redirecting.is_empty().then_some(server.directive))
-            {
-                notes.add(Note::refused(block, "plain HTTP is only redirected to HTTPS"));
-            }
-        }
+    fn has_tls(&self) -> bool {
+        self.tables.site.keys.get("cert").is_some()
     }
-    port.parse().ok().filter(|_| is_same_host)
-}
 
-/// Returns the variables of all servers. A `map` may hide a variable of the request.
-fn defined_variables(http: &Scope<'_>, port: Option<u16>) -> Variables {
-    let mut variables = Variables::new(port, http.budget());
-    variables.set("scheme", "https");
-    variables.set("https", "on");
-    for directive in ["map", "geo", "split_clients"].iter().flat_map(|name| http.own(name)) {
-        let name = directive.arguments().pop().unwrap_or_default();
-        variables.set_unknown(name.trim_start_matches('$'));
+    /// Returns the tables, with `listen` unless the site has `all` addresses that can reach it.
+    fn into_tables(self, all: &BTreeSet<Address>) -> impl Iterator<Item = Table> + use<> {
+        let has_tls = self.has_tls();
+        let SiteTables { mut site, routes, .. } = self.tables;
+        if all.iter().any(|it| (has_tls || !it.1) && !self.addresses.contains(it)) {
+            let own: Vec<_> = self.addresses.iter().map(|it| it.0.to_string()).collect();
+            let mut keys = site.keys.select(&["host"]);
+            keys.set("listen", own);
+            keys.extend(site.keys);
+            site.keys = keys;
+        }
+        std::iter::once(site).chain(routes)
     }
-    variables
 }
 
 struct Translator<'a, 'b> {
     directory: &'b Path,
-    port: u16,
-    variables: Variables,
-    proxy: &'b Table,
+    servers: &'b [Server<'a>],
+    hosts: &'b Hosts<'a, 'b>,
+    /// `[proxy]` with all addresses that sites may have.
+    proxy: Table,
+    redirect_port: u16,
     globals: &'b Globals<'a>,
     upstreams: &'b Upstreams<'a>,
+    certificates: &'b Certificates<'b>,
+    /// The problem of each password file that was read.
+    password_files: RefCell<HashMap<String, Option<String>>>,
     notes: &'b Notes,
 }
 
-#[derive(Default)]
-struct Sites {
-    tables: Vec<Table>,
-    key_files: Vec<KeyFile>,
-    /// The keys of `[tls]`.
-    tls: Keys,
+/// Hosts whose plain HTTP requests have the same routes.
+struct Part<'a> {
+    hosts: Vec<String>,
+    plain: Vec<Route<'a>>,
+    plain_servers: BTreeSet<usize>,
+    addresses: BTreeSet<Address>,
 }
 
 impl<'a> Translator<'a, '_> {
-    fn sites(
-        &self,
-        servers: &[&Server<'a>],
-        default: Option<&Directive>,
-    ) -> Result<Sites, InputError> {
-        let mut sites = Sites::default();
-        let mut listed_files = HashSet::new();
-        let mut claimed = HashSet::new();
-        // The names of servers that are left out, and the certificates of wildcard names.
-        let mut omitted = Vec::new();
-        let mut wildcards = BTreeMap::new();
-        let mut default_site = None;
-        let mut has_all_names = true;
-        let is_default =
-            |server: &Server<'_>| default.is_some_and(|own| std::ptr::eq(own, server.directive));
-        // A default server without a name can only use one that no other server has.
-        let mut servers = servers.to_vec();
-        servers.sort_by_cached_key(|server| {
-            is_default(server) && server.hosts(self.notes).0.is_empty()
-        });
-        for server in servers {
-            let is_default = is_default(server);
-            let (mut hosts, is_complete) = server.hosts(self.notes);
-            has_all_names &= is_complete || is_default;
-            // Like nginx, give a name to the first server that has it.
-            hosts.retain(|host| claimed.insert(host.clone()));
-            server.directive.position.check(&self.notes.budget)?;
-            let key_files: Rc<[KeyFile]> = match server.key_files(self.directory) {
-                Ok(key_files) => key_files.into(),
-                // Without a default site, the handshakes for unknown names fail.
-                Err(_) if hosts.is_empty() && server.scope.is_on("ssl_reject_handshake") => {
-                    continue;
-                }
-                Err(reason) => {
-                    self.notes.add(reason.clone());
-                    has_all_names &= hosts.is_empty();
-                    omitted.extend(hosts.into_iter().map(|host| (host, server, reason.clone())));
-                    continue;
-                }
+    fn sites(&self, with_plain_only: bool) -> Result<Vec<Imported>, InputError> {
+        let groups = self.hosts.groups(with_plain_only);
+        let mut sites = Vec::new();
+        let server_of = |group: &Group| group.tls.as_ref().map(|tls| tls.server);
+        let is_same = |a: &Group, b: &Group| a.tls.is_some() && server_of(a) == server_of(b);
+        let mut wildcards = HashMap::new();
+        for group in &groups {
+            let suffixes = group.hosts.iter().filter_map(|host| host.strip_prefix("*."));
+            wildcards.extend(suffixes.filter_map(|suffix| Some((suffix, server_of(group)?))));
+        }
+        for groups in groups.chunk_by(is_same) {
+            let Some(first) = groups[0].tls.as_ref().or(groups[0].plain.as_ref()) else { continue };
+            let translate = || match server_of(&groups[0]) {
+                Some(server) => self.tls_sites(server, groups, &wildcards),
+                None => self.sites_of(None, groups, false),
             };
-            let has_host_condition = server.directive.contains(&|directive| {
-                directive.name == "if"
-                    && directive.arguments().iter().any(|word| is_host_variable(word))
-            });
-            let is_default = is_default && !has_host_condition;
-            if hosts.is_empty() && is_default && has_all_names {
-                hosts.extend(self.name_from_certificate(server, &key_files[0], &claimed));
-            }
-            if hosts.is_empty() {
-                let reason = "it is left out: it has no name of its own";
-                self.notes.add(Note::refused(server.directive, reason));
-                continue;
-            }
-            if is_default {
-                default_site = Some((server.directive, hosts[0].clone()));
-            }
-            for suffix in hosts.iter().filter_map(|host| host.strip_prefix("*.")) {
-                wildcards.insert(suffix.to_owned(), Rc::clone(&key_files));
-            }
-            // With a site for each name, `$host` is constant.
-            for hosts in hosts.chunks(if has_host_condition { 1 } else { hosts.len() }) {
-                let tables = || self.site(server, hosts, has_host_condition, &key_files);
-                sites.tables.extend(self.within_budget(server, tables)?);
-            }
-            let new = key_files.iter().filter(|&files| listed_files.insert(files.clone()));
-            sites.key_files.extend(new.cloned());
-        }
-        // The requests for a server that is left out must not reach a wildcard or the default site.
-        for (host, server, reason) in omitted {
-            if let Some(key_files) = host.split_once('.').and_then(|(_, rest)| wildcards.get(rest))
-            {
-                let hosts = [host];
-                let site = self.new_site(server, &hosts, key_files);
-                let tables = || site.tables(self.refuse_all(server, reason));
-                sites.tables.extend(self.within_budget(server, tables)?);
-            }
-        }
-        match default_site {
-            Some((_, host)) if has_all_names => sites.tls.set("default-site", host),
-            Some((server, _)) => self.notes.changed(
-                server,
-                "it is not the default site, which would also get the names of other servers",
-            ),
-            None => {}
+            sites.append(&mut self.within_budget(first.server, translate)?);
         }
         Ok(sites)
     }
 
-    /// Runs the translation of a site, and charges its tables to the budget.
-    fn within_budget(
+    /// Returns the sites of a TLS server. `wildcards` has the server of each wildcard's suffix.
+    fn tls_sites(
         &self,
-        server: &Server<'a>,
-        translate: impl FnOnce() -> Vec<Table>,
-    ) -> Result<Vec<Table>, InputError> {
-        let budget = &self.notes.budget;
-        let tables = budget.scoped(translate);
-        budget.output(tables.iter().map(Table::size).sum());
-        server.directive.position.check(budget).map(|()| tables)
-    }
-
-    /// Returns a host for a server that has no name: one of its certificate that is not `claimed`.
-    fn name_from_certificate(
-        &self,
-        server: &Server<'a>,
-        files: &KeyFile,
-        claimed: &HashSet<String>,
-    ) -> Option<String> {
-        let Ok(chain) = Chain::load(&files.certificate) else {
-            let reason = format!("replace the host {UNNAMED_HOST} by a name of its certificate");
-            self.notes.changed(server.directive, reason);
-            return Some(UNNAMED_HOST.to_owned());
+        index: usize,
+        groups: &[Group],
+        wildcards: &HashMap<&str, usize>,
+    ) -> Vec<Imported> {
+        let server = &self.servers[index];
+        let hosts = || groups.iter().flat_map(|group| &group.hosts);
+        let (sources, refusal) = match self.hosts.sources(index) {
+            Ok(sources) => (sources, None),
+            // The requests for a server that is left out must not reach a wildcard.
+            Err(reason) => {
+                let wildcard = hosts().find_map(|host| wildcards.get(host.split_once('.')?.1));
+                let Some(Ok(sources)) = wildcard.map(|&other| self.hosts.sources(other)) else {
+                    return Vec::new();
+                };
+                (sources, Some(reason))
+            }
         };
-        let hosts = chain.names().iter().filter_map(|name| name.parse::<HostPattern>().ok());
-        hosts
-            .map(|host| host.to_string())
-            .find(|host| !host.contains('*') && !claimed.contains(host))
-    }
-
-    fn site(
-        &self,
-        server: &Server<'a>,
-        hosts: &[String],
-        has_host_condition: bool,
-        key_files: &[KeyFile],
-    ) -> Vec<Table> {
-        let mut site = self.new_site(server, hosts, key_files);
-        let entries = server.tls(self.directory, self.notes).and_then(|tls| {
-            site.keys.extend(tls);
-            self.entries(server, hosts, has_host_condition)
-        });
-        site.tables(entries.unwrap_or_else(|reason| self.refuse_all(server, reason)))
-    }
-
-    fn new_site<'c>(
-        &'c self,
-        server: &Server<'a>,
-        hosts: &'c [String],
-        key_files: &[KeyFile],
-    ) -> Site<'a, 'c> {
-        let certificates = key_files.iter().map(|files| files.certificate.display().to_string());
+        let cert =
+            self.certificates.use_for(&groups[0].hosts[0], &sources, &server.scope, self.notes);
         let mut keys = Keys::default();
-        keys.set("cert", one_or_more(certificates.collect()));
-        Site { server: server.directive, hosts, keys, proxy: self.proxy, notes: self.notes }
+        keys.set("cert", one_or_more(cert));
+        let tls = refusal.map_or_else(|| server.tls(self.directory, self.notes), Err);
+        let refusal = tls.map(|tls| keys.extend(tls)).err();
+        let is_default = self.hosts.tls_default() == Some(index);
+        let sites = self.sites_of(Some((index, &keys, refusal.as_ref())), groups, is_default);
+        let has_webroot = sites.iter().any(|site| plain::has_webroot(&site.tables.routes));
+        for source in &sources {
+            source.check_renewal(&server.scope, has_webroot, self.notes);
+        }
+        sites
     }
 
-    fn entries(
+    /// Returns a site for each [`Part`] of the groups. `tls` has the index of their TLS server, its
+    /// keys, and any reason to refuse its requests.
+    fn sites_of(
+        &self,
+        tls: Option<(usize, &Keys, Option<&Note>)>,
+        groups: &[Group],
+        is_default: bool,
+    ) -> Vec<Imported> {
+        let site = |mut part: Part<'a>| {
+            let tls_server = tls.map(|(index, ..)| index);
+            let others = part.plain_servers.iter().copied().filter(|it| Some(*it) != tls_server);
+            let servers: Vec<_> = tls_server.into_iter().chain(others).collect();
+            let server = &self.servers[*servers.first()?];
+            let keys = tls.map(|(_, keys, _)| keys.clone()).unwrap_or_default();
+            let secure = match tls {
+                Some((.., Some(reason))) => self.refuse_all(server, reason.clone()),
+                Some(_) => self.routes(server, &part.hosts, &part.addresses, true, is_default),
+                None => Vec::new(),
+            };
+            if keys.get("client-auth") == Some(&"require".into()) {
+                for route in part.plain.drain(..).filter(|route| !route.action.is_fixed()) {
+                    let reason = "a site that requires client certificates serves no plain HTTP";
+                    self.notes.add(Note::refused(route.action.source, reason));
+                }
+            }
+            let site = Site {
+                server: server.directive,
+                hosts: &part.hosts,
+                keys,
+                proxy: &self.proxy,
+                timeouts: &self.globals.timeouts,
+                notes: self.notes,
+            };
+            let tables = site.tables(plain::merge(secure, part.plain, self.notes));
+            Some(Imported { tables, hosts: part.hosts, servers, addresses: part.addresses })
+        };
+        self.parts(groups, is_default).into_iter().filter_map(site).collect()
+    }
+
+    fn parts(&self, groups: &[Group], is_default: bool) -> Vec<Part<'a>> {
+        let budget = &self.notes.budget;
+        let mut parts: Vec<Part<'a>> = Vec::new();
+        for Group { hosts, tls, plain } in groups {
+            let mut addresses = BTreeSet::new();
+            for (choice, is_tls) in [(tls, true), (plain, false)] {
+                let own = choice.iter().flat_map(|choice| &choice.addresses);
+                addresses.extend(own.map(|address| (*address, is_tls)));
+            }
+            let index = plain.as_ref().map(|plain| plain.server);
+            let server = index.map(|index| &self.servers[index]);
+            let is_shared = tls.as_ref().map(|tls| tls.server) == index;
+            // certbot redirects each host by its own `if`. For one host, that test is constant.
+            let tests_host = |it: &&Directive| it.arguments().iter().any(|it| it.contains("$host"));
+            let is_split = server.is_some_and(|it| it.scope.own("if").iter().any(tests_host));
+            let chunks = hosts.chunks(if is_split && !is_shared { 1 } else { hosts.len() });
+            for hosts in chunks.take_while(|_| budget.check().is_ok()) {
+                let is_default = hosts == ["*"] || (is_default && is_shared);
+                let routes = server.map(|it| self.routes(it, hosts, &addresses, false, is_default));
+                let mut plain = routes.unwrap_or_default();
+                if tls.is_some() {
+                    plain::remove_upgrade(&mut plain, hosts, self.redirect_port, self.notes);
+                }
+                let is_equal = |part: &&mut Part<'a>| {
+                    let pairs = part.plain.iter().zip(&plain).take_while(|_| budget.step(20));
+                    let equal = pairs.filter(|(a, b)| {
+                        a.selector == b.selector && a.action.keys == b.action.keys
+                    });
+                    budget.step(4)
+                        && part.addresses == addresses
+                        && part.plain.len() == plain.len()
+                        && equal.count() == plain.len()
+                };
+                if let Some(part) = parts.iter_mut().find(is_equal) {
+                    part.hosts.extend_from_slice(hosts);
+                    part.plain_servers.extend(index);
+                } else {
+                    let plain_servers = index.into_iter().collect();
+                    let addresses = addresses.clone();
+                    parts.push(Part { hosts: hosts.to_vec(), plain, plain_servers, addresses });
+                }
+            }
+        }
+        parts
+    }
+
+    /// Returns the routes of a server for its addresses with or without TLS.
+    fn routes(
         &self,
         server: &Server<'a>,
         hosts: &[String],
-        has_host_condition: bool,
-    ) -> Result<Vec<Entry<'a>>, Note> {
-        let scope = &server.scope;
-        scope.check()?;
-        let root = Location::tree(server.directive, scope.clone())?;
-        let only_host = Some(&hosts[0]).filter(|host| hosts.len() == 1 && !host.contains('*'));
-        let origin = only_host.filter(|host| *host != UNNAMED_HOST).map(|host| match self.port {
-            HTTPS_PORT => format!("https://{host}"),
-            port => format!("https://{host}:{port}"),
-        });
-        let mut variables = self.variables.clone();
-        variables.set("server_name", &server.first_name());
-        if let Some(host) = only_host.filter(|_| has_host_condition) {
-            variables.set("host", host);
-        }
-        if scope.with_value("ssl_verify_client", "on").is_some() {
-            variables.set("ssl_client_verify", "SUCCESS");
-        }
-        let origin = origin.as_deref();
-        let script = Interpreter { scope, origin, notes: self.notes }.run(variables);
-        let handlers = Handlers {
-            root: &root,
-            auth_paths: &server.auth_paths,
-            variables: &script.variables,
-            origin,
+        addresses: &BTreeSet<Address>,
+        is_tls: bool,
+        is_default: bool,
+    ) -> Vec<Route<'a>> {
+        let ports = addresses.iter().filter(|it| it.1 == is_tls).map(|it| it.0.port());
+        let ports: BTreeSet<_> = ports.collect();
+        let request = Request {
+            server,
+            hosts,
+            port: ports.first().copied().filter(|_| ports.len() == 1),
+            is_tls,
+            is_default,
             directory: self.directory,
             globals: self.globals,
             upstreams: self.upstreams,
             notes: self.notes,
         };
-        let mut entries = routes::flatten(&handlers, &script);
-        internal_redirects::check(&mut entries, self.notes);
-        Ok(entries)
+        self.notes.for_server(Some(&server.directive.position), || {
+            let routes = routes::translate(&request);
+            let routes = routes.unwrap_or_else(|reason| self.refuse_all(server, reason));
+            for route in &routes {
+                self.check_passwords(&route.action);
+            }
+            routes
+        })
     }
 
-    fn refuse_all(&self, server: &Server<'a>, reason: Note) -> Vec<Entry<'a>> {
-        let cases = vec![Case::new(Action::refusal(server.directive, reason, self.notes))];
-        vec![Entry {
-            path: "/".to_owned(),
-            matcher: Matcher::Prefix { skips_patterns: None },
-            cases,
-        }]
+    fn refuse_all(&self, server: &Server<'a>, reason: Note) -> Vec<Route<'a>> {
+        let mut selector = Keys::default();
+        selector.set("path", "/");
+        vec![Route { selector, action: Action::refusal(server.directive, reason, self.notes) }]
+    }
+
+    /// Reports the users whose passwords the proxy can't verify.
+    fn check_passwords(&self, action: &Action<'a>) {
+        let Some(path) = action.keys.get("basic-auth").and_then(Value::as_str) else { return };
+        let examine = || {
+            let text =
+                certificate::read_regular(path.as_ref(), MAX_PASSWORD_FILE, &self.notes.budget)?;
+            let (line, problem) = crate::access::first_unusable_password(&text)?;
+            Some(format!("{path}:{line}: {problem}"))
+        };
+        let mut files = self.password_files.borrow_mut();
+        if let Some(problem) = files.entry(path.to_owned()).or_insert_with(examine) {
+            self.notes.add(Note::refused(action.source, problem.clone()));
+        }
+    }
+
+    /// Runs the translation of a server's sites, and charges their tables to the budget.
+    fn within_budget(
+        &self,
+        index: usize,
+        translate: impl FnOnce() -> Vec<Imported>,
+    ) -> Result<Vec<Imported>, InputError> {
+        let budget = &self.notes.budget;
+        let position = &self.servers[index].directive.position;
+        let sites = self.notes.for_server(Some(position), || budget.scoped(translate));
+        budget.output(sites.iter().flat_map(|site| site.tables.tables()).map(Table::size).sum());
+        budget.output(sites.iter().map(|site| 256 * site.addresses.len()).sum());
+        position.check(budget).map(|()| sites)
+    }
+
+    /// Returns the keys of `[tls]`.
+    fn default_site(&self, sites: &[Imported], listeners: &[Listener<'a>]) -> Keys {
+        let mut keys = Keys::default();
+        let default = self.hosts.tls_default().filter(|&index| self.hosts.sources(index).is_ok());
+        let site = sites.iter().find(|it| it.has_tls() && it.servers.first() == default.as_ref());
+        let Some(site) = site else { return keys };
+        let served: HashSet<_> = sites.iter().map(|site| site.servers[0]).collect();
+        let is_safe = |listener: &Listener<'a>| {
+            // Handshakes for the names of a server that is left out must fail.
+            let is_omitted = |&it: &usize| !served.contains(&it) && self.hosts.sources(it).is_err();
+            self.hosts.has_all_names(listener) && !listener.servers.iter().any(is_omitted)
+        };
+        if listeners.iter().filter(|it| site.addresses.contains(&(it.address, true))).all(is_safe) {
+            keys.set("default-site", site.hosts[0].as_str());
+        } else {
+            let reason = "it is not the default site, which would also get other servers' names";
+            self.notes.changed(self.servers[site.servers[0]].directive, reason);
+        }
+        keys
+    }
+
+    /// Returns the site for the other hosts of plain HTTP, unless 421 is as good an answer.
+    fn other_hosts(&self, sites: &[Imported], tls: &Keys) -> Result<Vec<Imported>, InputError> {
+        let host = tls.get("default-site").and_then(Value::as_str);
+        let default = sites.iter().find(|site| Some(site.hosts[0].as_str()) == host);
+        // Without such a site, the default site gets these hosts if it serves plain HTTP.
+        let serving = default.filter(|site| site.tables.site.keys.get("plain").is_some());
+        let is_needed = |Choice { server: index, .. }: &Choice| {
+            let server = &self.servers[*index];
+            match serving {
+                Some(site) => site.servers.last() != Some(index),
+                None => match server.https_redirect() {
+                    // Without a default site, a redirect to the same host leads nowhere.
+                    Some((_, target)) => {
+                        self.hosts.is_catch_all(*index)
+                            && (default.is_some() || !target.starts_with('$'))
+                    }
+                    None => !server.refuses_all() && !is_status_page(server),
+                },
+            }
+        };
+        // Only one site can have these hosts, and a redirect is missed least.
+        let mut needed = self.hosts.plain_defaults();
+        needed.retain(is_needed);
+        let redirects = |choice: &Choice| self.servers[choice.server].https_redirect().is_some();
+        needed.sort_by_cached_key(redirects);
+        let mut needed = needed.into_iter();
+        let Some(choice) = needed.next() else { return Ok(Vec::new()) };
+        for other in needed.filter(|other| !redirects(other)) {
+            let reason = "it gets only its own names, because another site has the host \"*\"";
+            self.notes.needed(self.servers[other.server].directive, reason);
+        }
+        let index = choice.server;
+        let is_hidden = |site: &Imported| {
+            site.has_tls()
+                && choice.addresses.iter().any(|it| !site.addresses.contains(&(*it, false)))
+        };
+        if sites.iter().any(is_hidden) {
+            let reason = "it does not get the names of sites on other addresses, which get 421";
+            self.notes.changed(self.servers[index].directive, reason);
+        }
+        let group = Group { hosts: vec!["*".to_owned()], tls: None, plain: Some(choice) };
+        self.within_budget(index, || self.sites_of(None, &[group], false))
+    }
+
+    /// Reports a server that is part of no site. Returns whether that makes a difference.
+    fn report_omitted(&self, index: usize, names: &Names<'a>, listeners: &[Listener<'a>]) -> bool {
+        let server = &self.servers[index];
+        let own = listeners.iter().filter(|it| self.notes.budget.step(1) && it.has(index));
+        let own: Vec<_> = own.collect();
+        let has_tls = own.iter().any(|listener| listener.is_tls);
+        let rejects = has_tls && server.scope.is_on("ssl_reject_handshake");
+        let harmless = if own.is_empty() {
+            // Each `listen` has a note.
+            return true;
+        } else if rejects || server.refuses_all() {
+            "the proxy refuses unknown names itself"
+        } else if !self.hosts.is_reachable(index) {
+            "no request reaches it"
+        } else if !has_tls && names.hosts.is_empty() && server.https_redirect().is_some() {
+            "none of its names has a site with TLS"
+        } else if is_status_page(server) {
+            self.notes.ignored(server.directive, "see `admin-listen` in [proxy] for a status page");
+            return true;
+        } else {
+            let reason = "it is left out: it has no name of its own";
+            let refusal = self.hosts.sources(index).err().filter(|_| has_tls);
+            self.notes.add(refusal.unwrap_or_else(|| Note::refused(server.directive, reason)));
+            return true;
+        };
+        self.notes.unneeded(server.directive, harmless);
+        false
     }
 }
 
-fn is_host_variable(word: &str) -> bool {
-    word.trim_matches(['(', ')']).eq_ignore_ascii_case("$host")
+/// The translation of the servers in `stream`.
+#[derive(Default)]
+struct Forwarded<'a> {
+    tables: Vec<Table>,
+    subjects: Vec<Subject<'a>>,
+    /// The addresses of passthroughs, which are those of `[proxy]`.
+    addresses: BTreeSet<Address>,
+}
+
+impl<'a> Forwarded<'a> {
+    fn new(
+        streams: &Streams<'a, '_>,
+        servers: &[Server<'a>],
+        sites: &mut [Imported],
+        listeners: &[Listener<'a>],
+    ) -> Self {
+        let notes = streams.notes;
+        let mut all = Self::default();
+        let mut bound: Vec<_> = listeners.iter().map(|listener| listener.address).collect();
+        for server in servers.iter().take_while(|_| notes.budget.check().is_ok()) {
+            let is_free = |address| {
+                notes.budget.step(bound.len())
+                    && !bound.iter().any(|it| listen::overlap(*it, address))
+            };
+            let hosts = notes.for_server(Some(&server.directive.position), || {
+                let hosts = if server.scope.is_on("ssl_preread") {
+                    all.add_router(streams, server, sites, is_free)
+                } else {
+                    streams.stream(server, is_free).map(|(hosts, table)| {
+                        all.tables.push(table);
+                        hosts
+                    })
+                };
+                hosts.map_err(|reason| notes.add(reason)).ok()
+            });
+            if hosts.is_some() {
+                bound.extend(server.listens.iter().filter_map(|listen| listen.address));
+            }
+            let hosts = hosts.unwrap_or_default();
+            all.subjects.push(Subject { hosts, blocks: vec![server.directive], is_http: false });
+        }
+        notes.budget.output(all.tables.iter().map(Table::size).sum());
+        all
+    }
+
+    /// Adds the passthroughs of a server with `ssl_preread`, and returns their hosts. The sites to
+    /// which it forwards get its addresses.
+    fn add_router(
+        &mut self,
+        streams: &Streams<'a, '_>,
+        server: &Server<'a>,
+        sites: &mut [Imported],
+        is_free: impl Fn(SocketAddr) -> bool,
+    ) -> Result<Vec<String>, Note> {
+        let router = streams.router(server)?;
+        let tls = sites.iter().flat_map(|site| &site.addresses).filter(|it| it.1);
+        let tls: BTreeSet<_> = tls.map(|it| it.0).collect();
+        let is_public = router.addresses.iter().any(|address| address.ip().is_unspecified());
+        if !self.addresses.is_empty()
+            || !router.addresses.iter().all(|address| is_free(*address))
+            || !(is_public || tls.iter().all(|address| address.ip().is_loopback()))
+        {
+            let reason = "passthroughs are served on all TLS addresses; see [[passthrough]]";
+            return Err(Note::refused(server.directive, reason));
+        }
+        let reaches = |target: &str, address: SocketAddr| {
+            listen::address(target).is_some_and(|it| {
+                it == address || (it.ip().is_loopback() && listen::wildcard(it) == Some(address))
+            })
+        };
+        let known: HashSet<_> = sites.iter().flat_map(|site| site.hosts.clone()).collect();
+        let is_own = |host: Option<&str>, target: &str| {
+            let is_own = tls.iter().any(|address| reaches(target, *address));
+            let conflict = host.filter(|host| !is_own && known.contains(*host));
+            if let Some(host) = conflict {
+                let reason = format!("{host} is not passed through, because a site has it");
+                streams.notes.add(Note::refused(server.directive, reason));
+            }
+            is_own || conflict.is_some()
+        };
+        let tables = streams.passthroughs(server, &router, is_own)?;
+        let addresses = router.addresses.iter().map(|address| (*address, true));
+        for site in sites {
+            let is_forwarded = |host: &String| {
+                let mut own = site.addresses.iter().filter(|it| it.1);
+                router.target(host).is_some_and(|target| own.any(|it| reaches(target, it.0)))
+            };
+            if site.hosts.iter().all(is_forwarded) {
+                site.addresses.extend(addresses.clone());
+            } else if site.hosts.iter().any(is_forwarded) {
+                let reason = format!("it forwards only some names of {}", site.hosts[0]);
+                streams.notes.add(Note::refused(server.directive, reason));
+            }
+        }
+        self.addresses.extend(addresses);
+        let hosts = tables.iter().flat_map(|table| match table.keys.get("host") {
+            Some(Value::String(host)) => vec![host.clone()],
+            _ => table.keys.list("host"),
+        });
+        let hosts = hosts.collect();
+        self.tables.extend(tables);
+        Ok(hosts)
+    }
+}
+
+/// Translates the settings that all sites share.
+fn globals<'a>(
+    http: &Scope<'a>,
+    servers: &[Server<'a>],
+    listeners: &[Listener<'a>],
+    notes: &Notes,
+) -> Globals<'a> {
+    // A plain server that only redirects or serves challenges does not use the client's address.
+    let uses_address = |it: &Directive| matches!(&*it.name, "deny" | "limit_req" | "proxy_pass");
+    let mut indexes = BTreeSet::new();
+    for listener in listeners {
+        let own = listener.servers.iter().copied();
+        indexes.extend(own.map(|index| (index, listener.is_tls)));
+    }
+    let has_tls = listeners.iter().any(|listener| listener.is_tls);
+    let indexes = indexes.into_iter().filter(|&(index, is_tls)| {
+        let server = &servers[index];
+        !server.refuses_all() && (is_tls || !has_tls || server.directive.contains(&uses_address))
+    });
+    let indexes: BTreeSet<_> = indexes.map(|(index, _)| index).collect();
+    let scopes: Vec<_> = indexes.into_iter().map(|index| &servers[index].scope).collect();
+    let proxy_protocol = listeners.iter().find_map(|listener| listener.proxy_protocol);
+    let globals = Globals::new(http, &scopes, proxy_protocol.is_some(), notes);
+    if let Some(listen) = proxy_protocol {
+        if globals.proxy.get("accept-proxy-protocol-from").is_none() {
+            notes.needed(
+                listen.directive,
+                "list the load balancers in `accept-proxy-protocol-from`",
+            );
+        } else if listeners.iter().any(|listener| listener.proxy_protocol.is_none()) {
+            notes.changed(
+                listen.directive,
+                "the load balancers must send a PROXY header to all ports",
+            );
+        }
+    }
+    globals
+}
+
+/// Returns the port to which the first plain server redirects its own hosts, or else the TLS port.
+fn redirect_port(servers: &[Server<'_>], listeners: &[Listener<'_>]) -> u16 {
+    let plain = listeners.iter().filter(|it| !it.is_tls).take(1).flat_map(|it| &it.servers);
+    let mut targets = plain.filter_map(|&index| servers[index].https_redirect());
+    let port = targets.find_map(|(_, target)| match target.split('/').next()?.split_once(':') {
+        Some((_, port)) => port.split('$').next()?.parse().ok(),
+        None => Some(HTTPS_PORT),
+    });
+    let tls = listeners.iter().find(|listener| listener.is_tls);
+    port.or(tls.map(|listener| listener.address.port())).unwrap_or(HTTPS_PORT)
+}
+
+fn proxy_table(
+    addresses: impl Iterator<Item = Address>,
+    redirect_port: u16,
+    globals: &Globals<'_>,
+) -> Table {
+    let (tls, plain): (Vec<_>, Vec<_>) = addresses.partition(|it| it.1);
+    let mut keys = Keys::default();
+    let has_redirects = !tls.is_empty() && !plain.is_empty();
+    for (key, addresses) in [("listen", tls), ("plain-listen", plain)] {
+        keys.set_list(key, addresses.iter().map(|it| it.0.to_string()).collect());
+    }
+    if has_redirects && redirect_port != HTTPS_PORT {
+        keys.set("redirect-port", i64::from(redirect_port));
+    }
+    keys.extend(globals.proxy.clone());
+    Table::without_source("[proxy]", keys)
+}
+
+/// Moves the settings that most sites have to `[site-defaults]`, and returns its keys.
+fn share_defaults(sites: &mut [Imported], notes: &Notes) -> Keys {
+    let members = sites.iter_mut().map(|Imported { tables, .. }| Member {
+        keys: std::mem::take(&mut tables.site.keys),
+        uses: tables.uses,
+    });
+    let mut members: Vec<_> = members.collect();
+    let defaults = sharing::share(&mut members, Parent::Defaults, &notes.budget);
+    for (site, member) in sites.iter_mut().zip(members) {
+        site.tables.site.keys = member.keys;
+    }
+    defaults
+}
+
+/// Whether a server only has nginx's status page.
+fn is_status_page(server: &Server<'_>) -> bool {
+    let has = |name| server.directive.contains(&|directive| directive.name == name);
+    has("stub_status") && !["alias", "proxy_pass", "root"].into_iter().any(has)
 }

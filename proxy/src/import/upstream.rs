@@ -2,11 +2,12 @@
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use super::action::Keys;
 use super::document::Table;
-use super::notes::{Note, Notes, Severity};
+use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
 use super::units;
@@ -20,7 +21,7 @@ pub(super) struct Target<'a> {
     pub(super) module: &'static str,
     scheme: &'static str,
     /// A host with an optional port, the name of an `upstream`, or `unix:` and a path.
-    authority: String,
+    pub(super) authority: String,
     pub(super) path: Option<String>,
     /// Whether the argument has variables. Its path then replaces the request's whole target.
     pub(super) has_variables: bool,
@@ -29,6 +30,8 @@ pub(super) struct Target<'a> {
 /// nginx's `upstream` blocks, and the `[[upstream]]` tables that routes use.
 pub(super) struct Upstreams<'a> {
     blocks: HashMap<String, &'a Directive>,
+    /// The blocks within `stream`.
+    stream_blocks: HashMap<String, &'a Directive>,
     directory: &'a Path,
     tables: RefCell<Tables>,
 }
@@ -45,11 +48,9 @@ struct Tables {
 }
 
 impl<'a> Target<'a> {
-    pub(super) fn parse(directive: &'a Directive, variables: &Variables) -> Result<Self, Note> {
+    pub(super) fn parse(directive: &'a Directive, variables: &Variables<'_>) -> Result<Self, Note> {
         let [argument] = directive.arguments()[..] else { return Err(Note::invalid(directive)) };
-        // Without a path, the upstream gets the request's target anyway.
-        let without_target = argument.strip_suffix("$request_uri");
-        let url = variables.constant(directive, without_target.unwrap_or(argument))?;
+        let url = variables.path(directive, argument)?;
         let module = if directive.name == "grpc_pass" { "grpc" } else { "proxy" };
         let (scheme, rest) = url.split_once("://").unwrap_or(("grpc", &url));
         let scheme = match (module, &*scheme.to_ascii_lowercase()) {
@@ -64,10 +65,15 @@ impl<'a> Target<'a> {
                 Some((socket, path)) => (&rest[.."unix:".len() + socket.len()], path),
                 None => (rest, ""),
             },
-            None => rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len())),
+            None => rest.split_at(rest.find(['/', '?', '$']).unwrap_or(rest.len())),
         };
-        if without_target.is_some() && !path.is_empty() {
-            return Err(Note::invalid(directive));
+        // Any other variable could be a part of the address.
+        let starts_path = ["${request_uri}", "${uri}"].iter().any(|it| path.starts_with(it))
+            || variables.pattern_for(path).is_some_and(|regex| regex.as_str().contains("(/"));
+        let is_path = !path.starts_with('$') || starts_path;
+        let is_open = authority.is_empty() || authority.ends_with([':', '.', '-']);
+        if !is_path || is_open || authority.contains('$') {
+            return Err(Note::refused(directive, "its address depends on the request"));
         }
         Ok(Self {
             directive,
@@ -89,14 +95,23 @@ impl<'a> Target<'a> {
     }
 
     fn has_tls(&self) -> bool {
-        self.scheme.starts_with("https")
+        self.scheme.starts_with("https") || self.scheme == "tls"
+    }
+
+    /// Whether its host can only be in a private network, where certificates are rarely public.
+    fn is_private(&self) -> bool {
+        let host = self.authority.split(':').next().unwrap_or_default();
+        let suffix = host.rsplit_once('.').map(|(_, suffix)| suffix);
+        suffix.is_none_or(|suffix| {
+            suffix.parse::<u8>().is_ok() || matches!(suffix, "internal" | "lan" | "local")
+        })
     }
 
     /// Returns the URL of a server of this target.
     fn url(&self, address: &str) -> Result<String, Note> {
         let url = match (self.scheme, address.starts_with("unix:")) {
             (scheme, false) => format!("{scheme}://{address}"),
-            ("http", true) => address.to_owned(),
+            ("http" | "tcp", true) => address.to_owned(),
             _ => return Err(Note::refused(self.directive, "a Unix socket supports only HTTP/1.1")),
         };
         match url.parse::<UpstreamUrl>() {
@@ -107,27 +122,104 @@ impl<'a> Target<'a> {
 }
 
 impl<'a> Upstreams<'a> {
-    pub(super) fn new(http: &Scope<'a>, directory: &'a Path) -> Self {
-        let blocks = http.own("upstream").iter();
-        let blocks = blocks.map(|&block| (block.value().to_ascii_lowercase(), block)).collect();
-        Self { blocks, directory, tables: RefCell::default() }
+    pub(super) fn new(http: &Scope<'a>, stream: &Scope<'a>, directory: &'a Path) -> Self {
+        let [blocks, stream_blocks] = [http, stream].map(|scope| {
+            let blocks = scope.own("upstream").iter();
+            blocks.map(|&block| (block.value().to_ascii_lowercase(), block)).collect()
+        });
+        Self { blocks, stream_blocks, directory, tables: RefCell::default() }
     }
 
-    /// Returns the value of `to` for a target: a URL, or the name of a table.
+    /// Returns `to` and `host-header` for the routes to a target.
+    pub(super) fn route_keys(
+        &self,
+        target: &Target<'a>,
+        scope: &Scope<'a>,
+        variables: &Variables<'_>,
+        notes: &Notes,
+    ) -> Result<Keys, Note> {
+        let host = host_header(target, scope, variables)?;
+        let to = self.name_or_url(target, None, scope, variables, notes)?;
+        let implied = match to.split_once(':') {
+            Some(("unix", _)) => "localhost",
+            Some((_, rest)) => rest.trim_start_matches('/'),
+            None => &to,
+        };
+        let host = host.map(|host| if host == implied { "$proxy_host".to_owned() } else { host });
+        let mut keys = Keys::default();
+        keys.set("to", to);
+        if let Some(host) = host {
+            keys.set("host-header", host);
+        }
+        Ok(keys)
+    }
+
+    /// Returns the server of an authentication service: a URL, or the name of a table.
     pub(super) fn destination(
         &self,
         target: &Target<'a>,
         scope: &Scope<'a>,
-        variables: &Variables,
+        variables: &Variables<'_>,
+        notes: &Notes,
+    ) -> Result<String, Note> {
+        let host = host_header(target, scope, variables)?.filter(|host| !host.contains('$'));
+        self.name_or_url(target, host, scope, variables, notes)
+    }
+
+    /// Returns the value of `to` for a stream whose `proxy_pass` leads to `authority`.
+    pub(super) fn stream_destination(
+        &self,
+        pass: &'a Directive,
+        authority: &str,
+        scope: &Scope<'a>,
+        variables: &Variables<'_>,
+        notes: &Notes,
+    ) -> Result<String, Note> {
+        let scheme = if scope.is_on("proxy_ssl") { "tls" } else { "tcp" };
+        let target = Target {
+            directive: pass,
+            module: "proxy",
+            scheme,
+            authority: authority.to_owned(),
+            path: None,
+            has_variables: false,
+        };
+        self.name_or_url(&target, None, scope, variables, notes)
+    }
+
+    /// Returns the address of the only server behind `authority` in `stream`, if it has only one.
+    pub(super) fn stream_server<'b>(&self, authority: &'b str) -> Option<&'b str>
+    where
+        'a: 'b,
+    {
+        let Some(block) = self.stream_blocks.get(&authority.to_ascii_lowercase()) else {
+            return Some(authority);
+        };
+        let mut servers = block.children().iter().filter(|it| it.name == "server");
+        servers.next().filter(|_| servers.next().is_none()).map(Directive::value)
+    }
+
+    fn name_or_url(
+        &self,
+        target: &Target<'a>,
+        host: Option<String>,
+        scope: &Scope<'a>,
+        variables: &Variables<'_>,
         notes: &Notes,
     ) -> Result<String, Note> {
         let block = self.block(target);
         let mut keys = self.servers(target, notes)?;
-        if let Some(host) = host_header(target, scope, variables)? {
+        if keys.get("balance").is_some() {
+            keys.extend(retries(target, scope, notes));
+        }
+        if let Some(host) = host {
             keys.set("host-header", host);
         }
         if target.has_tls() {
             keys.extend(self.tls(target, scope, variables, notes)?);
+        }
+        if block.is_none() && target.has_variables {
+            check_resolver(target, scope, notes);
         }
         if block.is_none() && keys.iter().count() == 1 {
             return target.url(&target.authority);
@@ -144,7 +236,9 @@ impl<'a> Upstreams<'a> {
     }
 
     fn block(&self, target: &Target<'_>) -> Option<&'a Directive> {
-        self.blocks.get(&target.authority.to_ascii_lowercase()).copied()
+        let is_stream = matches!(target.scheme, "tcp" | "tls");
+        let blocks = if is_stream { &self.stream_blocks } else { &self.blocks };
+        blocks.get(&target.authority.to_ascii_lowercase()).copied()
     }
 
     /// Adds a table unless an equal one exists, and returns its name.
@@ -218,8 +312,8 @@ impl<'a> Upstreams<'a> {
                         None => notes.changed(directive, "the client's address is hashed instead"),
                     }
                 }
-                (name, _) if name.starts_with("keepalive") || name == "zone" => {
-                    notes.add(Note::new(Severity::Unneeded, directive, ""));
+                (name, _) if name.starts_with("keepalive") || matches!(name, "ntlm" | "zone") => {
+                    notes.unneeded(directive, "");
                 }
                 _ => notes.ignored(directive, "see [[upstream]] in docs/configuration.md"),
             }
@@ -240,7 +334,7 @@ impl<'a> Upstreams<'a> {
         &self,
         target: &Target<'a>,
         scope: &Scope<'a>,
-        variables: &Variables,
+        variables: &Variables<'_>,
         notes: &Notes,
     ) -> Result<Keys, Note> {
         let name = |suffix| format!("{}_ssl_{suffix}", target.module);
@@ -249,18 +343,24 @@ impl<'a> Upstreams<'a> {
             Ok::<_, Note>(self.directory.join(file).display().to_string())
         };
         let mut keys = Keys::default();
-        if !scope.is_on(&name("verify")) {
-            let reason =
-                "the upstream's certificate is always verified; see `tls-ca` and `tls-name`";
+        let is_verified = scope.is_on(&name("verify"));
+        if !is_verified && target.is_private() {
+            let reason = "unlike nginx, the proxy verifies the upstream's certificate: requests \
+                          get 502 until an [[upstream]] has its `tls-ca` and `tls-name`";
+            notes.needed(target.directive, reason);
+        } else if !is_verified {
+            let reason = "the upstream's certificate is verified, and must be from a public CA";
             notes.changed(target.directive, reason);
         }
         if let Some(directive) = scope.get(&name("trusted_certificate")) {
             keys.set("tls-ca", file(directive)?);
         }
-        if let Some(directive) = scope.get(&name("name")) {
+        if let Some(directive) = scope.get(&name("name"))
+            && (is_verified || !directive.value().contains('$'))
+        {
             let host = variables.constant(directive, directive.value())?;
             keys.set("tls-name", host.split(':').next().unwrap_or_default());
-        } else if self.block(target).is_some() && scope.is_on(&name("verify")) {
+        } else if self.block(target).is_some() && is_verified {
             keys.set("tls-name", &*target.authority);
         }
         if let Some(directive) = scope.get(&name("certificate")) {
@@ -271,22 +371,65 @@ impl<'a> Upstreams<'a> {
     }
 }
 
+/// Translates `proxy_next_upstream` and its limits, for an upstream with several servers.
+fn retries(target: &Target<'_>, scope: &Scope<'_>, notes: &Notes) -> Keys {
+    let get = |suffix| scope.get(&format!("{}_next_upstream{suffix}", target.module));
+    let mut keys = Keys::default();
+    let tries = get("_tries").and_then(|tries| tries.value().parse::<u8>().ok());
+    if let Some(retries) = tries.and_then(|tries| tries.checked_sub(1)) {
+        keys.set("retries", i64::from(retries.min(10)));
+    }
+    if let Some(directive) = get("") {
+        let arguments = directive.arguments();
+        if arguments.contains(&"off") {
+            keys.set("retries", 0);
+        } else if arguments.iter().any(|it| it.starts_with("http_") || *it == "non_idempotent") {
+            notes
+                .changed(directive, "see docs/load-balancing.md for the requests that are retried");
+        }
+    }
+    if let Some(directive) = get("_timeout").filter(|timeout| timeout.value() != "0") {
+        notes.ignored(directive, "see `retries` in [[upstream]]");
+    }
+    keys
+}
+
+/// Reports the `resolver` that nginx asks for the name in a `proxy_pass` with variables.
+fn check_resolver(target: &Target<'_>, scope: &Scope<'_>, notes: &Notes) {
+    let host = target.authority.split(':').next().unwrap_or_default();
+    let is_name = !host.starts_with('[') && host != "unix" && host.parse::<Ipv4Addr>().is_err();
+    let Some(resolver) = scope.get("resolver").filter(|_| is_name) else { return };
+    let address = resolver.value().trim_end_matches(":53");
+    let reason = "upstreams are looked up by /etc/resolv.conf and /etc/hosts instead";
+    // Docker and systemd put their own resolvers into /etc/resolv.conf.
+    if address.parse::<SocketAddr>().is_ok() {
+        notes.needed(resolver, reason);
+    } else if !matches!(address, "127.0.0.11" | "127.0.0.53") {
+        notes.changed(resolver, reason);
+    }
+}
+
 /// Returns the `Host` header for the upstream, or `None` for the client's.
 fn host_header(
     target: &Target<'_>,
     scope: &Scope<'_>,
-    variables: &Variables,
+    variables: &Variables<'_>,
 ) -> Result<Option<String>, Note> {
     let headers = scope.all(&format!("{}_set_header", target.module));
     let Some(directive) = headers.iter().find(|header| header.value().eq_ignore_ascii_case("host"))
     else {
         return Ok(Some(target.proxy_host().to_owned()));
     };
-    match directive.arguments()[..] {
-        [_, "$host" | "$http_host" | "$host:$server_port"] => Ok(None),
-        [_, value] => variables.constant(directive, value).map(Some),
-        _ => Err(Note::invalid(directive)),
-    }
+    let [_, value] = directive.arguments()[..] else { return Err(Note::invalid(directive)) };
+    let port = target.authority.rsplit_once(':').map(|(_, port)| port);
+    let port = port.filter(|port| port.parse::<u16>().is_ok());
+    let port = port.unwrap_or(if target.has_tls() { "443" } else { "80" });
+    let host = variables.template(directive, &value.replace("$proxy_port", port))?;
+    Ok(match &*host {
+        "$host" | "$http_host" => None,
+        "" => Some(target.proxy_host().to_owned()),
+        _ => Some(host),
+    })
 }
 
 /// Translates the parameters of a `server`. Returns its weight, or `None` if it gets no requests.

@@ -9,7 +9,7 @@ use super::*;
 /// Directives that may restrict requests, and have no equivalent.
 const RESTRICTIONS: [&str; 12] = [
     "internal;",
-    "satisfy any; allow ::1; deny all; auth_basic a; auth_basic_user_file /b;",
+    "satisfy any; auth_request /c; auth_basic a; auth_basic_user_file /b;",
     "access_by_lua_block { if x then ngx.exit(403) end }",
     "modsecurity on;",
     "secure_link $arg_s;",
@@ -17,8 +17,8 @@ const RESTRICTIONS: [&str; 12] = [
     "auth_request /auth/$host;",
     "allow a.example; deny all;",
     "if ($blocked) { return 451; }",
-    "if (-f /maintenance) { rewrite ^ /a last; }",
-    "if ($http_referer !~ a.example) { return 451; }",
+    "if (-x /maintenance) { rewrite ^ /a last; }",
+    "if ($time_iso8601 !~ T0) { return 451; }",
     "fastcgi_pass a:1;",
 ];
 
@@ -247,7 +247,11 @@ fn each_restriction_refuses_its_location_or_server_and_is_reported() {
         let imported = Imported::server(&format!("location / {{ return 200; }} {location}"));
         let status = if restriction == "internal;" { "404" } else { "403" };
         imported.assert_outcomes(&[("/a/b", status), ("/b", "200")]);
-        imported.assert_note("nginx.conf:2: refused: ");
+        imported.assert_note(if status == "404" {
+            ": internal: "
+        } else {
+            "nginx.conf:2: refused: "
+        });
 
         let imported =
             Imported::server(&format!("{restriction} location / {{ proxy_pass http://a; }}"));

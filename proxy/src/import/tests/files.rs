@@ -49,9 +49,10 @@ fn a_fallback_is_kept_only_if_its_location_is_as_open() {
 fn an_index_file_is_not_served_if_another_location_may_restrict_it() {
     for (other, expected) in [
         (r"location ~ \.php$ { fastcgi_pass a:1; }", "['index.htm']"),
-        (r"location = /a/index.htm { deny all; }", "['index.php']"),
-        (r"location ~ ^/private/.+ { deny all; }", "[]"),
-        (r"location /a/index { deny all; }", "[]"),
+        (r"location = /index.htm { deny all; }", "['index.php']"),
+        (r"location ~ ^/private/.+ { proxy_pass http://a; }", "['index.htm']"),
+        (r"location ~ ^(.+\.php)(.*)$ { proxy_pass http://a; }", "['index.htm']"),
+        (r"location /index { deny all; }", "[]"),
         (r"location / { rewrite ^/(.*) /b/$1 break; }", "[]"),
         (
             r"location ~ /\. { deny all; } location ~ \.htm$ { expires 1h; }",

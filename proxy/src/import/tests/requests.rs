@@ -31,23 +31,38 @@ fn proxy_pass_replaces_the_location_only_if_it_has_a_path() {
 #[test]
 fn return_and_rewrite_redirect() {
     Imported::server(
-        r"rewrite ^/old/(.*)$ /new/$1 permanent;
-          rewrite ^/page\.html$ /page? redirect;
-          location = /old/exact { return 201; }
+        r"rewrite ^/page\.html$ /page? redirect;
           location ^~ /page { return 202; }
           location /a { rewrite ^/(.*)$ https://b.example/$1 permanent; }
-          location /b { return $scheme://b.example$request_uri; }
-          location /c { rewrite ^/c/d$ /e last; return 203; }",
+          location /b { return $scheme://b.example$request_uri; }",
     )
     .assert_outcomes(&[
-        ("/old/exact?q", "301 https://a.example/new/exact?q"),
         ("/page.html?q", "302 /page"),
         ("/page", "202"),
         ("/a/x?q", "301 https://b.example/a/x?q"),
         ("/b?q", "302 https://b.example/b?q"),
-        ("/c/d", "403"),
-        ("/c/e", "203"),
     ]);
+}
+
+#[test]
+fn a_condition_of_the_server_is_one_route() {
+    let imported = Imported::server(
+        "if ($http_x_key != s3cret) { return 403; } if ($request_uri ~ ^/old) { return 301 /new; }
+         location = /a { return 201; } location ^~ /b { return 202; }",
+    );
+    let table = imported.table();
+    let routes = table["route"].as_array().unwrap();
+    assert_eq!(routes.len(), 4, "{}", imported.text);
+    assert_eq!(routes[0]["match-headers"][0].as_str(), Some("not x-key: ^s3cret$"));
+    imported.assert_outcomes(&[("/a", "403"), ("/b", "403"), ("GET /a x-key:s3cret", "201")]);
+}
+
+#[test]
+fn too_many_combinations_of_conditions_are_refused() {
+    let tests: String = (0..11).map(|n| format!("if ($arg_a{n}) {{ gzip on; }}")).collect();
+    let imported = Imported::server(&format!("location / {{ {tests} return 200; }}"));
+    imported.assert_note("more than 2000 combinations");
+    imported.assert_outcomes(&[("/", "403")]);
 }
 
 #[test]
@@ -78,30 +93,58 @@ fn conditions_select_methods_and_headers() {
 
 #[test]
 fn a_block_inherits_a_list_only_if_it_has_none() {
-    let imported = Imported::server(
-        "add_header A 1; add_header B ${host}x always; proxy_set_header Host $host;
-         proxy_set_header X-A $remote_addr; allow 10.0.0.0/8; deny all; gzip on;
-         location /a { proxy_pass http://a; location /a/b { root /b; } }
-         location /c { proxy_pass http://c:80; add_header C 3; proxy_set_header X-B '';
-                       allow all; gzip off; client_max_body_size 0; proxy_buffering off; }
-         location /d { return 404; }",
-    );
-    imported.assert_settings(
-        "/a",
-        "to = 'http://a'\nadd-headers = ['A: 1', 'B: ${host}x']\nallow = ['10.0.0.0/8']\n\
+    let server = |location: &str| {
+        Imported::server(&format!(
+            "add_header A 1; add_header B ${{host}}x always; proxy_set_header Host $host;
+             proxy_set_header X-A $remote_addr; allow 10.0.0.0/8; deny all; gzip on;
+             location / {{ {location} }}"
+        ))
+    };
+    server("proxy_pass http://a;").assert_settings(
+        "/",
+        "to = 'http://a'\nappend-headers = ['A: 1', 'B: ${host}x']\nallow = ['10.0.0.0/8']\n\
          add-request-headers = ['X-A: $remote_addr']\nbody-bytes = '1MiB'\ncompress = ['gzip']\n\
          buffer-requests = true\nbuffer-responses = true",
         &["deny"],
     );
-    imported.assert_settings("/a/b", "to = 'files:/b'\nallow = ['10.0.0.0/8']", &[]);
-    imported.assert_settings(
-        "/c",
-        "to = 'c-80'\nadd-headers = ['C: 3']\nremove-request-headers = ['X-B']",
+    let nested = server("proxy_pass http://a; location /b { root /b; }");
+    nested.assert_settings("/b", "to = 'files:/b'\nallow = ['10.0.0.0/8']", &[]);
+    let own =
+        "proxy_pass http://c:80; add_header C 3; proxy_set_header X-B ''; allow all; gzip off;
+               client_max_body_size 0; proxy_buffering off;";
+    server(own).assert_settings(
+        "/",
+        "append-headers = ['C: 3']\nremove-request-headers = ['X-B']",
         &["allow", "compress", "body-bytes", "buffer-responses", "add-request-headers"],
     );
-    assert_eq!(imported.table()["upstream"][0]["host-header"].as_str(), Some("c"));
     // `return` runs before access control.
-    imported.assert_settings("/d", "add-headers = ['B: ${host}x']", &["allow"]);
+    let fixed = server("add_header C 3; add_header D 4 always; return 404;");
+    fixed.assert_settings("/", "append-headers = ['D: 4']", &["allow"]);
+}
+
+#[test]
+fn headers_are_replaced_and_removed_by_the_more_directives() {
+    let imported = Imported::server(&format!(
+        "more_set_headers 'A: 1' 'B: 2'; more_clear_headers Server;
+         location / {{ more_set_headers 'B: 3'; {PASS} http://a; }}"
+    ));
+    imported.assert_settings(
+        "/",
+        "add-headers = ['A: 1', 'B: 3']\nremove-headers = ['Server']",
+        &[],
+    );
+}
+
+#[test]
+fn a_location_can_require_a_client_certificate() {
+    let imported = Imported::server(&format!(
+        "ssl_verify_client optional; ssl_client_certificate /ca.pem;
+         location /a {{ if ($ssl_client_verify != SUCCESS) {{ return 403; }}
+                        proxy_set_header X-Dn $ssl_client_s_dn; {PASS} http://a; }}"
+    ));
+    let refusal = "match-headers = ['not X-Client-Cert-Verified: ^SUCCESS$']\nto = 'respond:403'";
+    imported.assert_settings("/a", refusal, &[]);
+    assert!(imported.text.contains("X-Dn: $ssl_client_s_dn") && imported.text.contains("http://a"));
 }
 
 #[test]
@@ -146,11 +189,10 @@ fn authentication_is_translated() {
         "/b",
         "basic-auth = 'users'\nbasic-auth-realm = 'Staff'\nforward-auth = 'http://c/verify'\n\
          forward-auth-headers = ['remote-user>X-User']\nforward-auth-redirect = '/login'\n\
-         remove-request-headers = ['X-Name']",
+         add-request-headers = ['X-Name: $remote_user']",
         &[],
     );
     imported.assert_settings("/auth", "to = 'respond:404'", &[]);
-    assert_eq!(imported.notes.len(), 1, "{:?}", imported.notes);
 }
 
 #[test]
@@ -173,15 +215,20 @@ fn timeouts_expiry_and_rates_are_translated() {
     ));
     imported.assert_settings(
         "/a",
-        "stall = '1h'\nadd-headers = ['Cache-Control: max-age=86400']",
-        &["max-requests", "add-request-headers"],
+        "stall = '1h'\nadd-headers = ['Cache-Control: max-age=86400']\n\
+         rate-limits = [{ rate = '50/s', burst = 0, zone = 'all' }]",
+        &["add-request-headers"],
     );
-    imported.assert_settings("/b", "upstream-response = '5s'\nmax-requests = '5/m'", &["stall"]);
+    imported.assert_settings(
+        "/b",
+        "upstream-response = '5s'\nrate-limits = [{ rate = '5/m', burst = 0, zone = 'login' }]",
+        &[],
+    );
     let table = imported.table();
     assert_eq!(table["limits"]["buffer-disk"].as_str(), Some("10GiB"));
-    assert_eq!(table["limits"]["requests-per-ip"].as_str(), Some("50/s"));
+
     assert_eq!(table["timeouts"]["upstream-connect"].as_str(), Some("90s"));
-    assert_eq!(imported.notes.len(), 1, "{:?}", imported.notes);
+    assert_eq!(imported.exit_code, 0, "{:?}", imported.notes);
 }
 
 #[test]

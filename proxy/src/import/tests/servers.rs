@@ -11,7 +11,7 @@ fn hosts(imported: &Imported) -> Vec<String> {
 fn no_server_becomes_reachable_on_another_address() {
     let other =
         |listen| format!("server {{ listen {listen}; server_name b.example; {TLS} root /b; }}");
-    for listen in ["80", "127.0.0.1:443 ssl", "8443 ssl", "unix:/s ssl"] {
+    for listen in ["127.0.0.1:443 ssl", "unix:/s ssl"] {
         let imported = Imported::new(&(other(listen) + &server("a.example", "")));
         assert_eq!(hosts(&imported), ["a.example"], "{listen}");
         assert!(imported.text.contains("\nlisten = [\"0.0.0.0:443\"]\n"), "{}", imported.text);
@@ -19,33 +19,24 @@ fn no_server_becomes_reachable_on_another_address() {
     }
     let loopback = Imported::new(&other("localhost:8443 ssl"));
     assert!(loopback.text.contains("\nlisten = [\"127.0.0.1:8443\"]\n"));
-    assert!(hosts(&Imported::new(&other("80"))).is_empty());
 
     // nginx does not serve a.example on 192.0.2.1.
     let specific = Imported::new(&(other("192.0.2.1:443 ssl") + &server("a.example", "")));
     assert_eq!(hosts(&specific), ["b.example"]);
     assert!(specific.text.contains("\nlisten = [\"192.0.2.1:443\"]\n"), "{}", specific.text);
     specific.assert_note("0.0.0.0:443 is not served");
-
-    // `ssl` applies to the address, and only one of the servers has IPv6.
-    let imported = Imported::new(&(other("443") + &server("a.example", "listen [::]:443 ssl;")));
-    assert_eq!(hosts(&imported), ["b.example", "a.example"]);
-    assert!(imported.text.contains("\nlisten = [\"0.0.0.0:443\"]\n"), "{}", imported.text);
 }
 
 #[test]
-fn the_redirect_server_of_certbot_becomes_redirect_listen() {
+fn the_redirect_server_of_certbot_becomes_plain_listen() {
     let imported = Imported::new(&format!(
         "{} server {{ if ($host = a.example) {{ return 301 https://$host$request_uri; }}
                       listen 80; listen [::]:80; server_name a.example; return 404; }}",
         server("a.example", "")
     ));
-    assert!(imported.text.contains("redirect-listen = [\"0.0.0.0:80\", \"[::]:80\"]\n"));
+    assert!(imported.text.contains("plain-listen = [\"0.0.0.0:80\", \"[::]:80\"]\n"));
+    assert!(!imported.text.contains("[[route]]"), "{}", imported.text);
     assert_eq!(imported.exit_code, 0, "{:?}", imported.notes);
-
-    let partly =
-        "server { if ($host = a.example) { return 301 https://$host$request_uri; } root /a; }";
-    Imported::new(partly).assert_note("nginx.conf:1: refused: server: plain HTTP");
 }
 
 #[test]
@@ -71,17 +62,18 @@ fn the_default_site_gets_no_names_of_other_servers() {
 fn a_server_that_is_left_out_does_not_fall_to_a_wildcard() {
     let omitted = server("b.a.example", "").replace("/a.pem", "/$ssl_server_name.pem");
     let imported = Imported::new(&(omitted + &server(".a.example", "return 200;")));
-    assert_eq!(hosts(&imported), ["a.example", "*.a.example", "b.a.example"]);
-    assert_eq!(imported.table()["site"][1]["to"].as_str(), Some("respond:403"));
+    assert_eq!(hosts(&imported), ["b.a.example", "a.example", "*.a.example"]);
+    assert_eq!(imported.table()["site"][0]["to"].as_str(), Some("respond:403"));
 }
 
 #[test]
-fn a_test_of_the_host_splits_the_server() {
+fn a_test_of_the_host_becomes_a_route() {
     let directives =
         "if ($host != a.example) { return 301 https://a.example$request_uri; } return 200;";
-    let table = Imported::new(&server("a.example www.a.example", directives)).table();
-    assert_eq!(table["site"][0]["to"].as_str(), Some("respond:200"));
-    assert_eq!(table["site"][1]["to"].as_str(), Some("redirect-301:https://a.example$request_uri"));
+    Imported::new(&server("a.example www.a.example", directives)).assert_outcomes(&[
+        ("GET /x host:a.example", "200"),
+        ("GET /x host:www.a.example", "301 https://a.example/x"),
+    ]);
 }
 
 #[test]
@@ -93,11 +85,7 @@ fn client_certificates_are_required_or_the_server_is_refused() {
             "client-auth = 'require'\nclient-ca = 'ca.pem'\nclient-crl = '/crl'\nmin-tls = '1.3'",
             &[],
         );
-    for directives in [
-        format!("{verify} optional_no_ca;"),
-        format!("{verify} on; ssl_ocsp on;"),
-        format!("if ($ssl_client_verify != SUCCESS) {{ return 401; }} {verify} optional;"),
-    ] {
+    for directives in [format!("{verify} optional_no_ca;"), format!("{verify} on; ssl_ocsp on;")] {
         Imported::server(&directives).assert_outcomes(&[("/", "403")]);
     }
 }
@@ -113,7 +101,7 @@ fn address_rules_are_refused_if_they_would_test_another_address() {
     assert!(!mixed.text.contains("accept-forwarded-from"));
     mixed.assert_outcomes(&[("/", "403")]);
     let list = format!("real_ip_header X-Forwarded-For; {rules}");
-    Imported::server(&list).assert_outcomes(&[("/", "403")]);
+    assert!(Imported::server(&list).text.contains("forwarded-address = \"last\""));
     let recursive = Imported::server(&format!("real_ip_recursive on; {list}"));
     recursive.assert_settings("/", "to = 'files:/a'", &[]);
 }

@@ -1,6 +1,8 @@
 //! Moves a site from nginx to the proxy by the commands in docs/from-nginx.md, while clients
 //! connect all the time.
 
+mod report;
+mod servers;
 mod unusual_input;
 
 use std::path::Path;

@@ -63,8 +63,8 @@ fn unprintable_characters_are_escaped_and_keep_their_meaning() {
     assert_eq!(json["keys"][0]["key"], format!("/{odd}"));
     for text in [plain.stdout.as_str(), json["configuration"].as_str().unwrap()] {
         let table: toml::Table = text.parse().unwrap();
-        let routes = table["route"].as_array().unwrap();
-        let first = |key: &str| routes.iter().find_map(|route| route.get(key)).unwrap();
+        let tables = ["site", "route"].map(|name| table[name].as_array().unwrap());
+        let first = |key: &str| tables.into_iter().flatten().find_map(|it| it.get(key)).unwrap();
         assert_eq!(first("to").as_str().unwrap(), format!("files:/{odd}"));
         assert_eq!(first("index")[0].as_str().unwrap(), format!("x{odd}"));
         assert_eq!(first("body").as_str().unwrap(), format!("\"\\\n{odd}"));

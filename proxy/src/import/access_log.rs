@@ -1,0 +1,117 @@
+//! `access_log` and `log_format`. The proxy has one log for all sites, in a fixed format.
+
+use std::collections::HashMap;
+
+use super::action::Keys;
+use super::notes::Notes;
+use super::scope::Scope;
+use super::syntax::{self, Directive};
+
+/// Replaces the files in nginx's own directories, to which the proxy's user can't write.
+const PACKAGED_LOG: &str = "/var/log/hsm-proxy/access.log";
+
+/// The Common Log Format, and the fields that `combined` and the stock `main` append to it.
+const COMMON: &str =
+    r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent"#;
+const COMBINED: &str = r#" "$http_referer" "$http_user_agent""#;
+const FORWARDED: &str = r#" "$http_x_forwarded_for""#;
+
+#[derive(Clone, Copy, PartialEq)]
+struct Format {
+    name: &'static str,
+    has_query: bool,
+}
+
+/// Returns the keys of `[log]`. Without any `access_log`, nginx logs too, but a site's file does
+/// not show that, so `is_complete` must be set.
+pub(super) fn translate(
+    http: &Scope<'_>,
+    servers: &[&Scope<'_>],
+    is_complete: bool,
+    notes: &Notes,
+) -> Keys {
+    let formats: HashMap<_, _> =
+        http.own("log_format").iter().map(|it| (it.value(), *it)).collect();
+    let mut all = http.own("access_log").to_vec();
+    let shared = all.len();
+    for server in servers {
+        all.extend(syntax::find_all(vec![server.block()], &["access_log"]));
+    }
+    let is_off = |directive: &Directive| matches!(directive.value(), "off" | "/dev/null");
+    let has_default = is_complete && servers.iter().any(|it| it.get("access_log").is_none());
+    let chosen = all.iter().find(|directive| !is_off(directive));
+    let (file, format) = match chosen {
+        Some(directive) => (file(directive), format(directive, &formats).0),
+        None if has_default => (PACKAGED_LOG, Format { name: "combined", has_query: true }),
+        None => return Keys::default(),
+    };
+    // A log that omits queries may do so because they have secrets.
+    let mut has_query = format.has_query;
+    for (index, &directive) in all.iter().enumerate().take_while(|_| notes.budget.step(200)) {
+        if is_off(directive) {
+            if index < shared {
+                notes.changed(directive, "[log] applies to all sites");
+            } else {
+                notes.unneeded(directive, "[log] applies to all requests");
+            }
+            continue;
+        }
+        let (own, is_exact) = self::format(directive, &formats);
+        has_query &= own.has_query;
+        if !is_exact || own != format {
+            notes.changed(directive, format!("the log has the format \"{}\"", format.name));
+        } else if directive.value().starts_with("syslog:") {
+            notes.changed(directive, format!("syslog is not supported: the log is {file}"));
+        } else if directive.arguments().iter().any(|argument| argument.starts_with("if=")) {
+            notes.changed(directive, "all requests are logged");
+        } else if directive.value() != file {
+            notes.unneeded(directive, format!("all sites log to {file}"));
+        }
+    }
+    for directive in servers.iter().flat_map(|it| it.own("access_log")).filter(|it| is_off(it)) {
+        notes.changed(directive, "[log] applies to all sites");
+    }
+    let mut keys = Keys::default();
+    keys.set("access", file);
+    if format.name != "json" {
+        keys.set("format", format.name);
+        keys.set("local-time", true);
+    }
+    if has_query {
+        keys.set("query", true);
+    }
+    keys
+}
+
+fn file(directive: &Directive) -> &str {
+    match directive.value() {
+        "/dev/stdout" | "/proc/self/fd/1" | "/proc/1/fd/1" => "stdout",
+        "/dev/stderr" | "/proc/self/fd/2" | "/proc/1/fd/2" => "stderr",
+        path if path.starts_with("syslog:") => "stdout",
+        path if !path.starts_with('/') || path.contains('$') || path.contains("/nginx/") => {
+            PACKAGED_LOG
+        }
+        path => path,
+    }
+}
+
+/// Returns the proxy's closest format, and whether a program that reads nginx's can read it.
+fn format(directive: &Directive, formats: &HashMap<&str, &Directive>) -> (Format, bool) {
+    let name = directive.arguments().get(1).copied().unwrap_or("combined");
+    let Some(definition) = formats.get(name) else {
+        return (Format { name: "combined", has_query: true }, matches!(name, "combined" | "main"));
+    };
+    let parts = definition.arguments().into_iter().skip(1).filter(|it| !it.starts_with("escape="));
+    let text = parts.flat_map(str::chars).take(4096).collect::<String>();
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let mut variables = text.split(|c: char| !c.is_ascii_alphanumeric() && !"$_".contains(c));
+    let has_query =
+        variables.any(|it| matches!(it, "$request" | "$request_uri" | "$args" | "$query_string"));
+    let (name, is_exact) = match text.strip_prefix(COMMON) {
+        Some("") => ("common", true),
+        Some(rest) => ("combined", matches!(rest.strip_prefix(COMBINED), Some("" | FORWARDED))),
+        None if text.starts_with('{') => ("json", false),
+        None => ("combined", false),
+    };
+    (Format { name, has_query }, is_exact)
+}

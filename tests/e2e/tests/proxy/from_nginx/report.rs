@@ -1,0 +1,229 @@
+//! The input that `hsm-proxy import nginx` accepts, and what it reports and writes.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use hsm_e2e::{CommandOutput, binary, run, self_signed_for, tool};
+use serde_json::Value;
+use toml::Table;
+
+const TLS: &str = "listen 443 ssl; ssl_certificate /a.pem; ssl_certificate_key /a.key;";
+const PASS: &str = "location / { proxy_pass http://127.0.0.1:3000; }";
+
+struct Imported {
+    code: Option<i32>,
+    json: Value,
+    text: String,
+    config: Table,
+}
+
+impl Imported {
+    fn new(text: &str) -> Self {
+        Self::in_directory(tempfile::tempdir().unwrap().path(), text)
+    }
+
+    fn in_directory(directory: &Path, text: &str) -> Self {
+        let output = import(directory, text, "--json nginx.conf");
+        let json: Value = serde_json::from_str(&output.stdout).expect(&output.stderr);
+        let text = json["configuration"].as_str().unwrap().to_owned();
+        Self { code: output.code, config: text.parse().unwrap(), json, text }
+    }
+
+    /// Returns the first host and the status of each site.
+    fn states(&self) -> Vec<String> {
+        let sites = self.json["sites"].as_array().unwrap().iter();
+        let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
+        sites.map(|site| text(&site["hosts"][0]) + " " + &text(&site["status"])).collect()
+    }
+
+    /// Asserts that the table at a path like `site.0` has the `expected` keys.
+    #[track_caller]
+    fn assert_keys(&self, path: &str, expected: &str) {
+        let table = match path.split_once('.') {
+            Some((name, index)) => &self.config[name][index.parse::<usize>().unwrap()],
+            None => &self.config[path],
+        };
+        for (key, value) in expected.parse::<Table>().unwrap() {
+            assert_eq!(table.get(&key), Some(&value), "{path}: {key}\n{}", self.text);
+        }
+    }
+}
+
+/// Writes `nginx.conf`, and runs the importer with these arguments of a shell.
+fn import(directory: &Path, text: &str, arguments: &str) -> CommandOutput {
+    fs::write(directory.join("nginx.conf"), text).unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("exec \"$0\" import nginx {arguments}")]);
+    run(command.arg(binary("hsm-proxy")).current_dir(directory))
+}
+
+fn server(names: &str, directives: &str) -> String {
+    format!("server {{ {TLS} server_name {names}; {directives} }}\n")
+}
+
+#[test]
+fn a_stock_configuration_exits_with_0() {
+    let imported = Imported::new(&format!(
+        r#"user www-data; events {{ worker_connections 768; }}
+        http {{
+            include /nowhere/mime.types; ssl_protocols TLSv1 TLSv1.1 TLSv1.2 TLSv1.3; gzip on;
+            log_format main '$remote_addr - $remote_user [$time_local] "$request" '
+                '$status $body_bytes_sent "$http_referer" "$http_user_agent"';
+            access_log /var/log/nginx/access.log main;
+            server {{ listen 80 default_server; root /var/www/html; server_name _;
+                      location / {{ try_files $uri $uri/ =404; }} }}
+            {}
+        }}"#,
+        server(
+            "a.example",
+            &format!(
+                "ssl_certificate /a.pem; ssl_ciphers HIGH; ssl_stapling on; modsecurity off;
+                 ssl_conf_command Options KTLS; auth_delay 1s; early_hints 1; {PASS}
+                 location = /favicon.ico {{ log_not_found off; access_log off; }}"
+            )
+        )
+    ));
+    assert_eq!(imported.code, Some(0), "{}", imported.text);
+    assert_eq!(imported.states(), ["a.example works", "* works"]);
+    imported.assert_keys("log", "access = '/var/log/hsm-proxy/access.log'\nformat = 'combined'");
+    imported.assert_keys("site.0", "cert = '/a.pem'\nto = 'http://127.0.0.1:3000'");
+}
+
+#[test]
+fn the_report_starts_with_the_state_of_each_site() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("users"), "ann:abJnggxhB/yWI\n").unwrap();
+    let cases = [
+        (PASS, "works"),
+        ("limit_rate 1k;", "differs"),
+        ("sub_filter a b;", "needs-work"),
+        ("location /a { fastcgi_pass a:1; }", "needs-work"),
+        ("location / { proxy_pass https://127.0.0.1:3000; }", "needs-work"),
+        ("resolver 127.0.0.1:5353; location / { set $u a; proxy_pass http://$u:1; }", "needs-work"),
+        ("auth_basic a; auth_basic_user_file users; root /a;", "needs-work"),
+        ("include /nowhere/*.conf;", "needs-work"),
+        ("include /nowhere/options-ssl-nginx.conf;", "differs"),
+    ];
+    let servers = cases.iter().enumerate().map(|(n, case)| server(&format!("a{n}"), case.0));
+    let text: String = servers.collect();
+    let imported = Imported::in_directory(directory.path(), &text);
+    let states = cases.iter().enumerate().map(|(n, case)| format!("a{n} {}", case.1));
+    assert_eq!(imported.states(), states.collect::<Vec<_>>(), "{}", imported.text);
+    assert!(imported.text.contains("certbot --nginx"), "{}", imported.text);
+
+    let output = import(directory.path(), &text, "nginx.conf");
+    let expected = "a0: works\na1: works, with differences in limit_rate (nginx.conf:2)\n\
+                    a2: needs work on sub_filter (nginx.conf:3)\n";
+    assert!(output.stderr.starts_with(expected), "{}", output.stderr);
+    assert_eq!(output.code, Some(3));
+}
+
+#[test]
+fn every_directive_of_nginx_is_classified() {
+    // From the index at nginx.org, without those that occur only in blocks like `upstream`.
+    let names = include_str!("directives.txt").split_whitespace().chain(["invented"]);
+    let locations: String = names.map(|name| format!("location /{name} {{ {name} a; }}")).collect();
+    let imported = Imported::new(&server("a.example", &locations));
+    let notes = imported.json["notes"].as_array().unwrap().iter();
+    let unknown = notes.filter(|note| note["reason"].as_str().unwrap().contains("it is unknown"));
+    let unknown: Vec<_> = unknown.map(|note| note["directive"].as_str().unwrap()).collect();
+    assert_eq!(unknown, ["invented"]);
+}
+
+#[test]
+fn no_rule_vanishes_from_a_dump_or_a_copied_tree() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    let site = server("a.example", &format!("include /etc/nginx/default.d/*.conf; {PASS}"));
+    let main = format!("events {{}} http {{ {site} }}\n");
+    let rule = "location /admin/ { deny all; }\n";
+    let has_rule = |output: CommandOutput| {
+        assert!(output.stdout.contains("\"/admin/\""), "{}{}", output.stdout, output.stderr);
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+    };
+    let dump = format!(
+        "nginx: the configuration file /etc/nginx/nginx.conf syntax is ok\n\
+         # configuration file /etc/nginx/nginx.conf:\n{main}\n\
+         # configuration file /etc/nginx/default.d/a.conf:\n{rule}\n"
+    );
+    has_rule(import(directory, &dump, "nginx.conf"));
+    has_rule(import(directory, &dump, "- < nginx.conf"));
+    for broken in [dump.replace("*.conf", "*.other"), format!("{main}{rule}")] {
+        assert_eq!(import(directory, &broken, "nginx.conf").code, Some(64), "{broken}");
+    }
+    assert_eq!(import(directory, &format!("{main} rtmp {{}}"), "nginx.conf").code, Some(2));
+
+    fs::create_dir(directory.join("default.d")).unwrap();
+    std::os::unix::fs::symlink("/etc/nginx/rule", directory.join("default.d/a.conf")).unwrap();
+    fs::write(directory.join("rule"), rule).unwrap();
+    has_rule(import(directory, &main, "--conf-dir . nginx.conf"));
+}
+
+#[test]
+fn patterns_get_their_names_from_the_certificate() {
+    let directory = tempfile::tempdir().unwrap();
+    let names = "DNS:*.a.example,DNS:app.b.example,DNS:n1.b.example,DNS:c.example,DNS:a.b.d";
+    let (key, chain) = self_signed_for(names, &tool::require("openssl"), directory.path(), "a");
+    let both = [fs::read(key).unwrap(), fs::read(chain).unwrap()].concat();
+    fs::write(directory.path().join("both.pem"), both).unwrap();
+    let text = ["_", "app.*", r"~^n\d", "192.0.2.1 *.d"].map(|name| server(name, PASS)).concat();
+    let text = text.replace("/a.pem", "both.pem").replace("/a.key", "both.pem");
+    let imported = Imported::in_directory(directory.path(), &text);
+    imported.assert_keys("site.0", "host = 'c.example'");
+    imported.assert_keys("site.1", "host = ['app.a.example', 'app.b.example']");
+    imported.assert_keys("site.2", "host = 'n1.b.example'");
+    imported.assert_keys("site.3", "host = ['192.0.2.1', '*.d', 'a.b.d']");
+
+    // The proxy rejects a certificate file with a key.
+    let printed = import(directory.path(), &text, "nginx.conf").stdout;
+    assert!(printed.contains("cert = \"/etc/hsm-proxy/c.example.pem\""), "{printed}");
+    let command = printed.lines().find_map(|line| line.strip_prefix("#   sed")).unwrap();
+    let command = format!("sed{}", command.replace("/etc/hsm-proxy/", ""));
+    run(Command::new("sh").args(["-c", &command]).current_dir(directory.path())).success();
+    let copy = fs::read_to_string(directory.path().join("c.example.pem")).unwrap();
+    assert!(copy.contains("END CERTIFICATE") && !copy.contains("KEY"), "{copy}");
+}
+
+#[test]
+fn shared_values_are_written_once() {
+    let site = |name: &str, rest: &str| server(name, &format!("{PASS} {rest}"));
+    let imported = Imported::new(&format!(
+        "http {{ keepalive_timeout 5; add_header X-A 1 always; {}{}{} }}",
+        site("a.example", "listen [::]:443 ssl;"),
+        site("b.example", "location /a { proxy_pass http://b; add_header X-B 1 always; }"),
+        site("c.example", "proxy_set_header Host $host;"),
+    ));
+    imported.assert_keys(
+        "site-defaults",
+        "append-headers = ['X-A: 1']\nbody-bytes = '1MiB'\ntunnel-idle = '1m'",
+    );
+    imported.assert_keys("proxy", "listen = ['0.0.0.0:443', '[::]:443']");
+    imported.assert_keys("site.1", "listen = ['0.0.0.0:443']\nhost-header = '$proxy_host'");
+    imported.assert_keys("route.0", "append-headers = ['X-A:', 'X-B: 1']");
+    assert_eq!(imported.text.matches("X-A: 1").count(), 1, "{}", imported.text);
+    assert!(!imported.config.contains_key("upstream"), "{}", imported.text);
+}
+
+#[test]
+fn streams_are_terminated_or_passed_through() {
+    let imported = Imported::new(&format!(
+        "http {{ {} }}
+         stream {{
+             upstream db {{ server 10.0.0.1:6379; server 10.0.0.2:6379; }}
+             map $ssl_preread_server_name $to {{ b.example 10.0.0.3:443; default 127.0.0.1:8443; }}
+             server {{ listen 6380 ssl; server_name db.example; ssl_certificate /b.pem;
+                       allow 10.0.0.0/8; deny all; proxy_pass db; }}
+             server {{ listen 443; ssl_preread on; proxy_pass $to; }}
+             server {{ listen 22; proxy_pass 10.0.0.4:22; }}
+         }}",
+        server("a.example", PASS).replace("443", "127.0.0.1:8443")
+    ));
+    let states = ["a.example works", "db.example works", "b.example works", "- needs-work"];
+    assert_eq!(imported.states(), states, "{}", imported.text);
+    imported.assert_keys("stream.0", "to = 'db'\nallow = ['10.0.0.0/8']\ndefault = true");
+    imported.assert_keys("upstream.0", "servers = ['tcp://10.0.0.1:6379', 'tcp://10.0.0.2:6379']");
+    imported.assert_keys("passthrough.0", "host = 'b.example'\nto = 'tcp://10.0.0.3:443'");
+    imported.assert_keys("proxy", "listen = ['0.0.0.0:443', '127.0.0.1:8443']");
+    assert_eq!(imported.config["site"][0].get("listen"), None);
+}
