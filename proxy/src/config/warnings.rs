@@ -7,11 +7,11 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for (site, routes) in config.sites_with_routes() {
         let site = &site.for_routes();
-        warnings.extend(site_warnings(site, true));
+        warnings.extend(site_warnings(site, site.has_tls()));
         warnings.extend(access::warnings(site, &routes, &config.default_access_keys));
         for route in routes {
             warnings.extend(route.warning());
-            let serves_https = route.scheme != Some(Scheme::Http);
+            let serves_https = site.has_tls() && route.scheme != Some(Scheme::Http);
             warnings.extend(site_warnings(&route.apply(site), serves_https));
         }
     }

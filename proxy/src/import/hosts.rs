@@ -4,7 +4,7 @@
 //! and only the addresses on which nginx selects that server.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::certificate::{Certificates, Source};
 use super::listen::HTTP_PORT;
@@ -183,14 +183,28 @@ impl<'a, 'b> Hosts<'a, 'b> {
             Claim::Granted
         };
         let servers = servers_of(&self.tls);
+        let certified = |index| self.certificates.names(&self.sources(index).ok()?);
+        let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
         for &index in &servers {
-            for (host, directive) in &self.names[index].hosts {
+            let own = &self.names[index].hosts;
+            let has_name = own.iter().any(|(host, _)| !is_address(host));
+            for (host, directive) in own {
+                // `hsm-proxy check` rejects such a host, and a public CA would refuse its order.
+                let is_uncertified =
+                    is_address(host) && certified(index).is_some_and(|all| !all.contains(host));
+                if is_uncertified && has_name {
+                    let reason = format!("{host} is left out: the certificate does not have it");
+                    self.notes.changed(directive, reason);
+                    continue;
+                } else if is_uncertified {
+                    self.notes
+                        .changed(directive, format!("{host} needs a certificate that has it"));
+                }
                 if claim(host, index, false) == Claim::Taken {
                     self.notes.add(Note::refused(directive, taken(host)));
                 }
             }
         }
-        let certified = |index| self.certificates.names(&self.sources(index).ok()?);
         for &index in servers.iter().filter(|&&index| !self.names[index].is_complete()) {
             let certified = certified(index);
             // In nginx, a wildcard also matches the names with several labels before its suffix.

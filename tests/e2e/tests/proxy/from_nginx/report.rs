@@ -163,11 +163,13 @@ fn no_rule_vanishes_from_a_dump_or_a_copied_tree() {
 #[test]
 fn patterns_get_their_names_from_the_certificate() {
     let directory = tempfile::tempdir().unwrap();
-    let names = "DNS:*.a.example,DNS:app.b.example,DNS:n1.b.example,DNS:c.example,DNS:a.b.d";
+    let names =
+        "DNS:*.a.example,DNS:app.b.example,DNS:n1.b.example,DNS:c.example,DNS:a.b.d,IP:192.0.2.1";
     let (key, chain) = self_signed_for(names, &tool::require("openssl"), directory.path(), "a");
     let both = [fs::read(key).unwrap(), fs::read(chain).unwrap()].concat();
     fs::write(directory.path().join("both.pem"), both).unwrap();
-    let text = ["_", "app.*", r"~^n\d", "192.0.2.1 *.d"].map(|name| server(name, PASS)).concat();
+    let text =
+        ["_", "app.*", r"~^n\d", "192.0.2.1 192.0.2.2 *.d"].map(|name| server(name, PASS)).concat();
     let text = text.replace("/a.pem", "both.pem").replace("/a.key", "both.pem");
     let imported = Imported::in_directory(directory.path(), &text);
     imported.assert_keys("site.0", "host = 'c.example'");
