@@ -219,7 +219,11 @@ fn allows_caching(header: &AddedField, site: &SiteSettings) -> bool {
                 .iter()
                 .any(|directive| value.contains(directive))
     };
+    // Without a lifetime, `private` only keeps responses out of shared caches.
+    let value = String::from_utf8_lossy(header.value.as_bytes()).to_ascii_lowercase();
+    let only_restricts = value.contains("private") && !value.contains("max-age");
     [CACHE_CONTROL, EXPIRES].contains(&header.name)
+        && !only_restricts
         && !site.add_headers.iter().chain(&site.append_headers).any(forbids)
 }
 
