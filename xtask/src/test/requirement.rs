@@ -123,6 +123,7 @@ static SECOND_TIER: &[Requirement] = &[
     ),
     programs("apache2", &["apache2"], &["apache2"]),
     programs("aws-cli", &["awscli"], &["/usr/bin/aws"]),
+    programs("certbot", &["certbot"], &["certbot"]),
     programs("chromium", &["chromium"], &["chromium"]),
     programs("cryptsetup", &["cryptsetup-bin"], &["cryptsetup"]),
     programs("docker-registry", &["docker-registry"], &["docker-registry"]),
