@@ -1,4 +1,4 @@
-//! Compares the proxy with nginx on generated requests.
+//! Compares the proxy with nginx on generated and scripted requests.
 //!
 //! nginx runs each configuration in `differential/corpus`, and the proxy runs what `hsm-proxy
 //! import nginx` makes of it. Both get the same requests and have the same upstreams. Each
@@ -8,18 +8,18 @@
 //! To explore, set `HSM_TEST_SEED` to a number, or `HSM_TEST_CORPUS` to the name of one file.
 
 mod generator;
+mod pair;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
-use std::process::Command;
 
-use hsm_e2e::{address, binary, run, tool};
+use hsm_e2e::wait;
 
-use crate::testbed::{
-    self, Echo, Observation, Request, Role, Testbed, USERS, Version, read_page, read_toml,
-};
-use generator::{Generator, Vocabulary};
+use crate::testbed::{self, Client, Testbed, read_page, read_toml};
+use generator::{Generator, Vocabulary, scripted_requests};
+use pair::Pair;
 use rules::{Comparison, Rules};
 
 const REQUESTS_PER_CONFIGURATION: usize = 300;
@@ -30,7 +30,6 @@ const MAX_EXAMPLES: usize = 5;
 #[test]
 #[ignore = "needs nginx"]
 fn imported_configurations_behave_like_nginx() {
-    let nginx = tool::require("nginx");
     let seed = std::env::var("HSM_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
     let selected = std::env::var("HSM_TEST_CORPUS").ok();
     let vocabulary: Vocabulary = read_toml("differential/requests.toml");
@@ -44,8 +43,13 @@ fn imported_configurations_behave_like_nginx() {
             continue;
         }
         let generator = Generator::new(&vocabulary, &text, seed.unwrap_or(0));
-        let requests = generator.take(REQUESTS_PER_CONFIGURATION);
-        for (request, nginx, ours) in observe(&testbed, &nginx, &vocabulary, &text, requests) {
+        let generated = generator.take(REQUESTS_PER_CONFIGURATION).map(|request| (request, None));
+        let mut pair = Pair::start(&testbed, &vocabulary, &text);
+        for (request, expected) in scripted_requests(&text).chain(generated) {
+            let [nginx, ours] = pair.observe(&request);
+            if let Some(expected) = expected {
+                assert_eq!(nginx.get("outcome"), expected, "nginx, {name}: {request}");
+            }
             outcomes.insert(ours.get("outcome").to_owned());
             let comparison = Comparison { request: format!("{name}: {request}"), nginx, ours };
             for field in comparison.differences() {
@@ -75,6 +79,43 @@ fn imported_configurations_behave_like_nginx() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
+fn imported_configurations_close_idle_websockets_like_nginx() {
+    let configuration = "
+        keepalive_timeout 1s;
+        server {
+            listen {listen} ssl;
+            server_name localhost;
+            proxy_http_version 1.1;
+            proxy_set_header Upgrade $http_upgrade;
+            proxy_set_header Connection upgrade;
+            location /default { proxy_pass http://{a}; }
+            location /long { proxy_pass http://{a}; proxy_read_timeout 1h; }
+            location /short { proxy_pass http://{a}; proxy_read_timeout 3s; }
+        }";
+    let testbed = Testbed::start();
+    let pair = Pair::start(&testbed, &read_toml("differential/requests.toml"), configuration);
+    let open = |client: &Client, path: &str| {
+        // On a busy machine, the short timeouts can expire before the upgrade.
+        wait::until("an upgrade", wait::DEFAULT_TIMEOUT, || client.open_tunnel("localhost", path))
+    };
+    let paths = ["/default", "/long", "/short"];
+    let tunnels = pair.clients.each_ref().map(|client| paths.map(|path| open(client, path)));
+    for (server, [default, long, mut short]) in ["nginx", "the proxy"].into_iter().zip(tunnels) {
+        let end = short.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_ne!(end, Err(ErrorKind::WouldBlock), "{server} ignores proxy_read_timeout");
+        // The others are older, so they have now been idle for longer than `keepalive_timeout`.
+        for mut tunnel in [default, long] {
+            let mut received = [0; b"tunnel ping".len()];
+            let sent = tunnel.get_mut().write_all(b" ping");
+            let echoed = sent.and_then(|()| tunnel.read_exact(&mut received));
+            assert!(echoed.is_ok(), "{server} closed an idle WebSocket: {echoed:?}");
+            assert_eq!(&received, b"tunnel ping");
+        }
+    }
+}
+
+#[test]
 fn the_documented_differences_are_those_of_the_rules() {
     let rules: Rules = read_toml("differential/rules.toml");
     let page = read_page("nginx-differences.md");
@@ -89,54 +130,4 @@ fn corpus() -> BTreeMap<String, String> {
     let paths = entries.map(|entry| entry.unwrap().path());
     let name = |path: &Path| path.file_stem().unwrap().to_str().unwrap().to_owned();
     paths.map(|path| (name(&path), std::fs::read_to_string(&path).unwrap())).collect()
-}
-
-/// Runs one configuration, and returns each request with the observations of nginx and the proxy.
-fn observe(
-    testbed: &Testbed,
-    nginx: &Path,
-    vocabulary: &Vocabulary,
-    template: &str,
-    requests: impl Iterator<Item = Request>,
-) -> Vec<(Request, Observation, Observation)> {
-    let directory = tempfile::tempdir().unwrap();
-    let directory = directory.path();
-    testbed::write_files(directory, &vocabulary.files);
-    for (link, target) in &vocabulary.links {
-        std::os::unix::fs::symlink(target, directory.join(link)).unwrap();
-    }
-    std::fs::write(directory.join("users"), USERS).unwrap();
-    let servers = [("a", Role::Application), ("b", Role::Application), ("auth", Role::AuthService)]
-        .map(|(name, role)| Echo::start(name, role));
-    let [listen, closed] = address::free();
-    let mut http = template
-        .replace("{listen}", &listen.to_string())
-        .replace("{closed}", &closed.to_string())
-        .replace("{dir}", directory.to_str().unwrap());
-    for server in &servers {
-        http = http.replace(&format!("{{{}}}", server.name), &server.address.to_string());
-    }
-    let [certificate, key] = [&testbed.certificate, &testbed.key].map(|path| path.display());
-    let http = format!("ssl_certificate {certificate}; ssl_certificate_key {key};\n{http}");
-    let _nginx = hsm_e2e::nginx(nginx, directory, &http, listen);
-
-    let file = directory.join("nginx.conf");
-    let imported = run(Command::new(binary("hsm-proxy")).args(["import", "nginx"]).arg(file));
-    // With any other code, a part of the configuration is refused or missing.
-    assert!(matches!(imported.code, Some(0 | 2)), "{}\n{template}", imported.stderr);
-    let mut config = imported.stdout.parse().unwrap();
-    testbed::set(&mut config, "proxy", "http3", true);
-    let proxy = testbed.proxy(directory, config);
-
-    let [mut nginx, mut ours] = [listen, proxy.address].map(|address| testbed.client(address));
-    let observe = |request: Request| {
-        let mut for_nginx = request.clone();
-        if request.version == Version::Http3 {
-            for_nginx.version = Version::Http2;
-        }
-        let nginx = Observation::new(&mut nginx, &servers, &for_nginx);
-        let ours = Observation::new(&mut ours, &servers, &request);
-        (request, nginx, ours)
-    };
-    requests.map(observe).collect()
 }

@@ -54,7 +54,9 @@ impl Testbed {
     /// Starts a proxy with `config`, but with these engines, this certificate and a free port.
     pub(crate) fn proxy(&self, directory: &Path, mut config: Table) -> ProxyProcess {
         for site in config["site"].as_array_mut().unwrap() {
-            site["cert"] = self.certificate.to_str().unwrap().into();
+            if let Some(certificate) = site.get_mut("cert") {
+                *certificate = self.certificate.to_str().unwrap().into();
+            }
         }
         ProxyProcess::start_with(&self.stack, directory, "respond:404", |default, address| {
             let default: Table = default.parse().unwrap();

@@ -2,6 +2,10 @@
 //!
 //! A configuration lists the paths that matter to it in `# paths:` comments. It may also list
 //! `# hosts:`, and groups of alternative headers as `# headers: Name: one | Name: two`.
+//!
+//! Where the order or an exact request matters, it has a script: `# request: 200 a | /path` is a
+//! GET with the outcome that nginx must have. A method and a host may precede the path, and headers
+//! may follow, as in `| Name: value`.
 
 use std::collections::BTreeMap;
 
@@ -110,6 +114,9 @@ impl Iterator for Generator<'_> {
     type Item = Request;
 
     fn next(&mut self) -> Option<Request> {
+        if self.paths.is_empty() {
+            return None;
+        }
         let target = self.target();
         let reply = self.reply();
         let Self { vocabulary, random, .. } = self;
@@ -153,4 +160,21 @@ impl Random {
         }
         headers
     }
+}
+
+/// Returns the requests of a configuration's script, each with its outcome in nginx.
+pub(super) fn scripted_requests(
+    configuration: &str,
+) -> impl Iterator<Item = (Request, Option<&str>)> {
+    configuration.lines().filter_map(|line| line.strip_prefix("# request: ")).map(|line| {
+        let mut parts = line.split(" | ");
+        let outcome = parts.next();
+        let url = parts.next().unwrap();
+        let (method, url) = url.split_once(' ').unwrap_or(("GET", url));
+        let (host, target) = url.split_at(url.find('/').unwrap());
+        let host = if host.is_empty() { "localhost" } else { host };
+        let mut request = Request::new(method, host, target);
+        request.headers = parts.map(str::to_owned).collect();
+        (request, outcome)
+    })
 }

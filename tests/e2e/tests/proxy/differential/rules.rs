@@ -36,9 +36,11 @@ impl Comparison {
 
     /// Whether nginx refuses access, and the proxy forwards the request or serves it. `return 404`
     /// and `return 444` are also common ways to refuse, and a failed `auth_request` gives 500.
+    /// `limit_req` gives 503 by default.
     fn is_bypass(&self) -> bool {
         let ours = self.ours.get("outcome");
-        ["401", "403", "404", "410", "500", "failed"].contains(&self.nginx.get("outcome"))
+        ["401", "403", "404", "410", "429", "500", "503", "failed"]
+            .contains(&self.nginx.get("outcome"))
             && (ours.contains(' ') || ours.starts_with('2') || ours == "304")
     }
 

@@ -165,6 +165,16 @@ impl Client {
         }
     }
 
+    /// Opens a WebSocket that an echo server keeps open. Returns `None` if the upgrade fails.
+    pub(crate) fn open_tunnel(&self, host: &str, target: &str) -> Option<Http1Stream> {
+        let mut request = Request::new("GET", host, target);
+        let headers = ["Connection: upgrade", "Upgrade: websocket", "X-Reply: echo"];
+        request.headers = headers.map(str::to_owned).into();
+        let mut stream = self.connect_http1(host).ok()?;
+        stream.get_mut().write_all(request.http1_head(self.address.port()).as_bytes()).ok()?;
+        (Message::read_head(&mut stream).ok()?.status() == "101").then_some(stream)
+    }
+
     fn connect_http1(&self, host: &str) -> Result<Http1Stream, Error> {
         let socket = TcpStream::connect(self.address)?;
         socket.set_nodelay(true)?;

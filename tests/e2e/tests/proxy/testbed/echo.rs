@@ -3,6 +3,8 @@
 //! `X-Reply: STATUS FRAMING LENGTH [DELAY]` describes it. The framing is `length`, `chunked` or
 //! `close`, and the delay is in milliseconds. Each `X-Reply-Header: Name: value` adds a header, in
 //! which `{self}` is the server's address and `{host}` the `Host` that it received.
+//!
+//! A WebSocket gets the text `tunnel`. With `X-Reply: echo` it then stays open, and echoes.
 
 use std::io::{self, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -52,8 +54,12 @@ fn serve(mut stream: &TcpStream, role: Role, recorder: &Sender<Message>) -> io::
         }
         request.read_body(&mut reader)?;
         let (response, closes) = respond(&request, role, stream.local_addr()?);
+        let echoes = request.header("x-reply") == Some("echo");
         recorder.send(request).map_err(io::Error::other)?;
         stream.write_all(&response)?;
+        if echoes {
+            io::copy(&mut reader, &mut stream)?;
+        }
         if closes {
             return Ok(());
         }
