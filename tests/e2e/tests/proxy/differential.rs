@@ -7,6 +7,7 @@
 //!
 //! To explore, set `HSM_TEST_SEED` to a number, or `HSM_TEST_CORPUS` to the name of one file.
 
+mod forms;
 mod generator;
 mod pair;
 mod rules;
