@@ -12,7 +12,7 @@ const RESTRICTIONS: [&str; 12] = [
     "satisfy any; auth_request /c; auth_basic a; auth_basic_user_file /b;",
     "access_by_lua_block { if x then ngx.exit(403) end }",
     "modsecurity on;",
-    "secure_link $arg_s;",
+    "auth_jwt a;",
     "auth_basic $realm; auth_basic_user_file /b;",
     "auth_request /auth/$host;",
     "allow a.example; deny all;",

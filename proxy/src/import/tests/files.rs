@@ -17,7 +17,11 @@ fn root_and_alias_name_the_same_files_as_in_nginx() {
         "to = 'files:/srv/a'\nstrip-prefix = true\nprecompressed = false",
         &[],
     );
-    imported.assert_settings("/a/b/", "to = 'files:/srv/a'\nrewrite = '/b/'", &["precompressed"]);
+    imported.assert_settings(
+        "/a/b/",
+        "to = 'files:/srv/a'\nrewrite = '/b/'\nprecompressed = true",
+        &[],
+    );
     imported.assert_settings("/c", "to = 'files:/srv'\nrewrite = '/c.txt'", &[]);
     imported.assert_settings("/d", "to = 'files:/srv/www'\nindex = []", &[]);
     imported.assert_settings("/e", "add-headers = ['Content-Type: a/b']", &[]);
@@ -34,7 +38,6 @@ fn a_fallback_is_kept_only_if_its_location_is_as_open() {
         ("/index.php?$args", r"location ~ \.php$ { fastcgi_pass a:1; }".to_owned(), None),
         ("@app", format!("location @app {{ {pass} }}"), Some("http://a")),
         ("@app", format!("location @app {{ {pass} {password} }}"), None),
-        ("@app", format!("location @app {{ {pass} if ($http_a) {{ return 403; }} }}"), None),
         ("@app", format!("location @app {{ {pass} waf on; }}"), None),
     ] {
         let imported =
@@ -43,6 +46,14 @@ fn a_fallback_is_kept_only_if_its_location_is_as_open() {
         assert_eq!(settings.get("fallback").and_then(toml::Value::as_str), expected, "{other}");
         assert_eq!(imported.notes.is_empty(), expected.is_some(), "{}", imported.text);
     }
+    // The requests that the named location refuses get a route without the site's fallback.
+    let named = format!("location @app {{ {pass} if ($http_a) {{ return 403; }} }}");
+    let imported =
+        Imported::server(&format!("root /a; location / {{ try_files $uri @app; }} {named}"));
+    imported.assert_settings("/", "match-headers = ['not a: ^0?$']", &[]);
+    let table = imported.table();
+    let route = &table["route"][0];
+    assert!(route.get("to").is_some() && route.get("fallback").is_none(), "{}", imported.text);
 }
 
 #[test]

@@ -11,7 +11,7 @@ fn proxy_pass_replaces_the_location_only_if_it_has_a_path() {
          location /b/ {{ {PASS} http://b/; }}
          location /c {{ {PASS} http://unix:/c.sock:/v; }}
          location = /d {{ {PASS} http://d/e; }}
-         location /f {{ rewrite ^/f/(.*)$ /g/$1 break; set $u http://f; {PASS} $u; }}
+         location /f {{ set $u http://f; rewrite ^/f/(.*)$ /g/$1 break; {PASS} $u; }}
          location ~ ^/h/ {{ rewrite ^/h(/.*) $1 break; {PASS} http://h; }}
          location /i/ {{ deny all; {PASS} http://i; }}"
     ))
@@ -183,7 +183,7 @@ fn authentication_is_translated() {
          }}
          location @login {{ return 302 /login; }}"
     ));
-    imported.assert_settings("/a", "methods = ['GET', 'HEAD']", &["basic-auth"]);
+    imported.assert_settings("/a", "methods = ['GET', 'HEAD']\nbasic-auth = 'off'", &[]);
     assert!(imported.text.contains("basic-auth-realm = \"Editors\""));
     imported.assert_settings(
         "/b",
@@ -238,8 +238,8 @@ fn tls_upstreams_keep_the_protocol_that_nginx_used() {
         ("grpc_pass grpcs://b:443", "https+http2://b:443"),
     ] {
         let table = Imported::server(&format!("location / {{ {pass}; }}")).table();
-        assert_eq!(table["upstream"][0]["servers"][0].as_str(), Some(url));
-        assert_eq!(table["upstream"][0]["host-header"].as_str(), Some("b"));
+        assert_eq!(table["site"][0]["to"].as_str(), Some(url));
+        assert_eq!(table["site"][0]["host-header"].as_str(), Some("b"));
     }
 }
 
@@ -251,7 +251,8 @@ fn upstream_blocks_become_tables() {
         server("a.example", "location / { proxy_pass http://App; }")
     ));
     let expected = "name = 'app'\nservers = ['http://a:80', 'http://b:81']\nweights = [2, 1]\n\
-                    balance = 'least-connections'\nmax-failures = 3\nhost-header = 'App'";
+                    balance = 'least-connections'\nmax-failures = 3";
+    imported.assert_settings("/", "to = 'app'\nhost-header = 'App'", &[]);
     assert_eq!(imported.table()["upstream"][0].as_table(), expected.parse::<Table>().ok().as_ref());
     imported.assert_note("nginx.conf:2: ignored: server: backup");
 }

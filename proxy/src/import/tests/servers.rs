@@ -97,7 +97,8 @@ fn address_rules_are_refused_if_they_would_test_another_address() {
     assert!(alone.text.contains("accept-forwarded-from = [\"10.0.0.0/8\"]"));
     assert!(alone.text.contains("forwarded-header = \"x-real-ip\""));
     alone.assert_settings("/", "to = 'files:/a'", &[]);
-    let mixed = Imported::new(&(server("a.example", rules) + &server("b.example", "")));
+    let other = server("b.example", "location / { proxy_pass http://b; }");
+    let mixed = Imported::new(&(server("a.example", rules) + &other));
     assert!(!mixed.text.contains("accept-forwarded-from"));
     mixed.assert_outcomes(&[("/", "403")]);
     let list = format!("real_ip_header X-Forwarded-For; {rules}");
