@@ -112,9 +112,8 @@ impl<'a> Condition<'a> {
             }
             _ => return None,
         };
-        let header = name.trim_start_matches('$').to_ascii_lowercase();
-        if variables::is_forwarded_header(&header) && !variables.site.has_load_balancer {
-            let reason = "this header counts only from a load balancer in `accept-forwarded-from`";
+        if let Some(header) = variables.untrusted_header(name) {
+            let reason = variables::UNTRUSTED_HEADER;
             match header == "http_x_forwarded_proto" && variables.site.is_tls {
                 true => notes.changed(directive, reason),
                 false => notes.needed(directive, reason),

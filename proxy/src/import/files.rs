@@ -12,6 +12,7 @@ use super::notes::Note;
 use super::scope::Scope;
 use super::script::{self, State, Uri};
 use super::syntax::Directive;
+use super::upstream::report_hidden;
 use super::variables;
 use crate::http::path;
 
@@ -105,6 +106,23 @@ impl<'a> Handlers<'a, '_> {
             self.add_fallback(&mut action, source, target, scope);
         }
         headers::add_to_files(&mut action, scope, self.notes);
+        // Without an extension, nginx always uses the default type.
+        let file_name = match location.kind {
+            Kind::Exact(path) if try_files.is_none() => path.rsplit('/').next(),
+            _ => None,
+        };
+        let is_one_file = file_name.is_some_and(|name| !name.is_empty() && !name.contains('.'))
+            && matches!(state.uri, Uri::Original)
+            && action.keys.get("fallback").is_none();
+        headers::add_default_type(&mut action, scope, is_one_file, self.notes);
+        report_hidden(location.directive, action.to(), self.notes);
+        // A fallback upstream gets the other methods anyway.
+        let fallback = action.keys.get("fallback").and_then(toml::Value::as_str);
+        if fallback.is_none_or(|to| to.starts_with('/'))
+            && let Some(page) = ErrorPage::find(scope, 405).filter(ErrorPage::is_functional)
+        {
+            page.report(self.notes);
+        }
         Ok(action)
     }
 
@@ -310,6 +328,11 @@ impl<'a> Handlers<'a, '_> {
                 let reason = "files and the upstream get the headers of both, but only the \
                               upstream's Cache-Control";
                 self.notes.changed(source, reason);
+                let is_origin = |it: &&String| headers::has_name(it, "access-control-allow-origin");
+                if own.iter().filter(is_origin).ne(merged.iter().filter(is_origin)) {
+                    let reason = "files and the upstream get the same Access-Control-Allow-Origin";
+                    self.notes.needed(source, reason);
+                }
                 let is_new = |header: &String| {
                     let name = header.split(':').next().unwrap_or_default();
                     !["cache-control", "expires"].iter().any(|name| headers::has_name(header, name))

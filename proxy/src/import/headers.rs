@@ -10,7 +10,7 @@ use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
 use super::units;
-use super::variables::{CONTENT_TYPE, VariableError, Variables};
+use super::variables::{CONTENT_TYPE, UNTRUSTED_HEADER, VariableError, Variables};
 use crate::config::{AddedField, RemovedField};
 
 /// The statuses that get the headers of `expires`, and of `add_header` without `always`.
@@ -74,6 +74,30 @@ pub(super) fn add_to_files(action: &mut Action<'_>, scope: &Scope<'_>, notes: &N
         for types in blocks {
             notes.ignored(types, "the proxy has its own table of media types");
         }
+    }
+}
+
+/// Applies the `default_type` of a server or location to its files. With `is_one_file`, the
+/// location's path names the only file.
+pub(super) fn add_default_type(
+    action: &mut Action<'_>,
+    scope: &Scope<'_>,
+    is_one_file: bool,
+    notes: &Notes,
+) {
+    let owner = scope.innermost(&["default_type"]).filter(|it| it.context() != Context::Http);
+    let Some(directive) = owner.and_then(|owner| owner.get("default_type")) else { return };
+    let mut headers = action.keys.list("add-headers");
+    if matches!(directive.value(), "application/octet-stream" | "text/plain")
+        || headers.iter().any(|header| has_name(header, "content-type"))
+    {
+        return;
+    }
+    if is_one_file {
+        headers.push(format!("Content-Type: {}", media_type(scope)));
+        action.keys.set("add-headers", headers);
+    } else {
+        notes.ignored(directive, "files of unknown types are application/octet-stream");
     }
 }
 
@@ -252,6 +276,12 @@ pub(super) fn forwarded(
             continue;
         }
         let lower = name.to_ascii_lowercase();
+        // With TLS, a load balancer would report the same scheme.
+        if let Some(header) = variables.untrusted_header(value)
+            && (header != "http_x_forwarded_proto" || !variables.site.is_tls)
+        {
+            notes.changed(directive, UNTRUSTED_HEADER);
+        }
         if let Err(error) = name.parse::<RemovedField>() {
             notes.ignored(directive, error.to_string());
         } else if let Some(from) = auth_response_header(scope, value) {

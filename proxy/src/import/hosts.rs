@@ -137,6 +137,21 @@ impl<'a, 'b> Hosts<'a, 'b> {
         defaults
     }
 
+    /// Reports the default server of an address if it is meant for any name, but can't get them.
+    pub(super) fn report_lost_default(&self, listener: &Listener<'_>) {
+        let index = listener.default_server();
+        let server = &self.servers[index];
+        let is_lost = match listener.is_tls {
+            true => self.tls_default() != Some(index),
+            false => !self.has_all_names(listener) && server.https_redirect().is_none(),
+        };
+        let is_catch_all = listener.declared_default.is_some() || self.names[index].is_anonymous();
+        if is_lost && is_catch_all && !server.refuses_all() {
+            let reason = format!("it does not get the unknown names on {}", listener.address);
+            self.notes.changed(server.directive, reason);
+        }
+    }
+
     /// Whether clients are meant to reach this server by names that it does not list.
     pub(super) fn is_catch_all(&self, index: usize) -> bool {
         let mut listeners = self.tls.iter().chain(&self.plain);

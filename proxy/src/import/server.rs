@@ -35,10 +35,18 @@ impl<'a> Server<'a> {
         };
         let may_answer = |directive: &Directive| match &*directive.name {
             "return" => !is_error(directive),
-            "location" => directive.arguments().pop() != Some("/"),
-            name => matches!(name, "allow" | "if" | "rewrite" | "satisfy"),
+            "location" => directive.value() == "=" || directive.arguments().pop() != Some("/"),
+            name => matches!(name, "allow" | "if" | "limit_except" | "rewrite" | "satisfy"),
         };
         self.directive.contains(&is_error) && !self.directive.contains(&may_answer)
+    }
+
+    /// Whether it has no TLS, and a location besides `/` and ACME's, such as a health check.
+    pub(super) fn has_plain_pages(&self) -> bool {
+        let is_page = |path: &str| path != "/" && !path.contains("well-known");
+        !self.listens.iter().any(|listen| listen.has("ssl"))
+            && self.scope.own("return").is_empty()
+            && self.scope.own("location").iter().any(|it| it.arguments().pop().is_some_and(is_page))
     }
 
     /// Returns the site's keys for TLS versions, OCSP and client certificates.

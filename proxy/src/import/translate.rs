@@ -84,6 +84,9 @@ pub(super) fn translate(
         sites.extend(other);
     }
     let imported: BTreeSet<_> = sites.iter().flat_map(|site| &site.servers).copied().collect();
+    for listener in listeners.iter().filter(|it| imported.contains(&it.default_server())) {
+        hosts.report_lost_default(listener);
+    }
     let mut site_subjects: Vec<_> = sites.iter().map(|site| site.subject(&servers)).collect();
     for (index, server) in servers.iter().enumerate() {
         if imported.contains(&index) {
@@ -482,7 +485,7 @@ impl<'a> Translator<'a, '_> {
             let server = &self.servers[*index];
             match serving {
                 Some(site) => site.servers.last() != Some(index),
-                None => match server.https_redirect() {
+                None => match server.https_redirect().filter(|_| !server.has_plain_pages()) {
                     // Without a default site, a redirect to the same host leads nowhere.
                     Some((_, target)) => {
                         self.hosts.is_catch_all(*index)
@@ -495,7 +498,10 @@ impl<'a> Translator<'a, '_> {
         // Only one site can have these hosts, and a redirect is missed least.
         let mut needed = self.hosts.plain_defaults();
         needed.retain(is_needed);
-        let redirects = |choice: &Choice| self.servers[choice.server].https_redirect().is_some();
+        let redirects = |choice: &Choice| {
+            let server = &self.servers[choice.server];
+            server.https_redirect().is_some() && !server.has_plain_pages()
+        };
         needed.sort_by_cached_key(redirects);
         let mut needed = needed.into_iter();
         let Some(choice) = needed.next() else { return Ok(Vec::new()) };
@@ -737,5 +743,8 @@ fn share_defaults(sites: &mut [Imported], notes: &Notes) -> Keys {
 /// Whether a server only has nginx's status page.
 fn is_status_page(server: &Server<'_>) -> bool {
     let has = |name| server.directive.contains(&|directive| directive.name == name);
-    has("stub_status") && !["alias", "proxy_pass", "root"].into_iter().any(has)
+    let is_health_check = |it: &Directive| it.name == "return" && it.value().starts_with('2');
+    has("stub_status")
+        && !["alias", "proxy_pass", "root"].into_iter().any(has)
+        && !server.directive.contains(&is_health_check)
 }

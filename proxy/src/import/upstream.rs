@@ -209,6 +209,9 @@ impl<'a> Upstreams<'a> {
     ) -> Result<String, Note> {
         let block = self.block(target);
         let mut keys = self.servers(target, notes)?;
+        for server in keys.list("servers") {
+            report_hidden(target.directive, &server, notes);
+        }
         if keys.get("balance").is_some() {
             keys.extend(retries(target, scope, notes));
         }
@@ -368,6 +371,16 @@ impl<'a> Upstreams<'a> {
             keys.set("client-cert", file(directive)?);
         }
         Ok(keys)
+    }
+}
+
+/// Reports a `files:` or `unix:` destination that the packaged service can't reach.
+pub(super) fn report_hidden(source: &Directive, to: &str, notes: &Notes) {
+    let Some(path) = to.strip_prefix("files:").or_else(|| to.strip_prefix("unix:")) else { return };
+    let is_below = |tops: [&str; 2]| tops.iter().any(|top| Path::new(path).starts_with(top));
+    if is_below(["/home", "/root"]) || (to.starts_with("unix:") && is_below(["/tmp", "/var/tmp"])) {
+        let reason = "the systemd unit hides home and temporary directories: use /srv or /run";
+        notes.changed(source, reason);
     }
 }
 

@@ -22,6 +22,10 @@ const MAX_VALUE_LEN: usize = 64 * 1024;
 /// The maximum depth of maps that use other maps.
 const MAX_MAP_DEPTH: usize = 16;
 
+/// The reason in a note about [`Variables::untrusted_header`].
+pub(super) const UNTRUSTED_HEADER: &str =
+    "this header counts only from a load balancer in `accept-forwarded-from`";
+
 /// The variable with the media type of the response.
 pub(super) const CONTENT_TYPE: &str = "sent_http_content_type";
 
@@ -262,6 +266,17 @@ impl<'a> Variables<'a> {
             _ if matches!(name.as_bytes(), [b'1'..=b'9']) => String::new(),
             _ => return Err(unknown()),
         })
+    }
+
+    /// Returns the header that the variable `text` or its `map` reads, if that counts only from a
+    /// load balancer and none is listed.
+    pub(super) fn untrusted_header(&self, text: &str) -> Option<String> {
+        let name = text.strip_prefix('$')?.to_ascii_lowercase();
+        let input = match self.site.maps.get(&name) {
+            Some(map) => map.value().trim_start_matches('$').to_ascii_lowercase(),
+            None => name,
+        };
+        (is_forwarded_header(&input) && !self.site.has_load_balancer).then_some(input)
     }
 
     /// Writes `$uri` for a capture that is the whole path, so that the route needs no pattern.

@@ -80,7 +80,8 @@ fn a_stock_configuration_exits_with_0() {
             &format!(
                 "ssl_certificate /a.pem; ssl_ciphers HIGH; ssl_stapling on; modsecurity off;
                  ssl_conf_command Options KTLS; auth_delay 1s; early_hints 1; {PASS}
-                 location = /favicon.ico {{ log_not_found off; access_log off; }}"
+                 location = /favicon.ico {{ log_not_found off; access_log off; }}
+                 location = /app {{ root /a; default_type application/json; }}"
             )
         )
     ));
@@ -88,6 +89,7 @@ fn a_stock_configuration_exits_with_0() {
     assert_eq!(imported.states(), ["a.example works", "* works"]);
     imported.assert_keys("log", "access = '/var/log/hsm-proxy/access.log'\nformat = 'combined'");
     imported.assert_keys("site.0", "cert = '/a.pem'\nto = 'http://127.0.0.1:3000'");
+    assert!(imported.text.contains("Content-Type: application/json"), "{}", imported.text);
 }
 
 #[test]
@@ -104,6 +106,16 @@ fn the_report_starts_with_the_state_of_each_site() {
         ("auth_basic a; auth_basic_user_file users; root /a;", "needs-work"),
         ("include /nowhere/*.conf;", "needs-work"),
         ("include /nowhere/options-ssl-nginx.conf;", "differs"),
+        ("root /home/a/www;", "differs"),
+        ("location / { proxy_pass http://unix:/tmp/a.sock; }", "differs"),
+        ("root /a; default_type text/html;", "differs"),
+        ("root /a; error_page 405 =200 $uri;", "needs-work"),
+        ("location / { proxy_pass http://a; proxy_set_header A $http_x_real_ip; }", "differs"),
+        (
+            "root /a; location / { add_header Access-Control-Allow-Origin *; try_files $uri @a; } \
+             location @a { proxy_pass http://a; }",
+            "needs-work",
+        ),
     ];
     let servers = cases.iter().enumerate().map(|(n, case)| server(&format!("a{n}"), case.0));
     let text: String = servers.collect();
@@ -117,6 +129,36 @@ fn the_report_starts_with_the_state_of_each_site() {
                     a2: needs work on sub_filter (nginx.conf:3)\n";
     assert!(output.stderr.starts_with(expected), "{}", output.stderr);
     assert_eq!(output.code, Some(3));
+}
+
+#[test]
+fn no_server_loses_its_requests_silently() {
+    let redirect = "return 301 https://$host$request_uri;";
+    let health = "location /health { return 200; }";
+    let plain = |rest: &str| format!("server {{ listen 80; {rest} }}");
+    let cases: [(String, &[&str]); 7] = [
+        (
+            plain(&format!("server_name a.example; {health} location / {{ {redirect} }}")),
+            &["* works"],
+        ),
+        (plain(&format!("{health} location /s {{ stub_status; }}")), &["* differs"]),
+        (plain(&format!("location = / {{ return 404; }} {PASS}")), &["* works"]),
+        (plain("root /a; location / { limit_except GET { deny all; } }"), &["* works"]),
+        (server("localhost", PASS).replace("443", "8443"), &["localhost differs"]),
+        (
+            plain("server_name localhost; root /a;") + &plain("server_name *.b; root /b;"),
+            &["localhost differs", "*.b works"],
+        ),
+        (
+            "map $http_x_forwarded_proto $a { http 1; }".to_owned()
+                + &plain(&format!("if ($a) {{ {redirect} }} {PASS}")),
+            &["* needs-work"],
+        ),
+    ];
+    for (other, expected) in cases {
+        let imported = Imported::new(&format!("http {{ {}{other} }}", server("a.example", PASS)));
+        assert_eq!(imported.states()[1..], *expected, "{other}\n{}", imported.text);
+    }
 }
 
 #[test]
