@@ -100,7 +100,7 @@ pub(crate) struct Options {
 pub(crate) enum ImportError {
     #[error(transparent)]
     Input(#[from] InputError),
-    #[error("the translated configuration is invalid: {}", notes::printable(&.0.message().to_string()))]
+    #[error("the translated configuration is invalid: {}", notes::printable(.0.message()))]
     Invalid(#[from] ConfigError),
     #[error("can't write the configuration: {0}")]
     Write(#[from] io::Error),

@@ -58,7 +58,7 @@ pub(super) enum Source {
         key: PathBuf,
     },
     /// The files of nginx, whose sites replace `host` and `to`.
-    Nginx(Import),
+    Nginx(Box<Import>),
 }
 
 /// An existing certificate, whose key is imported and whose chain is copied.
@@ -110,7 +110,8 @@ impl Answers {
         };
         if let Some(file) = parsed.nginx {
             let import = Import::run(proxy, &resolve(file))?;
-            return Ok(answers(import.hosts.clone(), String::new(), Source::Nginx(import)));
+            let hosts = import.hosts.clone();
+            return Ok(answers(hosts, String::new(), Source::Nginx(Box::new(import))));
         }
 
         let missing = |key: &str| invalid(&format!("missing field `{key}`"));

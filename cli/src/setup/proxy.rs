@@ -246,7 +246,7 @@ impl<'a> Proxy<'a> {
     fn configuration(&self, sockets: &Path) -> String {
         let answers = self.answers;
         let import = match &answers.source {
-            Source::Nginx(import) => Some(import),
+            Source::Nginx(import) => Some(&**import),
             _ => None,
         };
         let mut text = import.map(|import| format!("{}\n", import.preamble)).unwrap_or_default();

@@ -139,10 +139,10 @@ impl<'a, 'b> Handlers<'a, 'b> {
     ) -> Result<Action<'a>, Note> {
         let page = ErrorPage::find(scope, status).filter(|_| state.redirects == 0);
         if let Some(page) = page {
-            let redirect_status = match page.new_status {
-                Some(status @ ("301" | "302" | "303" | "307" | "308")) => status,
-                _ => "302",
-            };
+            let redirect_status = page
+                .new_status
+                .filter(|status| matches!(*status, "301" | "302" | "303" | "307" | "308"))
+                .unwrap_or("302");
             if script::is_url(page.target) {
                 let url = state.variables.template(page.directive, page.target)?;
                 return Ok(Action::new(source, format!("redirect-{redirect_status}:{url}")));

@@ -191,7 +191,7 @@ impl<'a> Streams<'a, '_> {
                     self.notes.ignored(directive, "streams have no such setting");
                 }
                 "limit_conn" => {
-                    self.notes.needed(directive, "see `connections-per-ip` in [limits]")
+                    self.notes.needed(directive, "see `connections-per-ip` in [limits]");
                 }
                 _ => return Err(Note::refused(directive, "it is not supported in a stream")),
             }

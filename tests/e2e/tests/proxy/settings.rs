@@ -304,11 +304,11 @@ fn sha_passwords_and_access_defaults_apply() {
     let report = run(&mut proxy.command("check")).success();
     assert!(report.contains("users:7 is ignored: SHA-crypt may have at most"), "{report}");
     proxy.start();
-    for user in 0..hashes.len() {
+    for (user, hash) in hashes.iter().enumerate() {
         for (password, expected) in [("pä:ss", 200), ("pä:sx", 401)] {
             let token = data_encoding::BASE64.encode(format!("{user}:{password}").as_bytes());
             let status = proxy.status("a/", &[&format!("Authorization: Basic {token}")]);
-            assert_eq!(status, expected, "{}", hashes[user]);
+            assert_eq!(status, expected, "{hash}");
         }
     }
     assert_eq!(proxy.status("b/", &[]), 403);
