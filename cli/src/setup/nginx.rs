@@ -84,6 +84,8 @@ struct Note {
     file: String,
     line: usize,
     severity: String,
+    #[serde(default)]
+    needs_work: bool,
     directive: String,
     reason: String,
 }
@@ -267,8 +269,10 @@ impl Import {
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, severity, directive, reason } = self;
-        let text = format!("{file}:{line}: {severity}: {directive}: {reason}");
+        let Self { file, line, severity, needs_work, directive, reason } = self;
+        let label =
+            if *needs_work && severity == "ignored" { "needs work" } else { severity.as_str() };
+        let text = format!("{file}:{line}: {label}: {directive}: {reason}");
         f.write_str(&text.replace(is_unprintable, "?"))
     }
 }

@@ -23,6 +23,8 @@ pub(super) struct Action<'a> {
     pub(super) pattern: Option<Regex>,
     /// The path to which `try_files` redirects internally if a file is missing.
     pub(super) fallback: Option<(&'a Directive, String)>,
+    /// The files other than the requested one that `try_files` serves without a redirect.
+    pub(super) tried: Vec<String>,
     /// The reason why the requests are refused, although nginx may serve them.
     pub(super) refusal: Option<Note>,
 }
@@ -113,7 +115,15 @@ impl Keys {
 impl<'a> Action<'a> {
     pub(super) fn new(source: &'a Directive, to: impl Into<String>) -> Self {
         let keys = Keys(vec![("to", Value::String(to.into()))]);
-        Self { source, keys, rewrite: None, pattern: None, fallback: None, refusal: None }
+        Self {
+            source,
+            keys,
+            rewrite: None,
+            pattern: None,
+            fallback: None,
+            tried: Vec::new(),
+            refusal: None,
+        }
     }
 
     /// Creates the action for requests that can't be translated, and reports the reason.
@@ -175,7 +185,9 @@ impl<'a> Action<'a> {
     pub(super) fn size(&self) -> usize {
         let rewrite = self.rewrite.as_ref().map_or(0, |it| it.from.len() + it.to.len());
         let fallback = self.fallback.as_ref().map_or(0, |(_, path)| path.len());
-        512 + self.keys.size() + rewrite + fallback + self.refusal.as_ref().map_or(0, Note::size)
+        let tried: usize = self.tried.iter().map(|name| 32 + name.len()).sum();
+        let refusal = self.refusal.as_ref().map_or(0, Note::size);
+        512 + self.keys.size() + rewrite + fallback + tried + refusal
     }
 }
 

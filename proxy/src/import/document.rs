@@ -92,6 +92,7 @@ impl Document {
                 "file": note.position.file.to_string_lossy(),
                 "line": note.position.line,
                 "severity": note.severity.name(),
+                "needs_work": note.severity >= Severity::Needed,
                 "directive": note.directive,
                 "reason": note.reason,
             })

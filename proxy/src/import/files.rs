@@ -83,6 +83,9 @@ impl<'a> Handlers<'a, '_> {
         if !scope.is_on("gzip_static") && !scope.is_on("brotli_static") {
             action.keys.set("precompressed", false);
         }
+        if names_dotfile(&location.kind, &action) {
+            action.keys.set("dotfiles", true);
+        }
         if let Some(try_files) = try_files {
             try_candidates(&mut action, try_files, state)?;
         }
@@ -371,6 +374,16 @@ fn serve<'a>(source: &'a Directive, root: &str, uri: Uri) -> Action<'a> {
     action
 }
 
+/// Whether a location, or the path that it serves, spells out a name that the proxy would hide.
+fn names_dotfile(kind: &Kind<'_>, action: &Action<'_>) -> bool {
+    let has = |text: &str, start: &str| {
+        text.split(start).skip(1).any(|name| !name.replace('\\', "").starts_with("well-known"))
+    };
+    let rewritten = action.rewrite.as_ref().map(|rewrite| rewrite.to.as_str());
+    [kind.path(), rewritten, action.new_uri()].into_iter().flatten().any(|path| has(path, "/."))
+        || matches!(kind, Kind::Regex(regex) if has(regex.as_str(), r"/\."))
+}
+
 /// Translates all arguments of a `try_files` but the last.
 fn try_candidates(
     action: &mut Action<'_>,
@@ -398,6 +411,9 @@ fn try_candidates(
             None => format!("/{name}"),
         };
         names.push(variables::print(&name));
+        if name != "${uri}" && !name.ends_with('/') {
+            action.tried.push(name);
+        }
     }
     names.dedup();
     let is_page = |name: &String| !name.contains('$') && !name.ends_with('/');

@@ -111,7 +111,12 @@ pub(super) fn for_files(scope: &Scope<'_>, variables: &Variables, notes: &Notes)
         return response(scope, true, variables, notes);
     }
     for directive in by_type {
-        notes.changed(directive, "it follows the path's extension, also for errors and redirects");
+        let name = if directive.name == "expires" { "Cache-Control" } else { directive.value() };
+        let reason = format!(
+            "{name} follows the path's extension, so errors and directory redirects may lack the \
+             value for text/html"
+        );
+        notes.changed(directive, reason);
     }
     let with_type = |name: &str| {
         let mut variables = variables.clone();
@@ -382,6 +387,12 @@ pub(super) fn addresses_in_responses(
 /// Whether a header in the form `Name: value` has this name.
 pub(super) fn has_name(header: &str, name: &str) -> bool {
     header.split(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
+}
+
+/// Whether a header in the form `Name: value` may protect a page, or be needed by it.
+pub(super) fn is_essential(header: &str) -> bool {
+    let name = header.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    PROTECTIVE.iter().chain(&FUNCTIONAL).any(|part| name.contains(part))
 }
 
 pub(super) fn is_automatic(name: &str) -> bool {

@@ -3,12 +3,16 @@
 //! nginx reaches them by an internal redirect, so their own location handles them. The proxy takes
 //! only headers and restrictions from their route. One is therefore kept only if its own location
 //! would serve the same file to the same clients, or differs only in some directories.
+//!
+//! The other files of `try_files` keep their location in nginx, so a different route is reported.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::action::{Action, Case};
 use super::budget::Budget;
+use super::explore::intersect;
+use super::headers;
 use super::notes::Notes;
 use super::route_table::{Entry, Matcher, RouteTable};
 use crate::prefix_map::PrefixMap;
@@ -20,6 +24,7 @@ pub(super) fn check(entries: &mut [Entry<'_>], notes: &Notes) {
         for (index, case) in entry.cases.iter().enumerate() {
             if case.action.serves_files() && notes.budget.check().is_ok() {
                 let origin = Origin { entry, index, targets: &targets };
+                origin.report_tried(number, notes);
                 changes.push((
                     number,
                     index,
@@ -53,6 +58,8 @@ struct Targets<'a, 'b> {
     classes: Vec<usize>,
     /// Built on first use for each index file.
     candidates: RefCell<HashMap<(String, Reach), Candidates<'b>>>,
+    /// Earlier results of [`Self::ending_in`].
+    by_tail: RefCell<HashMap<String, Vec<usize>>>,
     budget: &'b Budget,
 }
 
@@ -85,6 +92,7 @@ impl<'a, 'b> Targets<'a, 'b> {
             paths: PrefixMap::from_indexed(entries.iter().map(|it| it.path.as_str()).enumerate()),
             classes: classes.collect(),
             candidates: RefCell::default(),
+            by_tail: RefCell::default(),
             budget,
         }
     }
@@ -111,6 +119,25 @@ impl<'a, 'b> Targets<'a, 'b> {
         });
         let index = first.min()?;
         Some(&self.entries[index])
+    }
+
+    /// Returns the indexes of the entries that may match a path only once `tail` is appended.
+    fn ending_in(&self, tail: &str) -> Vec<usize> {
+        let is_match = |entry: &Entry<'_>| match &entry.matcher {
+            Matcher::Exact | Matcher::Prefix { .. } => entry.path.ends_with(tail),
+            Matcher::Pattern(regex) if entry.cases.iter().all(|case| refuses(&case.action)) => {
+                let example = format!("{}a", entry.common_prefix().trim_end_matches(tail));
+                regex.is_match(&format!("{example}{tail}")) && !regex.is_match(&example)
+            }
+            Matcher::Pattern(regex) => regex.may_end_in(tail, usize::from(tail.starts_with('/'))),
+        };
+        let mut all = self.by_tail.borrow_mut();
+        let indexes = all.entry(tail.to_owned()).or_insert_with(|| {
+            self.budget.hold(128 + tail.len() + 8 * self.entries.len());
+            let indexes = (0..self.entries.len()).take_while(|_| self.budget.step(1));
+            indexes.filter(|&index| is_match(&self.entries[index])).collect()
+        });
+        if self.budget.step(4 * indexes.len()) { indexes.clone() } else { Vec::new() }
     }
 
     fn collect(&self, name: &str, reach: Reach) -> Candidates<'b> {
@@ -157,6 +184,31 @@ fn refuses(action: &Action<'_>) -> bool {
     action.status().is_some_and(|status| status >= 400)
 }
 
+/// Reports what changes for a file that `own` tries if `other` is the route of its path.
+fn report_difference(own: &Action<'_>, other: &Action<'_>, is_minor: bool, notes: &Notes) {
+    let position = &other.source.position;
+    if other.is_reroute() || !notes.budget.step((own.size() + other.size()) / 64) {
+        return;
+    }
+    let report = |is_needed: bool, reason: String| match is_needed && !is_minor {
+        true => notes.needed(own.source, reason),
+        false => notes.changed(own.source, reason),
+    };
+    if refuses(other) || !other.admits_clients_of(own) {
+        return report(true, format!("{position} may refuse a file of try_files"));
+    }
+    let [before, after] = [&own.keys, &other.keys].map(|keys| {
+        let all = keys.list("add-headers").into_iter().chain(keys.list("append-headers"));
+        all.collect::<BTreeSet<String>>()
+    });
+    for header in before.symmetric_difference(&after) {
+        let name = header.split(':').next().unwrap_or_default();
+        let reason = format!("a file of try_files may get its {name} from {position} instead");
+        let stops_caching = header.starts_with("Cache-Control: no-") && after.contains(header);
+        report(headers::is_essential(header) && !stops_caching, reason);
+    }
+}
+
 /// A case of an entry that serves files.
 struct Origin<'a, 'b, 'c> {
     entry: &'c Entry<'a>,
@@ -167,6 +219,66 @@ struct Origin<'a, 'b, 'c> {
 impl<'a> Origin<'a, '_, '_> {
     fn action(&self) -> &Action<'a> {
         &self.entry.cases[self.index].action
+    }
+
+    /// Reports the routes that treat a tried file differently. `number` is the entry's index.
+    fn report_tried(&self, number: usize, notes: &Notes) {
+        let own = self.action();
+        for name in own.tried.iter().take_while(|_| notes.budget.step(20)) {
+            for entry in self.routes_of_tried(number, name) {
+                // `$uri.html` also reaches `= /404.html`, but nobody links to `/404`.
+                let is_error_page = name.contains('$')
+                    && matches!(entry.matcher, Matcher::Exact)
+                    && (entry.path.starts_with("/40") || entry.path.starts_with("/50"));
+                let others = self.counterparts(entry).unwrap_or_default();
+                // The routes of one location differ by the media type, which follows the file.
+                for other in others.into_iter().filter(|it| !std::ptr::eq(it.source, own.source)) {
+                    report_difference(own, other, is_error_page, notes);
+                }
+            }
+        }
+    }
+
+    /// Returns the entries that may match the path of the tried file `name`.
+    fn routes_of_tried(&self, number: usize, name: &str) -> Vec<&Entry<'a>> {
+        let own = self.action();
+        let targets = self.targets;
+        let prefix = self.entry.common_prefix();
+        let rewritten = own.rewrite.as_ref().and_then(|rewrite| {
+            name.strip_prefix(rewrite.to.as_str()).map(|rest| format!("{}{rest}", rewrite.from))
+        });
+        let mut name = rewritten.unwrap_or_else(|| name.to_owned());
+        if matches!(self.entry.matcher, Matcher::Exact) {
+            name = name.replace("${uri}", &prefix);
+        }
+        let may_leave = matches!(&self.entry.matcher, Matcher::Pattern(it) if it.depends_on_end());
+        let stays = name.starts_with("${uri}") && !may_leave;
+        let name = name.replace("${uri}", &format!("{prefix}${{uri}}"));
+        let head = name.split('$').next().unwrap_or_default();
+        let tail = name.rsplit_once('}').map(|(_, tail)| tail);
+        let mut found: Vec<&Entry<'a>> = Vec::new();
+        if !stays {
+            let example = tail.map_or_else(|| name.clone(), |tail| format!("{head}a{tail}"));
+            let has_root = |it: &Entry<'_>| it.cases.iter().any(|it| it.action.to() == own.to());
+            // A file without a URL of its own keeps the request's route.
+            let is_public =
+                self.entry.matches(&example) || targets.table.find("/").is_some_and(has_root);
+            found.extend(targets.table.find(&example).filter(|&it| is_public || has_root(it)));
+        }
+        let indexes = tail.filter(|tail| !tail.is_empty()).map(|tail| targets.ending_in(tail));
+        for index in indexes.unwrap_or_default() {
+            let other = &targets.entries[index];
+            let is_hidden = match (&other.matcher, self.entry.is_pattern()) {
+                (Matcher::Exact, _) => false,
+                (Matcher::Prefix { .. }, is_pattern) => is_pattern,
+                (Matcher::Pattern(_), true) => index > number,
+                (Matcher::Pattern(_), false) => self.entry.skips_patterns(),
+            };
+            if intersect(head, &other.common_prefix()).is_some() && !(stays && is_hidden) {
+                found.push(other);
+            }
+        }
+        found
     }
 
     fn index_files(&self, notes: &Notes) -> Vec<String> {
@@ -252,17 +364,22 @@ impl<'a> Origin<'a, '_, '_> {
                 && action.new_uri().is_none()
                 && action.admits_clients_of(own)
         };
+        self.counterparts(other).is_some_and(|all| all.into_iter().all(is_equivalent))
+    }
+
+    /// Returns the actions of `other` for the requests of this case, if the budget allows.
+    fn counterparts<'d>(&self, other: &'d Entry<'a>) -> Option<Vec<&'d Action<'a>>> {
         let cases = other.cases.iter().chain(&self.entry.cases);
         if !self.targets.budget.step(cases.map(Case::size).sum::<usize>() / 512) {
-            return false;
+            return None;
         }
         // A conditional response, as to a preflight request, does not replace the file.
         let is_exception = |case: &&Case<'_>| !case.tests.is_empty() && case.action.is_fixed();
-        let mut cases = other.cases.iter().filter(|case| !is_exception(case));
+        let cases = other.cases.iter().filter(|case| !is_exception(case));
         let tests = other.cases.iter().map(|case| &case.tests);
-        match tests.eq(self.entry.cases.iter().map(|case| &case.tests)) {
-            true => is_equivalent(&other.cases[self.index].action),
-            false => cases.all(|case| is_equivalent(&case.action)),
-        }
+        Some(match tests.eq(self.entry.cases.iter().map(|case| &case.tests)) {
+            true => vec![&other.cases[self.index].action],
+            false => cases.map(|case| &case.action).collect(),
+        })
     }
 }

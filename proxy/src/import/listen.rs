@@ -58,6 +58,12 @@ pub(super) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a == b || wildcard(a) == Some(b) || wildcard(b) == Some(a)
 }
 
+/// Whether connections to `target`, a host with an optional port, arrive at the address `bound`.
+pub(super) fn reaches(target: &str, bound: SocketAddr) -> bool {
+    address(target)
+        .is_some_and(|it| it == bound || (it.ip().is_loopback() && wildcard(it) == Some(bound)))
+}
+
 pub(super) fn address(text: &str) -> Option<SocketAddr> {
     if let Ok(port) = text.parse::<u16>() {
         return Some((Ipv4Addr::UNSPECIFIED, port).into());

@@ -74,11 +74,13 @@ impl Note {
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { position, severity, directive, reason } = self;
-        f.write_str(&printable(&format!("{position}: {}: {directive}: {reason}", severity.name())))
+        let label = if *severity == Severity::Needed { "needs work" } else { severity.name() };
+        f.write_str(&printable(&format!("{position}: {label}: {directive}: {reason}")))
     }
 }
 
 impl Severity {
+    /// Returns the value in JSON.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Unneeded => "unneeded",

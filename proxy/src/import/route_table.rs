@@ -179,7 +179,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns text that all matching paths start with.
-    fn common_prefix(&self) -> String {
+    pub(super) fn common_prefix(&self) -> String {
         match &self.matcher {
             Matcher::Pattern(regex) => {
                 std::cmp::max_by_key(self.path.clone(), regex.common_prefix(), String::len)
@@ -188,7 +188,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    fn matches(&self, path: &str) -> bool {
+    pub(super) fn matches(&self, path: &str) -> bool {
         match &self.matcher {
             Matcher::Exact => path == self.path,
             Matcher::Prefix { .. } => path.starts_with(&self.path),

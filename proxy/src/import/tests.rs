@@ -175,7 +175,7 @@ fn included_files_are_read_in_order_and_in_any_encoding() {
     ])
     .unwrap();
     imported.assert_outcomes(&[("/ab", "201"), ("/a", "202")]);
-    imported.assert_note("parts/2.conf:5: ignored: ssi");
+    imported.assert_note("parts/2.conf:5: needs work: ssi");
     assert!(imported.text.contains("# b:1: return\n[[route]]"), "{}", imported.text);
 }
 

@@ -14,7 +14,7 @@ use super::document::{Document, Table};
 use super::globals::Globals;
 use super::hosts::{Choice, Group, Hosts};
 use super::include::Input;
-use super::listen::{self, HTTPS_PORT};
+use super::listen::{self, HTTPS_PORT, reaches};
 use super::listeners::Listener;
 use super::names::Names;
 use super::notes::{Note, Notes};
@@ -409,11 +409,16 @@ impl<'a> Translator<'a, '_> {
             upstreams: self.upstreams,
             notes: self.notes,
         };
+        let plain = self.proxy.keys.list("plain-listen");
+        self.notes.budget.step(plain.len());
+        let plain = plain.iter().filter_map(|address| address.parse::<SocketAddr>().ok());
+        let foreign: Vec<_> = plain.filter(|it| !addresses.contains(&(*it, false))).collect();
         self.notes.for_server(Some(&server.directive.position), || {
             let routes = routes::translate(&request);
             let routes = routes.unwrap_or_else(|reason| self.refuse_all(server, reason));
             for route in &routes {
                 self.check_passwords(&route.action);
+                self.check_own_upstream(&route.action, hosts, &foreign);
             }
             routes
         })
@@ -423,6 +428,32 @@ impl<'a> Translator<'a, '_> {
         let mut selector = Keys::default();
         selector.set("path", "/");
         vec![Route { selector, action: Action::refusal(server.directive, reason, self.notes) }]
+    }
+
+    /// Reports an upstream that gets one of a site's `hosts` on an address of the proxy itself.
+    /// `foreign` has the plain addresses that don't serve the site.
+    fn check_own_upstream(&self, action: &Action<'a>, hosts: &[String], foreign: &[SocketAddr]) {
+        if foreign.is_empty() {
+            return;
+        }
+        let text = |key: &str| action.keys.get(key).and_then(Value::as_str);
+        let host = text("host-header").unwrap_or("$host").replace(['{', '}'], "");
+        let host = host.split(':').next().unwrap_or_default();
+        if !matches!(host, "$host" | "$http_host") && !hosts.iter().any(|own| own == host) {
+            return;
+        }
+        for url in self.upstreams.urls(text("fallback").unwrap_or(action.to())) {
+            if let Some(target) = url.strip_prefix("http://")
+                && self.notes.budget.step(foreign.len())
+                && foreign.iter().any(|address| reaches(target, *address))
+            {
+                let reason = format!(
+                    "{target} is the proxy itself, which answers this site's names there with \
+                     421: set `host-header`, or move that server's routes here"
+                );
+                self.notes.needed(action.source, reason);
+            }
+        }
     }
 
     /// Reports the users whose passwords the proxy can't verify.
@@ -617,11 +648,6 @@ impl<'a> Forwarded<'a> {
             let reason = "passthroughs are served on all TLS addresses; see [[passthrough]]";
             return Err(Note::refused(server.directive, reason));
         }
-        let reaches = |target: &str, address: SocketAddr| {
-            listen::address(target).is_some_and(|it| {
-                it == address || (it.ip().is_loopback() && listen::wildcard(it) == Some(address))
-            })
-        };
         let known: HashSet<_> = sites.iter().flat_map(|site| site.hosts.clone()).collect();
         let is_own = |host: Option<&str>, target: &str| {
             let is_own = tls.iter().any(|address| reaches(target, *address));

@@ -1,7 +1,7 @@
 //! The addresses in `proxy_pass` and `grpc_pass`, and `upstream` blocks.
 
 use std::cell::RefCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
@@ -42,7 +42,8 @@ struct Tables {
     all: Vec<(String, Table)>,
     /// The names by the text of the keys.
     by_keys: HashMap<String, String>,
-    names: HashSet<String>,
+    /// The indexes in `all`.
+    names: HashMap<String, usize>,
     /// For each start of a name, the lowest number that may be unused.
     numbers: HashMap<String, usize>,
 }
@@ -238,6 +239,15 @@ impl<'a> Upstreams<'a> {
         used.map(|(name, table)| with_name(name, table)).collect()
     }
 
+    /// Returns the servers of the table with the name `to`, or else `to` itself.
+    pub(super) fn urls(&self, to: &str) -> Vec<String> {
+        let tables = self.tables.borrow();
+        match tables.names.get(to) {
+            Some(&index) => tables.all[index].1.keys.list("servers"),
+            None => vec![to.to_owned()],
+        }
+    }
+
     fn block(&self, target: &Target<'_>) -> Option<&'a Directive> {
         let is_stream = matches!(target.scheme, "tcp" | "tls");
         let blocks = if is_stream { &self.stream_blocks } else { &self.blocks };
@@ -264,16 +274,16 @@ impl<'a> Upstreams<'a> {
         let numbered =
             |number: usize| if number == 1 { base.clone() } else { format!("{base}-{number}") };
         let number = numbers.entry(base.clone()).or_insert(1);
-        while names.contains(&numbered(*number)) {
+        while names.contains_key(&numbered(*number)) {
             *number += 1;
         }
         let name = numbered(*number);
         if notes.budget.output(table.size()) {
             Config::parse(&with_name(&name, &table).to_string())
                 .map_err(|error| Note::refused(source, error.message()))?;
+            names.insert(name.clone(), all.len());
             all.push((name.clone(), table));
             by_keys.insert(keys, name.clone());
-            names.insert(name.clone());
         }
         Ok(name)
     }

@@ -128,7 +128,81 @@ fn the_report_starts_with_the_state_of_each_site() {
     let expected = "a0: works\na1: works, with differences in limit_rate (nginx.conf:2)\n\
                     a2: needs work on sub_filter (nginx.conf:3)\n";
     assert!(output.stderr.starts_with(expected), "{}", output.stderr);
+    assert!(output.stderr.contains("conf:3: needs work: sub_filter"), "{}", output.stderr);
     assert_eq!(output.code, Some(3));
+    let mut notes = imported.json["notes"].as_array().unwrap().iter();
+    let note = notes.find(|note| note["directive"] == "sub_filter").unwrap();
+    assert!(note["severity"] == "ignored" && note["needs_work"] == true, "{note}");
+}
+
+#[test]
+fn a_tried_file_is_reported_if_its_route_differs() {
+    let policy = "add_header Content-Security-Policy a;";
+    let cases = [
+        (policy, "$uri.html", r"~ \.html$ { add_header X-A 1; }", "needs-work"),
+        ("", "$uri.html", r"~ \.html$ { expires 1y; }", "needs-work"),
+        ("", "$uri.html", r"~ \.html$ { deny all; }", "needs-work"),
+        (policy, "/app.html", "= /app.html { }", "needs-work"),
+        ("", "$uri.html", r"~ \.html$ { expires epoch; }", "differs"),
+        ("", "$uri.html", "= /404.html { deny all; }", "differs"),
+        (policy, "$uri.html", r"~ \.html$ { add_header Content-Security-Policy a; }", "works"),
+        (policy, "$uri.html", r"~ \.css$ { expires 1y; }", "works"),
+        (policy, "$uri.html", r"~ /\. { deny all; }", "works"),
+        (policy, "$uri/index.html", "/assets/ { expires 1y; }", "works"),
+    ];
+    let servers = cases.iter().enumerate().map(|(n, (own, file, other, _))| {
+        let first = format!("location / {{ {own} try_files $uri {file} =404; }}");
+        server(&format!("a{n}"), &format!("root /a; {first} location {other}"))
+    });
+    let imported = Imported::new(&servers.collect::<String>());
+    let states = cases.iter().enumerate().map(|(n, case)| format!("a{n} {}", case.3));
+    assert_eq!(imported.states(), states.collect::<Vec<_>>(), "{}", imported.text);
+}
+
+#[test]
+fn only_a_location_that_names_a_dotfile_serves_them() {
+    for (location, expected) in [
+        ("/.hidden/ { }", true),
+        (r"~ /\.hidden/ { }", true),
+        ("= /b { alias /b/.c; }", true),
+        (r"~ /\.well-known { }", false),
+        ("/b/ { root /b/.c; }", false),
+    ] {
+        let imported = Imported::new(&server("a", &format!("root /a; location {location}")));
+        assert_eq!(imported.text.contains("dotfiles = true"), expected, "{}", imported.text);
+        assert_eq!(imported.config["site"][0].get("dotfiles"), None, "{}", imported.text);
+    }
+}
+
+#[test]
+fn a_site_that_sends_its_host_to_another_port_needs_work() {
+    let host = "proxy_set_header Host $host;";
+    let pass = |to: &str| format!("location / {{ proxy_pass http://{to}; }}");
+    let sites = [
+        server("a", &format!("{host} {}", pass("127.0.0.1:8080"))),
+        server("b", &format!("{host} {}", pass("own"))),
+        server("c", &pass("127.0.0.1:8080")),
+        server("d", &format!("{host} {PASS}")),
+    ];
+    let imported = Imported::new(&format!(
+        "http {{ upstream own {{ server localhost:8080; }}
+         server {{ listen 8080; root /a; }} {} }}",
+        sites.concat()
+    ));
+    let states = ["a needs-work", "b needs-work", "c works", "d works"];
+    assert_eq!(imported.states()[..4], states, "{}", imported.text);
+}
+
+#[test]
+fn a_header_that_follows_the_media_type_is_named() {
+    let imported = Imported::new(&format!(
+        "http {{ types {{ text/html html; }}
+         map $sent_http_content_type $a {{ ~html DENY; }} {} }}",
+        server("a", "root /a; add_header X-Frame-Options $a;")
+    ));
+    let expected =
+        "X-Frame-Options follows the path's extension, so errors and directory redirects";
+    assert!(imported.text.contains(expected), "{}", imported.text);
 }
 
 #[test]
