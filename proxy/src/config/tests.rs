@@ -231,7 +231,7 @@ fn rules_between_keys_are_checked() {
         (site("\"a.example\"") + "client-names = ['a']", "client-names needs client-auth"),
         (site("\"a.example\"") + "client-names = []", "name at least one client"),
         (site("\"a.example\"") + "client-names = ['*.a']", "there are no wildcards"),
-        ("[tls]\npreset = \"old\"".to_owned(), "expected `intermediate` or `modern`"),
+        ("[tls]\npreset = \"old\"".to_owned(), "one of `intermediate`, `modern`, `cnsa2`"),
         (site("\"a.example\"") + "min-tls = \"1.1\"", "expected `1.2` or `1.3`"),
         (
             "[tls]\ndefault-site = \"b.example\"\n".to_owned() + &site("\"a.example\""),

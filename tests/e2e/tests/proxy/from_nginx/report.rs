@@ -220,7 +220,7 @@ fn no_server_loses_its_requests_silently() {
         (plain("root /a; location / { limit_except GET { deny all; } }"), &["* works"]),
         (server("localhost", PASS).replace("443", "8443"), &["localhost differs"]),
         (
-            plain("server_name localhost; root /a;") + &plain("server_name *.b; root /b;"),
+            plain("server_name localhost; root /a;") + "\n" + &plain("server_name *.b; root /b;"),
             &["localhost differs", "*.b works"],
         ),
         (
