@@ -49,11 +49,12 @@ impl Files {
     /// Replaces the link's certificate by one that was issued 100 days ago.
     fn backdate_link(&self, days_left: i32) {
         let days = 100 + days_left;
-        let line = format!(
-            "-f -100d openssl req -x509 -key link.key -subj /CN=link -days {days} {LEAF} -out new"
-        );
-        let mut faketime = Command::new(tool::require("faketime"));
-        run(faketime.current_dir(self.0.path()).args(line.split(' '))).success();
+        let line = format!("req -x509 -key link.key -subj /CN=link -days {days} {LEAF} -out new");
+        // faketime's wrapper fails if a killed process with the same pid has left its semaphore.
+        let [_faketime, openssl] = tool::require_all(["faketime", "openssl"]);
+        let mut openssl = Command::new(openssl);
+        openssl.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1").env("FAKETIME", "-100d");
+        run(openssl.current_dir(self.0.path()).args(line.split(' '))).success();
         fs::rename(self.path("new"), self.path("link.pem")).unwrap();
     }
 

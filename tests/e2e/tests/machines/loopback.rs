@@ -223,9 +223,9 @@ impl Node {
         command.args(["run", "--config"]).arg(self.path(&format!("{name}.toml")));
         if let Some(offset) = self.clock {
             // Preload faketime's library directly: its wrapper would fork and not forward signals.
-            let mut wrapper = Command::new(tool::require("faketime"));
-            let library = run(wrapper.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])).success();
-            command.env("LD_PRELOAD", library.trim()).env("FAKETIME", offset);
+            tool::require("faketime");
+            command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
+            command.env("FAKETIME", offset);
             command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         Program::start(command.stderr(log.unwrap()))

@@ -219,9 +219,11 @@ fn every_input_warns_before_it_expires() {
     let engines = Installation::start(InstallationOptions { ports: true, ..Default::default() });
     engines.hsm("cluster init").success();
     // Everything that this openssl issues for 30 days has five days left.
-    let [faketime, openssl] = tool::require_all(["faketime", "openssl"]);
+    let [_faketime, openssl] = tool::require_all(["faketime", "openssl"]);
     let backdated = engines.path("backdated");
-    let script = format!("#!/bin/sh\nexec {faketime:?} -f -25d {openssl:?} \"$@\"\n");
+    // faketime's wrapper fails if a killed process with the same pid has left its semaphore.
+    let clock = "LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME=-25d";
+    let script = format!("#!/bin/sh\n{clock} exec {openssl:?} \"$@\"\n");
     fs::write(&backdated, script).unwrap();
     fs::set_permissions(&backdated, fs::Permissions::from_mode(0o755)).unwrap();
     engines.certify(&backdated);

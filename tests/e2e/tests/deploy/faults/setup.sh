@@ -10,7 +10,7 @@ user() { name=$1; shift; hsm --user "$name" "$@"; }
 web() { hsm --user web --peer "$@"; }
 
 # Everything is issued a month ago, so that a lifetime of one day is over.
-ssl() { faketime -f -30d openssl "$@"; }
+ssl() { LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME=-30d openssl "$@"; }
 new_key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
 ssl req -x509 $new_key -keyout ca/key -out ca/root.pem -subj /CN=root -days 800
 ssl req -x509 -key ca/key -out ca/root.expired -subj /CN=root -days 1

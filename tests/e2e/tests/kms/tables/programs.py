@@ -107,9 +107,9 @@ class Gateway:
         self.file.write_text("".join(lines) + engines)
         environment = {}
         if clock:
-            # Preload the library directly, because the faketime wrapper does not forward signals.
-            query = ["faketime", "-m", "-f", clock, "printenv", "LD_PRELOAD"]
-            environment["LD_PRELOAD"] = subprocess.check_output(query, text=True).strip()
+            # Not faketime's wrapper: it does not forward signals, and fails if a killed process
+            # with the same pid has left its semaphore.
+            environment["LD_PRELOAD"] = "/usr/$LIB/faketime/libfaketimeMT.so.1"
             environment |= {"FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         with self.file.with_suffix(".log").open("w") as log:
             command = [BINARIES / "hsm-kms", "run", "--config", self.file]
