@@ -198,7 +198,8 @@ impl KeyFile {
         });
         let copy = self.copy.as_deref().map(|copy| {
             format!(
-                "sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' {} | install -m 0644 /dev/stdin {}",
+                "sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' {} | \
+                 install -m 0644 /dev/stdin {}",
                 shell_path(&self.certificate),
                 shell_path(copy)
             )

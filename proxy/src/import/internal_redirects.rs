@@ -297,8 +297,8 @@ impl<'a> Origin<'a, '_, '_> {
         names.retain(|name| {
             let other = self.targets.other_handler(self, name);
             let Some(case) = other.and_then(|other| other.cases.last()) else { return true };
-            // A page is no script, and the proxy applies the restrictions of its route. So the other
-            // directories keep their index if only some of them are affected.
+            // A page is no script, and the proxy applies the restrictions of its route. So the
+            // other directories keep their index if only some of them are affected.
             let direct = self.targets.table.find(&format!("{path}{name}"));
             let is_affected =
                 !self.entry.is_pattern() && direct.is_some_and(|it| !self.is_served_by(it));

@@ -52,7 +52,7 @@ impl Map {
         if self.default == "$scheme" && self.entries.iter().all(|(_, value)| *value == scheme) {
             return Ok(Some("${scheme}".to_owned()));
         }
-        // Without a load balancer these headers are empty, so a list of addresses would never match.
+        // Without a load balancer these headers are empty, so no address would ever match.
         let is_address = matches!(&*self.input, "$http_x_forwarded_for" | "$http_x_real_ip");
         let mut values = self.entries.iter().map(|(_, value)| value).chain([&self.default]);
         if is_address && input.is_empty() && !values.any(|value| value.contains('$')) {

@@ -200,7 +200,10 @@ impl Regex {
         if stem.first().is_some_and(|flag| is(flag, "(?i)") && self.tokens.first() != Some(flag)) {
             stem = &stem[1..];
         }
-        let is_quantifier = |token: &Token| matches!(token, Token::Syntax(text) if text.starts_with(['*', '+', '?', '{']));
+        let is_quantifier = |token: &Token| match token {
+            Token::Syntax(text) => text.starts_with(['*', '+', '?', '{']),
+            _ => false,
+        };
         other.except.is_none()
             && !has_alternatives(&self.tokens)
             && !has_alternatives(stem)

@@ -238,7 +238,8 @@ impl<'a> Flattener<'a, '_> {
         let levels = outer.iter().rev().filter(|&&it| !matches!(groups[it].role, Role::Script));
         let levels: Vec<_> = levels.copied().collect();
         let shared = levels.iter().zip(wanted.iter().rev()).take_while(|&(&index, wanted)| {
-            matches!(groups[index].role, Role::Level(block) if std::ptr::eq(block, wanted.directive))
+            let group = &groups[index];
+            matches!(group.role, Role::Level(block) if std::ptr::eq(block, wanted.directive))
         });
         let shared = &levels[..shared.count()];
         let unwanted: Vec<_> = outer.iter().copied().filter(|it| !shared.contains(it)).collect();

@@ -36,7 +36,7 @@ pub(super) enum Status {
 }
 
 impl Status {
-    fn of(note: &Note) -> Self {
+    fn from_note(note: &Note) -> Self {
         match note.severity {
             Severity::Unneeded => Self::Works,
             Severity::Ignored | Severity::Changed => Self::Differs,
@@ -93,8 +93,8 @@ pub(super) fn summarize(
         let indexes = own.flatten().chain(general).take_while(|_| budget.output(96));
         let indexes: BTreeSet<_> = indexes.copied().collect();
         let own = || indexes.iter().map(|&index| &notes[index].0);
-        let status = own().map(Status::of).max().unwrap_or(Status::Works);
-        let line = line(&subject, status, own().filter(|note| Status::of(note) == status));
+        let status = own().map(Status::from_note).max().unwrap_or(Status::Works);
+        let line = line(&subject, status, own().filter(|note| Status::from_note(note) == status));
         budget.output(1024 + 8 * line.len() + 128 * subject.hosts.len());
         let position = subject.blocks[0].position.clone();
         Summary { hosts: subject.hosts, position, status, notes: Vec::from_iter(indexes), line }

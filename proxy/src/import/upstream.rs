@@ -188,7 +188,7 @@ impl<'a> Upstreams<'a> {
         self.name_or_url(&target, None, scope, variables, notes)
     }
 
-    /// Returns the address of the only server behind `authority` in `stream`, if it has only one.
+    /// Returns the address of the upstream `authority` in `stream`, if it has only one server.
     pub(super) fn stream_server<'b>(&self, authority: &'b str) -> Option<&'b str>
     where
         'a: 'b,

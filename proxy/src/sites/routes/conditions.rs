@@ -86,7 +86,7 @@ impl Conditions {
     /// Compares a request with these conditions, which are those of `entry`.
     pub(super) fn acceptance(&self, entry: &RouteEntry, request: &Parts) -> Acceptance {
         let methods = self.methods.iter().map(|it| (it.matches(&request.method), it.is_negated));
-        let mut method = Results::of(is_selected(methods));
+        let mut method = Results::new(is_selected(methods));
         if method.fails
             && request.method.as_str().bytes().any(|byte| byte.is_ascii_lowercase())
             && self.methods.iter().all(|condition| condition.is_negated)
@@ -129,7 +129,7 @@ impl Acceptance {
 }
 
 impl Results {
-    fn of(holds: bool) -> Self {
+    fn new(holds: bool) -> Self {
         Self { fails: !holds, may_hold: holds, may_fail: !holds }
     }
 
@@ -207,12 +207,12 @@ fn compare_header(condition: &HeaderCondition, is_guarded: bool, request: &Parts
     let names = headers.keys().filter(|name| is_same_name(name, expected));
     let mut values = names.flat_map(|name| headers.get_all(name)).peekable();
     if values.peek().is_none() {
-        return Results::of(test.holds(b""));
+        return Results::new(test.holds(b""));
     }
     if expected == COOKIE {
         // HTTP/2 splits the cookies over several headers.
         let matches = values.any(|value| test.pattern.is_match(value.as_bytes()));
-        return Results::of(matches != test.is_negated);
+        return Results::new(matches != test.is_negated);
     }
     let mut results = Results::default();
     for value in values.map(HeaderValue::as_bytes) {
@@ -331,7 +331,7 @@ fn compare_uri(condition: &ValueCondition, request: &Parts) -> Results {
 
 /// Compares text as it was sent, and in its equivalent form (RFC 3986, section 6.2.2.2).
 fn compare_encoded(condition: &ValueCondition, text: &str) -> Results {
-    let mut results = Results::of(condition.holds(text.as_bytes()));
+    let mut results = Results::new(condition.holds(text.as_bytes()));
     if text.contains('%') {
         results.add_possible(condition.holds(&path::with_unreserved_decoded(text)));
     }
