@@ -122,7 +122,9 @@ impl Token {
 
     fn labels(&self, class: &str) -> Vec<String> {
         let listing = self.device.tool(&["--list-objects", "--type", class]).success();
-        let objects = listing.split(" Key Object").skip(1);
+        // An interrupted generation leaves SoftHSM with an object that has no attributes. The link
+        // can't tell it from another program's, whereas all that it asks for have an id.
+        let objects = listing.split(" Key Object").skip(1).filter(|object| object.contains("ID:"));
         let label = |object: &str| {
             let label = object.lines().find_map(|line| line.trim().strip_prefix("label:"));
             label.unwrap_or_default().trim().to_owned()
