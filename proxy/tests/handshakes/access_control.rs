@@ -100,7 +100,7 @@ async fn a_user_signs_in_through_oauth2_proxy() {
     address::await_port("oauth2-proxy", service);
 
     let mut upstream = ScriptedUpstream::start().await;
-    let examples = include_str!("../../../docs/access-control.md").split("```");
+    let examples = include_str!("../../../docs/recipes.md").split("```");
     let example =
         examples.filter_map(|block| block.strip_prefix("toml")).find(|text| text.contains("4180"));
     let example = example.unwrap().replace("127.0.0.1:4180", &service.to_string());
