@@ -46,7 +46,7 @@ use site::AcmeClient;
 
 use crate::certs::health::{Health, Problem};
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, Config, StreamOptions};
+use crate::config::{AcmeSettings, Config, HostPattern, StreamOptions};
 use crate::file_io;
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
@@ -223,7 +223,8 @@ struct Observed {
 impl Observed {
     fn new(site_count: usize, health: &Health) -> Self {
         let without_key = health.errors().filter(|entry| matches!(entry.problem, Problem::Key(_)));
-        let without_key = without_key.map(|entry| StreamOptions::host_of(&entry.site).into());
+        let hosts = without_key.map(|entry| StreamOptions::host_of(&entry.site));
+        let without_key = hosts.map(|host| HostPattern::certified_name_of(host).into());
         Self { site_count, without_key: without_key.collect() }
     }
 }

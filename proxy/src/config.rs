@@ -81,7 +81,7 @@ pub(crate) use route::{
     ClientCondition, HeaderCondition, MethodCondition, PairCondition, PathMatch, Pattern, Scheme,
     ValueCondition,
 };
-pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
+pub use route::{InvalidRoutePath, RouteOrder, RoutePath, RouteRule, RouteSettings};
 pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
 use site_defaults::Defaults;
@@ -212,14 +212,11 @@ impl Config {
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
         stream::append_to_sites(&mut config);
+        site::assign_names(&mut config.sites);
         plain::remove_default_listener(&mut config, &sources[0].text);
         config.check().map_err(|violation| violation.into_error(&sources))?;
         stream::postgres::mark_servers(&mut config);
-        config.route_rules.retain(|rule| {
-            let Some(simple) = rule.to_simple() else { return true };
-            config.routes.push(simple);
-            false
-        });
+        route::move_simple_routes(&mut config);
         Ok(config)
     }
 
@@ -262,15 +259,26 @@ impl Config {
         self.proxy.listeners().chain(own.map(|&address| (address, ListenerKind::Tls)))
     }
 
+    /// Returns the indexes of the sites that have each host, without streams.
+    fn sites_by_host(&self) -> HashMap<&HostPattern, Vec<usize>> {
+        let mut by_host = HashMap::<_, Vec<_>>::new();
+        for (index, site) in self.sites.iter().enumerate() {
+            for host in site.host.iter().filter(|_| site.stream.is_none()) {
+                by_host.entry(host).or_default().push(index);
+            }
+        }
+        by_host
+    }
+
     /// Returns each site with all of its routes.
     pub(crate) fn sites_with_routes(
         &self,
     ) -> impl Iterator<Item = (&SiteSettings, Vec<Cow<'_, RouteRule>>)> {
-        let simple = self.routes.iter().map(|route| Some(&route.site));
-        let mut by_host = HashMap::<_, Vec<_>>::new();
-        for (index, host) in simple.chain(self.route_rules.iter().map(RouteRule::site)).enumerate()
-        {
-            by_host.entry(host).or_default().push(index);
+        let simple = self.routes.iter().map(|route| (Some(&route.site), None));
+        let rules = self.route_rules.iter().map(|rule| (rule.site(), rule.listen));
+        let mut by_site = HashMap::<_, Vec<_>>::new();
+        for (index, site) in simple.chain(rules).enumerate() {
+            by_site.entry(site).or_default().push(index);
         }
         let route = move |&index: &usize| match self.routes.get(index) {
             Some(simple) => Cow::Owned(simple.clone().into()),
@@ -278,8 +286,10 @@ impl Config {
         };
         self.sites.iter().map(move |site| {
             let hosts = site.host.iter().filter(|_| site.stream.is_none());
-            let of_hosts = hosts.filter_map(|host| by_host.get(&Some(host)));
-            let indexes: BTreeSet<&usize> = of_hosts.flatten().collect();
+            let addresses = || site.listen.iter().copied().map(Some).chain([None]);
+            let keys = hosts.flat_map(|host| addresses().map(move |it| (Some(host), it)));
+            let indexes: BTreeSet<&usize> =
+                keys.filter_map(|key| by_site.get(&key)).flatten().collect();
             (site, indexes.into_iter().map(route).collect())
         })
     }
@@ -330,14 +340,18 @@ impl Config {
         let mut merged = Vec::<Cow<'_, SiteSettings>>::new();
         let mut positions = HashMap::new();
         for site in self.sites.iter().filter(|site| site.cert.is_acme()) {
-            let position = *positions.entry(site.first_host()).or_insert(merged.len());
-            let Some(first) = merged.get_mut(position) else {
+            let position = *positions.entry(site.certified_name()).or_insert(merged.len());
+            if position == merged.len() {
                 merged.push(Cow::Borrowed(site));
-                continue;
-            };
-            for host in &site.host {
-                if !first.host.contains(host) {
-                    first.to_mut().host.push(host.clone());
+                if !site.host.iter().any(HostPattern::is_deep) {
+                    continue;
+                }
+                merged[position].to_mut().host.clear();
+            }
+            let first = &mut merged[position];
+            for host in site.host.iter().map(HostPattern::to_certified) {
+                if !first.host.contains(&host) {
+                    first.to_mut().host.push(host);
                 }
             }
         }

@@ -65,9 +65,9 @@ pub use config::{
     InvalidNameServer, InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
     InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
     MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
-    ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteRule, RouteSettings, Share,
-    SiteAcmeSettings, SiteDefaults, SiteSettings, Template, TicketKeySource, Timeouts, TlsName,
-    TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash, UpgradeProtocol,
+    ProxySettings, Rate, Redirect, RemovedField, RouteOrder, RoutePath, RouteRule, RouteSettings,
+    Share, SiteAcmeSettings, SiteDefaults, SiteSettings, Template, TicketKeySource, Timeouts,
+    TlsName, TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash, UpgradeProtocol,
     UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Plain, Realm};

@@ -43,6 +43,8 @@ pub struct Sites {
     exact: HashMap<Box<str>, Arc<Site>>,
     /// Wildcard names, by the part after `*.`, in lower case.
     wildcard: HashMap<Box<str>, Arc<Site>>,
+    /// Like `wildcard`, for `**.`.
+    deep: HashMap<Box<str>, Arc<Site>>,
     /// The hosts of `exact` that are IP addresses and have TLS.
     addresses: BTreeMap<IpAddr, AddressHost>,
     /// The site with the host `*`, which serves all names that no other site has.
@@ -55,7 +57,7 @@ pub struct Sites {
     limited: HashMap<Box<str>, Arc<Site>>,
     /// Those of `limited` whose certificates may be ordered, by host.
     ordering: Option<Box<Self>>,
-    /// The sites of `limited`, by host. `None` if it has only streams.
+    /// The sites of `limited` whose names no other listener may serve, by host, if there are any.
     limited_hosts: Option<Box<Self>>,
     /// The table of each listener. Empty if all listeners use this one.
     listeners: Vec<ListenerSites>,
@@ -75,6 +77,8 @@ pub struct Sites {
 pub struct Site {
     /// All host names. The first one is the site's name in logs.
     pub hosts: Vec<HostPattern>,
+    /// The name in logs, if it is not the first host.
+    pub(crate) unique_name: Option<Box<str>>,
     /// The site's certificates, each with a key that an engine signs with.
     pub certificates: Certificates,
     /// The site's requirements for TLS.
@@ -126,6 +130,7 @@ impl Site {
     pub fn new(hosts: Vec<HostPattern>, certificates: Certificates, upstream: Upstream) -> Self {
         Self {
             hosts,
+            unique_name: None,
             certificates,
             policy: TlsPolicy::default(),
             has_tls: true,
@@ -146,10 +151,11 @@ impl Site {
         }
     }
 
-    /// The site's name in logs, which is its first host. That of a stream also has a port.
+    /// The site's name in logs, which is its first host. It also has a port if this is a stream, or
+    /// if another site has the same first host.
     pub fn name(&self) -> &str {
-        match &self.stream {
-            Some(stream) => &stream.options.name,
+        match &self.unique_name {
+            Some(name) => name,
             None => self.hosts.first().map_or("", HostPattern::as_str),
         }
     }
@@ -160,15 +166,22 @@ impl Site {
         self.hosts.iter().any(|pattern| {
             pattern.is_any()
                 || pattern.is_url_host(host)
-                || pattern.wildcard_suffix().is_some_and(|suffix| parent == Some(suffix))
+                || pattern.wildcard_suffix().is_some_and(|suffix| {
+                    parent == Some(suffix)
+                        || (pattern.is_deep()
+                            && HostPattern::parent_domains(host).any(|domain| domain == suffix))
+                })
         })
     }
 
     /// Whether a connection that was made for this site may carry requests for the other one. This
     /// requires the same certificates and the same TLS requirements. HTTP/2 clients rely on it (RFC
-    /// 9113, section 9.1.1).
+    /// 9113, section 9.1.1). Listed sites are isolated, like the listeners of the Gateway API.
     fn shares_connections_with(&self, other: &Self) -> bool {
-        self.policy == other.policy && self.certificates.has_same_leaves(&other.certificates)
+        self.policy == other.policy
+            && self.certificates.has_same_leaves(&other.certificates)
+            && !self.routes.are_listed()
+            && !other.routes.are_listed()
     }
 }
 
@@ -219,6 +232,7 @@ impl Sites {
                 self.addresses.insert(address, entry);
             }
             match host.wildcard_suffix() {
+                Some(suffix) if host.is_deep() => self.deep.insert(suffix.into(), Arc::clone(site)),
                 Some(suffix) => self.wildcard.insert(suffix.into(), Arc::clone(site)),
                 None => self.exact.insert(host.as_str().into(), Arc::clone(site)),
             };
@@ -226,8 +240,9 @@ impl Sites {
     }
 
     /// Returns the site for `host`, a name without a port. The match is case-insensitive, and an
-    /// exact name has precedence over a wildcard. A wildcard matches exactly one label, as in
-    /// certificates (RFC 6125, section 6.4.3). The site with the host `*` matches all other names.
+    /// exact name has precedence over a wildcard. `*.` matches exactly one label, as in
+    /// certificates (RFC 6125, section 6.4.3), and has precedence over the longest `**.`. The site
+    /// with the host `*` matches all other names.
     pub fn find(&self, host: &str) -> Option<&Arc<Site>> {
         self.find_listed(host).or(self.any.as_ref())
     }
@@ -244,6 +259,7 @@ impl Sites {
     /// must be written as in the site's settings.
     pub fn set_default(&mut self, host: &HostPattern) {
         self.default = match host.wildcard_suffix() {
+            Some(suffix) if host.is_deep() => self.deep.get(suffix).cloned(),
             Some(suffix) => self.wildcard.get(suffix).cloned(),
             None => self.exact.get(host.as_str()).cloned(),
         };
@@ -263,8 +279,11 @@ impl Sites {
         self.find(host).filter(|site| site.has_tls)
     }
 
+    /// Returns the default site, or else the site `*` if it can do without SNI.
     fn default_with_tls(&self) -> Option<&Arc<Site>> {
-        self.default_site().filter(|site| site.has_tls)
+        let any =
+            || self.any.as_ref().filter(|it| it.has_tls && it.certificates.lookup().is_none());
+        self.default_site().filter(|site| site.has_tls).or_else(any)
     }
 
     /// Returns the site that answers a request for `host` on a connection whose handshake was made
@@ -311,8 +330,19 @@ impl Sites {
                 return self.exact.get(&*address.to_string());
             }
             let (label, suffix) = host.split_once('.')?;
-            if label.is_empty() { None } else { self.wildcard.get(suffix) }
+            let wildcard = if label.is_empty() { None } else { self.wildcard.get(suffix) };
+            wildcard.or_else(|| Some(self.find_deep(host)?.1))
         })
+    }
+
+    /// Returns the longest `**.` pattern that matches `host`: the length of its suffix, and its
+    /// site.
+    #[inline]
+    fn find_deep(&self, host: &str) -> Option<(usize, &Arc<Site>)> {
+        if self.deep.is_empty() {
+            return None;
+        }
+        HostPattern::parent_domains(host).find_map(|it| Some((it.len(), self.deep.get(it)?)))
     }
 
     /// Returns the site of each host, in no particular order. A site with several hosts occurs
@@ -321,6 +351,7 @@ impl Sites {
         self.exact
             .values()
             .chain(self.wildcard.values())
+            .chain(self.deep.values())
             .chain(&self.any)
             .chain(self.limited.values())
     }

@@ -232,7 +232,7 @@ impl ResolvesServerCert for SniResolver {
             Self::Sites(sites) => match client_hello.server_name() {
                 Some(name) => sites.for_sni(Some(name))?,
                 // The site may have been selected by the address that the client connected to.
-                None => sites.find(&signing::in_progress::current()?.site)?,
+                None => sites.named(&signing::in_progress::current()?.site)?,
             },
             Self::Site(site) => site,
         };

@@ -338,7 +338,7 @@ impl AcmeSettings {
     /// Returns the path of a site's certificate, named after the site's first host, which can't
     /// contain path separators. Streams with that first host share the file.
     pub(crate) fn certificate_file(&self, site: &SiteSettings) -> PathBuf {
-        self.state_dir.join(format!("{}.pem", site.first_host().replacen('*', "_", 1)))
+        self.state_dir.join(format!("{}.pem", site.certified_name().replacen('*', "_", 1)))
     }
 
     /// Whether a method for creating DNS records is configured.
@@ -458,12 +458,13 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                     .to_owned(),
             );
         }
-        let Some(order) = orders.get(site.first_host()).filter(|_| site.cert.is_acme()) else {
+        let Some(order) = orders.get(site.certified_name()).filter(|_| site.cert.is_acme()) else {
             continue;
         };
         if order.acme != site.acme {
             return site_error(format!(
-                "this stream shares the certificate of {}, so both need the same acme keys",
+                "this {} shares the certificate of {}, so both need the same acme keys",
+                if site.stream.is_some() { "stream" } else { "site" },
                 order.name()
             ));
         }
@@ -490,7 +491,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         if let Some(Err(error)) = site
             .host
             .iter()
-            .map(|host| host.as_str().parse::<hsm_certs::AlternativeName>())
+            .map(|host| host.certified_name().parse::<hsm_certs::AlternativeName>())
             .find(Result::is_err)
         {
             return site_error(format!("cert = \"acme\": {error}"));

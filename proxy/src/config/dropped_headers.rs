@@ -2,10 +2,10 @@
 
 use http::HeaderName;
 
-use super::{Config, Part, Variable};
+use super::{AddedField, Config, Part, Variable};
 use crate::header_name::FoldedName;
 
-/// Returns a warning for each such header in `match-headers`, `add-request-headers` and
+/// Returns a warning for each such header in `match-headers`, added request headers and
 /// `rate-limits`.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let has_load_balancers = !config.proxy.accept_forwarded_from.is_empty();
@@ -24,12 +24,17 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     let conditions = config.route_rules.iter().flat_map(|rule| &rule.match_headers);
     let mut warnings: Vec<_> =
         conditions.filter_map(|condition| warning("match-headers", &condition.name)).collect();
-    let of_sites = config.sites.iter().flat_map(|site| &site.add_request_headers);
-    let of_routes = config.route_rules.iter().flat_map(|rule| &rule.add_request_headers);
-    for field in of_sites.chain(of_routes) {
-        for part in field.template().parts() {
-            if let Part::Variable(Variable::Header(name)) = part {
-                warnings.extend(warning("add-request-headers", name));
+    let of_sites =
+        config.sites.iter().map(|it| [&it.add_request_headers, &it.append_request_headers]);
+    let of_routes =
+        config.route_rules.iter().map(|it| [&it.add_request_headers, &it.append_request_headers]);
+    let keys = ["add-request-headers", "append-request-headers"];
+    for (key, fields) in of_sites.chain(of_routes).flat_map(|lists| keys.into_iter().zip(lists)) {
+        for template in fields.iter().map(AddedField::template) {
+            for part in template.parts() {
+                if let Part::Variable(Variable::Header(name)) = part {
+                    warnings.extend(warning(key, name));
+                }
             }
         }
     }

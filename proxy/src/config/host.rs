@@ -7,8 +7,11 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// A host of a site, in lower case: an exact DNS name, `*.` and a DNS name, `*` for all names, or
-/// an IP address in its canonical form, without brackets.
+/// The maximum length of a DNS name in bytes.
+const MAX_NAME_LEN: usize = 253;
+
+/// A host of a site, in lower case: an exact DNS name, `*.` or `**.` and a DNS name, `*` for all
+/// names, or an IP address in its canonical form, without brackets.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HostPattern(Box<str>);
 
@@ -31,9 +34,36 @@ impl HostPattern {
         &*self.0 == "*"
     }
 
-    /// Returns the part after `*.`, or `None` for an exact name and for `*`.
+    /// Returns the part after `*.` or `**.`, or `None` for an exact name and for `*`.
     pub fn wildcard_suffix(&self) -> Option<&str> {
-        self.0.strip_prefix("*.")
+        self.certified_name().strip_prefix("*.")
+    }
+
+    /// Whether this starts with `**.`, which matches one or more labels.
+    pub(crate) fn is_deep(&self) -> bool {
+        self.0.starts_with("**.")
+    }
+
+    /// Returns the name that a certificate for this host has.
+    pub(crate) fn certified_name(&self) -> &str {
+        Self::certified_name_of(&self.0)
+    }
+
+    /// Like [`Self::certified_name`], for text. Certificates have no `**.`, so it becomes `*.`.
+    pub(crate) fn certified_name_of(host: &str) -> &str {
+        host.strip_prefix('*').filter(|rest| rest.starts_with("*.")).unwrap_or(host)
+    }
+
+    /// Returns [`Self::certified_name`] as a pattern.
+    pub(super) fn to_certified(&self) -> Self {
+        Self(self.certified_name().into())
+    }
+
+    /// Returns the suffixes of the `**.` patterns that match `name`, the longest first.
+    pub(crate) fn parent_domains(name: &str) -> impl Iterator<Item = &str> {
+        let dots = name.match_indices('.').filter(move |_| !name.starts_with('.'));
+        // A client could otherwise cause thousands of long lookups.
+        dots.map(move |(dot, _)| &name[dot + 1..]).filter(|domain| domain.len() <= MAX_NAME_LEN)
     }
 
     /// Returns the IP address, if this is one.
@@ -70,7 +100,8 @@ impl FromStr for HostPattern {
         if text == "*" {
             return Ok(Self(text.into()));
         }
-        let name = text.strip_prefix("*.").unwrap_or(text);
+        let certified = Self::certified_name_of(text);
+        let name = certified.strip_prefix("*.").unwrap_or(text);
         if !text.is_ascii() {
             return Err(invalid("write non-ASCII names in their xn-- form"));
         }
@@ -87,7 +118,7 @@ impl FromStr for HostPattern {
         if name.contains(':') {
             return Err(invalid("it must not include a port or a scheme"));
         }
-        if text.len() > 253 {
+        if certified.len() > MAX_NAME_LEN {
             return Err(invalid("it is longer than 253 bytes"));
         }
         if name.split('.').any(|label| label.is_empty() || label.len() > 63) {

@@ -146,6 +146,10 @@ macro_rules! http_settings {
         #[serde(default)]
         add_request_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend;
 
+        /// Like `add-request-headers`, but client headers of the same name are kept.
+        #[serde(default)]
+        append_request_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend;
+
         /// Headers removed from every upstream request. A route also removes those that its site
         /// adds.
         #[serde(default)]

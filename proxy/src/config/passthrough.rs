@@ -111,6 +111,10 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                 );
                 return Err(Violation::at_table("passthrough", index, message));
             }
+            if host.is_deep() {
+                let message = format!("host {host}: a passthrough's wildcard is `*.`, one label");
+                return Err(Violation::at_table("passthrough", index, message));
+            }
             if let Some(owner) = seen.insert(host, format!("passthrough {}", index + 1)) {
                 let message = format!(
                     "host {host} belongs to {owner} already: a host can be passed through or \

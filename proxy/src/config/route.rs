@@ -1,10 +1,12 @@
 //! The `[[route]]` tables.
 
 mod conditions;
+mod order;
 mod path;
 mod rewriting;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
+use std::net::SocketAddr;
 
 use http::header::STRICT_TRANSPORT_SECURITY;
 use schemars::JsonSchema;
@@ -14,6 +16,7 @@ pub(crate) use conditions::{
     ClientCondition, HeaderCondition, MethodCondition, PairCondition, Pattern, Scheme,
     ValueCondition,
 };
+pub use order::RouteOrder;
 pub(crate) use path::PathMatch;
 pub use path::{InvalidRoutePath, RoutePath};
 
@@ -23,6 +26,7 @@ use super::headers;
 use super::host::HostPattern;
 use super::http_settings::prelude::*;
 use super::site::SiteSettings;
+use super::traces::Share;
 use super::violation::Violation;
 
 /// A `[[route]]` that only sends a path prefix of a site to a separate destination. Any other route
@@ -55,6 +59,17 @@ pub struct RouteRule {
     #[serde(deserialize_with = "required")]
     #[schemars(with = "String")]
     site: Option<HostPattern>,
+    /// An address in the site's `listen`. It selects one of several sites that have this host.
+    #[schemars(with = "Option<String>")]
+    pub(super) listen: Option<SocketAddr>,
+    /// Host names, one of which must match. It needs `route-order = "listed"`.
+    #[serde(default, deserialize_with = "non_empty")]
+    #[schemars(with = "Vec<String>", length(min = 1))]
+    pub(crate) hosts: Vec<HostPattern>,
+    /// The fraction of the matching requests that the route takes, at random. It needs
+    /// `route-order = "listed"`.
+    #[schemars(with = "Option<f64>", range(min = 0, max = 1))]
+    pub(crate) share: Option<Share>,
     /// The path to match. With `suffix` or `pattern` it is optional, and limits them to this
     /// prefix.
     path: Option<RoutePath>,
@@ -144,6 +159,7 @@ impl RouteRule {
             && self.match_uri.is_empty()
             && self.match_clients.is_empty()
             && self.scheme.is_none()
+            && self.share.is_none()
             && self.except_pattern.is_none())
     }
 
@@ -160,6 +176,12 @@ impl RouteRule {
         }
         let suffixes: Vec<_> = self.suffix.iter().map(|suffix| regex::escape(suffix)).collect();
         (!suffixes.is_empty()).then(|| format!("{flags}(?:{})$", suffixes.join("|")))
+    }
+
+    /// Returns [`Self::regex`] in compiled form, unless it is too large.
+    pub(crate) fn compiled_regex(&self) -> Option<Pattern> {
+        let compiled = self.pattern.as_ref().filter(|_| !self.ignore_case);
+        compiled.cloned().or_else(|| self.regex()?.parse().ok())
     }
 
     /// Returns the settings for the requests of this route: the site's, with the route's keys in
@@ -185,13 +207,15 @@ impl RouteRule {
         headers::cancel(&mut settings.append_headers, &changed);
         let replaced = headers::names(&self.add_request_headers, &self.remove_request_headers);
         headers::cancel(&mut settings.add_request_headers, &replaced);
+        let changed = replaced.chain(headers::names(&self.append_request_headers, &[]));
+        headers::cancel(&mut settings.append_request_headers, &changed);
         self.override_keys(&mut settings, |_| false);
         self.bind_captures(&mut settings);
         settings
     }
 
     /// Returns the same route as [`RouteSettings`], if that can express it.
-    pub(super) fn to_simple(&self) -> Option<RouteSettings> {
+    fn to_simple(&self) -> Option<RouteSettings> {
         let simple = RouteSettings {
             site: self.site.clone()?,
             path: self.path.clone()?,
@@ -271,23 +295,33 @@ impl From<RouteSettings> for RouteRule {
 
 /// Checks constraints between routes and sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
-    let mut owners = HashMap::new();
-    for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| site.stream.is_none()) {
-        owners.extend(site.host.iter().map(|host| (host, index)));
-    }
+    let by_host = config.sites_by_host();
     let sites: Vec<_> = config.sites.iter().map(SiteSettings::for_routes).collect();
     let mut seen = HashSet::new();
     for (index, route) in config.route_rules.iter().enumerate() {
-        let owner = route.site().and_then(|host| owners.get(host).copied());
-        let reason = match owner {
-            None => Some("no [[site]] has this host"),
-            Some(owner) => {
-                let key = (owner, route.path(), route.path_match, route.regex());
-                let is_duplicate = !route.is_conditional() && !route.first && !seen.insert(key);
+        let owners = route.site().and_then(|host| by_host.get(host)).into_iter().flatten().copied();
+        let mut owners =
+            owners.filter(|&it| route.listen.is_none_or(|at| sites[it].listen.contains(&at)));
+        let reason = match (owners.next(), owners.next()) {
+            (None, _) if route.listen.is_some() => {
+                Some("no [[site]] has this host, and this address in its `listen`")
+            }
+            (None, _) => Some("no [[site]] has this host"),
+            (Some(_), Some(_)) => {
+                Some("several sites have this host: set `listen` to an address of one of them")
+            }
+            (Some(owner), None) => {
+                let site = &sites[owner];
+                let settings = route.apply(site);
+                let is_duplicate = site.route_order == RouteOrder::Nginx
+                    && !route.is_conditional()
+                    && !route.first
+                    && !seen.insert((owner, route.path(), route.path_match, route.regex()));
                 route
                     .violation()
+                    .or_else(|| route.order_violation(site, &settings))
                     .or(is_duplicate.then_some("this path of the site has a route already"))
-                    .or_else(|| route.apply(&sites[owner]).violation())
+                    .or_else(|| settings.violation())
             }
         };
         if let Some(reason) = reason {
@@ -295,6 +329,19 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         }
     }
     Ok(())
+}
+
+/// Moves the routes that [`RouteSettings`] can express to `config.routes`. Those of listed sites
+/// stay, because they would change their order.
+pub(super) fn move_simple_routes(config: &mut Config) {
+    let listed = config.sites.iter().filter(|site| site.route_order == RouteOrder::Listed);
+    let listed: HashSet<_> = listed.flat_map(|site| &site.host).collect();
+    config.route_rules.retain(|rule| {
+        let simple = rule.to_simple().filter(|simple| !listed.contains(&simple.site));
+        let Some(simple) = simple else { return true };
+        config.routes.push(simple);
+        false
+    });
 }
 
 /// Deserializes a key that is an `Option` only so that [`RouteRule`] has a default.

@@ -1,5 +1,6 @@
 //! The `[[site]]` tables.
 
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
@@ -13,6 +14,7 @@ use super::destination::Destination;
 use super::files;
 use super::host::{self, HostPattern};
 use super::http_settings::prelude::*;
+use super::route::RouteOrder;
 use super::stream::StreamOptions;
 use super::tls::{ClientAuth, MinTls};
 
@@ -23,7 +25,7 @@ site_struct,
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct SiteSettings {
-    /// Host names, exact or with a `*.` wildcard, or IP addresses.
+    /// Host names, exact or with a `*.` or `**.` wildcard, or IP addresses.
     #[serde(deserialize_with = "host::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub host: Vec<HostPattern>,
@@ -39,6 +41,9 @@ pub struct SiteSettings {
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     pub listen: Vec<SocketAddr>,
+    /// How the route of a request is selected.
+    #[serde(default)]
+    pub route_order: RouteOrder,
     /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
     #[serde(default)]
     pub acme: SiteAcmeSettings,
@@ -67,6 +72,9 @@ pub struct SiteSettings {
     /// Whether this site is the `tls.default-site`.
     #[serde(skip)]
     pub is_default: bool,
+    /// The name in logs and metrics, if another site has the same first host.
+    #[serde(skip)]
+    pub unique_name: Option<Box<str>>,
     /// The further settings of a `[[stream]]`. `None` for a `[[site]]`.
     #[serde(skip)]
     pub stream: Option<Box<StreamOptions>>,
@@ -93,9 +101,16 @@ impl SiteSettings {
         Self { host, cert: CertificateSource::Files(cert), to, ..DEFAULTS.clone() }
     }
 
-    /// Returns the name used in logs: the first host, with a port if this is a stream.
+    /// Returns the name used in logs: the first host, with a port if this is a stream or if another
+    /// site has the same one.
     pub(crate) fn name(&self) -> &str {
-        self.stream.as_ref().map_or_else(|| self.first_host(), |stream| &stream.name)
+        let of_stream = self.stream.as_ref().map(|stream| &*stream.name);
+        of_stream.or(self.unique_name.as_deref()).unwrap_or_else(|| self.first_host())
+    }
+
+    /// Returns the first host as a certificate names it.
+    pub(super) fn certified_name(&self) -> &str {
+        HostPattern::certified_name_of(self.first_host())
     }
 
     pub(crate) fn first_host(&self) -> &str {
@@ -146,6 +161,36 @@ impl SiteSettings {
             _ => Some("body needs a fixed response, like to = \"respond:200\""),
         }
     }
+}
+
+/// Names the sites that have the same first host, like streams. Certificates, limits and metrics
+/// are kept by name.
+pub(super) fn assign_names(sites: &mut [SiteSettings]) {
+    let mut counts = HashMap::<_, usize>::new();
+    for site in &*sites {
+        *counts.entry(site.name().to_owned()).or_default() += 1;
+    }
+    let streams = sites.iter().filter_map(|site| site.stream.as_ref());
+    let mut names: HashSet<_> = streams.map(|stream| stream.name.clone()).collect();
+    for site in sites.iter_mut().filter(|site| site.stream.is_none() && counts[site.name()] > 1) {
+        site.unique_name = Some(name_with_port(&site.host, &site.listen, &mut names).into());
+    }
+}
+
+/// Returns a name like `mail.example.org:993` that differs from all in `names`, and adds it there.
+pub(super) fn name_with_port(
+    hosts: &[HostPattern],
+    listen: &[SocketAddr],
+    names: &mut HashSet<String>,
+) -> String {
+    let mut name = hosts.first().map(HostPattern::to_url_host).unwrap_or_default();
+    if let Some(address) = listen.first() {
+        name += &format!(":{}", address.port());
+        if !names.insert(name.clone()) {
+            name += &format!("@{}", address.ip());
+        }
+    }
+    name
 }
 
 /// Deserializes a timeout that overrides one of `[timeouts]`.

@@ -87,6 +87,11 @@ impl Defaults {
                 &mut defaults.add_request_headers,
                 &headers::names(&site.add_request_headers, &[]),
             );
+            headers::cancel(
+                &mut defaults.append_request_headers,
+                &headers::names(&site.add_request_headers, &site.remove_request_headers)
+                    .chain(headers::names(&site.append_request_headers, &[])),
+            );
             if site.allow.is_some() || site.deny.is_some() {
                 defaults.allow = None;
                 defaults.deny = None;

@@ -124,13 +124,7 @@ const DEFAULT_IDLE: Duration = Duration::from_secs(60 * 60);
 impl StreamSettings {
     /// Converts the stream to a site. Its name differs from all in `names`, and is added to them.
     fn into_site(mut self, names: &mut HashSet<String>) -> SiteSettings {
-        let mut name = self.host.first().map(HostPattern::to_url_host).unwrap_or_default();
-        if let Some(address) = self.listen.first() {
-            name += &format!(":{}", address.port());
-            if !names.insert(name.clone()) {
-                name += &format!("@{}", address.ip());
-            }
-        }
+        let name = site::name_with_port(&self.host, &self.listen, names);
         if self.protocol == Some(StreamProtocol::Postgresql) && self.alpn.is_empty() {
             self.alpn.push("postgresql".to_owned());
         }
@@ -203,9 +197,7 @@ fn carries_streams(url: &UpstreamUrl) -> bool {
 
 /// Checks the streams, and the addresses and servers that they could share with sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
-    let sites = config.sites.iter().filter(|site| site.stream.is_none() && site.has_tls());
-    let sites: HashMap<_, _> =
-        sites.flat_map(|site| site.host.iter().map(move |host| (host, site))).collect();
+    let by_host = config.sites_by_host();
     let mut hosts = HashSet::new();
     let mut defaults = HashSet::new();
     for (index, site) in config.sites.iter().enumerate() {
@@ -241,7 +233,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                 return error(format!("{address} has a stream with default = true already"));
             }
             for host in &site.host {
-                let has_site = sites.get(host).is_some_and(|site| site.listens_on(*address));
+                let mut sites = by_host.get(host).into_iter().flatten().map(|&i| &config.sites[i]);
+                let has_site = sites.any(|site| site.has_tls() && site.listens_on(*address));
                 if (is_shared && has_site) || !hosts.insert((address, host)) {
                     return error(format!(
                         "host {host} is served on {address} already: a site or stream needs a \

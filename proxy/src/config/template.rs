@@ -9,7 +9,11 @@ use serde::{Deserialize, Deserializer};
 
 use super::route::Pattern;
 
-/// Text in which `$name` and `${name}` stand for properties of a request. Any other `$` is literal.
+/// A literal `$`, also where a variable's name follows.
+const DOLLAR: &str = "${dollar}";
+
+/// Text in which `$name` and `${name}` stand for properties of a request. Any other `$` is literal,
+/// and `${dollar}` stands for one.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct Template {
@@ -81,11 +85,15 @@ impl Template {
         for (start, _) in source.match_indices('$') {
             let Some((name, len)) = reference(&source[start..]) else { continue };
             let capture = pattern.as_ref().and_then(|pattern| capture(pattern, name, len));
-            let Some((variable, len)) = capture.or_else(|| resolve(name, len)) else { continue };
+            let (part, len) = match capture.or_else(|| resolve(name, len)) {
+                Some((variable, len)) => (Part::Variable(variable), len),
+                None if source[start..].starts_with(DOLLAR) => (Part::Text("$".into()), len),
+                None => continue,
+            };
             if start > text_start {
                 parts.push(Part::Text(source[text_start..start].into()));
             }
-            parts.push(Part::Variable(variable));
+            parts.push(part);
             text_start = start + len;
         }
         if text_start < source.len() {
@@ -107,6 +115,7 @@ impl Template {
             rest.get(..2).is_some_and(|hex| hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
         };
         let is_valid = |part: &Part| match part {
+            Part::Text(text) if &**text == "$" && self.source.contains(DOLLAR) => true,
             Part::Text(text) => {
                 text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"#$<>\\`".contains(&byte))
                     && text.split('%').skip(1).all(is_escape)
@@ -130,6 +139,15 @@ impl Template {
 
     pub(crate) fn has_variables(&self) -> bool {
         self.parts.iter().any(|part| matches!(part, Part::Variable(_)))
+    }
+
+    /// Returns the expansion of a template without variables.
+    pub(crate) fn constant(&self) -> Option<String> {
+        let texts = self.parts.iter().map(|part| match part {
+            Part::Text(text) => Some(&**text),
+            Part::Variable(_) => None,
+        });
+        texts.collect()
     }
 
     /// Returns a template that expands like this one without `variable`.

@@ -372,7 +372,7 @@ fn hosts_are_dns_names() {
     }
     let long = format!("{}.example", "a".repeat(64));
     for invalid in [
-        "", "*.", ".", "a..b", "a.", "-a.b", "a-.b", "*a.b", "**.b", "a/b", "*.0.0.1", "[::1",
+        "", "*.", ".", "a..b", "a.", "-a.b", "a-.b", "*a.b", "***.b", "a/b", "*.0.0.1", "[::1",
         &long,
     ] {
         assert!(invalid.parse::<HostPattern>().is_err(), "{invalid}");
@@ -524,7 +524,6 @@ fn the_catch_all_host_needs_a_certificate_directory() {
     assert_eq!(config.sites[0].cert.directory(), Some(std::path::Path::new("/certs/")));
     let passthrough = "[[passthrough]]\nhost = \"*\"\nto = \"tcp://one:443\"\n";
     for (text, reason) in [
-        (site("*", "\"/certs/a.pem\""), "needs a directory of certificates"),
         (site("*", "\"acme\""), "needs a directory of certificates"),
         (site("a.example", "[\"/certs/\", \"/a.pem\"]"), "must be the only value"),
         (site("*", "\"/certs/\"") + "ocsp = \"/a.der\"\n", "have no stapled responses"),
@@ -532,8 +531,8 @@ fn the_catch_all_host_needs_a_certificate_directory() {
             format!("[tls]\ndefault-site = \"*\"\n{}", site("*", "\"/certs/\"")),
             "has no single certificate",
         ),
-        (passthrough.to_owned(), "for a [[site]] with a directory"),
-        ("[proxy]\nadmin-hosts = [\"*\"]\n".to_owned(), "for a [[site]] with a directory"),
+        (passthrough.to_owned(), "only for a [[site]]"),
+        ("[proxy]\nadmin-hosts = [\"*\"]\n".to_owned(), "only for a [[site]]"),
     ] {
         let error = parse(&text).unwrap_err();
         assert!(error.contains(reason), "{text}\n{error}");

@@ -108,10 +108,15 @@ fn listeners(config: &Config) -> Result<(), Violation> {
 }
 
 fn hosts(config: &Config) -> Result<(), Violation> {
-    let mut seen = HashMap::new();
+    let mut seen = HashMap::<_, Vec<usize>>::new();
     for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| site.stream.is_none()) {
+        let shares_address = |&other: &usize| {
+            site.listen.is_empty()
+                || site.listen.iter().any(|&address| config.sites[other].listens_on(address))
+        };
         for host in &site.host {
-            if let Some(before) = seen.insert(host, index) {
+            let owners = seen.entry(host).or_default();
+            if let Some(before) = owners.iter().copied().find(shares_address) {
                 let owner = if before == index {
                     "this site".to_owned()
                 } else {
@@ -120,6 +125,7 @@ fn hosts(config: &Config) -> Result<(), Violation> {
                 let message = format!("host {host} belongs to {owner} already");
                 return Err(Violation::at_table("site", index, message).with_other(before));
             }
+            owners.push(index);
         }
     }
     Ok(())
@@ -129,11 +135,19 @@ fn hosts(config: &Config) -> Result<(), Violation> {
 /// handle it.
 fn redirects(config: &Config) -> Result<(), Violation> {
     let ports: HashSet<u16> = config.proxy.listen.iter().map(SocketAddr::port).collect();
+    let by_host = config.sites_by_host();
     for (index, (site, routes)) in config.sites_with_routes().enumerate() {
         let hosts: HashSet<_> = site.host.iter().map(HostPattern::as_str).collect();
+        let is_shared = site.host.iter().any(|it| by_host.get(it).is_some_and(|all| all.len() > 1));
+        let is_own_port = |port| {
+            if is_shared {
+                site.has_tls() && site.listen.iter().any(|address| address.port() == port)
+            } else {
+                port == config.proxy.redirect_port || ports.contains(&port)
+            }
+        };
         let is_this_site = |(host, port): (String, u16)| {
-            hosts.contains(host.to_ascii_lowercase().trim_matches(['[', ']']))
-                && (port == config.proxy.redirect_port || ports.contains(&port))
+            hosts.contains(host.to_ascii_lowercase().trim_matches(['[', ']'])) && is_own_port(port)
         };
         let for_https = routes.iter().filter(|route| route.scheme != Some(Scheme::Http));
         let destinations =
@@ -157,10 +171,9 @@ fn directories(config: &Config) -> Result<(), Violation> {
     for (index, site) in config.sites.iter().enumerate() {
         let any = site.host.iter().any(HostPattern::is_any);
         let reason = match site.cert.is_looked_up() {
-            false if any && site.has_tls() => {
-                "host \"*\" needs a directory of certificates, as in cert \
-                 = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": a single certificate can't \
-                 cover all names"
+            false if any && site.cert.is_acme() => {
+                "host \"*\" needs a directory of certificates, certificate files or cert = \
+                 \"cluster\": no CA issues a certificate for all names"
             }
             true if site.host.iter().any(|host| host.address().is_some()) => {
                 "certificates from a directory or the cluster are found by SNI, which can't carry \
@@ -175,7 +188,7 @@ fn directories(config: &Config) -> Result<(), Violation> {
         return Err(Violation::at_table("site", index, reason));
     }
     let is_any = |hosts: &[HostPattern]| hosts.iter().any(HostPattern::is_any);
-    let message = "host \"*\" is for a [[site]] with a directory of certificates only";
+    let message = "host \"*\" is only for a [[site]]";
     if let Some(index) =
         config.passthroughs.iter().position(|passthrough| is_any(&passthrough.host))
     {
@@ -189,8 +202,9 @@ fn directories(config: &Config) -> Result<(), Violation> {
 
 fn default_site(config: &Config) -> Result<(), Violation> {
     let Some(name) = &config.tls.default_site else { return Ok(()) };
-    let mut sites = config.sites.iter().filter(|site| site.stream.is_none());
-    let reason = match sites.find(|site| site.host.contains(name)) {
+    let sites = config.sites.iter().filter(|site| site.stream.is_none());
+    let sites = sites.filter(|site| site.host.contains(name));
+    let reason = match sites.max_by_key(|site| site.cert.is_looked_up()) {
         Some(site) if site.cert.is_looked_up() => {
             "whose certificates are in a directory or in the cluster, so it has no single \
              certificate"

@@ -30,6 +30,8 @@ fn site_warnings(site: &SiteSettings, serves_https: bool) -> Vec<String> {
     let responses = responses.chain(appended);
     let requests =
         site.add_request_headers.iter().map(|field| ("add-request-headers", field.warning()));
+    let appended = site.append_request_headers.iter();
+    let requests = requests.chain(appended.map(|it| ("append-request-headers", it.warning())));
     let hsts = site.hsts.iter().map(|hsts| ("hsts", hsts.warning()));
     let redirect = match &site.to {
         Destination::Redirect(redirect) => Some(("to", redirect.warning(serves_https))),

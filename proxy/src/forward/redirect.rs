@@ -133,7 +133,8 @@ fn limited_acme_site(client: &Client, host: &str, request: &Parts) -> Option<Arc
     // A wildcard or `*` must not take the challenges of names that another client orders.
     let name = host.strip_suffix('.').unwrap_or(host);
     let is_exact = site.hosts.iter().any(|pattern| pattern.is_url_host(name));
-    (is_exact || client.site_for(host).is_err()).then(|| Arc::clone(site))
+    let is_unserved = || client.site_for(host).ok().is_none_or(|it| it.routes.rejects(request));
+    (is_exact || is_unserved()).then(|| Arc::clone(site))
 }
 
 fn location(host: &str, port: u16, uri: Uri) -> String {

@@ -107,12 +107,15 @@ impl HttpPolicy {
         if let Some(hsts) = &site.hsts {
             response.set(STRICT_TRANSPORT_SECURITY, hsts.value());
         }
-        let request = HeaderRules::new(
+        let mut request = HeaderRules::new(
             &site.remove_request_headers,
             &site.add_request_headers,
             &[],
             &mut templates,
         );
+        for header in &site.append_request_headers {
+            request.append(header, &mut templates);
+        }
         Self {
             request,
             response,

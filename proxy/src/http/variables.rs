@@ -13,7 +13,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::config::{Part, Template, Variable};
+use crate::config::{Part, StreamOptions, Template, Variable};
 use crate::header_name::FoldedName;
 use crate::http::authority::host_and_port;
 use crate::http::headers::{ClaimedAddresses, X_FORWARDED_FOR, joined};
@@ -109,7 +109,7 @@ impl<'a> RequestInfo<'a> {
                 let default = if connection.is_https() { "443" } else { "80" };
                 host_and_port(authority).1.unwrap_or(default)
             }
-            Variable::ServerName => site,
+            Variable::ServerName => StreamOptions::host_of(site),
             Variable::ServerProtocol => return owned(format!("{:?}", request.version)),
             Variable::Scheme => connection.scheme(),
             Variable::Https if connection.is_https() => "on",

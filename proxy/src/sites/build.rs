@@ -9,7 +9,9 @@ use super::rate_limits::{Owner, RateLimiter};
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
-use crate::config::{Config, Destination, Rate, RateLimit, Restrictions, RouteRule, SiteSettings};
+use crate::config::{
+    Config, Destination, Rate, RateLimit, Restrictions, RouteOrder, RouteRule, SiteSettings,
+};
 use crate::file_loader::{Effect, FileLoader};
 use crate::files::{ExposedFiles, FileServer};
 use crate::header_name::FoldedName;
@@ -105,7 +107,7 @@ impl SiteBuilder<'_> {
     }
 
     fn routes(self, site: &SiteSettings) -> Result<Routes, PatternError> {
-        let mut entries = Vec::new();
+        let mut entries = Vec::with_capacity(self.rules.len());
         let limiters = self.previous.map(|previous| previous.routes.rate_limiters());
         let inherited = site.for_routes();
         for rule in self.rules {
@@ -131,7 +133,12 @@ impl SiteBuilder<'_> {
                 .map(|limits| self.rate_limits(limits, (site.name(), Some(entry.fingerprint()))));
             entries.push(entry);
         }
-        Ok(Routes::from_entries(entries, site.restrictions(), self.body_limit(site))?)
+        let restrictions = site.restrictions();
+        let body_limit = self.body_limit(site);
+        Ok(match site.route_order {
+            RouteOrder::Nginx => Routes::from_entries(entries, restrictions, body_limit)?,
+            RouteOrder::Listed => Routes::from_list(entries, self.rules, restrictions, body_limit)?,
+        })
     }
 
     fn rate_limits(self, limits: &[RateLimit], owner: Owner<'_>) -> Box<[RateLimiter]> {

@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use super::passthrough::Passthroughs;
 use super::{Site, Sites};
-use crate::config::{Config, ListenerKind, Rate, StreamOptions};
+use crate::config::{Config, HostPattern, ListenerKind, Rate, StreamOptions};
 use crate::metrics::StreamCounters;
 use crate::throttle::SharedBucket;
 
 /// The limit of a stream's PostgreSQL `CancelRequest`s without TLS. They need no authentication,
 /// and each opens a connection to every server.
 const MAX_CANCEL_RATE: Rate = Rate::per_second(100);
+
+/// The [specificity](Sites::specificity) of `*.`, which exceeds the length of any `**.`.
+const WILDCARD: usize = usize::MAX - 1;
 
 /// The part of a [`Site`] that makes it a stream.
 pub(crate) struct SiteStream {
@@ -88,7 +91,17 @@ impl Sites {
             ordering.insert(site);
         }
         self.ordering = Some(Box::new(ordering));
-        for site in self.limited.values().filter(|site| site.stream.is_none()) {
+        // A listed site leaves its names to the wildcards of other listeners, unless their clients
+        // could then avoid its checks.
+        let mut rules = config.sites.iter().map(|site| site.restrictions().access);
+        let first = rules.next();
+        let has_same_checks = rules.all(|other| Some(other) == first);
+        let reserves_names = |site: &Site| {
+            !site.routes.are_listed()
+                || site.policy.client_certificates.is_some()
+                || (site.access.is_some() && !has_same_checks)
+        };
+        for site in self.limited.values().filter(|it| it.stream.is_none() && reserves_names(it)) {
             self.limited_hosts.get_or_insert_default().insert(site);
         }
     }
@@ -106,6 +119,7 @@ impl Sites {
         if !is_for_streams {
             table.exact.clone_from(&self.exact);
             table.wildcard.clone_from(&self.wildcard);
+            table.deep.clone_from(&self.deep);
             table.addresses.clone_from(&self.addresses);
             table.any.clone_from(&self.any);
             table.passthroughs = Passthroughs::new(&config.passthroughs);
@@ -181,7 +195,8 @@ impl Sites {
 
     /// Returns the site or stream with this name in logs, whatever its listeners.
     pub(crate) fn named(&self, name: &str) -> Option<&Arc<Site>> {
-        self.limited.get(name).or_else(|| self.find(name))
+        let deep = || self.deep.get(name.strip_prefix("**.")?);
+        self.limited.get(name).or_else(deep).or_else(|| self.find(name))
     }
 
     /// Returns a site or stream with `listen` whose certificate for `host` may be ordered. The CA
@@ -227,15 +242,24 @@ impl Sites {
             .then_some(stream)
     }
 
-    /// Whether a site or stream has this host, other than through `*`.
+    /// Whether a site or stream has this host, other than through `*` or `**.`.
     pub(super) fn is_listed(&self, host: &str) -> bool {
-        self.find_listed(host).is_some()
-            || self.streams.as_ref().is_some_and(|it| it.table.find_listed(host).is_some())
+        std::iter::once(self).chain(self.stream_table()).any(|it| it.specificity(host) >= WILDCARD)
     }
 
-    /// Ranks the match for `host`: an exact name, then a wildcard, then `*`.
-    fn specificity(&self, host: &str) -> (bool, bool) {
-        let exact = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-        (self.exact.contains_key(&*exact), self.find_listed(host).is_some())
+    /// Ranks the match for `host`: an exact name, then `*.`, then the longest `**.`, then `*`.
+    fn specificity(&self, host: &str) -> usize {
+        let name = match HostPattern::address_in_brackets(host) {
+            Some(address) => address.to_string(),
+            None => host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase(),
+        };
+        let parent = name.split_once('.').filter(|(label, _)| !label.is_empty());
+        if self.exact.contains_key(&*name) {
+            usize::MAX
+        } else if parent.is_some_and(|(_, parent)| self.wildcard.contains_key(parent)) {
+            WILDCARD
+        } else {
+            self.find_deep(&name).map_or(0, |(len, _)| len)
+        }
     }
 }

@@ -11,6 +11,7 @@ mod conditions;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod listed;
 mod page;
 mod patterns;
 mod restricted;
@@ -33,6 +34,7 @@ pub(crate) use conditions::Peer;
 use conditions::{Acceptance, Conditions};
 pub use entry::Route;
 pub(crate) use entry::RouteEntry;
+use listed::ListedRoutes;
 pub(crate) use page::PageRoute;
 use patterns::Patterns;
 use restricted::RestrictedRoutes;
@@ -54,6 +56,8 @@ const MAX_CHEAP_PATH_LEN: usize = 256;
 #[derive(Default)]
 pub struct Routes {
     entries: Vec<RouteEntry>,
+    /// Replaces `first`, `paths` and `patterns` with `route-order = "listed"`.
+    listed: Option<Box<ListedRoutes>>,
     /// The indexes of the routes that are tried before all others.
     first: Vec<usize>,
     /// Whether requests must have a [`Peer`].
@@ -155,6 +159,7 @@ impl Routes {
             |entry: &RouteEntry| entry.is_guarded() || entry.body_limit < highest;
         let mut conditions = entries.iter().filter_map(|it| it.selector.conditions.as_deref());
         Ok(Self {
+            listed: None,
             first: (0..entries.len()).filter(|&index| entries[index].selector.is_first).collect(),
             needs_peer: conditions.any(Conditions::needs_peer),
             paths: index_paths(&entries),
@@ -389,8 +394,11 @@ impl<'a, 'r> Lookup<'a, 'r> {
         reading: &Reading<'_>,
         is_candidate: impl Fn(usize) -> bool,
     ) -> Option<usize> {
-        let Routes { entries, first, paths, .. } = self.routes;
+        let Routes { entries, listed, first, paths, .. } = self.routes;
         let path = reading.path;
+        if let Some(listed) = listed {
+            return listed.first_match(entries, self.request, path, &is_candidate);
+        }
         let accepts = |index: &usize| is_candidate(*index);
         if let Some(&index) = first.iter().find(|&i| self.routes.matches(*i, reading) && accepts(i))
         {
@@ -424,7 +432,12 @@ impl<'a, 'r> Lookup<'a, 'r> {
         let Some(conditions) = entry.selector.conditions.as_ref().filter(|_| !is_skipped) else {
             return Acceptance::certain(!is_skipped);
         };
-        let evaluate = || conditions.acceptance(entry, self.request);
+        let evaluate = || match &self.routes.listed {
+            None => conditions.acceptance(entry, self.request),
+            Some(listed) => {
+                Acceptance::certain(conditions.hold_literally(self.request) && listed.draw(index))
+            }
+        };
         *self.acceptances.borrow_mut().entry(index).or_insert_with(evaluate)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::config::{SiteAcmeSettings, SiteSettings};
+use crate::config::{HostPattern, SiteAcmeSettings, SiteSettings};
 
 /// The hosts of the `[[site]]` tables with `cert = "cluster"`, and their sites' ACME settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,12 @@ impl ClusterHosts {
             ("*", parent) => self.by_parent.get(parent),
             (_, parent) => self.by_pattern.get(format!("*.{parent}").as_str()),
         };
-        self.by_pattern.get(name).or_else(by_wildcard).or_else(|| self.by_pattern.get("*"))
+        let by_domain = || {
+            HostPattern::parent_domains(name)
+                .find_map(|domain| self.by_pattern.get(format!("**.{domain}").as_str()))
+        };
+        let specific = self.by_pattern.get(name).or_else(by_wildcard).or_else(by_domain);
+        specific.or_else(|| self.by_pattern.get("*"))
     }
 }
 
@@ -63,6 +68,8 @@ mod tests {
             ("x.a.example", "*.a.example", true),
             ("*.a.example", "a.example", false),
             ("*.a.example", "y.x.a.example", false),
+            ("**.a.example", "y.x.a.example", true),
+            ("**.a.example", "a.example", false),
         ] {
             let hosts = ClusterHosts::new([site(host)].iter());
             assert_eq!(hosts.find(name).is_some(), expected, "{host} {name}");

@@ -33,8 +33,9 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
             warnings.insert(warning);
         } else if settings.can_update_dns() {
             let is_dns_01 = settings.challenge == ChallengeKind::Dns01;
-            let hosts = site.host.iter().filter(|host| !host.is_any()).map(HostPattern::as_str);
+            let hosts = site.host.iter().filter(|host| !host.is_any());
             let dns_01_names: BTreeSet<_> = hosts
+                .map(HostPattern::certified_name)
                 .filter_map(|host| host.strip_prefix("*.").or(is_dns_01.then_some(host)))
                 .collect();
             names.extend(dns_01_names.into_iter().map(|name| (name.to_owned(), settings.clone())));

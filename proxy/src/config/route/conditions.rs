@@ -24,7 +24,7 @@ pub(crate) struct Pattern(Regex);
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub(crate) struct MethodCondition {
-    method: Method,
+    pub(crate) method: Method,
     pub(crate) is_negated: bool,
 }
 

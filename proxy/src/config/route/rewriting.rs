@@ -1,6 +1,6 @@
 //! The keys of a route that use the captures of its pattern, and those that divert requests.
 
-use super::{Pattern, RouteRule};
+use super::RouteRule;
 use crate::config::{Destination, Redirect, SiteSettings, Template};
 
 impl RouteRule {
@@ -60,8 +60,7 @@ impl RouteRule {
     }
 
     fn with_captures(&self, template: &Template) -> Template {
-        let regex = self.regex().filter(|_| template.as_str().contains('$'));
-        let pattern = regex.and_then(|regex| regex.parse::<Pattern>().ok());
+        let pattern = template.as_str().contains('$').then(|| self.compiled_regex()).flatten();
         Template::with_captures(template.as_str(), pattern)
     }
 
@@ -70,6 +69,9 @@ impl RouteRule {
         let all = self.clone();
         Self {
             site: all.site,
+            listen: all.listen,
+            hosts: all.hosts,
+            share: all.share,
             path: all.path,
             path_match: all.path_match,
             suffix: all.suffix,

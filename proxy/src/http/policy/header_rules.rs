@@ -57,11 +57,11 @@ impl HeaderRules {
             return;
         }
         let template = field.template();
-        let value = if template.has_variables() {
+        let value = if let Some(value) = template.constant().and_then(|it| it.try_into().ok()) {
+            Value::Fixed(value)
+        } else {
             templates.0.push(template);
             Value::Expanded(templates.0.len() - 1)
-        } else {
-            Value::Fixed(field.value.clone())
         };
         self.added.push((field.name.clone(), value));
     }

@@ -18,7 +18,7 @@ use crate::config::{
     RouteRule, Scheme, ValueCondition,
 };
 use crate::http::authority::host_and_port;
-use crate::http::headers::{is_connection_specific, is_same_name, tokens};
+use crate::http::headers::{is_connection_specific, is_same_name, joined, tokens};
 use crate::http::{path, variables};
 
 /// The conditions of a route, all of which must hold.
@@ -111,6 +111,31 @@ impl Conditions {
         }
         let is_accepted = !all.fails || entry.restrictions != Restrictions::default();
         Acceptance { is_accepted, is_ambiguous: all.may_fail }
+    }
+
+    /// Compares a request in one reading, as the Gateway API defines it: names and methods are
+    /// exact, repeated headers are joined, and the first of repeated parameters counts.
+    pub(super) fn hold_literally(&self, request: &Parts) -> bool {
+        let methods = self.methods.iter().map(|it| (it.method == request.method, it.is_negated));
+        let has_header = |it: &HeaderCondition| match request.uri.authority() {
+            Some(authority) if it.name == HOST => it.value.holds(authority.as_str().as_bytes()),
+            _ => it.value.holds(&joined(&request.headers, &it.name)),
+        };
+        let has_parameter = |it: &PairCondition| {
+            let query = request.uri.query().unwrap_or_default().as_bytes();
+            if &*it.name == "*" {
+                return it.value.holds(query);
+            }
+            let mut pairs = query.split(|&byte| byte == b'&').map(split_pair);
+            let first = pairs.find(|(name, _)| *Syntax::Query.decode(name) == *it.name.as_bytes());
+            it.value.holds(&Syntax::Query.decode(first.unwrap_or_default().1))
+        };
+        is_selected(methods)
+            && (!self.needs_peer() || self.accepts_peer(request))
+            && self.headers.iter().all(has_header)
+            && self.query.iter().all(has_parameter)
+            && self.cookies.iter().all(|condition| !compare_cookie(condition, request).fails)
+            && self.uri.iter().all(|condition| !compare_uri(condition, request).fails)
     }
 
     fn accepts_peer(&self, request: &Parts) -> bool {

@@ -49,6 +49,10 @@ impl Routes {
         request: &RequestHead,
         has_same_root: impl Fn(Option<&RouteEntry>) -> bool,
     ) -> Result<Option<PageRoute<'_>>, ForwardError> {
+        if self.are_listed() {
+            // All routes have the same restrictions, and a second lookup would draw shares again.
+            return Ok(None);
+        }
         // Clients choose tried and rewritten paths, so any route that restricts them applies.
         let is_chosen = page.is_tried || origin.is_some_and(RouteEntry::rewrites_uri);
         let route_of = |path: &[u8]| {

@@ -15,6 +15,7 @@ mod from_nginx;
 mod guards;
 mod http2_upstreams;
 mod http3;
+mod listed_routes;
 mod main_job;
 mod ml_dsa;
 mod monitoring;

@@ -21,7 +21,8 @@ type Tables = fn(&Path, usize) -> String;
 #[ignore = "manual: a measurement"]
 fn the_cost_of_a_start_and_a_reload_is_in_proportion_to_routes_and_sites() {
     let stack = Stack::start();
-    let cases: [(&str, usize, Tables); 3] = [
+    let cases: [(&str, usize, Tables); 4] = [
+        ("listed routes", 20_000, listed_route),
         ("protected routes", 10_000, protected_route),
         ("protected patterns", 500, protected_pattern),
         ("sites", 5_000, site),
@@ -65,6 +66,19 @@ fn the_cost_of_an_import_is_in_proportion_to_its_input() {
 fn ratio(name: &str, small: f64, large: f64) -> f64 {
     println!("{name}: {large:.3} s, a tenth: {small:.3} s, ratio {:.1}", large / small);
     large / small
+}
+
+/// A route with its own host and upstream. The first one comes with its site.
+fn listed_route(directory: &Path, number: usize) -> String {
+    let site = format!(
+        "[[site]]\nhost = '*'\ncert = {:?}\nroute-order = 'listed'\nto = 'respond:404'\n",
+        directory.join("template.pem")
+    );
+    format!(
+        "{}[[route]]\nsite = '*'\nhosts = ['{number}.example']\npath = '/'\n\
+         to = 'unix:/nonexistent/{number}'\n",
+        if number == 0 { &*site } else { "" }
+    )
 }
 
 fn protected_pattern(_: &Path, number: usize) -> String {
