@@ -1,0 +1,239 @@
+//! Translates Gateway API objects into the proxies' configurations and the objects' statuses.
+//!
+//! Nothing here does I/O or reads a clock. Text from objects reaches a configuration only through
+//! `keys`, and only after the proxy's own parser has accepted its rule in `validation`.
+
+mod attachment;
+mod condition;
+mod document;
+mod endpoint_slices;
+mod filters;
+mod host;
+mod keys;
+mod listeners;
+mod matches;
+mod quota;
+mod routes;
+mod status;
+#[cfg(test)]
+mod tests;
+mod validation;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Namespace, Service};
+use serde_json::Value;
+
+use crate::api::{GROUP, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, ReferenceGrant};
+pub(crate) use endpoint_slices::endpoints;
+use listeners::{Certificate, CheckedGateway};
+use routes::Route;
+use status::Report;
+pub(crate) use validation::Cache;
+
+/// Translates the Gateways of the classes of `controller_name`, and their routes.
+///
+/// A need that is missing from `certificates` counts as pending. `cache` only saves time.
+pub(crate) fn translate(
+    objects: &Objects,
+    controller_name: &str,
+    certificates: &BTreeMap<CertificateNeed, CertificateState>,
+    cache: &mut Cache,
+) -> Translation {
+    let gateways = CheckedGateway::all(objects, controller_name);
+    let routes = Route::all(objects, |gateway| gateways.contains_key(gateway), cache);
+    cache.remove_unused();
+
+    let mut children = BTreeMap::<_, Vec<_>>::new();
+    for route in &routes {
+        for gateway in route.parents.keys() {
+            children.entry(gateway).or_default().push(route);
+        }
+    }
+
+    let mut configs = BTreeMap::new();
+    let mut report = Report::new(objects, controller_name);
+    for (&name, gateway) in &gateways {
+        let routes = children.get(name).map(Vec::as_slice).unwrap_or_default();
+        let attachments = attachment::attach(gateway, routes, objects);
+        let config = document::write(gateway, &attachments, certificates);
+        report.add(gateway, &attachments, certificates, &config.version);
+        configs.insert(name.clone(), config);
+    }
+    Translation { gateways: configs, report }
+}
+
+/// Returns the certificates that listeners refer to and are permitted to use.
+pub(crate) fn certificate_needs(
+    objects: &Objects,
+    controller_name: &str,
+) -> BTreeSet<CertificateNeed> {
+    let gateways = CheckedGateway::all(objects, controller_name).into_values();
+    let listeners = gateways.flat_map(|gateway| gateway.listeners);
+    listeners
+        .filter_map(|listener| match listener.certificate {
+            Certificate::Needed(need) if listener.accepted.is_ok() => Some(need),
+            _ => None,
+        })
+        .collect()
+}
+
+/// The result of [`translate`].
+pub(crate) struct Translation {
+    /// The configuration of each of this controller's Gateways, accepted or not.
+    pub(crate) gateways: BTreeMap<Name, GatewayConfig>,
+    report: Report,
+}
+
+impl Translation {
+    /// Returns the statuses that differ from those in `objects`. `now` is in RFC 3339 format.
+    ///
+    /// `objects` may be newer than the translation. Those whose `spec` has changed are skipped.
+    pub(crate) fn statuses(
+        &self,
+        objects: &Objects,
+        proxies: &BTreeMap<Name, Proxies>,
+        now: &str,
+    ) -> Vec<StatusUpdate> {
+        self.report.updates(objects, proxies, now)
+    }
+}
+
+/// The cluster's objects.
+#[derive(Clone, Default)]
+pub(crate) struct Objects {
+    pub(crate) classes: BTreeMap<Name, Arc<GatewayClass>>,
+    pub(crate) gateways: BTreeMap<Name, Arc<Gateway>>,
+    pub(crate) http_routes: BTreeMap<Name, Arc<HttpRoute>>,
+    pub(crate) grpc_routes: BTreeMap<Name, Arc<GrpcRoute>>,
+    pub(crate) grants: BTreeMap<Name, Arc<ReferenceGrant>>,
+    /// Only the labels are read.
+    pub(crate) namespaces: BTreeMap<Name, Arc<Namespace>>,
+    /// Only the type and the ports are read.
+    pub(crate) services: BTreeMap<Name, Arc<Service>>,
+}
+
+impl Objects {
+    /// Whether objects of `kind` in `namespace` may refer to `target`, which is in the core group.
+    fn permits(&self, kind: Kind, namespace: &str, target_kind: &str, target: &Name) -> bool {
+        if namespace == target.namespace {
+            return true;
+        }
+        let grants = self.grants.range(Name::new(target.namespace.as_str(), "")..);
+        grants.take_while(|(name, _)| name.namespace == target.namespace).any(|(_, grant)| {
+            grant.spec.from.iter().any(|from| {
+                from.group.as_deref() == Some(GROUP)
+                    && from.kind.as_deref() == Some(kind.name())
+                    && from.namespace.as_deref() == Some(namespace)
+            }) && grant.spec.to.iter().any(|to| {
+                to.group.as_deref().is_none_or(str::is_empty)
+                    && to.kind.as_deref() == Some(target_kind)
+                    && to.name.as_ref().is_none_or(|name| *name == target.name)
+            })
+        })
+    }
+}
+
+/// Everything that the proxies of one Gateway need, except for endpoints.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct GatewayConfig {
+    /// A hash of `text` and `files`.
+    pub(crate) version: String,
+    /// The listeners, sites and routes, in the proxy's TOML format.
+    pub(crate) text: String,
+    /// The certificate chains that `text` names.
+    pub(crate) files: BTreeMap<String, String>,
+    /// The ports of the accepted listeners. Empty if the Gateway is not accepted.
+    pub(crate) ports: BTreeSet<u16>,
+    pub(crate) backends: BTreeSet<Backend>,
+    /// From `spec.infrastructure`.
+    pub(crate) labels: BTreeMap<String, String>,
+    /// From `spec.infrastructure`.
+    pub(crate) annotations: BTreeMap<String, String>,
+}
+
+/// A port of a Service that routes forward to.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Backend {
+    pub(crate) service: Name,
+    pub(crate) port: u16,
+    /// Identifies the port in EndpointSlices. A Service's only port may have an empty name.
+    pub(crate) port_name: String,
+}
+
+impl Backend {
+    /// Returns the host name by which the proxy finds the endpoints.
+    fn host(&self) -> String {
+        let Name { namespace, name } = &self.service;
+        format!("p{}.{name}.{namespace}.endpoints.invalid", self.port)
+    }
+}
+
+/// A certificate that the controller must obtain. Wildcard hosts have the form `*.example.org`.
+#[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub(crate) enum CertificateNeed {
+    /// The certificate and key in a Secret.
+    Secret(Name),
+    /// A certificate from the cert-manager issuer `name`.
+    Issuer { gateway: Name, host: String, kind: IssuerKind, name: String },
+    /// An ACME site in the cluster, for a Gateway in `namespace`.
+    Acme { namespace: String, host: String },
+}
+
+/// The kinds of cert-manager's issuers.
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub(crate) enum IssuerKind {
+    Issuer,
+    ClusterIssuer,
+}
+
+/// The progress of a [`CertificateNeed`]. All text but the chain appears in a listener's status.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) enum CertificateState {
+    Ready { chain_pem: String, note: Option<String> },
+    Pending(String),
+    Failed(String),
+}
+
+/// The state of a Gateway's proxies.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Proxies {
+    /// The IP addresses or host names at which clients reach them.
+    pub(crate) addresses: Vec<String>,
+    /// The configuration versions that the live proxies use.
+    pub(crate) serving: BTreeSet<String>,
+    /// Why they can't be created, or rejected their configuration.
+    pub(crate) error: Option<String>,
+}
+
+/// The whole new status of an object.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct StatusUpdate {
+    pub(crate) kind: Kind,
+    pub(crate) name: Name,
+    /// The version of the object whose status this is based on.
+    pub(crate) resource_version: String,
+    pub(crate) status: Value,
+}
+
+/// The kinds of objects that have a status.
+#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Kind {
+    GatewayClass,
+    Gateway,
+    HttpRoute,
+    GrpcRoute,
+}
+
+impl Kind {
+    /// Returns the name in the API.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::GatewayClass => "GatewayClass",
+            Self::Gateway => "Gateway",
+            Self::HttpRoute => "HTTPRoute",
+            Self::GrpcRoute => "GRPCRoute",
+        }
+    }
+}
