@@ -1,0 +1,189 @@
+//! Turns changes of objects and certificates into documents for the proxies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use crate::api::Name;
+use crate::cluster::{Changes, Cluster, Snapshot};
+use crate::fleet::{Document, Documents, Fleet};
+use crate::health::SharedHealth;
+use crate::manifests::{Manifests, short_hash};
+use crate::translate::{
+    self, CertificateNeed, CertificateState, GatewayConfig, Objects, Translation,
+};
+
+type Certificates = BTreeMap<CertificateNeed, CertificateState>;
+
+pub(crate) struct Reconciler {
+    pub(crate) controller_name: String,
+    pub(crate) cluster: watch::Sender<Cluster>,
+    pub(crate) needs: watch::Sender<BTreeSet<CertificateNeed>>,
+    pub(crate) certificates: watch::Receiver<Certificates>,
+    pub(crate) manifests: Rc<Manifests>,
+    pub(crate) fleet: Rc<Fleet>,
+    pub(crate) health: SharedHealth,
+    /// Feeds the tasks that write to the API server, after the proxies have their documents.
+    pub(crate) snapshots: watch::Sender<Option<Snapshot>>,
+}
+
+impl Reconciler {
+    /// Handles all changes that arrived during the previous pass in one pass, without a delay.
+    /// Returns only if a task that it depends on has failed.
+    pub(crate) async fn run(mut self) {
+        let mut cluster = self.cluster.subscribe();
+        if cluster.wait_for(Cluster::is_complete).await.is_err() {
+            return;
+        }
+        let mut cache = translate::Cache::default();
+        let mut translation: Option<Arc<Translation>> = None;
+        let mut certificates = Arc::new(Certificates::new());
+        let mut has_sent_needs = false;
+        let mut held = BTreeSet::new();
+        loop {
+            let mut changes = Changes::default();
+            self.cluster.send_if_modified(|cluster| {
+                changes = std::mem::take(&mut cluster.changes);
+                false
+            });
+            let objects = Arc::clone(&cluster.borrow_and_update().objects);
+            let generated = Arc::clone(&cluster.borrow().generated);
+            if changes.inputs || !has_sent_needs {
+                let needs = translate::certificate_needs(&objects, &self.controller_name);
+                if !has_sent_needs || *self.needs.borrow() != needs {
+                    has_sent_needs = true;
+                    self.needs.send_replace(needs);
+                }
+            }
+            if *self.certificates.borrow_and_update() != *certificates {
+                certificates = Arc::new(self.certificates.borrow().clone());
+                changes.inputs = true;
+            }
+
+            let must_translate = match translation {
+                Some(_) => changes.inputs,
+                // After a restart, the proxies have certificates that must not disappear.
+                None => self.needs.borrow().iter().all(|need| certificates.contains_key(need)),
+            };
+            if must_translate {
+                let started = Instant::now();
+                let name = self.controller_name.clone();
+                let inputs = (Arc::clone(&objects), Arc::clone(&certificates));
+                let job = spawn_blocking(move || {
+                    (translate::translate(&inputs.0, &name, &inputs.1, &mut cache), cache)
+                });
+                let Ok(result) = job.await else { return };
+                translation = Some(Arc::new(result.0));
+                cache = result.1;
+                held = self.awaiting_certificates(&objects, &certificates);
+                self.record(started);
+            }
+
+            if let Some(translation) = translation.clone() {
+                self.fleet.retain(|gateway| translation.gateways.contains_key(gateway));
+                for (gateway, config) in
+                    translation.gateways.iter().filter(|it| !held.contains(it.0))
+                {
+                    self.publish(gateway, config, must_translate, &changes.endpoints);
+                }
+                let snapshot = Some(Snapshot { objects, generated, translation });
+                if *self.snapshots.borrow() != snapshot {
+                    self.snapshots.send_replace(snapshot);
+                }
+            }
+
+            let result = tokio::select! {
+                result = cluster.changed() => result,
+                result = self.certificates.changed() => result,
+            };
+            if result.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the Gateways with a certificate that has not been looked up yet. They keep their
+    /// documents for that moment, or a new `certificateRef` would interrupt the listener.
+    fn awaiting_certificates(&self, objects: &Objects, known: &Certificates) -> BTreeSet<Name> {
+        let are_known =
+            |needs: &BTreeSet<CertificateNeed>| needs.iter().all(|need| known.contains_key(need));
+        if are_known(&self.needs.borrow()) {
+            return BTreeSet::new();
+        }
+        let mut single = objects.clone();
+        let mut awaiting = BTreeSet::new();
+        for (name, gateway) in &objects.gateways {
+            single.gateways = [(name.clone(), Arc::clone(gateway))].into();
+            if !are_known(&translate::certificate_needs(&single, &self.controller_name)) {
+                awaiting.insert(name.clone());
+            }
+        }
+        awaiting
+    }
+
+    fn publish(
+        &self,
+        gateway: &Name,
+        config: &GatewayConfig,
+        is_translated: bool,
+        changed_services: &BTreeSet<Name>,
+    ) {
+        let cluster = self.cluster.borrow();
+        let now = Instant::now();
+        let old = self.fleet.documents(gateway);
+        if is_translated
+            || config.backends.iter().any(|backend| changed_services.contains(&backend.service))
+        {
+            let unchanged = old.map(|old| old.config).filter(|old| old.version == config.version);
+            let documents = Documents {
+                config: unchanged.unwrap_or_else(|| config_document(config)),
+                endpoints: endpoints_document(config, &cluster),
+                has_ports: !config.ports.is_empty(),
+            };
+            self.fleet.publish(gateway, documents, now);
+        }
+        let service = self.manifests.name(gateway);
+        if is_translated || changed_services.contains(&service) {
+            self.fleet.set_pods(gateway, &pods(&cluster, &service), now);
+        }
+    }
+
+    fn record(&self, started: Instant) {
+        let mut health = self.health.borrow_mut();
+        if !std::mem::replace(&mut health.is_configured, true) {
+            tracing::info!("serving configurations");
+        }
+        health.translations += 1;
+        health.translation_time = started.elapsed();
+    }
+}
+
+fn config_document(config: &GatewayConfig) -> Rc<Document> {
+    let GatewayConfig { version, text, files, .. } = config;
+    let json = json!({"version": version, "text": text, "files": files}).to_string();
+    Rc::new(Document { version: version.clone(), json })
+}
+
+fn endpoints_document(config: &GatewayConfig, cluster: &Cluster) -> Rc<Document> {
+    let slices = cluster.slices.values().map(Arc::as_ref);
+    let addresses = json!(translate::endpoints(&config.backends, slices)).to_string();
+    let version = short_hash(&addresses);
+    let json = format!(r#"{{"version":"{version}","addresses":{addresses}}}"#);
+    Rc::new(Document { version, json })
+}
+
+/// Returns the pods behind a Service that are not terminating, and whether each is ready.
+fn pods<'a>(cluster: &'a Cluster, service: &'a Name) -> BTreeMap<&'a str, bool> {
+    let endpoints = cluster.slices_of(service).flat_map(|slice| &slice.endpoints);
+    let pods = endpoints.filter_map(|endpoint| {
+        let pod = endpoint.target_ref.as_ref()?.name.as_deref()?;
+        let conditions = endpoint.conditions.clone().unwrap_or_default();
+        (conditions.terminating != Some(true)).then_some((pod, conditions.ready != Some(false)))
+    });
+    pods.collect()
+}

@@ -1,0 +1,151 @@
+//! The control server's TLS configuration, which follows its files.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use keycore_files::{FileStamp, Kind, Readers, pem_of_kind, read_credential_file};
+use keycore_service::expiry::{self, Expiry};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{RootCertStore, ServerConfig};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use zeroize::Zeroizing;
+
+use crate::health::SharedHealth;
+use crate::settings::Settings;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Clone)]
+pub(crate) struct TlsFiles {
+    certificate: PathBuf,
+    key: PathBuf,
+    ca: PathBuf,
+    /// The client certificate for the engines. Only its expiry is checked here.
+    client_certificate: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    pub(crate) fn new(settings: &Settings) -> Result<Self, TlsError> {
+        Ok(Self {
+            certificate: settings.tls_certificate.clone(),
+            key: settings.tls_key.clone(),
+            ca: settings.hsm.tls_ca.clone().ok_or(TlsError::NoCa)?,
+            client_certificate: settings.hsm.tls_certificate.clone(),
+        })
+    }
+
+    pub(crate) fn load(&self) -> Result<Arc<ServerConfig>, TlsError> {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier = in_file("hsm.tls-ca", &self.ca, |path| {
+            let mut roots = RootCertStore::empty();
+            for anchor in certificates(path)? {
+                roots.add(anchor)?;
+            }
+            let roots = Arc::new(roots);
+            Ok(WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?)
+        })?;
+        let chain = in_file("tls-certificate", &self.certificate, certificates)?;
+        let mut config = in_file("tls-key", &self.key, |path| {
+            let keys = blocks(path, Readers::OwnerOrSystemd, Kind::PrivateKey)?;
+            let key = PrivateKeyDer::try_from(keys.first().map_or(&[][..], |der| der.as_slice()))?;
+            Ok(ServerConfig::builder_with_provider(provider)
+                .with_protocol_versions(&[&rustls::version::TLS13])?
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(chain, key.clone_key())?)
+        })?;
+        // Without resumption, every connection is verified against the current CA.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Arc::new(config))
+    }
+
+    /// Returns a warning for each certificate that expires soon or has expired.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut expiries =
+            Expiry::from_client_files(Some(&self.ca), self.client_certificate.as_deref());
+        expiries.extend(Expiry::from_chain_file(&self.certificate));
+        expiries.iter().filter_map(|expiry| expiry.warning(expiry::now())).collect()
+    }
+
+    /// Replaces `config` when the files change. Unusable files leave the last good one in use.
+    pub(crate) async fn follow(
+        self,
+        config: watch::Sender<Arc<ServerConfig>>,
+        health: SharedHealth,
+    ) {
+        let mut loaded = None;
+        loop {
+            let files = self.clone();
+            // The file system may hang.
+            let mut job = spawn_blocking(move || {
+                let stamps =
+                    [&files.certificate, &files.key, &files.ca].map(|it| FileStamp::of(it));
+                (stamps, (loaded != Some(stamps)).then(|| files.load()), files.warnings())
+            });
+            let result = match timeout(5 * POLL_INTERVAL, &mut job).await {
+                Ok(result) => result,
+                Err(_) => {
+                    report(&health, Some("reading the TLS files hangs".to_owned()));
+                    job.await
+                }
+            };
+            let Ok((stamps, reloaded, warnings)) = result else { return };
+            let error = match reloaded {
+                Some(Err(error)) => Some(error.to_string()),
+                Some(Ok(new)) => {
+                    config.send_replace(new);
+                    None
+                }
+                None => None,
+            };
+            loaded = error.is_none().then_some(stamps);
+            report(&health, error);
+            for warning in &warnings {
+                if !health.borrow().expiry_warnings.contains(warning) {
+                    tracing::warn!("{warning}");
+                }
+            }
+            health.borrow_mut().expiry_warnings = warnings;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error("hsm.tls-ca is required: the control server verifies the proxies with it")]
+    NoCa,
+    #[error("{setting}: can't use {}: {cause}", .path.display())]
+    File { setting: &'static str, path: PathBuf, cause: Cause },
+}
+
+fn report(health: &SharedHealth, error: Option<String>) {
+    let mut health = health.borrow_mut();
+    if let Some(message) = error.as_ref().filter(|_| error != health.tls_error) {
+        tracing::warn!("{message}; the previous files remain in use");
+    }
+    health.tls_error = error;
+}
+
+fn in_file<T>(
+    setting: &'static str,
+    path: &Path,
+    read: impl FnOnce(&Path) -> Result<T, Cause>,
+) -> Result<T, TlsError> {
+    read(path).map_err(|cause| TlsError::File { setting, path: path.to_owned(), cause })
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
+    let blocks = blocks(path, Readers::Anyone, Kind::Certificate)?;
+    Ok(blocks.iter().map(|der| der.to_vec().into()).collect())
+}
+
+fn blocks(path: &Path, readers: Readers, kind: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>, Cause> {
+    Ok(pem_of_kind(&read_credential_file(path, readers)?, kind)?)
+}
