@@ -8,6 +8,7 @@
 mod aws;
 mod chart;
 mod compose;
+mod controller;
 mod devices;
 mod docker;
 mod engine_reload;
