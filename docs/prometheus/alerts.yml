@@ -67,6 +67,11 @@ groups:
         expr: hsm_proxy_config_behind + hsm_proxy_stale_certificates > 0
         labels: {severity: warning}
         annotations: {summary: A changed file is not in use. Run hsm-proxy check.}
+      - alert: ControlFailing
+        expr: hsm_proxy_control_problem == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "The proxy can't get, apply or store its controller's documents."}
       # The proxy scales the warning period to the lifetime. The delay leaves time for a renewal.
       - alert: CertificateExpiring
         expr: hsm_proxy_site_problem{problem=~"expires-soon|key-ends"} == 1

@@ -5,6 +5,7 @@ mod access;
 mod acme;
 mod certificate;
 mod coding;
+mod control;
 mod destination;
 mod dropped_headers;
 mod error;
@@ -48,6 +49,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -60,6 +62,8 @@ pub use acme::{
 };
 pub use certificate::CertificateSource;
 pub use coding::Coding;
+pub use control::ControlSettings;
+pub(crate) use control::Document;
 pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
 pub use error::ConfigError;
 pub use headers::{AddedField, Hsts, InvalidField, RemovedField};
@@ -118,6 +122,9 @@ pub struct Config {
     pub proxy: ProxySettings,
     /// The engines that hold the keys.
     pub hsm: HsmSettings,
+    /// The controller that provides further sites and listeners.
+    #[schemars(with = "ControlSettings")]
+    pub control: Option<ControlSettings>,
     /// TLS settings.
     pub tls: TlsSettings,
     /// Whether clients are restricted to the algorithms of CNSA 2.0, as by `tls.preset = "cnsa2"`.
@@ -181,10 +188,10 @@ impl Config {
     ///
     /// Returns a [`ConfigError`] with the line number and a suggested fix.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        Self::from_source(Source { path: None, text: text.to_owned().into() })
+        Self::from_sources(Source { path: None, text: text.to_owned().into() }, None)
     }
 
-    fn from_source(main: Source) -> Result<Self, ConfigError> {
+    fn from_sources(main: Source, document: Option<&Arc<Document>>) -> Result<Self, ConfigError> {
         let mut config = Self { file: main.path.clone(), ..main.parse()? };
         config.is_cnsa2 = config.tls.is_cnsa2(&main.text);
         config.acme.normalize();
@@ -207,6 +214,7 @@ impl Config {
             config.included_files.extend(source.path.clone());
         }
         sources.insert(0, main);
+        control::merge(&mut config, &mut sources, defaults.as_ref(), document)?;
         for site in &mut config.sites {
             site.is_default =
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
@@ -227,7 +235,7 @@ impl Config {
     ///
     /// Returns a [`ConfigError`] with the file name, the line number and a suggested fix.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        Self::from_source(Source::read(path)?)
+        Self::from_sources(Source::read(path)?, None)
     }
 
     /// Returns the limits with trusted load balancers added to the exempt networks, since their
@@ -244,9 +252,9 @@ impl Config {
         warnings::warnings(self)
     }
 
-    /// Whether there is neither a site nor a passthrough.
+    /// Whether there is no site, no passthrough and no controller.
     pub(crate) fn serves_nothing(&self) -> bool {
-        self.sites.is_empty() && self.passthroughs.is_empty()
+        self.sites.is_empty() && self.passthroughs.is_empty() && self.control.is_none()
     }
 
     /// Returns all client-facing listen addresses with their protocols: those of `[proxy]`, and
@@ -298,6 +306,13 @@ impl Config {
     /// duplicates.
     pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let certificates = self.sites.iter().flat_map(|site| self.certificate_files(site));
+        let is_local =
+            |path: &PathBuf| self.document().and_then(|it| it.certificate(path)).is_none();
+        certificates.filter(is_local).chain(self.other_files().cloned())
+    }
+
+    /// Returns those of [`Self::files`] that are not the certificates of sites.
+    fn other_files(&self) -> impl Iterator<Item = &PathBuf> {
         let others = self
             .sites
             .iter()
@@ -308,7 +323,7 @@ impl Config {
         // The connections reload these themselves, but their expiry warnings need a reload.
         let hsm = self.hsm.tls_ca.iter().chain(&self.hsm.tls_certificate);
         let others = others.chain(self.password_files()).chain(hsm);
-        certificates.chain(others.chain(anchors).chain(client_certs).cloned())
+        others.chain(anchors).chain(client_certs)
     }
 
     /// Returns the `basic-auth` files of all sites and routes. May contain duplicates.
@@ -394,6 +409,7 @@ impl Config {
         rate_limit::validate(self)?;
         acme::validate(self)?;
         limits::validate(self)?;
+        control::validate(self)?;
         passthrough::validate(self)
     }
 }

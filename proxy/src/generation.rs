@@ -40,6 +40,8 @@ pub(crate) struct Generation {
     /// Whether no site has certificates.
     pub(crate) has_only_plain_sites: bool,
     pub(crate) needs_engines: bool,
+    /// Whether the controller's configuration is included. `None` without `[control]`.
+    pub(crate) has_document: Option<bool>,
     pub(crate) ticket_keys: TicketKeySource,
     pub(crate) upstreams: ServerGroups,
     pub(crate) timeouts: Timeouts,

@@ -71,7 +71,7 @@ pub use config::{
     UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Plain, Realm};
-pub use config::{ForwardedAddress, HostTemplate, Include, RateLimit};
+pub use config::{ControlSettings, ForwardedAddress, HostTemplate, Include, RateLimit};
 pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
 pub use observe::traces::TracesError;

@@ -7,6 +7,7 @@
 mod abuses;
 mod acme;
 mod connections;
+mod control;
 mod counters;
 mod evictions;
 mod handshakes;
@@ -87,6 +88,7 @@ collectors! {
     access_log: Arc<LogLines>,
     spans: Arc<Spans>,
     reloads: reloads::Reloads,
+    control: control::ControlProblems,
     lookups: Arc<Lookups>,
     acme: Arc<AcmeMetrics>,
     timings: timings::Timings,

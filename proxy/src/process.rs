@@ -1,6 +1,7 @@
 //! Process management: start-up, privileges, signals, reloads and binary upgrades.
 
 pub(crate) mod certificate_watch;
+pub(crate) mod control;
 pub(crate) mod notify;
 pub(crate) mod proxy;
 pub(crate) mod reload;

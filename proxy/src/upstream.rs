@@ -60,7 +60,7 @@ pub(crate) use executor::Executor;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use frames::fuzz::UPSTREAM_FRAMES;
 pub use group::ServerGroup;
-pub(crate) use groups::ServerGroups;
+pub(crate) use groups::{EndpointMap, ServerGroups};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};

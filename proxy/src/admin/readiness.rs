@@ -90,9 +90,12 @@ impl Readiness {
         if engines.unresponsive_workers > 0 {
             return Err("a worker is not responding".into());
         }
+        if generation.has_document == Some(false) {
+            return Err("no configuration from the controller is in use yet".into());
+        }
         if generation.sites.is_empty() {
-            let has_passthroughs = generation.sites.has_passthroughs();
-            return if has_passthroughs { Ok(()) } else { Err("no site is configured".into()) };
+            let is_ready = generation.sites.has_passthroughs() || generation.has_document.is_some();
+            return if is_ready { Ok(()) } else { Err("no site is configured".into()) };
         }
         if !engines.ready {
             return Err("no engine is usable".into());
@@ -278,7 +281,7 @@ impl Probes<'_> {
 }
 
 /// Whether clients must reach the proxy even if no certificate is usable: for a passthrough, a site
-/// without TLS, or the challenges of an ACME order.
+/// without TLS, the challenges of an ACME order, or whatever a controller adds next.
 fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
     let awaits_certificate = |site: &Arc<Site>| {
         let certificates = generation.site_certificates.get(site.name());
@@ -288,6 +291,7 @@ fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
             })
     };
     generation.sites.has_passthroughs()
+        || generation.has_document.is_some()
         || generation.sites.iter().any(|site| !site.has_tls || awaits_certificate(site))
 }
 

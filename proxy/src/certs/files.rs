@@ -104,6 +104,24 @@ impl CertificateFiles {
         Ok(certificate)
     }
 
+    /// Like [`Self::load`], for a file whose content is in memory.
+    pub(crate) fn parse(
+        &mut self,
+        path: &Path,
+        pem: &str,
+        keys: &dyn KeySource,
+        previous: Option<&Self>,
+    ) -> Result<Arc<LoadedCertificate>, CertificateError> {
+        let chain = Chain::from_pem(pem.as_bytes(), path)?;
+        let known = self.by_file.get(path).or_else(|| previous?.by_file.get(path));
+        let certificate = match known.filter(|it| it.certified_key.cert == chain.certificates()) {
+            Some(unchanged) => Arc::clone(unchanged),
+            None => Arc::new(LoadedCertificate::new(&chain, None, keys)?),
+        };
+        self.insert(path, &certificate);
+        Ok(certificate)
+    }
+
     fn insert(&mut self, path: &Path, certificate: &Arc<LoadedCertificate>) {
         self.by_file.insert(path.to_owned(), Arc::clone(certificate));
     }

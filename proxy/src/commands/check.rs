@@ -1,6 +1,7 @@
 //! `hsm-proxy check`: checks whether a configuration would work, and for how long.
 
 mod certificate;
+mod control;
 mod devices;
 mod directory;
 mod environment;
@@ -35,7 +36,8 @@ const NO_SITES: &str = "no [[site]] is configured: every client will be refused"
 pub struct Report {
     /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
     /// `[[upstream]]`, one per device of the engines, one for `[traces]` if its files are unusable,
-    /// and one for any other errors that would keep the proxy or a site from starting.
+    /// one for `[control]`, and one for any other errors that would keep the proxy or a site from
+    /// starting.
     pub sites: Vec<SiteReport>,
     /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
     pub warnings: Vec<String>,
@@ -107,6 +109,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(client_certs)
         .chain(devices)
         .chain(traces)
+        .chain(control::report(config))
         .collect();
     sites.extend(expiry::reports(config, now));
     let start_warnings = start::check(config, file, &mut start_errors);
@@ -140,6 +143,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
 pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Report {
     let mut errors = start::load_errors(config, keys);
     errors.extend(config.serves_nothing().then(|| NO_SITES.to_owned()));
+    errors.extend(control::conflict(config));
     start::addresses(config, start::Occasion::Reload, &mut errors, &mut Vec::new());
     Report { sites: error_report("reload", errors).into_iter().collect(), warnings: Vec::new() }
 }

@@ -35,7 +35,7 @@ enum Command {
     ///
     /// Exits with 64, before binding any port, if the configuration is invalid, and with 1 if
     /// serving fails.
-    Run(ConfigFile),
+    Run(Run),
     /// Check the configuration, and verify each site's key against its certificate with a test
     /// signature.
     ///
@@ -73,10 +73,13 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct ConfigFile {
+struct Run {
     /// Configuration file; see docs/configuration.md.
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
     config: PathBuf,
+    /// The configuration to request from the controller; see docs/control.md [default: default].
+    #[arg(long, value_name = "ID")]
+    control_id: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -169,9 +172,9 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
-        Command::Run(file) => {
+        Command::Run(options) => {
             keycore_service::log::start_writer();
-            let code = run(&file.config);
+            let code = run(&options.config, options.control_id);
             keycore_service::log::flush();
             code
         }
@@ -234,18 +237,23 @@ fn log_filter(requested: &str) -> String {
     filter
 }
 
-fn run(file: &Path) -> ExitCode {
+fn run(file: &Path, control_id: Option<String>) -> ExitCode {
     crate::process::lock_down();
     let watched = WatchedConfig::new(file.to_owned());
     let (config, keys) = match load(file) {
         Ok(loaded) => loaded,
         Err(code) => return code,
     };
+    if control_id.is_some() && config.control.is_none() {
+        let error = format!("--control-id needs a [control] table in {}", file.display());
+        return fail(&std::io::Error::other(error), EX_USAGE);
+    }
     let inherited = match Inherited::from_environment() {
         Ok(inherited) => inherited,
         Err(error) => return fail(&error, 1),
     };
-    match Proxy::builder(config, Arc::new(keys)).config_file(watched).inherit(inherited).bind() {
+    let builder = Proxy::builder(config, Arc::new(keys)).control_id(control_id);
+    match builder.config_file(watched).inherit(inherited).bind() {
         Ok(proxy) => match proxy.run(|| ()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error, 1),

@@ -10,6 +10,7 @@ use super::DEFAULT_CONFIG;
 use crate::acme::{RenewError, Request};
 use crate::config::Config;
 use crate::process::become_user;
+use crate::process::control::Store;
 use crate::signing::engine_keys::{EngineKeys, SettingsError};
 use crate::signing::keys::KeySource;
 
@@ -45,6 +46,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode, Box<dyn std::error::Err
         become_user(user)?;
     }
     let config = Config::load(&file)?;
+    let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let mut code = ExitCode::SUCCESS;
     for host in &options.hosts {
         let cluster = || -> Result<_, HostError> {

@@ -62,13 +62,15 @@ impl Config {
 /// Removes the default of `proxy.listen` if nothing would use it. `text` is the configuration's
 /// source.
 pub(super) fn remove_default_listener(config: &mut Config, text: &str) {
-    let is_written = || {
-        let file = DeTable::parse(text).ok()?;
-        file.get_ref().get("proxy")?.get_ref().get("listen").map(drop)
-    };
-    if !config.needs_tls_listener() && is_written().is_none() {
+    if config.control.is_none() && !config.needs_tls_listener() && !is_listen_written(text) {
         config.proxy.listen.clear();
     }
+}
+
+/// Whether the source of a configuration sets `proxy.listen`.
+pub(super) fn is_listen_written(text: &str) -> bool {
+    let Ok(file) = DeTable::parse(text) else { return false };
+    file.get_ref().get("proxy").is_some_and(|proxy| proxy.get_ref().get("listen").is_some())
 }
 
 /// Checks `plain` against the listeners and the TLS settings.

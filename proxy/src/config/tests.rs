@@ -166,7 +166,10 @@ fn rules_between_keys_are_checked() {
             "[[passthrough]]\nhost = \"a.b\"\nto = \"unix:x\"".to_owned(),
             "write it as tcp://10.0.0.5:443",
         ),
-        ("[proxy]\nlisten = []".to_owned(), ":2:10: proxy.listen is empty"),
+        (
+            "[proxy]\nlisten = []\n[[site]]\nhost = 'a'\ncert = '/c'\nto = 'http://b'".to_owned(),
+            ":2:10: proxy.listen is empty",
+        ),
         ("[proxy]\nlisten = [\"[::1]:1\", \"[::1]:1\"]".to_owned(), "listed twice"),
         (
             "[proxy]\nlisten = [\"[::1]:1\"]\nadmin-listen = \"[::1]:1\"".to_owned(),

@@ -67,6 +67,14 @@ pub enum UpstreamAddress {
     Unix(PathBuf),
 }
 
+impl UpstreamAddress {
+    /// Returns the host if a controller provides its addresses. Such a name is never looked up.
+    pub(crate) fn endpoint_name(&self) -> Option<&str> {
+        let Self::Tcp { authority, .. } = self else { return None };
+        Some(authority.host()).filter(|host| host.ends_with(".endpoints.invalid"))
+    }
+}
+
 /// Error parsing an [`UpstreamUrl`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an upstream: {reason}")]

@@ -77,7 +77,8 @@ fn client_certificates(config: &Config) -> Result<(), Violation> {
 fn listeners(config: &Config) -> Result<(), Violation> {
     let proxy = &config.proxy;
     let proxy_error = |key, message: String| Err(Violation::at_key("proxy", key, message));
-    if proxy.listen.is_empty() && config.needs_tls_listener() {
+    let is_empty = config.sites.is_empty() && config.passthroughs.is_empty();
+    if proxy.listen.is_empty() && config.needs_tls_listener() && !is_empty {
         return proxy_error(
             "listen",
             "proxy.listen is empty: name at least one address, like \"[::]:443\"".to_owned(),

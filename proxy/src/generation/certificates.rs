@@ -18,7 +18,7 @@ use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate}
 use crate::certs::health::{KeyState, Problem};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
-use crate::config::{Config, SiteSettings};
+use crate::config::{Config, Document, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::outgoing::trust::TrustError;
 use crate::signing::{ProofError, Side};
@@ -49,6 +49,8 @@ pub(super) struct CertificateLoader<'a> {
     resources: &'a SharedResources,
     pub(super) previous: Option<&'a Generation>,
     pub(super) loader: &'a FileLoader<'a>,
+    /// The controller's configuration, whose certificates are in memory.
+    document: Option<&'a Document>,
     pub(super) files: CertificateFiles,
     pub(super) sites: BTreeMap<Box<str>, SiteCertificates>,
     /// Each upstream's client certificate.
@@ -68,6 +70,7 @@ impl<'a> CertificateLoader<'a> {
         resources: &'a SharedResources,
         previous: Option<&'a Generation>,
         loader: &'a FileLoader<'a>,
+        config: &'a Config,
     ) -> Self {
         let old = previous.into_iter().flat_map(|previous| &previous.directories);
         let old = old.map(|(_, known)| (known.path().map(Path::to_owned), Arc::clone(known)));
@@ -75,6 +78,7 @@ impl<'a> CertificateLoader<'a> {
             resources,
             previous,
             loader,
+            document: config.document().map(Arc::as_ref),
             files: CertificateFiles::default(),
             sites: BTreeMap::new(),
             client_certs: BTreeMap::new(),
@@ -203,7 +207,11 @@ impl<'a> CertificateLoader<'a> {
         old: Option<&ServedCertificate>,
     ) -> Result<ServedCertificate, CertificateError> {
         let old_files = self.previous.map(|previous| &previous.certificates);
-        let read = self.files.load(path, &*self.resources.keys, self.loader, old_files);
+        let keys = &*self.resources.keys;
+        let read = match self.document.and_then(|document| document.certificate(path)) {
+            Some(pem) => self.files.parse(path, pem, keys, old_files),
+            None => self.files.load(path, keys, self.loader, old_files),
+        };
         let read = read.and_then(|read| Ok(purpose.check(&read, path).map(|()| read)?));
         // A site that has switched to ACME has no certificate until its order is complete.
         let is_acme = purpose.site.is_some_and(|site| site.cert.is_acme());

@@ -106,7 +106,7 @@ impl SharedResources {
         required: Required,
     ) -> Result<Generation, StartError> {
         let file_loader = FileLoader::new(previous.map(|previous| &previous.files));
-        let mut loader = CertificateLoader::new(self, previous, &file_loader);
+        let mut loader = CertificateLoader::new(self, previous, &file_loader, config);
         let mut errors = Vec::new();
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let passwords = self.password_files.loader();
@@ -116,6 +116,8 @@ impl SharedResources {
         let refusing = loader.sites.values().filter(|site| site.lacks_file()).count();
         let is_enough = match required {
             Required::AllFiles => false,
+            // A bad certificate must not hold back the controller's other changes.
+            Required::OneSite if config.document().is_some() => true,
             Required::OneSite => refusing < config.sites.len() + config.passthroughs.len(),
             Required::Nothing => true,
         };
@@ -143,6 +145,7 @@ impl SharedResources {
             sites,
             has_only_plain_sites: config.has_only_plain_sites(),
             needs_engines: config.needs_engines(),
+            has_document: config.control.as_ref().map(|_| config.document().is_some()),
             ticket_keys: config.tls.ticket_keys,
             upstreams,
             timeouts: config.timeouts.clone(),
@@ -208,7 +211,7 @@ impl SharedResources {
     pub(crate) fn start_errors(&self, config: &Config) -> Vec<StartError> {
         let mut errors = Vec::new();
         let files = FileLoader::default();
-        let mut loader = CertificateLoader::new(self, None, &files);
+        let mut loader = CertificateLoader::new(self, None, &files, config);
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let mut sites = Sites::new();
         let passwords = self.password_files.loader();

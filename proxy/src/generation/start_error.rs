@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use crate::certs::chain::ChainError;
 use crate::certs::client_auth::ClientAuthError;
 use crate::certs::selection::NeverChosen;
+use crate::config::ConfigError;
 use crate::http::policy::ErrorPageError;
 use crate::observe::traces::TracesError;
 use crate::outgoing::trust::TrustError;
@@ -116,6 +117,20 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
+    /// The controller's configuration is invalid, or conflicts with the proxy's own file.
+    #[error(transparent)]
+    Document(ConfigError),
+    /// The documents that the previous process has stored can't be read.
+    #[error("control.state-dir: can't read {}: {source}", .path.display())]
+    StoredDocuments {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A reload adds or removes `[control]`.
+    #[error("adding or removing [control] requires a restart")]
+    ControlChanged,
     /// TLS can't be set up.
     #[error("TLS: {0}")]
     Tls(rustls::Error),
@@ -153,6 +168,8 @@ impl StartError {
                 | Self::Certificates { .. }
                 | Self::Upstream { .. }
                 | Self::Traces(_)
+                | Self::Document(_)
+                | Self::ControlChanged
         )
     }
 }

@@ -65,7 +65,8 @@ pub(crate) async fn exchange(
     send(stream, request, max_len).await
 }
 
-async fn send(
+/// Like [`exchange`], over an open connection.
+pub(crate) async fn send(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
     max_len: usize,

@@ -18,11 +18,12 @@ use crate::capacity::Capacity;
 use crate::certs::files::LoadedCertificate;
 use crate::config::{Config, ListenerKind};
 use crate::generation::{Required, SharedResources, StartError};
-use crate::process::reload::{Parts, Reloader, WatchedConfig};
+use crate::process::control::{self, Follower, Store};
+use crate::process::reload::{Controlled, Parts, Reloader, WatchedConfig};
 use crate::process::upgrade::{Inherited, Predecessor};
 use crate::signing::keys::KeySource;
 use crate::sites::handler::Handler;
-use crate::worker::{DrainRounds, LogThrottles, Shared, WorkerCommand, WorkerSetup};
+use crate::worker::{DrainRounds, LogThrottles, Shared, WorkerCommand, WorkerSetup, listener};
 
 use pid_file::PidFile;
 use sockets::Sockets;
@@ -40,6 +41,7 @@ pub struct Proxy {
     pid_file: Option<PidFile>,
     reloader: Reloader,
     watched: Option<WatchedConfig>,
+    control: Option<(Follower, Arc<Store>)>,
 }
 
 /// A builder for [`Proxy`].
@@ -49,6 +51,7 @@ pub struct ProxyBuilder {
     inherited: Inherited,
     keys: Arc<dyn KeySource>,
     handlers: Vec<(String, Handler)>,
+    control_id: String,
 }
 
 /// An error that stopped a proxy from serving.
@@ -80,6 +83,7 @@ impl Proxy {
             inherited: Inherited::default(),
             keys,
             handlers: Vec::new(),
+            control_id: control::DEFAULT_ID.to_owned(),
         }
     }
 
@@ -114,6 +118,11 @@ impl ProxyBuilder {
         Self { watched: Some(file), ..self }
     }
 
+    /// Sets the id of the configuration to request from the controller.
+    pub(crate) fn control_id(self, id: Option<String>) -> Self {
+        Self { control_id: id.unwrap_or(self.control_id), ..self }
+    }
+
     /// Uses inherited sockets for the configured addresses that they are bound to.
     pub(crate) fn inherit(self, inherited: Inherited) -> Self {
         Self { inherited, ..self }
@@ -125,8 +134,21 @@ impl ProxyBuilder {
     ///
     /// Returns a [`StartError`], after releasing any sockets.
     pub fn bind(self) -> Result<Proxy, StartError> {
-        let Self { config, watched, mut inherited, keys, handlers } = self;
-        let watched = watched.map(|file| file.with_referenced_files(&config));
+        let Self { config: local, watched, mut inherited, keys, handlers, control_id } = self;
+        let watched = watched.map(|file| file.with_referenced_files(&local));
+        let store = local.control.as_ref().map(|it| Arc::new(Store::new(it, control_id.clone())));
+        let restored = store.as_ref().map(|store| restore(&local, store, &inherited));
+        let (combined, controlled) = match restored {
+            Some(Ok(restored)) => restored,
+            // Otherwise this process would close the ports that the previous one serves.
+            Some(Err(error)) if inherited.predecessor.is_some() => return Err(error),
+            Some(Err(error)) => {
+                tracing::warn!(%error, "can't use the stored documents: awaiting the controller");
+                Default::default()
+            }
+            None => Default::default(),
+        };
+        let config = combined.as_ref().unwrap_or(&local);
         let from_predecessor = LoadedCertificate::from_predecessor(&inherited.retained, &*keys);
         let resources = SharedResources {
             handlers,
@@ -135,13 +157,14 @@ impl ProxyBuilder {
         };
         let required =
             if inherited.predecessor.is_some() { Required::AllFiles } else { Required::OneSite };
-        let generation = resources.generation(&config, None, required)?;
+        let generation = resources.generation(config, None, required)?;
+        generation.upstreams.set_endpoints(&controlled.endpoints);
         let count = match config.proxy.workers {
             0 => thread::available_parallelism().map_or(1, usize::from),
             count => count,
         };
         let Sockets { listening, listeners, admin, ports } =
-            Sockets::open(&config, count, &mut inherited)?;
+            Sockets::open(config, count, &mut inherited)?;
         let admin_address = admin.as_ref().and_then(|listener| listener.local_addr().ok());
         if admin_address.is_some() {
             resources.metrics.enable_export();
@@ -178,7 +201,13 @@ impl ProxyBuilder {
             workers: commands,
             listening,
             ports,
+            controlled,
         };
+        let reloader = Reloader::new(local.clone(), combined.as_ref(), parts);
+        let follower = local
+            .control
+            .as_ref()
+            .map(|settings| Follower::new(&local, settings, control_id, reloader.clone()));
         Ok(Proxy {
             shared,
             workers,
@@ -187,10 +216,30 @@ impl ProxyBuilder {
             admin: admin_address,
             addresses,
             pid_file,
-            reloader: Reloader::new(config, parts),
+            reloader,
             watched,
+            control: follower.zip(store),
         })
     }
+}
+
+/// Returns the stored documents, and their combination with `local` if there are any.
+fn restore(
+    local: &Config,
+    store: &Store,
+    inherited: &Inherited,
+) -> Result<(Option<Config>, Controlled), StartError> {
+    let unreadable = |source| StartError::StoredDocuments { path: store.path().to_owned(), source };
+    let controlled = store.read().map_err(unreadable)?;
+    let Some(document) = &controlled.document else { return Ok((None, controlled)) };
+    let combined = local.with_document(document).map_err(StartError::Document)?;
+    // A port in use must not prevent the start, because only the controller can change it.
+    if !inherited.has_listeners() {
+        for (address, _) in combined.listeners() {
+            listener::probe(address).map_err(|source| StartError::Listen { address, source })?;
+        }
+    }
+    Ok((Some(combined), controlled))
 }
 
 /// Returns each worker's command sender and initial state. The first worker gets the admin

@@ -5,18 +5,20 @@ mod sources;
 mod trigger;
 
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
 use crate::capacity::Capacity;
-use crate::config::{Config, ListenerKind, ProxySettings};
+use crate::config::{Config, Document, ListenerKind, ProxySettings};
 use crate::generation::{Generation, Required, SharedResources, StartError};
 use crate::quic::Port;
+use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
-pub(crate) use trigger::{WatchedConfig, watch_config};
+pub(crate) use trigger::{Backoff, WatchedConfig, watch_config};
 
 /// Timeout for the workers to close listeners.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,12 +37,31 @@ struct Inner {
     workers: Vec<mpsc::UnboundedSender<WorkerCommand>>,
     /// Held during a reload, which serializes reloads.
     state: Mutex<State>,
+    /// Never held during I/O, so that a slow reload does not delay new addresses.
+    controlled: Mutex<Controlled>,
+    /// The files that only the controller's sites use, such as their ACME certificates.
+    document_files: Mutex<Vec<PathBuf>>,
+}
+
+/// The controller's documents that are in use.
+#[derive(Clone, Default)]
+pub(crate) struct Controlled {
+    pub(crate) document: Option<Arc<Document>>,
+    pub(crate) endpoints: Arc<EndpointMap>,
+}
+
+impl Controlled {
+    /// Whether one is a clone of the other.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.document.as_ref().map(Arc::as_ptr) == other.document.as_ref().map(Arc::as_ptr)
+            && Arc::ptr_eq(&self.endpoints, &other.endpoints)
+    }
 }
 
 struct State {
     /// The configuration at start-up, for detecting changes that need a restart.
     initial: Config,
-    /// The running configuration.
+    /// The running configuration, without the controller's part, whose text is much smaller.
     current: Config,
     listening: Vec<Listening>,
     /// The UDP ports for HTTP/3.
@@ -66,15 +87,24 @@ pub(crate) struct Parts {
     pub(crate) workers: Vec<mpsc::UnboundedSender<WorkerCommand>>,
     pub(crate) listening: Vec<Listening>,
     pub(crate) ports: Vec<Arc<Port>>,
+    pub(crate) controlled: Controlled,
 }
 
 impl Reloader {
-    pub(crate) fn new(initial: Config, parts: Parts) -> Self {
-        let Parts { resources, generation, connections, fibers, workers, listening, ports } = parts;
-        let state = Mutex::new(State { current: initial.clone(), initial, listening, ports });
-        Self {
-            inner: Arc::new(Inner { resources, generation, connections, fibers, workers, state }),
-        }
+    /// `combined` is `initial` with the controller's document, if there is one.
+    pub(crate) fn new(initial: Config, combined: Option<&Config>, parts: Parts) -> Self {
+        let Parts { listening, ports, .. } = parts;
+        let inner = Inner {
+            resources: parts.resources,
+            generation: parts.generation,
+            connections: parts.connections,
+            fibers: parts.fibers,
+            workers: parts.workers,
+            controlled: Mutex::new(parts.controlled),
+            document_files: Mutex::new(trigger::document_files(&initial, combined)),
+            state: Mutex::new(State { current: initial.clone(), initial, listening, ports }),
+        };
+        Self { inner: Arc::new(inner) }
     }
 
     /// Applies `config` to all further handshakes and requests, also on open connections: its
@@ -108,6 +138,34 @@ impl Reloader {
     /// The same as [`Self::reload`].
     pub(crate) fn reload_files(&self) -> Result<(), StartError> {
         self.inner.reload(None, false).map(drop)
+    }
+
+    /// Replaces the controller's part of the configuration. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Self::reload`].
+    pub(crate) fn reload_document(&self, document: Arc<Document>) -> Result<(), StartError> {
+        let mut state = self.inner.state();
+        let config = state.current.clone();
+        self.inner.replace(&mut state, config, Some(document), Required::Nothing)?;
+        self.inner.resources.metrics.reloads.files_reloaded();
+        Ok(())
+    }
+
+    /// Replaces the addresses that the controller provides, without a reload.
+    pub(crate) fn set_endpoints(&self, endpoints: Arc<EndpointMap>) {
+        let mut controlled = lock(&self.inner.controlled);
+        self.generation().upstreams.set_endpoints(&endpoints);
+        controlled.endpoints = endpoints;
+    }
+
+    pub(crate) fn controlled(&self) -> Controlled {
+        lock(&self.inner.controlled).clone()
+    }
+
+    fn document_files(&self) -> Vec<PathBuf> {
+        lock(&self.inner.document_files).clone()
     }
 
     /// Returns the running configuration.
@@ -187,7 +245,8 @@ impl Inner {
         let is_same_config = config.is_none();
         let config = config.cloned().unwrap_or_else(|| state.current.clone());
         let required = if is_same_config { Required::Nothing } else { Required::OneSite };
-        let outcome = self.replace(&mut state, config, required);
+        let document = lock(&self.controlled).document.clone();
+        let outcome = self.replace(&mut state, config, document, required);
         match &outcome {
             // Reloading the running configuration doesn't bring it up to date with the file.
             Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
@@ -201,11 +260,18 @@ impl Inner {
     fn replace(
         &self,
         state: &mut State,
-        config: Config,
+        local: Config,
+        document: Option<Arc<Document>>,
         required: Required,
     ) -> Result<Vec<&'static str>, StartError> {
+        if local.control.is_some() != state.initial.control.is_some() {
+            return Err(StartError::ControlChanged);
+        }
+        let combined = document.as_ref().map(|document| local.with_document(document));
+        let combined = combined.transpose().map_err(StartError::Document)?;
+        let config = combined.as_ref().unwrap_or(&local);
         let previous = Arc::clone(&self.generation.borrow());
-        let generation = self.resources.generation(&config, Some(&previous), required)?;
+        let generation = self.resources.generation(config, Some(&previous), required)?;
         let mut closed = state.listening.clone();
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
@@ -216,7 +282,10 @@ impl Inner {
                 continue;
             }
             let failed = |source| StartError::Listen { address: configured, source };
-            let listeners = listener::bind(configured, self.workers.len()).map_err(failed)?;
+            // An address may switch between TLS and plain HTTP.
+            let is_own = closed.iter().any(|known| known.actual == configured);
+            let bind = if is_own { listener::bind_shared } else { listener::bind };
+            let listeners = bind(configured, self.workers.len()).map_err(failed)?;
             let actual = listeners
                 .first()
                 .and_then(|listener| listener.local_addr().ok())
@@ -237,22 +306,28 @@ impl Inner {
         self.connections.resize(generation.limits.connections);
         self.fibers.resize(generation.limits.handshakes);
         self.resources.logged_problems.log_changes(&generation.health());
+        let mut controlled = lock(&self.controlled);
+        generation.upstreams.set_endpoints(&controlled.endpoints);
         self.generation.send_replace(Arc::new(generation));
-        for (index, (listener, kind)) in opened.into_iter().enumerate() {
-            self.command(index % self.workers.len(), WorkerCommand::Listen(listener, kind));
-        }
-        self.replace_ports(&mut state.ports, ports);
+        controlled.document = document;
+        drop(controlled);
+        *lock(&self.document_files) = trigger::document_files(&local, combined.as_ref());
+        // This comes first, because it closes all sockets that a worker has on the address.
         let (all_closed, closing) = std::sync::mpsc::channel();
         for address in &closed {
             self.close(address.actual, &all_closed);
         }
         drop(all_closed);
+        for (index, (listener, kind)) in opened.into_iter().enumerate() {
+            self.command(index % self.workers.len(), WorkerCommand::Listen(listener, kind));
+        }
+        self.replace_ports(&mut state.ports, ports);
         // Wait for the listeners to close, so that the next reload can bind the same addresses. The
         // timeout guards against a hung worker.
         let _ = closing.recv_timeout(CLOSE_TIMEOUT);
         state.listening = listening;
-        let restart = needs_restart(&state.initial, &config);
-        state.current = config;
+        let restart = needs_restart(&state.initial, &local);
+        state.current = local;
         Ok(restart)
     }
 
@@ -278,7 +353,7 @@ impl Inner {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // At worst, a panic during a reload leaves an untracked listener.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn close(&self, address: SocketAddr, closed: &CloseSignal) {
@@ -291,6 +366,10 @@ impl Inner {
         // Sending fails only if the worker has exited, in which case the proxy is draining.
         let _ = self.workers[worker].send(command);
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The addresses at which HTTP/3 is served.
@@ -309,6 +388,7 @@ fn needs_restart(initial: &Config, now: &Config) -> Vec<&'static str> {
         ("proxy.pid-file", proxy.pid_file != initial_proxy.pid_file),
         ("proxy.admin-listen", proxy.admin_listen != initial_proxy.admin_listen),
         ("[hsm]", now.hsm != initial.hsm),
+        ("[control]", now.control != initial.control),
         ("timeouts.sign", now.timeouts.sign != initial.timeouts.sign),
     ]
     .into_iter()

@@ -88,6 +88,10 @@ impl Inherited {
         Ok(Self { listeners, ..Self::default() })
     }
 
+    pub(crate) fn has_listeners(&self) -> bool {
+        !self.listeners.is_empty()
+    }
+
     /// Takes the inherited listeners for `address`, adding more until each worker has one. Returns
     /// an empty list if none was inherited.
     ///

@@ -55,6 +55,9 @@ impl Addresses {
                 let host = without_brackets(authority.host());
                 match host.parse::<IpAddr>() {
                     Ok(ip) => (None, Some(fixed(Some(SocketAddr::new(ip, *port))))),
+                    Err(_) if target.endpoint_name().is_some() => {
+                        (Some(host.into()), Some(Endpoints::default()))
+                    }
                     Err(_) => {
                         let renew = |old: &Arc<Endpoint>| {
                             Arc::new(Endpoint::new(old.address, old.hash, policy.clone()))
@@ -108,9 +111,19 @@ impl Addresses {
         gone.iter().for_each(|endpoint| endpoint.mark_gone());
     }
 
-    /// The host name that is looked up, if there is one.
+    /// The host, unless it is an IP address.
     pub(super) fn name(&self) -> Option<&str> {
         self.name.as_deref()
+    }
+
+    /// The host name that is looked up, if there is one.
+    pub(super) fn dns_name(&self) -> Option<&str> {
+        self.name().filter(|_| self.endpoint_name().is_none())
+    }
+
+    /// The host name whose addresses a controller provides, if there is one.
+    pub(super) fn endpoint_name(&self) -> Option<&str> {
+        self.target.endpoint_name()
     }
 
     pub(super) fn all(&self) -> Endpoints {
@@ -255,6 +268,7 @@ impl Addresses {
         let is_same_family = |other: &Endpoint| other.is_ipv6() == endpoint.is_ipv6();
         let family_works = others().any(|other| is_same_family(other) && other.is_reachable());
         let has_alternative = others().any(|other| !is_same_family(other) && !other.is_standby());
-        endpoint.mark_unreachable(has_alternative && !family_works);
+        // Only the task that looks up a name retries its addresses on standby.
+        endpoint.mark_unreachable(has_alternative && !family_works && self.dns_name().is_some());
     }
 }

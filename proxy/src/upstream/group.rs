@@ -139,6 +139,16 @@ impl ServerGroup {
         Ok(Arc::new(Self::build(settings, tls.as_ref(), previous)))
     }
 
+    /// Whether a group of the same name has the same servers and balances them in the same way.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let identity = |member: &Member| (member.server.id, member.weight);
+        self.members.iter().map(identity).eq(other.members.iter().map(identity))
+            && self.balance == other.balance
+            && self.hash_by == other.hash_by
+            && self.sticky_cookie == other.sticky_cookie
+            && self.retries == other.retries
+    }
+
     /// The group's name, or the URL of its only server.
     pub(crate) fn name(&self) -> &str {
         &self.name

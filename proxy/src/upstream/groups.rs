@@ -2,6 +2,7 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,9 @@ const PASSTHROUGH_INTERVAL: Duration = Duration::from_secs(10);
 /// A passthrough tries an address last after one failure.
 const PASSTHROUGH_POLICY: HealthPolicy =
     HealthPolicy { max_failures: 1, eject: Duration::from_secs(10), slow_start: Duration::ZERO };
+
+/// The addresses that a controller provides, by host name.
+pub(crate) type EndpointMap = BTreeMap<String, Vec<SocketAddr>>;
 
 /// The upstreams of one configuration.
 #[derive(Default)]
@@ -44,10 +48,12 @@ impl ServerGroups {
         });
         for settings in config.upstreams.iter().cloned().chain(standalone) {
             let label: Box<str> = settings.label().into();
-            let previous =
-                previous.and_then(|previous| previous.groups.get(&label)).map(|group| &**group);
+            let previous = previous.and_then(|previous| previous.groups.get(&label));
             if let Entry::Vacant(vacant) = groups.entry(label) {
-                vacant.insert(create(&settings, previous));
+                let group = create(&settings, previous.map(Arc::as_ref));
+                // Workers close the idle connections of groups that no longer exist.
+                let unchanged = previous.filter(|previous| previous.is_same(&group));
+                vacant.insert(unchanged.map_or(group, Arc::clone));
             }
         }
         let passthroughs = config.passthroughs.iter().map(|PassthroughSettings { to, .. }| {
@@ -74,6 +80,20 @@ impl ServerGroups {
         let servers =
             self.servers().map(|(_, server)| (&server.addresses, server.options.resolve_interval));
         servers.chain(self.passthroughs.values().map(|addresses| (addresses, PASSTHROUGH_INTERVAL)))
+    }
+
+    /// Returns the host names whose addresses a controller provides.
+    pub(crate) fn endpoint_names(&self) -> impl Iterator<Item = &str> {
+        self.addresses().filter_map(|(addresses, _)| addresses.endpoint_name())
+    }
+
+    /// Replaces the addresses of [`Self::endpoint_names`]. A name that is missing gets none.
+    pub(crate) fn set_endpoints(&self, endpoints: &EndpointMap) {
+        for (addresses, _) in self.addresses() {
+            if let Some(name) = addresses.endpoint_name() {
+                addresses.replace(endpoints.get(name).cloned().unwrap_or_default());
+            }
+        }
     }
 
     /// Returns the addresses of a passthrough of the same configuration.

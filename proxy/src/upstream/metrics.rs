@@ -60,7 +60,7 @@ impl Collector for ServerGroups {
         let passthroughs = self.passthroughs.iter().map(|(url, addresses)| ("", url, addresses));
         let all = names().map(|(upstream, url, server)| (*upstream, url, &server.addresses));
         for (upstream, url, addresses) in all.chain(passthroughs) {
-            if addresses.name().is_some() {
+            if addresses.dns_name().is_some() {
                 let has_failed = u8::from(addresses.has_lookup_failed());
                 lookups.series(&[("upstream", upstream), ("server", url)], has_failed);
             }

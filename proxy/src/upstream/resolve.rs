@@ -25,7 +25,7 @@ const STANDBY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) fn follow_names(upstreams: &ServerGroups, tasks: &mut JoinSet<()>) {
     let mut names = HashMap::<_, Vec<_>>::new();
     for (addresses, interval) in upstreams.addresses() {
-        if let Some(name) = addresses.name() {
+        if let Some(name) = addresses.dns_name() {
             let key = (name, interval.max(MIN_INTERVAL));
             names.entry(key).or_default().push(Arc::clone(addresses));
         }

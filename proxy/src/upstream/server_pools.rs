@@ -31,7 +31,8 @@ pub(super) struct ServerPools {
     pools: RefCell<Vec<Rc<Pool>>>,
     is_resolved: Cell<bool>,
     balancer: Balancer,
-    /// The task that closes the idle connections of removed addresses if no request does.
+    /// The task that closes the idle connections of removed addresses if no request does. A
+    /// controller may have thousands of names, so theirs are left to `timeouts.upstream-idle`.
     follower: Option<AbortHandle>,
     log_throttle: Throttle,
 }
@@ -61,7 +62,7 @@ impl ServerPools {
             pools: RefCell::default(),
             is_resolved: Cell::new(false),
             balancer: Balancer::new(),
-            follower: server.addresses.name().map(|_| {
+            follower: server.addresses.dns_name().map(|_| {
                 spawn_local(follow(Weak::clone(this), server.addresses.subscribe())).abort_handle()
             }),
             log_throttle: Throttle::new(),

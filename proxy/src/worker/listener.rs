@@ -25,6 +25,11 @@ pub(crate) fn bind(address: SocketAddr, workers: usize) -> io::Result<Vec<TcpLis
     if address.port() != 0 {
         socket(address)?.bind(&address.into())?;
     }
+    bind_shared(address, workers)
+}
+
+/// Like [`bind`], but also succeeds beside the sockets that this process has on the address.
+pub(crate) fn bind_shared(address: SocketAddr, workers: usize) -> io::Result<Vec<TcpListener>> {
     let first = bind_one(address)?;
     let address = first.local_addr()?;
     let mut listeners = vec![first];

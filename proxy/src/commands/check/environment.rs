@@ -65,6 +65,7 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
         };
         (passthrough.to.to_string(), server)
     }));
+    servers.retain(|_, server| server.location.endpoint_name().is_none());
     // Log each probe: a copied configuration may point at someone else's servers.
     for name in servers.keys().take(MAX_PROBED_SERVERS) {
         tracing::info!(server = name, "checking that the upstream server accepts connections");

@@ -20,6 +20,7 @@ use crate::acme;
 use crate::generation::Generation;
 use crate::process;
 use crate::process::certificate_watch::CertificateWatch;
+use crate::process::control::Store;
 use crate::process::notify::{has_descriptor_store, notify, store_listeners, watchdog_interval};
 use crate::process::reload::{self, Reloader};
 use crate::process::upgrade::{Attempt, Predecessor, Program, pid1};
@@ -119,11 +120,13 @@ impl Proxy {
 
 /// Tasks that the main thread runs while the workers serve.
 struct Background {
-    /// Reopens the access log, orders certificates, shares limits and reloads.
+    /// Reopens the access log, orders certificates, shares limits, follows the controller and
+    /// reloads.
     maintenance: Pin<Box<dyn Future<Output = Infallible>>>,
     /// Resolves to the PID of the process that has taken over.
     successor: Pin<Box<dyn Future<Output = u32>>>,
     attempt: Arc<Attempt>,
+    store: Option<Arc<Store>>,
 }
 
 impl Background {
@@ -140,21 +143,36 @@ impl Background {
         );
         let sealer = tickets.for_shared_limits();
         let limits = process::shared_limits::run(generation.clone(), sealer, Arc::clone(metrics));
-        let maintenance = async move { tokio::join!(reopening, certificates, limits).0 };
+        let control = proxy.control.take();
+        let store = control.as_ref().map(|(_, store)| Arc::clone(store));
+        let reloader = proxy.reloader();
+        let following = async move {
+            if let Some((follower, store)) = control {
+                tokio::join!(follower.run(), store.run(reloader));
+            }
+        };
+        let maintenance = async move { tokio::join!(reopening, certificates, limits, following).0 };
         let attempt = Arc::new(Attempt::default());
         let Some(watched) = proxy.watched.take() else {
             // Without a configuration file there is nothing to reload, so SIGHUP and SIGUSR2 keep
             // their default action and terminate the process.
             let maintenance = Box::pin(maintenance);
-            return Ok(Self { maintenance, successor: Box::pin(std::future::pending()), attempt });
+            let successor = Box::pin(std::future::pending());
+            return Ok(Self { maintenance, successor, attempt, store });
         };
         let reloads =
             reload::watch_config(proxy.reloader(), watched, signal(SignalKind::hangup())?);
         let program = Program::current()?;
         let upgrade_signal = signal(SignalKind::user_defined2())?;
-        let successor = hand_over(program, proxy.reloader(), upgrade_signal, Arc::clone(&attempt));
+        let successor = hand_over(
+            program,
+            proxy.reloader(),
+            store.clone(),
+            upgrade_signal,
+            Arc::clone(&attempt),
+        );
         let maintenance = Box::pin(async move { tokio::join!(maintenance, reloads).0 });
-        Ok(Self { maintenance, successor: Box::pin(successor), attempt })
+        Ok(Self { maintenance, successor: Box::pin(successor), attempt, store })
     }
 }
 
@@ -192,7 +210,7 @@ impl MainThread {
                 return workers.join().and(Err(error));
             }
         }
-        let Background { maintenance, successor, attempt } = background;
+        let Background { maintenance, successor, attempt, store } = background;
         let mut successors = None;
         tokio::select! {
             never = maintenance => match never {},
@@ -202,6 +220,9 @@ impl MainThread {
                 attempt.cancel();
                 self.keep_listening().await;
                 self.drain(&mut exited, &workers).await;
+                if let Some(Err(error)) = store.map(|store| store.sync(&self.reloader)) {
+                    tracing::warn!(%error, "can't store the controller's documents");
+                }
             }
             successor = successor => {
                 successors = self.drain_after_upgrade(successor, &mut exited, &workers).await;
@@ -338,12 +359,22 @@ async fn reopen_log(
 async fn hand_over(
     program: Program,
     reloader: Reloader,
+    store: Option<Arc<Store>>,
     mut upgrade_signal: Signal,
     attempt: Arc<Attempt>,
 ) -> u32 {
     loop {
         upgrade_signal.recv().await;
         tracing::info!("SIGUSR2: starting a new process");
+        if let Some(store) = store.clone() {
+            // The new process starts with the stored documents.
+            let source = reloader.clone();
+            let stored = spawn_blocking(move || store.sync(&source)).await;
+            if let Err(error) = stored.unwrap_or_else(|panic| Err(panic.into())) {
+                tracing::error!(%error, "upgrade failed: can't write to control.state-dir");
+                continue;
+            }
+        }
         let Ok(sockets) = timeout(SHARE_TIMEOUT, reloader.sockets()).await else {
             tracing::error!("upgrade failed: a worker is not responding");
             continue;

@@ -31,6 +31,7 @@ pub(crate) async fn watch_config(
         let trigger = tokio::select! {
             Some(()) = hangup.recv() => Trigger::Signal,
             () = sleep(watched.referenced.interval.max(watched.configuration.interval)) => {
+                watched.for_document.replace(reloader.document_files());
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
                 let Ok((changed, returned)) = polled else { return std::future::pending().await };
                 watched = returned;
@@ -90,22 +91,26 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The retry timer for a reload that failed transiently, for example because a port was in use.
-struct Backoff {
+pub(crate) struct Backoff {
     since: Instant,
     delay: Duration,
 }
 
 impl Backoff {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { since: Instant::now(), delay: INITIAL_BACKOFF }
     }
 
-    fn doubled(self) -> Self {
+    pub(crate) fn doubled(self) -> Self {
         Self { since: Instant::now(), delay: (self.delay * 2).min(MAX_BACKOFF) }
     }
 
+    pub(crate) fn remaining(&self) -> Duration {
+        self.delay.saturating_sub(self.since.elapsed())
+    }
+
     fn is_due(&self) -> bool {
-        self.since.elapsed() >= self.delay
+        self.remaining().is_zero()
     }
 }
 
@@ -124,6 +129,8 @@ pub(crate) struct WatchedConfig {
     configuration: WatchedFiles,
     /// The files that the last valid configuration refers to.
     referenced: WatchedFiles,
+    /// The further files that the controller's sites use.
+    for_document: WatchedFiles,
 }
 
 impl WatchedConfig {
@@ -132,7 +139,8 @@ impl WatchedConfig {
     pub(crate) fn new(path: PathBuf) -> Self {
         let mut sources = Sources::new(path);
         let configuration = WatchedFiles::new(sources.list());
-        Self { sources, configuration, referenced: WatchedFiles::new(Vec::new()) }
+        let none = || WatchedFiles::new(Vec::new());
+        Self { sources, configuration, referenced: none(), for_document: none() }
     }
 
     /// Also watches the files that `config` refers to. Call this before reading them.
@@ -158,8 +166,10 @@ impl WatchedConfig {
 
     fn poll(&mut self) -> bool {
         self.list_sources();
-        // Not `||`: both have to update their state.
-        (self.configuration.poll() | self.referenced.poll()) || self.referenced.is_overdue()
+        // Not `||`: all have to update their state.
+        (self.configuration.poll() | self.referenced.poll() | self.for_document.poll())
+            || self.referenced.is_overdue()
+            || self.for_document.is_overdue()
     }
 }
 
@@ -168,6 +178,7 @@ impl WatchedConfig {
 fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) -> Outcome {
     let why = trigger.description();
     let is_requested = trigger == Trigger::Signal;
+    watched.for_document.mark_loaded();
     if is_requested {
         watched.list_sources();
         watched.configuration.mark_loaded();
@@ -257,6 +268,14 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
 
 fn referenced(config: &Config) -> WatchedFiles {
     WatchedFiles::new(paths(config))
+}
+
+/// Returns the files to watch because `combined`, which is `local` with the controller's document,
+/// uses them.
+pub(super) fn document_files(local: &Config, combined: Option<&Config>) -> Vec<PathBuf> {
+    let Some(combined) = combined else { return Vec::new() };
+    let known: BTreeSet<_> = paths(local).into_iter().collect();
+    paths(combined).into_iter().filter(|path| !known.contains(path)).collect()
 }
 
 fn paths(config: &Config) -> Vec<PathBuf> {

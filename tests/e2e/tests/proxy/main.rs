@@ -7,6 +7,7 @@ mod browser;
 mod certificate_directory;
 mod certificate_health;
 mod concurrent;
+mod control;
 mod declined_upgrade;
 mod differential;
 mod failover;

@@ -27,6 +27,7 @@ tests:
       - {series: hsm_proxy_upstream_broken_responses_total, values: 3x180}
       - {series: hsm_proxy_config_behind, values: 0x180}
       - {series: hsm_proxy_stale_certificates, values: 0x180}
+      - {series: hsm_proxy_control_problem, values: 0x180}
       - {series: hsm_proxy_acme_last_attempt_success, values: 1x180}
       - {series: 'hsm_proxy_cluster_sites{state="valid"}', values: 9x180}
       - {series: hsm_proxy_ocsp_expiry_timestamp_seconds, values: 300000x180}
@@ -72,6 +73,7 @@ tests:
       - {series: hsm_proxy_upstream_broken_responses_total, values: 0+1x180}
       - {series: hsm_proxy_config_behind, values: 0x180}
       - {series: hsm_proxy_stale_certificates, values: 1x180}
+      - {series: hsm_proxy_control_problem, values: 1x180}
       - {series: hsm_proxy_acme_last_attempt_success, values: 0x180}
       - {series: 'hsm_proxy_cluster_sites{state="failing"}', values: 1x180}
       - {series: hsm_proxy_ocsp_expiry_timestamp_seconds, values: 0x180}
@@ -93,4 +95,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 35}]
+        exp_samples: [{value: 36}]
