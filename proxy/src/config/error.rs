@@ -109,11 +109,7 @@ fn unknown_key_hint(message: &str) -> Option<String> {
     let (unknown, known) = unknown_key(message)?;
     let advice = foreign_directives::advice(unknown, &known)
         .or_else(|| (unknown == "include").then(|| "it belongs above the first table".to_owned()))
-        .or_else(|| {
-            // Outside of a route, `hosts` is more likely a misspelling of `host`.
-            let table = table_with(unknown).filter(|_| unknown != "hosts")?;
-            Some(format!("it belongs in {table}"))
-        })
+        .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
         .or_else(|| nearest(unknown, known).map(|known| format!("did you mean `{known}`?")))
         .or_else(|| {
             let suggestion = foreign_directives::equivalent_key(unknown)?;

@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use http::{HeaderName, Method};
 use regex::bytes::{Captures, Regex, RegexBuilder};
+use regex_syntax::ParserBuilder;
+use regex_syntax::hir::{HirKind, Look};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -18,7 +20,18 @@ const MAX_COMPILED_SIZE: usize = 1024 * 1024;
 /// A regular expression over bytes, in which `.` also matches a line break.
 #[derive(Debug, Clone, JsonSchema)]
 #[schemars(inline, with = "String")]
-pub(crate) struct Pattern(Regex);
+pub(crate) struct Pattern(Matcher);
+
+#[derive(Debug, Clone)]
+enum Matcher {
+    Regex(Regex),
+    /// A pattern like `^v2$`, which matches one value. Compiling it would cost several times the
+    /// time and memory of the rest of its route.
+    Literal {
+        source: Box<str>,
+        value: Box<[u8]>,
+    },
+}
 
 /// A request method that a route matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
@@ -83,22 +96,31 @@ pub(crate) enum InvalidCondition {
 
 impl Pattern {
     pub(crate) fn as_str(&self) -> &str {
-        self.0.as_str()
+        match &self.0 {
+            Matcher::Regex(regex) => regex.as_str(),
+            Matcher::Literal { source, .. } => source,
+        }
     }
 
     pub(crate) fn is_match(&self, text: &[u8]) -> bool {
-        self.0.is_match(text)
+        match &self.0 {
+            Matcher::Regex(regex) => regex.is_match(text),
+            Matcher::Literal { value, .. } => **value == *text,
+        }
     }
 
+    /// Returns the groups of a match. The pattern must have a [group](Self::group).
     pub(crate) fn captures<'t>(&self, text: &'t [u8]) -> Option<Captures<'t>> {
-        self.0.captures(text)
+        let Matcher::Regex(regex) = &self.0 else { return None };
+        regex.captures(text)
     }
 
     /// Returns the index of the group with this name or number. Group 0 does not count.
     pub(in crate::config) fn group(&self, name: &str) -> Option<usize> {
+        let Matcher::Regex(regex) = &self.0 else { return None };
         match name.parse() {
-            Ok(index) => (1..self.0.captures_len()).contains(&index).then_some(index),
-            Err(_) => self.0.capture_names().position(|other| other == Some(name)),
+            Ok(index) => (1..regex.captures_len()).contains(&index).then_some(index),
+            Err(_) => regex.capture_names().position(|other| other == Some(name)),
         }
     }
 }
@@ -121,9 +143,12 @@ impl FromStr for Pattern {
     type Err = InvalidCondition;
 
     fn from_str(text: &str) -> Result<Self, InvalidCondition> {
+        if let Some(value) = only_match(text) {
+            return Ok(Self(Matcher::Literal { source: text.into(), value }));
+        }
         let mut builder = RegexBuilder::new(text);
         builder.unicode(false).dot_matches_new_line(true).size_limit(MAX_COMPILED_SIZE);
-        builder.build().map(Self).map_err(|error| {
+        builder.build().map(|regex| Self(Matcher::Regex(regex))).map_err(|error| {
             // A syntax error has several lines, and the last one names the cause.
             let message = error.to_string();
             let cause = message.lines().last().unwrap_or_default().trim_start_matches("error: ");
@@ -206,6 +231,22 @@ impl FromStr for PairCondition {
         let (name, pattern) = pair.ok_or_else(|| InvalidCondition::Header(text.to_owned()))?;
         let value = ValueCondition { pattern: pattern.trim().parse()?, is_negated };
         Ok(Self { name: name.into(), value })
+    }
+}
+
+/// Returns the value that a pattern matches, if it is a literal between `^` and `$`.
+fn only_match(pattern: &str) -> Option<Box<[u8]>> {
+    if !pattern.starts_with('^') || !pattern.ends_with('$') {
+        return None;
+    }
+    let parsed = ParserBuilder::new().unicode(false).utf8(false).build().parse(pattern).ok()?;
+    let HirKind::Concat(parts) = parsed.kind() else { return None };
+    let [start, middle, end] = parts.as_slice() else { return None };
+    match (start.kind(), middle.kind(), end.kind()) {
+        (HirKind::Look(Look::Start), HirKind::Literal(value), HirKind::Look(Look::End)) => {
+            Some(value.0.clone())
+        }
+        _ => None,
     }
 }
 
