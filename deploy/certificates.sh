@@ -1,14 +1,14 @@
 #!/bin/sh
 # Creates the mutual TLS certificates, valid for ten years: FOLDER/tls for the engines and their
 # clients, FOLDER/etcd for etcd and hsm-store-link. Each set has its own CA, so that etcd rejects a
-# proxy's certificate. Requires OpenSSL 3.
+# proxy's certificate. FOLDER/gateway is for hsm-gateway, from the first CA. Requires OpenSSL 3.
 set -eu
 if [ $# -ne 2 ]; then
     echo "usage: certificates.sh NEW-FOLDER NAMES-OF-ETCD, as in IP:10.0.0.1,DNS:etcd-2" >&2
     exit 64
 fi
 umask 077
-mkdir "$1" "$1/tls" "$1/etcd"
+mkdir "$1" "$1/tls" "$1/etcd" "$1/gateway"
 
 certificate() {
     file=$1 name=$2
@@ -29,6 +29,8 @@ issue() {
 cd "$1/tls"
 authority hsm-engines
 issue client hsm-client -addext extendedKeyUsage=clientAuth
+issue ../gateway/gateway hsm-gateway -addext subjectAltName=DNS:gateway.hsm.internal \
+    -addext extendedKeyUsage=serverAuth
 
 cd ../etcd
 authority hsm-store

@@ -103,6 +103,35 @@ kms:
   nodeSelector: {}
   tolerations: []
 
+# The Gateway API controller, hsm-gateway. It requires the API's CRDs: see docs/gateway.md.
+gateway:
+  enabled: false
+  # The GatewayClass. If empty, it is named after the release.
+  className: ""
+  # "import" lets the controller read all Secrets, and copy listeners' keys into the engines.
+  secrets: none
+  # Keys of hsm-gateway.sample.toml, like {max-gateways: 200}.
+  settings: {}
+  resources: {requests: {cpu: 50m, memory: 64Mi}}
+  podAnnotations: {}
+  affinity: {}
+  nodeSelector: {}
+  tolerations: []
+  # Each Gateway's Service and proxies. The values are those of `proxy` above.
+  service: {type: LoadBalancer, loadBalancerClass: "", annotations: {}}
+  proxy:
+    replicas: 2
+    settings:
+      proxy: {workers: 2}
+    files: {}
+    resources: {requests: {cpu: 250m, memory: 128Mi}}
+    extraVolumes: []
+    extraVolumeMounts: []
+    podAnnotations: {}
+    affinity: {}
+    nodeSelector: {}
+    tolerations: []
+
 secrets:
   # Whether Helm creates the Secrets on first install. Disable it for `helm template` and Argo CD,
   # which can't look up existing Secrets.

@@ -3,8 +3,8 @@ The parts of a pod with a proxy. Each takes a map: root, component, values (of t
 sites, settings, user.
 */}}
 
-{{- define "hsm.proxy.files" -}}
-{{- $sites := list }}
+{{/* The settings with their defaults, as JSON. */}}
+{{- define "hsm.proxy.settings" -}}
 {{- $config := deepCopy .settings }}
 {{- if eq .root.Values.engine.store "volume" }}
 {{- /* Handshakes wait while the only engine pod restarts. */}}
@@ -12,6 +12,12 @@ sites, settings, user.
 {{- $defaults := dict "hsm" (dict "restart-wait" "30s") "timeouts" $timeouts }}
 {{- $config = mergeOverwrite $defaults $config }}
 {{- end }}
+{{- toJson $config }}
+{{- end }}
+
+{{- define "hsm.proxy.files" -}}
+{{- $sites := list }}
+{{- $config := include "hsm.proxy.settings" . | fromJson }}
 {{- range $name, $site := .sites }}
 {{- $cert := printf "/secrets/%s.pem" $name }}
 {{- if $site.acme }}
@@ -61,13 +67,20 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 {{- end }}
 
 {{- define "hsm.proxy.container" -}}
+{{- $controlled := eq .component "gateway-proxy" }}
 {{- $acme := 0 }}
 {{- range .sites }}{{ if .acme }}{{ $acme = add1 $acme }}{{ end }}{{ end -}}
 - name: proxy
   {{- include "hsm.container" (list .root "hsm-proxy" 990) | nindent 2 }}
   command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
+  {{- if $controlled }}
+  # The controller adds --control-id.
+  args: []
+  {{- end }}
   ports:
+    {{- if not $controlled }}
     - {name: https, containerPort: 8443}
+    {{- end }}
     - {name: admin, containerPort: 9443}
     {{- if eq .component "proxy" }}
     - {name: http, containerPort: 8080}
@@ -78,7 +91,8 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     failureThreshold: 6
   readinessProbe:
     {{- /* /readyz needs a certificate, and ACME needs a ready pod to issue the first one. */}}
-    httpGet: {path: {{ eq (int $acme) (len .sites) | ternary "/healthz" "/readyz" }}, port: admin}
+    {{- $onlyAcme := and (not $controlled) (eq (int $acme) (len .sites)) }}
+    httpGet: {path: {{ ternary "/healthz" "/readyz" $onlyAcme }}, port: admin}
     periodSeconds: 2
     timeoutSeconds: 2
     {{- if eq .root.Values.engine.store "volume" }}
@@ -94,6 +108,8 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     - {name: buffers, mountPath: /var/tmp}
     {{- if $acme }}
     - {name: acme, mountPath: /var/lib/hsm-proxy}
+    {{- else if $controlled }}
+    - {name: state, mountPath: /var/lib/hsm-proxy}
     {{- end }}
     {{- include "hsm.items" .values.extraVolumeMounts | nindent 4 }}
 {{- end }}
@@ -124,8 +140,10 @@ spec:
   {{- end }}
   {{- end }}
   selector: {{- include "hsm.selector" $it | nindent 4 }}
+  {{- if ne .component "gateway-proxy" }}
   ports:
     - {name: https, port: 443, targetPort: https}
+  {{- end }}
     {{- if eq .component "proxy" }}
     - {name: http, port: 80, targetPort: http}
     {{- end }}

@@ -28,6 +28,10 @@ spec:
         {{- range list "proxy" "kms" "sites" "engine" }}
         - {{ include "hsm.peer" (list $ .) }}
         {{- end }}
+        {{- if include "hsm.gateway.enabled" . }}
+        - {{ include "hsm.peer" (list . "gateway") }}
+        - {{ include "hsm.peer" (list . "gateway-proxy") }}
+        {{- end }}
         {{- range .Values.networkPolicy.engineClients }}
         - {{ toJson . }}
         {{- end }}
@@ -54,6 +58,23 @@ spec:
     {{- with .Values.networkPolicy.monitoring }}
     - {from: {{ toJson . }}, ports: [{port: 9443}]}
     {{- end }}
+{{- if include "hsm.gateway.enabled" . }}
+{{- /* So may the API server. */}}
+{{ include "hsm.policy" (list . "gateway" "Ingress") }}
+  ingress:
+    - {from: [{{ include "hsm.peer" (list . "gateway-proxy") }}], ports: [{port: 8444}]}
+    {{- with .Values.networkPolicy.monitoring }}
+    - {from: {{ toJson . }}, ports: [{port: 9443}]}
+    {{- end }}
+{{ include "hsm.policy" (list . "gateway-proxy" "Ingress") }}
+  ingress:
+    - ports: [{port: 1, endPort: 9442}, {port: 9444, endPort: 65535}]
+    # For network plugins that ignore endPort.
+    - ports: [{port: 80}, {port: 443}]
+    {{- with .Values.networkPolicy.monitoring }}
+    - {from: {{ toJson . }}, ports: [{port: 9443}]}
+    {{- end }}
+{{- end }}
 {{- if .Values.kms.enabled }}
 {{ include "hsm.policy" (list . "kms" "Ingress, Egress") }}
   ingress:

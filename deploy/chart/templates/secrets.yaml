@@ -41,6 +41,16 @@ data:
 {{- include "hsm.secret" (list . "tls" (dict
   "ca.crt" $ca.Cert "ca.key" $ca.Key "client.crt" $client.Cert "client.key" $client.Key)) }}
 
+{{- if include "hsm.gateway.enabled" . }}
+{{- with lookup "v1" "Secret" .Release.Namespace (printf "%s-tls" .Release.Name) }}
+{{- $ca = buildCustomCert (get .data "ca.crt") (get .data "ca.key") }}
+{{- end }}
+{{- $names := list (include "hsm.gateway.tlsName" .) }}
+{{- $server := genSignedCertWithKey "hsm-gateway" nil $names 3650 $ca (genPrivateKey "ecdsa") }}
+{{- include "hsm.secret" (list . "gateway" (dict
+  "gateway.crt" $server.Cert "gateway.key" $server.Key)) }}
+{{- end }}
+
 {{- if eq .Values.engine.store "etcd" }}
 {{- $names := list }}
 {{- range include "hsm.podNames" (list . "etcd" 3) | splitList " " }}
