@@ -12,6 +12,10 @@ use crate::process::{output_of, run};
 /// The package of the PKCS#11 library.
 pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 
+/// The package of the Gateway API controller. It is not a default member, because kube takes
+/// minutes to compile.
+pub(crate) const CONTROLLER: &str = "hsm-gateway";
+
 /// The workspace as cargo sees it, with `CARGO_TARGET_DIR` and configuration files.
 pub(crate) struct Workspace {
     root: PathBuf,
@@ -92,11 +96,13 @@ impl Workspace {
     /// Builds these packages for release.
     ///
     /// The PKCS#11 library is built separately. Otherwise feature unification would give it the
-    /// programs' features, and it runs inside third-party processes.
+    /// programs' features, and it runs inside third-party processes. So is the controller, so that
+    /// no other program gets the features of kube's dependencies.
     pub(crate) fn build_release(&self, packages: &[&str]) -> Result<(), Error> {
-        let (library, programs): (Vec<_>, Vec<_>) =
-            packages.iter().partition(|package| **package == LIBRARY);
-        for packages in [programs, library].iter().filter(|packages| !packages.is_empty()) {
+        let (separate, programs): (Vec<&str>, Vec<&str>) =
+            packages.iter().partition(|package| [LIBRARY, CONTROLLER].contains(package));
+        let groups = std::iter::once(programs.as_slice()).chain(separate.chunks(1));
+        for packages in groups.filter(|packages| !packages.is_empty()) {
             build(self.cargo(&["build", "--release", "--locked"]), packages)?;
         }
         Ok(())

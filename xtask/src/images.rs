@@ -24,7 +24,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The timestamp of everything in an image, so that builds are reproducible.
 const EPOCH: &str = "1970-01-01T00:00:00Z";
 
-const IMAGES: [Image; 4] = [
+const IMAGES: [Image; 5] = [
     Image {
         name: "hsm-proxy",
         programs: &[("hsm-proxy", "hsm-proxy")],
@@ -57,6 +57,13 @@ const IMAGES: [Image; 4] = [
         has_shell: false,
         user: "993:993",
         command: "hsm-kms run --config /etc/hsm/kms.toml",
+    },
+    Image {
+        name: "hsm-gateway",
+        programs: &[("hsm-gateway", "hsm-gateway")],
+        has_shell: false,
+        user: "995:995",
+        command: "hsm-gateway run --config /etc/hsm/gateway.toml",
     },
 ];
 

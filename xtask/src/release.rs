@@ -13,12 +13,12 @@ use std::process::Command;
 use clap::Args;
 
 use crate::bench;
-use crate::cargo::{LIBRARY, Workspace, artifact_name, llvm_tool};
+use crate::cargo::{CONTROLLER, LIBRARY, Workspace, artifact_name, llvm_tool};
 use crate::error::Error;
 use crate::process::run;
 
 /// Builds the programs as they are shipped: hsm-proxy, hsm-engine, hsm-store-link, hsm-device-link,
-/// hsm-kms, hsm and hsm-loadtest; and the PKCS#11 library, libhsm_pkcs11.so.
+/// hsm-kms, hsm-gateway, hsm and hsm-loadtest; and the PKCS#11 library, libhsm_pkcs11.so.
 #[derive(Args)]
 pub(crate) struct Release {
     /// Output directory [default: target/shipped]
@@ -27,7 +27,7 @@ pub(crate) struct Release {
 }
 
 /// The packages that are shipped.
-pub(crate) const PACKAGES: [&str; 8] = [
+pub(crate) const PACKAGES: [&str; 9] = [
     "hsm-proxy",
     "hsm-engine",
     "hsm-store-link",
@@ -35,6 +35,7 @@ pub(crate) const PACKAGES: [&str; 8] = [
     "hsm-cli",
     "hsm-loadtest",
     "hsm-kms",
+    CONTROLLER,
     LIBRARY,
 ];
 

@@ -9,7 +9,7 @@ use std::process::Command;
 use super::architecture::Architecture;
 use super::revision::Revision;
 use super::{files, package};
-use crate::cargo::{LIBRARY, llvm_tool};
+use crate::cargo::{CONTROLLER, LIBRARY, llvm_tool};
 use crate::error::Error;
 use crate::process::{output_of, run};
 use crate::release::{self, copy_programs};
@@ -34,7 +34,7 @@ impl<'a> Builder<'a> {
     pub(super) fn record_profile(&self, profile: &Path) -> Result<(), Error> {
         bench::check_training_tools()?;
         let merge = llvm_tool("llvm-profdata")?;
-        let [others, _library, proxy] = groups();
+        let [others, _library, _controller, proxy] = groups();
         let training = self.revision.work.join("training");
         self.compile(Architecture::HOST, &others, "plain", &[], &training)?;
         self.compile(Architecture::HOST, &["hsm-bench-clients"], "plain", &[], &training)?;
@@ -54,9 +54,10 @@ impl<'a> Builder<'a> {
     ) -> Result<PathBuf, Error> {
         let out = self.revision.work.join(architecture.debian());
         let flag = profile.map(|profile| self.flag_for(profile)).transpose()?;
-        let [others, library, proxy] = groups();
+        let [others, library, controller, proxy] = groups();
         self.compile(architecture, &others, "plain", &[], &out)?;
         self.compile(architecture, &library, "plain", &[], &out)?;
+        self.compile(architecture, &controller, "plain", &[], &out)?;
         let directory = if flag.is_some() { "optimized" } else { "plain" };
         self.compile(architecture, &proxy, directory, flag.as_slice(), &out)?;
         Ok(out)
@@ -121,10 +122,11 @@ impl<'a> Builder<'a> {
 }
 
 /// The crates that are built together, and so share the features of their dependencies: most
-/// programs, the library, and the proxy.
-pub(super) fn groups() -> [Vec<&'static str>; 3] {
-    let others = package::crates().filter(|name| ![LIBRARY, "hsm-proxy"].contains(name));
-    [others.collect(), vec![LIBRARY], vec!["hsm-proxy"]]
+/// programs, the library, the controller, and the proxy.
+pub(super) fn groups() -> [Vec<&'static str>; 4] {
+    let separate = [LIBRARY, CONTROLLER, "hsm-proxy"];
+    let others = package::crates().filter(|name| !separate.contains(name));
+    [others.collect(), vec![LIBRARY], vec![CONTROLLER], vec!["hsm-proxy"]]
 }
 
 pub(super) fn ensure_standard_library(architecture: Architecture) -> Result<(), Error> {

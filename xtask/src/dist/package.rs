@@ -2,8 +2,7 @@
 
 use super::files;
 use super::revision::Revision;
-use crate::cargo::LIBRARY;
-use crate::cargo::artifact_name;
+use crate::cargo::{CONTROLLER, LIBRARY, artifact_name};
 use crate::error::Error;
 
 pub(super) struct Package {
@@ -86,6 +85,17 @@ pub(super) const ALL: &[Package] = &[
         configuration: &["hsm-kms"],
         samples: &["frontends/kms/hsm-kms.sample.toml", "docs/prometheus/alerts.yml"],
         recommends: &["hsm-tools"],
+    },
+    Package {
+        name: "hsm-gateway",
+        summary: "Kubernetes Gateway API controller for hsm-proxy",
+        description: "It configures proxies from Gateway, HTTPRoute and GRPCRoute objects, with\n\
+                      keys that stay in the engines. The Helm chart runs it in a container.",
+        crates: &[CONTROLLER],
+        units: &[],
+        configuration: &[],
+        samples: &["gateway/hsm-gateway.sample.toml"],
+        recommends: &[],
     },
 ];
 

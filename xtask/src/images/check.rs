@@ -20,7 +20,8 @@ const DEBIAN_TOOLS: [(&str, &str); 5] = [
 /// Shell command lines that run in the repository's root.
 const LINTERS: [&str; 5] = [
     "helm version --short && helm lint --strict deploy/chart",
-    "helm lint --strict deploy/chart --values deploy/site.yaml --set kms.enabled=true",
+    "helm lint --strict deploy/chart --values deploy/site.yaml \
+     --set kms.enabled=true,gateway.enabled=true",
     "cfn-lint --version && cfn-lint deploy/aws/three-zones.yaml",
     // The scripts in deploy/packaging are fragments, which `cargo xtask dist` completes.
     "shellcheck --version | grep version: && \
@@ -45,7 +46,7 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
     }
     let mut tests = workspace.cargo(&["test", "--workspace", "--test=deploy"]);
     tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
-    tests.args(["aws::", "chart::", "compose::", "rendering::"]);
+    tests.args(["aws::", "chart::", "compose::", "gateway::", "rendering::"]);
     tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
     // Not passed as PATH, because changing that may make cargo rebuild dependencies.
     tests.env("HSM_E2E_PATH", path);
