@@ -74,8 +74,8 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
   {{- include "hsm.container" (list .root "hsm-proxy" 990) | nindent 2 }}
   command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
   {{- if $controlled }}
-  # The controller adds --control-id.
-  args: []
+  # With huge pages, frequent reloads double the resident memory.
+  env: [{name: MIMALLOC_ALLOW_THP, value: "0"}]
   {{- end }}
   ports:
     {{- if not $controlled }}
