@@ -1,5 +1,5 @@
-# Alerting rules for Prometheus. Scrape the proxies as the job hsm-proxy, and the gateways as
-# hsm-kms. See metrics.md.
+# Alerting rules for Prometheus. Scrape the proxies as the job hsm-proxy, the KMS gateways as
+# hsm-kms, and the Kubernetes controller as hsm-gateway. See metrics.md.
 groups:
   - name: hsm-proxy
     rules:
@@ -171,3 +171,47 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations: {summary: A certificate expires soon. Run hsm-kms check.}
+
+  - name: hsm-gateway
+    rules:
+      - alert: ControllerDown
+        expr: up{job="hsm-gateway"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: The controller can't be scraped.}
+      - alert: ControllerNotReady
+        expr: hsm_gateway_ready == 0 or hsm_gateway_watch_age_seconds > 300
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: Changes in Kubernetes don't reach the proxies. See /readyz.}
+      - alert: ControllerWritesFailing
+        expr: hsm_gateway_failing_status_writes + hsm_gateway_failing_provisions > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: A status or a Gateway's proxies can't be updated. See /readyz.}
+      - alert: ControllerFileUnusable
+        expr: >-
+          hsm_gateway_unusable_tls_files + hsm_gateway_unusable_credential_files
+          + hsm_gateway_expiring_certificates > 0
+        labels: {severity: warning}
+        annotations: {summary: A credential is unusable or expires soon. Run hsm-gateway check.}
+      - alert: ControllerLogLinesDropped
+        expr: rate(hsm_gateway_dropped_log_lines_total[5m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: The controller's standard error fails or is too slow.}
+      - alert: GatewayNotProgrammed
+        expr: >-
+          hsm_gateway_proxies{state="current"} == 0 or hsm_gateway_proxies{state!="current"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: A Gateway's proxies are missing or outdated. See its status.}
+      - alert: GatewayCertificateFailing
+        expr: hsm_gateway_certificates{state!="ready"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: A certificate can't be obtained or renewed. See the status.}
+      - alert: GatewayCleanupFailing
+        expr: increase(hsm_gateway_certificate_cleanup_failures_total[1h]) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: An unused key can't be deleted. See the controller's log.}

@@ -380,8 +380,8 @@ fn the_alerting_rules_pass_their_unit_tests() {
 fn the_alerting_rules_name_only_metrics_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut grep = Command::new("grep");
-    grep.current_dir(root).args(["-rhoE", "\"hsm_(proxy|kms)_[a-z0-9_]+\""]);
-    let exported = run(grep.args(["proxy/src", "frontends/kms/src"])).success();
+    grep.current_dir(root).args(["-rhoE", "\"hsm_(proxy|kms|gateway)_[a-z0-9_]+\""]);
+    let exported = run(grep.args(["proxy/src", "frontends/kms/src", "gateway/src"])).success();
     let rules = read_page("prometheus/alerts.yml");
     let pattern = Regex::new(r"hsm_\w+").unwrap();
     let names: Vec<_> = pattern.find_iter(&rules).map(|name| name.as_str()).collect();

@@ -45,6 +45,18 @@ tests:
       - {series: hsm_kms_task_failures_total, values: 3x180}
       - {series: hsm_kms_unusable_credential_files, values: 0x180}
       - {series: 'hsm_kms_request_seconds_count{outcome="ok"}', values: 0+9x180}
+      - {series: 'up{job="hsm-gateway"}', values: 1x180}
+      - {series: hsm_gateway_ready, values: 1x180}
+      - {series: hsm_gateway_watch_age_seconds, values: 60x180}
+      - {series: hsm_gateway_failing_status_writes, values: 0x180}
+      - {series: hsm_gateway_failing_provisions, values: 0x180}
+      - {series: hsm_gateway_unusable_tls_files, values: 0x180}
+      - {series: hsm_gateway_unusable_credential_files, values: 0x180}
+      - {series: hsm_gateway_expiring_certificates, values: 0x180}
+      - {series: hsm_gateway_dropped_log_lines_total, values: 3x180}
+      - {series: 'hsm_gateway_proxies{state="current"}', values: 2x180}
+      - {series: 'hsm_gateway_certificates{state="failing"}', values: 0x180}
+      - {series: hsm_gateway_certificate_cleanup_failures_total, values: 3x180}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 3h, exp_samples: []}
 
@@ -91,8 +103,20 @@ tests:
       - {series: hsm_kms_task_failures_total, values: 0+1x180}
       - {series: hsm_kms_unusable_credential_files, values: 1x180}
       - {series: 'hsm_kms_request_seconds_count{outcome="failed"}', values: 0+1x180}
+      - {series: 'up{job="hsm-gateway"}', values: 0x180}
+      - {series: hsm_gateway_ready, values: 0x180}
+      - {series: hsm_gateway_watch_age_seconds, values: 60x180}
+      - {series: hsm_gateway_failing_status_writes, values: 0x180}
+      - {series: hsm_gateway_failing_provisions, values: 1x180}
+      - {series: hsm_gateway_unusable_tls_files, values: 1x180}
+      - {series: hsm_gateway_unusable_credential_files, values: 0x180}
+      - {series: hsm_gateway_expiring_certificates, values: 0x180}
+      - {series: hsm_gateway_dropped_log_lines_total, values: 0+1x180}
+      - {series: 'hsm_gateway_proxies{state="current"}', values: 0x180}
+      - {series: 'hsm_gateway_certificates{state="failing"}', values: 1x180}
+      - {series: hsm_gateway_certificate_cleanup_failures_total, values: 0+1x180}
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 36}]
+        exp_samples: [{value: 44}]
