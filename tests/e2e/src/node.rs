@@ -5,13 +5,14 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use hsm_hosts::Network;
 use serde_json::Value;
 
 use crate::runtime::Sandbox;
-use crate::{run, tool};
+use crate::{CommandOutput, run, tool};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/node");
 
@@ -44,11 +45,29 @@ impl Node {
         let sandbox = Sandbox::start(&["kubernetes"]);
         network.connect(sandbox.namespaces(), number);
         let node = Self { sandbox, address: Network::address(number) };
-        let mut start = node.sandbox.command(r#"exec timeout 600 sh "$0""#);
-        start.arg(format!("{SCRIPTS}/start.sh")).env("ADDRESS", node.address.to_string());
-        run(start.env("DNS_CACHE", dns_cache.as_secs().to_string())).success();
+        run(node.start_script().env("DNS_CACHE", dns_cache.as_secs().to_string())).success();
         node.import_stand_in("localhost/pause:1", &[]);
         node
+    }
+
+    fn start_script(&self) -> Command {
+        let mut script = self.sandbox.command(r#"exec timeout 600 sh "$0" "$@""#);
+        script.arg(format!("{SCRIPTS}/start.sh")).env("ADDRESS", self.address.to_string());
+        script
+    }
+
+    /// Runs a shell command line on the node, which sees etcd's files and the pods' processes.
+    pub fn run(&self, line: &str) -> CommandOutput {
+        self.sandbox.run(line)
+    }
+
+    /// Kills the API server, runs `action`, and waits until a new API server is ready.
+    pub fn without_api_server(&self, action: impl FnOnce()) {
+        let kill = "pid=$(cat kube-apiserver.pid); kill -KILL $pid
+                    while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done";
+        self.run(kill).success();
+        action();
+        run(self.start_script().arg("api-server")).success();
     }
 
     /// The node's address.

@@ -126,6 +126,7 @@ impl Sandbox {
             }
             "hsm-tools" => self.stand_in(&reference, "990:990", "hsm help", &[binary("hsm")]),
             "hsm-kms" => self.build_image(&reference, "993:993", name, &[binary(name)]),
+            "hsm-gateway" => self.build_image(&reference, "995:995", name, &[binary(name)]),
             _ => self.build_image(&reference, "990:990", name, &[binary(name)]),
         }
     }

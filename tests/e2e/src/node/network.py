@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.error
 import urllib.request
 
 PATHS = {
@@ -52,12 +53,17 @@ def assign_address(service, numbers):
         return
     numbers[uid] = min(set(range(1, 255)) - set(numbers.values()))
     patch = {"status": {"loadBalancer": {"ingress": [{"ip": f"10.79.0.{numbers[uid]}"}]}}}
-    call(
-        "/api/v1/namespaces/{namespace}/services/{name}/status".format(**service["metadata"]),
-        method="PATCH",
-        headers={"Content-Type": "application/merge-patch+json"},
-        data=json.dumps(patch).encode(),
-    ).close()
+    try:
+        call(
+            "/api/v1/namespaces/{namespace}/services/{name}/status".format(**service["metadata"]),
+            method="PATCH",
+            headers={"Content-Type": "application/merge-patch+json"},
+            data=json.dumps(patch).encode(),
+        ).close()
+    except urllib.error.HTTPError as error:
+        # The Service may have been deleted.
+        if error.code != 404:
+            raise
 
 
 def select(pods, selector):
@@ -68,6 +74,10 @@ def select(pods, selector):
         for pod in pods
         if "podIP" in pod["status"] and labels <= pod["metadata"].get("labels", {}).items()
     ]
+
+
+def port_range(port):
+    return "-".join(str(port[key]) for key in ("port", "endPort") if key in port)
 
 
 def rules(pods, policies, direction):
@@ -87,7 +97,7 @@ def rules(pods, policies, direction):
                     addresses = sum((select(pods, peer["podSelector"]) for peer in rule[peers]), [])
                 accepts += [
                     f"ip {own} {pod} ip {other} {address} "
-                    f"{port['protocol'].lower()} dport {port['port']} accept"
+                    f"{port['protocol'].lower()} dport {port_range(port)} accept"
                     for address in addresses
                     for port in rule["ports"]
                 ]

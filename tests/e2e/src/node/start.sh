@@ -1,6 +1,7 @@
 #!/bin/sh
 # Starts a one-node Kubernetes cluster in the namespaces of runtime/sandbox.sh, and exits when it is
 # ready. It writes `kubeconfig`, the logs and the history of all pods to the current directory.
+# With the argument `api-server`, it only starts that again.
 #
 #   ADDRESS    the node's address
 #   DNS_CACHE  the seconds for which DNS caches an answer
@@ -15,6 +16,7 @@ export GOGC=400 GOMAXPROCS=1
 # Linux schedules by session, and each container has its own. Without theirs, these would starve.
 start() {
     setsid "$@" >"$1.log" 2>&1 </dev/null &
+    echo $! >"$1.pid"
 }
 
 configure_kernel() {
@@ -37,8 +39,12 @@ configure_kernel() {
 # All components and the test share one certificate, which has every permission.
 create_credentials() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 \
-        -subj /O=system:masters/CN=admin -addext "subjectAltName=IP:$ADDRESS,IP:10.96.0.1" \
+        -subj /O=system:masters/CN=admin -addext "subjectAltName=IP:$ADDRESS" \
         -keyout tls.key -out tls.crt 2>/dev/null
+    # rustls refuses a server whose certificate is a CA's.
+    openssl req -x509 -key tls.key -CA tls.crt -CAkey tls.key -days 2 -subj /CN=api \
+        -addext "subjectAltName=IP:$ADDRESS,IP:10.96.0.1" -addext basicConstraints=CA:FALSE \
+        -out api.crt
     cat >kubeconfig <<END
 apiVersion: v1
 kind: Config
@@ -52,15 +58,20 @@ END
 }
 
 start_api_server() {
-    start etcd --data-dir /var/lib/etcd --unsafe-no-fsync
     start kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address "$ADDRESS" \
-        --tls-cert-file tls.crt --tls-private-key-file tls.key --client-ca-file tls.crt \
+        --tls-cert-file api.crt --tls-private-key-file tls.key --client-ca-file tls.crt \
         --authorization-mode RBAC --service-cluster-ip-range 10.96.0.0/24 \
         --service-account-issuer test --service-account-key-file tls.crt \
         --service-account-signing-key-file tls.key \
         --kubelet-client-certificate tls.crt --kubelet-client-key tls.key \
         --kubelet-preferred-address-types InternalIP --enable-priority-and-fairness=false \
         --feature-gates SizeBasedListCostEstimate=false
+}
+
+await_api_server() {
+    until curl -fs --cacert tls.crt --cert tls.crt --key tls.key "https://$ADDRESS:6443/readyz"; do
+        sleep 0.5
+    done
 }
 
 start_containerd() {
@@ -86,7 +97,9 @@ start_controllers() {
     controllers=deployment,replicaset,statefulset,job,disruption,garbagecollector,namespace
     controllers=$controllers,serviceaccount,root-ca-cert-publisher,endpointslice,nodelifecycle
     controllers=$controllers,persistentvolume-binder,pvc-protection
+    # On a busy machine, a late heartbeat would make all pods unready.
     start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
+        --node-monitor-grace-period 1h \
         --flex-volume-plugin-dir "$PWD/plugins" --root-ca-file tls.crt --controllers $controllers
     start kube-scheduler --kubeconfig kubeconfig --leader-elect=false --secure-port 0
 }
@@ -162,14 +175,19 @@ END
     done
 }
 
+if [ "${1-}" = api-server ]; then
+    start_api_server
+    await_api_server
+    exit
+fi
+
 umask 022
 configure_kernel
 create_credentials
+start etcd --data-dir /var/lib/etcd --unsafe-no-fsync
 start_api_server
 start_containerd
-until curl -fs --cacert tls.crt --cert tls.crt --key tls.key "https://$ADDRESS:6443/readyz"; do
-    sleep 0.5
-done
+await_api_server
 start_controllers
 start_kubelet
 start_network
@@ -179,4 +197,4 @@ for object in serviceaccount/default node/node; do
     kubectl wait --for create --timeout 5m $object
 done
 kubectl wait --for condition=Ready --timeout 5m node/node
-kubectl get pods --watch --output json >pods.json 2>history.log &
+while :; do kubectl get pods --watch --output json || sleep 1; done >pods.json 2>history.log &

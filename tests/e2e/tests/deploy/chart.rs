@@ -2,7 +2,8 @@
 
 use hsm_e2e::binary;
 
-use crate::kubernetes::{with_cluster, with_dns_cache, with_images};
+use crate::gateway;
+use crate::kubernetes::{with_cluster, with_dns_cache, with_node};
 use crate::workstation::{Workstation, commands};
 
 const INSTALL: &str = "helm install hsm deploy/chart --values deploy/site.yaml \
@@ -115,13 +116,17 @@ fn run_routine_operations(store: &str, engine_pods: u8, pods_to_delete: &[&'stat
 
 /// The only test of the chart in CI, so it uses as few pods as it can.
 #[test]
-#[ignore = "needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
-fn a_real_node_serves_the_site_and_keeps_its_key_in_a_new_engine_pod() {
-    with_images(&["hsm-engine", "hsm-tools", "hsm-proxy"], |operator| {
+#[ignore = "needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3, \
+            python-grpc"]
+fn a_real_node_serves_the_site_from_a_new_engine_pod_and_then_a_gateway() {
+    with_node(&["hsm-engine", "hsm-tools", "hsm-proxy", "hsm-gateway"], |operator, _| {
+        // First, because the garbage collector looks for new kinds only every 30 seconds.
+        gateway::fixture::install_crds(operator);
         operator.sh("echo 'engine: {store: volume}\nproxy: {replicas: 1}' >>deploy/site.yaml");
         install_as_documented(operator);
         replace_pod(operator, "hsm-engine-0");
         await_site(operator);
+        gateway::serve_two_tenants(operator);
     });
 }
 

@@ -16,20 +16,20 @@ const IMAGES: [&str; 5] = ["hsm-engine", "hsm-tools", "hsm-proxy", "hsm-kms", "e
 
 /// Runs a test in a new cluster without a DNS cache. It fails if any container fails.
 pub(crate) fn with_cluster(test: impl FnOnce(&Workstation)) {
-    run_test(&IMAGES, Duration::ZERO, test);
+    run_test(&IMAGES, Duration::ZERO, |operator, _| test(operator));
 }
 
 /// Like [`with_cluster`], with the DNS cache that `engine.minReadySeconds` allows for.
 pub(crate) fn with_dns_cache(test: impl FnOnce(&Workstation)) {
-    run_test(&IMAGES, Duration::from_secs(30), test);
+    run_test(&IMAGES, Duration::from_secs(30), |operator, _| test(operator));
 }
 
 /// Like [`with_cluster`], with only some images, because each takes seconds to import.
-pub(crate) fn with_images(images: &[&str], test: impl FnOnce(&Workstation)) {
+pub(crate) fn with_node(images: &[&str], test: impl FnOnce(&Workstation, &Node)) {
     run_test(images, Duration::ZERO, test);
 }
 
-fn run_test(images: &[&str], dns_cache: Duration, test: impl FnOnce(&Workstation)) {
+fn run_test(images: &[&str], dns_cache: Duration, test: impl FnOnce(&Workstation, &Node)) {
     let folder = tempfile::tempdir().unwrap();
     let network = Network::create();
     let node = Node::boot(&network, 2, dns_cache);
@@ -53,6 +53,6 @@ fn run_test(images: &[&str], dns_cache: Duration, test: impl FnOnce(&Workstation
         balancer = Node::LOAD_BALANCER,
         kubeconfig = node.kubeconfig().display(),
     ));
-    test(&operator);
+    test(&operator, &node);
     node.assert_no_container_failed();
 }

@@ -13,6 +13,7 @@ mod devices;
 mod docker;
 mod engine_reload;
 mod faults;
+mod gateway;
 mod json;
 mod kubernetes;
 mod operations_page;

@@ -126,7 +126,12 @@ impl Deref for Workstation {
 
 /// The commands below a heading of docs/deploy.md.
 pub(crate) fn commands(heading: &str) -> String {
-    let page = fs::read_to_string(format!("{TESTS}/../../../../docs/deploy.md")).unwrap();
+    page_commands("deploy.md", heading)
+}
+
+/// The commands below a heading of a page in docs.
+pub(crate) fn page_commands(name: &str, heading: &str) -> String {
+    let page = fs::read_to_string(format!("{TESTS}/../../../../docs/{name}")).unwrap();
     let lines = page::steps(&[&page], heading).into_iter().filter_map(|step| match step {
         Step::Command(line) => Some(line + "\n"),
         Step::File { .. } => None,
