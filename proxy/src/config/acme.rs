@@ -451,7 +451,9 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                 settings.directory.host()
             ));
         }
-        if settings.challenge == ChallengeKind::Http01 && config.proxy.redirect_listen.is_empty() {
+        // A controller can't know the challenge type, so only the order fails.
+        let lacks_listener = config.proxy.redirect_listen.is_empty() && config.control.is_none();
+        if settings.challenge == ChallengeKind::Http01 && lacks_listener {
             return site_error(
                 "acme.challenge = \"http-01\" needs proxy.plain-listen, which the CA connects to \
                  on port 80"

@@ -217,6 +217,28 @@ fn the_proxy_is_ready_after_its_first_configuration() {
 }
 
 #[test]
+fn a_missing_listener_for_http_challenges_rejects_nothing() {
+    let mut proxy = Proxy::new();
+    proxy.start();
+    // By then the proxy handles signals.
+    proxy.controller.await_poll(|poll| !poll.is_null());
+    let [authority] = address::free();
+    proxy.configure(&format!(
+        "[acme]\ndirectory = 'https://{authority}/dir'\nterms-agreed = true\n\
+         challenge = 'http-01'\nstate-dir = 'acme'\n"
+    ));
+    proxy.signal(Signal::HUP);
+    proxy.await_log("reloaded");
+    let text = format!(
+        "[proxy]\nlisten = ['{}']\nplain-listen = []\n\
+         [[site]]\nhost = 'localhost'\ncert = 'cluster'\nto = 'respond:200'\n",
+        proxy.plain
+    );
+    let poll = proxy.controller.publish(&json!({ "config": { "text": text } }));
+    assert_eq!(poll["serving"], "1", "{poll}");
+}
+
+#[test]
 fn addresses_change_without_a_reload() {
     let proxy = Proxy::serving();
     let set = |services: &[(&str, &[SocketAddr])]| {
