@@ -44,7 +44,7 @@ type Violations = Vec<(String, String)>;
 
 #[test]
 #[ignore = "needs privileged, etcd, faketime, iproute2, knot, pebble, postgresql, \
-            promtool, softhsm"]
+            promtool, python3, softhsm"]
 fn a_sample_of_the_cells_follows_the_rules() {
     let template = Template::create();
     let matrix = Matrix::load();
@@ -66,7 +66,7 @@ fn a_sample_of_the_cells_follows_the_rules() {
 
 #[test]
 #[ignore = "manual: takes half an hour; needs privileged, etcd, faketime, iproute2, knot, pebble, \
-            postgresql, promtool, softhsm"]
+            postgresql, promtool, python3, softhsm"]
 fn all_cells_follow_the_rules() {
     let template = Template::create();
     let mut cells = template.cells();
@@ -106,7 +106,7 @@ impl Template {
     fn create() -> Self {
         tool::require_privileged();
         tool::require_all(["etcd", "faketime", "ip", "knotd", "pebble", "pg_createcluster"]);
-        tool::require_all(["promtool", "softhsm2-util"]);
+        tool::require_all(["promtool", "python3", "softhsm2-util"]);
         // The servers' user must be able to enter it.
         let public = fs::Permissions::from_mode(0o755);
         let directory = tempfile::Builder::new().permissions(public).tempdir_in("/tmp").unwrap();
@@ -115,6 +115,10 @@ impl Template {
         }
         for program in SERVERS.map(|server| format!("hsm-{server}")).iter().chain([&"hsm".into()]) {
             fs::copy(binary(program), directory.path().join("bin").join(program)).unwrap();
+        }
+        for (folder, script) in [("controller", "api_server.py"), ("faults", "kubernetes.py")] {
+            let text = rows::read(&format!("tests/e2e/tests/deploy/{folder}/{script}"));
+            fs::write(directory.path().join("bin").join(script), text).unwrap();
         }
         let template = Self(directory);
         template.enter(None).success();

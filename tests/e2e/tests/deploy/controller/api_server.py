@@ -4,6 +4,7 @@ import copy
 import http.server
 import json
 import threading
+import time
 import urllib.parse
 
 PAGE_SIZE = 2
@@ -74,7 +75,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if parts[0] == "namespaces" and len(parts) > 2:
             namespace, parts = parts[1], parts[2:]
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
-        if self.command == "POST":
+        if self.command == "POST" and len(parts) == 1:
             parts.append(body["metadata"]["name"])
         if self.command == "DELETE":
             verb = "delete"
@@ -94,7 +95,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 for label, expected in urllib.parse.parse_qsl(query.get("labelSelector", "")))
 
         if verb == "watch":
-            return self.watch(int(query["resourceVersion"]), selected)
+            deadline = time.monotonic() + int(query["timeoutSeconds"])
+            return self.watch(int(query["resourceVersion"]), deadline, selected)
         with api.changed:
             if verb in ("list", "page"):
                 start, version = map(int, query.get("continue", f"0.{len(api.events)}").split("."))
@@ -119,13 +121,15 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     do_GET = do_PATCH = do_POST = do_DELETE = serve
 
-    def watch(self, version, selected):
+    def watch(self, version, deadline, selected):
         api = self.server
         self.send_response(200)
         self.end_headers()
         while True:
             with api.changed:
-                api.changed.wait_for(lambda: len(api.events) > version)
+                left = deadline - time.monotonic()
+                if not api.changed.wait_for(lambda: len(api.events) > version, left):
+                    return
                 if version < api.compacted:
                     return self.line({"type": "ERROR", "object": failure(410)})
                 key, event = api.events[version]

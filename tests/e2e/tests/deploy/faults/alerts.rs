@@ -18,12 +18,12 @@ static RULES: LazyLock<String> = LazyLock::new(|| read("docs/prometheus/alerts.y
 pub(super) struct Scrape(BTreeMap<String, f64>);
 
 impl Scrape {
-    pub(super) fn new(has_kms: bool) -> Self {
+    pub(super) fn new(servers: &[&str]) -> Self {
         let mut values = BTreeMap::new();
-        let targets = [("hsm-proxy", 9443)].into_iter().chain(has_kms.then_some(("hsm-kms", 9599)));
-        for (job, port) in targets {
+        let targets = [("proxy", 9443), ("kms", 9599), ("gateway", 9444)];
+        for (server, port) in targets.into_iter().filter(|(name, _)| servers.contains(name)) {
             let page = plain(port, "/metrics", "", b"");
-            let target = format!("job=\"{job}\",instance=\"{port}\"");
+            let target = format!("job=\"hsm-{server}\",instance=\"{port}\"");
             values.insert(format!("up{{{target}}}"), f64::from(u8::from(page.is_ok())));
             for line in page.body.lines().filter(|line| line.starts_with("hsm_")) {
                 let (series, value) = line.rsplit_once(' ').unwrap();

@@ -42,7 +42,8 @@ pub(super) fn run_cell(cell: &Cell, limit: Duration) {
     Relay::start(([127, 0, 0, 1], 3000).into(), upstream.url()[7..].parse().unwrap());
     let mut world = World::new(matrix.settings(row));
     let injector = Injector::new(cell, &row.resource, &mut world);
-    let mut run = Run { cell, row, limit, world, injector, violations: Violations::new(), keys: 0 };
+    let mut run =
+        Run { cell, row, limit, world, injector, violations: Violations::new(), changes: 0 };
     run.start_healthy();
     run.inject_and_repair();
     for (rule, evidence) in run.violations {
@@ -57,8 +58,8 @@ struct Run<'a> {
     world: World,
     injector: Injector,
     violations: Violations,
-    /// The number of keys that [`Job::Change`] has tried to create.
-    keys: u32,
+    /// The number of changes that [`Job::Change`] or [`Job::Route`] has tried.
+    changes: u32,
 }
 
 /// The state of the two sites, the row's job and `/readyz`.
@@ -237,12 +238,12 @@ impl Run<'_> {
         let is_ready = a.has_handshake || b.has_handshake;
         let has_version = b.body == format!("version {}", self.world.version);
         // A side job may pause, but everything else continues with the last good version.
-        let is_service = matches!(self.row.job, Some(Job::Change | Job::Encrypt));
+        let is_service = matches!(self.row.job, Some(Job::Change | Job::Encrypt | Job::Route));
         let serves = a.is_ok() && b.is_ok() && (*job || !is_service);
         let must_serve = match self.row.resource {
             Resource::File(_) => !self.cell.at_start && self.is_unusable(),
             Resource::Stream(_) | Resource::Notify(_) => true,
-            _ => !matches!(self.row.job, None | Some(Job::Upload | Job::Change | Job::Encrypt)),
+            _ => !is_service && !matches!(self.row.job, None | Some(Job::Upload)),
         };
         let rules = [
             ("readyz", *readyz == if is_ready { 200 } else { 503 }),
@@ -313,7 +314,11 @@ impl Run<'_> {
             Job::Log => {
                 self.provoke_log_line();
                 let logs = soon(|| self.injector.read_stream() > 0);
-                logs && (self.cell.server != "kms" || probes::encrypts())
+                logs && match &*self.cell.server {
+                    "kms" => probes::encrypts(),
+                    "gateway" => self.works(Job::Route),
+                    _ => true,
+                }
             }
             Job::AccessLog => {
                 self.injector.read_stream();
@@ -328,10 +333,16 @@ impl Run<'_> {
                     && names().any(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
             }
             Job::Change => {
-                self.keys += 1;
-                probes::changes(&format!("key-{}", self.keys))
+                self.changes += 1;
+                probes::changes(&format!("key-{}", self.changes))
             }
             Job::Encrypt => probes::encrypts(),
+            Job::Route => {
+                self.changes += 1;
+                let path = format!("/{}", self.changes);
+                probes::set_route(&path);
+                soon(|| plain(8080, &path, "", b"").status == 302)
+            }
         }
     }
 
@@ -339,6 +350,7 @@ impl Run<'_> {
         match &*self.cell.server {
             "kms" => drop(plain(4599, "/", "x-amz-target: TrentService.ListKeys\r\n", b"{}")),
             "proxy" => drop(plain(8443, "/", "", b"")),
+            "gateway" => drop(plain(8444, "/", "", b"")),
             // Replicas and links log the signal, and nothing else happens.
             server => {
                 let processes = world::processes(&format!("hsm-{server}"));
@@ -358,7 +370,7 @@ impl Run<'_> {
     }
 
     fn scrape(&self) -> Scrape {
-        Scrape::new(self.world.names().contains(&"kms"))
+        Scrape::new(&self.world.names())
     }
 }
 

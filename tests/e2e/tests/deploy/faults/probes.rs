@@ -10,6 +10,7 @@ use hsm_e2e::run;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use serde_json::json;
 
 use super::world::command;
 
@@ -80,6 +81,16 @@ pub(super) fn encrypts() -> bool {
 pub(super) fn changes(label: &str) -> bool {
     let line = "5 hsm --user web --peer key generate-symmetric aes --label";
     run(command("timeout", &line.split(' ').collect::<Vec<_>>()).arg(label)).code == Some(0)
+}
+
+/// Gives the API server a route that redirects only `path`.
+pub(super) fn set_route(path: &str) {
+    let filter = json!({ "type": "RequestRedirect", "requestRedirect": { "hostname": "b.test" } });
+    let matches = json!([{ "path": { "type": "Exact", "value": path } }]);
+    let rule = json!({ "matches": matches, "filters": [filter] });
+    let route = json!({ "spec": { "parentRefs": [{ "name": "edge" }], "rules": [rule] } });
+    let url = "/apis/gateway.networking.k8s.io/v1/namespaces/default/httproutes/route";
+    plain(6443, url, "", route.to_string().as_bytes());
 }
 
 fn connect(port: u16) -> io::Result<TcpStream> {

@@ -7,8 +7,9 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-/// The five servers, in the order of their start.
-pub(super) const SERVERS: [&str; 5] = ["engine", "store-link", "kms", "device-link", "proxy"];
+/// The servers, in the order of their start.
+pub(super) const SERVERS: [&str; 6] =
+    ["engine", "store-link", "kms", "device-link", "gateway", "proxy"];
 
 /// The content of `rows.toml`.
 #[derive(Deserialize)]
@@ -140,6 +141,8 @@ pub(super) enum Job {
     Backup,
     Change,
     Encrypt,
+    /// A change of a Kubernetes route reaches the proxy.
+    Route,
 }
 
 /// A column of the matrix.

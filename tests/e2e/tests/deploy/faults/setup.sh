@@ -39,6 +39,8 @@ dated root trust/ca.pem
 dated client certificate/client.pem
 dated crl crl/crl.pem
 copy ca/client.key key/client.key
+dated server control-certificate/server.pem
+copy ca/server.key control-key/server.key
 
 echo 'correct horse battery staple' | put password/password
 copy password/password client/password
@@ -51,9 +53,18 @@ echo 'Authorization: Bearer token' | put headers/headers
 echo zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W | put eab/key
 printf '#!/bin/sh\nexit 0\n' | put hook/dns
 printf '#!/bin/sh\necho 0123456789abcdef0123456789abcdef\n' | put unwrap/print-key
+put kube/config <<EOF
+{"current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a"}}],
+ "clusters": [{"name": "a", "cluster": {"server": "http://127.0.0.1:6443"}}]}
+EOF
+sed s/6443/4000/ kube/config >kube/relayed
+put templates/templates.json <<EOF
+{"service": {"spec": {}},
+ "deployment": {"spec": {"template": {"spec": {"containers": [{"name": "proxy", "args": []}]}}}}}
+EOF
 chmod +x hook/dns unwrap/print-key
 mkdir -p access/log pid/run members/state buffer/spool acme/state backup/backups device/state \
-    token/tokens state run stream notify wrapped
+    control/state token/tokens state run stream notify wrapped
 
 echo pin-271828 | put pin/pin
 copy /usr/lib/softhsm/libsofthsm2.so module/token.so

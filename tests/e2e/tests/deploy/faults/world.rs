@@ -114,6 +114,9 @@ impl World {
         let config = absolute(&format!("{server}/config.toml"));
         let mut command = command(&format!("hsm-{server}"), &["run", "--config"]);
         command.arg(config).env("NOTIFY_SOCKET", absolute(&format!("notify/{server}")));
+        if self.settings[server].get("control").is_some() {
+            command.args(["--control-id", "default/edge"]);
+        }
         command.stdout(output.try_clone().unwrap()).stderr(output);
         self.servers.insert(server.to_owned(), Program::start(&mut command));
     }
@@ -168,6 +171,7 @@ pub(super) fn command(program: &str, arguments: &[&str]) -> Command {
     command.args(arguments).uid(NOBODY).gid(NOBODY).stdin(Stdio::null()).env_clear();
     command.env("PATH", path).env("HSM_ENGINES", absolute("run/engine"));
     command.env("XDG_RUNTIME_DIR", absolute("client")).env("HOME", absolute("client"));
+    command.env("KUBECONFIG", absolute("kube/config"));
     command
 }
 
