@@ -10,9 +10,14 @@
 secrets: none
 settings: {}
 resources: {requests: {cpu: 50m, memory: 64Mi}}
-service: {type: LoadBalancer}
+nodeSelector: {}
+tolerations: []
+service: {type: LoadBalancer, annotations: {}}
 proxy:
   replicas: 2
+  files: {}
+  nodeSelector: {}
+  tolerations: []
   settings: {proxy: {workers: 2}}
   resources: {requests: {cpu: 250m, memory: 128Mi}}
 {{- end }}
