@@ -129,14 +129,16 @@ proptest! {
             let starts = ["respond:50", "redirect-302:http://", "http://p80.a.app.endpoints."];
             prop_assert!(starts.iter().any(|start| to.starts_with(start)), "{}", to);
             for (key, value) in table.as_object().unwrap() {
-                let text = value.to_string().replace("${dollar}", "");
                 if key.starts_with("match-") || key == "methods" {
                     let mut conditions = items(value).iter().filter_map(Value::as_str);
                     prop_assert!(!conditions.any(|it| it.starts_with("not ")));
                 } else if key.starts_with("add-") || key.starts_with("append-") {
-                    prop_assert!(!text.contains('$'), "{}", text);
+                    for field in items(value) {
+                        let (_, value) = field.as_str().unwrap().split_once(':').unwrap();
+                        prop_assert!(!value.replace("${dollar}", "").contains('$'), "{}", value);
+                    }
                 } else if matches!(key.as_str(), "to" | "rewrite-uri" | "host-header") {
-                    let text = text.replace("${1}${is_args}${args}", "");
+                    let text = value.to_string().replace("${1}${is_args}${args}", "");
                     prop_assert!(!text.contains(['$', '?', '#']), "{}", text);
                 }
             }
