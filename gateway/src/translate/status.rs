@@ -16,11 +16,12 @@ use super::{CertificateNeed, CertificateState, Kind, Objects, Proxies, StatusUpd
 use crate::api::{GROUP, Name, Object, ParentRef};
 
 /// The features of the conformance suite that work, sorted as the CRD requires.
-const FEATURES: [&str; 25] = [
+const FEATURES: [&str; 26] = [
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
     "GatewayHTTPListenerIsolation",
+    "GatewayHTTPSListenerDetectMisdirectedRequests",
     "GatewayPort8080",
     "HTTPRoute",
     "HTTPRoute303RedirectStatusCode",
