@@ -225,6 +225,7 @@ impl Config {
         config.check().map_err(|violation| violation.into_error(&sources))?;
         stream::postgres::mark_servers(&mut config);
         route::move_simple_routes(&mut config);
+        route::limit_pattern_caches(&mut config);
         Ok(config)
     }
 

@@ -7,13 +7,17 @@ use super::host::{Host, HostSet};
 use super::keys::Keys;
 use super::listeners::{CheckedGateway, CheckedListener};
 use super::quota::fair_share;
-use super::routes::Route;
+use super::routes::{Route, Table};
 use super::{Kind, Objects};
 use crate::api::ParentRef;
 
 /// The size limit of the routes of one Gateway: about 35,000 simple ones, well below the proxy's
 /// limit on a configuration.
 const MAX_GATEWAY_BYTES: usize = 16 * 1024 * 1024;
+
+/// The most regular expressions in the routes of one Gateway, counted for each listener and
+/// backend. Each can fill a cache of its own in every worker of the proxy.
+const MAX_GATEWAY_REGEXES: usize = 500;
 
 /// A route that refers to a Gateway.
 pub(super) struct Attachment<'a> {
@@ -44,7 +48,8 @@ pub(super) fn attach<'a>(
     if routes.windows(2).any(|pair| pair[0].kind != pair[1].kind) {
         separate_kinds(&mut attachments);
     }
-    limit_size(&mut attachments);
+    limit(&mut attachments, Attachment::regexes, MAX_GATEWAY_REGEXES, "regular expressions");
+    limit(&mut attachments, Attachment::size, MAX_GATEWAY_BYTES, "bytes of configuration");
     attachments
 }
 
@@ -108,6 +113,10 @@ impl<'a> Attachment<'a> {
         Ok(indexes)
     }
 
+    fn regexes(&self) -> usize {
+        self.listeners.len() * self.route.tables.iter().map(Table::regexes).sum::<usize>()
+    }
+
     fn size(&self) -> usize {
         let tables = self.route.tables.len();
         self.listeners.values().map(|it| self.route.size + tables * it.keys.size()).sum()
@@ -165,23 +174,28 @@ fn separate_kinds(attachments: &mut [Attachment<'_>]) {
 }
 
 /// Removes the newest routes of the namespaces that use the most, until the rest fit.
-fn limit_size(attachments: &mut [Attachment<'_>]) {
-    let mut sizes = HashMap::<&str, usize>::new();
+fn limit<'a>(
+    attachments: &mut [Attachment<'a>],
+    usage: fn(&Attachment<'a>) -> usize,
+    total: usize,
+    unit: &str,
+) {
+    let mut usages = HashMap::<&str, usize>::new();
     for attachment in attachments.iter() {
-        *sizes.entry(&attachment.route.name.namespace).or_default() += attachment.size();
+        *usages.entry(&attachment.route.name.namespace).or_default() += usage(attachment);
     }
-    let share = fair_share(sizes.drain().map(|(_, size)| size), MAX_GATEWAY_BYTES);
+    let share = fair_share(usages.drain().map(|(_, used)| used), total);
     for attachment in attachments {
-        let used = sizes.entry(&attachment.route.name.namespace).or_default();
-        if *used + attachment.size() <= share {
-            *used += attachment.size();
+        let needed = usage(attachment);
+        let used = usages.entry(&attachment.route.name.namespace).or_default();
+        if *used + needed <= share {
+            *used += needed;
             continue;
         }
         attachment.listeners.clear();
         attachment.removed = Some(Problem::unsupported(format!(
-            "the Gateway's routes exceed {} MiB, and this namespace has used its share; remove \
-             routes or use another Gateway",
-            MAX_GATEWAY_BYTES / 1024 / 1024
+            "the Gateway's routes exceed {total} {unit}, and this namespace has used its share; \
+             remove routes or use another Gateway"
         )));
     }
 }

@@ -6,6 +6,8 @@ pub(super) struct Keys {
     text: String,
     /// The estimated size of the regular expressions among the values, once compiled.
     compiled_bytes: usize,
+    /// The number of regular expressions that a tenant wrote.
+    pub(super) regexes: usize,
 }
 
 impl Keys {
@@ -34,6 +36,7 @@ impl Keys {
     pub(super) fn append(&mut self, other: &Self) {
         self.text.push_str(&other.text);
         self.compiled_bytes += other.compiled_bytes;
+        self.regexes += other.regexes;
     }
 
     pub(super) fn add_compiled_bytes(&mut self, bytes: usize) {

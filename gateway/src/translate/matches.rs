@@ -108,6 +108,7 @@ impl Match for GrpcMatch {
                 text: format!("/{}/{}", service.text, method.text),
                 states: service.states + method.states,
                 matches_empty: false,
+                is_regex: !is_exact,
             };
             let pattern = pattern.anchored(&mut keys);
             keys.string("pattern", &pattern);
@@ -132,6 +133,8 @@ struct Pattern {
     text: String,
     states: usize,
     matches_empty: bool,
+    /// Whether a tenant wrote it as a regular expression.
+    is_regex: bool,
 }
 
 impl Pattern {
@@ -141,6 +144,7 @@ impl Pattern {
                 text: escape(value),
                 states: value.len(),
                 matches_empty: value.is_empty(),
+                is_regex: false,
             }),
             "RegularExpression" => Self::from_regex(value),
             other => Err(unknown_type(other)),
@@ -175,12 +179,13 @@ impl Pattern {
         let regex = regex.strip_prefix('^').filter(is_anchor).unwrap_or(regex);
         let regex = regex.strip_suffix('$').filter(|rest| !rest.ends_with('\\')).unwrap_or(regex);
         let matches_empty = hir.properties().minimum_len() == Some(0);
-        Ok(Self { text: format!("(?:{regex})"), states, matches_empty })
+        Ok(Self { text: format!("(?:{regex})"), states, matches_empty, is_regex: true })
     }
 
     /// Returns the expression that matches whole values, and adds its size to `keys`.
     fn anchored(&self, keys: &mut Keys) -> String {
         keys.add_compiled_bytes(REGEX_BYTES + STATE_BYTES * self.states);
+        keys.regexes += usize::from(self.is_regex);
         format!("^{}$", self.text)
     }
 }

@@ -263,6 +263,10 @@ impl Table {
         }
     }
 
+    pub(super) fn regexes(&self) -> usize {
+        self.keys.regexes
+    }
+
     fn size(&self) -> usize {
         TABLE_BYTES + self.keys.size() + self.location.as_ref().map_or(0, Location::size)
     }

@@ -344,6 +344,19 @@ pub(super) fn move_simple_routes(config: &mut Config) {
     });
 }
 
+/// Limits the caches of the patterns in listed sites, whose routes may come from many tenants.
+pub(super) fn limit_pattern_caches(config: &mut Config) {
+    let listed = config.sites.iter().filter(|site| site.route_order == RouteOrder::Listed);
+    let listed: HashSet<_> = listed.flat_map(|site| &site.host).collect();
+    for rule in &mut config.route_rules {
+        if rule.site().is_some_and(|host| listed.contains(host)) {
+            let headers = rule.match_headers.iter_mut().map(|it| &mut it.value.pattern);
+            let query = rule.match_query.iter_mut().map(|it| &mut it.value.pattern);
+            rule.pattern.iter_mut().chain(headers).chain(query).for_each(Pattern::limit_cache);
+        }
+    }
+}
+
 /// Deserializes a key that is an `Option` only so that [`RouteRule`] has a default.
 fn required<'de, D: Deserializer<'de>>(source: D) -> Result<Option<HostPattern>, D::Error> {
     HostPattern::deserialize(source).map(Some)

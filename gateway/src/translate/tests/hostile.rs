@@ -194,15 +194,19 @@ fn a_namespace_that_fills_the_gateway_loses_only_its_own_newest_routes() {
         json!({ "name": "web", "port": port, "protocol": "HTTP", "allowedRoutes": namespaces })
     });
     cluster.edit("Gateway", "app/gw", |it| it["spec"]["listeners"] = listeners.collect());
-    // Each takes about 6 MiB on all listeners together.
-    let large = "- matches: [{path: {type: RegularExpression, value: '/a{1900}'}}]\n".repeat(3);
-    for id in ["greedy/first", "greedy/second", "greedy/third"] {
-        cluster.route("HTTPRoute", id, &format!("rules:\n{large}"));
+    // On all listeners together, three routes of either kind exceed a limit, and two don't.
+    let header = format!("{{name: a, value: {}}}", "x".repeat(1900));
+    let large = format!("- matches: [{{headers: [{header}]}}]\n");
+    let regex = "- matches: [{path: {type: RegularExpression, value: /a+}}]\n";
+    for rule in [large.as_str(), regex] {
+        for id in ["greedy/first", "greedy/second", "greedy/third"] {
+            cluster.route("HTTPRoute", id, &format!("rules:\n{}", rule.repeat(3)));
+        }
+        cluster.route("HTTPRoute", "app/young", &format!("rules:\n{rule}"));
+        let updates = cluster.translate().statuses(&cluster.objects, &cluster.proxies, NOW);
+        let rejected = updates.iter().filter(|update| {
+            condition(&update.status["parents"][0], "Accepted") == "False UnsupportedValue"
+        });
+        assert_eq!(rejected.map(|it| it.name.to_string()).collect::<Vec<_>>(), ["greedy/third"]);
     }
-    cluster.route("HTTPRoute", "app/young", "rules: [{}]");
-    let updates = cluster.translate().statuses(&cluster.objects, &cluster.proxies, NOW);
-    let rejected = updates.iter().filter(|update| {
-        condition(&update.status["parents"][0], "Accepted") == "False UnsupportedValue"
-    });
-    assert_eq!(rejected.map(|it| it.name.to_string()).collect::<Vec<_>>(), ["greedy/third"]);
 }

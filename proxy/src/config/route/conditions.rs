@@ -17,6 +17,9 @@ use crate::config::network::{InvalidNetwork, Network};
 /// The size limit of one compiled pattern in bytes.
 const MAX_COMPILED_SIZE: usize = 1024 * 1024;
 
+/// The size of a pattern's DFA cache after [`Pattern::limit_cache`], instead of 2 MiB per thread.
+const SMALL_CACHE_SIZE: usize = 64 * 1024;
+
 /// A regular expression over bytes, in which `.` also matches a line break.
 #[derive(Debug, Clone, JsonSchema)]
 #[schemars(inline, with = "String")]
@@ -123,6 +126,15 @@ impl Pattern {
             Err(_) => regex.capture_names().position(|other| other == Some(name)),
         }
     }
+
+    /// Limits the memory that matching can accumulate. Complex patterns become slower.
+    pub(super) fn limit_cache(&mut self) {
+        if let Matcher::Regex(regex) = &mut self.0
+            && let Ok(limited) = builder(regex.as_str()).dfa_size_limit(SMALL_CACHE_SIZE).build()
+        {
+            *regex = limited;
+        }
+    }
 }
 
 impl PartialEq for Pattern {
@@ -146,9 +158,7 @@ impl FromStr for Pattern {
         if let Some(value) = only_match(text) {
             return Ok(Self(Matcher::Literal { source: text.into(), value }));
         }
-        let mut builder = RegexBuilder::new(text);
-        builder.unicode(false).dot_matches_new_line(true).size_limit(MAX_COMPILED_SIZE);
-        builder.build().map(|regex| Self(Matcher::Regex(regex))).map_err(|error| {
+        builder(text).build().map(|regex| Self(Matcher::Regex(regex))).map_err(|error| {
             // A syntax error has several lines, and the last one names the cause.
             let message = error.to_string();
             let cause = message.lines().last().unwrap_or_default().trim_start_matches("error: ");
@@ -248,6 +258,12 @@ fn only_match(pattern: &str) -> Option<Box<[u8]>> {
         }
         _ => None,
     }
+}
+
+fn builder(pattern: &str) -> RegexBuilder {
+    let mut builder = RegexBuilder::new(pattern);
+    builder.unicode(false).dot_matches_new_line(true).size_limit(MAX_COMPILED_SIZE);
+    builder
 }
 
 fn split_negation(text: &str) -> (bool, &str) {
