@@ -43,7 +43,7 @@ use crate::error::Error;
 use crate::tools;
 use client::Client;
 use cores::Cores;
-use peers::{Kind, Peer, Settings, Testbed};
+use peers::{Kind, Peer, Service, Settings, Testbed};
 use results::{Comparison, Results};
 
 use scenario::{
@@ -298,10 +298,17 @@ pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
 
     let cores = Cores::choose()?;
     let proxying = all_scenarios().chain(&HTTP3).collect();
-    for (scenarios, serves_files) in [(proxying, false), (Benchmark::Files.scenarios(), true)] {
+    // The compiler optimizes code that never ran for size.
+    for (scenarios, service, serves_files) in [
+        (proxying, Service::Https, false),
+        (Benchmark::Files.scenarios(), Service::Https, true),
+        (STREAMS.iter().collect(), streams::DEFAULT_BUFFERS, false),
+        (PLAIN.iter().collect(), Service::PlainHttp, false),
+    ] {
         let testbed = Testbed::new(programs, &cores)?;
         let root = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
-        let settings = Settings { http3: true, files: root.as_deref(), ..testbed.settings() };
+        let http3 = service == Service::Https;
+        let settings = Settings { service, http3, files: root.as_deref(), ..testbed.settings() };
         let mut peer = Peer::ours(&settings)?;
         let client = Client::new(programs, settings.scratch, DEFAULT_CONCURRENCY, &cores)?;
         for scenario in scenarios {

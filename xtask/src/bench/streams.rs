@@ -17,7 +17,7 @@ use super::scenario::{Scenario, Unit};
 use crate::error::Error;
 
 /// The default of both HAProxy and nginx. Larger buffers would cost them more for each connection.
-const DEFAULT_BUFFERS: Service = Service::Stream { buffer_len: 16 * 1024 };
+pub(super) const DEFAULT_BUFFERS: Service = Service::Stream { buffer_len: 16 * 1024 };
 
 /// For bulk transfer, HAProxy and nginx get the size of this proxy's buffer.
 const LARGE_BUFFERS: Service = Service::Stream { buffer_len: 128 * 1024 };
