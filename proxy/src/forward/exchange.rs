@@ -40,6 +40,7 @@ use crate::http::headers::{self, Framing, RequestHead};
 use crate::http::policy::{ExpandedValues, HttpPolicy};
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
+use crate::next_poll::after_ready_tasks;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
 use crate::sites::routes::{PathAction, Peer, RouteEntry};
@@ -497,9 +498,15 @@ async fn to_upstream(
             timeout,
         }
     };
+    // This precedes the choice of a connection, which the server might close meanwhile.
+    after_ready_tasks().await;
     let upstreams = &client.forwarder.upstreams;
     let (upstream_response, cookie) =
         upstreams.send(upstream, &client.connection, outgoing, servers).await?;
+    // With the other versions, the connection's task writes for many requests anyway.
+    if client.connection.protocol == Protocol::Http1 {
+        after_ready_tasks().await;
+    }
     let (mut head, lease) = upstream_response;
     if url_rewriting.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());
