@@ -173,7 +173,28 @@ fn parse(secret: &Secret) -> Result<(Chain, PrivateKey), ContentError> {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::ByteString;
+
     use super::*;
+
+    fn parse_entries(certificate: &str, key: &str) -> Result<Chain, ContentError> {
+        let data = [("tls.crt", certificate), ("tls.key", key)];
+        let data = data.map(|(name, text)| (name.to_owned(), ByteString(text.into())));
+        parse(&Secret { data: Some(data.into()), ..Secret::default() }).map(|(chain, _)| chain)
+    }
+
+    #[test]
+    fn a_certificate_is_accepted_only_with_its_own_key() {
+        let [own, other] = ["a.example", "b.example"]
+            .map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).unwrap());
+        let key = own.signing_key.serialize_pem();
+        // The leaf moves to the front, and a key in tls.crt doesn't reach the proxies.
+        let bundle = format!("{}{key}{}", other.cert.pem(), own.cert.pem());
+        assert_eq!(parse_entries(&bundle, &key).unwrap().pem, own.cert.pem() + &other.cert.pem());
+        assert_eq!(parse_entries(&other.cert.pem(), &key), Err(ContentError::KeyMismatch));
+        assert_eq!(parse_entries(&other.cert.pem(), ""), Err(ContentError::Missing("tls.key")));
+        assert!(matches!(parse_entries("Hello", &key), Err(ContentError::InvalidChain(_))));
+    }
 
     #[test]
     fn a_reference_cannot_leave_its_namespace() {
