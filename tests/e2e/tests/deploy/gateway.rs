@@ -4,6 +4,7 @@
 //! `HSM_E2E_GATEWAY_CRDS` names a directory with the official CRDs. Without it, the tests install
 //! CRDs that have no schema, and so neither defaults nor validation.
 
+mod certificates;
 pub(crate) mod fixture;
 
 use hsm_e2e::{Node, tool, wait};
