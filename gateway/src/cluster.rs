@@ -24,7 +24,7 @@ pub(crate) type Generated = BTreeMap<Part, Store<PartialObjectMeta>>;
 #[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) objects: Arc<Objects>,
-    pub(crate) slices: Store<EndpointSlice>,
+    slices: Store<EndpointSlice>,
     pub(crate) generated: Arc<Generated>,
     pub(crate) changes: Changes,
     /// The number of watches that have not completed their first list.
@@ -85,12 +85,17 @@ impl Cluster {
         self.unlisted == 0
     }
 
+    /// Returns the slices in a namespace.
+    pub(crate) fn slices_in(&self, namespace: &str) -> impl Iterator<Item = &EndpointSlice> {
+        self.slices
+            .range(Name::new(namespace, "")..)
+            .take_while(move |(name, _)| name.namespace == namespace)
+            .map(|(_, slice)| &**slice)
+    }
+
     /// Returns the slices of a Service.
     pub(crate) fn slices_of(&self, service: &Name) -> impl Iterator<Item = &EndpointSlice> {
-        self.slices
-            .range(Name::new(&service.namespace, "")..)
-            .take_while(move |(name, _)| name.namespace == service.namespace)
-            .map(|(_, slice)| &**slice)
+        self.slices_in(&service.namespace)
             .filter(move |slice| service_of(slice).as_ref() == Some(service))
     }
 }
@@ -129,7 +134,7 @@ struct Watches<'a> {
 
 impl Watches<'_> {
     /// Watches an input of the translation. `is_same` compares the fields that it depends on.
-    fn input<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + 'static>(
+    fn input<K: Resource<DynamicType = ()> + DeserializeOwned + 'static>(
         &mut self,
         store: fn(&mut Objects) -> &mut Store<K>,
         is_same: fn(&K, &K) -> bool,
@@ -141,7 +146,7 @@ impl Watches<'_> {
         });
     }
 
-    fn spawn<K: Resource + Clone + DeserializeOwned + 'static>(
+    fn spawn<K: DeserializeOwned + 'static>(
         &mut self,
         source: Source,
         apply: impl Fn(&mut Cluster, Event<K>) + 'static,

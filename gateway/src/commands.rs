@@ -239,7 +239,7 @@ impl Controller {
             }
         }
         result.inspect(|()| {
-            println!("ok: the API server lists all objects, and accepts the templates")
+            println!("ok: the API server lists all objects, and accepts the templates");
         })
     }
 }

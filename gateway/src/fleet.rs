@@ -48,6 +48,7 @@ impl Fleet {
         for proxy in group.proxies.values_mut() {
             if proxy.state(&old.config.version) == State::Current {
                 proxy.progress = now;
+                proxy.last_current = now;
             }
         }
         if old.config.version != documents.config.version
@@ -118,10 +119,17 @@ impl Fleet {
                 summary.error.get_or_insert_with(message);
             }
             if proxy.is_ready == Some(true) {
-                // A proxy that has never polled serves an unknown version.
-                summary.serving.insert(proxy.serving.clone().unwrap_or_default());
-                summary.is_loading |=
+                let is_loading =
                     state == State::Outdated && now < proxy.progress + ACKNOWLEDGE_TIMEOUT;
+                if is_loading && now >= proxy.last_current + ACKNOWLEDGE_TIMEOUT {
+                    // It keeps loading versions, but the routes never stop changing. Waiting for it
+                    // to catch up would postpone the status indefinitely.
+                    summary.serving.insert(documents.config.version.clone());
+                } else {
+                    // A proxy that has never polled serves an unknown version.
+                    summary.serving.insert(proxy.serving.clone().unwrap_or_default());
+                    summary.is_loading |= is_loading;
+                }
             }
         }
         summary
@@ -203,12 +211,20 @@ struct Proxy {
     rejected: Option<(String, String)>,
     /// The last time that the proxy was up to date or loaded a version.
     progress: Instant,
+    last_current: Instant,
     seen: Instant,
 }
 
 impl Proxy {
     fn new(now: Instant) -> Self {
-        Self { is_ready: None, serving: None, rejected: None, progress: now, seen: now }
+        Self {
+            is_ready: None,
+            serving: None,
+            rejected: None,
+            progress: now,
+            last_current: now,
+            seen: now,
+        }
     }
 
     fn state(&self, version: &str) -> State {
@@ -271,6 +287,19 @@ mod tests {
         // Further versions don't hide a proxy that is stuck.
         publish(&fleet, "3", later + ACKNOWLEDGE_TIMEOUT);
         assert_eq!(fleet.summary(&gateway(), later + ACKNOWLEDGE_TIMEOUT), settled("1"));
+    }
+
+    #[test]
+    fn continuous_changes_do_not_hold_the_status_indefinitely() {
+        let fleet = Fleet::default();
+        let start = Instant::now();
+        publish(&fleet, "2", start);
+        fleet.set_pods(&gateway(), &[("a", true)].into(), start);
+        fleet.report(&poll("a", "1"), start).unwrap();
+        let later = start + ACKNOWLEDGE_TIMEOUT;
+        publish(&fleet, "3", later);
+        fleet.report(&poll("a", "2"), later).unwrap();
+        assert_eq!(fleet.summary(&gateway(), later), settled("3"));
     }
 
     #[test]

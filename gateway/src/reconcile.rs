@@ -170,7 +170,9 @@ fn config_document(config: &GatewayConfig) -> Rc<Document> {
 }
 
 fn endpoints_document(config: &GatewayConfig, cluster: &Cluster) -> Rc<Document> {
-    let slices = cluster.slices.values().map(Arc::as_ref);
+    let namespaces: BTreeSet<_> =
+        config.backends.iter().map(|backend| backend.service.namespace.as_str()).collect();
+    let slices = namespaces.into_iter().flat_map(|namespace| cluster.slices_in(namespace));
     let addresses = json!(translate::endpoints(&config.backends, slices)).to_string();
     let version = short_hash(&addresses);
     let json = format!(r#"{{"version":"{version}","addresses":{addresses}}}"#);

@@ -9,8 +9,9 @@ use futures_util::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Service;
 use keycore_service::Throttle;
 use kube::Resource;
+use kube::core::Request;
 use kube::core::params::{Patch, PatchParams};
-use kube::core::{PartialObjectMeta, Request};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -29,7 +30,7 @@ use crate::translate::{Kind, Proxies, StatusUpdate};
 const MAX_CONCURRENT_WRITES: usize = 4;
 
 /// After this time, the remaining updates are computed again, so that none is long outdated.
-const BATCH_TIME: Duration = Duration::from_secs(2);
+const MIN_BATCH_TIME: Duration = Duration::from_secs(2);
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -67,9 +68,10 @@ impl StatusWriter {
                 let started = Instant::now();
                 let job = inputs.clone();
                 let Ok(updates) = spawn_blocking(move || job.updates()).await else { return };
-                // This reads all objects. Leave most of the CPU to translations.
-                let next_pass = Instant::now() + 2 * started.elapsed();
-                let is_finished = self.write_all(updates).await;
+                // This reads all objects. Leave most of the CPU to translations and writes.
+                let cost = started.elapsed();
+                let next_pass = Instant::now() + 2 * cost;
+                let is_finished = self.write_all(updates, MIN_BATCH_TIME.max(4 * cost)).await;
                 sleep(next_pass.saturating_duration_since(Instant::now())).await;
                 if !is_finished {
                     continue;
@@ -104,8 +106,8 @@ impl StatusWriter {
         Inputs { snapshot, proxies, loading }
     }
 
-    /// Writes the updates that are due. Returns false if the time ran out first.
-    async fn write_all(&mut self, updates: Vec<StatusUpdate>) -> bool {
+    /// Writes the updates that are due. Returns false if `time` ran out first.
+    async fn write_all(&mut self, updates: Vec<StatusUpdate>, time: Duration) -> bool {
         let started = Instant::now();
         let mut previous = std::mem::take(&mut self.attempts);
         let mut due = Vec::new();
@@ -125,7 +127,7 @@ impl StatusWriter {
 
         let mut remaining = due.len();
         let client = &self.client;
-        let in_time = due.into_iter().take_while(|_| started.elapsed() < BATCH_TIME);
+        let in_time = due.into_iter().take_while(|_| started.elapsed() < time);
         let mut writes = stream::iter(in_time)
             .map(|update| async move {
                 let result = write(client, &update).await;
@@ -208,6 +210,18 @@ enum Outcome {
     },
 }
 
+/// The reply to a write. Its other fields may hold anything that the object's owner wrote.
+#[derive(Deserialize)]
+struct Stored {
+    metadata: StoredMetadata,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredMetadata {
+    resource_version: Option<String>,
+}
+
 /// Writes a status unless the object has changed, and returns the object's new version.
 async fn write(client: &kube::Client, update: &StatusUpdate) -> Result<Option<String>, ApiError> {
     let namespace = Some(update.name.namespace.as_str());
@@ -223,7 +237,7 @@ async fn write(client: &kube::Client, update: &StatusUpdate) -> Result<Option<St
     let patch = Patch::Merge(json!({"metadata": metadata, "status": update.status}));
     let request =
         Request::new(path).patch_subresource("status", &update.name.name, &params, &patch);
-    let stored: PartialObjectMeta = api_server::send(client, request).await?;
+    let stored: Stored = api_server::send(client, request).await?;
     Ok(stored.metadata.resource_version)
 }
 

@@ -11,7 +11,9 @@ use futures_util::StreamExt;
 use kube::Resource;
 use kube::core::params::{ListParams, WatchParams};
 use kube::core::{ObjectList, Request, WatchEvent};
-use serde::de::DeserializeOwned;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Map, Value};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::api::Name;
@@ -58,7 +60,7 @@ impl Source {
 
     /// Reports all objects and then each change to `handle`. Retries after any error, and never
     /// returns.
-    pub(crate) async fn follow<K: Resource + Clone + DeserializeOwned>(
+    pub(crate) async fn follow<K: DeserializeOwned>(
         self,
         client: kube::Client,
         health: SharedHealth,
@@ -102,7 +104,7 @@ impl Source {
     }
 
     /// Returns all objects, and the version from which to watch.
-    pub(crate) async fn list<K: Resource + Clone + DeserializeOwned>(
+    pub(crate) async fn list<K: DeserializeOwned>(
         &self,
         client: &kube::Client,
     ) -> Result<(Store<K>, String), ApiError> {
@@ -111,8 +113,9 @@ impl Source {
         params.label_selector.clone_from(&self.label_selector);
         loop {
             let request = Request::new(&self.path).list(&params);
-            let page: ObjectList<K> = api_server::send(client, request).await?;
-            objects.extend(page.items.into_iter().map(stripped));
+            let page: ObjectList<Item> = api_server::send(client, request).await?;
+            let items = page.items.into_iter().map(|item| item.parse::<K>(&self.name));
+            objects.extend(items.filter_map(|(name, object)| Some((name, object?))));
             params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {
                 return Ok((objects, page.metadata.resource_version.unwrap_or_default()));
@@ -120,7 +123,7 @@ impl Source {
         }
     }
 
-    async fn watch<K: Resource + Clone + DeserializeOwned>(
+    async fn watch<K: DeserializeOwned>(
         &self,
         client: &kube::Client,
         health: &SharedHealth,
@@ -131,7 +134,7 @@ impl Source {
         params.label_selector.clone_from(&self.label_selector);
         let request = Request::new(&self.path).watch(&params, version);
         let events =
-            client.request_events::<K>(request.map_err(kube::Error::BuildRequest)?).await?;
+            client.request_events::<Item>(request.map_err(kube::Error::BuildRequest)?).await?;
         let mut events = pin!(events);
         self.record(health, None);
         while let Some(event) = events.next().await {
@@ -144,11 +147,11 @@ impl Source {
                 }
                 WatchEvent::Error(status) => return Err(ApiError::Refused(status)),
             };
-            if let Some(current) = &object.meta().resource_version {
+            if let Some(Value::String(current)) = object.metadata.fields.get("resourceVersion") {
                 version.clone_from(current);
             }
-            let (name, object) = stripped(object);
-            handle(Event::Changed(name, exists.then_some(object)));
+            let (name, object) = object.parse::<K>(&self.name);
+            handle(Event::Changed(name, object.filter(|_| exists)));
         }
         Ok(())
     }
@@ -183,11 +186,38 @@ fn is_malformed(error: &ApiError) -> bool {
     matches!(error, ApiError::Client(error) if matches!(**error, kube::Error::SerdeError(_)))
 }
 
-/// Removes the metadata that is often larger than the rest of an object.
-fn stripped<K: Resource>(mut object: K) -> (Name, Arc<K>) {
-    let metadata = object.meta_mut();
-    metadata.managed_fields = None;
-    metadata.annotations = None;
-    metadata.owner_references = None;
-    (Name::of(metadata), Arc::new(object))
+/// An object in a list or an event. Its owner can store values that `K` rejects, such as a time in
+/// the year 9999, and those must not fail the list or watch of all other objects.
+#[derive(Clone, Deserialize)]
+struct Item {
+    metadata: Metadata,
+    #[serde(flatten)]
+    fields: Map<String, Value>,
+}
+
+impl Item {
+    /// Returns the name, and the object unless it is malformed.
+    fn parse<K: DeserializeOwned>(self, resource: &str) -> (Name, Option<Arc<K>>) {
+        let text = |key: &str| self.metadata.fields.get(key).and_then(Value::as_str);
+        let name =
+            Name::new(text("namespace").unwrap_or_default(), text("name").unwrap_or_default());
+        let mut fields = self.fields;
+        fields.insert("metadata".to_owned(), self.metadata.fields.into());
+        let object = serde_json::from_value(fields.into())
+            .inspect_err(|error| tracing::warn!(resource, %name, %error, "ignoring an object"));
+        (name, object.ok().map(Arc::new))
+    }
+}
+
+/// Skips the fields that are often larger than the rest of an object, and nested to any depth.
+#[derive(Clone, Deserialize)]
+struct Metadata {
+    #[serde(default, rename = "managedFields")]
+    _managed_fields: IgnoredAny,
+    #[serde(default, rename = "annotations")]
+    _annotations: IgnoredAny,
+    #[serde(default, rename = "ownerReferences")]
+    _owner_references: IgnoredAny,
+    #[serde(flatten)]
+    fields: Map<String, Value>,
 }

@@ -204,6 +204,22 @@ def publish_while_status_writes_hang_conflict_or_fail(controller):
     controller.acknowledge()
 
 
+def tolerate_malformed_objects(controller):
+    """These objects remain, so that later lists contain them too."""
+    too_late = "9999-12-31T23:59:59Z"
+    too_deep = json.loads('{"f:a":' * 150 + "{}" + "}" * 150)
+    metadata = {"managedFields": [{"time": too_late, "fieldsV1": too_deep}]}
+    condition = {"type": "Odd", "status": "True", "lastTransitionTime": too_late}
+    api.put(("services", "shop", "odd"), status={"conditions": [condition]})
+    api.put(("services", "shop", "app"), metadata=metadata, spec={"ports": [{"port": 81}]})
+    until(lambda: "p80.app" not in controller.poll()["config"]["text"])
+    api.put(("services", "shop", "app"), spec={"ports": [{"port": 80}]})
+    api.put(("httproutes", "shop", "odd"), metadata=metadata)
+    put_route("odd")
+    until(lambda: has_status("odd") and "p80.app" in controller.poll()["config"]["text"])
+    assert controller.get("/readyz") == "200 ok\n"
+
+
 def repair_generated_objects(_):
     [deployment] = api.keys("deployments")
     spec = api.objects[deployment]["spec"]
@@ -265,7 +281,7 @@ def keep_the_address_until_the_gateway_is_deleted(controller):
     assert not [it for it in api.writes if it[0] == "delete"]
     api.delete(GATEWAY)
     until(lambda: not api.keys("deployments") and not api.keys("poddisruptionbudgets"))
-    until(lambda: api.keys("services") == [("services", "shop", "app")])
+    until(lambda: "hsm" not in [key[1] for key in api.keys("services")])
     assert controller.poll() == 404
 
 
@@ -283,6 +299,7 @@ def main():
         refuse_bad_polls(controller)
         translate_only_for_new_specs(controller)
         publish_while_status_writes_hang_conflict_or_fail(controller)
+        tolerate_malformed_objects(controller)
         repair_generated_objects(controller)
         ignore_a_partial_list(controller)
         limit_the_gateways(controller)
