@@ -165,7 +165,7 @@ impl Run<'_> {
             let alerts = scrape.alerts(&scrape);
             if alerts.is_empty() {
                 return scrape;
-            } else if start.elapsed() > 2 * self.limit {
+            } else if start.elapsed() > wait::DEFAULT_TIMEOUT {
                 self.violations.insert("silence", format!("before the fault: {alerts:?}"));
                 return scrape;
             }
