@@ -221,6 +221,7 @@ static MANUAL: &[Requirement] = &[
     ),
     programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
+    Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
 ];
 
 const fn programs(

@@ -19,6 +19,7 @@ mod kubernetes;
 mod operations_page;
 mod recovery;
 mod rendering;
+mod route_scale;
 mod service;
 mod setup;
 mod sites_script;
