@@ -47,7 +47,7 @@ impl<'de, S: DeserializeOwned + Default> Deserialize<'de> for Object<S> {
         metadata.managed_fields = None;
         metadata.annotations = None;
         let spec = Option::<S>::deserialize(spec).unwrap_or_else(|error| {
-            let name = Name::of(&metadata);
+            let name = Name::from_metadata(&metadata);
             tracing::warn!(%kind, %name, %error, "ignoring an object; check its CRD's version");
             None
         });
@@ -107,7 +107,7 @@ impl Name {
         Self { namespace: namespace.into(), name: name.into() }
     }
 
-    pub(crate) fn of(metadata: &ObjectMeta) -> Self {
+    pub(crate) fn from_metadata(metadata: &ObjectMeta) -> Self {
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
         Self::new(namespace, metadata.name.as_deref().unwrap_or_default())
     }

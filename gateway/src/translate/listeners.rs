@@ -268,7 +268,7 @@ fn scheme(listener: &Listener) -> Result<Scheme, Problem> {
     }
 }
 
-/// Finds another listener that a request could not be told apart from. Neither is accepted.
+/// Finds another listener that conflicts with this one. Neither is accepted.
 fn conflict(listener: &Listener, all: &[Listener]) -> Option<Problem> {
     let mut others = all.iter().filter(|other| {
         other.port == listener.port && !std::ptr::eq(*other, listener) && scheme(other).is_ok()

@@ -52,15 +52,15 @@ impl<'a> Route<'a> {
         is_ours: impl Fn(&Name) -> bool,
         cache: &mut Cache,
     ) -> Vec<Self> {
-        let mut routes = Self::of_kind(&objects.http_routes, objects, &is_ours, cache);
-        routes.extend(Self::of_kind(&objects.grpc_routes, objects, &is_ours, cache));
+        let mut routes = Self::from_kind(&objects.http_routes, objects, &is_ours, cache);
+        routes.extend(Self::from_kind(&objects.grpc_routes, objects, &is_ours, cache));
         routes.sort_by_cached_key(|route| {
             (route.metadata.creation_timestamp.clone(), route.name.to_string())
         });
         routes
     }
 
-    fn of_kind<M: Match>(
+    fn from_kind<M: Match>(
         sources: &'a BTreeMap<Name, Arc<Object<RouteSpec<M>>>>,
         objects: &Objects,
         is_ours: &impl Fn(&Name) -> bool,
