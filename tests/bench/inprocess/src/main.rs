@@ -5,7 +5,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser;
+use handshake_fiber::WipingAllocator;
 use hsm_proxy::{Config, KeyError, KeySource, Proxy};
+use mimalloc::MiMalloc;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
@@ -13,7 +15,7 @@ use rustls::sign::SigningKey;
 
 /// The same allocator as in the product.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: WipingAllocator<MiMalloc> = WipingAllocator::new(MiMalloc);
 
 /// Serves the sites of a configuration with one private key from a file.
 #[derive(Debug, Parser)]
