@@ -12,10 +12,7 @@ use std::time::Duration;
 use crate::clock::Clock;
 use crate::connection_id::ConnectionId;
 use crate::timed_job::TimedJob;
-use crate::worker_pool::{Schedule, Task};
-
-/// Other requests wait for at most this many signatures.
-const MAX_BATCH: usize = 16;
+use crate::worker_pool::{MAX_BATCH, Schedule, Task};
 
 /// A bounded queue that is fair between client groups, like that of the worker pool.
 pub(crate) struct InlineQueue(RefCell<Schedule<TimedJob>>);

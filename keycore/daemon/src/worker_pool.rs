@@ -4,12 +4,12 @@
 //! The queue is bounded and serves client groups round-robin (`fair_queue`). Heavy jobs never
 //! occupy the last thread (`schedule`).
 //!
-//! Waking the event loop costs a tenth of an RSA signature. While short jobs are queued, results
-//! are therefore announced in batches. A batch is at most a quarter of the queue length, which
-//! bounds the delay of each reply.
+//! Each reply wakes the event loop and the client, which costs a tenth of an RSA signature. While a
+//! group has short jobs queued, its results are therefore announced in batches. A batch is no
+//! longer than that group's queue, so a client with few requests is not delayed.
 //!
-//! These did not speed up RSA signatures in benchmarks: `SCHED_BATCH` for workers, one worker
-//! instead of two, and batches of up to half the queue length.
+//! These did not speed up RSA signatures in benchmarks: `SCHED_BATCH` or other time slices for
+//! workers, and one worker instead of two.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -24,6 +24,9 @@ pub(crate) use schedule::Schedule;
 use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 use crate::priority;
+
+/// The maximum number of signatures whose replies are sent together.
+pub(crate) const MAX_BATCH: usize = 16;
 
 /// A job and the destination of its result.
 #[derive(Debug)]
@@ -163,10 +166,13 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         lock(&self.shared.queue).waiting.remove(connection)
     }
 
-    /// Takes the results that are ready.
+    /// Takes the results once they are announced. Every new request wakes the event loop too, and
+    /// would otherwise break up the batch.
     pub(crate) fn collect(&self) -> Vec<Completed<R>> {
         let mut results = lock(&self.shared.results);
-        results.announced = false;
+        if !std::mem::take(&mut results.announced) {
+            return Vec::new();
+        }
         std::mem::take(&mut results.completed)
     }
 }
@@ -185,7 +191,7 @@ impl<J, R> Drop for WorkerPool<J, R> {
 impl<J, R> Shared<J, R> {
     fn work(&self, run: &impl Fn(J) -> R, notify: &impl Fn()) {
         let mut next = self.next();
-        while let Some(Task { connection, request, heavy, job, .. }) = next {
+        while let Some(Task { connection, group, request, heavy, is_short, job }) = next {
             // The engine detects a panic through its poisoned locks. The worker shares no state
             // with the job.
             let result =
@@ -194,9 +200,10 @@ impl<J, R> Shared<J, R> {
             results.completed.push(Completed { connection, request, result });
             let completed_count = results.completed.len();
             drop(results);
-            let (next_task, waiting) = self.finish_job(heavy);
-            let is_batching = next_task.as_ref().is_some_and(|task| task.is_short)
-                && completed_count < waiting / 4;
+            let (next_task, waiting) = self.finish_job(group, heavy);
+            let is_batching = is_short
+                && next_task.as_ref().is_some_and(|task| task.is_short)
+                && completed_count < waiting.min(MAX_BATCH);
             if !is_batching {
                 self.announce(notify);
             }
@@ -204,8 +211,8 @@ impl<J, R> Shared<J, R> {
         }
     }
 
-    /// Records the end of a job. Returns the next job, if any, and the remaining queue length.
-    fn finish_job(&self, heavy: bool) -> (Option<Task<J>>, usize) {
+    /// Records the end of a job. Returns the next job, if any, and how many `group` has left.
+    fn finish_job(&self, group: ClientGroup, heavy: bool) -> (Option<Task<J>>, usize) {
         let mut queue = lock(&self.queue);
         queue.waiting.on_finished(heavy);
         if heavy {
@@ -215,7 +222,7 @@ impl<J, R> Shared<J, R> {
         if queue.closed {
             return (None, 0);
         }
-        (queue.waiting.pop(), queue.waiting.len())
+        (queue.waiting.pop(), queue.waiting.group_len(group))
     }
 
     /// Wakes the event loop, unless there are no results or it was already notified.

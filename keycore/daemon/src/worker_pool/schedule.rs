@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 
 use super::Task;
 use super::fair_queue::FairQueue;
+use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 
 /// Two queues with a common limit. Heavy jobs leave one thread free, unless the pool has only one,
@@ -39,8 +40,7 @@ impl<J> Schedule<J> {
     /// Returns the task as an error if its group may not queue more.
     pub(crate) fn push(&mut self, task: Task<J>) -> Result<(), Task<J>> {
         let free = self.capacity - self.len();
-        let queued = self.light.group_len(task.group) + self.heavy.group_len(task.group);
-        if queued >= free {
+        if self.group_len(task.group) >= free {
             return Err(task);
         }
         if task.heavy {
@@ -66,6 +66,11 @@ impl<J> Schedule<J> {
         self.light.len() + self.heavy.len()
     }
 
+    /// Number of waiting tasks of one group.
+    pub(super) fn group_len(&self, group: ClientGroup) -> usize {
+        self.light.group_len(group) + self.heavy.group_len(group)
+    }
+
     /// Records that a task from [`Schedule::pop`] has finished.
     pub(super) fn on_finished(&mut self, heavy: bool) {
         self.heavy_running -= usize::from(heavy);
@@ -85,7 +90,6 @@ impl<J> Schedule<J> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client_group::ClientGroup;
 
     fn schedule(threads: usize, capacity: usize) -> Schedule<()> {
         Schedule::new(NonZeroUsize::new(threads).unwrap(), NonZeroUsize::new(capacity).unwrap())

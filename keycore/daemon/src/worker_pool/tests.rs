@@ -194,3 +194,37 @@ fn results_are_batched_under_load_and_none_is_lost() {
         fixture.permits.send(()).unwrap();
     }
 }
+
+/// Queues `tasks` behind a running job of client 1 on one thread, and returns the sizes of the
+/// batches that are collected if the event loop wakes after each of `count` jobs.
+fn batch_sizes(tasks: impl Iterator<Item = Task<Option<u32>>>, count: usize) -> Vec<usize> {
+    let fixture = Fixture::new(1, 1000);
+    fixture.pool.submit(task(1, 0, Some(0))).unwrap();
+    fixture.started.recv_timeout(TIMEOUT).unwrap();
+    tasks.for_each(|task| fixture.pool.submit(task).unwrap());
+    let sizes = (0..count).map(|_| {
+        fixture.permits.send(()).unwrap();
+        // The next job starts after any announcement.
+        fixture.started.recv_timeout(TIMEOUT).unwrap();
+        fixture.pool.collect().len()
+    });
+    let sizes = sizes.filter(|&size| size > 0).collect();
+    drop(fixture.pool);
+    fixture.permits.send(()).unwrap();
+    sizes
+}
+
+#[test]
+fn batches_survive_other_wakeups_and_shrink_with_the_queue() {
+    let tasks = (1..=48).map(|request| task(1, request, Some(request)));
+    assert_eq!(batch_sizes(tasks, 48), [MAX_BATCH, MAX_BATCH, 8, 4, 2, 1, 1]);
+}
+
+#[test]
+fn a_backlog_delays_neither_other_clients_nor_other_kinds_of_job() {
+    let backlog = || (2..=100).map(|request| task(1, request, Some(request)));
+    // The groups take turns, so this is the third job.
+    assert_eq!(batch_sizes(backlog().chain([task(2, 1, Some(1))]), 3), [3]);
+    let lookup = Task { is_short: false, ..task(1, 1, Some(1)) };
+    assert_eq!(batch_sizes([lookup].into_iter().chain(backlog()), 2), [1, 1]);
+}
