@@ -211,7 +211,7 @@ impl<J, R> Shared<J, R> {
         }
     }
 
-    /// Records the end of a job. Returns the next job, if any, and how many `group` has left.
+    /// Records the end of a job. Returns the next job, if any, and the light jobs left of `group`.
     fn finish_job(&self, group: ClientGroup, heavy: bool) -> (Option<Task<J>>, usize) {
         let mut queue = lock(&self.queue);
         queue.waiting.on_finished(heavy);
@@ -222,7 +222,7 @@ impl<J, R> Shared<J, R> {
         if queue.closed {
             return (None, 0);
         }
-        (queue.waiting.pop(), queue.waiting.group_len(group))
+        (queue.waiting.pop(), queue.waiting.light_len(group))
     }
 
     /// Wakes the event loop, unless there are no results or it was already notified.

@@ -40,7 +40,8 @@ impl<J> Schedule<J> {
     /// Returns the task as an error if its group may not queue more.
     pub(crate) fn push(&mut self, task: Task<J>) -> Result<(), Task<J>> {
         let free = self.capacity - self.len();
-        if self.group_len(task.group) >= free {
+        let queued = self.light.group_len(task.group) + self.heavy.group_len(task.group);
+        if queued >= free {
             return Err(task);
         }
         if task.heavy {
@@ -66,9 +67,9 @@ impl<J> Schedule<J> {
         self.light.len() + self.heavy.len()
     }
 
-    /// Number of waiting tasks of one group.
-    pub(super) fn group_len(&self, group: ClientGroup) -> usize {
-        self.light.group_len(group) + self.heavy.group_len(group)
+    /// Number of a group's waiting tasks that are not heavy.
+    pub(super) fn light_len(&self, group: ClientGroup) -> usize {
+        self.light.group_len(group)
     }
 
     /// Records that a task from [`Schedule::pop`] has finished.
