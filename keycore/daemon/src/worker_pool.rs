@@ -39,7 +39,7 @@ pub(crate) struct Task<J> {
     pub(crate) request: u32,
     /// Whether it takes tens of milliseconds or more: a password hash, a key generation.
     pub(crate) heavy: bool,
-    /// Whether it never takes more than two milliseconds: a signature.
+    /// Whether it takes a few milliseconds at most: a signature.
     pub(crate) is_short: bool,
     /// The work to run.
     pub(crate) job: J,
