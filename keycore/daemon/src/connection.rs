@@ -430,7 +430,7 @@ impl Connection {
         Ok(true)
     }
 
-    /// Queues a job for its device or the worker pool. A signature goes to `inline`, if that is set.
+    /// Queues a job for its device or the worker pool. A signature goes to `inline`, if set.
     fn submit(
         &mut self,
         executors: Executors<'_>,

@@ -419,7 +419,7 @@ impl Drop for Attempt {
     }
 }
 
-/// Returns the upstream request's URL, with `http` or `https`. A Unix socket appears as `localhost`.
+/// Returns the upstream request's URL, with `http` or `https`. A Unix socket is `localhost`.
 fn upstream_url(server: &UpstreamUrl, path: &str) -> String {
     match server.address() {
         UpstreamAddress::Unix(_) => format!("http://localhost{path}"),
