@@ -13,7 +13,10 @@ pub(crate) struct SideJobs {
 
 impl SideJobs {
     pub(crate) fn write(&self, page: &mut Page) {
-        let mut failures = page.counter("hsm_kms_task_failures_total", "Failed background tasks.");
+        let mut failures = page.counter(
+            "hsm_kms_task_failures_total",
+            "Failed background tasks; audit means that a request's own record is missing.",
+        );
         for (task, count) in
             [("audit", &self.audit), ("maintenance", &self.maintenance), ("metrics", &self.metrics)]
         {

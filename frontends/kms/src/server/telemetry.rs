@@ -80,8 +80,10 @@ impl Telemetry {
         )
         .value(keycore_service::log::dropped_lines());
         self.expiring.write(&mut page);
-        let mut durations = page
-            .histogram("hsm_kms_request_seconds", "Time from a request's headers to its response.");
+        let mut durations = page.histogram(
+            "hsm_kms_request_seconds",
+            "Time from a request's headers to its response; failed means an error of the cluster.",
+        );
         for (&(api, outcome), series) in &*self.requests.borrow() {
             series.durations.write(&[("api", api), ("outcome", outcome)], &mut durations);
         }
