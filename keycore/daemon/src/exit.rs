@@ -124,7 +124,7 @@ pub(crate) enum StartError {
     AuditMissing { replica: u16, directory: PathBuf },
     #[error(
         "{path} was deleted while engines use it, and a restarted engine would have no keys: move \
-         it back, or run `hsm backup create` before you restart the service",
+         it back, or see \"A deleted store\" in audit-log.md before you restart the service",
         path = path.display()
     )]
     StoreDeleted { path: PathBuf },

@@ -26,7 +26,7 @@ impl StoreFiles {
         })?;
         Some(format!(
             "{} was deleted or replaced while in use, so keys can be lost when the engines stop: \
-             move it back, or run `hsm backup create` before you restart them",
+             move it back, or see \"A deleted store\" in audit-log.md before you restart them",
             path.display()
         ))
     }
