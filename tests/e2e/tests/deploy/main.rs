@@ -20,6 +20,7 @@ mod operations_page;
 mod recovery;
 mod rendering;
 mod route_scale;
+mod routine_tasks;
 mod service;
 mod setup;
 mod sites_script;

@@ -17,7 +17,7 @@ const OWN_CA: &str = "/etc/hsm-proxy/ca.pem";
 const SITE: &str = "www.example.org:443";
 
 /// The password that [`Machine::follow_doc_section`] types.
-const TYPED: &str = "correct horse battery staple";
+pub(crate) const TYPED: &str = "correct horse battery staple";
 
 /// The documented restore, with the files of [`save`].
 pub(crate) const RESTORE_COMMAND: &str = "hsm setup --timeout 100 --restore /etc/saved/backup.age \
