@@ -32,7 +32,7 @@ pub(crate) fn save(old: &Machine, more: &str, new: &Machine) {
         ("identity.txt", "/etc/saved/identity.txt"),
         ("hsm-config", "/etc/saved/hsm-config"),
         ("hsm --user admin", ADMIN),
-        ("hsm-….age", "$(ls /var/lib/hsm-engine/backups/hsm-*.age | tail -1)"),
+        ("hsm-….age", "$(ls /var/lib/hsm-engine/backups | grep '^hsm-.*age$' | tail -1)"),
         ("/var/lib/hsm-proxy)", &paths),
     ];
     old.follow_doc_section(&[BACKUP_PAGE], "## Configure backups", &replacements);
