@@ -76,10 +76,12 @@ mod crates {
     mod keycore_backup;
     mod keycore_client;
     mod keycore_engine;
+    mod keycore_evp;
     mod keycore_files;
     mod keycore_link;
     mod keycore_manual;
     mod keycore_secmem;
+    mod keycore_service;
     mod keycore_store;
     mod keycore_wire;
 }
