@@ -1,4 +1,5 @@
-//! Private keys: generating, importing, loading and using them, all by aws-lc-rs.
+//! Private keys: generating, importing, loading and using them, all by aws-lc-rs. The `p256`
+//! crate only verifies a signature of each new P-256 key.
 
 use aws_lc_rs::encoding::{AsDer, AsRawBytes, Pkcs8V1Der, PqdsaPrivateKeyRaw, PublicKeyX509Der};
 use aws_lc_rs::rsa::KeySize;
@@ -13,6 +14,8 @@ use keycore_wire::der::{
     SEQUENCE, element, header,
 };
 use keycore_wire::{KeyAlgorithm, RefusalCode, SignMechanism, SignatureScheme, SpkiSha256};
+use p256::ecdsa::signature::Verifier;
+use p256::ecdsa::{Signature, VerifyingKey};
 use zeroize::Zeroizing;
 
 use crate::crypto::fault::is_fault_injected;
@@ -28,6 +31,9 @@ const PUBLIC_EXPONENT: &[u8] = &[1, 0, 1];
 
 /// Name of the self-test that each new key pair passes, in reports and refusals.
 pub(crate) const PAIRWISE_CONSISTENCY: &str = "pairwise consistency of a new key pair";
+
+/// Name of the part of that test which uses a second implementation, for fault injection.
+pub(crate) const P256_CROSS_CHECK: &str = "cross-check of a new P-256 key";
 
 /// A private key that is ready to sign. It is in aws-lc's memory, and aws-lc wipes it.
 pub(crate) struct PrivateKey {
@@ -236,6 +242,11 @@ impl PrivateKey {
         let signature = self.sign_with(mechanism, false, MESSAGE)?;
         let kind = PublicKeyKind::from_algorithm(self.algorithm).ok_or_else(not_a_pair)?;
         let public = PublicKey { kind, bits: self.public() };
+        // A FIPS build uses no cryptography from outside the validated module.
+        if self.algorithm == KeyAlgorithm::P256 && !cfg!(feature = "fips") {
+            let message = if is_fault_injected(P256_CROSS_CHECK) { b"another" } else { MESSAGE };
+            verify_with_p256(public.bits, message, &signature).map_err(|_| Unspecified)?;
+        }
         verify(&public, mechanism, false, MESSAGE, &signature)
     }
 
@@ -248,6 +259,12 @@ impl PrivateKey {
             Pair::MlDsa(pair) => pair.public_key().as_ref(),
         }
     }
+}
+
+/// Verifies a DER signature with SHA-256, independently of AWS-LC. A defect in its arithmetic could
+/// otherwise produce a key whose signatures only AWS-LC accepts.
+fn verify_with_p256(point: &[u8], message: &[u8], der: &[u8]) -> Result<(), p256::ecdsa::Error> {
+    VerifyingKey::from_sec1_bytes(point)?.verify(message, &Signature::from_der(der)?)
 }
 
 /// SHA-256 of a SubjectPublicKeyInfo.

@@ -23,7 +23,7 @@ use crate::PasswordCost;
 use crate::Step;
 use crate::UnsealSecret;
 use crate::crypto::fault::break_test;
-use crate::crypto::private_key::PAIRWISE_CONSISTENCY;
+use crate::crypto::private_key::{P256_CROSS_CHECK, PAIRWISE_CONSISTENCY};
 
 const PASSWORD: &[u8] = b"correct horse battery";
 
@@ -226,6 +226,21 @@ fn each_conditional_test_that_fails_stops_the_engine() {
         assert_eq!(fixture.generate().unwrap_err().code, RefusalCode::SelfTestFailed, "{test}");
         break_test(None);
         fixture.assert_stopped_by(test);
+    }
+}
+
+#[test]
+fn a_signature_that_only_aws_lc_accepts_stops_the_engine_except_with_fips() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::serving(directory.path());
+    break_test(Some(P256_CROSS_CHECK));
+    let generated = fixture.generate().map_err(|refusal| refusal.code);
+    break_test(None);
+    if cfg!(feature = "fips") {
+        assert_eq!(generated, Ok(()));
+    } else {
+        assert_eq!(generated, Err(RefusalCode::SelfTestFailed));
+        fixture.assert_stopped_by(PAIRWISE_CONSISTENCY);
     }
 }
 
