@@ -17,14 +17,14 @@ pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 pub(crate) const CONTROLLER: &str = "hsm-gateway";
 
 /// The workspace as cargo sees it, with `CARGO_TARGET_DIR` and configuration files.
-pub(crate) struct Workspace {
+pub struct Workspace {
     root: PathBuf,
     target: PathBuf,
     members: Vec<PathBuf>,
 }
 
 impl Workspace {
-    pub(crate) fn find() -> Result<Self, Error> {
+    pub fn find() -> Result<Self, Error> {
         let metadata = metadata(&["--no-deps"])?;
         let path = |name: &'static str| {
             metadata[name].as_str().map(PathBuf::from).ok_or(Error::Metadata(name))
@@ -47,7 +47,7 @@ impl Workspace {
         links.map(str::to_owned).ok_or(Error::Metadata("links"))
     }
 
-    pub(crate) fn root(&self) -> &Path {
+    pub fn root(&self) -> &Path {
         &self.root
     }
 
@@ -57,7 +57,7 @@ impl Workspace {
     }
 
     /// The target directory.
-    pub(crate) fn target(&self) -> &Path {
+    pub fn target(&self) -> &Path {
         &self.target
     }
 
@@ -72,7 +72,7 @@ impl Workspace {
     }
 
     /// The directory of the programs as they are shipped.
-    pub(crate) fn shipped(&self) -> PathBuf {
+    pub fn shipped(&self) -> PathBuf {
         self.target.join("shipped")
     }
 
@@ -112,7 +112,7 @@ impl Workspace {
     ///
     /// Cargo resolves features for the selected packages. Selecting binaries among the default
     /// members instead gives every choice of programs the same features, so nothing is rebuilt.
-    pub(crate) fn build_with_quick_profile(
+    pub fn build_with_quick_profile(
         &self,
         packages: &[&'static str],
     ) -> Result<PathBuf, Error> {

@@ -9,7 +9,7 @@ use crate::error::Error;
 use crate::process::run;
 
 /// A temporary certificate authority with a P-256 key.
-pub(crate) struct Authority {
+pub struct Authority {
     openssl: OpensslReq,
     root: CertificateFiles,
 }
@@ -17,7 +17,7 @@ pub(crate) struct Authority {
 impl Authority {
     /// Creates `ca.pem` and `ca.key` in `directory`. The CA and the certificates that it issues are
     /// valid for `days`.
-    pub(crate) fn generate(directory: &Path, common_name: &str, days: u16) -> Result<Self, Error> {
+    pub fn generate(directory: &Path, common_name: &str, days: u16) -> Result<Self, Error> {
         let program = find("openssl").ok_or(Error::MissingTool("openssl"))?;
         let openssl = OpensslReq { program, directory: directory.to_owned(), days };
         let extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"];
@@ -26,18 +26,18 @@ impl Authority {
     }
 
     /// Issues further certificates with this `openssl`.
-    pub(crate) fn use_program(&mut self, program: &Path) {
+    pub fn use_program(&mut self, program: &Path) {
         program.clone_into(&mut self.openssl.program);
     }
 
     /// Returns the path of the CA's certificate.
-    pub(crate) fn certificate(&self) -> &Path {
+    pub fn certificate(&self) -> &Path {
         &self.root.certificate
     }
 
     /// Creates the key `NAME.key` and the TLS server certificate `NAME.pem` for `host`.
     /// `extra_extensions` are in the syntax of `-addext`.
-    pub(crate) fn issue(
+    pub fn issue(
         &self,
         name: &str,
         host: &str,
@@ -57,14 +57,14 @@ impl Authority {
 }
 
 /// The paths of a certificate and its private key, both in PEM.
-pub(crate) struct CertificateFiles {
-    pub(crate) certificate: PathBuf,
-    pub(crate) key: PathBuf,
+pub struct CertificateFiles {
+    pub certificate: PathBuf,
+    pub key: PathBuf,
 }
 
 /// The algorithm of a certificate's key.
 #[derive(Clone, Copy)]
-pub(crate) enum Algorithm {
+pub enum Algorithm {
     P256,
     Rsa2048,
     /// Needs OpenSSL 3.5.

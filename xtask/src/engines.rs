@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-pub(crate) use hsm_hosts::engines::UNSEAL_KEY;
+pub use hsm_hosts::engines::UNSEAL_KEY;
 use hsm_hosts::engines::{EngineDirectory, User};
 
 use crate::error::Error;
@@ -12,7 +12,7 @@ use crate::process::Server;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until the first `replicas` replicas accept connections.
-pub(crate) fn await_ready(
+pub fn await_ready(
     directory: &EngineDirectory,
     supervisor: &mut Server,
     replicas: u16,
@@ -24,7 +24,7 @@ pub(crate) fn await_ready(
 }
 
 /// Initializes a cluster with the users `admin` and `web`, who share one password file.
-pub(crate) fn initialize(
+pub fn initialize(
     directory: &EngineDirectory,
     programs: &Path,
     password_file: &str,

@@ -2,12 +2,12 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::process::ExitStatus;
+use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 /// The reason why a task failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("{program} can't be started: {source}")]
     Start { program: String, source: io::Error },
     #[error("{what} failed ({status}); its messages are above")]
@@ -88,6 +88,16 @@ pub(crate) enum Error {
              names from xtask/src/test/requirement.rs, `slow`, `manual: WHY` or `helper`"
     )]
     IgnoreReason { test: String, clause: String },
+    #[error(
+        "{0}: this name can't be found in the sources, so it would not select the test; see \
+         `test_identifiers` in xtask/src/test/binary.rs"
+    )]
+    HiddenTest(String),
+    #[error(
+        "{test} starts {program}, which `cargo test` does not build for it; add an integration \
+         test to that package and make it a default member, or mark this test with #[ignore]"
+    )]
+    NotBuiltByCargoTest { test: String, program: &'static str },
     #[error("the requirement {name} is not met: {advice}")]
     Unmet { name: &'static str, advice: String },
     #[error("with CI=true, these requirements must be met: {}", .0.join(", "))]
@@ -95,7 +105,18 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
+    pub fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { path: path.into(), source }
+    }
+}
+
+/// Prints the error of a task, if it failed.
+pub fn exit_code(outcome: Result<(), Error>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("xtask: {error}");
+            ExitCode::FAILURE
+        }
     }
 }

@@ -18,7 +18,7 @@ use crate::tools;
 pub(crate) const REGION: &str = "us-east-1";
 
 /// The gateway's Unix socket, below the state directory.
-pub(crate) const SOCKET: &str = "run/kms.sock";
+pub const SOCKET: &str = "run/kms.sock";
 
 /// The key of `alias/dev`. Its id is fixed, so that an interrupted first start finds it again.
 const KEY: &str = "kms/00000000-0000-4000-8000-000000000001";
@@ -26,13 +26,13 @@ const KEY: &str = "kms/00000000-0000-4000-8000-000000000001";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running programs. Dropping this stops the gateway first, while it still has engines.
-pub(crate) struct KmsStack {
-    pub(crate) gateway: Server,
+pub struct KmsStack {
+    pub gateway: Server,
     /// The engines are its descendants.
-    pub(crate) proxy: Server,
-    pub(crate) cluster: Cluster,
+    pub proxy: Server,
+    pub cluster: Cluster,
     /// The gateway's plain HTTP address.
-    pub(crate) address: SocketAddr,
+    pub address: SocketAddr,
     /// The proxy's output before `ready_line`.
     pub(crate) banner: String,
     pub(crate) ready_line: String,
@@ -41,7 +41,7 @@ pub(crate) struct KmsStack {
 impl KmsStack {
     /// Starts all programs, and creates `kmsuser` and `alias/dev` on the first start. `options` are
     /// passed to `hsm-proxy dev`.
-    pub(crate) fn start(
+    pub fn start(
         programs: &Path,
         state: &Path,
         options: &[impl AsRef<OsStr>],
@@ -77,7 +77,7 @@ impl KmsStack {
     }
 
     /// Fails if a program has exited.
-    pub(crate) fn check(&mut self) -> Result<(), Error> {
+    pub fn check(&mut self) -> Result<(), Error> {
         for (name, server) in [("hsm-kms", &mut self.gateway), ("hsm-proxy", &mut self.proxy)] {
             if let Some(status) = server.exit_status()? {
                 eprintln!("{}", server.log());
@@ -89,19 +89,19 @@ impl KmsStack {
 }
 
 /// The cluster in a state directory of `hsm-proxy dev`.
-pub(crate) struct Cluster {
+pub struct Cluster {
     hsm: PathBuf,
     state: PathBuf,
 }
 
 impl Cluster {
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.state.join(name)
     }
 
     /// Returns a JSON file with the `id` and `secret` of an access key that has full access to this
     /// API. Creates it on first use.
-    pub(crate) fn access_key(&self, api: &str) -> Result<PathBuf, Error> {
+    pub fn access_key(&self, api: &str) -> Result<PathBuf, Error> {
         let path = self.path(&format!("secrets/{api}-access-key.json"));
         if !path.exists() {
             let create = "kms access-key create --name dev --actions * --keys * --for";
@@ -114,7 +114,7 @@ impl Cluster {
     }
 
     /// Runs `hsm` as `kmsuser`, and returns the `data` of its JSON output.
-    pub(crate) fn as_kmsuser(&self, arguments: &str) -> Result<Value, Error> {
+    pub fn as_kmsuser(&self, arguments: &str) -> Result<Value, Error> {
         self.run_hsm(Command::new(&self.hsm).args(["--user", "kmsuser", "--peer"]), arguments)
     }
 

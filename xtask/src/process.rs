@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, Write};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -21,14 +22,20 @@ pub(crate) fn run(mut command: Command, what: &str) -> Result<(), Error> {
     if status.success() { Ok(()) } else { Err(Error::Failed { what: what.to_owned(), status }) }
 }
 
+/// Replaces this process by the command, so that signals reach it. Returns only if that fails.
+pub(crate) fn exec(mut command: Command) -> Error {
+    let source = command.exec();
+    start_error(&command, source)
+}
+
 /// Runs a program to completion without showing its output, and returns whether it succeeded.
-pub(crate) fn succeeds(mut command: Command) -> Result<bool, Error> {
+pub fn succeeds(mut command: Command) -> Result<bool, Error> {
     let output = command.output().map_err(|source| start_error(&command, source))?;
     Ok(output.status.success())
 }
 
 /// Runs a program to completion and returns its standard output. It must succeed.
-pub(crate) fn output_of(mut command: Command) -> Result<String, Error> {
+pub fn output_of(mut command: Command) -> Result<String, Error> {
     let output = command
         .stderr(Stdio::inherit())
         .output()
@@ -40,7 +47,7 @@ pub(crate) fn output_of(mut command: Command) -> Result<String, Error> {
 }
 
 /// Runs a program to completion and parses its output as JSON. It must succeed.
-pub(crate) fn report_of(command: Command) -> Result<Value, Error> {
+pub fn report_of(command: Command) -> Result<Value, Error> {
     report(&output_of(command)?)
 }
 
@@ -49,19 +56,19 @@ fn report(text: &str) -> Result<Value, Error> {
 }
 
 /// A background server. Dropping it sends SIGTERM, and SIGKILL if that is not enough.
-pub(crate) struct Server {
+pub struct Server {
     program: Program,
     log: PathBuf,
 }
 
 impl Server {
     /// Starts a program with its output in the file `log`.
-    pub(crate) fn start(command: Command, log: &Path) -> Result<Self, Error> {
+    pub fn start(command: Command, log: &Path) -> Result<Self, Error> {
         Self::start_with(command, Stdio::null(), log)
     }
 
     /// Like [`Self::start`], for a program that exits when its standard input closes.
-    pub(crate) fn start_with_stdin_pipe(command: Command, log: &Path) -> Result<Self, Error> {
+    pub fn start_with_stdin_pipe(command: Command, log: &Path) -> Result<Self, Error> {
         Self::start_with(command, Stdio::piped(), log)
     }
 
@@ -81,23 +88,23 @@ impl Server {
         Ok(Self { program, log: log.to_owned() })
     }
 
-    pub(crate) fn pid(&self) -> Pid {
+    pub fn pid(&self) -> Pid {
         self.program.pid()
     }
 
     /// Returns the exit status, if the server has exited.
-    pub(crate) fn exit_status(&mut self) -> Result<Option<ExitStatus>, Error> {
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>, Error> {
         Ok(self.program.child().try_wait()?)
     }
 
     /// Waits until the server exits.
-    pub(crate) fn wait(&mut self) -> Result<ExitStatus, Error> {
+    pub fn wait(&mut self) -> Result<ExitStatus, Error> {
         Ok(self.program.child().wait()?)
     }
 
     /// Waits until `accepts` returns true. `name` and `address` are for the error if the program
     /// exits before that or takes longer than `limit`.
-    pub(crate) fn await_ready(
+    pub fn await_ready(
         &mut self,
         name: &str,
         address: &impl ToString,
@@ -121,7 +128,7 @@ impl Server {
     }
 
     /// Sends SIGTERM, after which the server must exit cleanly. `name` is for the error.
-    pub(crate) fn stop(mut self, name: &str) -> Result<(), Error> {
+    pub fn stop(mut self, name: &str) -> Result<(), Error> {
         match self.program.terminate(STOP_TIMEOUT) {
             Some(status) if status.success() => Ok(()),
             Some(status) => {
@@ -139,7 +146,7 @@ impl Server {
     }
 
     /// Returns the last 4 KiB of its output.
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         let text = std::fs::read(&self.log).unwrap_or_default();
         let tail = &text[text.len().saturating_sub(4096)..];
         String::from_utf8_lossy(tail).trim().to_owned()
@@ -154,7 +161,7 @@ impl Drop for Server {
 }
 
 /// A program that runs during a measurement and exchanges lines with xtask. It is killed on drop.
-pub(crate) struct HelperProgram {
+pub struct HelperProgram {
     name: String,
     program: Program,
     output: Option<BufReader<ChildStdout>>,
@@ -162,7 +169,7 @@ pub(crate) struct HelperProgram {
 
 impl HelperProgram {
     /// Starts the program with piped standard input and output.
-    pub(crate) fn start(mut command: Command) -> Result<Self, Error> {
+    pub fn start(mut command: Command) -> Result<Self, Error> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut program = spawn(&mut command)?;
         let output = program.child().stdout.take().map(BufReader::new);
@@ -170,7 +177,7 @@ impl HelperProgram {
     }
 
     /// Writes a line to its standard input.
-    pub(crate) fn send_line(&mut self, line: &str) -> Result<(), Error> {
+    pub fn send_line(&mut self, line: &str) -> Result<(), Error> {
         if let Some(input) = &mut self.program.child().stdin {
             writeln!(input, "{line}")?;
         }
@@ -178,7 +185,7 @@ impl HelperProgram {
     }
 
     /// Reads the next line of its output.
-    pub(crate) fn read_line(&mut self) -> Result<String, Error> {
+    pub fn read_line(&mut self) -> Result<String, Error> {
         let mut line = String::new();
         if let Some(output) = &mut self.output {
             output.read_line(&mut line)?;
@@ -193,7 +200,7 @@ impl HelperProgram {
     }
 
     /// Reads the next line of its output as a JSON report.
-    pub(crate) fn report(&mut self) -> Result<Value, Error> {
+    pub fn report(&mut self) -> Result<Value, Error> {
         report(&self.read_line()?)
     }
 }

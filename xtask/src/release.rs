@@ -12,7 +12,7 @@ use std::process::Command;
 
 use clap::Args;
 
-use crate::bench;
+use crate::bench::TrainingLoad;
 use crate::cargo::{CONTROLLER, LIBRARY, Workspace, artifact_name, llvm_tool};
 use crate::error::Error;
 use crate::process::run;
@@ -57,11 +57,7 @@ impl Release {
 }
 
 /// Builds these packages as they are shipped, and copies their programs to `out`.
-pub(crate) fn build(
-    workspace: &Workspace,
-    packages: &[&'static str],
-    out: &Path,
-) -> Result<(), Error> {
+pub fn build(workspace: &Workspace, packages: &[&'static str], out: &Path) -> Result<(), Error> {
     let (pgo_packages, mut other_packages): (Vec<_>, Vec<_>) =
         packages.iter().partition(|package| PGO_PACKAGES.contains(package));
     // Missing tools are reported before the builds, which take minutes.
@@ -82,13 +78,15 @@ struct PgoBuilder<'a> {
     directory: PathBuf,
     /// llvm-profdata, which converts the counts to a profile.
     merge: PathBuf,
+    load: TrainingLoad,
 }
 
 impl<'a> PgoBuilder<'a> {
     /// Fails if a required tool is missing.
     fn new(workspace: &'a Workspace) -> Result<Self, Error> {
-        bench::check_training_tools()?;
-        Ok(Self { workspace, directory: workspace.profiled(), merge: llvm_tool("llvm-profdata")? })
+        let load = TrainingLoad::new()?;
+        let merge = llvm_tool("llvm-profdata")?;
+        Ok(Self { workspace, directory: workspace.profiled(), merge, load })
     }
 
     /// Returns the directory of the programs.
@@ -106,7 +104,7 @@ impl<'a> PgoBuilder<'a> {
     }
 
     /// Returns the profile of the current hsm-proxy. It is recorded again when the instrumented
-    /// build changes, or xtask, which defines the load.
+    /// build or the load changes.
     fn profile(&self) -> Result<PathBuf, Error> {
         let counts = self.directory.join("counts");
         let instrumented = self.workspace.build_release_with(
@@ -115,7 +113,7 @@ impl<'a> PgoBuilder<'a> {
             &self.directory.join("counting"),
         )?;
         let program = instrumented.join("hsm-proxy");
-        let builds = digest(&[&program, Path::new("/proc/self/exe")])?;
+        let builds = digest(&[&program, self.load.program()])?;
         let profile = self.directory.join(format!("{builds:016x}.profdata"));
         if profile.is_file() {
             return Ok(profile);
@@ -131,7 +129,7 @@ impl<'a> PgoBuilder<'a> {
                 fs::remove_file(&path).map_err(Error::file(&path))?;
             }
         }
-        record_profile(&training, &counts, &self.merge, &profile)?;
+        record_profile(&self.load, &training, &counts, &self.merge, &profile)?;
         Ok(profile)
     }
 }
@@ -139,6 +137,7 @@ impl<'a> PgoBuilder<'a> {
 /// Runs the instrumented hsm-proxy in `programs` under load. It writes raw profiles to the
 /// directory `counts`, which `merge` (llvm-profdata) combines into `profile`.
 pub(crate) fn record_profile(
+    load: &TrainingLoad,
     programs: &Path,
     counts: &Path,
     merge: &Path,
@@ -146,7 +145,7 @@ pub(crate) fn record_profile(
 ) -> Result<(), Error> {
     clear_directory(counts)?;
     println!("hsm-proxy runs under load, for its profile");
-    bench::run_training_load(programs)?;
+    load.run(programs)?;
 
     let mut raw = Vec::new();
     for entry in fs::read_dir(counts).map_err(Error::file(counts))? {

@@ -11,7 +11,7 @@ use crate::process::run;
 pub(crate) mod conda;
 pub(crate) mod debian;
 pub(crate) mod npm;
-pub(crate) mod pypi;
+pub mod pypi;
 
 /// Packages that Debian 12 has in its backports only.
 const BACKPORTED_PACKAGES: [&str; 1] = ["pkcs11-provider"];
@@ -23,7 +23,7 @@ const BACKPORTS_SOURCE: &str = "\ndeb http://deb.debian.org/debian bookworm-back
 pub(crate) const SYSTEM_PYTHON: &str = "/usr/bin/python3";
 
 /// Debian builds nginx's stream module as a shared library.
-pub(crate) const NGINX_STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+pub const NGINX_STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
 /// testssl.sh. Only `cargo xtask scan` needs it.
 pub(crate) fn testssl() -> Result<PathBuf, Error> {
@@ -32,12 +32,12 @@ pub(crate) fn testssl() -> Result<PathBuf, Error> {
 }
 
 /// valgrind. Only `cargo xtask bench instructions` needs it.
-pub(crate) fn valgrind() -> Result<PathBuf, Error> {
+pub fn valgrind() -> Result<PathBuf, Error> {
     find_or_install(|| find("valgrind"), "valgrind")
 }
 
 /// Checks for the programs that the benchmark loads need.
-pub(crate) fn require_load_tools() -> Result<(), Error> {
+pub fn require_load_tools() -> Result<(), Error> {
     require(&[
         ("nginx", "nginx"),
         ("wrk", "wrk"),
@@ -47,12 +47,12 @@ pub(crate) fn require_load_tools() -> Result<(), Error> {
 }
 
 /// Checks for the servers that only `cargo xtask bench streams` needs.
-pub(crate) fn require_stream_peers() -> Result<(), Error> {
+pub fn require_stream_peers() -> Result<(), Error> {
     require(&[(NGINX_STREAM_MODULE, "libnginx-mod-stream"), ("stunnel", "stunnel4")])
 }
 
 /// Checks for the privileges and the programs that hosts in namespaces need.
-pub(crate) fn require_host_tools() -> Result<(), Error> {
+pub fn require_host_tools() -> Result<(), Error> {
     if !hsm_hosts::namespaces::can_create() {
         return Err(Error::NoNamespaces);
     }
@@ -85,7 +85,7 @@ pub(crate) fn require_wine() -> Result<(), Error> {
 }
 
 /// Checks for a program, and installs its Debian package if necessary and permitted.
-pub(crate) fn require_program(name: &str, package: &'static str) -> Result<(), Error> {
+pub fn require_program(name: &str, package: &'static str) -> Result<(), Error> {
     find_or_install(|| find(name), package).map(drop)
 }
 

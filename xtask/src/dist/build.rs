@@ -9,11 +9,12 @@ use std::process::Command;
 use super::architecture::Architecture;
 use super::revision::Revision;
 use super::{files, package};
+use crate::bench::TrainingLoad;
 use crate::cargo::{CONTROLLER, LIBRARY, llvm_tool};
 use crate::error::Error;
 use crate::process::{output_of, run};
 use crate::release::{self, copy_programs};
-use crate::{bench, tools};
+use crate::tools;
 
 /// The glibc version of RHEL 8. Debian 11 has 2.31.
 pub(super) const GLIBC: &str = "2.28";
@@ -32,7 +33,7 @@ impl<'a> Builder<'a> {
 
     /// Runs an instrumented hsm-proxy under load, and writes the result to `profile`.
     pub(super) fn record_profile(&self, profile: &Path) -> Result<(), Error> {
-        bench::check_training_tools()?;
+        let load = TrainingLoad::new()?;
         let merge = llvm_tool("llvm-profdata")?;
         let [others, _library, _controller, proxy] = groups();
         let training = self.revision.work.join("training");
@@ -43,7 +44,7 @@ impl<'a> Builder<'a> {
         let counts = self.revision.work.join("counts");
         let flags = [format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc".to_owned()];
         self.compile(Architecture::HOST, &proxy, "counting", &flags, &training)?;
-        release::record_profile(&training, &counts, &merge, profile)
+        release::record_profile(&load, &training, &counts, &merge, profile)
     }
 
     /// Returns the directory of the programs.

@@ -1,6 +1,6 @@
 //! Installs the PyPI packages that tests need into a virtual environment below `target`.
 
-pub(crate) mod kms;
+pub mod kms;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,395 @@
+//! Runs the load generators against one server, and combines their reports with its CPU time.
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use hsm_hosts::tool::find;
+use serde_json::Value;
+
+use super::cores::Cores;
+use super::peers::Peer;
+use super::results::{Latency, Measurement};
+use super::scenario::{Driver, HYBRID_GROUP, Scenario, Unit};
+use xtask::error::Error;
+
+/// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
+const WARM_UP_SECONDS: u16 = 1;
+
+/// hsm-loadtest verifies one signature in this many handshakes. If it verified all, it couldn't
+/// saturate the fastest server, which would then sleep and wake up for each message. Servers can't
+/// know which handshake is verified.
+const VERIFY_ONE_IN: u32 = 16;
+
+/// Maximum number of concurrent handshakes in an open loop. Further ones are delayed, and the delay
+/// counts towards their latency.
+const MAX_OPEN_LOOP_CONCURRENCY: &str = "1000";
+
+/// The same limit for an overload. It exceeds the default of `limits.signature-queue`.
+const MAX_OVERLOAD_CONCURRENCY: &str = "15000";
+
+/// Makes wrk print its results as one line of JSON.
+const WRK_SUMMARY: &str = r#"done = function(s, l, r)
+  local e = s.errors
+  io.write(string.format(
+    '{"requests":%d,"bytes":%d,"seconds":%f,"failed":%d,"p50":%f,"p90":%f,"p99":%f,"p999":%f}\n',
+    s.requests, s.bytes, s.duration / 1e6, e.connect + e.read + e.write + e.status + e.timeout,
+    l:percentile(50) / 1e3, l:percentile(90) / 1e3,
+    l:percentile(99) / 1e3, l:percentile(99.9) / 1e3))
+end
+"#;
+
+/// wrk has no option for the key exchange, and counts its own handshakes as latency. With the
+/// system's settings it may offer a slow group, which some servers accept and others don't.
+const WRK_OPENSSL_CONFIG: &str = "openssl_conf = init\n[init]\nssl_conf = ssl\n\
+    [ssl]\nsystem_default = client\n[client]\nGroups = X25519:P-256\n";
+
+/// The load generators. They run on the client core.
+pub(crate) struct Client<'a> {
+    loadtest: PathBuf,
+    clients: PathBuf,
+    wrk_script: PathBuf,
+    wrk_config: PathBuf,
+    concurrency: u16,
+    cores: &'a Cores,
+}
+
+/// The result of a load, as reported by the client.
+#[derive(Debug, Clone)]
+pub(crate) struct LoadResult {
+    /// The number of handshakes, requests or megabytes, depending on the scenario's unit.
+    pub(crate) completed: f64,
+    pub(crate) seconds: f64,
+    /// `None` for clients that print no percentiles.
+    pub(crate) latency: Option<Latency>,
+}
+
+impl<'a> Client<'a> {
+    /// `programs` contains the clients; `scratch` is for temporary files.
+    pub(crate) fn new(
+        programs: &Path,
+        scratch: &Path,
+        concurrency: u16,
+        cores: &'a Cores,
+    ) -> Result<Self, Error> {
+        let wrk_script = scratch.join("summary.lua");
+        std::fs::write(&wrk_script, WRK_SUMMARY).map_err(Error::file(&wrk_script))?;
+        let wrk_config = scratch.join("wrk-openssl.cnf");
+        std::fs::write(&wrk_config, WRK_OPENSSL_CONFIG).map_err(Error::file(&wrk_config))?;
+        let [loadtest, clients] =
+            ["hsm-loadtest", "hsm-bench-clients"].map(|name| programs.join(name));
+        Ok(Self { loadtest, clients, wrk_script, wrk_config, concurrency, cores })
+    }
+
+    pub(crate) fn warm_up(&self, scenario: &Scenario, peer: &mut Peer) -> Result<(), Error> {
+        self.run_load(scenario, peer, WARM_UP_SECONDS).map(|_report| ())
+    }
+
+    pub(crate) fn measure(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        seconds: u16,
+    ) -> Result<Measurement, Error> {
+        let before = peer.cpu_times()?;
+        let result = self.run_load(scenario, peer, seconds)?;
+        let after = peer.cpu_times()?;
+        peer.check()?;
+        let parts = after
+            .into_iter()
+            .zip(before)
+            .map(|((name, after), (_, before))| (name, after.saturating_sub(before)));
+        Ok(Measurement::new(&result, parts.collect()))
+    }
+
+    /// Starts an open-loop load: handshakes begin at a fixed rate, regardless of the responses.
+    pub(crate) fn start_at_rate(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        rate: f64,
+        seconds: u16,
+    ) -> Result<Load, Error> {
+        let mut command = self.loadtest(scenario, peer, seconds)?;
+        command.args(["--rate", &format!("{rate:.0}"), "--concurrency", MAX_OPEN_LOOP_CONCURRENCY]);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let child = self.cores.pinned_to_client_core(|| {
+            command
+                .spawn()
+                .map_err(|source| Error::Start { program: "hsm-loadtest".to_owned(), source })
+        })?;
+        Ok(Load { child: Some(child) })
+    }
+
+    /// Offers handshakes at a fixed rate, and waits for the last one. Returns the result of those
+    /// that succeeded, and the number of the others.
+    pub(crate) fn overload(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        rate: f64,
+        seconds: u16,
+    ) -> Result<(LoadResult, f64), Error> {
+        let mut command = self.loadtest(scenario, peer, seconds)?;
+        command.args(["--rate", &format!("{rate:.0}"), "--concurrency", MAX_OVERLOAD_CONCURRENCY]);
+        let report = parse_report(&self.output(command)?)?;
+        peer.check()?;
+        Ok((completed_handshakes(&report)?, number(&report, "failed")?))
+    }
+
+    fn run_load(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        seconds: u16,
+    ) -> Result<LoadResult, Error> {
+        peer.check()?;
+        match scenario.driver {
+            Driver::Handshakes { .. } | Driver::Connections => {
+                let mut command = self.loadtest(scenario, peer, seconds)?;
+                command.args(["--concurrency", &self.concurrency.to_string()]);
+                let report = self.output(command)?;
+                let result = handshakes(peer, &report)?;
+                if let Driver::Handshakes { group, .. } = scenario.driver {
+                    check_group(peer, &parse_report(&report)?, group)?;
+                }
+                Ok(result)
+            }
+            Driver::Wrk { path, connections } | Driver::PlainWrk { path, connections } => {
+                self.wrk(scenario, peer, seconds, path, connections)
+            }
+            Driver::H2load { path, connections, streams } => {
+                let mut command =
+                    Command::new(find("h2load").ok_or(Error::MissingTool("nghttp2-client"))?);
+                command.args([
+                    "-D",
+                    &seconds.to_string(),
+                    "-t",
+                    "1",
+                    "-c",
+                    &connections.to_string(),
+                ]);
+                command.args(["-m", &streams.to_string()]).arg(url(scenario, peer, path));
+                let text = self.output(command)?;
+                let report = h2load(&text).ok_or_else(|| Error::LoadReport(text.clone()))?;
+                reject_failures(peer, report.failed, "h2load gives no details")?;
+                Ok(LoadResult {
+                    completed: report.succeeded,
+                    seconds: f64::from(seconds),
+                    latency: None,
+                })
+            }
+            Driver::Http3 { connections, streams, rounds } => {
+                let mut command = Command::new(&self.clients);
+                command.arg("http3").arg("--ca").arg(peer.ca()).args([
+                    format!("--connect={}", peer.address()),
+                    format!("--seconds={seconds}"),
+                    format!("--connections={connections}"),
+                    format!("--streams={streams}"),
+                    format!("--rounds={rounds}"),
+                ]);
+                let text = self.output(command)?;
+                let report = serde_json::from_str(&text).map_err(|_| Error::LoadReport(text))?;
+                reject_failures(peer, number(&report, "failed")?, &report["failure"].to_string())?;
+                let completed = number(&report, "requests")?;
+                Ok(LoadResult { completed, seconds: f64::from(seconds), latency: None })
+            }
+        }
+    }
+
+    /// Returns the hsm-loadtest command. All servers get the same TLS version and key exchange
+    /// group.
+    fn loadtest(&self, scenario: &Scenario, peer: &Peer, seconds: u16) -> Result<Command, Error> {
+        let (tls, group, option) = match scenario.driver {
+            Driver::Handshakes { tls, group, resume } => (tls, group, resume.then_some("--resume")),
+            Driver::Connections => ("1.3", "x25519", Some("--request")),
+            _ => return Err(Error::LoadReport(format!("{} has no handshakes", scenario.name))),
+        };
+        let mut command = Command::new(&self.loadtest);
+        command
+            .args(["handshakes", "--json", "-", "--tls", tls])
+            .args(["--connect", &peer.address().to_string(), "--server-name", scenario.site.host()])
+            .args(["--verify-one-in", &VERIFY_ONE_IN.to_string()])
+            .args(["--duration", &format!("{seconds}s"), "--ca"])
+            .arg(peer.ca());
+        // A client that computed X25519 would be slower than the fastest server.
+        match group {
+            "x25519" => command.arg("--insecure-key-share"),
+            HYBRID_GROUP => command.args(["--insecure-key-share", "--key-exchange", group]),
+            _ => command.args(["--key-exchange", group]),
+        };
+        command.args(option);
+        Ok(command)
+    }
+
+    fn wrk(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        seconds: u16,
+        path: &str,
+        connections: u16,
+    ) -> Result<LoadResult, Error> {
+        let mut command = Command::new(find("wrk").ok_or(Error::MissingTool("wrk"))?);
+        command.args([
+            "-t",
+            "1",
+            "-c",
+            &connections.to_string(),
+            "-d",
+            &format!("{seconds}s"),
+            "--timeout",
+            "30s",
+            "-s",
+        ]);
+        command.arg(&self.wrk_script).arg(url(scenario, peer, path));
+        command.env("OPENSSL_CONF", &self.wrk_config);
+        let text = self.output(command)?;
+        let line = text.lines().find(|line| line.starts_with('{')).unwrap_or_default();
+        let report: Value = serde_json::from_str(line)
+            .map_err(|error| Error::LoadReport(format!("{error}: {text}")))?;
+        reject_failures(peer, number(&report, "failed")?, "wrk gives no details")?;
+        Ok(LoadResult {
+            completed: match scenario.unit {
+                Unit::Megabytes => number(&report, "bytes")? / 1e6,
+                _ => number(&report, "requests")?,
+            },
+            seconds: number(&report, "seconds")?,
+            latency: Some(Latency {
+                p50_ms: number(&report, "p50")?,
+                p90_ms: number(&report, "p90")?,
+                p99_ms: number(&report, "p99")?,
+                p999_ms: number(&report, "p999")?,
+            }),
+        })
+    }
+
+    fn output(&self, mut command: Command) -> Result<String, Error> {
+        command.stdin(Stdio::null()).stderr(Stdio::null());
+        let program = command.get_program().to_string_lossy().into_owned();
+        let output = self.cores.pinned_to_client_core(|| {
+            command.output().map_err(|source| Error::Start { program: program.clone(), source })
+        })?;
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        if text.trim().is_empty() {
+            return Err(Error::LoadReport(format!(
+                "{program} printed nothing; it exited with {}",
+                output.status
+            )));
+        }
+        Ok(text)
+    }
+}
+
+/// A load that is running. Dropping it stops the load.
+pub(crate) struct Load {
+    child: Option<Child>,
+}
+
+impl Load {
+    /// Waits until the load has finished.
+    pub(crate) fn finish(self, peer: &Peer) -> Result<LoadResult, Error> {
+        handshakes(peer, &self.output()?)
+    }
+
+    /// Waits until the load has finished, and returns its report even if handshakes have failed.
+    pub(crate) fn output(mut self) -> Result<String, Error> {
+        let child = self
+            .child
+            .take()
+            .ok_or_else(|| Error::LoadReport("the load has already finished".to_owned()))?;
+        Ok(String::from_utf8_lossy(&child.wait_with_output()?.stdout).into_owned())
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// Reads the report of hsm-loadtest.
+fn handshakes(peer: &Peer, text: &str) -> Result<LoadResult, Error> {
+    let report = parse_report(text)?;
+    reject_failures(peer, number(&report, "failed")?, &report["failures"].to_string())?;
+    completed_handshakes(&report)
+}
+
+/// Rejects a round with another key exchange group than the scenario's.
+fn check_group(peer: &Peer, report: &Value, expected: &'static str) -> Result<(), Error> {
+    let negotiated = report["negotiated"][2].as_str().unwrap_or("no group");
+    if negotiated.eq_ignore_ascii_case(expected) {
+        return Ok(());
+    }
+    Err(Error::WrongGroup { name: peer.name(), negotiated: negotiated.to_owned(), expected })
+}
+
+fn parse_report(text: &str) -> Result<Value, Error> {
+    serde_json::from_str(text).map_err(|error| Error::LoadReport(error.to_string()))
+}
+
+fn completed_handshakes(report: &Value) -> Result<LoadResult, Error> {
+    let latency = &report["latency_ms"];
+    Ok(LoadResult {
+        completed: number(report, "handshakes")?,
+        seconds: number(report, "seconds")?,
+        latency: Some(Latency {
+            p50_ms: number(latency, "p50")?,
+            p90_ms: number(latency, "p90")?,
+            p99_ms: number(latency, "p99")?,
+            p999_ms: number(latency, "p999")?,
+        }),
+    })
+}
+
+fn url(scenario: &Scenario, peer: &Peer, path: &str) -> String {
+    let scheme = if scenario.is_plain() { "http" } else { "https" };
+    format!("{scheme}://{}:{}{path}", scenario.site.host(), peer.address().port())
+}
+
+fn number(value: &Value, name: &str) -> Result<f64, Error> {
+    value[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
+}
+
+/// Rejects a round in which anything failed.
+fn reject_failures(peer: &Peer, failed: f64, reasons: &str) -> Result<(), Error> {
+    if failed > 0.0 {
+        let name = peer.name().to_owned();
+        let reasons = reasons.to_owned();
+        return Err(Error::FailedRound { name, failed, reasons });
+    }
+    Ok(())
+}
+
+struct H2load {
+    succeeded: f64,
+    failed: f64,
+}
+
+/// `requests: 1000 total, 1000 started, 1000 done, 1000 succeeded, 0 failed, 0 errored, 0 timeout`
+fn h2load(text: &str) -> Option<H2load> {
+    let line = text.lines().find_map(|line| line.strip_prefix("requests: "))?;
+    let count = |label: &str| {
+        line.split(", ").find_map(|part| part.strip_suffix(label)?.trim().parse::<f64>().ok())
+    };
+    Some(H2load {
+        succeeded: count("succeeded")?,
+        failed: count("failed")? + count("errored")? + count("timeout")?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn h2load_output_is_parsed() {
+        let text = "finished in 5.00s, 1 req/s\nrequests: 12 total, 12 started, 11 done, 10 \
+                    succeeded, 1 failed, 0 errored, 1 timeout\nstatus codes: 10 2xx\n";
+        let report = h2load(text).unwrap();
+        assert_eq!((report.succeeded, report.failed), (10.0, 2.0));
+        assert!(h2load("nothing").is_none());
+    }
+}

@@ -1,0 +1,163 @@
+//! nginx with its keys in files, or with one in a token through OpenSSL's PKCS#11 engine.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use hsm_hosts::address;
+
+use super::token::Token;
+use super::{
+    Kind, Peer, Program, Service, Settings, configure_post_quantum, create_directory, write,
+};
+use crate::bench::certificates::Certificate;
+use crate::bench::cores::version_with_library;
+use crate::bench::scenario::{PostQuantum, Site};
+use xtask::error::Error;
+use xtask::tools::NGINX_STREAM_MODULE;
+
+const PROXY_LOCATION: &str = "proxy_pass http://origin;
+proxy_http_version 1.1;
+proxy_set_header Connection \"\";
+proxy_set_header Host $host;
+proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+proxy_max_temp_file_size 0;
+";
+
+/// The location of the private keys.
+pub(super) enum Keys {
+    Files,
+    /// The P-256 key is in a token.
+    Token(Kind, Token),
+}
+
+pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Result<Peer, Error> {
+    let (kind, name) = match &keys {
+        Keys::Files => (Kind::Nginx, "nginx"),
+        Keys::Token(Kind::Softhsm, _) => (Kind::Softhsm, "nginx-softhsm"),
+        Keys::Token(kind, _) => (*kind, "nginx-library"),
+    };
+    let address = address::reserve()?;
+    let directory = create_directory(settings, &format!("{name}-{}", settings.nginx_workers))?;
+    let config = directory.join("nginx.conf");
+    // If root starts nginx, its workers run as nobody, who can't read the scratch directory.
+    let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
+    let environment: String = match &keys {
+        Keys::Files => String::new(),
+        Keys::Token(_, token) => token.variables().map(|name| format!("env {name}; ")).collect(),
+    };
+    let connections = if settings.many_idle_connections { 19_000 } else { 4096 };
+    let command = || {
+        let mut command = Command::new(program);
+        command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
+        if let Keys::Token(_, token) = &keys {
+            token.set_environment(&mut command);
+        }
+        command
+    };
+    let post_quantum = configure_post_quantum(settings, |support| {
+        let (module, block) = match settings.service {
+            Service::Stream { buffer_len } => (
+                format!("load_module {NGINX_STREAM_MODULE};"),
+                stream_block(settings, &keys, address, buffer_len),
+            ),
+            _ => (String::new(), http_block(settings, &keys, address, support)),
+        };
+        let text = format!(
+            "{module} daemon off; worker_processes {workers}; {user} {environment} \
+             pid nginx.pid; error_log stderr error;\n\
+             events {{ worker_connections {connections}; }}\n{block}",
+            workers = settings.nginx_workers,
+        );
+        write(&config, &text)?;
+        let mut check = command();
+        check.arg("-t");
+        Ok(check)
+    })?;
+    let version = version_with_library(program, "-V");
+    let nginx = Program::start("nginx", command(), settings, &directory.join("log"))?;
+    let ca = settings.certificates.ca.clone();
+    let engines = match keys {
+        Keys::Token(_, token) => token.engines,
+        Keys::Files => None,
+    };
+    let programs = [nginx].into_iter().chain(engines).collect();
+    Peer { kind, version, programs, address, ca, post_quantum }.wait_until_ready()
+}
+
+fn http_block(
+    settings: &Settings<'_>,
+    keys: &Keys,
+    address: SocketAddr,
+    support: PostQuantum,
+) -> String {
+    let keepalive = if settings.many_idle_connections { "keepalive_timeout 1h;" } else { "" };
+    let mut text = format!(
+        "http {{\n  access_log access.log combined; {keepalive}\n\
+         client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
+         uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
+         keepalive_requests 1000000000;\n\
+         upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
+        upstream = settings.upstream.address(),
+    );
+    let location = match settings.files {
+        Some(root) => format!("root {};\n", root.display()),
+        None => PROXY_LOCATION.to_owned(),
+    };
+    let protocols = if settings.service == Service::PlainHttp { "" } else { "ssl http2" };
+    let certificates = settings.certificates.usable_with(support);
+    for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
+        text.push_str(&format!(
+            "server {{\n  listen {address} {protocols};\n  server_name {host};\n{tls}\
+             location / {{\n{location}  }}\n}}\n",
+            host = certificate.site.host(),
+            tls = tls_directives(keys, certificate, support),
+        ));
+    }
+    text + "}\n"
+}
+
+fn stream_block(
+    settings: &Settings<'_>,
+    keys: &Keys,
+    address: SocketAddr,
+    buffer_len: usize,
+) -> String {
+    format!(
+        "stream {{\n  log_format basic '$remote_addr [$time_local] $status $bytes_sent \
+         $bytes_received $session_time';\n  access_log access.log basic;\n\
+         server {{\n  listen {address} ssl;\n{tls}  proxy_pass {upstream};\n\
+         proxy_buffer_size {buffer_len};\n}}\n}}\n",
+        tls = tls_directives(keys, &settings.certificates.p256, PostQuantum::None),
+        upstream = settings.upstream.address(),
+    )
+}
+
+fn tls_directives(keys: &Keys, certificate: &Certificate, support: PostQuantum) -> String {
+    format!(
+        "ssl_certificate {chain};\n  ssl_certificate_key {key};\n\
+         ssl_protocols TLSv1.2 TLSv1.3;\n  ssl_ecdh_curve {groups};\n\
+         ssl_ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256;\n\
+         ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;\n\
+         ssl_conf_command NumTickets 1;\n",
+        groups = support.groups(),
+        chain = certificate.chain.display(),
+        key = keys.key(&certificate.key),
+    )
+}
+
+impl Keys {
+    fn has(&self, site: Site) -> bool {
+        matches!(self, Self::Files) || site == Site::P256
+    }
+
+    fn key(&self, file: &Path) -> String {
+        match self {
+            Self::Files => file.display().to_string(),
+            Self::Token(_, Token { label, pin, .. }) => format!(
+                "\"engine:pkcs11:pkcs11:token={label};object={};type=private?pin-value={pin}\"",
+                Site::P256.label()
+            ),
+        }
+    }
+}

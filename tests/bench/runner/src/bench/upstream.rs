@@ -1,0 +1,62 @@
+//! The upstream of all proxies: nginx with static responses, on the client's core.
+
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use hsm_hosts::address;
+use hsm_hosts::tool::find;
+
+use super::cores::Cores;
+use xtask::error::Error;
+use xtask::process::Server;
+
+/// Length of `/large`: 100 MB.
+const LARGE_BODY_LEN: u64 = 100_000_000;
+
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The upstream server. Dropping this stops it.
+pub(crate) struct Upstream {
+    _server: Server,
+    address: SocketAddr,
+}
+
+impl Upstream {
+    pub(crate) fn start(scratch: &Path, cores: &Cores) -> Result<Self, Error> {
+        let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
+        let address = address::reserve()?;
+        let directory = scratch.join("origin");
+        std::fs::create_dir(&directory).map_err(Error::file(&directory))?;
+        let large = directory.join("large");
+        std::fs::File::create(&large)
+            .and_then(|file| file.set_len(LARGE_BODY_LEN))
+            .map_err(Error::file(&large))?;
+        let config = directory.join("nginx.conf");
+        let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
+        let text = format!(
+            "daemon off; worker_processes 1; {user} pid nginx.pid; error_log stderr error;\n\
+             events {{ worker_connections 19000; }}\n\
+             http {{\n  access_log off; sendfile on; keepalive_requests 1000000000;\n\
+             keepalive_timeout 1h;\n\
+             client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
+             uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
+             server {{ listen {address}; location = /small {{ return 200 \"hello\"; }}\n\
+             location = / {{ return 200 \"hello\"; }} root {root}; }}\n}}\n",
+            root = directory.display(),
+        );
+        std::fs::write(&config, text).map_err(Error::file(&config))?;
+        let mut command = Command::new(nginx);
+        command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
+        let mut server =
+            cores.pinned_to_client_core(|| Server::start(command, &directory.join("log")))?;
+        let accepts = || TcpStream::connect(address).is_ok();
+        server.await_ready("the upstream", &address, START_TIMEOUT, accepts)?;
+        Ok(Self { _server: server, address })
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+}
