@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::process::Signal;
+use rustix::thread::{CapabilitySet, capabilities};
 use tempfile::TempDir;
 
 use crate::fixture::{Daemon, send_signal};
@@ -33,8 +34,9 @@ fn replicas_change_to_the_new_program_and_keep_it() {
     send_signal(daemon.pid(), Signal::USR2);
     let [first, _] = before.map(|(index, pid)| daemon.await_replica(index, pid));
     daemon.await_log("all engines run the new program");
-    // Only root may read `/proc/PID/exe` of an engine.
-    if rustix::process::geteuid().is_root() {
+    // Engines are not dumpable, so reading `/proc/PID/exe` needs a capability that root lacks in
+    // most containers.
+    if capabilities(None).unwrap().effective.contains(CapabilitySet::SYS_PTRACE) {
         assert_eq!(fs::read_link(format!("/proc/{first}/exe")).unwrap(), file);
     }
 
