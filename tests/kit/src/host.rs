@@ -20,7 +20,7 @@ pub struct Host {
     number: u8,
     directory: PathBuf,
     namespaces: Namespaces,
-    /// Command prefix that runs a program under faketime; empty for the real time.
+    /// Environment variables that run a program under faketime; empty for the real time.
     clock: Mutex<String>,
 }
 
@@ -78,9 +78,8 @@ impl Host {
     pub fn start(&self, name: &str, program: &Path, arguments: &[String]) {
         let words = arguments.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ");
         let _ = std::fs::remove_file(self.path(&format!("{name}.pid")));
-        // `$!` would be the process id of faketime, which does not forward signals.
         self.namespaces.send_line(&format!(
-            "cd {}; {} sh -c 'echo $$ >{name}.pid; exec \"$@\"' sh {} {words} \
+            "cd {}; sh -c 'echo $$ >{name}.pid; exec env \"$@\"' sh {} {} {words} \
              >>{name}.log 2>&1 </dev/null &",
             shell_quote(&self.directory.display().to_string()),
             self.clock(),
@@ -140,8 +139,12 @@ impl Host {
     /// Offsets the wall clock of programs started from now on, for example by `+15m` or `-1d`.
     /// Monotonic clocks are not affected.
     pub fn set_clock(&self, offset: &str) {
-        *self.clock() =
-            format!("FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f {}", shell_quote(offset));
+        // faketime's wrapper fails if a killed process with the same pid has left its semaphore.
+        *self.clock() = format!(
+            "LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME_DONT_FAKE_MONOTONIC=1 \
+             FAKETIME={}",
+            shell_quote(offset)
+        );
     }
 
     /// Removes the clock offset for programs started from now on.
