@@ -1,13 +1,20 @@
 //! Runs cargo, and locates the workspace's directories.
 
+mod package;
+
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hsm_hosts::link_program;
 use hsm_hosts::tool::find;
 
 use crate::error::Error;
 use crate::process::{output_of, run};
+pub(crate) use package::{Package, Target, TargetKind};
+
+/// The packages of the main job: the proxy, the engines, the CLI and the load test.
+pub(crate) const MAIN_PROGRAMS: &[&str] = &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"];
 
 /// The package of the PKCS#11 library.
 pub(crate) const LIBRARY: &str = "hsm-pkcs11";
@@ -16,11 +23,14 @@ pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 /// minutes to compile.
 pub(crate) const CONTROLLER: &str = "hsm-gateway";
 
+/// With transparent huge pages for its allocator, rustc is about 7 % faster.
+pub(crate) const RUSTC_ALLOCATOR: (&str, &str) = ("MALLOC_CONF", "thp:always,metadata_thp:always");
+
 /// The workspace as cargo sees it, with `CARGO_TARGET_DIR` and configuration files.
 pub struct Workspace {
     root: PathBuf,
     target: PathBuf,
-    members: Vec<PathBuf>,
+    packages: Vec<Package>,
 }
 
 impl Workspace {
@@ -29,12 +39,8 @@ impl Workspace {
         let path = |name: &'static str| {
             metadata[name].as_str().map(PathBuf::from).ok_or(Error::Metadata(name))
         };
-        let packages = metadata["packages"].as_array().into_iter().flatten();
-        let members = packages
-            .filter_map(|package| Path::new(package["manifest_path"].as_str()?).parent())
-            .map(Path::to_owned)
-            .collect();
-        Ok(Self { root: path("workspace_root")?, target: path("target_directory")?, members })
+        let packages = Package::all(&metadata)?;
+        Ok(Self { root: path("workspace_root")?, target: path("target_directory")?, packages })
     }
 
     /// The `links` key of a dependency, by which cargo's configuration names its build script.
@@ -52,8 +58,12 @@ impl Workspace {
     }
 
     /// The directories of all members, except those that consist only of tests or fuzz targets.
-    pub(crate) fn libraries_and_programs(&self) -> impl Iterator<Item = &PathBuf> {
-        self.members.iter().filter(|member| member.join("src").is_dir())
+    pub(crate) fn libraries_and_programs(&self) -> impl Iterator<Item = &Path> {
+        self.packages.iter().map(Package::directory).filter(|member| member.join("src").is_dir())
+    }
+
+    pub(crate) fn packages(&self) -> &[Package] {
+        &self.packages
     }
 
     /// The target directory.
@@ -88,6 +98,51 @@ impl Workspace {
         command
     }
 
+    /// Returns a `cargo` command for these packages, whose dependencies get the same features as
+    /// with `--workspace`, so that all selections share them. The caller must name the targets.
+    ///
+    /// Cargo unifies the features of the selected packages only, and `--workspace --lib` would
+    /// build every library. So this also selects the packages without a library, which together
+    /// enable all features, and of which cargo builds nothing that is not named.
+    pub(crate) fn cargo_for(&self, arguments: &[&str], packages: &[&str]) -> Command {
+        let mut command = self.cargo(arguments);
+        for package in &self.packages {
+            if packages.contains(&&*package.name) || !package.has_library() {
+                command.args(["--package", &package.name]);
+            }
+        }
+        command
+    }
+
+    /// Builds the programs of these packages exactly as the tests do, into [`Self::debug`].
+    pub(crate) fn build_debug(&self, packages: &[&'static str]) -> Result<(), Error> {
+        // With `--examples`, cargo enables the features of dev-dependencies, as it does for tests.
+        let mut command = self.cargo_for(&["build", "--locked", "--examples"], packages);
+        for &package in packages {
+            match package {
+                LIBRARY => command.arg("--lib"),
+                _ => command.args(["--bin", artifact_name(package)]),
+            };
+        }
+        command.envs([RUSTC_ALLOCATOR]);
+        run(command, "the build")
+    }
+
+    /// Links programs of [`Self::build_debug`] into `target/NAME`, and returns that directory.
+    pub(crate) fn link_debug(
+        &self,
+        packages: &[&'static str],
+        name: &str,
+    ) -> Result<PathBuf, Error> {
+        let directory = self.target.join(name);
+        std::fs::create_dir_all(&directory).map_err(Error::file(&directory))?;
+        for program in packages.iter().map(|package| artifact_name(package)) {
+            let built = self.debug().join(program);
+            link_program(&built, &directory.join(program)).map_err(Error::file(&built))?;
+        }
+        Ok(directory)
+    }
+
     /// The directory of the scanners and their reports.
     pub(crate) fn scan(&self) -> PathBuf {
         self.target.join("scan")
@@ -108,18 +163,19 @@ impl Workspace {
         Ok(())
     }
 
-    /// Builds the programs of these packages with the profile `quick`. Returns their directory.
+    /// Builds the programs of these packages with a profile. Returns their directory.
     ///
     /// Cargo resolves features for the selected packages. Selecting binaries among the default
     /// members instead gives every choice of programs the same features, so nothing is rebuilt.
-    pub fn build_with_quick_profile(
+    pub fn build_with_profile(
         &self,
+        profile: &str,
         packages: &[&'static str],
     ) -> Result<PathBuf, Error> {
-        let mut command = self.cargo(&["build", "--profile=quick", "--locked"]);
+        let mut command = self.cargo(&["build", "--locked", "--profile", profile]);
         command.args(packages.iter().flat_map(|package| ["--bin", artifact_name(package)]));
         run(command, "the build")?;
-        Ok(self.target.join("quick"))
+        Ok(self.target.join(profile))
     }
 
     /// Builds these packages for release with an additional compiler flag, in a separate target
@@ -212,4 +268,28 @@ fn host() -> Result<String, Error> {
 /// Returns a command for the cargo that started this program, so that the toolchain is the same.
 pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn a_selection_of_packages_has_the_features_of_the_workspace() {
+        let workspace = Workspace::find().unwrap();
+        let features = |mut command: Command| -> BTreeSet<String> {
+            command.args(["--locked", "--prefix=none", "--format={p} [{f}]"]);
+            let tree = output_of(command).unwrap();
+            tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+        };
+        let all = features(workspace.cargo(&["tree", "--workspace"]));
+        let selected = features(workspace.cargo_for(&["tree"], &[]));
+        let different: Vec<_> = selected.difference(&all).collect();
+        assert!(
+            different.is_empty(),
+            "these would be built twice; enable their other features in tests/api: {different:#?}"
+        );
+    }
 }

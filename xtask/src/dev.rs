@@ -4,15 +4,15 @@ mod kms;
 mod machines;
 
 use std::net::SocketAddr;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
 
-use crate::cargo::Workspace;
+use crate::cargo::{MAIN_PROGRAMS, Workspace};
 use crate::error::Error;
 use crate::kms_stack::KmsStack;
+use crate::process::exec;
 use crate::tools;
 
 /// The options of `hsm-proxy dev`, which defines their defaults.
@@ -45,41 +45,37 @@ pub(crate) struct Dev {
     /// Run the programs of this directory, such as target/debug, instead of building them.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Run optimized programs, for load tests. They take several times as long to build, and go
+    /// into target/release instead of target/quick.
+    #[arg(long, conflicts_with = "programs")]
+    release: bool,
     /// Build the programs and exit.
     #[arg(long, conflicts_with_all = ["programs", "machines", "kms"])]
     build_only: bool,
 }
 
-/// The servers, and the tools that are useful while they run.
-const PACKAGES: [&str; 4] = ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"];
-
-/// The packages for `--machines`.
-const MACHINE_PACKAGES: [&str; 5] =
-    ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-store-link"];
-
 impl Dev {
     /// Without `--machines` or `--kms`, this execs the proxy, so that signals reach it.
     pub(crate) fn run(&self) -> Result<(), Error> {
         if self.build_only {
-            return self.programs(&PACKAGES).map(drop);
+            return self.programs(&[]).map(drop);
         }
         if let Some(machines) = self.machines {
             tools::require_host_tools()?;
-            return machines::run(&self.programs(&MACHINE_PACKAGES)?, machines);
+            return machines::run(&self.programs(&["hsm-store-link"])?, machines);
         }
         if self.kms {
-            let programs = self.programs(&[&PACKAGES[..], &["hsm-kms"]].concat())?;
+            let programs = self.programs(&["hsm-kms"])?;
             let state = self.state_dir.as_deref().unwrap_or(Path::new(".hsm-dev"));
             let stack = KmsStack::start(&programs, state, &self.options(), self.kms_listen)?;
             return kms::serve(stack, &programs);
         }
-        let program = self.programs(&PACKAGES)?.join("hsm-proxy");
-        let mut command = Command::new(&program);
+        let mut command = Command::new(self.programs(&[])?.join("hsm-proxy"));
         command.arg("dev").args(self.options());
         if let Some(directory) = &self.state_dir {
             command.arg("--state-dir").arg(directory);
         }
-        Err(Error::Start { program: program.display().to_string(), source: command.exec() })
+        Err(exec(command))
     }
 
     /// The options for `hsm-proxy dev`, except the state directory.
@@ -93,13 +89,24 @@ impl Dev {
         [to, listen, replicas, case].into_iter().flatten().collect()
     }
 
-    /// Returns the directory of the programs. Builds them, unless `--programs` is given.
-    fn programs(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
+    /// Returns the directory of the main programs and those of `others`. Builds them, unless
+    /// `--programs` is given.
+    fn programs(&self, others: &[&'static str]) -> Result<PathBuf, Error> {
         if let Some(directory) = &self.programs {
             let engine = directory.join("hsm-engine");
             return engine.metadata().map(|_| directory.clone()).map_err(Error::file(&engine));
         }
         let workspace = Workspace::find()?;
-        workspace.build_with_quick_profile(packages)
+        let packages = [MAIN_PROGRAMS, others].concat();
+        if self.release {
+            return workspace.build_with_profile("release", &packages);
+        }
+        workspace.build_debug(&packages)?;
+        eprintln!(
+            "xtask: this build is not optimized, and not for load tests; for those, run \
+             `cargo xtask dev --release`"
+        );
+        // Building the tests must not replace the programs of a running cluster.
+        workspace.link_debug(&packages, "quick")
     }
 }

@@ -1,12 +1,14 @@
-//! `cargo xtask test`: builds the tests, selects a tier or those that match a name, installs what
-//! they need and runs them.
+//! `cargo xtask test`: selects a tier or the tests that match a name, builds and installs what they
+//! need, and runs them.
 //!
 //! The reason of a test's `#[ignore]` says why it is not in the first tier: see [`conditions`].
-//! [`catalog`] puts a few whole modules into the second tier as well.
+//! [`binary`] puts whole packages and modules into the second tier as well.
 
+mod binary;
 mod catalog;
 mod conditions;
 mod plan;
+mod programs;
 mod requirement;
 mod runner;
 
@@ -16,6 +18,7 @@ use clap::Args;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
+use binary::TestBinary;
 use plan::{Plan, Selection};
 use requirement::Requirement;
 use runner::Runner;
@@ -27,8 +30,8 @@ pub(crate) struct Test {
     /// `keycore-engine::engine::quorum::…`, so a package's name selects all its tests.
     #[arg(value_name = "NAME")]
     names: Vec<String>,
-    /// Run both tiers. The second has third-party programs, several machines, deployments and long
-    /// runs; part of it needs root.
+    /// Run both tiers. The second has the other programs of the workspace, third-party programs,
+    /// several machines, deployments and long runs; part of it needs root.
     #[arg(long)]
     all: bool,
     /// Run only the second tier.
@@ -40,8 +43,8 @@ pub(crate) struct Test {
     /// Print the selected tests and their requirements. Installs and runs nothing.
     #[arg(long)]
     list: bool,
-    /// Build the tests, and meanwhile install what they need. Runs nothing.
-    #[arg(long, conflicts_with_all = ["list", "names"])]
+    /// Build the tests and their programs, and meanwhile install the tier's tools. Runs nothing.
+    #[arg(long, conflicts_with = "list")]
     no_run: bool,
     /// Show the output of the tests, and run them one at a time.
     #[arg(long)]
@@ -53,23 +56,33 @@ impl Test {
         let start = Instant::now();
         let workspace = Workspace::find()?;
         let selection = self.selection();
+        let all_binaries = TestBinary::all(&workspace);
+        let binaries: Vec<_> =
+            all_binaries.iter().filter(|binary| selection.may_match(binary)).collect();
         let tests = std::thread::scope(|scope| {
             if !self.list {
                 scope.spawn(|| requirement::install(&selection.known_needs(), &workspace));
             }
-            catalog::build(&workspace)
+            catalog::build(&workspace, &binaries)
         })?;
-        if self.no_run {
-            return Ok(());
-        }
         let mut plan = Plan::new(&tests, &selection);
         if self.list {
             print!("{}", plan.listing());
             return Ok(());
         }
-        let runner = Runner::new(&workspace, self.no_capture);
-        let has_doc_tests = selection.has_doc_tests()
-            && (self.names.is_empty() || runner.finds_doc_tests(&self.names)?);
+        let programs = plan.programs();
+        if !programs.is_empty() {
+            workspace.build_debug(&programs)?;
+        }
+        if self.no_run {
+            return Ok(());
+        }
+        let runner = Runner::new(&workspace, &binaries, self.no_capture);
+        let documented =
+            workspace.packages().iter().filter(|package| selection.has_doc_tests_of(package));
+        let documented: Vec<_> = documented.map(|package| &*package.name).collect();
+        let has_doc_tests = !documented.is_empty()
+            && (self.names.is_empty() || runner.finds_doc_tests(&documented, &self.names)?);
         if plan.tests().is_empty() && !has_doc_tests {
             return Err(Error::NoTest(plan.excluded()));
         }
@@ -85,7 +98,7 @@ impl Test {
         if !plan.tests().is_empty() && !runner.run(plan.tests())? {
             failed.push("tests".to_owned());
         }
-        if has_doc_tests && !runner.run_doc_tests(&self.names)? {
+        if has_doc_tests && !runner.run_doc_tests(&documented, &self.names)? {
             failed.push("documentation tests".to_owned());
         }
 

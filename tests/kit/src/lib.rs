@@ -22,6 +22,7 @@
 
 pub mod address;
 mod cluster;
+mod declaration;
 mod delay;
 pub mod device;
 pub mod engines;
@@ -49,7 +50,7 @@ pub use network::{Network, Partition};
 pub use openssl_authority::{NEW_KEY, OpensslAuthority};
 pub use orphan::Orphan;
 pub use postgres::PostgresServer;
-pub use program::{CommandOutput, Program, binaries, binary, run};
+pub use program::{CommandOutput, Program, binaries, binary, link_program, run};
 
 /// Returns the size of a long test: `full` if `HSM_TEST_FULL` is set, and otherwise `sample`.
 pub fn sample_or_full<T>(sample: T, full: T) -> T {

@@ -1,38 +1,69 @@
 //! Locates the workspace's programs, and runs child processes that are killed on drop.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::declaration::Declaration;
 use crate::wait;
+
+/// The file name of the PKCS#11 library.
+const LIBRARY: &str = "libhsm_pkcs11.so";
 
 /// Returns the path of one of the workspace's programs, or of `libhsm_pkcs11.so`.
 ///
-/// `cargo xtask test` passes the directory in `HSM_E2E_BIN_DIR`. Without that, it is derived from
-/// the path of the test's executable.
-///
 /// # Panics
 ///
-/// If the program does not exist.
+/// If the program is not in [`binaries`].
 pub fn binary(name: &str) -> PathBuf {
     let path = binaries().join(name);
-    assert!(path.exists(), "{} is missing: run the tests with `cargo xtask test`", path.display());
+    assert!(
+        path.exists(),
+        "{} is missing: run the tests with `cargo xtask test`, and list the program for this \
+         test in xtask/src/test/programs.rs",
+        path.display()
+    );
     path
 }
 
-/// The directory of the workspace's binaries.
+/// The directory of the workspace's programs.
+///
+/// With nextest, `cargo xtask test` provides one that has only the programs listed for this test.
+/// Otherwise it is `HSM_E2E_BIN_DIR`, or the directory into which cargo built the test.
 pub fn binaries() -> PathBuf {
-    std::env::var_os("HSM_E2E_BIN_DIR").map_or_else(
-        || {
-            let test = std::env::current_exe().expect("the test's own path");
-            test.parent().and_then(|deps| deps.parent()).expect("target directory").to_owned()
-        },
-        PathBuf::from,
-    )
+    static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
+        let declared = Declaration::current().map(|test| test.programs.clone());
+        declared
+            .or_else(|| std::env::var_os("HSM_E2E_BIN_DIR").map(PathBuf::from))
+            .unwrap_or_else(cargo_directory)
+    });
+    DIRECTORY.clone()
+}
+
+fn cargo_directory() -> PathBuf {
+    let test = std::env::current_exe().expect("the test's own path");
+    let directory = test.ancestors().nth(2).expect("target directory");
+    // `cargo test` leaves the library beside the tests, but `hsm` looks for it beside itself.
+    let library = test.with_file_name(LIBRARY);
+    if library.exists() {
+        link_program(&library, &directory.join(LIBRARY)).expect("a link to the library");
+    }
+    directory.to_owned()
+}
+
+/// Makes `link` a hard link to `program`. Other processes see the old file or the new one.
+///
+/// A symbolic link would not do, because the programs look for each other beside their real path.
+pub fn link_program(program: &Path, link: &Path) -> io::Result<()> {
+    let scratch = tempfile::tempdir_in(link.parent().unwrap_or(link))?;
+    let temporary = scratch.path().join("link");
+    std::fs::hard_link(program, &temporary)?;
+    std::fs::rename(temporary, link)
 }
 
 /// The exit code and output of a program.

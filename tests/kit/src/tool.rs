@@ -5,10 +5,10 @@
 //! something is missing, or if the running test has not declared it. curl and openssl need no
 //! declaration.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use crate::declaration::Declaration;
 use crate::namespaces;
 use crate::program::binaries;
 
@@ -95,20 +95,12 @@ fn search<const COUNT: usize>(names: [&str; COUNT]) -> Result<[PathBuf; COUNT], 
 }
 
 /// Without this check, a missing declaration would go unnoticed on a machine that has every tool.
-/// It needs the list from `cargo xtask test`, and the name of the test from nextest.
 #[track_caller]
 fn assert_declared(names: &[&str]) {
-    let [Ok(file), Ok(binary), Ok(test)] =
-        ["HSM_E2E_DECLARED", "NEXTEST_BINARY_ID", "NEXTEST_TEST_NAME"].map(std::env::var)
-    else {
-        return;
-    };
-    let json = std::fs::read(file).expect("the list of cargo xtask test");
-    let mut by_test: BTreeMap<String, Vec<String>> = serde_json::from_slice(&json).expect("JSON");
-    let declared = by_test.remove(&format!("{binary}::{test}")).unwrap_or_default();
+    let Some(declared) = Declaration::current() else { return };
     for name in names.iter().filter(|name| !BUILD_TOOLS.contains(name)) {
         assert!(
-            declared.iter().any(|entry| entry == name),
+            declared.tools.iter().any(|entry| entry == name),
             "this test uses {name} and does not declare it: add its requirement from \
              xtask/src/test/requirement.rs to #[ignore = \"needs …\"]"
         );

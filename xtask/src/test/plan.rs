@@ -1,8 +1,12 @@
 //! Decides which tests run, which are skipped and which are excluded, and reports that.
 
+use std::collections::BTreeSet;
+
+use super::binary::{TestBinary, tier_of};
 use super::catalog::TestCase;
 use super::conditions::Tier;
 use super::requirement::Requirement;
+use crate::cargo::Package;
 
 /// The tests that the command line asks for.
 pub(super) struct Selection<'a> {
@@ -24,9 +28,16 @@ impl Selection<'_> {
         }
     }
 
-    /// Documentation tests are in the first tier, and their names begin with the source file.
-    pub(super) fn has_doc_tests(&self) -> bool {
-        self.first_tier
+    /// Whether the binary must be built. Any binary may have tests of the second tier.
+    pub(super) fn may_match(&self, binary: &TestBinary<'_>) -> bool {
+        (self.second_tier || binary.tier() == Tier::First)
+            && (self.names.is_empty() || self.names.iter().any(|name| binary.may_contain(name)))
+    }
+
+    /// Documentation tests are in their package's tier, and their names begin with the source file.
+    pub(super) fn has_doc_tests_of(&self, package: &Package) -> bool {
+        package.targets.iter().any(|target| target.has_doc_tests)
+            && self.includes(tier_of(&format!("{}::", package.name)))
             && (self.names.is_empty() || self.names.iter().any(|name| name.contains(".rs")))
     }
 
@@ -77,6 +88,12 @@ impl<'a> Plan<'a> {
             .collect()
     }
 
+    /// The packages whose programs the tests start, each once.
+    pub(super) fn programs(&self) -> Vec<&'static str> {
+        let programs = self.tests.iter().flat_map(|test| test.programs.iter().copied());
+        programs.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     /// Skips the tests that have one of these requirements.
     pub(super) fn skip(&mut self, unmet: &[&'static Requirement]) {
         let has_unmet_requirement =
@@ -110,17 +127,16 @@ impl<'a> Plan<'a> {
         format!("{} passed, 0 failed, {} skipped", self.tests.len(), self.skipped.len())
     }
 
-    /// Reports how many tests were not selected, and how to run them.
+    /// Reports which tiers were not selected, and how to run them.
     pub(super) fn excluded(&self) -> String {
         let mut text = String::new();
         for (tier, what, command) in [
-            (Tier::Manual, "manual tests", "cargo xtask test --manual NAME"),
-            (Tier::First, "tests of the first tier", "cargo xtask test"),
-            (Tier::Second, "tests of the second tier", "cargo xtask test --all"),
+            (Tier::Manual, "the manual tests", "cargo xtask test --manual NAME"),
+            (Tier::First, "the first tier", "cargo xtask test"),
+            (Tier::Second, "the second tier", "cargo xtask test --all"),
         ] {
-            let count = self.excluded.iter().filter(|test| test.conditions.tier == tier).count();
-            if count > 0 {
-                text += &format!("xtask: left out {count} {what}; to run them: {command}\n");
+            if self.excluded.iter().any(|test| test.conditions.tier == tier) {
+                text += &format!("xtask: left out {what}; to include: {command}\n");
             }
         }
         text
@@ -135,6 +151,7 @@ fn names<'a>(needs: impl Iterator<Item = &'a &'static Requirement>) -> String {
 mod tests {
     use super::super::conditions::Conditions;
     use super::*;
+    use crate::cargo::Workspace;
 
     const FIRST: Selection<'static> =
         Selection { names: &[], first_tier: true, second_tier: false, manual: false };
@@ -155,6 +172,7 @@ mod tests {
             binary: "package::binary".to_owned(),
             name: name.to_owned(),
             conditions: reason.map(|reason| Conditions::parse(reason).unwrap()).unwrap_or_default(),
+            programs: BTreeSet::new(),
         })
     }
 
@@ -170,12 +188,24 @@ mod tests {
         assert_eq!(selected(&first), ["plain"]);
         assert_eq!(selected(&remaining), ["long", "upstream", "hosts"]);
         assert_eq!(selected(&all), [selected(&first), selected(&remaining)].concat());
-        assert!(first.excluded().ends_with(
-            "left out 3 tests of the second tier; to run them: cargo xtask test --all\n"
-        ));
-        assert!(FIRST.has_doc_tests() && !REMAINING.has_doc_tests());
+        assert!(
+            first
+                .excluded()
+                .ends_with("left out the second tier; to include: cargo xtask test --all\n")
+        );
         let is_installed = |name| ALL.known_needs().contains(&Requirement::named(name).unwrap());
         assert!(is_installed("nginx") && !is_installed("opencryptoki"));
+    }
+
+    #[test]
+    fn each_documentation_test_is_in_one_tier() {
+        let workspace = Workspace::find().unwrap();
+        let tiers = |name: &str| {
+            let package = workspace.packages().iter().find(|package| package.name == name);
+            [FIRST, REMAINING].map(|selection| selection.has_doc_tests_of(package.unwrap()))
+        };
+        assert_eq!(tiers("keycore-client"), [true, false]);
+        assert_eq!(tiers("hsm-pkcs11-core"), [false, true]);
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! Runs a list of tests with nextest, or with `cargo test` where nextest is not installed.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::process::{Command, Stdio};
 
+use super::binary::TestBinary;
 use super::catalog::TestCase;
 use crate::cargo::Workspace;
 use crate::error::Error;
@@ -10,27 +12,23 @@ use crate::process::{output_of, run};
 
 pub(super) struct Runner<'a> {
     workspace: &'a Workspace,
+    binaries: &'a [&'a TestBinary<'a>],
     no_capture: bool,
 }
 
 impl<'a> Runner<'a> {
-    pub(super) const fn new(workspace: &'a Workspace, no_capture: bool) -> Self {
-        Self { workspace, no_capture }
+    pub(super) const fn new(
+        workspace: &'a Workspace,
+        binaries: &'a [&'a TestBinary<'a>],
+        no_capture: bool,
+    ) -> Self {
+        Self { workspace, binaries, no_capture }
     }
 
     /// Returns whether all tests passed.
     pub(super) fn run(&self, tests: &[&TestCase]) -> Result<bool, Error> {
-        // `hsm_hosts::tool` reads this, and fails a test that uses what it has not declared.
-        let declared: BTreeMap<_, Vec<_>> = tests
-            .iter()
-            .map(|test| {
-                let needs = test.conditions.needs.iter();
-                (test.full_name(), needs.flat_map(|need| need.provides()).collect())
-            })
-            .collect();
         let file = tempfile::NamedTempFile::new()?;
-        let json = serde_json::to_vec(&declared).map_err(std::io::Error::from)?;
-        std::fs::write(&file, json).map_err(Error::file(file.path()))?;
+        std::fs::write(&file, self.declarations(tests)?).map_err(Error::file(file.path()))?;
 
         let mut command =
             if self.has_nextest() { self.nextest(tests) } else { self.libtest(tests) };
@@ -41,23 +39,47 @@ impl<'a> Runner<'a> {
         succeeds(command)
     }
 
-    /// Returns whether a documentation test has one of these names.
-    pub(super) fn finds_doc_tests(&self, names: &[String]) -> Result<bool, Error> {
-        let mut command = self.workspace.cargo(&["test", "--workspace", "--doc", "--", "--list"]);
-        command.args(names);
+    /// Returns the tools and the directory of programs of each test, as JSON. `hsm_hosts` reads it,
+    /// and fails a test that uses anything else.
+    fn declarations(&self, tests: &[&TestCase]) -> Result<Vec<u8>, Error> {
+        let mut directories = BTreeMap::new();
+        let mut declared = BTreeMap::new();
+        for test in tests {
+            if !directories.contains_key(&test.programs) {
+                let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&test.programs);
+                let programs: Vec<_> = test.programs.iter().copied().collect();
+                let directory =
+                    self.workspace.link_debug(&programs, &format!("bin-{hash:016x}"))?;
+                directories.insert(&test.programs, directory);
+            }
+            let needs = test.conditions.needs.iter();
+            let tools: Vec<_> = needs.flat_map(|need| need.provides()).collect();
+            declared.insert(test.full_name(), (tools, directories[&test.programs].clone()));
+        }
+        Ok(serde_json::to_vec(&declared).map_err(std::io::Error::from)?)
+    }
+
+    /// Returns whether a documentation test of these packages has one of these names.
+    pub(super) fn finds_doc_tests(
+        &self,
+        packages: &[&str],
+        names: &[String],
+    ) -> Result<bool, Error> {
+        let mut command = self.workspace.cargo_for(&["test", "--doc"], packages);
+        command.args(["--", "--list"]).args(names);
         Ok(output_of(command)?.lines().any(|line| line.ends_with(": test")))
     }
 
-    /// Returns whether all documentation tests with one of these names passed.
-    pub(super) fn run_doc_tests(&self, names: &[String]) -> Result<bool, Error> {
-        let mut command = self.workspace.cargo(&["test", "--workspace", "--doc", "--no-fail-fast"]);
+    /// Returns whether all documentation tests of these packages with one of these names passed.
+    pub(super) fn run_doc_tests(&self, packages: &[&str], names: &[String]) -> Result<bool, Error> {
+        let mut command = self.workspace.cargo_for(&["test", "--doc", "--no-fail-fast"], packages);
         command.arg("--").args(names);
         succeeds(command)
     }
 
     /// nextest runs each test in its own process, and schedules them by `.config/nextest.toml`.
     fn nextest(&self, tests: &[&TestCase]) -> Command {
-        let mut command = self.workspace.cargo(&["nextest", "run", "--workspace", "--tests"]);
+        let mut command = TestBinary::select(self.binaries, self.workspace, &["nextest", "run"]);
         command.arg("--run-ignored=all").args(self.no_capture.then_some("--no-capture"));
         // One argument for each test, because Linux limits the length of an argument.
         for test in tests {
@@ -69,7 +91,8 @@ impl<'a> Runner<'a> {
     fn libtest(&self, tests: &[&TestCase]) -> Command {
         println!("xtask: cargo-nextest is not installed; with it, the tests finish sooner");
         let mut command =
-            self.workspace.cargo(&["test", "--workspace", "--tests", "--no-fail-fast", "--"]);
+            TestBinary::select(self.binaries, self.workspace, &["test", "--no-fail-fast"]);
+        command.arg("--");
         if self.no_capture {
             command.args(["--no-capture", "--test-threads=1"]);
         }

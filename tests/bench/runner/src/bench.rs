@@ -340,7 +340,7 @@ impl Bench {
             Some(directory) => directory.clone(),
             // A PGO profile differs between runs, and so would the instruction counts.
             None if self.benchmark == Benchmark::Instructions => {
-                workspace.build_with_quick_profile(self.benchmark.packages())?
+                workspace.build_with_profile("light", self.benchmark.packages())?
             }
             None => {
                 release::build(&workspace, self.benchmark.packages(), &workspace.shipped())?;
