@@ -15,7 +15,7 @@ jobs:
       image: rust:1.95-bookworm
       # The second tier creates namespaces and mounts. Its container runtimes can't keep their
       # state on an overlay file system.
-      options: --init --privileged --volume /tmp --volume /var/tmp
+      options: --init --privileged --volume /tmp --volume /var/tmp --shm-size 2g
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
@@ -39,7 +39,8 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm
-      options: --init
+      # vgdb needs ptrace to wake an idle program.
+      options: --init --cap-add SYS_PTRACE
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5

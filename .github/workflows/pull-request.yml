@@ -11,10 +11,22 @@ jobs:
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm
-      # An init process reaps the engines whose supervisor a test has killed.
-      options: --init
+      # An init process reaps the engines whose supervisor a test has killed. One test reads
+      # `/proc/PID/exe` of an engine.
+      options: --init --cap-add SYS_PTRACE --shm-size 2g
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
+      - uses: Swatinem/rust-cache@v2
       - run: cargo xtask test
+
+  lints:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - uses: Swatinem/rust-cache@v2
+      - run: .ci/run lints

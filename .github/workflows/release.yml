@@ -19,7 +19,7 @@ jobs:
       - uses: ./.github/actions/tools
       - run: cargo xtask dist
       - run: cargo xtask images
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v6
         with:
           name: hsm-proxy-${{ github.ref_name }}
           path: |

@@ -11,7 +11,7 @@ runs:
     - uses: taiki-e/install-action@v2
       with:
         tool: cargo-nextest,cargo-deny@0.19.0
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none
         generate-run-shell: false
