@@ -296,6 +296,20 @@ mod tests {
     }
 
     #[test]
+    fn the_answers_in_the_manual_have_valid_keys_and_values() {
+        for page in
+            [include_str!("../../../docs/setup.md"), include_str!("../../../docs/first-site.md")]
+        {
+            let blocks = page.split("```").filter_map(|block| block.strip_prefix("toml\n"));
+            let examples: Vec<_> = blocks.filter(|block| !block.contains("[[site]]")).collect();
+            assert!(!examples.is_empty());
+            for example in examples {
+                assert!(toml::from_str::<AnswersFile>(example).is_ok(), "{example}");
+            }
+        }
+    }
+
+    #[test]
     fn a_site_named_ca_does_not_use_the_file_of_the_ca() {
         for host in ["ca", "CA"] {
             let answers = read(GOOD.replace("*.Example.org", host)).unwrap();

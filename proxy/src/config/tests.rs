@@ -440,27 +440,6 @@ fn the_manual_lists_exactly_the_keys_that_exist() {
 }
 
 #[test]
-fn the_examples_in_the_manual_can_be_used() {
-    for page in [
-        "access-control.md",
-        "configuration.md",
-        "from-nginx.md",
-        "http-behaviour.md",
-        "routes.md",
-        "static-files.md",
-        "buffering.md",
-    ] {
-        let path = format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"));
-        let manual = std::fs::read_to_string(path).unwrap();
-        let examples =
-            manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let violations: Vec<_> =
-            examples.filter_map(|example| Config::parse(example).err()).collect();
-        assert!(violations.is_empty(), "{page}: {violations:?}");
-    }
-}
-
-#[test]
 fn the_defaults_in_the_manual_are_the_defaults() {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md"))

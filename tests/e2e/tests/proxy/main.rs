@@ -10,6 +10,7 @@ mod concurrent;
 mod control;
 mod declined_upgrade;
 mod differential;
+mod examples;
 mod failover;
 mod foreign_clients;
 mod from_nginx;

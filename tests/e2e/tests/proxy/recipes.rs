@@ -13,8 +13,8 @@ use serde::Deserialize;
 use toml::Table;
 
 use crate::testbed::{
-    self, Echo, Observation, Pattern, Request, Role, Testbed, USERS, Version, filler, read_page,
-    read_toml,
+    self, Client, Echo, Observation, Pattern, Request, Role, Testbed, USERS, Version, filler,
+    read_page, read_toml,
 };
 
 const LOOPBACK: &str = "127.0.0.1:";
@@ -22,7 +22,7 @@ const LOOPBACK: &str = "127.0.0.1:";
 /// The checks for one recipe. `checks.toml` describes the fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-struct Application {
+pub(crate) struct Application {
     #[serde(default)]
     files: Vec<String>,
     #[serde(default)]
@@ -30,6 +30,40 @@ struct Application {
     #[serde(default)]
     timeouts: Table,
     check: Vec<Check>,
+}
+
+impl Application {
+    /// Creates the files, and starts an echo server for each upstream of `recipe`.
+    pub(crate) fn start(&self, recipe: &str, directory: &Path) -> Vec<Echo> {
+        testbed::write_files(directory, &self.files);
+        let ports: BTreeSet<_> = recipe.split(LOOPBACK).skip(1).map(port).collect();
+        let start = |port: &str| {
+            let is_auth = self.auth_services.iter().any(|service| service == port);
+            Echo::start(port, if is_auth { Role::AuthService } else { Role::Application })
+        };
+        ports.into_iter().map(start).collect()
+    }
+
+    /// Sends the requests, and describes the checks that fail. `log` is the access log.
+    pub(crate) fn check(&self, client: &mut Client, servers: &[Echo], log: &Path) -> Vec<String> {
+        let mut failures = Vec::new();
+        for check in &self.check {
+            let request = check.request();
+            let observation = Observation::new(client, servers, &request);
+            for (field, pattern) in &check.expect {
+                let value = observation.get(field);
+                if !pattern.matches(value) {
+                    failures.push(format!("{request}: {field} is {value:?}, expected {pattern}"));
+                }
+            }
+            if let Some(pattern) = &check.log {
+                wait::eventually(&format!("the access log has the line {pattern}"), || {
+                    std::fs::read_to_string(log).unwrap().lines().any(|line| pattern.matches(line))
+                });
+            }
+        }
+        failures
+    }
 }
 
 #[derive(Deserialize)]
@@ -77,13 +111,7 @@ fn each_recipe_does_what_its_application_needs() {
 fn check(testbed: &Testbed, recipe: &str, application: &Application) -> Vec<String> {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    testbed::write_files(directory, &application.files);
-    let ports: BTreeSet<_> = recipe.split(LOOPBACK).skip(1).map(port).collect();
-    let start = |port: &str| {
-        let is_auth = application.auth_services.iter().any(|service| service == port);
-        Echo::start(port, if is_auth { Role::AuthService } else { Role::Application })
-    };
-    let servers: Vec<_> = ports.into_iter().map(start).collect();
+    let servers = application.start(recipe, directory);
     let mut config = adapt_to_test(recipe, directory, |port| {
         servers.iter().find(|server| server.name == port).unwrap().address
     });
@@ -93,29 +121,16 @@ fn check(testbed: &Testbed, recipe: &str, application: &Application) -> Vec<Stri
     let log = directory.join("access.log");
     testbed::set(&mut config, "log", "access", log.to_str().unwrap());
     let proxy = testbed.proxy(directory, config);
-    let mut client = testbed.client(proxy.address);
-    let mut failures = Vec::new();
-    for check in &application.check {
-        let request = check.request();
-        let observation = Observation::new(&mut client, &servers, &request);
-        for (field, pattern) in &check.expect {
-            let value = observation.get(field);
-            if !pattern.matches(value) {
-                failures.push(format!("{request}: {field} is {value:?}, expected {pattern}"));
-            }
-        }
-        if let Some(pattern) = &check.log {
-            wait::eventually(&format!("the access log has the line {pattern}"), || {
-                std::fs::read_to_string(&log).unwrap().lines().any(|line| pattern.matches(line))
-            });
-        }
-    }
-    failures
+    application.check(&mut testbed.client(proxy.address), &servers, &log)
 }
 
-/// Returns the TOML below each heading of `docs/recipes.md`.
 fn recipes() -> BTreeMap<String, String> {
-    let page = read_page("recipes.md");
+    toml_by_heading("recipes.md")
+}
+
+/// Returns the TOML below each heading of a page.
+pub(crate) fn toml_by_heading(page: &str) -> BTreeMap<String, String> {
+    let page = read_page(page);
     let sections = page.split("\n## ").skip(1).map(|section| {
         let blocks = section.split("```").filter_map(|block| block.strip_prefix("toml\n"));
         (section.lines().next().unwrap().to_owned(), blocks.collect())
@@ -125,7 +140,11 @@ fn recipes() -> BTreeMap<String, String> {
 
 /// Moves a recipe's files below `directory`, and its upstreams to the addresses that `address_of`
 /// returns for their ports.
-fn adapt_to_test(recipe: &str, directory: &Path, address_of: impl Fn(&str) -> SocketAddr) -> Table {
+pub(crate) fn adapt_to_test(
+    recipe: &str,
+    directory: &Path,
+    address_of: impl Fn(&str) -> SocketAddr,
+) -> Table {
     std::fs::write(directory.join("registry.htpasswd"), USERS).unwrap();
     let mut parts = recipe.split(LOOPBACK);
     let mut text = parts.next().unwrap().to_owned();

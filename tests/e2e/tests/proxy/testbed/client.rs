@@ -113,7 +113,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(address: SocketAddr, ca: &Path) -> Self {
+    pub(crate) fn new(address: SocketAddr, ca: &Path) -> Self {
         let mut tls = http3::tls_config_with_ca(ca).unwrap();
         tls.resumption = Resumption::default();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -8,7 +8,7 @@ const CHUNK_LENGTH: usize = 5000;
 #[derive(Debug, Default)]
 pub(crate) struct Message {
     /// The three parts of the request line or status line.
-    pub(super) start: [String; 3],
+    pub(crate) start: [String; 3],
     /// Names are in lower case.
     pub(super) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
@@ -23,7 +23,7 @@ impl Message {
         Self { start, headers: headers.collect(), body }
     }
 
-    pub(super) fn read_head(reader: &mut impl BufRead) -> io::Result<Self> {
+    pub(crate) fn read_head(reader: &mut impl BufRead) -> io::Result<Self> {
         let line = read_line(reader)?;
         let mut parts = line.splitn(3, ' ');
         let start = [(); 3].map(|()| parts.next().unwrap_or_default().to_owned());
@@ -39,7 +39,7 @@ impl Message {
     }
 
     /// Reads the body, if a header delimits it. Returns whether one does.
-    pub(super) fn read_body(&mut self, reader: &mut impl BufRead) -> io::Result<bool> {
+    pub(crate) fn read_body(&mut self, reader: &mut impl BufRead) -> io::Result<bool> {
         if self.header("transfer-encoding").is_some() {
             loop {
                 let length = u64::from_str_radix(&read_line(reader)?, 16);

@@ -1,0 +1,146 @@
+//! Passes each TOML block of the README and the manual to the program that reads it.
+//!
+//! A block belongs to the proxy, unless its first line names another program's file, as in
+//! `# /etc/hsm-engine/engine.toml`. The answers of `hsm setup` have a unit test instead, because
+//! that command changes the machine.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use hsm_e2e::{CommandOutput, binary, run, write_private};
+use toml::Table;
+
+use crate::testbed::{self, read_page, source_path};
+
+/// The name of a table that no program knows, and that sorts after those that they know.
+const END: &str = "zz-end-of-example";
+
+/// A valid replacement for the abbreviated backup recipient.
+const RECIPIENT: &str = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
+
+#[test]
+fn the_proxy_and_the_engine_accept_the_examples() {
+    assert_accepted(&[Reader::Proxy, Reader::Engine]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_other_programs_accept_the_examples() {
+    assert_accepted(&[Reader::StoreLink, Reader::DeviceLink, Reader::Kms, Reader::Pkcs11]);
+}
+
+fn assert_accepted(readers: &[Reader]) {
+    let directory = tempfile::tempdir().unwrap();
+    let examples = Example::all();
+    let mut failures = Vec::new();
+    for &reader in readers {
+        let own: Vec<_> = examples.iter().filter(|it| it.reader() == Some(reader)).collect();
+        let misspelled = format!("{}\nmisspelled = 1\n", own[0].text);
+        assert!(reader.parse(&misspelled, directory.path()).is_err(), "{reader:?}: {misspelled}");
+        for Example { page, text } in own {
+            if let Err(output) = reader.parse(text, directory.path()) {
+                failures.push(format!("{page}:\n{text}\n{}{}", output.stdout, output.stderr));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+struct Example {
+    page: String,
+    text: String,
+}
+
+impl Example {
+    fn all() -> Vec<Self> {
+        let entries = fs::read_dir(source_path("../../../../docs")).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let pages = names.filter(|name| name.ends_with(".md")).chain(["../README.md".to_owned()]);
+        let mut examples = Vec::new();
+        for page in pages {
+            let text = read_page(&page);
+            let blocks = text.split("```").filter_map(|block| block.strip_prefix("toml\n"));
+            examples.extend(blocks.map(|text| Self { page: page.clone(), text: text.to_owned() }));
+        }
+        examples
+    }
+
+    /// Returns `None` for the answers of `hsm setup`.
+    fn reader(&self) -> Option<Reader> {
+        let directory = self.text.strip_prefix("# /etc/").and_then(|path| path.split_once('/'));
+        Some(match (directory.map(|(directory, _)| directory), self.page.as_str()) {
+            (Some("hsm-engine"), _) | (None, "audit-log.md") => Reader::Engine,
+            (Some("hsm-store-link"), _) => Reader::StoreLink,
+            (Some("hsm-device-link"), _) => Reader::DeviceLink,
+            (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
+            (Some("hsm"), _) => Reader::Pkcs11,
+            (_, "setup.md" | "first-site.md") if !self.text.contains("[[site]]") => return None,
+            _ => Reader::Proxy,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Reader {
+    Proxy,
+    Engine,
+    StoreLink,
+    DeviceLink,
+    Kms,
+    Pkcs11,
+}
+
+impl Reader {
+    fn parse(self, text: &str, directory: &Path) -> Result<(), CommandOutput> {
+        let file = directory.join("example.toml");
+        let check = |program: &str| {
+            let mut command = Command::new(binary(program));
+            command.args(["check", "--config"]).arg(&file);
+            command
+        };
+        match self {
+            Self::Proxy => syntax_only(check("hsm-proxy"), &file, &complete(text, directory)),
+            Self::DeviceLink => syntax_only(check("hsm-device-link"), &file, text),
+            Self::Engine => {
+                up_to_end(check("hsm-engine"), &file, &text.replace("age1…", RECIPIENT))
+            }
+            Self::StoreLink => up_to_end(check("hsm-store-link"), &file, text),
+            Self::Kms => up_to_end(check("hsm-kms"), &file, text),
+            Self::Pkcs11 => {
+                let mut command = Command::new(binary("hsm"));
+                command.args(["pkcs11", "check", "--library"]).arg(binary("libhsm_pkcs11.so"));
+                command.env("HSM_PKCS11_CONFIG", &file);
+                up_to_end(command, &file, text)
+            }
+        }
+    }
+}
+
+fn syntax_only(mut check: Command, file: &Path, text: &str) -> Result<(), CommandOutput> {
+    write_private(file, text);
+    let output = run(check.arg("--syntax-only"));
+    if output.code == Some(0) { Ok(()) } else { Err(output) }
+}
+
+/// Parses `text` with a program whose `check` would go on to use the paths and addresses in it. An
+/// unknown table at the end stops the program, and must be the first error that it finds.
+fn up_to_end(mut check: Command, file: &Path, text: &str) -> Result<(), CommandOutput> {
+    write_private(file, &format!("{text}\n[{END}]\n"));
+    let output = run(&mut check);
+    if output.stderr.contains(END) || output.stdout.contains(END) { Ok(()) } else { Err(output) }
+}
+
+/// Adds what an excerpt of the proxy's configuration takes for granted.
+fn complete(text: &str, directory: &Path) -> String {
+    fs::create_dir_all(directory.join("sites")).unwrap();
+    // Keys without a table belong to a site.
+    let has_table = text.lines().any(|line| line.trim_start().starts_with('['));
+    let site = "[[site]]\nhost = 'a.example'\ncert = '/a.pem'\nto = 'http://127.0.0.1:1'\n";
+    let text = if has_table { text.to_owned() } else { format!("{site}{text}") };
+    let Ok(mut config) = text.parse::<Table>() else { return text };
+    if !config.contains_key("acme") {
+        testbed::set(&mut config, "acme", "terms-agreed", true);
+    }
+    config.to_string()
+}
