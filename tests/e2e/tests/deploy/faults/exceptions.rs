@@ -1,10 +1,10 @@
-//! The table of exceptions in docs/failures.md.
+//! The table of exceptions in docs/fault-matrix.md.
 
 use std::sync::LazyLock;
 
 use super::rows::{Cell, read};
 
-static PAGE: LazyLock<String> = LazyLock::new(|| read("docs/failures.md"));
+static PAGE: LazyLock<String> = LazyLock::new(|| read("docs/fault-matrix.md"));
 
 /// One row of the table.
 #[derive(Debug)]
