@@ -104,7 +104,7 @@ async fn a_user_signs_in_through_oauth2_proxy() {
     let example =
         examples.filter_map(|block| block.strip_prefix("toml")).find(|text| text.contains("4180"));
     let example = example.unwrap().replace("127.0.0.1:4180", &service.to_string());
-    let example = example.replace("/etc/hsm-proxy/app.example.org.pem", "p256");
+    let example = example.replace("cert = \"acme\"", "cert = \"p256\"");
     let mut config = Config { proxy: config(&[]).proxy, ..Config::parse(&example).unwrap() };
     config.sites[0].to = upstream.to.clone();
     let proxy = TestProxy::start(config, Signing::Immediate);
