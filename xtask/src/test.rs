@@ -78,11 +78,8 @@ impl Test {
             return Ok(());
         }
         let runner = Runner::new(&workspace, &binaries, self.no_capture);
-        let documented =
-            workspace.packages().iter().filter(|package| selection.has_doc_tests_of(package));
-        let documented: Vec<_> = documented.map(|package| &*package.name).collect();
-        let has_doc_tests = !documented.is_empty()
-            && (self.names.is_empty() || runner.finds_doc_tests(&documented, &self.names)?);
+        let has_doc_tests = selection.has_doc_tests()
+            && (self.names.is_empty() || runner.finds_doc_tests(&self.names)?);
         if plan.tests().is_empty() && !has_doc_tests {
             return Err(Error::NoTest(plan.excluded()));
         }
@@ -98,7 +95,7 @@ impl Test {
         if !plan.tests().is_empty() && !runner.run(plan.tests())? {
             failed.push("tests".to_owned());
         }
-        if has_doc_tests && !runner.run_doc_tests(&documented, &self.names)? {
+        if has_doc_tests && !runner.run_doc_tests(&self.names)? {
             failed.push("documentation tests".to_owned());
         }
 

@@ -63,8 +63,6 @@ pub(crate) struct Target {
     pub(crate) src_path: PathBuf,
     #[serde(rename = "test")]
     pub(crate) has_tests: bool,
-    #[serde(rename = "doctest")]
-    pub(crate) has_doc_tests: bool,
     kind: Vec<String>,
 }
 

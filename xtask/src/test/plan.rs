@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::binary::{TestBinary, tier_of};
+use super::binary::TestBinary;
 use super::catalog::TestCase;
 use super::conditions::Tier;
 use super::requirement::Requirement;
-use crate::cargo::Package;
 
 /// The tests that the command line asks for.
 pub(super) struct Selection<'a> {
@@ -34,10 +33,10 @@ impl Selection<'_> {
             && (self.names.is_empty() || self.names.iter().any(|name| binary.may_contain(name)))
     }
 
-    /// Documentation tests are in their package's tier, and their names begin with the source file.
-    pub(super) fn has_doc_tests_of(&self, package: &Package) -> bool {
-        package.targets.iter().any(|target| target.has_doc_tests)
-            && self.includes(tier_of(&format!("{}::", package.name)))
+    /// Documentation tests are in the second tier, because they build every library. Their names
+    /// begin with the source file.
+    pub(super) fn has_doc_tests(&self) -> bool {
+        self.second_tier
             && (self.names.is_empty() || self.names.iter().any(|name| name.contains(".rs")))
     }
 
@@ -151,7 +150,6 @@ fn names<'a>(needs: impl Iterator<Item = &'a &'static Requirement>) -> String {
 mod tests {
     use super::super::conditions::Conditions;
     use super::*;
-    use crate::cargo::Workspace;
 
     const FIRST: Selection<'static> =
         Selection { names: &[], first_tier: true, second_tier: false, manual: false };
@@ -193,19 +191,9 @@ mod tests {
                 .excluded()
                 .ends_with("left out the second tier; to include: cargo xtask test --all\n")
         );
+        assert!(!FIRST.has_doc_tests() && REMAINING.has_doc_tests());
         let is_installed = |name| ALL.known_needs().contains(&Requirement::named(name).unwrap());
         assert!(is_installed("nginx") && !is_installed("opencryptoki"));
-    }
-
-    #[test]
-    fn each_documentation_test_is_in_one_tier() {
-        let workspace = Workspace::find().unwrap();
-        let tiers = |name: &str| {
-            let package = workspace.packages().iter().find(|package| package.name == name);
-            [FIRST, REMAINING].map(|selection| selection.has_doc_tests_of(package.unwrap()))
-        };
-        assert_eq!(tiers("keycore-client"), [true, false]);
-        assert_eq!(tiers("hsm-pkcs11-core"), [false, true]);
     }
 
     #[test]

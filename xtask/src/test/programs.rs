@@ -26,6 +26,7 @@ const PROGRAMS: &[(&str, &[&str])] = &[
     ("hsm-e2e::kms::released_cluster::", &[LIBRARY, STORE_LINK]),
     ("hsm-e2e::machines::", &[DEVICE_LINK, KMS, LIBRARY, STORE_LINK]),
     ("hsm-e2e::pkcs11::", &[LIBRARY]),
+    ("hsm-e2e::proxy::examples::syntax::the_other_", &[DEVICE_LINK, KMS, LIBRARY, STORE_LINK]),
     ("hsm-e2e::proxy::monitoring::every_input_", &[KMS]),
     ("hsm-ksp::provider::", &["hsm-engine", "hsm-cli"]),
 ];

@@ -59,20 +59,16 @@ impl<'a> Runner<'a> {
         Ok(serde_json::to_vec(&declared).map_err(std::io::Error::from)?)
     }
 
-    /// Returns whether a documentation test of these packages has one of these names.
-    pub(super) fn finds_doc_tests(
-        &self,
-        packages: &[&str],
-        names: &[String],
-    ) -> Result<bool, Error> {
-        let mut command = self.workspace.cargo_for(&["test", "--doc"], packages);
-        command.args(["--", "--list"]).args(names);
+    /// Returns whether a documentation test has one of these names.
+    pub(super) fn finds_doc_tests(&self, names: &[String]) -> Result<bool, Error> {
+        let mut command = self.workspace.cargo(&["test", "--workspace", "--doc", "--", "--list"]);
+        command.args(names);
         Ok(output_of(command)?.lines().any(|line| line.ends_with(": test")))
     }
 
-    /// Returns whether all documentation tests of these packages with one of these names passed.
-    pub(super) fn run_doc_tests(&self, packages: &[&str], names: &[String]) -> Result<bool, Error> {
-        let mut command = self.workspace.cargo_for(&["test", "--doc", "--no-fail-fast"], packages);
+    /// Returns whether all documentation tests with one of these names passed.
+    pub(super) fn run_doc_tests(&self, names: &[String]) -> Result<bool, Error> {
+        let mut command = self.workspace.cargo(&["test", "--workspace", "--doc", "--no-fail-fast"]);
         command.arg("--").args(names);
         succeeds(command)
     }
