@@ -20,6 +20,10 @@ use crate::entry::{Entry, Subject};
 /// Name of a checkpoint's operation.
 pub const OPERATION: &str = "Checkpoint";
 
+/// Start of a checkpoint's detail, which a sequence number follows. It is text because earlier
+/// releases can't read a record with another field.
+const KEPT_BEFORE: &str = "management records kept before ";
+
 /// The fixed prefix of a DER SubjectPublicKeyInfo for Ed25519 (RFC 8410), which the key follows.
 const SPKI_PREFIX: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
@@ -31,9 +35,11 @@ pub struct AuditKey(pub [u8; 32]);
 impl AuditKey {
     /// Whether this key signed the checkpoint.
     pub fn signed(&self, cluster: ClusterId, anchor: &AuditAnchor) -> bool {
-        UnparsedPublicKey::new(&ED25519, &self.0)
-            .verify(&statement(cluster, anchor), &anchor.signature)
-            .is_ok()
+        self.verifies(&statement(cluster, anchor), &anchor.signature)
+    }
+
+    pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+        UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
     }
 
     /// Encodes the key as a DER SubjectPublicKeyInfo (RFC 8410), which openssl can read.
@@ -62,7 +68,19 @@ pub fn statement(cluster: ClusterId, anchor: &AuditAnchor) -> Vec<u8> {
 }
 
 /// Returns the entry that records a checkpoint.
-pub(crate) fn entry(cluster: ClusterId, anchor: &AuditAnchor) -> Entry<'_> {
+pub(crate) fn entry<'a>(cluster: ClusterId, anchor: &'a AuditAnchor, detail: &'a str) -> Entry<'a> {
     let subject = Subject::Checkpoint { cluster, signature: &anchor.signature };
-    Entry::by_engine(anchor.at_micros, OPERATION, subject, "")
+    Entry::by_engine(anchor.at_micros, OPERATION, subject, detail)
+}
+
+/// Returns the detail of a checkpoint that follows the copying of the management records before
+/// sequence number `kept_before`.
+pub(crate) fn detail(kept_before: u64) -> String {
+    if kept_before > 1 { format!("{KEPT_BEFORE}{kept_before}") } else { String::new() }
+}
+
+/// Returns the sequence number in a checkpoint's [`detail`].
+pub(crate) fn kept_before(entry: &Entry<'_>) -> Option<u64> {
+    let Subject::Checkpoint { .. } = entry.subject else { return None };
+    entry.detail.strip_prefix(KEPT_BEFORE)?.parse().ok()
 }

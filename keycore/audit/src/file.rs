@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 
 use crate::chain::{self, Chain, Head};
-use crate::log::{Damage, HeadLookup, Sink};
+use crate::log::{Damage, HeadLookup, LogFiles, Sink};
 use crate::space::DiskSpace;
 
 pub use crate::retention::{ExpiredSegments, Retention};
@@ -128,8 +128,9 @@ pub(crate) fn open_with(
 ) -> Result<(Chain, FileSink, Recovery), OpenError> {
     let directory = replica_directory(dir, replica);
     let lock = lock_directory(&directory)?;
-    let (chain, current, recovery) = recover::recover(&directory, replica)?;
-    let sink = FileSink { directory, replica, limits, current, head: chain.head, lock };
+    let (chain, current, kept_before, recovery) = recover::recover(&directory, replica)?;
+    let sink =
+        FileSink { directory, replica, limits, current, head: chain.head, kept_before, lock };
     Ok((chain, sink, recovery))
 }
 
@@ -174,6 +175,8 @@ pub struct FileSink {
     current: Option<OpenSegment>,
     /// Head after the last record that was written.
     head: Head,
+    /// See [`LogFiles`].
+    kept_before: u64,
     /// The lock file. The lock is held until it is closed.
     lock: File,
 }
@@ -296,6 +299,11 @@ impl Sink for FileSink {
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         Some(DiskSpace::new(bytes(disk.f_blocks), bytes(disk.f_bavail)))
     }
+
+    fn files(&self) -> Option<LogFiles> {
+        let directory = self.directory.clone();
+        Some(LogFiles { directory, replica: self.replica, kept_before: self.kept_before })
+    }
 }
 
 impl FileSink {
@@ -342,7 +350,7 @@ impl OpenSegment {
 }
 
 /// Reads the head after record `sequence` from one of `segments`.
-fn find_head(segments: &[(u64, PathBuf)], sequence: u64) -> io::Result<HeadLookup> {
+pub(crate) fn find_head(segments: &[(u64, PathBuf)], sequence: u64) -> io::Result<HeadLookup> {
     let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
     let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
     let bytes = read_segment(&open_regular(path)?)?;
@@ -376,7 +384,7 @@ fn records_lost() -> io::Error {
     )
 }
 
-fn private_file_options() -> OpenOptions {
+pub(crate) fn private_file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     options

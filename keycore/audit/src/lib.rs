@@ -9,6 +9,7 @@
 //! * [`Log`]: chains entries, buffers them and hands them to a [`Sink`]
 //! * [`file`](mod@file): the sink that the engine uses, segments in a directory
 //! * [`checkpoint`]: signatures over the log so far, made with the cluster's audit key
+//! * [`ManagementWriter`], [`verify_with_management`]: the records that outlive their segments
 //! * [`verify`], [`read`], [`Reader`], [`Merged`]: reading and verifying, for `hsm audit`
 
 mod chain;
@@ -16,6 +17,7 @@ pub mod checkpoint;
 mod entry;
 pub mod file;
 mod log;
+mod management;
 mod merged;
 mod pairing;
 mod peer;
@@ -30,7 +32,10 @@ pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{ADMIN_RESET, Command, Entry, MAX_DETAIL, Outcome, Subject, User};
-pub use log::{AuditError, Damage, HeadLookup, Log, Sink};
+pub use log::{AuditError, Damage, HeadLookup, Log, LogFiles, Sink};
+pub use management::{
+    Gap, ManagementError, ManagementRecords, ManagementWriter, verify_with_management,
+};
 pub use merged::Merged;
 pub use pairing::{Changes, UnfinishedChange};
 pub use peer::{CertificateSha256, Peer, network_of};

@@ -94,10 +94,25 @@ pub trait Sink: Send {
     fn disk_space(&self) -> Option<DiskSpace> {
         None
     }
+
+    /// Returns the location of the sink's segments, if it has any.
+    fn files(&self) -> Option<LogFiles> {
+        None
+    }
+}
+
+/// The location of a log's segments.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct LogFiles {
+    pub(crate) directory: PathBuf,
+    pub(crate) replica: u16,
+    /// How far management records were copied when the log was opened, by its checkpoints.
+    pub(crate) kept_before: u64,
 }
 
 /// Name of the operation that deletes old segments.
-const PRUNE_OPERATION: &str = "AuditPrune";
+pub(crate) const PRUNE_OPERATION: &str = "AuditPrune";
 
 /// The result of looking up an earlier head of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +125,7 @@ pub enum HeadLookup {
     Unknown,
 }
 
-/// A change by another program to the segment that was being written.
+/// A change by another program to the segment that was being written, or to management records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {
@@ -137,6 +152,17 @@ pub enum Damage {
         segment: PathBuf,
         /// Sequence number of its first record.
         first: u64,
+    },
+    /// Management records were changed or removed, before or after they were copied.
+    #[error(
+        "management records may be lost or forged, see `hsm audit verify`: {}: {problem}",
+        path.display()
+    )]
+    Management {
+        /// The damaged file.
+        path: PathBuf,
+        /// Description of the damage.
+        problem: &'static str,
     },
 }
 
@@ -189,6 +215,10 @@ pub struct Log {
     /// Sequence number of the last checkpoint record.
     checkpoint: u64,
     space: SpaceMonitor,
+    /// The sequence number before which management records were copied. Checkpoints state it.
+    kept_before: u64,
+    /// Damage to management records that [`Log::repair`] has not returned yet.
+    management_damage: Option<Damage>,
 }
 
 impl Log {
@@ -199,6 +229,8 @@ impl Log {
         Self {
             chain,
             checkpoint: 0,
+            kept_before: sink.files().map_or(0, |files| files.kept_before),
+            management_damage: None,
             buffer: Vec::with_capacity(BUFFER_CAPACITY),
             sink,
             unsynced: false,
@@ -321,7 +353,7 @@ impl Log {
         let _repeated_later = self.flush();
         let repaired = self.sink.repair();
         self.repair_failed = repaired.as_ref().err().map(io::Error::kind);
-        repaired.map_err(AuditError::Sink)
+        Ok(repaired.map_err(AuditError::Sink)?.or_else(|| self.management_damage.take()))
     }
 
     /// Appends a checkpoint, signed by `sign`, and makes it durable. Starts a new file first if one
@@ -350,7 +382,7 @@ impl Log {
         };
         anchor.signature =
             sign(&checkpoint::statement(cluster, &anchor)).ok_or(AuditError::Sign)?;
-        self.append(&checkpoint::entry(cluster, &anchor))?;
+        self.append(&checkpoint::entry(cluster, &anchor, &checkpoint::detail(self.kept_before)))?;
         self.sync()?;
         self.checkpoint = next;
         Ok(anchor)
@@ -358,7 +390,8 @@ impl Log {
 
     /// Deletes old records beyond the limits in `retention`, up to a checkpoint and no further
     /// than record `anchored`. The deletion is recorded durably first. Returns what was deleted, if
-    /// anything.
+    /// anything. [`ManagementWriter::prune`](crate::ManagementWriter::prune) also spares
+    /// management records.
     ///
     /// # Errors
     ///
@@ -389,6 +422,15 @@ impl Log {
     pub fn space_warnings(&mut self, retention: &Retention) -> Vec<SpaceWarning> {
         let size = retention.bytes.and_then(|_| self.sink.size());
         self.space.warnings(retention, size, self.sink.disk_space())
+    }
+
+    pub(crate) fn files(&self) -> Option<LogFiles> {
+        self.sink.files()
+    }
+
+    pub(crate) fn set_management_state(&mut self, kept_before: u64, damage: Option<Damage>) {
+        self.kept_before = kept_before;
+        self.management_damage = self.management_damage.take().or(damage);
     }
 
     fn sync_written(&mut self) -> Result<(), AuditError> {

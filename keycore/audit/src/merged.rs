@@ -1,10 +1,12 @@
 //! The logs of several replicas as one stream.
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
 use crate::file;
+use crate::management::{ManagementError, ManagementRecords};
 use crate::reader::{Reader, Trust};
-use crate::record::Record;
+use crate::record::{OwnedRecord, Record};
 use crate::report::VerifyError;
 use crate::verify::replicas_in;
 
@@ -20,11 +22,17 @@ pub struct Merged {
     /// The time from which the stream is complete, because no log has skipped records after it.
     complete_since: Option<u64>,
     sources: Vec<Source>,
+    /// The management record that was returned last.
+    current: Option<OwnedRecord>,
 }
 
 struct Source {
     reader: Reader<'static>,
     state: State,
+    /// Whether the reader skips no segment.
+    is_whole: bool,
+    /// The management records of deleted segments that are still to be returned, with their times.
+    kept: VecDeque<(u64, OwnedRecord)>,
 }
 
 /// The state of a source's next record.
@@ -67,12 +75,32 @@ impl Merged {
             segments,
             complete_since: None,
             sources: Vec::new(),
+            current: None,
         };
         merged.find_new_logs()?;
         if merged.sources.is_empty() {
             return Err(VerifyError::Empty(merged.dir));
         }
         Ok(merged)
+    }
+
+    /// Puts the management records of deleted segments before each log that is read from its first
+    /// segment. They are held in memory. Call this before [`Merged::next`].
+    ///
+    /// # Errors
+    ///
+    /// [`ManagementError`] if they were changed. Their signature is not checked.
+    pub fn with_management(mut self) -> Result<Self, ManagementError> {
+        for source in self.sources.iter_mut().filter(|source| source.is_whole) {
+            // The first segment is opened first, so that pruning can't leave a gap before it.
+            // `next` returns the reader's error again.
+            let Ok(Some(first)) = source.reader.next() else { continue };
+            source.state = State::Ready(first.entry.time_micros);
+            let kept = ManagementRecords::read(&self.dir, first.replica, first.sequence, None, 0)?;
+            let with_time = |kept: OwnedRecord| Some((kept.record()?.entry.time_micros, kept));
+            source.kept = kept.records.into_iter().filter_map(with_time).collect();
+        }
+        Ok(self)
     }
 
     /// Returns the time from which no record is skipped, in microseconds since the Unix epoch, or
@@ -104,12 +132,17 @@ impl Merged {
         }
         let ready =
             self.sources.iter().enumerate().filter_map(|(index, source)| match source.state {
-                State::Ready(time_micros) => Some((time_micros, index)),
+                State::Ready(time_micros) => {
+                    Some((source.kept.front().map_or(time_micros, |(earlier, _)| *earlier), index))
+                }
                 State::Unknown | State::Ended => None,
             });
         // If the times are equal, the replica with the lower number comes first.
         if let Some((_, index)) = ready.min() {
             let source = &mut self.sources[index];
+            if let Some((_, kept)) = source.kept.pop_front() {
+                return Ok(self.current.insert(kept).record());
+            }
             source.state = State::Unknown;
             return Ok(source.reader.last());
         }
@@ -136,7 +169,12 @@ impl Merged {
                     self.complete_since = self.complete_since.max(Some(start_micros));
                 }
                 let reader = if self.follows { reader.following() } else { reader };
-                self.sources.push(Source { reader, state: State::Unknown });
+                self.sources.push(Source {
+                    reader,
+                    state: State::Unknown,
+                    is_whole: start.is_none(),
+                    kept: VecDeque::new(),
+                });
             }
         }
         self.sources.sort_by_key(|source| source.reader.replica());

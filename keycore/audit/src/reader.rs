@@ -1,6 +1,6 @@
 //! Reads the log of one replica record by record and verifies the chain, in constant memory.
 
-mod window;
+pub(crate) mod window;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -311,7 +311,7 @@ impl<'a> Reader<'a> {
 
 /// Returns the signed fields if the record is a checkpoint. `before` and `after` are the chain
 /// before and after the record.
-fn parse_checkpoint(
+pub(crate) fn parse_checkpoint(
     replica: u16,
     before: Chain,
     after: Chain,

@@ -6,20 +6,23 @@ use std::path::Path;
 use std::time::Instant;
 
 use crate::chain::{self, Chain, ChainError, Head};
+use crate::checkpoint;
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::file::{
     OpenError, OpenSegment, Recovery, TornTail, io_error, private_file_options, read_segment,
 };
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
+/// Also returns how far management records were copied, by that segment's checkpoints.
 pub(super) fn recover(
     directory: &Path,
     replica: u16,
-) -> Result<(Chain, Option<OpenSegment>, Recovery), OpenError> {
+) -> Result<(Chain, Option<OpenSegment>, u64, Recovery), OpenError> {
     let mut recovery = Recovery::default();
     let mut segments = segment::list(directory).map_err(io_error(directory))?;
     while let Some((first, path)) = segments.pop() {
-        let Some(ScannedSegment { file, chain, end, torn, heads }) = scan(&path, replica, first)?
+        let Some(ScannedSegment { file, chain, end, torn, heads, kept_before }) =
+            scan(&path, replica, first)?
         else {
             fs::remove_file(&path).map_err(io_error(&path))?;
             continue;
@@ -31,7 +34,7 @@ pub(super) fn recover(
             // The segment has no record. The next write recreates it, with the new boot counter in
             // the header.
             fs::remove_file(&path).map_err(io_error(&path))?;
-            return Ok((chain, None, recovery));
+            return Ok((chain, None, 0, recovery));
         }
         // The records of an earlier process may not be durable yet.
         file.sync_data().map_err(io_error(&path))?;
@@ -46,9 +49,9 @@ pub(super) fn recover(
             sync_failed: false,
             recovered: Some(heads),
         };
-        return Ok((chain, Some(current), recovery));
+        return Ok((chain, Some(current), kept_before, recovery));
     }
-    Ok((Chain::new(replica), None, recovery))
+    Ok((Chain::new(replica), None, 0, recovery))
 }
 
 /// Verifies the last segment without changing it. Returns `None` if it has no header, because a
@@ -76,9 +79,11 @@ pub(super) fn scan(
     let mut chain = header.chain();
     let mut end = HEADER_LEN as usize;
     let mut heads = Vec::new();
+    let mut kept_before = 0;
     while end < bytes.len() {
         match chain.verify_next(&bytes[end..]) {
-            Ok((_, length)) => {
+            Ok((entry, length)) => {
+                kept_before = checkpoint::kept_before(&entry).unwrap_or(kept_before);
                 heads.push(chain.head);
                 end += length;
             }
@@ -87,7 +92,7 @@ pub(super) fn scan(
         }
     }
     let heads = RecoveredHeads { first, heads };
-    Ok(Some(ScannedSegment { file, chain, end, torn: bytes[end..].to_vec(), heads }))
+    Ok(Some(ScannedSegment { file, chain, end, torn: bytes[end..].to_vec(), heads, kept_before }))
 }
 
 /// A segment whose records were verified.
@@ -99,6 +104,7 @@ pub(super) struct ScannedSegment {
     /// The bytes after that record.
     torn: Vec<u8>,
     pub(super) heads: RecoveredHeads,
+    kept_before: u64,
 }
 
 /// The head after each record that recovery has verified. A starting engine compares one of them

@@ -8,7 +8,7 @@ use crate::chain;
 /// Size of the buffer, in bytes.
 const CAPACITY: usize = 64 << 10;
 
-pub(super) struct Window {
+pub(crate) struct Window {
     file: File,
     buffer: Vec<u8>,
     /// Offset of the unconsumed bytes in the buffer.
@@ -19,31 +19,31 @@ pub(super) struct Window {
 
 impl Window {
     /// This many unconsumed bytes always contain a whole record, unless the record is invalid.
-    pub(super) const MAX_RECORD_LEN: usize = chain::MAX_BODY_LEN + chain::OVERHEAD;
+    pub(crate) const MAX_RECORD_LEN: usize = chain::MAX_BODY_LEN + chain::OVERHEAD;
 
-    pub(super) fn new(file: File) -> Self {
+    pub(crate) fn new(file: File) -> Self {
         Self { file, buffer: Vec::with_capacity(CAPACITY), position: 0, offset: 0 }
     }
 
     /// Returns the buffered bytes that are not consumed yet.
-    pub(super) fn rest(&self) -> &[u8] {
+    pub(crate) fn rest(&self) -> &[u8] {
         &self.buffer[self.position..]
     }
 
     /// Returns the file offset of the unconsumed bytes.
-    pub(super) fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
 
     /// Consumes `length` bytes.
-    pub(super) fn advance(&mut self, length: usize) {
+    pub(crate) fn advance(&mut self, length: usize) {
         self.position += length;
         self.offset += length as u64;
     }
 
     /// Refills the buffer. The unconsumed bytes are read again, because an incomplete record may
     /// have been moved aside and overwritten meanwhile.
-    pub(super) fn fill(&mut self) -> io::Result<()> {
+    pub(crate) fn fill(&mut self) -> io::Result<()> {
         self.position = 0;
         self.buffer.clear();
         self.file.seek(SeekFrom::Start(self.offset))?;

@@ -1,0 +1,157 @@
+//! Management records that outlive their segments.
+//!
+//! Signatures can fill a log within seconds, and pruning deletes whole segments. So the engine
+//! first copies the management records of each closed segment to the directory `management` beside
+//! the segments, where each user has a file with its own size limit. A signed index lists the
+//! files. Checkpoints state how far the index reaches, so the log reveals a deleted or older index.
+//! Earlier releases ignore both the directory and that statement.
+
+mod index;
+mod quota;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use core::ops::RangeInclusive;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::checkpoint::{self, AuditKey};
+use crate::file;
+use crate::reader::Trust;
+use crate::record::{OwnedRecord, Record};
+use crate::report::{Report, VerifyError};
+use crate::verify::verify_own_with;
+pub use index::Gap;
+use index::Index;
+use quota::Owner;
+pub use writer::ManagementWriter;
+
+/// How often a reader starts again because the engine replaced the files meanwhile.
+const MAX_RETRIES: usize = 10;
+
+/// The management records that are left of a replica's deleted segments.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ManagementRecords {
+    /// The records, in sequence order. All precede the first segment.
+    pub records: Vec<OwnedRecord>,
+    /// Ranges in which management records are missing or can't be trusted.
+    pub gaps: Vec<Gap>,
+    /// The users that exceeded their size limit, with the number of records that this evicted.
+    /// Names in parentheses stand for the engine, or for several clients that share a limit.
+    pub evicted: Vec<(String, u64)>,
+}
+
+/// Why a log or its management records are not valid or can't be read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ManagementError {
+    /// The segments are not valid, or a file can't be read.
+    #[error(transparent)]
+    Log(#[from] VerifyError),
+    /// A file of management records, or their index, was changed or removed.
+    #[error("{}: {problem}", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// Description of the damage.
+        problem: &'static str,
+    },
+}
+
+/// Like [`verify_own_with`], and also verifies the management records of deleted segments. Returns
+/// those for each replica of the report, in the same order. `on_record` does not get them.
+///
+/// # Errors
+///
+/// [`ManagementError`] for the first violation.
+pub fn verify_with_management(
+    dir: &Path,
+    trust: Trust<'_>,
+    local_replicas: &RangeInclusive<u16>,
+    on_record: &mut dyn FnMut(&Record<'_>),
+) -> Result<(Report, Vec<ManagementRecords>), ManagementError> {
+    let mut stated = BTreeMap::new();
+    // The log is read first, because the engine writes an index before a checkpoint refers to it.
+    let report = verify_own_with(dir, trust, local_replicas, &mut |record| {
+        if let Some(next) = checkpoint::kept_before(&record.entry) {
+            stated.insert(record.replica, next);
+        }
+        on_record(record);
+    })?;
+    let kept = report.replicas.iter().map(|log| {
+        let key = trust.key.filter(|_| local_replicas.contains(&log.replica));
+        let stated = stated.get(&log.replica).copied().unwrap_or(0);
+        ManagementRecords::read(dir, log.replica, log.first, key, stated)
+    });
+    let kept = kept.collect::<Result<_, _>>()?;
+    Ok((report, kept))
+}
+
+impl ManagementRecords {
+    /// Reads the records before record `first`, at which the segments begin. The index must be
+    /// signed by `key`, if there is one, and reach at least the sequence number `stated`.
+    pub(crate) fn read(
+        dir: &Path,
+        replica: u16,
+        first: u64,
+        key: Option<AuditKey>,
+        stated: u64,
+    ) -> Result<Self, ManagementError> {
+        if first <= 1 {
+            return Ok(Self::default());
+        }
+        let log = file::replica_directory(dir, replica);
+        let mut index = Index::read(&log, replica, key)?;
+        if index.next < stated {
+            return Err(ManagementError::Damaged {
+                path: index::path(&log),
+                problem: "the index of management records is missing, or older than the log states",
+            });
+        }
+        for _ in 0..MAX_RETRIES {
+            if let Ok(records) = Self::from_index(&log, &index, first) {
+                return Ok(records);
+            }
+            let newer = Index::read(&log, replica, key)?;
+            if newer.next < index.next || newer == index {
+                break;
+            }
+            index = newer;
+        }
+        Self::from_index(&log, &index, first)
+    }
+
+    fn from_index(log: &Path, index: &Index, first: u64) -> Result<Self, ManagementError> {
+        let mut kept = Self { gaps: index.gaps.clone(), ..Self::default() };
+        if index.next < first {
+            kept.gaps.push(Gap { first: index.next, last: first - 1, is_damaged: false });
+        }
+        for (owner, part) in &index.parts {
+            let bytes = part.read(log)?;
+            let records = || quota::records(&bytes, index.replica).map(|(record, _)| record);
+            let deleted = records().filter(|record| record.sequence < first);
+            kept.records.extend(deleted.filter_map(|record| OwnedRecord::of(&record)));
+            if part.evicted > 0 {
+                let name = match owner {
+                    Owner::User(_) => {
+                        records().find_map(|record| record.entry.user).map_or("", |user| user.name)
+                    }
+                    Owner::Engine => "(engine)",
+                    Owner::Unauthenticated => "(unauthenticated)",
+                    Owner::OtherUsers => "(other users)",
+                };
+                kept.evicted.push((name.to_owned(), part.evicted));
+            }
+        }
+        kept.records.sort_unstable_by_key(OwnedRecord::sequence);
+        Ok(kept)
+    }
+}
+
+/// For `map_err` on an operation that concerns `path`.
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> ManagementError {
+    move |source| VerifyError::Io { path: path.to_owned(), source }.into()
+}
