@@ -20,8 +20,12 @@ use crate::entry::{Entry, Subject};
 /// Name of a checkpoint's operation.
 pub const OPERATION: &str = "Checkpoint";
 
-/// Start of a checkpoint's detail, which a sequence number follows. It is text because earlier
-/// releases can't read a record with another field.
+/// Name of the operation that records the copying of management records. Later checkpoints repeat
+/// its detail, so that every segment has it.
+pub(crate) const COPY_OPERATION: &str = "AuditCopy";
+
+/// Start of that detail, which a sequence number follows. It is text because earlier releases can't
+/// read a record with another field.
 const KEPT_BEFORE: &str = "management records kept before ";
 
 /// The fixed prefix of a DER SubjectPublicKeyInfo for Ed25519 (RFC 8410), which the key follows.
@@ -73,14 +77,15 @@ pub(crate) fn entry<'a>(cluster: ClusterId, anchor: &'a AuditAnchor, detail: &'a
     Entry::by_engine(anchor.at_micros, OPERATION, subject, detail)
 }
 
-/// Returns the detail of a checkpoint that follows the copying of the management records before
-/// sequence number `kept_before`.
+/// Returns the detail that states that the management records before `kept_before` were copied.
 pub(crate) fn detail(kept_before: u64) -> String {
     if kept_before > 1 { format!("{KEPT_BEFORE}{kept_before}") } else { String::new() }
 }
 
-/// Returns the sequence number in a checkpoint's [`detail`].
+/// Returns the sequence number in a record's [`detail`].
 pub(crate) fn kept_before(entry: &Entry<'_>) -> Option<u64> {
-    let Subject::Checkpoint { .. } = entry.subject else { return None };
+    if ![OPERATION, COPY_OPERATION].contains(&entry.operation) {
+        return None;
+    }
     entry.detail.strip_prefix(KEPT_BEFORE)?.parse().ok()
 }

@@ -428,9 +428,21 @@ impl Log {
         self.sink.files()
     }
 
-    pub(crate) fn set_management_state(&mut self, kept_before: u64, damage: Option<Damage>) {
-        self.kept_before = kept_before;
+    pub(crate) fn set_management_state(
+        &mut self,
+        kept_before: u64,
+        damage: Option<Damage>,
+        now_micros: u64,
+    ) -> Result<(), AuditError> {
         self.management_damage = self.management_damage.take().or(damage);
+        let detail = checkpoint::detail(kept_before);
+        // A checkpoint does not sign its own detail, and an idle engine writes no further one.
+        if kept_before != self.kept_before && !detail.is_empty() {
+            let operation = checkpoint::COPY_OPERATION;
+            self.append(&Entry::by_engine(now_micros, operation, Subject::None, &detail))?;
+        }
+        self.kept_before = kept_before;
+        Ok(())
     }
 
     fn sync_written(&mut self) -> Result<(), AuditError> {

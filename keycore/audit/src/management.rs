@@ -42,6 +42,7 @@ pub struct ManagementRecords {
     /// The users that exceeded their size limit, with the number of records that this evicted.
     /// Names in parentheses stand for the engine, or for several clients that share a limit.
     pub evicted: Vec<(String, u64)>,
+    unaccepted_loss: Option<u64>,
 }
 
 /// Why a log or its management records are not valid or can't be read.
@@ -58,6 +59,17 @@ pub enum ManagementError {
         path: PathBuf,
         /// Description of the damage.
         problem: &'static str,
+    },
+    /// The engine has found such damage and continued, and no operator has accepted the loss.
+    #[error(
+        "replica {replica} found management records up to record {last} changed or removed; once \
+         you know why, add \"{replica}@{last}\" to accept-audit-loss and reload hsm-engine"
+    )]
+    Lost {
+        /// The replica.
+        replica: u16,
+        /// The last sequence number that may be affected.
+        last: u64,
     },
 }
 
@@ -84,7 +96,11 @@ pub fn verify_with_management(
     let kept = report.replicas.iter().map(|log| {
         let key = trust.key.filter(|_| local_replicas.contains(&log.replica));
         let stated = stated.get(&log.replica).copied().unwrap_or(0);
-        ManagementRecords::read(dir, log.replica, log.first, key, stated)
+        let kept = ManagementRecords::read(dir, log.replica, log.first, key, stated)?;
+        match kept.unaccepted_loss {
+            Some(last) => Err(ManagementError::Lost { replica: log.replica, last }),
+            None => Ok(kept),
+        }
     });
     let kept = kept.collect::<Result<_, _>>()?;
     Ok((report, kept))
@@ -125,7 +141,11 @@ impl ManagementRecords {
     }
 
     fn from_index(log: &Path, index: &Index, first: u64) -> Result<Self, ManagementError> {
-        let mut kept = Self { gaps: index.gaps.clone(), ..Self::default() };
+        let mut kept = Self {
+            gaps: index.gaps.clone(),
+            unaccepted_loss: index.unaccepted_loss,
+            ..Self::default()
+        };
         if index.next < first {
             kept.gaps.push(Gap { first: index.next, last: first - 1, is_damaged: false });
         }

@@ -35,6 +35,8 @@ pub(super) struct Index {
     /// The head before that record, if it is authentic. It ties the index to one log.
     pub(super) head: Option<[u8; 32]>,
     pub(super) gaps: Vec<Gap>,
+    /// The `last` of the latest damaged gap, until an operator accepts the loss.
+    pub(super) unaccepted_loss: Option<u64>,
     pub(super) parts: BTreeMap<Owner, Part>,
 }
 
@@ -61,7 +63,14 @@ pub(super) struct Part {
 
 impl Index {
     pub(super) fn new(replica: u16) -> Self {
-        Self { replica, next: 1, head: None, gaps: Vec::new(), parts: BTreeMap::new() }
+        Self {
+            replica,
+            next: 1,
+            head: None,
+            gaps: Vec::new(),
+            unaccepted_loss: None,
+            parts: BTreeMap::new(),
+        }
     }
 
     /// Reads and verifies the index of the log in the directory `log`. A missing one is empty.
@@ -147,6 +156,9 @@ impl Index {
     }
 
     pub(super) fn add_gap(&mut self, gap: Gap) {
+        if gap.is_damaged {
+            self.unaccepted_loss = Some(gap.last);
+        }
         let merge = |one: Gap, other: Gap| Gap {
             first: one.first.min(other.first),
             last: one.last.max(other.last),

@@ -36,7 +36,10 @@ impl Owner {
             Command::Data => false,
             Command::Management => true,
             // Key use causes any number of these.
-            Command::Engine => ![checkpoint::OPERATION, PRUNE_OPERATION].contains(&entry.operation),
+            Command::Engine => {
+                ![checkpoint::OPERATION, checkpoint::COPY_OPERATION, PRUNE_OPERATION]
+                    .contains(&entry.operation)
+            }
             // The engine records the deletion of an expired key with this command.
             Command::Unknown => matches!(entry.subject, Subject::Key { .. }),
         };

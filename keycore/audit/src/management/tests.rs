@@ -27,7 +27,7 @@ impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let log = open(dir.path());
-        let writer = ManagementWriter::new(&log).unwrap();
+        let writer = ManagementWriter::new(&log, &[]).unwrap();
         let retention = Retention { age: None, bytes: Some(0) };
         Self { dir, log: Some(log), writer, retention, now_micros: 0 }
     }
@@ -43,8 +43,13 @@ impl Fixture {
     }
 
     fn restart(&mut self) {
+        self.restart_accepting(&[]);
+    }
+
+    fn restart_accepting(&mut self, losses: &[(u16, u64)]) {
         self.log = None;
-        self.writer = ManagementWriter::new(self.log.insert(open(self.dir.path()))).unwrap();
+        self.writer =
+            ManagementWriter::new(self.log.insert(open(self.dir.path())), losses).unwrap();
     }
 
     fn log(&mut self) -> &mut Log {
@@ -97,12 +102,17 @@ impl Fixture {
     }
 
     /// Checks that the engine reports damage, keeps pruning, and leaves a permanent trace.
+    /// Verification fails until the loss is accepted.
     #[track_caller]
     fn assert_loss_is_recorded(&mut self) {
         self.append(1, &change(2, "UserCreate"));
         self.cycle().unwrap();
         assert!(matches!(self.log().repair(), Ok(Some(Damage::Management { .. }))));
-        self.restart();
+        let Err(ManagementError::Lost { last, .. }) = self.verify(None) else { panic!("no loss") };
+        self.restart_accepting(&[(1, last), (0, last + 1)]);
+        self.cycle().unwrap();
+        assert!(matches!(self.verify(None), Err(ManagementError::Lost { .. })));
+        self.restart_accepting(&[(0, last)]);
         self.cycle().unwrap();
         assert_eq!(self.log().repair().unwrap(), None);
         assert_eq!(self.operations().last().unwrap(), "UserCreate");
@@ -220,6 +230,20 @@ fn changed_and_removed_files_are_detected_and_leave_a_trace() {
         fixture.restart();
         fixture.assert_loss_is_recorded();
     }
+}
+
+#[test]
+fn the_log_states_a_copy_without_waiting_for_other_records() {
+    let mut fixture = Fixture::new();
+    fixture.retention.bytes = Some(u64::MAX);
+    fixture.append(1, &change(1, "DeleteKey"));
+    fixture.cycle().unwrap();
+    assert_eq!(fixture.log().unsigned_records(), 1);
+    fixture.log().flush().unwrap();
+    fs::remove_file(&file::list(&fixture.directory()).unwrap()[0].1).unwrap();
+    assert_eq!(fixture.operations(), ["DeleteKey"]);
+    fs::remove_dir_all(index::directory(&fixture.directory())).unwrap();
+    assert!(matches!(fixture.verify(None), Err(ManagementError::Damaged { .. })));
 }
 
 #[test]

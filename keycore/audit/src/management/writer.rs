@@ -28,6 +28,8 @@ pub struct ManagementWriter {
     replica: u16,
     /// The `next` of the latest index; 0 if there is none.
     kept_before: u64,
+    /// The losses that the operator has accepted, by their last sequence number.
+    accepted_losses: Vec<u64>,
     /// Whether the files were verified since the engine started.
     is_checked: bool,
     /// Damage that the log has not been informed of yet.
@@ -48,12 +50,16 @@ type Additions = BTreeMap<Owner, (Vec<u8>, u64)>;
 
 impl ManagementWriter {
     /// Creates the writer for a newly opened log. Returns `None` if the log has no files.
-    pub fn new(log: &Log) -> Option<Self> {
+    /// `accepted_losses` has the replica and the sequence number of each accepted
+    /// [`ManagementError::Lost`].
+    pub fn new(log: &Log, accepted_losses: &[(u16, u64)]) -> Option<Self> {
         let files = log.files()?;
+        let own = accepted_losses.iter().filter(|(replica, _)| *replica == files.replica);
         Some(Self {
             log: files.directory,
             replica: files.replica,
             kept_before: files.kept_before,
+            accepted_losses: own.map(|(_, last)| *last).collect(),
             is_checked: false,
             damage: None,
         })
@@ -100,7 +106,7 @@ impl ManagementWriter {
         now_micros: u64,
         anchored: u64,
     ) -> Result<(), AuditError> {
-        log.set_management_state(self.kept_before, self.damage.take());
+        log.set_management_state(self.kept_before, self.damage.take(), now_micros)?;
         log.prune(retention, now_micros, anchored.min(self.kept_before.saturating_sub(1))).map(drop)
     }
 
@@ -129,6 +135,7 @@ impl ManagementWriter {
         let age = retention.age.map_or(u128::MAX, |age| age.as_micros());
         let since_micros = now_micros.saturating_sub(age.try_into().unwrap_or(u64::MAX));
         let mut index = stored.clone();
+        index.unaccepted_loss.take_if(|last| self.accepted_losses.contains(last));
         let written = self
             .collect(&mut index, &segments, key)
             .and_then(|additions| self.write_parts(&mut index, additions, since_micros))
@@ -273,7 +280,7 @@ impl ManagementWriter {
         match error {
             ManagementError::Damaged { path, problem } => self.report(path, problem),
             ManagementError::Log(VerifyError::Io { source, .. }) => return Err(source),
-            ManagementError::Log(other) => return Err(io::Error::other(other)),
+            other => return Err(io::Error::other(other)),
         }
         Ok(())
     }
