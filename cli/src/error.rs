@@ -4,10 +4,12 @@ use std::borrow::Cow;
 use std::io;
 use std::path::PathBuf;
 
-use keycore_audit::VerifyError;
+use keycore_audit::{ManagementError, VerifyError};
 use keycore_client::{EngineFailure, Error as ClientError, FailureKind, NoSocket, TlsError};
 use keycore_wire::{Blame, QuorumToken, Refusal, RefusalCode};
 use serde_json::{Value, json};
+
+const AUDIT_DAMAGE_ADVICE: &str = "keep the files as they are; docs/audit-log.md lists the causes";
 
 /// The error of a failed command.
 #[derive(Debug, thiserror::Error)]
@@ -210,9 +212,7 @@ impl CliError {
                  name it with --dir"
                     .to_owned(),
             ),
-            Self::Audit(VerifyError::Broken { .. }) => Some(
-                "keep the files as they are; docs/audit-log.md lists the causes".to_owned(),
-            ),
+            Self::Audit(VerifyError::Broken { .. }) => Some(AUDIT_DAMAGE_ADVICE.to_owned()),
             Self::SelfTest(_) => Some(
                 "an engine whose self-test has failed stops working: restart it, and \
                  replace the machine if it fails again".to_owned(),
@@ -238,6 +238,19 @@ impl CliError {
 impl From<NoSocket> for CliError {
     fn from(NoSocket { directory, source }: NoSocket) -> Self {
         Self::NoSocket { directory, source }
+    }
+}
+
+impl From<ManagementError> for CliError {
+    fn from(error: ManagementError) -> Self {
+        let advice = Some(AUDIT_DAMAGE_ADVICE.to_owned());
+        match error {
+            ManagementError::Log(error) => Self::Audit(error),
+            ManagementError::Damaged { path, problem } => {
+                Self::Content { path, problem: problem.to_owned(), advice }
+            }
+            other => Self::Content { path: "audit log".into(), problem: other.to_string(), advice },
+        }
     }
 }
 

@@ -86,7 +86,8 @@ fn write(
     out: &mut dyn Write,
 ) -> Result<(u64, u64), ExportError> {
     let log_error = |error| ExportError::Log(CliError::Audit(error));
-    let mut records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?;
+    let records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?;
+    let mut records = records.with_management().map_err(|error| ExportError::Log(error.into()))?;
     let mut read = 0;
     let mut written = 0;
     let [prefix, separator, terminator, suffix] = format.delimiters();

@@ -82,7 +82,8 @@ fn latest(
 ) -> Result<(Merged, VecDeque<OwnedRecord>), CliError> {
     let mut segments = 1;
     loop {
-        let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?;
+        let mut records =
+            Merged::latest(dir, filter.replicas(), follow, segments)?.with_management()?;
         let latest = last_matching(&mut records, count, filter)?;
         let first = latest.front().and_then(|first| Some(first.record()?.entry.time_micros));
         let is_complete = latest.len() == count

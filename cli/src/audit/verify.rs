@@ -3,13 +3,15 @@
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
-use keycore_audit::{ADMIN_RESET, Changes, Outcome, ReplicaReport, Trust};
+use keycore_audit::{
+    ADMIN_RESET, Changes, ManagementRecords, Outcome, OwnedRecord, Record, ReplicaReport, Trust,
+};
 use serde_json::json;
 
 use super::anchors::TrustedAnchors;
 use super::record::{FormattedRecord, HEADERS, format_micros, format_record};
 use crate::error::CliError;
-use crate::output::{Output, table};
+use crate::output::{Output, printable, table};
 
 /// Maximum number of admin resets that are listed. A forged log may have any number.
 const MAX_RESETS: usize = 1000;
@@ -18,12 +20,19 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
     let local = trusted.logs.engines();
     let trust = Trust { key: trusted.key, anchors: &trusted.anchors };
     let mut resets = Vec::new();
-    let report = keycore_audit::verify_own_with(dir, trust, &local, &mut |record| {
+    let mut collect_reset = |record: &Record<'_>| {
         let is_reset = record.entry.operation == ADMIN_RESET;
         if is_reset && record.entry.outcome == Outcome::Done && resets.len() < MAX_RESETS {
-            resets.push(format_record(record));
+            resets.push((record.entry.time_micros, format_record(record)));
         }
-    })?;
+    };
+    let (report, kept) =
+        keycore_audit::verify_with_management(dir, trust, &local, &mut collect_reset)?;
+    for record in kept.iter().flat_map(|kept| &kept.records).filter_map(OwnedRecord::record) {
+        collect_reset(&record);
+    }
+    resets.sort_by_key(|(time_micros, _)| *time_micros);
+    let resets: Vec<_> = resets.into_iter().map(|(_, reset)| reset).collect();
     let others: Vec<u16> = report
         .replicas
         .iter()
@@ -53,7 +62,8 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
     let json_values: Vec<_> = report
         .replicas
         .iter()
-        .map(|replica| {
+        .zip(&kept)
+        .map(|(replica, kept)| {
             json!({
                 "replica": replica.replica,
                 "segments": replica.segments,
@@ -70,6 +80,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
                 "changes_in_progress": replica.changes.in_progress,
                 "changes_unfinished": replica.changes.unfinished,
                 "unfinished": list_unfinished(replica).map(|line| line.json).collect::<Vec<_>>(),
+                "management": management_to_json(kept),
             })
         })
         .collect();
@@ -85,10 +96,11 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         _ => "each log agrees with its anchor",
     };
     let text = format!(
-        "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}{}",
+        "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}{}{}",
         table(headers, &rows),
         report.records(),
         describe_other_logs(&others),
+        describe_management(&report.replicas, &kept),
         describe_resets(&resets),
         describe_changes(&report.replicas)
     );
@@ -117,6 +129,44 @@ fn describe_other_logs(others: &[u16]) -> String {
     }
 }
 
+/// Describes what is left of each log's deleted segments, if any were deleted.
+fn describe_management(replicas: &[ReplicaReport], kept: &[ManagementRecords]) -> String {
+    let mut text = String::new();
+    for (log, kept) in replicas.iter().zip(kept).filter(|(log, _)| log.first > 1) {
+        text += &format!(
+            "Replica {} also keeps {} management records from before record {}.\n",
+            log.replica,
+            kept.records.len(),
+            log.first
+        );
+        for gap in &kept.gaps {
+            let cause = match gap.is_damaged {
+                true => "files were changed or removed, and the loss was accepted",
+                false => "their segments were deleted or moved away before they were copied",
+            };
+            text += &format!("  Records {} to {}: {cause}.\n", gap.first, gap.last);
+        }
+        for (user, count) in &kept.evicted {
+            let user = printable(user);
+            text += &format!("  {user} exceeded the size limit, and lost {count} old records.\n");
+        }
+    }
+    text
+}
+
+fn management_to_json(kept: &ManagementRecords) -> serde_json::Value {
+    let gaps = kept.gaps.iter();
+    let gaps =
+        gaps.map(|gap| json!({ "first": gap.first, "last": gap.last, "damaged": gap.is_damaged }));
+    let evicted =
+        kept.evicted.iter().map(|(user, count)| json!({ "user": user, "records": count }));
+    json!({
+        "records": kept.records.len(),
+        "gaps": gaps.collect::<Vec<_>>(),
+        "evicted": evicted.collect::<Vec<_>>(),
+    })
+}
+
 /// Lists the admin resets, if there are any, because no user or quorum has authorized them.
 fn describe_resets(resets: &[FormattedRecord]) -> String {
     let rows: Vec<_> = resets.iter().map(|reset| reset.row.clone()).collect();
@@ -138,7 +188,9 @@ fn describe_changes(replicas: &[ReplicaReport]) -> String {
     let sum = |part: fn(&Changes) -> u64| {
         replicas.iter().map(|replica| part(&replica.changes)).sum::<u64>()
     };
-    let total = sum(|changes| changes.begun);
+    let is_pruned = replicas.iter().any(|replica| replica.first > 1);
+    let scope = if is_pruned { "In the remaining segments: " } else { "" };
+    let total = format!("{scope}{}", sum(|changes| changes.begun));
     let unfinished_count = sum(|changes| changes.unfinished);
     let running = match sum(|changes| changes.in_progress) {
         0 => String::new(),

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod audit_retention;
 mod audit_tail;
 mod terminal;
 mod without_an_engine;

@@ -180,7 +180,7 @@ impl Engine {
             key_cache: Mutex::new(KeyCache::new(options.key_cache)),
             nonces: Mutex::new(GcmNonces::new()),
             messages: UploadedMessages::default(),
-            audit: AuditWriter::new(log),
+            audit: AuditWriter::new(log, &options.accepted_audit_losses),
             zeroized: AtomicBool::new(false),
             left_behind: OnceLock::new(),
             self_tests: SelfTests::default(),

@@ -1,6 +1,8 @@
 //! Deletes keys that have expired or whose deletion is due, and all keys of a user.
 
-use keycore_audit::{Entry, Subject};
+use std::sync::Arc;
+
+use keycore_audit::{Entry, Subject, User};
 use keycore_store::RecordId;
 use keycore_wire::{Attribute, KeyId, KeyInfo, UserId, ZeroizeKeys, Zeroized};
 
@@ -124,7 +126,12 @@ impl Engine {
 
     fn audit_deletion(&self, now: Now, info: &KeyInfo, reason: &str) -> Result<(), Denial> {
         let subject = Subject::Key { id: Some(info.id), label: info.label.as_str() };
+        // The record counts against the owner's retention, so that the expiry of one user's keys
+        // can't evict the records of another's.
+        let name = self.snapshot().users.get(&info.owner).map(|owner| Arc::clone(&owner.name));
+        let name = name.as_ref().map_or("", |name| name.as_str());
         self.audit.append(&Entry {
+            user: Some(User { id: Some(info.owner), name }),
             subject,
             ..audit_writer::entry("DeleteKey", &ENGINE_CALLER, now, None, reason)
         })

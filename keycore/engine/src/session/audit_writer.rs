@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, OnceLock, TryLockError};
 
 use keycore_audit::{
-    AuditError, Command, Damage, Entry, HeadLookup, Log, Outcome, Retention, SpaceWarning, Subject,
+    AuditError, AuditKey, Command, Damage, Entry, HeadLookup, Log, ManagementWriter, Outcome,
+    Retention, SpaceWarning, Subject,
 };
 use keycore_wire::{AuditAnchor, ClusterId, Refusal, RefusalCode, SessionHandle};
 
@@ -24,6 +25,8 @@ const MAX_QUEUED: usize = 1 << 16;
 /// it queues its entries, and the queue is drained before any other entry is appended.
 pub(crate) struct AuditWriter {
     log: Mutex<Log>,
+    /// Locked before the log. `None` if the log has no files.
+    management: Option<Mutex<ManagementWriter>>,
     queue: Mutex<VecDeque<Vec<u8>>>,
     refusals: Mutex<GlobalThrottle>,
     /// Why no entries are accepted until the process is restarted.
@@ -36,8 +39,9 @@ pub(crate) struct AuditWriter {
 }
 
 impl AuditWriter {
-    pub(crate) fn new(log: Log) -> Self {
+    pub(crate) fn new(log: Log, accepted_losses: &[(u16, u64)]) -> Self {
         Self {
+            management: ManagementWriter::new(&log, accepted_losses).map(Mutex::new),
             log: Mutex::new(log),
             queue: Mutex::default(),
             refusals: Mutex::default(),
@@ -196,17 +200,28 @@ impl AuditWriter {
         Ok(Some(damage))
     }
 
-    /// Deletes old records of the log; see [`Log::prune`].
+    /// Copies management records, and deletes old segments; see [`ManagementWriter`].
     pub(crate) fn prune(
         &self,
         retention: &Retention,
         now_micros: u64,
         anchored: u64,
+        key: AuditKey,
+        sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<(), AuditError> {
+        let mut management = self.management.as_ref().map(locked);
+        // This reads whole segments, so the log is not locked yet. If it fails, deleting the
+        // segments that were copied earlier may still free the disk.
+        let updated = management
+            .as_mut()
+            .map_or(Ok(()), |writer| writer.update(retention, now_micros, anchored, key, sign));
         let mut log = locked(&self.log);
         log.flush()?;
         self.drain(&mut log)?;
-        log.prune(retention, now_micros, anchored).map(drop)
+        match &mut management {
+            Some(writer) => writer.prune(&mut log, retention, now_micros, anchored).and(updated),
+            None => log.prune(retention, now_micros, anchored).map(drop),
+        }
     }
 
     /// Measures the log and its disk; see [`Log::space_warnings`].
@@ -358,7 +373,7 @@ mod tests {
         let (end, released) = channel();
         let written = Arc::new(Mutex::new(Vec::new()));
         let disk = SlowDisk { written: Arc::clone(&written), sync_started, released };
-        let audit = AuditWriter::new(Log::new(Chain::new(0), Box::new(disk)));
+        let audit = AuditWriter::new(Log::new(Chain::new(0), Box::new(disk)), &[]);
         let peer = Peer::Local { uid: 0, gid: 0, pid: 0 };
         let caller = Caller { connection: 1, peer: Some(peer), session: None };
         std::thread::scope(|scope| {

@@ -104,10 +104,10 @@ impl Engine {
     }
 
     /// Signs a checkpoint of the audit log if there are new records, and keeps it in the store as
-    /// the log's anchor. Then deletes old segments by
-    /// [`Options::audit_retention`](crate::Options::audit_retention). The daemon calls it about
-    /// every second, on a thread that may wait for the store, and at shutdown. It costs a write
-    /// and an fdatasync of the log, and a commit.
+    /// the log's anchor. Then copies the management records of closed segments, and deletes old
+    /// segments by [`Options::audit_retention`](crate::Options::audit_retention). The daemon calls
+    /// it about every second, on a thread that may wait for the store, and at shutdown. It costs a
+    /// write and an fdatasync of the log, and a commit.
     ///
     /// # Errors
     ///
@@ -121,8 +121,7 @@ impl Engine {
         if self.audit.unsigned_records() > 0 {
             let key = self.audit_key()?;
             let origin = (cluster, self.options.replica);
-            let sign = |statement: &[u8]| Some(key.try_sign(statement).ok()?.as_ref().to_vec());
-            *pending = Some(self.audit.checkpoint(origin, micros(now), sign)?);
+            *pending = Some(self.audit.checkpoint(origin, micros(now), signer(key))?);
         }
         // The log is on disk up to the checkpoint, so a crash can't make it shorter than its
         // anchor.
@@ -150,7 +149,8 @@ impl Engine {
             let mut retention = self.options.audit_retention;
             // A clock that jumped ahead must not make records look old.
             retention.age = retention.age.filter(|_| self.clock.is_trusted(now));
-            self.audit.prune(&retention, micros(now), anchored)?;
+            let key = self.audit_key()?;
+            self.audit.prune(&retention, micros(now), anchored, public_key(key), signer(key))?;
         }
         Ok(())
     }
@@ -167,7 +167,7 @@ impl Engine {
         let Ok(sealing_keys) = self.sealing_keys() else { return Ok(None) };
         // Only the cached key is used, because the store may be locked.
         let key = self.checkpoints.key.get();
-        let sign = |statement: &[u8]| Some(key?.try_sign(statement).ok()?.as_ref().to_vec());
+        let sign = |statement: &[u8]| signer(key?)(statement);
         self.audit.repair((sealing_keys.cluster(), self.options.replica), micros(now), sign)
     }
 
@@ -279,6 +279,16 @@ impl Engine {
     }
 }
 
+fn signer(key: &Ed25519KeyPair) -> impl FnOnce(&[u8]) -> Option<Vec<u8>> {
+    |message| Some(key.try_sign(message).ok()?.as_ref().to_vec())
+}
+
+fn public_key(key: &Ed25519KeyPair) -> keycore_audit::AuditKey {
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(key.public_key().as_ref());
+    keycore_audit::AuditKey(bytes)
+}
+
 /// Describes how a log differs from its anchor; `None` if it matches. The log ends at record
 /// `last`, and has `head` at the anchored record.
 pub(super) fn describe_mismatch(
@@ -323,8 +333,7 @@ pub(crate) fn anchor_page(
 
 fn anchors_after(engine: &Engine, after: Option<u16>, limit: usize) -> Result<AnchorPage, Denial> {
     let cluster = engine.sealing_keys()?.cluster();
-    let mut public_key = [0; 32];
-    public_key.copy_from_slice(engine.audit_key()?.public_key().as_ref());
+    let public_key = public_key(engine.audit_key()?).0;
     let mut found =
         engine.transact(|txn| txn.scan::<AuditAnchor>(None, after.map(anchor_id), limit + 1))?;
     let more = found.len() > limit;

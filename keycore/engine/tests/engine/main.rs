@@ -7,6 +7,7 @@ mod admin_reset;
 mod anchors;
 mod api_attacks;
 mod audit;
+mod audit_retention;
 mod backup;
 mod claims;
 mod clock;
