@@ -7,7 +7,8 @@ use hsm_certs::to_pem;
 use keycore_files::{shell_path, shell_quote};
 use keycore_wire::{
     Attributes, DeleteKey, GenerateKey, ImportKey, KeyAlgorithm, KeyId, KeyInfo, KeyPage,
-    KeySource, ListKeys, ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey, UserName,
+    KeySelector, KeySource, ListKeys, ListSessionKeys, ListSharedKeys, MAX_PAGE, PublicKey,
+    UserName,
 };
 use serde_json::json;
 
@@ -21,6 +22,7 @@ use crate::output::Output;
 use crate::query::{device_key, usage_options};
 use crate::wait::Wait;
 
+mod family;
 mod flag;
 mod manage;
 mod names;
@@ -29,6 +31,7 @@ mod versions;
 mod view;
 mod wrap;
 
+pub(crate) use family::report_trusted;
 use manage::{Change, GracePeriod, rotate, set_attribute, share, shares, unshare, zeroize};
 use names::{Names, add_to, describe, set_names};
 pub(crate) use names::{fetch_names, parse_given_id, parse_given_label};
@@ -84,7 +87,7 @@ pub(crate) enum KeyCommand {
         #[command(flatten)]
         out: OutputFile,
     },
-    /// Change an attribute or the label of a key
+    /// Change an attribute or the label of a key, or set its unwrap family
     SetAttribute {
         /// Label, id or hash of the public key; an admin who sets trusted must use the id
         key: KeyArgument,
@@ -190,7 +193,12 @@ impl KeyCommand {
                 }
                 let options = usage_options(engine, &key)?;
                 data["options"] = options.clone().into();
-                let details = details_with_state(&key, state, place.as_ref(), &options);
+                let family = match key.algorithm.is_rsa() {
+                    true => family::describe(engine, KeySelector::Id(key.id))?,
+                    false => None,
+                };
+                data["unwrap_family"] = family.into();
+                let details = details_with_state(&key, state, place.as_ref(), &options, family);
                 Ok(Output::new(details + &describe(&names), data))
             }),
             Self::Public { key, out } => {

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use clap::Args;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use keycore_wire::{
-    ChangePublicReaders, PublicReader, PublicReaders, SpkiSha256, TrustPublicKey, UserName,
+    ChangePublicReaders, KeySelector, PublicReader, PublicReaders, SpkiSha256, TrustPublicKey,
+    UserName,
 };
 use serde_json::json;
 
 use crate::connection::UserClient;
 use crate::error::CliError;
+use crate::key::report_trusted;
 use crate::output::Output;
 use crate::public_key;
 
@@ -86,7 +88,11 @@ impl TrustChanges {
         let add = spki.as_deref().map(public_key::sha256);
         let request = TrustPublicKey { user: self.name.clone(), add, remove: self.remove };
         let keys: Vec<_> = engine.call(&request)?.keys.iter().map(ToString::to_string).collect();
-        Ok(Output::new(lines(&keys, "no trusted public keys"), json!({ "keys": keys })))
+        let output = Output::new(lines(&keys, "no trusted public keys"), json!({ "keys": keys }));
+        Ok(match add {
+            Some(spki) => report_trusted(engine, KeySelector::SpkiSha256(spki), output),
+            None => output,
+        })
     }
 }
 

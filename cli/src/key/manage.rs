@@ -7,10 +7,12 @@ use clap::Args;
 use keycore_files::{InvalidDuration, duration};
 use keycore_wire::{
     Attribute, AttributeChange, Attributes, ChangeKey, KeyId, KeyLabel, KeySelector, ListShares,
-    RotateKey, SetAttribute, ShareKey, UnixMillis, UnshareKey, UserName, ZeroizeKeys,
+    RotateKey, SetAttribute, SetUnwrapFamily, ShareKey, UnixMillis, UnshareKey, UnwrapFamily,
+    UserName, ZeroizeKeys,
 };
 use serde_json::json;
 
+use super::family::report_trusted;
 use super::flag::Flag;
 use super::versions::{OlderVersions, fetch_versions};
 use super::view::{details, view};
@@ -36,6 +38,9 @@ pub(crate) struct Change {
     /// New label
     #[arg(long)]
     label: Option<KeyLabel>,
+    /// Permanently restrict an RSA key to unwrapping with rsa-aes or rsa-oaep
+    #[arg(long, value_name = "FAMILY")]
+    unwrap_family: Option<UnwrapFamily>,
 }
 
 impl Change {
@@ -52,7 +57,7 @@ pub(super) fn set_attribute(
     change: &Change,
 ) -> Result<Output, CliError> {
     const REPEAT: &str = "Repeat the command with id:ID for each of them.";
-    let report = |changed, advice| {
+    let report = |changed, advice| -> Result<Output, CliError> {
         let output = Output::new(details(&changed), view(&changed));
         Ok(OlderVersions::find(engine, &changed).report(output, "were not changed", advice))
     };
@@ -60,6 +65,11 @@ pub(super) fn set_attribute(
         let request =
             ChangeKey { revoke: vec![option], ..ChangeKey::new(resolve_id(engine, key)?) };
         return report(engine.call(&request)?.key.info, REPEAT);
+    }
+    if let Some(family) = change.unwrap_family {
+        let request = SetUnwrapFamily::new(resolve_id(engine, key)?, family);
+        let output = report(engine.call(&request)?, REPEAT)?;
+        return Ok(output.with("unwrap_family", family.name().into()));
     }
     let Some(change) = change.change() else {
         return Err(CliError::NotPerformed { problem: "no change was specified", advice: None });
@@ -74,7 +84,11 @@ pub(super) fn set_attribute(
         AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
         AttributeChange::Set(..) => REPEAT,
     };
-    report(engine.call(&SetAttribute { key, change })?, advice)
+    let trusts = change == AttributeChange::Set(Attribute::Trusted, true);
+    let changed = engine.call(&SetAttribute { key, change })?;
+    let trusts_rsa_key = trusts && changed.algorithm.is_rsa();
+    let output = report(changed, advice)?;
+    Ok(if trusts_rsa_key { report_trusted(engine, KeySelector::Id(key), output) } else { output })
 }
 
 pub(super) fn share(

@@ -6,7 +6,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use keycore_files::shell_path;
 use keycore_wire::{
     Attribute, AttributeTemplate, Attributes, CreateKey, Hash, KeyAlgorithm, KeyInfo, KeyLabel,
-    KeyOptions, KeySource, KeyTemplate, MAX_GENERIC_SECRET, PlainKey, UserName,
+    KeyOptions, KeySource, KeyTemplate, KeyType, MAX_GENERIC_SECRET, PlainKey, UnwrapFamily,
+    UserName,
 };
 
 use super::flag::Flag;
@@ -174,6 +175,10 @@ pub(crate) struct NewKey {
     /// Attributes that a key doesn't get when this one unwraps it
     #[arg(long, value_name = "ATTRIBUTE", value_delimiter = ',')]
     unwrap_without: Vec<Attribute>,
+    /// The only mechanisms with which this RSA key unwraps: rsa-aes or rsa-oaep [default: those of
+    /// its first use]
+    #[arg(long, value_name = "FAMILY")]
+    unwrap_family: Option<UnwrapFamily>,
     /// Number of approvals needed to change, share, wrap, rotate or delete the key, and to unwrap
     /// with it: 2 to 8, 0 for none
     #[arg(long, value_name = "USERS", default_value_t = 0)]
@@ -386,7 +391,7 @@ impl Usage {
 impl NewKey {
     /// Whether the key needs `CreateKey`, which older engines lack.
     pub(super) fn has_options(&self) -> bool {
-        self.with.iter().any(|flag| flag.option().is_some())
+        self.unwrap_family.is_some() || self.with.iter().any(|flag| flag.option().is_some())
     }
 
     /// Creates the key with the oldest request that can express it.
@@ -402,6 +407,13 @@ impl NewKey {
             _ => {
                 let mut options = KeyOptions::default();
                 options.usage = self.with.iter().filter_map(|flag| flag.option()).collect();
+                if let Some(family) = self.unwrap_family {
+                    check_can_have_family(&source)?;
+                    options.restrictions =
+                        family.restrict(&options.restrictions).unwrap_or_default();
+                    // Only the engine parses an imported key.
+                    options.expected.key_type = Some(KeyType::Rsa);
+                }
                 Ok(engine.call(&CreateKey { source, options })?.key.info)
             }
         }
@@ -420,6 +432,20 @@ impl NewKey {
         template.share_with.clone_from(&self.share_with);
         template
     }
+}
+
+/// Refuses keys that the mechanisms of an unwrap family would leave unusable.
+fn check_can_have_family(source: &KeySource<'_>) -> Result<(), CliError> {
+    let may_be_rsa = match source {
+        KeySource::Generate(request) => request.algorithm.is_rsa(),
+        KeySource::Import(request) => matches!(request.key, PlainKey::Pkcs8(_)),
+        _ => false,
+    };
+    if may_be_rsa && source.template().attributes.has(Attribute::Unwrap) {
+        return Ok(());
+    }
+    let problem = "--unwrap-family requires an RSA key with --usage wrap or --usage unwrap";
+    Err(CliError::Usage(problem.to_owned()))
 }
 
 fn attribute_template(on: &[Attribute], off: &[Attribute]) -> Option<AttributeTemplate> {

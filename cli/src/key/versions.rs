@@ -176,7 +176,7 @@ pub(super) fn rotate_and_keep(engine: &UserClient, key: &KeyArgument) -> Result<
     let new_key = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
     let state = KeyState::Enabled;
     let place = device_key(engine, &new_key)?;
-    let details = details_with_state(&new_key, state, place.as_ref(), &[]);
+    let details = details_with_state(&new_key, state, place.as_ref(), &[], None);
     Ok(Output::new(details, view_with_state(&new_key, state)).note(format!(
         "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt supports its \
          other operations until the whole key is deleted (hsm key schedule-deletion)."

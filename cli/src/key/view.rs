@@ -32,9 +32,11 @@ pub(super) fn details_with_state(
     state: KeyState,
     place: Option<&DeviceKeyInfo>,
     options: &[&str],
+    unwrap_family: Option<&str>,
 ) -> String {
     let mut rows = properties(key);
     rows.extend((!options.is_empty()).then(|| ("options", options.join(","))));
+    rows.extend(unwrap_family.map(|family| ("unwrap family", family.to_owned())));
     rows.extend(place.map(|place| ("device", format!("{}: {}", place.device, place.object()))));
     rows.push(("state", describe_state(state)));
     fields(&rows)

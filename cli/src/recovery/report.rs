@@ -9,7 +9,7 @@ use crate::error::CliError;
 use crate::output::{Output, printable, timestamp};
 
 /// The operations by which a crypto user changes or deletes existing keys and objects.
-const CHANGES: [&str; 12] = [
+const CHANGES: [&str; 13] = [
     "SetAttribute",
     "SetGivenNames",
     "SetKeyState",
@@ -18,6 +18,7 @@ const CHANGES: [&str; 12] = [
     "KeepKey",
     "ChangeKey",
     "ChangePublicReaders",
+    "SetUnwrapFamily",
     "DeleteKey",
     "ReplaceObject",
     "DeleteObject",

@@ -15,6 +15,7 @@ pub(crate) mod session_keys;
 pub(crate) mod session_ties;
 pub(crate) mod sharing;
 pub(crate) mod states;
+pub(crate) mod unwrap_family;
 pub(crate) mod versions;
 
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use keycore_store::{IndexTag, Revision};
 use keycore_wire::{
     Attribute, Attributes, GenerateKey, GivenNames, IdempotencyKey, ImportKey, KeyAlgorithm, KeyId,
     KeyInfo, KeyLabel, KeyOptions, KeyPage, KeySelector, KeyTemplate, ListKeys, MAX_PAGE,
-    PublicKeyReply, RefusalCode, SpkiSha256, UserId,
+    PublicKeyReply, RefusalCode, SpkiSha256, UnwrapFamily, UserId,
 };
 
 use crate::approval::key::KeyApproval;
@@ -73,6 +74,7 @@ pub(crate) fn generate(
         template: &request.template,
         options,
         approval: None,
+        unwrapped_by: None,
     };
     // Generating an RSA key takes seconds, so run all checks first.
     let (replayed, device) = engine.transact(|txn| {
@@ -118,6 +120,7 @@ pub(crate) fn import(
         template: &request.template,
         options,
         approval: None,
+        unwrapped_by: None,
     };
     store_new(engine, &new, material, now)
 }
@@ -231,7 +234,7 @@ pub(crate) fn load(
                 ));
             }
             let extension = extension::load(txn, public.content.info.id)?;
-            let stored = extension::untag_secret(secret.content.secret, &extension.restrictions)?;
+            let stored = extension::untag_secret(secret.content.secret, &extension.restrictions);
             let is_in_device = stored.expose().is_empty();
             let in_device = is_in_device.then(|| in_device::load(txn, &public.content));
             Ok((public, stored, extension, in_device.transpose()?))
@@ -263,6 +266,8 @@ pub(crate) struct NewKey<'a> {
     /// The approvals that are consumed when the key is stored; `None` unless it is made from
     /// another key.
     pub(crate) approval: Option<(&'a KeyApproval, &'a ApprovalQuery<'a>)>,
+    /// The RSA key that unwrapped it, whose family is fixed in the commit that stores it.
+    pub(crate) unwrapped_by: Option<(KeyId, UnwrapFamily)>,
 }
 
 /// Stores a new key, unless the same request has stored it already.
@@ -298,6 +303,9 @@ fn store_records(
         in_device::record_location(txn, &public.info, generated)?;
         if let Some((approval, query)) = new.approval {
             approval.consume(txn, query)?;
+        }
+        if let Some((unwrapping, family)) = new.unwrapped_by {
+            unwrap_family::fix(txn, unwrapping, family)?;
         }
         let mut public = public.clone();
         share_new(engine, txn, &mut public, &new.template.share_with)?;

@@ -25,7 +25,7 @@ use crate::denial::Denial;
 use crate::devices::{adoption, bindings, inventory, pruning, routing};
 use crate::keys::{
     self, changes, details, expiry, given_names, named_list, rotation, session_keys, session_ties,
-    sharing, states, versions,
+    sharing, states, unwrap_family, versions,
 };
 use crate::objects;
 use crate::options::Now;
@@ -577,6 +577,12 @@ fn execute(
         Request::WrapKeyFor(wrap) => {
             let wrapped = exchange::wrap_for(context, permission, wrap, audit);
             audit.reply(wrap, wrapped)
+        }
+        Request::SetUnwrapFamily(set) => {
+            audit.reply(set, unwrap_family::set(engine, permission, *set, query))
+        }
+        Request::ListUnwrapFamilies(list) => {
+            audit.reply(list, unwrap_family::list(engine, permission, list))
         }
         Request::TrustPublicKey(trust) => {
             audit.reply(trust, exchange::trust(engine, permission, trust))

@@ -11,7 +11,8 @@ use crate::list::at_most;
 /// Maximum number of entries in [`KeyRestrictions::mechanisms`].
 pub const MAX_ALLOWED_MECHANISMS: usize = 64;
 
-/// Restrictions that the engines enforce. They are set when the key is created, and never change.
+/// Restrictions that the engines enforce. They are set when the key is created. Later, only an
+/// [`UnwrapFamily`](crate::UnwrapFamily) can narrow them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyRestrictions {

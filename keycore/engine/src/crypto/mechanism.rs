@@ -24,7 +24,7 @@ pub(crate) use cipher::{decrypt, encrypt};
 pub(crate) use derive::derive;
 pub(crate) use gcm_nonce::GcmNonces;
 pub(crate) use mac::verify_mac;
-pub(crate) use rsa_cipher::decrypt_oaep;
+pub(crate) use rsa_cipher::{canonical_rsa_spki, decrypt_oaep};
 pub(crate) use subkey::decrypt_request;
 pub(crate) use wrap::{unwrap, wrap, wrap_for};
 

@@ -66,8 +66,15 @@ pub(crate) fn adopt(
     let mut created_by = IdempotencyKey([0; 16]);
     rand::fill(&mut created_by.0)?;
     let options = &KeyOptions::default();
-    let new =
-        NewKey { permission, created_by, attributes, template: &template, options, approval: None };
+    let new = NewKey {
+        permission,
+        created_by,
+        attributes,
+        template: &template,
+        options,
+        approval: None,
+        unwrapped_by: None,
+    };
     let (mut public, secret) = keys::build_records(&new, &Material::Device(Box::new(key)), now)?;
     public.info.owner = owner;
     engine.transact_as(permission, |txn| {

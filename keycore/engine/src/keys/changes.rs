@@ -12,7 +12,9 @@ use crate::keys::versions::Version;
 use crate::options::RsaPurposes;
 use crate::policy::{Permission, attributes};
 use crate::state::Engine;
+use crate::store::read::PlainRecord;
 use crate::store::records::{PublicKeyPart, SecretKeyPart};
+use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
 /// Changes an attribute or the label of a key, as its owner.
@@ -85,13 +87,22 @@ pub(crate) fn set_trusted(
 
 /// In the transaction, writes both records of a key that was changed.
 pub(crate) fn rewrite(
-    txn: &mut crate::store::transaction::Transaction<'_>,
-    key: &crate::store::read::PlainRecord<PublicKeyPart>,
+    txn: &mut Transaction<'_>,
+    key: &PlainRecord<PublicKeyPart>,
 ) -> Result<KeyInfo, Denial> {
+    let secret = load_secret(txn, key)?;
+    keys::put(txn, Some(key.version), &key.content, &secret)?;
+    Ok(key.content.info.clone())
+}
+
+/// Returns the secret record that was written together with `key`.
+pub(super) fn load_secret(
+    txn: &mut Transaction<'_>,
+    key: &PlainRecord<PublicKeyPart>,
+) -> Result<SecretKeyPart, Denial> {
     let secret = txn.load::<SecretKeyPart>(key.id)?;
     let secret = secret.filter(|secret| secret.version == key.version);
     let secret =
         secret.ok_or_else(|| Denial::internal("a key's public and secret records do not match"))?;
-    keys::put(txn, Some(key.version), &key.content, &secret.content)?;
-    Ok(key.content.info.clone())
+    Ok(secret.content)
 }

@@ -102,18 +102,13 @@ pub(crate) fn tag_secret(secret: Secret, restrictions: &KeyRestrictions) -> Secr
     }
 }
 
-/// Reverses [`tag_secret`].
-pub(crate) fn untag_secret(
-    stored: Secret,
-    restrictions: &KeyRestrictions,
-) -> Result<Secret, Denial> {
-    if restrictions.is_empty() {
-        return Ok(stored);
+/// Reverses [`tag_secret`]. The tag may be missing: an engine of an earlier release omits it from a
+/// successor if the old key gets its unwrap family during the rotation.
+pub(crate) fn untag_secret(stored: Secret, restrictions: &KeyRestrictions) -> Secret {
+    match stored.expose().strip_prefix(RESTRICTED_TAG) {
+        Some(secret) if !restrictions.is_empty() => Secret::new(secret.to_vec()),
+        _ => stored,
     }
-    let secret = stored.expose().strip_prefix(RESTRICTED_TAG);
-    let secret =
-        secret.ok_or_else(|| Denial::internal("a restricted key's secret is not tagged"))?;
-    Ok(Secret::new(secret.to_vec()))
 }
 
 /// Checks the size of the attributes, and the names of the mechanisms.

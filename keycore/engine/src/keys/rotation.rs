@@ -155,6 +155,7 @@ pub(crate) fn rotate(
         template: &template,
         options: &options,
         approval: None,
+        unwrapped_by: None,
     };
     engine.self_tests.check_rng_health()?;
     let device = match request.imported {
@@ -178,7 +179,9 @@ pub(crate) fn rotate(
         let mut old = find(txn)?;
         keys::check_limits(txn, engine, owner)?;
         keys::check_pair_is_new(txn, &public)?;
-        if old.key.content.info.attributes != old_attributes {
+        if old.key.content.info.attributes != old_attributes
+            || extension::load(txn, request.key)?.restrictions != options.restrictions
+        {
             let detail = "the key was changed while its successor was being generated; try again";
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }

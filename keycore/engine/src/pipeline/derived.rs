@@ -5,7 +5,7 @@ use std::sync::Arc;
 use keycore_wire::{
     Attribute, CreateKey, DeriveExtended, IdempotencyKey, KeyDetails, KeyForm, KeyId, KeyInfo,
     KeyOptions, KeySource, KeyTemplate, MAX_WRAPPED, PlainKey, RefusalCode, Secret, UnwrapExtended,
-    WrapAlgorithm, WrapMechanism, WrappedKey,
+    UnwrapFamily, WrapAlgorithm, WrapMechanism, WrappedKey,
 };
 
 use super::Context;
@@ -15,7 +15,7 @@ use crate::approval::key::KeyApproval;
 use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::mechanism;
 use crate::denial::Denial;
-use crate::keys::{self, NewKey, details};
+use crate::keys::{self, NewKey, details, unwrap_family};
 use crate::lock::locked;
 use crate::policy::key_cache::LoadedKey;
 use crate::policy::{Permission, restrictions, wrapping};
@@ -88,6 +88,7 @@ pub(super) fn derive(
         template: &request.template,
         options,
         approval: Some((&approval, context.query)),
+        unwrapped_by: None,
     };
     keys::store_new(context.engine, &new, material, context.now)
 }
@@ -122,7 +123,12 @@ pub(super) fn wrap(
     let nonce = || locked(&context.engine.nonces).next(wrapping);
     let material = wrapping_key.material(permission, &approval)?;
     let bytes = mechanism::wrap(material, algorithm, plain.expose(), nonce)?;
-    approval.consume_now(query)?;
+    context.engine.transact(|txn| {
+        if let Some(family) = UnwrapFamily::of(algorithm) {
+            unwrap_family::fix(txn, wrapping, family)?;
+        }
+        approval.consume(txn, query)
+    })?;
     Ok(WrappedKey { bytes })
 }
 
@@ -180,6 +186,8 @@ pub(super) fn unwrap(
         template: &request.template,
         options,
         approval: Some((&approval, context.query)),
+        unwrapped_by: UnwrapFamily::of(request.mechanism)
+            .map(|family| (request.unwrapping, family)),
     };
     keys::store_new(context.engine, &new, material, context.now)
 }

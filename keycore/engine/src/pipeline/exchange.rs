@@ -2,16 +2,18 @@
 
 use keycore_wire::{
     AgreeExtended, Attribute, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
-    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UsageOption, UserId,
+    RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UnwrapFamily, UsageOption, UserId,
     WrapAlgorithm, WrapKeyFor, WrapRecipient, WrappedKey,
 };
 
 use super::crypto::replied;
 use super::record::AuditData;
 use super::{Context, OperationOutcome, derived};
+use crate::approval::key::KeyApproval;
 use crate::crypto::mechanism;
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
+use crate::keys::unwrap_family;
 use crate::policy::{Permission, wrapping};
 use crate::session::job::Cost;
 use crate::state::Engine;
@@ -55,9 +57,20 @@ fn wrap_for_public_key(
     let key = context.load_key_to_wrap(permission, key, audit)?;
     let trusted: TrustedPublicKeys =
         context.engine.transact(|txn| user_lists::load(txn, key.info.owner))?;
-    wrapping::check_wrap_for_public_key(&key.info, trusted.keys.contains(&spki_sha256(spki)))?;
-    let bytes = context.with_material(permission, &key, |material| {
-        mechanism::wrap_for(spki, mechanism, material.to_stored()?.expose())
+    let is_trusted = trusted.keys.contains(&spki_sha256(spki));
+    wrapping::check_wrap_for_public_key(&key.info, is_trusted)?;
+    let approval = KeyApproval::find(context.query, &key.info)?;
+    let plain = key.material(permission, &approval)?.to_stored()?;
+    let bytes = mechanism::wrap_for(spki, mechanism, plain.expose())?;
+    // The private key may be in this cluster. Without an admin's trust, the wrapped key needs no
+    // protection, and the sender must not restrict another user's key.
+    let family = mechanism.and_then(UnwrapFamily::of).filter(|_| is_trusted);
+    let recipient = spki_sha256(&mechanism::canonical_rsa_spki(spki)?);
+    context.engine.transact(|txn| {
+        if let Some(family) = family {
+            unwrap_family::fix_copies(txn, recipient, family)?;
+        }
+        approval.consume(txn, context.query)
     })?;
     Ok(WrappedKey { bytes })
 }

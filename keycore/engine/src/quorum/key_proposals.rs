@@ -202,6 +202,7 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::AgreeExtended(agree) => uses(agree.key),
         Request::DecryptOaep(decrypt) => uses(decrypt.key),
         Request::ChangeKey(change) => changes(change.key),
+        Request::SetUnwrapFamily(set) => changes(set.key),
         Request::WrapKeyFor(wrap) => match wrap.recipient {
             WrapRecipient::AesPadded(wrapping) | WrapRecipient::KeyExtended(wrapping, _) => {
                 (vec![KeySelector::Id(wrapping)], Some(wrap.key))

@@ -10,11 +10,11 @@ use keycore_wire::{
     ListShares, Logout, MAX_OBJECT, Oaep, Operation, QuorumApprove, QuorumDelete, QuorumList,
     QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken, ReEncrypt, ReEncryptFromSubkey,
     Refusal, RefusalCode, Role, RotateAndKeepUsable, RotateKey, SetAttribute, SetGivenNames,
-    ShareKey, Sign, SignAlgorithm, SignData, SignExtended, SignInContext, SignMechanism,
-    SignUploaded, SignatureScheme, Signer, StateChange, TlsSign, TlsSignTimed, UnshareKey,
-    UnwrapExtended, UnwrapKey, UploadMessage, UsageOption, UserDelete, UserRemoveKey, VerifyData,
-    VerifyInContext, WrapAlgorithm, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient,
-    encode_request,
+    SetUnwrapFamily, ShareKey, Sign, SignAlgorithm, SignData, SignExtended, SignInContext,
+    SignMechanism, SignUploaded, SignatureScheme, Signer, StateChange, TlsSign, TlsSignTimed,
+    UnshareKey, UnwrapExtended, UnwrapFamily, UnwrapKey, UploadMessage, UsageOption, UserDelete,
+    UserRemoveKey, VerifyData, VerifyInContext, WrapAlgorithm, WrapKey, WrapKeyFor, WrapMechanism,
+    WrapRecipient, encode_request,
 };
 
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
@@ -120,6 +120,7 @@ struct Keys {
     cipher: KeyInfo,
     base: KeyInfo,
     wrapping: KeyInfo,
+    rsa_wrapping: KeyInfo,
     without_quorum: KeyInfo,
     agreement: KeyDetails,
 }
@@ -152,6 +153,7 @@ impl Keys {
             cipher: generate_shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "cipher"),
             base: generate_shared(KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base"),
             wrapping: generate_shared(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping"),
+            rsa_wrapping: generate_shared(KeyAlgorithm::Rsa2048, Attributes::WRAP, "rsa"),
             without_quorum: web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "free"),
             agreement,
         }
@@ -302,6 +304,9 @@ impl Keys {
                 let oaep = Oaep::new(HashAlgorithm::Sha256, HashAlgorithm::Sha1, b"");
                 body(&DecryptOaep { key: self.cipher.id, oaep, data: &[0; 32] })
             }
+            "SetUnwrapFamily" => {
+                body(&SetUnwrapFamily::new(self.rsa_wrapping.id, UnwrapFamily::RsaAes))
+            }
             "ChangeKey" => {
                 let mut change = ChangeKey::new(key);
                 change.private.set(0x101, b"subject");
@@ -364,7 +369,7 @@ fn key_operations_need_approvals_as_documented() {
             );
         }
     }
-    assert_eq!(documented.len(), 40);
+    assert_eq!(documented.len(), 41);
 }
 
 #[test]
@@ -801,7 +806,10 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
         })
         .unwrap_or_else(|refusal| panic!("{row}: {refusal}"));
     }
-    assert_eq!(web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(), 9);
+    assert_eq!(
+        web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(),
+        10
+    );
 }
 
 #[test]

@@ -51,5 +51,6 @@ mod signatures;
 mod stolen_proxy;
 mod tampering;
 mod unseal;
+mod unwrap_family;
 mod users;
 mod zeroization;

@@ -409,6 +409,7 @@ fn wrapped_keys_round_trip() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let aes = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "aes");
+    let oaep = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::WRAP, "oaep");
     let rsa = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::WRAP, "rsa");
     let usage = Attributes::SIGN.with(EXTRACTABLE);
     let secret = create_key(&mut web, KeyAlgorithm::GenericSecret(32), usage, "secret");
@@ -422,7 +423,7 @@ fn wrapped_keys_round_trip() {
         (aes, WrapMechanism::AesKw),
         (aes, WrapMechanism::AesKwp),
         (aes, WrapMechanism::AesGcm),
-        (rsa, WrapMechanism::RsaOaep(Hash::Sha256)),
+        (oaep, WrapMechanism::RsaOaep(Hash::Sha256)),
         (rsa, WrapMechanism::RsaAes(Hash::Sha256)),
     ]
     .into_iter()

@@ -177,6 +177,8 @@ operations! {
     0xe1 DecryptWithSubkey<'a> safe   secret quick use     soon   -      now    - - - C - use;
     0xe2 ReEncryptFromSubkey<'a> safe secret quick use     soon   -      now    - - - C - use;
     0xe3 RotateAndKeepUsable   safe   -      -     change  twice  -      heavy  - - - C - manage;
+    0xe4 SetUnwrapFamily       safe   -      -     change  twice  -      change - - - C - manage;
+    0xe5 ListUnwrapFamilies    safe   -      -     read    soon   -      lookup - - A C - -;
 }
 
 /// The static properties of an operation: its row in the table of operations.

@@ -16,7 +16,7 @@ use crate::{
     NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply,
     PublicObjectPage, PublicReaders, QuorumRules, QuorumToken, QuorumTokens, RandomBytes,
     SelfTestReport, SessionGrant, SessionKeyList, SessionPage, Signature, StoreStatus,
-    TimedSignature, TrustedPublicKeys, UserInfo, UserPage, WrappedKey, Zeroized,
+    TimedSignature, TrustedPublicKeys, UnwrapFamilies, UserInfo, UserPage, WrappedKey, Zeroized,
 };
 
 /// The content of a successful reply: one of the types that a [`Reply`] can have.
@@ -118,6 +118,7 @@ replies! {
     TrustedPublicKeys(TrustedPublicKeys);
     DeviceInspection(DeviceInspection);
     DestroyedKeys(DestroyedKeys);
+    UnwrapFamilies(UnwrapFamilies);
 }
 
 /// First byte of a reply's body.

@@ -225,6 +225,8 @@ operations! {
     ChangePublicReaders (ChangePublicReaders { add: readers(None), remove: PublicReaders::default() }) => PublicReaders (readers(Some(0)));
     DecryptOaep (DecryptOaep { key: KeyId([0xaa; 16]), oaep: Oaep::new(HashAlgorithm::Sha256, HashAlgorithm::Sha1, b"label"), data: &[1, 2, 3, 4] }) => Plaintext (Plaintext { bytes: secret() });
     AgreeExtended (AgreeExtended { key: KeyId([0xaa; 16]), mechanism: DeriveAlgorithm::EcdhRightmost { peer: &[4, 1, 2] }, length: 16 }) => Plaintext (Plaintext { bytes: secret() });
+    SetUnwrapFamily (SetUnwrapFamily::new(KeyId([0xaa; 16]), UnwrapFamily::RsaAes)) => KeyInfo (key().into());
+    ListUnwrapFamilies (ListUnwrapFamilies::new(KeySelector::Id(KeyId([0xaa; 16])))) => UnwrapFamilies (unwrap_families());
 }
 
 const CONTEXT: AuditContext<'_> = AuditContext {
@@ -408,6 +410,12 @@ fn monitoring_report() -> MonitoringReport {
     report.warnings = vec!["no space".to_owned()];
     report.backup_interval_secs = Some(60);
     report
+}
+
+fn unwrap_families() -> UnwrapFamilies {
+    let mut reply = UnwrapFamilies::default();
+    reply.families = vec![UnwrapFamily::RsaAes];
+    reply
 }
 
 fn store_status() -> StoreStatus {

@@ -19,6 +19,45 @@ fn active_cluster() -> Installation {
 }
 
 #[test]
+fn an_unwrap_family_is_stated_shown_and_enforced() {
+    let cluster = active_cluster();
+    let web = |command: &str| cluster.json("web", command);
+    let family = |key: &str| web(&format!("key info {key}"))["unwrap_family"].clone();
+    let warns = |command: &str| {
+        let output = cluster.as_user("alice", command);
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        output.stderr.contains("no single unwrap family")
+    };
+    let key = web("key generate-asymmetric-pair rsa --label in --usage unwrap");
+    web("key public in --out in.pem");
+    let trust = [
+        format!("key set-attribute id:{} --on trusted", key["id"].as_str().unwrap()),
+        "user trusted-keys web --add in.pem".to_owned(),
+    ];
+    assert_eq!(family("in"), "any");
+    assert!(trust.iter().all(|command| warns(command)));
+    web("key set-attribute in --unwrap-family rsa-aes");
+    assert_eq!(family("in"), "rsa-aes");
+    assert!(!trust.iter().any(|command| warns(command)));
+
+    web("key generate-symmetric aes --label s --usage encrypt --with extractable");
+    web("key wrap s --public-key in.pem --mechanism rsa-aes-sha256 --out blob");
+    let blob = std::fs::read(cluster.path("blob")).unwrap();
+    std::fs::write(cluster.path("head"), &blob[..256]).unwrap();
+    let unwrap = "key unwrap --wrapping-key in --form aes --usage encrypt --label t --mechanism";
+    let refused = cluster.as_user("web", &format!("{unwrap} rsa-oaep-sha256 --file head"));
+    assert!(refused.stderr.contains("does not allow rsa-oaep"), "{}", refused.stderr);
+    web(&format!("{unwrap} rsa-aes-sha256 --file blob"));
+    web("cert csr --key in --dns example.org");
+
+    let stated = "--label stated --usage wrap --unwrap-family rsa-oaep";
+    let aes = cluster.as_user("web", &format!("key generate-symmetric aes {stated}"));
+    assert_eq!(aes.code, Some(2));
+    web(&format!("key generate-asymmetric-pair rsa {stated}"));
+    assert_eq!(family("stated"), "rsa-oaep");
+}
+
+#[test]
 fn hsm_retries_when_an_engine_disconnects_during_a_reload() {
     let cluster = active_cluster();
     let directory = cluster.path("half-reloaded");

@@ -1,5 +1,6 @@
 //! RSA encryption.
 
+use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rsa::{
@@ -73,8 +74,7 @@ pub(super) fn encrypt_for(
     padding: Padding<'_>,
     data: &[u8],
 ) -> Result<Vec<u8>, Denial> {
-    let public = PublicEncryptingKey::from_der(spki)
-        .map_err(|_| bad_input("the public key is not an RSA key of 2048 to 8192 bits"))?;
+    let public = parse_public_key(spki)?;
     let mut out = vec![0; public.key_size_bytes()];
     let too_long = || bad_input("the data is longer than the key can encrypt");
     let length = match padding {
@@ -92,6 +92,17 @@ pub(super) fn encrypt_for(
     };
     out.truncate(length);
     Ok(out)
+}
+
+/// Encodes an RSA public key as the engines encode their own. AWS-LC also accepts other encodings,
+/// which have other hashes.
+pub(crate) fn canonical_rsa_spki(spki: &[u8]) -> Result<Vec<u8>, Denial> {
+    Ok(parse_public_key(spki)?.as_der()?.as_ref().to_vec())
+}
+
+fn parse_public_key(spki: &[u8]) -> Result<PublicEncryptingKey, Denial> {
+    PublicEncryptingKey::from_der(spki)
+        .map_err(|_| bad_input("the public key is not an RSA key of 2048 to 8192 bits"))
 }
 
 /// Decrypts with the private key. With OAEP all errors are identical. With PKCS#1 v1.5 invalid

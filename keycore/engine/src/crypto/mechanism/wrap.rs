@@ -192,6 +192,9 @@ fn rsa_aes_with(spki: &[u8], oaep: Oaep<'_>, aes: &[u8], plain: &[u8]) -> Result
 ///
 /// The first part of an `rsa-aes` result is a valid input for `rsa-oaep`. If that unwrapped the
 /// temporary key, a user could decrypt the second part with it, and so read a sensitive key.
+///
+/// The key's unwrap family prevents that. The mark covers engines of earlier releases: they wrap
+/// without fixing the family, and unwrap with a cached key without checking the store.
 fn mark(random: &[u8; MARKED_RANDOM_LEN]) -> Zeroizing<Vec<u8>> {
     let digest = Zeroizing::new(sha256(random));
     Zeroizing::new([&random[..], &digest[MARKED_RANDOM_LEN..]].concat())

@@ -142,7 +142,13 @@ def oaep_wrapping():
         wrapped = s.wrap((9, parameter), public, key)
         assert openssl(f"pkeyutl -decrypt {options}", wrapped) == value, options
         assert_key(unwrap((9, parameter), private, wrapped), value, options)
+    s.destroy(private)
 
+
+def rsa_aes_wrapping():
+    public, private = rsa_pair("WRAP", "UNWRAP")
+    for digest in each_hash():
+        (parameter, options), (value, key) = oaep_parameters(digest), target(rng.randint(1, 64))
         bits = rng.choice([128, 192, 256])
         kind = 0x1054, words(bits, parameter)
         wrapped = s.wrap(kind, public, key)
@@ -150,6 +156,8 @@ def oaep_wrapping():
         assert 8 * len(inner) == bits, options
         assert keywrap.aes_key_unwrap_with_padding(inner, wrapped[256:]) == value, options
         assert_key(unwrap(kind, private, wrapped), value, bits, options)
+        # The first unwrap has fixed the family, so the temporary key does not unwrap alone.
+        refused("MECHANISM_INVALID", unwrap, (9, parameter), private, wrapped[:256])
     s.destroy(private)
 
 
@@ -361,6 +369,6 @@ def ml_dsa():
     refused(INVALID, s.run, "Sign", (0x1D, words(2, 0, 0)), private, b"")
 
 
-for check in [oaep_encryption, oaep_wrapping, pss, aes_key_wrap, gcm, counter_kdf, hkdf_steps, ecdh,
-              eddsa, ml_dsa]:
+for check in [oaep_encryption, oaep_wrapping, rsa_aes_wrapping, pss, aes_key_wrap, gcm, counter_kdf,
+              hkdf_steps, ecdh, eddsa, ml_dsa]:
     check()
