@@ -9,7 +9,8 @@ use std::time::Duration;
 use hsm_kms_records::{ExternalKey, Fingerprint, ImportToken, KeyEntry, KeySpec, Uuid};
 use keycore_wire::{
     Attribute, Attributes, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId, KeyInfo,
-    KeyTemplate, SignData, SignInContext, SignMechanism, UnixMillis, UnwrapKey, WrapMechanism,
+    KeyTemplate, RefusalCode, SetUnwrapFamily, SignData, SignInContext, SignMechanism, UnixMillis,
+    UnwrapFamily, UnwrapKey, WrapMechanism,
 };
 
 use super::lifecycle::REPLICATION_POLL_INTERVAL;
@@ -57,6 +58,15 @@ impl Cluster<'_> {
         let usage = Attributes::of(&[Attribute::Unwrap]);
         let wrapping_key = self.get_or_generate(token.label(), algorithm, usage).await?;
         self.await_label(&token.label()).await?;
+        // The family is fixed before the sender gets the public key, so that no other client of
+        // the gateway's user can unwrap the sender's temporary key.
+        if let Some(family) = UnwrapFamily::of(mechanism.into()) {
+            match self.send(&SetUnwrapFamily::new(wrapping_key, family)).await {
+                // Imports keep working with older engines, without this protection.
+                Err(error) if error.refusal() == Some(RefusalCode::UnknownOperation) => {}
+                other => drop(other?),
+            }
+        }
         Ok((token, self.public_key(wrapping_key).await?))
     }
 

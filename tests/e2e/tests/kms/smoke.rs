@@ -77,6 +77,23 @@ fn kms_decryption_requires_the_same_encryption_context() {
 }
 
 #[test]
+fn the_wrapping_key_of_an_import_has_its_family_before_the_first_unwrap() {
+    let client = Client::start("kms");
+    let created = ok(client.kms("CreateKey", &json!({ "Origin": "EXTERNAL" })));
+    let request = json!({
+        "KeyId": created["KeyMetadata"]["KeyId"],
+        "WrappingAlgorithm": "RSA_AES_KEY_WRAP_SHA_256",
+        "WrappingKeySpec": "RSA_2048",
+    });
+    ok(client.kms("GetParametersForImport", &request));
+    let hsm = |command: &str| client.cluster.installation.json("kmsuser", command);
+    let keys = hsm("key list")["keys"].take();
+    let wrapping = keys.as_array().unwrap().iter().find(|key| key["algorithm"] == "rsa-2048");
+    let info = hsm(&format!("key info id:{}", wrapping.unwrap()["id"].as_str().unwrap()));
+    assert_eq!(info["unwrap_family"], "rsa-aes");
+}
+
+#[test]
 fn xks_decryption_requires_the_same_associated_data() {
     let client = Client::start("xks");
     client
