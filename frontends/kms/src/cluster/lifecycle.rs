@@ -294,9 +294,22 @@ impl Cluster<'_> {
         Ok(aliases.keys().any(|alias| mounts.iter().any(|mount| mount.has_alias(alias))))
     }
 
-    /// Whether a version has this usage. [`Key`] has only the attributes of the newest.
-    pub(crate) async fn has_usage(self, version: KeyId, usage: Attribute) -> Result<bool> {
-        Ok(self.send(&FindKey { key: KeySelector::Id(version) }).await?.attributes.has(usage))
+    /// Whether a version has this usage. [`Key`] has only the attributes of the newest. Fails if
+    /// the key is not enabled.
+    pub(crate) async fn has_usage(
+        self,
+        key: &Key,
+        version: KeyId,
+        usage: Attribute,
+    ) -> Result<bool> {
+        if self.send(&FindKey { key: KeySelector::Id(version) }).await?.attributes.has(usage) {
+            return Ok(true);
+        }
+        // A key that is not enabled shows no usages, and the state in `key` may be cached.
+        if let Some(current) = self.versions(&key.material.key.current.label, false).await? {
+            Material::new(key.arn().to_owned(), current).check_enabled()?;
+        }
+        Ok(false)
     }
 
     /// Returns the SubjectPublicKeyInfo of a version.

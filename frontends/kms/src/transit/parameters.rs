@@ -67,7 +67,7 @@ impl<'a> KeyName<'a> {
             return Ok(version);
         } else if !self.mount.settings.use_old_versions {
             "this mount does not have use-old-versions in the configuration of hsm-kms"
-        } else if Box::pin(call.cluster.has_usage(version, usage)).await? {
+        } else if Box::pin(call.cluster.has_usage(key, version, usage)).await? {
             return Ok(version);
         } else {
             "this version lost its usage permanently, as in a rotation without use-old-versions"

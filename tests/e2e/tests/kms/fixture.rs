@@ -38,11 +38,16 @@ impl Cluster {
 
     /// Starts a gateway with the files `NAME.toml` and `NAME.log`.
     pub(crate) fn gateway(&self, name: &str) -> Gateway {
+        self.gateway_with(name, "")
+    }
+
+    /// Like [`Self::gateway`], with further tables in its configuration.
+    pub(crate) fn gateway_with(&self, name: &str, tables: &str) -> Gateway {
         let [file, log] =
             ["toml", "log"].map(|extension| self.installation.path(&format!("{name}.{extension}")));
         let settings = "listen = ['127.0.0.1:0']\nxks-deadline = '1m'\nlog = 'debug'\n\
                         [hsm]\nengines = ['run']\npassword-file = 'kmsuser'\n";
-        fs::write(&file, settings).unwrap();
+        fs::write(&file, [settings, tables].concat()).unwrap();
         let mut command = self.installation.command(&binary("hsm-kms"), &["run", "--config"]);
         let mut program = Program::start(command.arg(file).stderr(File::create(&log).unwrap()));
         let url = wait::until("the gateway listens", wait::DEFAULT_TIMEOUT, || {

@@ -136,3 +136,27 @@ fn transit_decrypts_only_for_a_valid_token() {
     assert_eq!(ok(decrypt(token))["data"]["plaintext"], PLAINTEXT);
     assert_eq!(decrypt("wrong").0, 403);
 }
+
+#[test]
+fn transit_reports_a_disabled_key_for_an_old_version() {
+    let cluster = Cluster::start();
+    let key = cluster.access_key("smoke", "transit");
+    let gateway = cluster.gateway_with("kms", "[transit-mounts.transit]\nuse-old-versions = true");
+    let client = Client { gateway, key, cluster };
+    let header = format!("X-Vault-Token: {}", client.key.secret);
+    let call = |path: &str, body: Value| {
+        client.post(&format!("/v1/transit/{path}"), &["--header", &header], &body)
+    };
+    let encrypt = || call("encrypt/orders", json!({ "plaintext": PLAINTEXT, "key_version": 1 }));
+    ok(encrypt());
+    ok(call("keys/orders/rotate", json!({})));
+    // This leaves the enabled key in the gateway's cache.
+    ok(encrypt());
+
+    let hsm = |command: &str| client.cluster.installation.json("kmsuser", command);
+    let keys = hsm("key list")["keys"].take();
+    let newest = keys.as_array().unwrap().iter().find(|key| !key["predecessor"].is_null());
+    hsm(&format!("key disable id:{} --wait", newest.unwrap()["id"].as_str().unwrap()));
+    let (status, error) = encrypt();
+    assert!(status == 400 && error.to_string().contains("is disabled"), "{error}");
+}
