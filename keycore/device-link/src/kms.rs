@@ -51,6 +51,9 @@ struct Shared {
     /// The ARNs of the keys that this process has created, by alias. Parts of KMS may not know a
     /// new alias yet.
     new_aliases: Mutex<HashMap<String, String>>,
+    /// The ARNs of new keys whose tags had not taken effect in time, by their future alias. A
+    /// repeated request continues with the same key.
+    awaiting_tags: Mutex<HashMap<String, String>>,
     /// The descriptions of the account's keys, by ARN. Later searches skip those that don't match.
     descriptions: Mutex<HashMap<String, String>>,
 }
@@ -68,6 +71,7 @@ impl Kms {
             generate_timeout: settings.generate_timeout,
             search_timeout: settings.search_timeout,
             new_aliases: Mutex::default(),
+            awaiting_tags: Mutex::default(),
             descriptions: Mutex::default(),
         };
         let mut kms = Self { service: Arc::new(service), shared: Arc::new(shared) };
@@ -191,7 +195,8 @@ impl KmsSession {
         } else {
             let parameters =
                 json!({ "KeySpec": spec, "KeyUsage": "SIGN_VERIFY", "Description": key.label });
-            let arn = self.create_key(parameters)?;
+            let earlier = lock(&self.shared.awaiting_tags).remove(&alias);
+            let arn = earlier.map_or_else(|| self.create_key(parameters), Ok)?;
             let arn = self.assign_alias(&alias, &arn, propagation)?;
             self.public_key(&arn, Some(propagation))?
         };

@@ -73,6 +73,14 @@ impl KmsSession {
                 _ => Ok(()),
             });
         if let Err(error) = created {
+            // Tags can take longer to apply than a request may wait.
+            if propagation.has_tags && error.is("AccessDeniedException") {
+                lock(&self.shared.awaiting_tags).insert(alias.to_owned(), arn.to_owned());
+                let reason = format!(
+                    "the new key {arn} is left; its tags may take five minutes to apply: {error}"
+                );
+                return Err(Failure::Unavailable(reason).into());
+            }
             let is_deleted = !may_exist && self.schedule_deletion(arn).is_ok();
             let outcome = if is_deleted { "is scheduled for deletion" } else { "is left" };
             let reason = format!("the new key {arn} {outcome}: {error}");
@@ -94,6 +102,7 @@ impl KmsSession {
             return Err(Fault::refused("the link destroys only keys of its own"));
         }
         let alias = alias(key);
+        lock(&self.shared.awaiting_tags).remove(&alias);
         let label = &key.label;
         let target = self.find(&alias)?;
         // Someone may have pointed the alias at another program's key.

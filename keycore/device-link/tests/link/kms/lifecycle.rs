@@ -154,6 +154,22 @@ fn new_keys_get_the_tags_and_the_policy_and_the_manual_allows_each_call() {
 }
 
 #[test]
+fn a_tag_that_applies_after_the_timeout_is_a_temporary_failure() {
+    let kms = KmsMock::start();
+    let directory = tempfile::tempdir().unwrap();
+    let uri = format!("{}?tag=app=hsm-proxy", kms.uri());
+    let settings = link_settings(&uri, "generate-timeout = '8s'", &kms.env());
+    let (_link, mut engine) = connect(directory.path(), &settings);
+    kms.faults("CreateAlias fail AccessDeniedException");
+    let failure = generate(&mut engine, 1).unwrap_err();
+    assert!(matches!(&failure, Failure::Unavailable(why) if why.contains("its tags")), "{failure}");
+    kms.faults("");
+    let key = engine.generate(1, P256);
+    engine.sign(&key).unwrap();
+    assert_eq!(kms.keys().len(), 1);
+}
+
+#[test]
 fn the_identity_has_the_account_if_the_link_may_list_keys() {
     let kms = KmsMock::start();
     let directory = tempfile::tempdir().unwrap();
