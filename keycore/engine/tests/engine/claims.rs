@@ -119,7 +119,8 @@ fn the_index_links_to_every_page() {
 #[test]
 fn the_security_claims_cover_every_actor_and_asset() {
     let document = read("docs/security-claims.md");
-    let mut sections = document.split("\n## ");
+    let (by_actor, _) = document.split_once("\n## Bounded search").unwrap();
+    let mut sections = by_actor.split("\n## ");
     let overview = sections.next().unwrap();
     let actors: Vec<_> = overview
         .lines()

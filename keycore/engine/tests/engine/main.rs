@@ -53,4 +53,5 @@ mod tampering;
 mod unseal;
 mod unwrap_family;
 mod users;
+mod verify;
 mod zeroization;

@@ -18,11 +18,11 @@ fn name() -> Vec<u8> {
     element(0x30, &element(0x31, &pair))
 }
 
-fn csr_for(spki: &[u8]) -> Vec<u8> {
+pub(crate) fn csr_for(spki: &[u8]) -> Vec<u8> {
     element(0x30, &[&[2, 1, 0][..], &name(), spki, &[0xa0, 0]].concat())
 }
 
-fn tbs_certificate(spki: &[u8]) -> Vec<u8> {
+pub(crate) fn tbs_certificate(spki: &[u8]) -> Vec<u8> {
     let algorithm = element(0x30, &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]);
     let validity =
         element(0x30, &[element(0x17, b"260101000000Z"), element(0x17, b"270101000000Z")].concat());
