@@ -5,6 +5,8 @@ pub(crate) mod key_cache;
 mod permission;
 pub(crate) mod restrictions;
 pub(crate) mod signable;
+#[cfg(test)]
+mod verify;
 pub(crate) mod wrapping;
 
 pub(crate) use permission::{Permission, Requester, authorize, is_allowed_after_session_end};
