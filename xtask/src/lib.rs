@@ -39,6 +39,9 @@ enum Command {
     /// Runs the first tier of tests, both tiers, or tests by name. Installs the tools that they
     /// need, if permitted.
     Test(test::Test),
+    /// Checks all sets of key attributes, and runs a bounded search for operations that reveal or
+    /// misuse a key.
+    Verify,
     /// Builds the programs as they are shipped, with profile-guided optimization of hsm-proxy.
     Release(release::Release),
     /// Builds .deb and .rpm packages and a tarball; checks, signs or reproduces them.
@@ -64,6 +67,7 @@ pub fn run() -> ExitCode {
     error::exit_code(match &Cli::parse().command {
         Command::Dev(dev) => dev.run(),
         Command::Test(test) => test.run(),
+        Command::Verify => test::Test::verification().run(),
         Command::Release(release) => release.run(),
         Command::Dist(dist) => dist.run(),
         Command::Images(images) => images.run(),

@@ -24,7 +24,7 @@ use requirement::Requirement;
 use runner::Runner;
 
 /// Runs the tests.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct Test {
     /// Run the tests of either tier whose full names contain one of these. A full name is like
     /// `keycore-engine::engine::quorum::…`, so a package's name selects all its tests.
@@ -52,6 +52,12 @@ pub(crate) struct Test {
 }
 
 impl Test {
+    /// The tests of `cargo xtask verify`, which print their bounds.
+    pub(crate) fn verification() -> Self {
+        let names = ["keycore-engine::policy::verify::", "keycore-engine::engine::verify::"];
+        Self { names: names.map(str::to_owned).into(), no_capture: true, ..Self::default() }
+    }
+
     pub(crate) fn run(&self) -> Result<(), Error> {
         let start = Instant::now();
         let workspace = Workspace::find()?;
