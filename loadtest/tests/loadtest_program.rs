@@ -1,4 +1,4 @@
-//! Runs `hsm-loadtest`. Because of this file, `cargo test` also builds it for other packages' tests.
+//! Runs `hsm-loadtest`. Because of this file, `cargo test` also builds it for the other tests.
 
 use std::process::Command;
 

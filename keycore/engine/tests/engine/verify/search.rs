@@ -318,7 +318,7 @@ impl Move {
     }
 }
 
-/// What a move does with a key.
+/// The way in which a move uses a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Signs, encrypts, decrypts or derives with it.

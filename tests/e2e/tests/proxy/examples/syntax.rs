@@ -123,7 +123,7 @@ fn syntax_only(mut check: Command, file: &Path, text: &str) -> Result<(), Comman
     if output.code == Some(0) { Ok(()) } else { Err(output) }
 }
 
-/// Parses `text` with a program whose `check` would go on to use the paths and addresses in it. An
+/// Parses `text` with a program whose `check` would then use the paths and addresses in it. An
 /// unknown table at the end stops the program, and must be the first error that it finds.
 fn up_to_end(mut check: Command, file: &Path, text: &str) -> Result<(), CommandOutput> {
     write_private(file, &format!("{text}\n[{END}]\n"));
