@@ -35,7 +35,10 @@ pub struct Workspace {
 
 impl Workspace {
     pub fn find() -> Result<Self, Error> {
-        let metadata = metadata(&["--no-deps"])?;
+        // The default members depend on the manifest that cargo starts from.
+        let mut locate = cargo();
+        locate.args(["locate-project", "--workspace", "--message-format=plain"]);
+        let metadata = metadata(&["--no-deps", "--manifest-path", output_of(locate)?.trim_end()])?;
         let path = |name: &'static str| {
             metadata[name].as_str().map(PathBuf::from).ok_or(Error::Metadata(name))
         };

@@ -115,7 +115,8 @@ impl<'a> TestBinary<'a> {
 fn test_identifiers(source: &str) -> Vec<&str> {
     let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
     // A macro may turn any word into a test.
-    if source.contains("macro_rules!") && source.contains("#[test]") {
+    let has_macro = source.lines().any(|line| line.trim_start().starts_with("macro_rules!"));
+    if has_macro && source.contains("#[test]") {
         return source.split(is_separator).collect();
     }
     let after = |(start, keyword): (usize, &str)| {

@@ -383,9 +383,9 @@ mod tests {
     use super::*;
 
     /// Programs that every system has, or that this workspace builds.
-    const ASSUMED: [&str; 17] = [
+    const ASSUMED: [&str; 18] = [
         "sh", "bash", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
-        "cargo", "cc", "install", "grep", "mount", "umount",
+        "cargo", "cc", "install", "grep", "mount", "umount", "nice",
     ];
 
     #[test]
