@@ -96,6 +96,8 @@ fn the_source_of_a_forwarded_script_is_never_sent() {
         let exact = "path = '/index.php' | match = 'exact' | hsts = 'off'";
         check("", &[PHP, exact], &[("/index.php", "404")]).await;
         check("", &[PHP, &format!("{exact} | to = 'ROOT'")], &[("/index.php", "index.php")]).await;
+        let outer = "path = '/' | to = 'ROOT/admin' | basic-auth = 'USERS'";
+        check("", &[PHP, exact, outer], &[("/index.php", "404")]).await;
         let moved = "pattern = '^/(admin/.*)' | rewrite-uri = '/$1' | basic-auth = 'USERS'";
         check("", &[moved, PHP], &[("/admin/index.php +", "404")]).await;
         let raw = "pattern = '^/p/(.*)/raw$' | to = 'ROOT/admin' | try-files = ['/$1']";

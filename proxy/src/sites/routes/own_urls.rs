@@ -197,7 +197,9 @@ impl<'a> FileRequest<'a, '_> {
                 || entry.route.upstream.root().is_some();
             has_content && !may_hide(entry) && lookup.acceptance(index).is_accepted
         };
-        let entry = &routes.entries[lookup.route_among(&Reading::new(path), remains)?];
+        let reading = Reading::new(path);
+        let next = lookup.route_among(&reading, remains)?;
+        let entry = &routes.entries[lookup.skipped_pattern(next, &reading).unwrap_or(next)];
         (entry.selector.reroutes || routes.forwards(Some(entry))).then_some(entry)
     }
 }
