@@ -50,7 +50,16 @@ pub(super) struct Model<'a> {
 
 impl<'a> Model<'a> {
     pub(super) fn new(site: &'a Site, request: &'a Request) -> Self {
-        let mut model = Self {
+        let mut model = Self::new_empty(site, request);
+        model.answer = model.resolve(&request.path, &[]);
+        let asks = model.routes.iter().any(|it| model.is_on(it.0, "forward-auth"));
+        model.is_ambiguous |=
+            asks && ["/.", "//", "%2e"].iter().any(|it| request.path.contains(it));
+        model
+    }
+
+    fn new_empty(site: &'a Site, request: &'a Request) -> Self {
+        Self {
             site,
             request,
             answer: Answer::Status(500),
@@ -60,12 +69,7 @@ impl<'a> Model<'a> {
             near: Vec::new(),
             is_ambiguous: false,
             is_undecided: false,
-        };
-        model.answer = model.resolve(&request.path, &[]);
-        let asks = model.routes.iter().any(|it| model.is_on(it.0, "forward-auth"));
-        model.is_ambiguous |=
-            asks && ["/.", "//", "%2e"].iter().any(|it| request.path.contains(it));
-        model
+        }
     }
 
     /// Rules 3 and 5: follows the request to its destination. No generated site has a loop.
@@ -76,6 +80,7 @@ impl<'a> Model<'a> {
         let target = rewritten(route, &path);
         self.routes.extend(guard.map(|guard| (guard, path.clone())));
         self.read(spelling, route, !earlier.is_empty());
+        self.read_skipped_reroutes(route, spelling);
         if route.has(&["reroute"]) {
             return self.resolve(&target, &[earlier, &[path]].concat());
         }
@@ -94,6 +99,20 @@ impl<'a> Model<'a> {
             Answer::AddSlash
         } else {
             Answer::Upstream(to, target)
+        }
+    }
+
+    /// Rule 7 depends on where a skipped pattern leads, so the path there must be unambiguous too.
+    fn read_skipped_reroutes(&mut self, prefix: &Table, spelling: &str) {
+        let path = normalized(spelling);
+        let is_protected = self.has_own_access(prefix) && self.to(prefix).starts_with("files:");
+        for route in self.site.routes.iter().filter(|it| is_protected && it.has(&["reroute"])) {
+            if route.has(&["pattern"]) && self.matches(route, &path, false) {
+                let target = rewritten(route, spelling);
+                let mut other = Self::new_empty(self.site, self.request);
+                other.read(&target, other.protector(&normalized(&target)), true);
+                self.is_ambiguous |= other.is_ambiguous;
+            }
         }
     }
 
@@ -194,7 +213,9 @@ impl<'a> Model<'a> {
                     holds(&|it| capture(&it["Cookie: ".len()..], &cookies.join("; ")).is_some())
                 }
                 "match-cookies" => cookies.iter().any(|cookie| cookie.contains("b=2")),
-                "match-query" if is_loose || self.is_guarded(route) => query.contains("q=1"),
+                "match-query" if is_loose || self.is_guarded(route) && !self.site.is_listed() => {
+                    query.contains("q=1")
+                }
                 "match-query" => *query == "?q=1",
                 "match-uri" => holds(&|text| query.contains(text)),
                 _ => true,
@@ -228,19 +249,23 @@ impl<'a> Model<'a> {
         let toggled = lower.strip_suffix('/').map_or_else(|| format!("{lower}/"), str::to_owned);
         let script = lower.split_inclusive(".php").next().unwrap().to_owned();
         near.extend((script != lower).then(|| owner(&script)));
+        let longest = split.len();
         let mut readings = vec![lower, script, toggled, unresolved, split];
         readings.sort();
         readings.dedup();
         for route in self.site.routes.iter().filter(|it| !self.matches(it, &path, false)) {
             for reading in readings.iter().filter(|it| self.matches(route, it, true)) {
                 near.push(route);
-                let is_rival = reading.len() <= path.len() && ptr::eq(owner(reading), route);
+                let is_rival = reading.len() <= longest && ptr::eq(owner(reading), route);
                 rivals.extend(is_rival.then_some(route));
             }
         }
         near.extend(&rivals);
-        // The site has no checks for a rerouted path, and a client may avoid listed routes.
-        let is_exempt = |it: &Table| winner.has(&["reroute"]) && ptr::eq(it, &SITE);
+        // A rerouting route wins over the site and the path's owner in any spelling, and a client
+        // may avoid listed routes.
+        let is_exempt = |it: &Table| {
+            winner.has(&["reroute"]) && (ptr::eq(it, &SITE) || ptr::eq(it, owner(&path)))
+        };
         rivals.retain(|it| !self.diverts(it) && !is_exempt(it) && !self.site.is_listed());
         self.is_ambiguous |= near.iter().any(|it| {
             let is_guarded = winner.has(&["reroute"]) && self.access(it) != [None; 4];
@@ -391,9 +416,12 @@ impl<'a> Model<'a> {
         guard.unwrap_or(route)
     }
 
-    /// Whether a route that is near the request, or overlaps one of its paths, requires TLS.
+    /// Whether a route that is near the request, or overlaps one of its paths, requires TLS. For a
+    /// path that servers split differently, any route counts.
     pub(super) fn may_need_tls(&self) -> bool {
-        let overlaps = |it: &&Table| self.routes.iter().any(|own| self.matches(it, &own.1, false));
+        let is_split = [";", "%2F"].iter().any(|it| self.request.path.contains(it));
+        let overlaps =
+            |it: &&Table| is_split || self.routes.iter().any(|own| self.matches(it, &own.1, false));
         let mut routes = self.site.routes.iter().filter(overlaps).chain(self.near.iter().copied());
         routes.any(|route| self.needs_tls(route))
     }
