@@ -38,6 +38,8 @@ fn the_provider_describes_itself_without_settings_or_engines() {
 #[test]
 fn openssl_verifies_signatures_of_each_algorithm() {
     let cluster = Cluster::start();
+    // The search for the primes of RSA-4096 has no upper bound.
+    cluster.configure(&format!("{BY_FILE}timeout = '2m'"));
     let provider = Provider::open();
     for (algorithm, bits) in [
         ("RSA", 2048),
