@@ -32,12 +32,16 @@ const OPERATIONS: &str = include_str!("../../../docs/operations.md");
 /// The guide to the PKCS#11 library.
 const PKCS11: &str = include_str!("../../../docs/pkcs11.md");
 
+/// The script that creates and removes a machine's cgroups.
+const CGROUPS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/cgroups.sh");
+
 /// A simulated machine. It has its own users, its own network, and its own directories below
 /// `/etc`, `/run`, `/var`, `/root`, `/media` and `/usr/local`.
 #[derive(Debug)]
 pub struct Machine {
     namespaces: Namespaces,
-    directory: tempfile::TempDir,
+    /// Dropped after the namespaces, when its cgroups are empty.
+    directory: MachineDirectory,
 }
 
 impl Machine {
@@ -49,7 +53,7 @@ impl Machine {
     pub fn boot() -> Self {
         tool::require("systemd-analyze");
         tool::require_privileged();
-        let directory = tempfile::tempdir().expect("a temporary directory");
+        let directory = MachineDirectory(tempfile::tempdir().expect("a temporary directory"));
         let path = directory.path();
         run(Command::new("cp").args(["-a", "/etc"]).arg(path.join("etc"))).success();
         let local_units = path.join("etc/systemd/system");
@@ -76,7 +80,8 @@ impl Machine {
             .expect("a writable directory");
         let boot = concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/boot.sh");
         let flags = ["--uts", "--ipc", "--net", "--cgroup"];
-        let namespaces = Namespaces::start(&flags, &["sh", boot, &path.display().to_string()]);
+        let folder = &path.display().to_string();
+        let namespaces = Namespaces::start(&flags, &["sh", CGROUPS, folder, "sh", boot, folder]);
         let machine = Self { namespaces, directory };
         wait::until("the machine boots", Duration::from_secs(60), || {
             let state = machine.run("systemctl is-active machine.target");
@@ -260,5 +265,23 @@ impl Machine {
     /// Reads a file below `/etc` on the machine. Returns `None` if it does not exist.
     pub fn read(&self, path: &Path) -> Option<String> {
         std::fs::read_to_string(self.directory.path().join(path.strip_prefix("/").ok()?)).ok()
+    }
+}
+
+/// The files of a machine. Its cgroups are named after this directory, and removed with it.
+#[derive(Debug)]
+struct MachineDirectory(tempfile::TempDir);
+
+impl MachineDirectory {
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for MachineDirectory {
+    fn drop(&mut self) {
+        let mut unshare = Command::new("unshare");
+        let _best_effort =
+            run(unshare.args(["--mount", "--cgroup", "sh", CGROUPS]).arg(self.path()));
     }
 }
