@@ -238,8 +238,20 @@ fn an_expiring_password_is_reported_and_changed_without_a_restart() {
     );
 
     // The database changes first. Only new connections notice.
-    server.sql("ALTER ROLE hsm PASSWORD 'second' VALID UNTIL 'infinity'");
-    engine.await_warning(Some("open ones close"));
+    let change = "ALTER ROLE hsm PASSWORD 'second' VALID UNTIL 'infinity'";
+    server.sql(change);
+    loop {
+        match engine.receive() {
+            FromLink::Condition(it) if it.warnings.concat().contains("open ones close") => break,
+            // The link had no open connection at that moment, for example after a timeout.
+            FromLink::Unreachable(reason) if reason.contains("password") => {
+                server.sql("ALTER ROLE hsm PASSWORD 'first'");
+                while !matches!(engine.receive(), FromLink::News { .. }) {}
+                server.sql(change);
+            }
+            _ => {}
+        }
+    }
     server.sql(disconnect);
     while !matches!(engine.receive(), FromLink::Unreachable(reason) if reason.contains("password"))
     {
