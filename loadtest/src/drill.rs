@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use crate::load::{Load, LoadError, LoadHandle};
+use crate::progress;
 use crate::report::Report;
 use crate::schedule::LoadLimit;
 use crate::shutdown::{ShutdownSignal, wait_for_completion};
@@ -166,13 +167,14 @@ impl Drill {
         let mut running = self.load.clone().start()?;
         let load = running.handle();
         let (finished_tx, mut finished_rx) = watch::channel(false);
+        let title = format!("round {round}: ");
         let run_load = async {
-            let interrupted =
-                wait_for_completion(&mut running, shutdown, format!("round {round}: ")).await;
+            let interrupted = wait_for_completion(&mut running, shutdown, title.clone()).await;
             finished_tx.send_replace(true);
             interrupted.map(|interrupted| (interrupted, load.started().elapsed()))
         };
-        let (outcome, record) = tokio::join!(run_load, self.inject_fault(&load, &mut finished_rx));
+        let (outcome, record) =
+            tokio::join!(run_load, self.inject_fault(&title, &load, &mut finished_rx));
         let (interrupted, elapsed) = outcome?;
         let record = match record {
             Err(DrillError::EndedEarly(_)) if interrupted => FaultRecord::default(),
@@ -195,6 +197,7 @@ impl Drill {
     /// Waits for the trigger, injects the fault, and waits until the engine serves again.
     async fn inject_fault(
         &self,
+        title: &str,
         load: &LoadHandle,
         finished_rx: &mut watch::Receiver<bool>,
     ) -> Result<FaultRecord, DrillError> {
@@ -213,19 +216,25 @@ impl Drill {
             pid: Some(pid),
             ..FaultRecord::default()
         };
+        let mark =
+            |event| progress::print(title, load, format_args!("engine {} {event}", self.number));
         match self.disturbance {
             Fault::Kill => {
                 process.kill()?;
+                mark("is killed");
                 let restart =
                     self.replica.wait_for_restart(pid, fault_start + self.max_restart).await;
                 record.restart = restart.map(|pid| (pid, fault_start.elapsed()));
+                mark(if restart.is_some() { "is back" } else { "is not back in time" });
             }
             Fault::Stop(duration) => {
                 let engine = process.freeze()?;
+                mark("is frozen");
                 let _elapsed =
                     tokio::time::timeout(duration, finished_rx.wait_for(|finished| *finished))
                         .await;
                 drop(engine);
+                mark("is resumed");
                 record.frozen = Some(fault_start.elapsed());
             }
         }

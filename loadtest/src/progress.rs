@@ -1,56 +1,44 @@
-//! A one-line progress display, shown only if stderr is a terminal.
+//! A line of progress for each second, shown only if stderr is a terminal.
 
+use std::fmt::Display;
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
 use crate::load::LoadHandle;
 use crate::time::format_count;
 
-/// The progress line. It is erased when this is dropped.
+/// The counts of a load at its last line.
 pub(crate) struct Progress {
     title: String,
-    is_terminal: bool,
-    last_sample: (Instant, u64),
+    time: Instant,
+    handshakes: u64,
+    failed: u64,
 }
 
 impl Progress {
     /// How often [`Self::show`] should be called.
-    pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
+    pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
     pub(crate) fn new(title: String) -> Self {
-        Self { title, is_terminal: stderr().is_terminal(), last_sample: (Instant::now(), 0) }
+        Self { title, time: Instant::now(), handshakes: 0, failed: 0 }
     }
 
+    /// Prints the rate and the failures since the last call.
     pub(crate) fn show(&mut self, load: &LoadHandle) {
-        if !self.is_terminal {
-            return;
-        }
         let (handshakes, failed) = load.counts();
-        let now = Instant::now();
-        let (last_time, last_count) = self.last_sample;
-        self.last_sample = (now, handshakes);
-        #[allow(clippy::cast_precision_loss)] // only for display
-        let rate = (handshakes - last_count) as f64 / (now - last_time).as_secs_f64().max(1e-3);
-        self.write(&format!(
-            "\r\x1b[K{}{:.1} s  {} handshakes  {:.0}/s  {} failed",
-            self.title,
-            load.started().elapsed().as_secs_f64(),
-            format_count(handshakes),
-            rate,
-            format_count(failed)
-        ));
-    }
-
-    fn write(&self, text: &str) {
-        // A closed terminal must not abort the measurement.
-        let _ = stderr().write_all(text.as_bytes());
+        let millis = u64::try_from(self.time.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
+        let rate = format_count((handshakes - self.handshakes) * 1000 / millis);
+        let new_failures = format_count(failed - self.failed);
+        print(&self.title, load, format_args!("{rate:>6} handshakes/s, {new_failures} failed"));
+        (self.time, self.handshakes, self.failed) = (Instant::now(), handshakes, failed);
     }
 }
 
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.is_terminal {
-            self.write("\r\x1b[K");
-        }
+/// Prints a line with the time since the start of the load.
+pub(crate) fn print(title: &str, load: &LoadHandle, text: impl Display) {
+    if stderr().is_terminal() {
+        // A closed terminal must not abort the measurement.
+        let _ =
+            writeln!(stderr(), "{title}{:5.1} s  {text}", load.started().elapsed().as_secs_f64());
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use crate::load::{LoadError, Running};
 use crate::progress::Progress;
@@ -43,7 +43,7 @@ pub(crate) async fn wait_for_completion(
 ) -> Result<bool, LoadError> {
     let handle = running.handle();
     let mut progress = Progress::new(title);
-    let mut ticks = interval(Progress::INTERVAL);
+    let mut ticks = interval_at(Instant::now() + Progress::INTERVAL, Progress::INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupted = false;
     loop {

@@ -66,7 +66,7 @@ pub(super) struct DrillArgs {
     #[arg(long, value_name = "N", group = "disturbance")]
     pub(super) kill: Option<u16>,
     /// Freeze engine N with SIGSTOP, then resume it.
-    #[arg(long, value_name = "N", group = "disturbance")]
+    #[arg(long, visible_alias = "freeze", value_name = "N", group = "disturbance")]
     pub(super) stop: Option<u16>,
     /// When to kill or freeze the engine: a time after the start of the load (3s), or a percentage
     /// of the load (50%) [default: 50%]
@@ -109,7 +109,7 @@ pub(super) struct DrillArgs {
 #[derive(Debug, Args)]
 pub(super) struct LoadArgs {
     /// The server name to request. The certificate must be valid for it.
-    #[arg(long, value_name = "NAME", default_value = "localhost")]
+    #[arg(long, visible_alias = "site", value_name = "NAME", default_value = "localhost")]
     server_name: String,
     /// Request names with these numbers in turn: each replaces {} in --server-name. No name is
     /// repeated before all were requested.

@@ -43,7 +43,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", group = "disturbance")]
     kill: Option<u16>,
     /// Freeze engine N with SIGSTOP, then resume it.
-    #[arg(long, value_name = "N", group = "disturbance")]
+    #[arg(long, visible_alias = "stop", value_name = "N", group = "disturbance")]
     freeze: Option<u16>,
     /// How long the engine stays frozen, or how long the load continues after it is killed.
     #[arg(
@@ -78,7 +78,7 @@ pub(crate) struct Options {
     )]
     max_latency: Duration,
     /// Server name to request [default: the first configured host that is not a wildcard].
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, visible_alias = "server-name", value_name = "HOST")]
     site: Option<String>,
     /// Do not ask for confirmation.
     #[arg(long)]
