@@ -18,6 +18,7 @@ use crate::config::{Config, Unseal};
 use crate::directory::Lock;
 use crate::exit::StartError;
 use crate::unseal::CredentialSource;
+use crate::unseal_source::UnsealSource;
 use crate::{audit_check, backups, directory, peer, replica, sandbox, unseal};
 
 /// The directories in which systemd creates those of a service.
@@ -52,6 +53,8 @@ pub(crate) fn check(
     let is_running = Lock::is_held(&config.supervisor_lock_path());
     problems.extend(check_socket_directory(config));
     problems.extend(check_free_space(config).err());
+    let missing_source = UnsealSource::new(config).and_then(|source| source.problem());
+    problems.extend(missing_source.map(StartError::CommandFailed));
     let secret = read_secret(config, credential, &mut notes).unwrap_or_else(|problem| {
         problems.push(problem);
         None

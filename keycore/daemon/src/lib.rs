@@ -60,6 +60,7 @@ mod supervisor;
 mod timed_job;
 mod tls;
 mod unseal;
+mod unseal_source;
 mod worker_pool;
 
 pub use cli::{Cli, run};

@@ -36,6 +36,7 @@ use crate::sandbox;
 use crate::shutdown::{self, Shutdown};
 use crate::timed_job::{JobOutcome, TimedJob};
 use crate::unseal;
+use crate::unseal_source::UnsealSource;
 use crate::worker_pool::WorkerPool;
 
 /// How often the main thread wakes up during a low-priority startup. Each wake-up lets the kernel
@@ -126,7 +127,8 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let mut needed = vec![config.state_dir.clone(), config.store_path(), config.audit_path()];
     needed.extend([config.socket_dir.clone(), config.socket_path(index)]);
     needed.extend(config.unseal_file.clone());
-    warnings::start(Arc::downgrade(&engine), event_loop.client_certificates(), files, needed)
+    let clients = event_loop.client_certificates();
+    warnings::start(Arc::downgrade(&engine), clients, files, needed, UnsealSource::new(config))
         .map_err(StartError::system("can't start a thread"))?;
     let pid_file = PidFile::write(config.pid_path(index))
         .inspect_err(|error| tracing::warn!("this engine has no pid file: {error}"));

@@ -31,6 +31,7 @@ use crate::config::Snapshot;
 use crate::directory::{self, Lock};
 use crate::exit::{self, StartError};
 use crate::shutdown::{self, Shutdown};
+use crate::unseal_source::UnsealSource;
 
 const SHUTDOWN: Token = Token(usize::MAX);
 const CHILD_EXITED: Token = Token(usize::MAX - 1);
@@ -56,6 +57,7 @@ pub(crate) fn run(snapshot: Snapshot, exit_with_stdin: bool) -> Result<(), Start
     // here.
     let lock = Lock::acquire(&config.supervisor_lock_path(), "supervisor")?;
     let files = SupervisorFiles::new(config, lock);
+    UnsealSource::new(config).inspect(|source| source.record(&snapshot.path));
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
     if exit_with_stdin {
         shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;

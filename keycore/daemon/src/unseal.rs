@@ -119,7 +119,8 @@ fn into_secret(
     UnsealSecret::new(secret).map_err(|_too_short| out_of_bounds)
 }
 
-fn credential() -> Option<PathBuf> {
+/// Returns the path of the service manager's copy of the secret.
+pub(crate) fn credential() -> Option<PathBuf> {
     let directory = PathBuf::from(std::env::var_os("CREDENTIALS_DIRECTORY")?);
     Some(directory.join("unseal"))
 }

@@ -12,6 +12,7 @@ use rustix::fs::Access;
 
 use super::store_files::StoreFiles;
 use crate::client_certificates::ClientCertificates;
+use crate::unseal_source::UnsealSource;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -25,12 +26,14 @@ pub(super) fn start(
     clients: Option<Arc<ClientCertificates>>,
     store: StoreFiles,
     needed: Vec<PathBuf>,
+    unseal_source: Option<UnsealSource>,
 ) -> io::Result<()> {
     let weak = Weak::clone(&engine);
     // A file system can hang, so this thread is separate, and doesn't hold the engine meanwhile.
     std::thread::Builder::new().name("files".into()).spawn(move || {
         loop {
-            let warnings = [store.warning(), needed.iter().find_map(|path| file_warning(path))];
+            let missing = needed.iter().find_map(|path| file_warning(path));
+            let warnings = [store.warning(), missing.or_else(|| unseal_source.as_ref()?.problem())];
             let Some(engine) = weak.upgrade() else { return };
             for (topic, warning) in ["store files", "needed files"].into_iter().zip(warnings) {
                 engine.set_warning(topic, warning);

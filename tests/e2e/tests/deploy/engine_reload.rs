@@ -1,6 +1,6 @@
 //! `hsm-engine check` and `systemctl reload hsm-engine` with the shipped unit.
 
-use hsm_e2e::Machine;
+use hsm_e2e::{Machine, wait};
 
 const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
 const CONFIG: &str = "/etc/hsm-engine/engine.toml";
@@ -25,6 +25,24 @@ fn check_and_reload_report_the_truth_under_systemd() {
     machine.run(&format!("sed -i '1i zone = \"new\"' {CONFIG}")).success();
     assert_eq!(machine.run("systemctl reload hsm-engine").code, Some(0), "{}", machine.log());
     assert_eq!(machine.run("hsm cluster info").success().matches(" new ").count(), 2);
+
+    // systemd has copied the secret, so only the next start would miss it.
+    const MISSING: &str = "/etc/hsm-engine/unseal is missing";
+    machine.run("mv /etc/hsm-engine/unseal /root/").success();
+    assert!(machine.run("hsm-engine check").stderr.contains(MISSING));
+    assert_eq!(machine.run("systemctl reload hsm-engine").code, Some(1), "{}", machine.log());
+    wait::eventually("the engines warn", || {
+        machine.run("hsm cluster info").stdout.contains(MISSING)
+    });
+    machine.run("systemctl restart hsm-engine");
+    wait::eventually("systemd is past its usual limit of five starts", || {
+        let restarts = machine.run("systemctl show --value -p NRestarts hsm-engine").success();
+        restarts.trim().parse::<u32>().unwrap() > 5
+    });
+    assert_eq!(machine.run("hsm-engine check").code, Some(70));
+    machine.run("mv /root/unseal /etc/hsm-engine/").success();
+    machine.await_engines();
+    machine.run("hsm-engine check").success();
 
     // Only root can read the secret, which the check needs for the anchors.
     machine.run("systemctl stop hsm-engine && rm -r /var/lib/hsm-engine/audit").success();
