@@ -34,6 +34,7 @@ pub(super) const ALL: &[Package] = &[
             "docs/samples/hsm-proxy.toml",
             "docs/samples/hsm-proxy-complete.toml",
             "docs/prometheus/alerts.yml",
+            "docs/prometheus/dashboard.json",
         ],
         recommends: &["hsm-engine", "hsm-tools", "ca-certificates", "logrotate"],
     },

@@ -377,17 +377,20 @@ fn the_alerting_rules_pass_their_unit_tests() {
 }
 
 #[test]
-fn the_alerting_rules_name_only_metrics_that_exist() {
+fn the_alerting_rules_and_the_dashboard_name_only_metrics_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut grep = Command::new("grep");
     grep.current_dir(root).args(["-rhoE", "\"hsm_(proxy|kms|gateway)_[a-z0-9_]+\""]);
     let exported = run(grep.args(["proxy/src", "frontends/kms/src", "gateway/src"])).success();
-    let rules = read_page("prometheus/alerts.yml");
+    let rules = read_page("prometheus/alerts.yml") + &read_page("prometheus/dashboard.json");
     let pattern = Regex::new(r"hsm_\w+").unwrap();
     let names: Vec<_> = pattern.find_iter(&rules).map(|name| name.as_str()).collect();
     assert!(names.contains(&"hsm_proxy_ready"));
     for name in names {
-        let family = name.strip_suffix("_count").unwrap_or(name);
+        let family = ["_count", "_sum", "_bucket"]
+            .iter()
+            .find_map(|it| name.strip_suffix(it))
+            .unwrap_or(name);
         assert!(exported.contains(&format!("\"{family}\"")), "{name} is not exported");
     }
 }
