@@ -484,6 +484,7 @@ fn update_health(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, ha
     if !failure.affects_health() || may_be_wrong_name {
         return;
     }
+    pool.endpoint().health.set_reason(failure);
     let ejected = pool.endpoint().health.failed();
     if let Some(time) = ejected.filter(|_| has_others) {
         let server = &pool.server().url;

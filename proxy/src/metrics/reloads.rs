@@ -10,9 +10,8 @@ use super::{Collector, Metrics, Page};
 pub(crate) struct Reloads {
     succeeded: AtomicU64,
     failed: AtomicU64,
-    /// Whether the last reload failed, so that the running configuration is older than the one on
-    /// disk.
-    last_reload_failed: AtomicU64,
+    /// Whether the last reload failed, or left out settings that need a restart.
+    is_behind: AtomicU64,
     generations: AtomicU64,
 }
 
@@ -33,19 +32,19 @@ impl Drop for GenerationGuard {
 }
 
 impl Reloads {
-    pub(crate) fn succeeded(&self) {
+    pub(crate) fn succeeded(&self, needs_restart: bool) {
         self.succeeded.fetch_add(1, Relaxed);
-        self.last_reload_failed.store(0, Relaxed);
+        self.is_behind.store(needs_restart.into(), Relaxed);
     }
 
-    /// Counts a reload of the running configuration, which leaves `last_reload_failed` unchanged.
+    /// Counts a reload of the running configuration, which leaves `is_behind` unchanged.
     pub(crate) fn files_reloaded(&self) {
         self.succeeded.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn failed(&self) {
         self.failed.fetch_add(1, Relaxed);
-        self.last_reload_failed.store(1, Relaxed);
+        self.is_behind.store(1, Relaxed);
     }
 
     /// Returns how many reloads succeeded, and how many failed.
@@ -53,10 +52,9 @@ impl Reloads {
         (self.succeeded.load(Relaxed), self.failed.load(Relaxed))
     }
 
-    /// Whether the last reload failed, so that the running configuration is older than the one on
-    /// disk.
-    pub(crate) fn last_reload_failed(&self) -> bool {
-        self.last_reload_failed.load(Relaxed) != 0
+    /// Whether the running configuration is older than the one on disk.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.is_behind.load(Relaxed) != 0
     }
 }
 
@@ -68,9 +66,9 @@ impl Collector for Reloads {
         reloads.series(&[("result", "failed")], self.failed.load(Relaxed));
         page.gauge(
             "hsm_proxy_config_behind",
-            "Whether the last reload failed, and an older configuration is served.",
+            "Whether the last reload failed, or left out settings that need a restart.",
         )
-        .value(self.last_reload_failed.load(Relaxed));
+        .value(self.is_behind.load(Relaxed));
         page.gauge(
             "hsm_proxy_generations",
             "Configurations in memory: the current one, and those of unfinished handshakes.",

@@ -250,7 +250,7 @@ impl Inner {
         match &outcome {
             // Reloading the running configuration doesn't bring it up to date with the file.
             Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
-            Ok(_) => self.resources.metrics.reloads.succeeded(),
+            Ok(restart) => self.resources.metrics.reloads.succeeded(!restart.is_empty()),
             Err(_) if count_failure => self.resources.metrics.reloads.failed(),
             Err(_) => {}
         }

@@ -141,6 +141,9 @@ async fn monitor_address(
             // A server that is down gets no requests that could reveal an outdated address.
             server.addresses.lookup_wanted.notify_one();
         }
+        if let Err(reason) = &result {
+            endpoint.health.set_reason(&format_args!("health check: {reason}"));
+        }
         let streak = endpoint.health.record_check(result.is_ok());
         match result {
             Ok(()) if streak >= check.rise => {

@@ -160,6 +160,12 @@ impl ServerGroup {
         &self.name
     }
 
+    /// Whether it has servers, and all of them are ejected or down.
+    pub(crate) fn is_down(&self) -> bool {
+        !self.members.is_empty()
+            && !self.members.iter().any(|it| it.server.addresses.state().is_up())
+    }
+
     fn build(
         settings: &UpstreamSettings,
         tls: Option<&Arc<ClientTls>>,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::addresses::Addresses;
 use super::endpoint::SavedEndpoint;
 use super::group::{Server, ServerGroup};
-use super::health::{HealthPolicy, ServerState};
+use super::health::{Failure, HealthPolicy, ServerState};
 use crate::config::{
     Config, Destination, PassthroughSettings, PassthroughTarget, UpstreamSettings, UpstreamUrl,
 };
@@ -141,6 +141,13 @@ impl ServerGroups {
         let Some(server) = names.find(|server| *server.url == *url) else { return 0 };
         let all = server.addresses.all();
         all.iter().filter(|endpoint| !endpoint.is_standby() && !endpoint.health.is_up()).count()
+    }
+
+    /// Returns the last failure of one of a server's addresses that get no requests.
+    pub(crate) fn failure(&self, upstream: &str, url: &UpstreamUrl) -> Option<Failure> {
+        let member = self.groups.get(upstream)?.members.iter().find(|it| *it.server.url == *url)?;
+        let all = member.server.addresses.all();
+        all.iter().filter(|it| !it.is_standby()).find_map(|endpoint| endpoint.health.failure())
     }
 
     /// Whether any server needs header names in their original case.

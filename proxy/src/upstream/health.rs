@@ -1,6 +1,8 @@
 //! Decides whether a server gets requests, by its failures and its health check.
 
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,15 @@ pub(super) struct Health {
     down: AtomicBool,
     /// The number of consecutive health checks that contradict `down`.
     streak: AtomicU32,
+    last_failure: Mutex<Option<Failure>>,
+}
+
+/// The last of a server's consecutive failures.
+#[derive(Clone)]
+pub(crate) struct Failure {
+    pub(crate) reason: String,
+    /// The time of the first one.
+    pub(crate) since: Instant,
 }
 
 /// A [`Health`] without its settings, for a server with other settings or for another process.
@@ -87,6 +98,7 @@ impl Health {
             ejected_until: AtomicU64::new(0),
             down: AtomicBool::new(false),
             streak: AtomicU32::new(0),
+            last_failure: Mutex::new(None),
         }
     }
 
@@ -150,6 +162,21 @@ impl Health {
         let time = self.policy.eject.saturating_mul(1 << ejections).min(MAX_EJECTION);
         self.ejected_until.store(now.saturating_add(millis(time)), Relaxed);
         Some(time)
+    }
+
+    /// Records the reason for the failure that is about to be counted.
+    pub(super) fn set_reason(&self, reason: &dyn Display) {
+        let is_failing =
+            self.is_down() || self.failures.load(Relaxed) > 0 || self.streak.load(Relaxed) > 0;
+        let mut last = self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = last.as_ref().filter(|_| is_failing).map_or_else(Instant::now, |it| it.since);
+        *last = Some(Failure { reason: reason.to_string(), since });
+    }
+
+    /// Returns why the server gets no requests, if that is known.
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let last = self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        last.as_ref().filter(|_| !self.is_up()).cloned()
     }
 
     /// Marks the server as down after failed health checks.

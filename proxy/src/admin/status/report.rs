@@ -62,7 +62,7 @@ pub(super) struct Report<'a> {
     /// Workers that did not reply to the status query in time.
     silent_workers: usize,
     generation: u64,
-    /// Whether the last reload failed, so that an older configuration is still running.
+    /// Whether the last reload failed, or left out settings that need a restart.
     config_behind: bool,
     stale_certificates: usize,
     /// Sites that clients can't use because of their certificates.
@@ -146,6 +146,8 @@ struct SiteRow<'a> {
     host_count: usize,
     /// The destination of the site's requests.
     to: &'a str,
+    /// Whether no server of that upstream is up.
+    upstream_down: bool,
     /// For a stream, the number of connections.
     requests: u64,
     /// Only for a stream.
@@ -169,6 +171,10 @@ struct Server<'a> {
     up: bool,
     state: &'static str,
     failing_addresses: usize,
+    /// The last failure of a server or an address that gets no requests.
+    reason: Option<String>,
+    /// How long it has been failing.
+    failing_for_ms: Option<u64>,
 }
 
 impl<'a> Report<'a> {
@@ -188,7 +194,7 @@ impl<'a> Report<'a> {
             workers,
             silent_workers: engine_status.unresponsive_workers,
             generation: generation.number,
-            config_behind: metrics.reloads.last_reload_failed(),
+            config_behind: metrics.reloads.is_behind(),
             stale_certificates: health.stale,
             failing_sites: health.failing,
             connections: metrics.connections.open(),
@@ -319,6 +325,7 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
                     Upstream::Http(group) => group.name(),
                     Upstream::Handler(_) => "this process",
                 },
+                upstream_down: matches!(&site.upstream, Upstream::Http(group) if group.is_down()),
                 requests: stream.map_or_else(|| site.requests.all(), |stream| stream.all()),
                 open_connections: stream.map(|stream| stream.open()),
                 server_errors: site.requests.in_class(5),
@@ -337,12 +344,17 @@ fn servers(generation: &Generation) -> (usize, Vec<Server<'_>>) {
     let mut listed: Vec<_> = down
         .chain(healthy)
         .take(MAX_ROWS)
-        .map(|(upstream, url, state)| Server {
-            upstream,
-            url: url.to_string(),
-            up: state.is_up(),
-            state: state.label(),
-            failing_addresses: generation.upstreams.failing_addresses(upstream, url),
+        .map(|(upstream, url, state)| {
+            let failure = generation.upstreams.failure(upstream, url);
+            Server {
+                upstream,
+                url: url.to_string(),
+                up: state.is_up(),
+                state: state.label(),
+                failing_addresses: generation.upstreams.failing_addresses(upstream, url),
+                failing_for_ms: failure.as_ref().map(|it| whole_millis(it.since.elapsed())),
+                reason: failure.map(|failure| failure.reason),
+            }
         })
         .collect();
     listed.sort_by(|one, other| (one.upstream, &one.url).cmp(&(other.upstream, &other.url)));

@@ -60,6 +60,30 @@ fn handshake(stack: &Stack, curl: &Path) {
 
 #[test]
 #[ignore = "needs chromium"]
+fn a_site_whose_upstream_is_down_is_named_with_the_reason() {
+    let curl = tool::require("curl");
+    let [closed] = hsm_e2e::address::free();
+    let stack = Stack::in_front_of(&format!("http://{closed}"));
+    let url = status_url(&stack);
+    let server = wait::until("the server is ejected", Duration::from_secs(60), || {
+        run(stack.curl(&curl).arg(stack.url("/")));
+        Some(report(&url)["servers"][0].clone()).filter(|server| server["up"] == false)
+    });
+    assert!(server["reason"].as_str().unwrap().contains("refused"), "{server}");
+    assert!(server["failing-for-ms"].is_u64(), "{server}");
+    assert!(get(&url, "/readyz").0.contains(" 200 "));
+    // The ejection ends after some seconds, and the next request renews it.
+    let browser = Browser::find();
+    let document = wait::until("the page shows it", Duration::from_secs(120), || {
+        run(stack.curl(&curl).arg(stack.url("/")));
+        let document = browser.document(DESKTOP, &url);
+        (text_of(&document, "headline") == "The upstream of localhost is down").then_some(document)
+    });
+    assert!(document.contains("class=\"state bad\"") && document.contains("ejected for "));
+}
+
+#[test]
+#[ignore = "needs chromium"]
 fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
     let browser = Browser::find();
     let curl = tool::require("curl");
