@@ -6,6 +6,7 @@
 //! system run on that runtime's blocking threads.
 
 mod account;
+mod adoption;
 mod cluster;
 mod directory;
 mod dns;
@@ -22,7 +23,7 @@ mod storage;
 mod thread;
 mod warnings;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
@@ -36,7 +37,9 @@ use tokio::time::{sleep, timeout};
 pub(crate) use dns::dns_warnings;
 pub(crate) use renew_now::{RenewError, Request};
 pub(crate) use site::AcmeSite;
-pub(crate) use warnings::{cluster_warnings, config_warnings, key_warnings};
+pub(crate) use warnings::{
+    cluster_warnings, config_warnings, key_warnings, last_failure, storage_problem,
+};
 
 use cluster::ClusterHosts;
 use directory::DirectoryCache;
@@ -45,6 +48,8 @@ use https::HttpsClient;
 use site::AcmeClient;
 
 use crate::certs::health::{Health, Problem};
+use crate::certs::retained::RetainedChain;
+use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, Config, HostPattern, StreamOptions};
 use crate::file_io;
@@ -79,6 +84,9 @@ pub(crate) struct AcmePlan {
     sites: Vec<AcmeSite>,
     /// The hosts of the sites with `cert = "cluster"`.
     cluster_hosts: Arc<ClusterHosts>,
+    /// The interim certificates that the sites are served with, by the site's name.
+    interim: HashMap<Box<str>, Vec<RetainedChain>>,
+    has_plain_listener: bool,
 }
 
 impl AcmePlan {
@@ -99,8 +107,30 @@ impl AcmePlan {
             // The HTTPS client reports a file that can't be read.
             let read = |path| file_io::read(path, keycore_files::MAX_CERTIFICATE_FILE).ok();
             let ca_digest = config.acme.ca.as_deref().and_then(read).map(|pem| fingerprint(&pem));
-            Self { settings: config.acme.clone(), ca_digest, sites, cluster_hosts }
+            Self {
+                settings: config.acme.clone(),
+                ca_digest,
+                sites,
+                cluster_hosts,
+                interim: HashMap::new(),
+                has_plain_listener: !config.proxy.redirect_listen.is_empty(),
+            }
         })
+    }
+
+    /// Adds the interim certificates among those of the sites in `config`.
+    pub(crate) fn with_interim(
+        mut self,
+        config: &Config,
+        certificates: &BTreeMap<Box<str>, SiteCertificates>,
+    ) -> Self {
+        for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
+            for it in certificates.get(site.name()).into_iter().flat_map(|it| &it.interim) {
+                let chain = RetainedChain::new(it.path.clone(), &it.certificate.certified_key.cert);
+                self.interim.entry(site.certified_name().into()).or_default().push(chain);
+            }
+        }
+        self
     }
 }
 
@@ -173,17 +203,21 @@ async fn follow_plans<T>(
         metrics.retain(|site| {
             by_name.contains_key(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
         });
-        if let Some(client) = &client {
+        let has_plain_listener = plan.as_ref().is_some_and(|plan| plan.has_plain_listener);
+        if let (Some(client), Some(plan)) = (&client, &plan) {
             let new: Vec<_> =
                 sites.iter().filter(|site| !running.contains_key(&site.name)).collect();
             let spread = STARTUP_JITTER_PER_SITE
                 .saturating_mul(u32::try_from(new.len()).unwrap_or(u32::MAX));
             for site in new {
-                let renewals = Arc::clone(client).renew_loop(site.clone());
+                let client = Arc::clone(client);
+                let interim = plan.interim.get(&site.name).cloned().unwrap_or_default();
                 let delay = spread.mul_f64(random_fraction());
+                let owned = site.clone();
                 let task = tasks.spawn(async move {
+                    client.adopt(&owned, interim).await;
                     sleep(delay).await;
-                    renewals.await;
+                    client.renew_loop(owned).await;
                 });
                 running.insert(site.name.clone(), (site.clone(), task));
             }
@@ -191,7 +225,8 @@ async fn follow_plans<T>(
         loop {
             let (_, health) = current(&configurations.borrow());
             if let Some(client) = &client {
-                client.observed.send_replace(Observed::new(sites.len(), &health));
+                let observed = Observed::new(sites.len(), &health);
+                client.observed.send_replace(Observed { has_plain_listener, ..observed });
             }
             if let (Some(survey), Some(_)) = (&health.cluster, &cluster_task) {
                 metrics.set_success(cluster::METRICS_NAME, survey.failed_orders == 0);
@@ -218,6 +253,8 @@ struct Observed {
     site_count: usize,
     /// The sites whose key can't sign.
     without_key: BTreeSet<Box<str>>,
+    /// Whether HTTP-01 challenges can be answered.
+    has_plain_listener: bool,
 }
 
 impl Observed {
@@ -225,7 +262,7 @@ impl Observed {
         let without_key = health.errors().filter(|entry| matches!(entry.problem, Problem::Key(_)));
         let hosts = without_key.map(|entry| StreamOptions::host_of(&entry.site));
         let without_key = hosts.map(|host| HostPattern::certified_name_of(host).into());
-        Self { site_count, without_key: without_key.collect() }
+        Self { site_count, without_key: without_key.collect(), ..Self::default() }
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod cnsa2;
 pub(crate) mod directory;
 pub(crate) mod files;
 pub(crate) mod health;
+pub(crate) mod interim;
 pub(crate) mod metrics;
 mod ml_dsa;
 pub(crate) mod ocsp;

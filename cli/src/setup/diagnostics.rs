@@ -2,8 +2,8 @@
 
 use hsm_certs::DnsName;
 use keycore_service::proxy_output::{
-    ADDRESS_IN_USE, NO_CERTIFICATE_YET, NO_INTERMEDIATES, ORDER_FAILED, ORDER_SUCCEEDED,
-    SITE_WARNING, WARNING,
+    ADDRESS_IN_USE, LAST_ORDER_FAILED, NO_CERTIFICATE_YET, NO_INTERMEDIATES, ORDER_FAILED,
+    ORDER_SUCCEEDED, SITE_ERROR, SITE_WARNING, WARNING,
 };
 
 /// The start of the name of each private CA that setup creates.
@@ -29,6 +29,12 @@ pub(super) fn warnings(report: &str) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Whether `hsm-proxy check` has failed only because of orders, which setup waits for itself.
+pub(super) fn has_only_failed_orders(report: &str) -> bool {
+    let mut errors = report.lines().filter(|line| line.starts_with(SITE_ERROR)).peekable();
+    errors.peek().is_some() && errors.all(|error| error.ends_with(LAST_ORDER_FAILED))
 }
 
 fn is_expected(warning: &str) -> bool {

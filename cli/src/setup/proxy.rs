@@ -13,7 +13,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::answers::{Answers, Hosts, Source};
-use super::program::{command, has_systemd, run};
+use super::program::{command, has_systemd, run_accepting};
 use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
 use super::{diagnostics, draft, files, handshake, ports};
@@ -387,7 +387,8 @@ fn run_check(
 ) -> Result<(), CliError> {
     let mut check = command(&service.program);
     check.args(["check", "--as", service.account.name, "--config"]).arg(file);
-    for warning in diagnostics::warnings(&run(&mut check, advice)?) {
+    let output = run_accepting(&mut check, advice, diagnostics::has_only_failed_orders)?;
+    for warning in diagnostics::warnings(&output) {
         report.warn(warning);
     }
     Ok(())

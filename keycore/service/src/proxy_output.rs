@@ -8,6 +8,12 @@ pub const WARNING: &str = "warning ";
 /// Begins each warning below the line of a site.
 pub const SITE_WARNING: &str = "        warning: ";
 
+/// Begins each error below the line of a site.
+pub const SITE_ERROR: &str = "        error: ";
+
+/// Ends the error about a host that has no certificate because of a failed order.
+pub const LAST_ORDER_FAILED: &str = "the last order failed";
+
 /// Begins the warning about a listen address that some process is using.
 pub const ADDRESS_IN_USE: &str = "in use now";
 

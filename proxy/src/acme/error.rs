@@ -85,6 +85,11 @@ pub(super) enum AcmeError {
     #[error("the CA could not validate {name}: {problem}", name = sanitize(name))]
     ValidationFailed { name: String, problem: Problem },
     #[error(
+        "{0}; if a CDN or load balancer terminates TLS in front of the proxy, set \
+         proxy.plain-listen, so that the proxy can try http-01"
+    )]
+    NoOtherChallenge(Box<Self>),
+    #[error(
         "the CA offers no {kind} challenge for {name}{}",
         other_challenge_hint(*.other), name = sanitize(name)
     )]
@@ -114,7 +119,7 @@ pub(super) enum AcmeError {
 }
 
 /// Maximum length of a stored error message, in characters.
-const MAX_STORED_LEN: usize = 500;
+const MAX_STORED_LEN: usize = MAX_DETAIL_LEN + 500;
 
 impl AcmeError {
     /// Returns the message to store with the site.
@@ -157,6 +162,17 @@ impl AcmeError {
             // A certificate that is not valid yet can be fetched again once this machine's clock is
             // correct.
             Self::NotValidNow { until, .. } => *until <= OffsetDateTime::now_utc(),
+            _ => false,
+        }
+    }
+
+    /// Whether the order might succeed with the other one of TLS-ALPN-01 and HTTP-01.
+    pub(super) fn depends_on_challenge(&self) -> bool {
+        match self {
+            Self::ValidationFailed { name, problem } => {
+                !name.starts_with('*') && !problem.is("dns") && !problem.is("caa")
+            }
+            Self::NoSuchChallenge { other, .. } => other.is_some(),
             _ => false,
         }
     }
@@ -221,6 +237,10 @@ const NAMESPACE: &str = "urn:ietf:params:acme:error:";
 /// Maximum number of characters of remote text that are logged.
 const MAX_TEXT_LEN: usize = 300;
 
+/// The same for a problem's description. If Let's Encrypt has paused a name, it ends with a long
+/// link that resumes it.
+const MAX_DETAIL_LEN: usize = 2000;
+
 /// Sanitizes remote text for the log, and truncates it.
 fn sanitize(text: &str) -> String {
     printable(text).chars().take(MAX_TEXT_LEN).collect()
@@ -246,7 +266,8 @@ impl Problem {
 impl fmt::Display for Problem {
     /// Writes one line, with the CA's text sanitized.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&sanitize(if self.detail.is_empty() { "no reason" } else { &self.detail }))?;
+        let detail = if self.detail.is_empty() { "no reason" } else { &self.detail };
+        write!(f, "{:.MAX_DETAIL_LEN$}", printable(detail))?;
         for subproblem in
             self.subproblems.iter().take(3).filter(|subproblem| !subproblem.detail.is_empty())
         {
@@ -274,6 +295,16 @@ mod tests {
     }
 
     #[test]
+    fn the_link_that_resumes_a_paused_name_is_stored_whole() {
+        let detail =
+            format!("{} https://ca.example/unpause?jwt={}", "a".repeat(300), "b".repeat(900));
+        let problem = Problem { detail: detail.clone(), ..Problem::default() };
+        let status = StatusCode::TOO_MANY_REQUESTS;
+        let error = AcmeError::Refused { status, problem, retry_after: None };
+        assert!(error.stored_text().ends_with(&detail));
+    }
+
+    #[test]
     fn a_problem_is_one_short_line() {
         let text = serde_json::json!({
             "type": "urn:ietf:params:acme:error:rateLimited",
@@ -284,7 +315,7 @@ mod tests {
         let problem: Problem = serde_json::from_value(text).unwrap();
         assert!(problem.is("rateLimited") && !problem.is("badNonce"));
         let line = problem.to_string();
-        assert!(line.starts_with("too many x") && line.len() < 400, "{line}");
+        assert!(line.starts_with("too many x") && line.len() < MAX_DETAIL_LEN + 100, "{line}");
         assert!(line.ends_with("; for a.example; b (rateLimited)"), "{line}");
         assert_eq!(serde_json::from_str::<Problem>("{}").unwrap().to_string(), "no reason");
         let terms = concat!(

@@ -322,7 +322,7 @@ impl OrderFlow<'_> {
         match authorization.status {
             AuthorizationStatus::Valid => return Ok(None),
             AuthorizationStatus::Invalid => {
-                return Err(validation_error(name, authorization.challenges));
+                return Err(validation_error(full_name, authorization.challenges));
             }
             AuthorizationStatus::Pending => {}
         }
@@ -367,7 +367,9 @@ impl OrderFlow<'_> {
             match authorization.status {
                 AuthorizationStatus::Valid => return Ok(()),
                 AuthorizationStatus::Invalid => {
-                    return Err(validation_error(pending.name.clone(), authorization.challenges));
+                    let prefix = if authorization.wildcard { "*." } else { "" };
+                    let name = format!("{prefix}{}", pending.name);
+                    return Err(validation_error(name, authorization.challenges));
                 }
                 AuthorizationStatus::Pending => back_off(&mut pause, &reply).await,
             }

@@ -29,7 +29,7 @@ use super::storage::{Storage, parse_chain};
 use super::{Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, HostPattern, SiteAcmeSettings};
+use crate::config::{AcmeSettings, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::CertificateKeys;
 use crate::signing::engine_keys::algorithm;
@@ -322,7 +322,7 @@ impl AcmeClient {
         };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
-        let ordered = timeout(limit, self.order(site, &settings, progress)).await;
+        let ordered = timeout(limit, self.order_with_any_challenge(site, settings, progress)).await;
         let outcome = ordered.unwrap_or(Err(AcmeError::AttemptTimeout(limit)));
         self.finish_attempt(site, progress, started, outcome).await
     }
@@ -408,6 +408,51 @@ impl AcmeClient {
         let written = site.storage.run(move |storage| storage.write(&copy)).await;
         progress.is_unsaved = written.is_err();
         written
+    }
+
+    /// Like [`Self::order`]. Unless a challenge is configured, each failed validation switches
+    /// between TLS-ALPN-01 and HTTP-01.
+    ///
+    /// CAs limit failed validations. So only the first attempt tries both, and then counts twice
+    /// for the backoff.
+    async fn order_with_any_challenge(
+        &self,
+        site: &AcmeSite,
+        mut settings: AcmeSettings,
+        progress: &mut Progress,
+    ) -> Result<Chain, AcmeError> {
+        if !settings.chooses_challenge() {
+            return self.order(site, &settings, progress).await;
+        }
+        if !self.observed.borrow().has_plain_listener {
+            return self.order(site, &settings, progress).await.map_err(|error| match error {
+                AcmeError::ValidationFailed { .. } if error.depends_on_challenge() => {
+                    AcmeError::NoOtherChallenge(Box::new(error))
+                }
+                _ => error,
+            });
+        }
+        let mut is_repeated = false;
+        loop {
+            settings.challenge = progress.challenge.unwrap_or_default();
+            let error = match self.order(site, &settings, progress).await {
+                Ok(chain) => return Ok(chain),
+                Err(error) => error,
+            };
+            let next = match settings.challenge {
+                ChallengeKind::Http01 => ChallengeKind::TlsAlpn01,
+                _ => ChallengeKind::Http01,
+            };
+            if error.depends_on_challenge() {
+                progress.challenge = Some(next);
+            }
+            if is_repeated || progress.failures > 0 || !error.depends_on_challenge() {
+                progress.failures = progress.failures.saturating_add(is_repeated.into());
+                return Err(error);
+            }
+            tracing::warn!(site = &*site.name, %error, next = next.name(), "trying another challenge");
+            is_repeated = true;
+        }
     }
 
     /// Orders a certificate, and returns it when it is stored.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::AcmeError;
 use super::renewal;
-use crate::config::{AcmeSettings, AcmeUrl, HostPattern};
+use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern};
 
 /// Stored pauses are capped at this value.
 const MAX_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -56,6 +56,10 @@ pub(super) struct Progress {
     /// Whether to order a certificate even though the current one is not due.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_forced: bool,
+    /// The challenge for the next order, unless one is configured. It is the last one that worked,
+    /// or else the one that has not failed last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) challenge: Option<ChallengeKind>,
     /// Whether storing this state has failed.
     #[serde(skip)]
     pub(super) is_unsaved: bool,
@@ -82,9 +86,15 @@ impl Progress {
         if self.order_params == order_params {
             return self;
         }
+        self.for_other_site(order_params)
+    }
+
+    /// Returns a fresh progress for a site that takes over the certificate of this one.
+    pub(super) fn for_other_site(&self, order_params: &str) -> Self {
         Self {
             order_params: order_params.to_owned(),
             previous_params: self.certificate_params().to_owned(),
+            challenge: self.challenge,
             ..Self::default()
         }
     }
@@ -150,6 +160,7 @@ impl Progress {
             issued: unix.as_secs(),
             early,
             request: self.request.clone(),
+            challenge: self.challenge,
             ..Self::default()
         };
         progress.set_pause(now, renewal::cooldown(lifetime, base, early, due_at_issuance));
@@ -187,7 +198,7 @@ pub(super) struct Lock {
 }
 
 impl SiteFiles {
-    fn progress(&self) -> PathBuf {
+    pub(super) fn progress(&self) -> PathBuf {
         self.certificate.with_extension("json")
     }
 

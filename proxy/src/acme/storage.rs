@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cluster::OrderClaim;
 use super::error::AcmeError;
 use super::state::{Progress, SiteFiles};
-use super::{on_blocking_thread, with_file};
+use super::{adoption, on_blocking_thread, with_file};
 use crate::certs::chain::Chain;
 
 /// Files in the state directory, or an object in the cluster. All methods but [`Self::run`] block.
@@ -41,10 +41,7 @@ impl Storage {
     /// Replaces the certificate chain with these DER certificates.
     pub(super) fn install(&self, certificates: Vec<Vec<u8>>) -> Result<(), AcmeError> {
         match self {
-            Self::Files(files) => {
-                let pem = certificates.iter().map(|der| hsm_certs::to_pem("CERTIFICATE", der));
-                files.install(&pem.collect::<String>())
-            }
+            Self::Files(files) => adoption::replace(files, &parse_chain(&certificates)?),
             Self::Cluster(claim) => claim.change(|chain, renewal| {
                 (*chain, renewal.is_forced, renewal.failure) = (certificates, false, None);
             }),

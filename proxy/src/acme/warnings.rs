@@ -58,10 +58,9 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
         );
     }
     if config.sites.iter().any(|site| site.cert.is_acme())
-        && let Some(reason) = file_io::call(&settings.state_dir, |path| Ok(unwritable(path)))
-            .unwrap_or_else(|error| Some(error.to_string()))
+        && let Some(problem) = storage_problem(settings)
     {
-        warnings.push(format!("acme.state-dir: certificates can't be stored: {reason}"));
+        warnings.push(problem);
     }
     warnings.extend(config.acme_sites().iter().filter_map(|site| last_failure(settings, site)));
     warnings.extend(config.sites.iter().filter_map(|site| unreachable_stream(config, site)));
@@ -72,11 +71,23 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
+/// Returns a warning if no certificate can be stored, and so none is ordered. Blocks.
+pub(crate) fn storage_problem(settings: &AcmeSettings) -> Option<String> {
+    let reason = file_io::call(&settings.state_dir, |path| Ok(unwritable(path)));
+    let reason = reason.unwrap_or_else(|error| Some(error.to_string()))?;
+    Some(format!("acme.state-dir: certificates can't be stored: {reason}"))
+}
+
 /// Returns a warning if the CA can't validate a stream's names, because it does not connect to the
 /// stream's port.
 fn unreachable_stream(config: &Config, site: &SiteSettings) -> Option<String> {
     let is_ordered = site.stream.is_some() && config.may_order(site);
-    let (port, key) = match is_ordered.then(|| site.acme.apply(&config.acme).challenge)? {
+    let settings = is_ordered.then(|| site.acme.apply(&config.acme))?;
+    if settings.chooses_challenge() && config.proxy.redirect_listen.iter().any(|it| it.port() == 80)
+    {
+        return None;
+    }
+    let (port, key) = match settings.challenge {
         ChallengeKind::TlsAlpn01 => (443, "listen"),
         ChallengeKind::Http01 => (80, "plain-listen"),
         ChallengeKind::Dns01 => return None,
@@ -91,7 +102,7 @@ fn unreachable_stream(config: &Config, site: &SiteSettings) -> Option<String> {
 }
 
 /// Returns a warning if the last order of a site with `cert = "acme"` has failed.
-fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Option<String> {
+pub(crate) fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Option<String> {
     let order_params = Progress::order_params(&site.acme.apply(defaults), &site.host);
     let files = SiteFiles { certificate: defaults.certificate_file(site) };
     let stored = file_io::call(&defaults.state_dir, move |_| Ok(files.read())).ok()?;

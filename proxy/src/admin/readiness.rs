@@ -211,14 +211,13 @@ impl Readiness {
             let site =
                 generation.sites.named(name).filter(|_| accepts_clients(generation, name, now));
             let hosts = site.map_or(0, |site| site.hosts.len());
-            let usable = certificates.served.iter().filter(move |served| {
-                served.name_problems.len() < hosts
-                    && !served
-                        .certificate
-                        .problems(&generation.known_keys, now)
-                        .any(|it| it.is_error())
+            let own = certificates.served.iter().filter(move |it| it.name_problems.len() < hosts);
+            let interim = certificates.interim.iter().filter(move |_| hosts > 0);
+            let all = own.map(|it| &it.certificate).chain(interim.map(|it| &it.certificate));
+            let usable = all.filter(move |certificate| {
+                !certificate.problems(&generation.known_keys, now).any(|it| it.is_error())
             });
-            usable.map(move |served| (name.clone(), Arc::clone(&served.certificate)))
+            usable.map(move |certificate| (name.clone(), Arc::clone(certificate)))
         })
     }
 
@@ -287,7 +286,9 @@ fn needs_traffic(generation: &Generation, now: OffsetDateTime) -> bool {
         let certificates = generation.site_certificates.get(site.name());
         site.challenges.is_some()
             && certificates.is_some_and(|certificates| {
-                certificates.served.iter().all(|served| served.certificate.validity.not_after < now)
+                let mut served = certificates.served.iter();
+                !certificates.lacks_file()
+                    && served.all(|served| served.certificate.validity.not_after < now)
             })
     };
     generation.sites.has_passthroughs()

@@ -287,3 +287,12 @@ impl LoadedCertificate {
         stamp.is_some() && self.stamp == stamp
     }
 }
+
+/// Lists the certificate files of a directory, in the order of their names. Blocks.
+pub(crate) fn pem_files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let paths = directory.read_dir()?.flatten().map(|entry| entry.path());
+    let mut paths: Vec<_> =
+        paths.filter(|it| it.extension().is_some_and(|it| it == "pem")).collect();
+    paths.sort();
+    Ok(paths)
+}

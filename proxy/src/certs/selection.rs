@@ -11,7 +11,9 @@ use rustls::server::ClientHello;
 use rustls::sign::CertifiedKey;
 
 use crate::certs::directory::CertificateLookup;
+use crate::certs::interim::InterimCertificate;
 use crate::certs::ml_dsa::MlDsaChain;
+use crate::config::HostPattern;
 use crate::signing::in_progress;
 
 /// The certificates of a site. Each client gets the best one that it can verify. Empty until the
@@ -22,6 +24,8 @@ pub struct Certificates {
     /// Set if the site has a separate certificate for each name.
     lookup: Option<Arc<dyn CertificateLookup>>,
     prefers_ml_dsa: bool,
+    /// The hosts that get another certificate than `served`.
+    interim: Box<[(HostPattern, Arc<CertifiedKey>)]>,
 }
 
 /// A certificate, with and without an OCSP response.
@@ -64,7 +68,7 @@ impl Certificates {
 
     /// An empty set, for a site whose first certificate is still being ordered.
     pub fn pending() -> Self {
-        Self { served: Box::new([]), lookup: None, prefers_ml_dsa: false }
+        Self { served: Box::new([]), lookup: None, prefers_ml_dsa: false, interim: Box::new([]) }
     }
 
     /// A separate certificate for each name, found by `lookup`.
@@ -80,6 +84,26 @@ impl Certificates {
     /// Whether the site has no certificate yet.
     pub fn is_pending(&self) -> bool {
         self.served.is_empty() && self.lookup.is_none()
+    }
+
+    /// Whether a client that asks for this name can get no certificate yet.
+    pub(crate) fn is_pending_for(&self, sni: Option<&str>) -> bool {
+        self.is_pending() && self.interim_for(sni).is_none()
+    }
+
+    pub(crate) fn with_interim(self, interim: &[InterimCertificate]) -> Self {
+        let hosts = interim.iter().flat_map(|it| {
+            it.hosts.iter().map(|host| (host.clone(), Arc::clone(&it.certificate.certified_key)))
+        });
+        Self { interim: hosts.collect(), ..self }
+    }
+
+    fn interim_for(&self, sni: Option<&str>) -> Option<&Arc<CertifiedKey>> {
+        let is_requested = |host: &HostPattern| match sni {
+            Some(name) => hsm_certs::name_covers(host.certified_name(), name),
+            None => self.served.is_empty() || host.address().is_some(),
+        };
+        self.interim.iter().find(|(host, _)| is_requested(host)).map(|(_, certificate)| certificate)
     }
 
     /// Several certificates, the best first. RSA follows the other classical keys, since its
@@ -132,6 +156,11 @@ impl Certificates {
     /// Returns the best certificate that a client can verify. If no certificate fits, returns the
     /// first one: rustls then sends the right alert.
     pub(crate) fn for_client(&self, hello: &ClientHello<'_>) -> Option<&Arc<CertifiedKey>> {
+        if !self.interim.is_empty()
+            && let Some(interim) = self.interim_for(hello.server_name())
+        {
+            return Some(interim);
+        }
         let chosen = match &*self.served {
             [only] => Some(only),
             all => self.choose(hello).or(all.first()),
@@ -209,6 +238,8 @@ impl Certificates {
     pub(crate) fn has_same_leaves(&self, other: &Self) -> bool {
         self.lookup.is_none()
             && other.lookup.is_none()
+            && self.interim.is_empty()
+            && other.interim.is_empty()
             && self.prefers_ml_dsa == other.prefers_ml_dsa
             && self.served.len() == other.served.len()
             && self

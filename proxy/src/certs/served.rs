@@ -8,9 +8,10 @@ use time::OffsetDateTime;
 
 use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
+use crate::certs::interim::InterimCertificate;
 use crate::certs::retained::RetainedChain;
 use crate::certs::selection::Certificates;
-use crate::config::SiteSettings;
+use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
 use crate::signing::Side;
 
@@ -18,6 +19,8 @@ use crate::signing::Side;
 pub(crate) struct SiteCertificates {
     pub(crate) side: Side,
     pub(crate) served: Vec<ServedCertificate>,
+    /// The certificates of the hosts that `served` does not serve.
+    pub(crate) interim: Vec<InterimCertificate>,
     /// Why there is no certificate yet, if it is obtained through ACME.
     pub(crate) pending: Option<Problem>,
     /// The files of the site or upstream that can't be used.
@@ -60,7 +63,19 @@ const UNTESTED_KEY_IMPACT: Impact = (1, 0);
 
 impl SiteCertificates {
     pub(crate) fn new(side: Side) -> Self {
-        Self { side, served: Vec::new(), pending: None, file_problems: Vec::new() }
+        let interim = Vec::new();
+        Self { side, served: Vec::new(), interim, pending: None, file_problems: Vec::new() }
+    }
+
+    /// Whether a host is served with an interim certificate.
+    pub(crate) fn has_interim(&self, host: &HostPattern) -> bool {
+        self.interim.iter().any(|interim| interim.hosts.contains(host))
+    }
+
+    /// Returns the certificates that clients get, each with its file.
+    pub(crate) fn in_use(&self) -> impl Iterator<Item = (&Path, &Arc<LoadedCertificate>)> {
+        let own = self.served.iter().map(|it| (&*it.path, &it.certificate));
+        own.chain(self.interim.iter().map(|it| (&*it.path, &it.certificate)))
     }
 
     /// Returns the current and upcoming problems of these certificates.
@@ -78,7 +93,11 @@ impl SiteCertificates {
                 .collect::<Vec<_>>()
         };
         let files = self.file_problems.iter().cloned().map(Problem::File);
-        self.served.iter().flat_map(problems_of).chain(self.pending.clone()).chain(files)
+        let own = self.served.iter().flat_map(problems_of).filter(
+            |problem| !matches!(problem, Problem::NameMismatch(host, _) if self.has_interim(host)),
+        );
+        let interim = self.interim.iter().flat_map(move |it| it.certificate.problems(keys, now));
+        own.chain(interim).chain(self.pending.clone()).chain(files)
     }
 
     /// Passes the health of each certificate to the site's `selection`, so that clients get one
@@ -104,19 +123,13 @@ impl SiteCertificates {
 
     /// Returns when the first of them expires, or when the key of one is deleted.
     pub(crate) fn usable_until(&self, keys: &KnownKeys) -> Option<OffsetDateTime> {
-        self.served.iter().map(|served| served.certificate.usable_until(keys)).min()
+        self.in_use().map(|(_, certificate)| certificate.usable_until(keys)).min()
     }
 
     /// Returns the served certificates and rejected replacements, whose keys must all be checked.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<LoadedCertificate>> {
-        self.served.iter().flat_map(|served| {
-            let candidate =
-                served.rejected.as_ref().and_then(|rejected| rejected.candidate.as_ref());
-            candidate
-                .map(|candidate| &candidate.certificate)
-                .into_iter()
-                .chain([&served.certificate])
-        })
+        let rejected = self.served.iter().filter_map(|it| it.rejected.as_ref()?.candidate.as_ref());
+        rejected.map(|candidate| &candidate.certificate).chain(self.in_use().map(|it| it.1))
     }
 
     /// Returns the certificates that are served in place of what is in their files.

@@ -1,5 +1,6 @@
 //! `hsm-proxy check`: checks whether a configuration would work, and for how long.
 
+mod acme_sites;
 mod certificate;
 mod control;
 mod devices;
@@ -14,7 +15,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use keycore_service::proxy_output::{NO_CERTIFICATE_YET, SITE_WARNING, WARNING};
+use keycore_service::proxy_output::{SITE_ERROR, SITE_WARNING, WARNING};
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, parse};
@@ -28,6 +29,7 @@ use crate::signing::engine_keys::EngineKeys;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::sites::policy::TlsPolicy;
 use crate::{acme, file_io, files, spool};
+use acme_sites::AcmeSites;
 
 const NO_SITES: &str = "no [[site]] is configured: every client will be refused";
 
@@ -52,7 +54,7 @@ pub struct SiteReport {
     pub file: Option<PathBuf>,
     /// The key's algorithm, or a device's description; empty if no certificate could be read.
     pub key: String,
-    /// Whole days until the certificate expires, or its key is deleted.
+    /// Whole days until the certificate or its issuer expires, or its key is deleted.
     pub days_left: Option<i64>,
     /// Duration of the test signature. For the first site, this includes connecting and logging in.
     pub proof: Option<Duration>,
@@ -82,7 +84,9 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         let files = config.certificate_files(site).into_iter();
         files.map(move |path| (site, path))
     });
-    let sites = certificates.map(|(site, path)| check_certificate(config, site, &path, keys, now));
+    let acme = &AcmeSites::new(config, keys);
+    let sites =
+        certificates.map(|(site, path)| check_certificate(config, site, &path, acme, keys, now));
     let directories = config.sites.iter().filter_map(|site| Some((site, site.cert.directory()?)));
     let directories =
         directories.flat_map(|(site, path)| directory::check(config, site, path, keys, now));
@@ -206,7 +210,11 @@ fn check_chain(
             Err(error) => report.errors.push(error.to_string()),
         }
     }
-    report.days_left = Some((chain.validity().usable_until(&state) - now).whole_days());
+    let issuers = chain.expiring_issuers().iter().filter(|issuer| issuer.is_required);
+    let ends =
+        issuers.filter_map(|it| OffsetDateTime::from_unix_timestamp(it.expiry.expires_at()).ok());
+    let until = ends.fold(chain.validity().usable_until(&state), Ord::min);
+    report.days_left = Some((until - now).whole_days());
     certificate::inspect(side, chain, path, &state, now, report);
 }
 
@@ -214,6 +222,7 @@ fn check_certificate(
     config: &Config,
     site: &SiteSettings,
     path: &Path,
+    acme: &AcmeSites,
     keys: &EngineKeys,
     now: OffsetDateTime,
 ) -> SiteReport {
@@ -222,22 +231,27 @@ fn check_certificate(
     if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
         report.errors.push(error.to_string());
     }
-    if site.cert.is_acme() && !path.exists() {
-        report.warnings.push(format!("{NO_CERTIFICATE_YET}: it will be ordered"));
-        return report;
-    }
-    let chain = match Chain::load_for_site(path, config.is_cnsa2) {
-        Ok(chain) => chain,
-        Err(error) if site.cert.is_acme() => {
-            report.warnings.push(format!("{error}: a replacement will be ordered"));
-            return report;
+    let mut path = path;
+    let mut loaded = Chain::load_for_site(path, config.is_cnsa2);
+    if site.cert.is_acme() {
+        let interim = acme.inspect(site, loaded.as_ref(), &mut report);
+        if loaded.is_err() {
+            let Some(interim) = interim else { return report };
+            path = interim;
+            loaded = Chain::load(path);
         }
+    }
+    let chain = match loaded {
+        Ok(chain) => chain,
         Err(error) => {
             report.errors.push(error.to_string());
             return report;
         }
     };
-    report.errors.extend(uncovered_site_hosts(chain.names(), site).iter().map(ToString::to_string));
+    if !site.cert.is_acme() {
+        let uncovered = uncovered_site_hosts(chain.names(), site);
+        report.errors.extend(uncovered.iter().map(ToString::to_string));
+    }
     report.warnings.extend(ocsp::inspect(site, &chain, now));
     report.warnings.extend(ml_dsa_warning(config, site, &chain, path).map(str::to_owned));
     check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
@@ -310,7 +324,7 @@ impl fmt::Display for SiteReport {
             f.write_str(", key proven")?;
         }
         writeln!(f)?;
-        self.errors.iter().try_for_each(|error| writeln!(f, "        error: {error}"))?;
+        self.errors.iter().try_for_each(|error| writeln!(f, "{SITE_ERROR}{error}"))?;
         self.warnings.iter().try_for_each(|warning| writeln!(f, "{SITE_WARNING}{warning}"))
     }
 }

@@ -36,8 +36,14 @@ pub struct AcmeSettings {
     pub state_dir: PathBuf,
     /// PEM file of trust anchors for the ACME server. Defaults to the system trust store.
     pub ca: Option<PathBuf>,
-    /// The challenge type. Wildcards always use "dns-01".
+    /// The challenge type, or the one that is tried first.
+    #[serde(skip)]
     pub challenge: ChallengeKind,
+    /// The challenge type. By default, "http-01" is tried if "tls-alpn-01" fails. Wildcards always
+    /// use "dns-01".
+    // A second field, because `challenge` is released without an `Option`.
+    #[serde(rename = "challenge")]
+    pub configured_challenge: Option<ChallengeKind>,
     /// The CA's certificate profile, like "shortlived". By default, the CA chooses.
     pub profile: Option<String>,
     /// The type of sites' keys, unless `key_algorithm` is set.
@@ -309,6 +315,7 @@ impl Default for AcmeSettings {
             state_dir: PathBuf::from("/var/lib/hsm-proxy/acme"),
             ca: None,
             challenge: ChallengeKind::default(),
+            configured_challenge: None,
             profile: None,
             key_type: AcmeKeyType::default(),
             key_algorithm: None,
@@ -341,6 +348,11 @@ impl AcmeSettings {
         self.state_dir.join(format!("{}.pem", site.certified_name().replacen('*', "_", 1)))
     }
 
+    /// Whether the proxy chooses between "tls-alpn-01" and "http-01".
+    pub(crate) fn chooses_challenge(&self) -> bool {
+        self.configured_challenge.is_none() && self.challenge == ChallengeKind::default()
+    }
+
     /// Whether a method for creating DNS records is configured.
     pub(crate) fn can_update_dns(&self) -> bool {
         self.dns_tsig_key.is_some() || self.dns_program.is_some()
@@ -363,9 +375,10 @@ impl AcmeSettings {
         self.key_algorithm.map_or(self.key_type.algorithm(), AcmeKeyAlgorithm::algorithm)
     }
 
-    /// Moves parsed algorithms to `key_type` and `dns_tsig_algorithm` if they fit, where users of
-    /// this crate expect them.
+    /// Moves parsed values to `challenge`, `key_type` and `dns_tsig_algorithm` if they fit, where
+    /// users of this crate expect them.
     pub(super) fn normalize(&mut self) {
+        self.challenge = self.configured_challenge.unwrap_or(self.challenge);
         let algorithm = self.site_key_algorithm();
         if let Some(key_type) = AcmeKeyType::ALL.into_iter().find(|it| it.algorithm() == algorithm)
         {

@@ -49,6 +49,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["allowfrom", "allowlist", "ipallowlist", "sourcerange", "whitelist"], "allow"),
     (&["blacklist", "blocklist", "denyfrom", "denylist"], "deny"),
     (&["accesslog", "customlog"], "access"),
+    (&["email", "mail"], "contact"),
 ];
 
 /// Suggests a replacement if `unknown` is another server's directive. `known` lists the valid keys
@@ -67,6 +68,9 @@ pub(super) fn advice(unknown: &str, known: &[&str]) -> Option<String> {
     .contains(&&*word);
     if is_private_key && known.contains(&"cert") {
         return Some(PRIVATE_KEY_HINT.to_owned());
+    }
+    if ["level", "loglevel"].contains(&&*word) && known.contains(&"access") {
+        return Some("set the log level with the environment variable RUST_LOG".to_owned());
     }
     let (_, equivalent) = EQUIVALENTS
         .iter()

@@ -55,7 +55,7 @@ impl HostPattern {
     }
 
     /// Returns [`Self::certified_name`] as a pattern.
-    pub(super) fn to_certified(&self) -> Self {
+    pub(crate) fn to_certified(&self) -> Self {
         Self(self.certified_name().into())
     }
 

@@ -124,7 +124,7 @@ impl SiteSettings {
     }
 
     /// Returns the first host as a certificate names it.
-    pub(super) fn certified_name(&self) -> &str {
+    pub(crate) fn certified_name(&self) -> &str {
         HostPattern::certified_name_of(self.first_host())
     }
 

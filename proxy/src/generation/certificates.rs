@@ -11,17 +11,19 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
-use crate::certs::chain::{ChainError, missing_intermediates, parse};
+use crate::certs::chain::{ChainError, missing_intermediates, names_cover, parse};
 use crate::certs::cnsa2;
 use crate::certs::directory::CertificateDirectory;
-use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate};
+use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate, pem_files};
 use crate::certs::health::{KeyState, Problem};
+use crate::certs::interim::{CertificateIndex, InterimCertificate};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
-use crate::config::{Config, Document, SiteSettings};
+use crate::config::{Config, Document, HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::outgoing::trust::TrustError;
 use crate::signing::{ProofError, Side};
+use crate::{acme, file_io};
 
 /// The intended use of a certificate.
 #[derive(Clone, Copy)]
@@ -60,6 +62,8 @@ pub(super) struct CertificateLoader<'a> {
     open_directories: HashMap<Option<PathBuf>, Arc<CertificateDirectory>>,
     /// The previously served certificate for each file, built on first use.
     by_path: OnceCell<HashMap<&'a Path, &'a Arc<LoadedCertificate>>>,
+    /// The sources of interim certificates, built on first use.
+    index: Option<CertificateIndex>,
     /// The error from the first attempt to reach an engine, cached so that the other sites don't
     /// wait for the same timeout.
     engine_error: Option<ProofError>,
@@ -85,12 +89,13 @@ impl<'a> CertificateLoader<'a> {
             directories: Vec::new(),
             open_directories: old.collect(),
             by_path: OnceCell::new(),
+            index: None,
             engine_error: None,
         }
     }
 
     /// Loads a site's certificates. If an ACME certificate is missing or unusable, the site starts
-    /// without one.
+    /// with interim certificates, or without any.
     ///
     /// # Errors
     ///
@@ -125,22 +130,27 @@ impl<'a> CertificateLoader<'a> {
             let old = old.and_then(|old| old.previous_for(index, &files));
             match self.choose(path, purpose, old) {
                 Ok(served) => site.served.push(served),
-                Err(error) if settings.cert.is_acme() => {
-                    site = SiteCertificates {
-                        pending: Some(pending_problem(&error)),
-                        ..SiteCertificates::new(Side::Server)
-                    };
-                    self.sites.insert(settings.name().into(), site);
-                    return Ok(Certificates::pending());
-                }
                 Err(error) => errors.push(error),
             }
         }
+        site.interim = self.interim(config, settings, &site.served);
+        let is_covered = settings.host.iter().all(|host| site.has_interim(host));
         for error in errors {
-            if site.served.is_empty() {
+            if settings.cert.is_acme() {
+                site.pending = self.pending(config, &error, &site).filter(|_| !is_covered);
+            } else if site.in_use().next().is_none() {
                 return Err(start_error(settings, error));
+            } else if is_covered {
+                let reason = format!("{error}; an earlier certificate for its names is used");
+                self.loader.fail(Effect::Substituted, &reason);
+            } else {
+                self.loader.fail(Effect::SomeRefused, &error);
             }
-            self.loader.fail(Effect::SomeRefused, &error);
+        }
+        if site.served.is_empty() {
+            let certificates = Certificates::pending().with_interim(&site.interim);
+            self.sites.insert(settings.name().into(), site);
+            return Ok(certificates);
         }
         let build_certificates = |site: &SiteCertificates| {
             let keys =
@@ -173,8 +183,84 @@ impl<'a> CertificateLoader<'a> {
             });
             build_certificates(&site).map_err(failed)
         })?;
+        let certificates = certificates.with_interim(&site.interim);
         self.sites.insert(settings.name().into(), site);
         Ok(certificates.with_ml_dsa_preferred(settings.prefer_ml_dsa))
+    }
+
+    /// Selects certificates for the hosts that the site's `own` ones don't serve. A usable file in
+    /// `cert` is the operator's choice for all hosts, and so is what a controller provides.
+    fn interim(
+        &mut self,
+        config: &Config,
+        settings: &SiteSettings,
+        own: &[ServedCertificate],
+    ) -> Vec<InterimCertificate> {
+        let has_usable_file = own.iter().any(|it| it.rejected.is_none());
+        if !settings.cert.is_acme() && (has_usable_file || self.document.is_some()) {
+            return Vec::new();
+        }
+        let now = OffsetDateTime::now_utc();
+        let valid = own.iter().map(|it| &it.certificate).filter(|it| it.validity.not_after > now);
+        let is_served = |host: &HostPattern| {
+            valid.clone().any(|it| names_cover(&it.names, &host.to_certified()))
+        };
+        let unserved: Vec<_> = settings.host.iter().filter(|host| !is_served(host)).collect();
+        if unserved.is_empty() {
+            return Vec::new();
+        }
+        let index = self.index.take().unwrap_or_else(|| self.build_index(config));
+        self.index.insert(index).select(unserved, &settings.host)
+    }
+
+    /// Indexes the certificates that were served until now, and those in `acme.state-dir`.
+    fn build_index(&mut self, config: &Config) -> CertificateIndex {
+        let SharedResources { keys, known_keys, .. } = self.resources;
+        let mut index = CertificateIndex::default();
+        let mut add = |path: &Path, certificate: &Arc<LoadedCertificate>| {
+            if !config.is_cnsa2 || cnsa2::check_chain(&certificate.certified_key.cert, path).is_ok()
+            {
+                index.add(path, certificate, known_keys);
+            }
+        };
+        // A controller's certificates may belong to different tenants.
+        let previous = self.previous.filter(|previous| previous.has_document.is_none());
+        for site in previous.iter().flat_map(|previous| previous.site_certificates.values()) {
+            site.in_use().for_each(|(path, certificate)| add(path, certificate));
+        }
+        let old_files = self.previous.map(|previous| &previous.certificates);
+        // Each site reports its own file, and the others are optional.
+        for path in file_io::call(&config.acme.state_dir, pem_files).unwrap_or_default() {
+            if let Ok(certificate) = self.files.load(&path, &**keys, self.loader, old_files) {
+                add(&path, &certificate);
+            }
+        }
+        index
+    }
+
+    /// Returns why an ACME site has no certificate of its own, unless it reports a file problem.
+    fn pending(
+        &self,
+        config: &Config,
+        error: &CertificateError,
+        site: &SiteCertificates,
+    ) -> Option<Problem> {
+        let kind = match error {
+            CertificateError::Chain(ChainError::Unreadable { source, .. }) => Some(source.kind()),
+            _ => None,
+        };
+        if kind == Some(ErrorKind::PermissionDenied)
+            && site.interim.is_empty()
+            && acme::storage_problem(&config.acme).is_some()
+        {
+            let reason = format!("{error}; give acme.state-dir to the proxy's user");
+            self.loader.warn(Effect::AllRefused, &reason);
+            return None;
+        }
+        Some(Problem::Pending(match kind {
+            Some(ErrorKind::NotFound) => "it is being ordered".into(),
+            _ => format!("ordering a replacement for an unusable certificate: {error}").into(),
+        }))
     }
 
     /// Loads an upstream's client certificate.
@@ -213,7 +299,7 @@ impl<'a> CertificateLoader<'a> {
             None => self.files.load(path, keys, self.loader, old_files),
         };
         let read = read.and_then(|read| Ok(purpose.check(&read, path).map(|()| read)?));
-        // A site that has switched to ACME has no certificate until its order is complete.
+        // For a site that has switched to ACME, the previous certificate is only an interim one.
         let is_acme = purpose.site.is_some_and(|site| site.cert.is_acme());
         let old = old.filter(|old| read.is_ok() || old.path == path || !is_acme);
         let old = old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
@@ -327,17 +413,6 @@ impl<'a> CertificateLoader<'a> {
             self.loader.fail(effect, &ChainError::Unreadable { path: path.to_owned(), source });
         }
     }
-}
-
-fn pending_problem(error: &CertificateError) -> Problem {
-    Problem::Pending(match error {
-        CertificateError::Chain(ChainError::Unreadable { source, .. })
-            if source.kind() == ErrorKind::NotFound =>
-        {
-            "it is being ordered".into()
-        }
-        _ => format!("ordering a replacement for an unusable certificate: {error}").into(),
-    })
 }
 
 fn start_error(settings: &SiteSettings, error: CertificateError) -> StartError {

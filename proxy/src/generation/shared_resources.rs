@@ -1,7 +1,7 @@
 //! State that outlives reloads, and the construction of generations from it.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -158,7 +158,8 @@ impl SharedResources {
             admin_hosts: config.proxy.admin_hosts.clone(),
             access_log: self.access_log(&config.log, previous)?,
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
-            acme: AcmePlan::from_config(config).map(Arc::new),
+            acme: AcmePlan::from_config(config)
+                .map(|plan| Arc::new(plan.with_interim(config, &site_certificates))),
             certificates,
             files: file_loader.finish(),
             site_certificates,
@@ -233,6 +234,20 @@ impl SharedResources {
         }
         errors.extend(Tls::new(&Arc::new(sites), &self.tickets).map_err(StartError::Tls).err());
         errors
+    }
+
+    /// Returns the certificates with which the sites with `cert = "acme"` would start, by name.
+    pub(crate) fn acme_certificates(
+        &self,
+        config: &Config,
+    ) -> BTreeMap<Box<str>, SiteCertificates> {
+        let files = FileLoader::default();
+        let mut loader = CertificateLoader::new(self, None, &files, config);
+        for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
+            // Such a site starts even without a certificate.
+            let _ = loader.load_site(config, site);
+        }
+        loader.sites
     }
 
     /// Builds a site. The errors of its files are added to `errors`.

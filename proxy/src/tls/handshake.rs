@@ -349,7 +349,7 @@ impl<'a> Selection<'a> {
             let error = LookupError::Unusable(error.to_string().into());
             return Err((INTERNAL_ERROR, HandshakeError::Lookup(error)));
         }
-        if site.certificates.is_pending() {
+        if site.certificates.is_pending_for(sni) {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
         }
         match tls.for_client(hello, site, transport) {

@@ -10,7 +10,8 @@ use super::{AcmeClient, AcmeSite, NextOrder, RECHECK_INTERVAL, Schedule};
 use crate::acme::error::AcmeError;
 use crate::acme::state::{Progress, SiteFiles};
 use crate::acme::storage::Storage;
-use crate::acme::{file_poll_interval, random_fraction, with_file};
+use crate::acme::{adoption, file_poll_interval, random_fraction, with_file};
+use crate::certs::retained::RetainedChain;
 
 /// Maximum time between checks of the system clock, which may be adjusted.
 const MAX_SLEEP: Duration = Duration::from_secs(900);
@@ -24,6 +25,26 @@ struct Triggers {
 }
 
 impl AcmeClient {
+    /// Stores the interim certificates of a new or edited site, which may then need no order.
+    pub(in crate::acme) async fn adopt(&self, site: &AcmeSite, interim: Vec<RetainedChain>) {
+        let Storage::Files(files) = &site.storage else { return };
+        if interim.is_empty() {
+            return;
+        }
+        let hosts = site.hosts.clone();
+        let order_params = Progress::order_params(&self.settings_of(site), &hosts);
+        let adopt =
+            move |files: &SiteFiles| adoption::adopt(files, &interim, &hosts, &order_params);
+        let site = &*site.name;
+        match with_files(files, adopt).await {
+            Ok(true) => tracing::info!(site, "using a stored certificate that has all its names"),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(site, %error, "can't store the site's earlier certificate")
+            }
+        }
+    }
+
     /// Orders and renews the site's certificate, until the task is aborted.
     pub(in crate::acme) async fn renew_loop(self: Arc<Self>, site: AcmeSite) {
         let Storage::Files(files) = &site.storage else { return };

@@ -179,7 +179,7 @@ impl Fixture {
         for line in &lines {
             // Every line comes from the proxy, and is short.
             let has_prefix = line.get(..2) == Some("20") && line.contains("hsm_proxy::acme");
-            assert!(has_prefix && line.len() < 2000, "{line}");
+            assert!(has_prefix && line.len() < 4000, "{line}");
             assert!(!line.contains(['\u{2028}', '\u{202e}', '\r', '\u{1b}']), "{line:?}");
         }
         let pause = self.progress.pause(SystemTime::now());

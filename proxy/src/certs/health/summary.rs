@@ -138,6 +138,12 @@ impl LoggedProblems {
                 Problem::DependencyExpires(reason) => {
                     tracing::warn!(site, %reason, "a certificate or revocation list needs renewal");
                 }
+                Problem::NameMismatch(..) => {
+                    tracing::error!(
+                        site, reason = %problem,
+                        "clients reject the certificate for one of the site's hosts"
+                    );
+                }
                 problem if problem.is_error() => {
                     tracing::error!(
                         site, reason = %problem,

@@ -69,6 +69,7 @@ impl SiteAcmeSettings {
         let own = self.clone();
         AcmeSettings {
             challenge: own.challenge.unwrap_or(base.challenge),
+            configured_challenge: own.challenge.or(base.configured_challenge),
             profile: own.profile.or(base.profile).filter(|profile| !profile.is_empty()),
             dns_tsig_key: own.dns_tsig_key.or(base.dns_tsig_key),
             dns_tsig_name: own.dns_tsig_name.or(base.dns_tsig_name),

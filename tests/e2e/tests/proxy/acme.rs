@@ -4,6 +4,7 @@
 mod certbot;
 mod changes;
 mod dns;
+mod edits;
 mod ip_addresses;
 mod sites;
 mod streams;
@@ -229,6 +230,9 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
         proxy.log().contains(&format!("could not validate www.{HOST}")).then_some(())
     });
     assert!(proxy.certificate().is_none());
+    let report = proxy.command(&["check"]);
+    assert!(report.code == Some(1) && report.stdout.contains("yet; the last order"), "{report:?}");
+    assert!(!proxy.log().contains("another challenge"), "the configured one must be kept");
     authority.set_address(&format!("www.{HOST}."), None);
     proxy.await_served(&authority.root());
 
@@ -245,6 +249,28 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     assert_eq!(report.code, Some(0), "{report:?}");
     assert!(report.stdout.contains("acme.directory: localhost can't be reached"), "{report:?}");
     assert!(report.stdout.contains("key proven"), "{report:?}");
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn a_site_behind_a_tls_terminating_front_needs_no_setting() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let mut proxy = ProxyProcess::new(directory.path());
+    // The demo's proxy gets the CA's handshakes, and knows nothing of the challenge.
+    let options = AuthorityOptions { tls_port: stack.address().port(), ..proxy.options() };
+    let mut authority = Authority::prepare(AuthorityTools::find(), directory.path(), options);
+    authority.start();
+    proxy.configure(&stack, "respond:200", &authority.settings());
+    proxy.start();
+    proxy.await_served(&authority.root());
+
+    proxy.program = None;
+    proxy.start();
+    proxy.command(&["renew", HOST]).success();
+    let log = proxy.log();
+    assert_eq!(log.matches("could not validate").count(), 1, "what worked is remembered: {log}");
+    assert!(!log.contains("no new certificate"), "{log}");
 }
 
 #[test]

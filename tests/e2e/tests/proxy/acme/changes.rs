@@ -25,7 +25,7 @@ fn authorities(proxy: &ProxyProcess) -> [(Authority, String); 2] {
 }
 
 impl ProxyProcess {
-    fn command(&self, arguments: &[&str]) -> CommandOutput {
+    pub(super) fn command(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(binary("hsm-proxy"));
         run(command.args(arguments).arg("--config").arg(self.directory.join("proxy.toml")))
     }

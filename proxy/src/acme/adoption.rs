@@ -1,0 +1,116 @@
+//! Keeps a certificate for each name in `acme.state-dir` while the sites change.
+//!
+//! A site's file is named after its first host. So an edited site copies the certificate that it
+//! needs from another file, and a replaced certificate is kept if the new one lacks a name.
+
+use std::fs;
+use std::path::Path;
+
+use hsm_certs::name_covers;
+use time::OffsetDateTime;
+
+use super::error::AcmeError;
+use super::fingerprint;
+use super::state::{Progress, SiteFiles};
+use crate::certs::chain::Chain;
+use crate::certs::files::pem_files;
+use crate::certs::retained::RetainedChain;
+use crate::config::HostPattern;
+
+/// Starts the name of a file that belongs to no site. No host name has a plus sign.
+const KEPT_PREFIX: &str = "kept+";
+
+/// Takes over the `interim` certificates that a site is served with. One that an order has obtained
+/// for all `hosts` becomes the site's own. Returns whether there was one.
+pub(super) fn adopt(
+    files: &SiteFiles,
+    interim: &[RetainedChain],
+    hosts: &[HostPattern],
+    order_params: &str,
+) -> Result<bool, AcmeError> {
+    let Some(_lock) = files.lock()? else { return Ok(false) };
+    let (stored, foreign): (Vec<_>, Vec<_>) =
+        interim.iter().partition(|it| it.path.parent() == files.certificate.parent());
+    // The configuration no longer names these files, so a restart would not find them.
+    for chain in foreign.into_iter().filter_map(RetainedChain::certificates) {
+        kept(files, &chain[0]).install(&to_pem(&chain))?;
+    }
+    let suitable = |files: &SiteFiles| {
+        load_valid(files).filter(|chain| hosts.iter().all(|host| chain.covers(host)))
+    };
+    let own = files.read();
+    // Deleting the file is a request for a new certificate.
+    if suitable(files).is_some() || (own.origin().is_some() && !files.certificate.exists()) {
+        return Ok(false);
+    }
+    for source in stored.into_iter().map(|it| SiteFiles { certificate: it.path.clone() }) {
+        let progress = source.read();
+        let is_foreign = is_kept(&source.certificate) && progress.origin().is_none();
+        if let Some(chain) = suitable(&source).filter(|_| !is_foreign) {
+            replace(files, &chain)?;
+            let request = own.request;
+            files.write(&Progress { request, ..progress.for_other_site(order_params) })?;
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Replaces a site's certificate. The caller must hold its lock.
+pub(super) fn replace(files: &SiteFiles, new: &Chain) -> Result<(), AcmeError> {
+    let pem = to_pem(new.certificates());
+    let Some(old) = load_valid(files) else { return files.install(&pem) };
+    let is_covered = |name: &str| new.names().iter().any(|it| name_covers(it, name));
+    if !old.names().iter().all(|name| is_covered(name)) {
+        let kept = kept(files, old.leaf());
+        kept.write(&files.read())?;
+        kept.install(&to_pem(old.certificates()))?;
+        return files.install(&pem);
+    }
+    files.install(&pem)?;
+    if let Err(error) = replace_copies(files, &to_pem(old.certificates()), &pem) {
+        tracing::warn!(%error, "can't replace the copies of a renewed certificate");
+    }
+    Ok(())
+}
+
+/// Replaces the copies of the certificate `old`, so that no later edit brings it back. Also removes
+/// the kept certificates that have expired.
+fn replace_copies(files: &SiteFiles, old: &str, new: &str) -> Result<(), AcmeError> {
+    let directory = files.certificate.parent().unwrap_or(Path::new("."));
+    let failed = |source| AcmeError::File { path: directory.to_owned(), source };
+    for path in pem_files(directory).map_err(failed)? {
+        let other = SiteFiles { certificate: path };
+        let content = keycore_files::read(&other.certificate, old.len());
+        let is_copy = content.is_ok_and(|content| content == old.as_bytes());
+        if is_kept(&other.certificate) {
+            if is_copy || load_valid(&other).is_none() {
+                fs::remove_file(&other.certificate).map_err(failed)?;
+                // A certificate from a configured file has none.
+                let _ = fs::remove_file(other.progress());
+            }
+        } else if is_copy && let Some(_lock) = other.lock()? {
+            other.install(new)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the files for a certificate that is no site's own.
+fn kept(files: &SiteFiles, leaf: &[u8]) -> SiteFiles {
+    let name = format!("{KEPT_PREFIX}{}.pem", fingerprint(leaf));
+    SiteFiles { certificate: files.certificate.with_file_name(name) }
+}
+
+fn is_kept(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(KEPT_PREFIX.as_bytes()))
+}
+
+fn load_valid(files: &SiteFiles) -> Option<Chain> {
+    let chain = Chain::load(&files.certificate).ok();
+    chain.filter(|chain| chain.not_after() > OffsetDateTime::now_utc())
+}
+
+fn to_pem(certificates: &[impl AsRef<[u8]>]) -> String {
+    certificates.iter().map(|der| hsm_certs::to_pem("CERTIFICATE", der.as_ref())).collect()
+}

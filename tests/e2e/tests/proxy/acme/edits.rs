@@ -1,0 +1,234 @@
+//! Seeded edits, reloads and restarts, while the CA works, refuses or is down. `HSM_TEST_SEED`
+//! selects another sequence.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::UNIX_EPOCH;
+use std::{env, fs};
+
+use hsm_e2e::front::replace;
+use hsm_e2e::{
+    Authority, AuthorityOptions, AuthorityTools, Stack, run, self_signed_for, tool, wait,
+};
+use rustix::process::Signal;
+
+use super::{ProxyProcess, TIMEOUT};
+use crate::testbed::Random;
+
+const NAMES: [&str; 5] = ["a.example", "b.example", "c.example", "d.example", "e.example"];
+
+/// Of these steps, the last quarter has no CA.
+const STEPS: usize = 24;
+
+#[derive(Clone, Debug, PartialEq)]
+struct Site {
+    hosts: Vec<&'static str>,
+    source: Source,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Source {
+    Acme,
+    /// A certificate for all of [`NAMES`].
+    File,
+    MissingFile,
+}
+
+struct Fixture {
+    proxy: ProxyProcess,
+    stack: Stack,
+    authority: Authority,
+    /// The CA's root and the certificate of [`Source::File`].
+    roots: PathBuf,
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
+    let mut random = Random(env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
+    let home = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
+    let acme = |hosts: &[&'static str]| Site { hosts: hosts.to_vec(), source: Source::Acme };
+    let mut sites = vec![acme(&NAMES[..2]), acme(&NAMES[2..3])];
+    let mut working = BTreeSet::new();
+    let mut history = String::new();
+    let mut reused = 0;
+    for step in 0..STEPS {
+        let before = sites.clone();
+        if step > 0 {
+            edit(&mut sites, &mut random);
+        }
+        let is_refusing = step > 0 && random.below(2) == 0;
+        if step == STEPS * 3 / 4 {
+            fixture.authority.stop();
+        }
+        for name in NAMES {
+            fixture.authority.set_address(&format!("{name}."), is_refusing.then_some("127.0.0.2"));
+        }
+        let stored = fixture.ordered_certificates();
+        let logged = fixture.log().len();
+        let restarts = step > 0 && random.below(3) == 0;
+        writeln!(history, "{sites:?}, refusing: {is_refusing}, restarts: {restarts}").unwrap();
+        fixture.load(&sites, step);
+
+        let hosts: BTreeSet<_> = sites.iter().flat_map(|site| site.hosts.clone()).collect();
+        working.retain(|name| hosts.contains(name));
+        let is_stored = |name: &&str| stored.iter().any(|names| names.contains(*name));
+        working.extend(hosts.iter().copied().filter(is_stored));
+        let assert_served = |fixture: &Fixture, working: &BTreeSet<&str>| {
+            for name in working {
+                assert!(fixture.serves(name), "{name} fails after:\n{history}");
+            }
+        };
+        assert_served(&fixture, &working);
+        let orders = sites.iter().filter(|site| site.source == Source::Acme);
+        orders.clone().for_each(|site| fixture.await_idle(site));
+        for site in orders.filter(|site| !before.contains(site)) {
+            if stored.iter().any(|names| site.hosts.iter().all(|host| names.contains(*host))) {
+                let log = fixture.log().split_off(logged);
+                let subject = format!("new certificate site=\"{}\"", site.hosts[0]);
+                assert!(!log.contains(&subject), "{site:?} is ordered after:\n{history}");
+                reused += 1;
+            }
+        }
+        if restarts {
+            // Only an ACME site stores a certificate that came from a configured file.
+            for site in sites.iter().filter(|site| site.source == Source::MissingFile) {
+                working.retain(|name| !site.hosts.contains(name) || is_stored(name));
+            }
+            fixture.proxy.program = None;
+            fixture.proxy.start();
+        }
+        assert_served(&fixture, &working);
+        let files = sites.iter().filter(|site| site.source == Source::File);
+        working.extend(files.flat_map(|site| site.hosts.clone()));
+    }
+    assert!(reused >= 3, "only {reused} edits could reuse a certificate:\n{history}");
+}
+
+/// Reorders, splits, merges or extends a site, removes a host, or changes the source.
+fn edit(sites: &mut Vec<Site>, random: &mut Random) {
+    let before = sites.clone();
+    while *sites == before {
+        let index = random.below(sites.len());
+        let count = sites[index].hosts.len();
+        let name = NAMES[random.below(NAMES.len())];
+        match random.below(7) {
+            0 => sites[index].hosts.rotate_left(1),
+            1 if count > 1 => {
+                let hosts = sites[index].hosts.split_off(1 + random.below(count - 1));
+                sites.push(Site { hosts, source: sites[index].source });
+            }
+            2 if sites.len() > 1 => {
+                let hosts = sites.remove(index).hosts;
+                let other = random.below(sites.len());
+                sites[other].hosts.extend(hosts);
+            }
+            3 | 4 if sites.iter().all(|site| !site.hosts.contains(&name)) => {
+                sites[index].hosts.insert(random.below(count + 1), name);
+            }
+            5 if count > 1 => drop(sites[index].hosts.remove(random.below(count))),
+            6 if sites[index].source != Source::Acme => sites[index].source = Source::Acme,
+            6 => sites[index].source = [Source::File, Source::MissingFile][random.below(2)],
+            _ => {}
+        }
+    }
+}
+
+impl Fixture {
+    fn new(proxy: ProxyProcess) -> Self {
+        let stack = Stack::start();
+        let home = &proxy.directory;
+        let options = AuthorityOptions { bad_nonces: 0, ..proxy.options() };
+        let mut authority = Authority::prepare(AuthorityTools::find(), home, options);
+        authority.start();
+        let names = NAMES.map(|name| format!("DNS:{name}")).join(",");
+        let (key, file) = self_signed_for(&names, &tool::require("openssl"), home, "file");
+        let import = "key import --label file --usage tls-server --file".split(' ');
+        run(stack.hsm_as("web").args(import).arg(key)).success();
+        let roots = home.join("roots.pem");
+        fs::write(&roots, [authority.root(), file].map(|it| fs::read(it).unwrap()).concat())
+            .unwrap();
+        Self { proxy, stack, authority, roots }
+    }
+
+    /// Starts or reloads the proxy, and waits until it has these sites.
+    fn load(&mut self, sites: &[Site], step: usize) {
+        let Self { proxy, stack, authority, .. } = self;
+        let state = stack.state_dir().display();
+        let mut text = format!(
+            "[proxy]\nlisten = ['{}']\nplain-listen = ['{}']\nadmin-listen = '{}'\n\
+             [hsm]\nengines = ['{state}/run']\npassword-file = '{state}/secrets/web-password'\n{}\
+             [[site]]\nhost = 'step'\nplain = 'serve'\nto = 'respond:200'\nbody = '<{step}>'\n",
+            proxy.tls,
+            proxy.plain,
+            proxy.admin,
+            authority.settings().replace("retry = \"1s\"", "retry = '1h'"),
+        );
+        for Site { hosts, source } in sites {
+            let cert = match source {
+                Source::Acme => "acme".into(),
+                Source::File => proxy.directory.join("file.pem"),
+                Source::MissingFile => proxy.directory.join("missing.pem"),
+            };
+            writeln!(text, "[[site]]\nhost = {hosts:?}\ncert = {cert:?}\nto = 'respond:200'")
+                .unwrap();
+        }
+        replace(&proxy.directory.join("proxy.toml"), &text);
+        match &proxy.program {
+            Some(program) => program.signal(Signal::HUP),
+            None => proxy.start(),
+        }
+        wait::eventually("the proxy has the sites", || {
+            let mut curl = Command::new(&proxy.curl);
+            curl.args(["--silent", "--noproxy", "*", "--header", "Host: step"]);
+            run(curl.arg(proxy.plain.to_string())).stdout.contains(&format!("<{step}>"))
+        });
+    }
+
+    /// Waits until a site has a certificate for its hosts, or its order for them has failed.
+    fn await_idle(&self, site: &Site) {
+        let file = self.proxy.directory.join(format!("acme/{}", site.hosts[0]));
+        let metric =
+            format!("hsm_proxy_acme_next_attempt_timestamp_seconds{{site=\"{}\"}} ", site.hosts[0]);
+        wait::until("the site's order has ended", TIMEOUT, || {
+            let names = names_of(&file.with_added_extension("pem"));
+            let state = fs::read_to_string(file.with_added_extension("json")).unwrap_or_default();
+            let has_failed = state.contains("\"failure\"")
+                && state.contains(&format!("-01 {}\"", site.hosts.join(" ")));
+            let metrics = self.proxy.metrics();
+            let next: f64 =
+                metrics.lines().find_map(|it| it.strip_prefix(&metric))?.parse().ok()?;
+            let is_idle = next > UNIX_EPOCH.elapsed().unwrap().as_secs_f64() + 10.0;
+            let is_covered = site.hosts.iter().all(|host| names.contains(*host));
+            let is_served = || site.hosts.iter().all(|host| self.serves(host));
+            (is_idle && (has_failed || (is_covered && is_served()))).then_some(())
+        });
+    }
+
+    /// Returns the names of each certificate of the CA in the state directory.
+    fn ordered_certificates(&self) -> Vec<BTreeSet<String>> {
+        let files = fs::read_dir(self.proxy.directory.join("acme")).into_iter().flatten();
+        let files = files.map(|entry| entry.unwrap().path()).filter(|path| {
+            path.extension().is_some_and(|it| it == "pem") && path.with_extension("json").exists()
+        });
+        files.map(|path| names_of(&path)).collect()
+    }
+
+    fn serves(&self, name: &str) -> bool {
+        run(&mut self.proxy.curl(name, &self.roots)).code == Some(0)
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.proxy.log_file()).unwrap_or_default()
+    }
+}
+
+/// Returns those of [`NAMES`] that a file's certificate has.
+fn names_of(path: &std::path::Path) -> BTreeSet<String> {
+    let mut openssl = Command::new(tool::require("openssl"));
+    let text = run(openssl.args(["x509", "-noout", "-ext", "subjectAltName", "-in"]).arg(path));
+    NAMES.into_iter().filter(|name| text.stdout.contains(name)).map(str::to_owned).collect()
+}
