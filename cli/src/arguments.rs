@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
 
 use crate::audit::AuditCommand;
@@ -105,6 +106,21 @@ pub(crate) enum Command {
     },
 }
 
+/// Names the right command if `error` is about one that other programs have.
+pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let tip = match &*context(ContextKind::InvalidSubcommand) {
+        "status" => "`hsm cluster info` shows the engines, and `hsm-proxy check` the sites",
+        "list" if context(ContextKind::Usage).contains("hsm cert ") => {
+            "`hsm-proxy certificates` lists the sites' certificates"
+        }
+        _ => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
@@ -118,6 +134,15 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn commands_of_other_programs_get_a_tip() {
+        let error = |line: &str| with_tip(Cli::try_parse_from(line.split(' ')).err().unwrap());
+        let status = error("hsm status").to_string();
+        assert!(status.contains("hsm cluster info") && !status.contains("'setup'"), "{status}");
+        assert!(error("hsm cert list").to_string().contains("hsm-proxy certificates"));
+        assert!(!error("hsm crypto list").to_string().contains("hsm-proxy"));
     }
 
     #[test]

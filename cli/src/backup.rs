@@ -18,13 +18,13 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::cluster::{UnsealOptions, is_outcome_unknown};
-use crate::connection::Connection;
+use crate::connection::{Connection, list_users};
 use crate::device_status::NOT_IN_BACKUP;
 use crate::error::CliError;
 use crate::file;
 use crate::machines::SkippedMachines;
 use crate::output::{Output, table, timestamp};
-use crate::query::{list_device_keys, list_users};
+use crate::query::list_device_keys;
 
 mod keygen;
 

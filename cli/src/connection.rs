@@ -12,11 +12,12 @@ use keycore_client::{
     TlsFiles, TlsName, expand_directories, parse_engine_list,
 };
 use keycore_wire::{
-    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, NEVER_EXPIRES, Operation, QuorumPropose,
-    RefusalCode, Secret, UserName, encode_request,
+    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, MAX_PAGE, NEVER_EXPIRES, Operation,
+    QuorumPropose, RefusalCode, Secret, UserInfo, UserList, UserName, encode_request,
 };
 use zeroize::Zeroizing;
 
+use crate::account::Account;
 use crate::error::{CliError, any_closed_connection};
 use crate::key_argument::KeyArgument;
 use crate::output::{eprint, timestamp};
@@ -56,7 +57,7 @@ pub(crate) struct Connection {
     #[arg(long, global = true, value_name = "NAME")]
     tls_name: Option<TlsName>,
 
-    /// User to log in as [default: the user of `hsm login`]
+    /// User to log in as [default: the user of `hsm login`; for keys as root, else the proxy's]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) user: Option<UserName>,
 
@@ -75,6 +76,10 @@ pub(crate) struct Connection {
     /// Whether the command only proposes its change.
     #[arg(skip)]
     proposes: Cell<bool>,
+
+    /// Whether root acts as the proxy's user if nobody is named or logged in.
+    #[arg(skip)]
+    defaults_to_proxy: Cell<bool>,
 
     /// Timeout for a response
     #[arg(long, global = true, value_name = "SECONDS", default_value = "30",
@@ -212,8 +217,8 @@ fn rotation_advice(old: KeyId, old_key: Option<&KeyInfo>) -> String {
 
 fn peer_advice(user: &UserName) -> String {
     format!(
-        "--peer requires that {user} exists and has the peer uid of this process ({}), even for \
-         root. For the proxy's user: runuser -u hsm-proxy -- hsm --user {user} --peer COMMAND",
+        "--peer requires that {user} exists and has the peer uid of this process ({}). As root, \
+         run: runuser -u ITS_SYSTEM_USER -- hsm --user {user} --peer COMMAND",
         rustix::process::geteuid().as_raw()
     )
 }
@@ -325,6 +330,11 @@ impl Connection {
         }
         let (user, mut identity) = match &session {
             Some(session) => (session.user.clone(), session.identity()),
+            None if password.is_none()
+                && let Some(user) = self.switch_to_proxy_user(&mut client)? =>
+            {
+                (user.clone(), Identity::with_process_uid(user))
+            }
             None if self.peer => {
                 let user = self.require_user(&client)?;
                 (user.clone(), Identity::with_process_uid(user))
@@ -393,6 +403,36 @@ impl Connection {
             let _ = logged_in.call(&Logout);
         }
         outcome
+    }
+
+    /// If root may act as the crypto user that the proxy logs in as by its uid, replaces `client`
+    /// with a connection from that uid, and returns the user. Root could do the same with runuser.
+    fn switch_to_proxy_user(&self, client: &mut Client) -> Result<Option<UserName>, CliError> {
+        let is_possible = (self.user.is_some() || self.defaults_to_proxy.get())
+            && rustix::process::geteuid().is_root()
+            && matches!(client.endpoint(), Endpoint::Unix(_));
+        let Some(account) = is_possible.then(|| Account::find("hsm-proxy")).flatten() else {
+            return Ok(None);
+        };
+        // A refused login would count against the proxy's uid, so the user is looked up first.
+        let mut users = list_users(|page| Ok(client.call(page)?)).unwrap_or_default();
+        users.retain(|user| {
+            user.peer_uid == Some(account.uid)
+                && self.user.as_ref().is_none_or(|name| *name == user.name)
+        });
+        let Ok([UserInfo { name, .. }]) = <[_; 1]>::try_from(users) else { return Ok(None) };
+        let endpoints = self.endpoints()?;
+        let timeout = self.timeout();
+        *client = account.impersonate(|| Ok(Client::connect(&endpoints, timeout)?))?;
+        if self.user.is_none() {
+            eprint(&format!("hsm: nobody is logged in, so this runs as the proxy's user {name}\n"));
+        }
+        Ok(Some(name))
+    }
+
+    /// Lets root run the command as the proxy's user without naming it.
+    pub(crate) fn default_to_proxy_user(&self) {
+        self.defaults_to_proxy.set(true);
     }
 
     /// Sends a request as the named or logged-in user, or anonymously if there is none.
@@ -485,6 +525,22 @@ impl Connection {
         match password::from_file_or_fd(self.password_file.as_deref(), self.password_fd)? {
             Some(password) => Ok(Some(password)),
             None => password::credential(),
+        }
+    }
+}
+
+/// Fetches all users, calling `fetch_page` for each page.
+pub(crate) fn list_users(
+    mut fetch_page: impl FnMut(&UserList) -> Result<<UserList as Operation>::Reply, CliError>,
+) -> Result<Vec<UserInfo>, CliError> {
+    let mut users: Vec<UserInfo> = Vec::new();
+    loop {
+        let after = users.last().map(|user| user.id);
+        let page = fetch_page(&UserList { after, limit: MAX_PAGE })?;
+        let more = page.more && !page.users.is_empty();
+        users.extend(page.users);
+        if !more {
+            return Ok(users);
         }
     }
 }

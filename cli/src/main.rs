@@ -1,5 +1,6 @@
 //! `hsm`: the command-line tool for administering an HSM cluster. See `docs/cli.md`.
 
+mod account;
 mod arguments;
 mod audit;
 mod backup;
@@ -51,7 +52,8 @@ use output::{Format, Output};
 use quorum::ParsedCommand;
 
 fn main() -> ExitCode {
-    let Cli { connection, output, command } = Cli::parse();
+    let Cli { connection, output, command } =
+        Cli::try_parse().unwrap_or_else(|error| arguments::with_tip(error).exit());
     // Passwords and imported keys are in memory, so core dumps and debuggers are disabled. hsm
     // works even if the kernel refuses that.
     let _ = keycore_service::lockdown::protect_memory();
@@ -59,6 +61,16 @@ fn main() -> ExitCode {
 }
 
 fn run(connection: &Connection, output: Format, command: Command) -> Result<Output, CliError> {
+    if matches!(
+        command,
+        Command::Key(_)
+            | Command::Cert(_)
+            | Command::Crypto(_)
+            | Command::Object(_)
+            | Command::Site(_)
+    ) {
+        connection.default_to_proxy_user();
+    }
     match command {
         Command::Setup(setup) => setup.run(connection),
         Command::Cluster(command) => command.run(connection),

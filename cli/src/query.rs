@@ -4,8 +4,7 @@ use hsm_certs::ObjectStore;
 use keycore_client::Error;
 use keycore_wire::{
     Attribute, DeviceKeyInfo, FindKey, KeyFilter, KeyInfo, KeySelector, ListDeviceKeys,
-    ListKeyDetails, ListNamedKeys, MAX_PAGE, ObjectFilter, ObjectInfo, Operation, RefusalCode,
-    SpkiSha256, UserInfo, UserList,
+    ListKeyDetails, ListNamedKeys, MAX_PAGE, ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256,
 };
 
 use crate::connection::UserClient;
@@ -31,22 +30,6 @@ pub(crate) fn list_objects(
     let mut objects = Vec::new();
     engine.client.each_page(selector, &mut |page| objects.extend(page.objects))?;
     Ok(objects)
-}
-
-/// Fetches all users, calling `fetch_page` for each page.
-pub(crate) fn list_users(
-    fetch_page: impl Fn(&UserList) -> Result<<UserList as Operation>::Reply, CliError>,
-) -> Result<Vec<UserInfo>, CliError> {
-    let mut users: Vec<UserInfo> = Vec::new();
-    loop {
-        let after = users.last().map(|user| user.id);
-        let page = fetch_page(&UserList { after, limit: MAX_PAGE })?;
-        let more = page.more && !page.users.is_empty();
-        users.extend(page.users);
-        if !more {
-            return Ok(users);
-        }
-    }
 }
 
 /// Fetches all keys in devices that the user may see. An older engine has none.

@@ -17,11 +17,10 @@ use keycore_wire::{
 };
 
 use crate::audit::TimeArgument;
-use crate::connection::{Connection, UserClient};
+use crate::connection::{Connection, UserClient, list_users};
 use crate::error::CliError;
 use crate::output::{Output, timestamp};
 use crate::password::NewPassword;
-use crate::query::list_users;
 use crate::wait::{Wait, Waiter};
 use report::Report;
 use tickets::TicketKeys;

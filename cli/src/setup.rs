@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use keycore_wire::DeviceName;
 
+use crate::account::Account;
 use crate::backup::IdentityFiles;
 use crate::connection::Connection;
 use crate::error::CliError;
@@ -41,7 +42,6 @@ mod unseal;
 
 pub(crate) use device_commands::{AddDevice, CheckDevice, WrapUnseal};
 
-use account::Account;
 use answers::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source};
 use cluster::Cluster;
 use device::{NewDevice, Variable};

@@ -8,12 +8,11 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::connection::{Connection, UserClient};
+use crate::connection::{Connection, UserClient, list_users};
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::output::{Output, table, timestamp};
 use crate::password::NewPassword;
-use crate::query::list_users;
 use crate::recovery::Recovery;
 use crate::user_key::Registration;
 use crate::user_lists::{ReaderChanges, TrustChanges};

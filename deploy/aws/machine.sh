@@ -224,7 +224,8 @@ END
     hsm-proxy check --as hsm-proxy --config /etc/hsm-proxy/next.toml
     mv /etc/hsm-proxy/next.toml /etc/hsm-proxy/hsm-proxy.toml
     systemctl --quiet enable hsm-proxy
-    systemctl reload-or-restart hsm-proxy
+    # A reload fails if a changed setting needs a restart.
+    systemctl reload-or-restart hsm-proxy || systemctl restart hsm-proxy
 }
 
 install_packages

@@ -4,7 +4,9 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
-use crate::load::LoadHandle;
+use tokio::time::timeout;
+
+use crate::load::{LoadError, LoadHandle, Running};
 use crate::time::format_count;
 
 /// The counts of a load at its last line.
@@ -31,6 +33,23 @@ impl Progress {
         let new_failures = format_count(failed - self.failed);
         print(&self.title, load, format_args!("{rate:>6} handshakes/s, {new_failures} failed"));
         (self.time, self.handshakes, self.failed) = (Instant::now(), handshakes, failed);
+    }
+}
+
+impl Running {
+    /// Like [`Self::finished`], and prints a line that begins with `title` each second.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Self::finished`].
+    pub async fn finished_with_progress(&mut self, title: &str) -> Result<(), LoadError> {
+        let mut progress = Progress::new(title.to_owned());
+        loop {
+            match timeout(Progress::INTERVAL, self.finished()).await {
+                Ok(result) => return result,
+                Err(_elapsed) => progress.show(&self.handle()),
+            }
+        }
     }
 }
 

@@ -38,7 +38,8 @@ pub(crate) use dns::dns_warnings;
 pub(crate) use renew_now::{RenewError, Request};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{
-    cluster_warnings, config_warnings, key_warnings, last_failure, storage_problem,
+    cluster_warnings, config_warnings, key_warnings, last_failure, renewal_text, site_renewal,
+    storage_problem,
 };
 
 use cluster::ClusterHosts;

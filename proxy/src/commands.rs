@@ -1,11 +1,13 @@
 //! The subcommands of `hsm-proxy`.
 
+mod certificates;
 pub(crate) mod check;
 pub mod cli;
 pub(crate) mod dev;
 pub(crate) mod drill;
 pub(crate) mod explain;
 mod renew;
+mod service;
 
 /// The configuration file of the systemd unit, which `hsm setup` writes.
 const DEFAULT_CONFIG: &str = "/etc/hsm-proxy/hsm-proxy.toml";

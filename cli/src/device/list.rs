@@ -6,11 +6,11 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::connection::UserClient;
+use crate::connection::{UserClient, list_users};
 use crate::device_status;
 use crate::error::CliError;
 use crate::output::{Output, table, timestamp};
-use crate::query::{list_device_keys, list_users};
+use crate::query::list_device_keys;
 
 /// A key, with its owner's name and the outcome of its test.
 struct ListedKey {

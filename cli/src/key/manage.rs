@@ -16,13 +16,13 @@ use super::family::report_trusted;
 use super::flag::Flag;
 use super::versions::{OlderVersions, fetch_versions};
 use super::view::{details, view};
-use crate::connection::UserClient;
+use crate::connection::{UserClient, list_users};
 use crate::device_status::NOT_DESTROYED;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::key_argument::KeyArgument;
 use crate::output::{Output, timestamp};
-use crate::query::{list_device_keys, list_users};
+use crate::query::list_device_keys;
 
 /// The change to a key: exactly one of these options.
 #[derive(Debug, Args)]

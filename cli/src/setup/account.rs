@@ -1,27 +1,17 @@
-//! The system users that the services run as.
+//! Creates the services' system users, and gives them their files.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use rustix::process::{Gid, Uid};
-use rustix::thread::{set_thread_groups, set_thread_res_uid};
-
 use super::files;
 use super::program::{command, query, run};
 use super::report::Report;
 use super::trust::{Kind, Owners};
+use crate::account::Account;
 use crate::error::CliError;
 
 const MANUAL_ADVICE: &str = "create the user as in section 1 of docs/operations.md";
-
-/// A system user, with a group of the same name.
-pub(super) struct Account {
-    pub(super) name: &'static str,
-    pub(super) uid: u32,
-    gid: u32,
-    groups: Vec<u32>,
-}
 
 impl Account {
     /// Finds or creates the user, and adds it to the group of `member_of`.
@@ -73,17 +63,6 @@ impl Account {
         ["setpriv", "--reuid", name, "--regid", name, "--init-groups", "--no-new-privs"]
     }
 
-    /// Looks the user up with id(1), which also covers directory services.
-    pub(super) fn find(name: &'static str) -> Option<Self> {
-        let id = |option| query("id", &[option, name]);
-        Some(Self {
-            name,
-            uid: id("-u")?.parse().ok()?,
-            gid: id("-g")?.parse().ok()?,
-            groups: id("-G")?.split(' ').filter_map(|number| number.parse().ok()).collect(),
-        })
-    }
-
     /// Returns the users who may own the state of this user's service.
     pub(super) fn owners(&self) -> Owners {
         Owners::operators().with_service(self.uid)
@@ -107,32 +86,5 @@ impl Account {
     /// Transfers a file to this user if it belongs to root.
     pub(super) fn chown_from_root(&self, path: &Path, kind: Kind) -> Result<(), CliError> {
         self.owners().chown_from_root(path, kind, (self.uid, self.gid))
-    }
-
-    /// Runs `work` on a thread with this user's uid, so that the engines see it as the peer.
-    ///
-    /// On Linux each thread has its own credentials. Only the effective uid changes, so that
-    /// processes of this user can neither signal nor trace `hsm`.
-    pub(super) fn impersonate<T: Send>(
-        &self,
-        work: impl FnOnce() -> Result<T, CliError> + Send,
-    ) -> Result<T, CliError> {
-        let groups: Vec<_> = self.groups.iter().copied().map(Gid::from_raw).collect();
-        let as_user = || {
-            set_thread_groups(&groups)
-                .and_then(|()| set_thread_res_uid(None, Uid::from_raw(self.uid), None))
-                .map_err(|error| {
-                    CliError::setup(
-                        CliError::PERMISSION,
-                        format!("can't switch to user {}: {error}", self.name),
-                        "in a container, root needs CAP_SETUID and CAP_SETGID",
-                    )
-                })?;
-            // Changing the uid has reset the dumpable flag.
-            let _ = keycore_service::lockdown::protect_memory();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(as_user).join())
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }

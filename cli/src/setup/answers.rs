@@ -232,6 +232,7 @@ impl Hosts {
 struct AnswersFile {
     host: Option<Hosts>,
     to: Option<String>,
+    #[serde(alias = "cert")]
     certificate: Option<SourceName>,
     nginx: Option<PathBuf>,
     admin: Option<String>,

@@ -11,17 +11,17 @@ use keycore_wire::{
     RefusalCode, Role, Secret, UserCreate, UserInfo, UserName, UserSetPeerUid,
 };
 
-use super::account::Account;
 use super::answers::{Answers, CA_USER, DEFAULT_ADMIN, Source};
 use super::link::Link;
 use super::report::Report;
 use super::trust::Kind;
 use super::{engines, files};
+use crate::account::Account;
+use crate::connection::list_users;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::output::{eprint, printable};
 use crate::password::{self, NewPassword};
-use crate::query::list_users;
 
 /// A connection that is logged in. In a cell, because rcgen signs through shared references.
 pub(super) type Session = RefCell<Client>;

@@ -200,7 +200,7 @@ impl NewDevice {
         if !table.is_empty() {
             settings.insert("env".into(), table.into());
         }
-        format!("# Every setting and its default: device.sample.toml\n{settings}")
+        format!("{}{settings}", files::reference_comment("link-settings.md"))
     }
 
     /// Creates the TPM's token, and has the link sign with the configuration `draft`.

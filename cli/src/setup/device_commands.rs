@@ -6,13 +6,13 @@ use clap::Args;
 use keycore_wire::{ClusterInfo, DeviceName, UnsealMethod};
 use serde_json::{Value, json};
 
-use super::account::Account;
 use super::device::{NewDevice, Variable};
 use super::engines::Settings;
 use super::link::{Link, messages};
 use super::program::output_with_input;
 use super::report::Report;
 use super::{begin, require_root};
+use crate::account::Account;
 use crate::cluster::read_shares;
 use crate::connection::Connection;
 use crate::error::CliError;

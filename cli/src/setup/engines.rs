@@ -8,7 +8,6 @@ use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
 use keycore_wire::{ClusterState, DeviceName, InitializeBy, InitializeCluster, RefusalCode};
 use serde::Deserialize;
 
-use super::account::Account;
 use super::files;
 use super::link::{self, Link};
 use super::program::{command, has_credentials, has_systemd, query, run};
@@ -16,6 +15,7 @@ use super::report::Report;
 use super::service::{ENGINE_CONFIGURATION, Service};
 use super::trust::Kind;
 use super::unseal::{self, AutoUnseal};
+use crate::account::Account;
 use crate::error::CliError;
 
 /// The file from which the systemd unit loads the unseal secret.
@@ -86,9 +86,10 @@ pub(super) fn start(
         let lines = Settings::default().missing_lines(requirements);
         let table = Settings::default().missing_table(requirements);
         let mib = audit_limit(Path::new(STATE_DIRECTORY));
+        let reference = files::reference_comment("engine-settings.md");
         // A dotted key, because a table would capture the keys that operators append.
         Ok(format!(
-            "# Every setting and its default: engine.sample.toml\n{lines}\
+            "{reference}{lines}\
              # The oldest records are deleted when a replica's audit log exceeds this size.\n\
              audit-retention.mib = {mib}\n{table}"
         ))

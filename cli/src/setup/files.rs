@@ -143,6 +143,13 @@ pub(super) fn unwritable(path: &Path) -> impl FnOnce(io::Error) -> CliError {
     move |source| CliError::Write { path: path.to_owned(), source }
 }
 
+/// Returns the first line of a generated configuration, which names a `page` of the manual.
+pub(super) fn reference_comment(page: &str) -> String {
+    const INSTALLED: &str = "/usr/share/doc/hsm-tools/docs";
+    let directory = if exists(Path::new(INSTALLED)) { INSTALLED } else { "docs" };
+    format!("# Every setting and its default: {directory}/{page}\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

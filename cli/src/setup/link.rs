@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use keycore_wire::{ClusterId, DeviceName, Secret};
 
-use super::account::Account;
 use super::files;
 use super::program::{self, command, output_with_input};
 use super::report::Report;
 use super::service::Service;
 use super::trust::Kind;
+use crate::account::Account;
 use crate::error::CliError;
 use crate::file;
 

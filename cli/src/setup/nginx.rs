@@ -10,13 +10,13 @@ use keycore_files::is_unprintable;
 use serde::Deserialize;
 use toml::{Table, Value};
 
-use super::account::Account;
 use super::files;
 use super::ports;
 use super::program::command;
 use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
+use crate::account::Account;
 use crate::error::CliError;
 
 /// Where distributions, a build from source and OpenResty put the main file.

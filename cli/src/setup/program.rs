@@ -10,10 +10,8 @@ use keycore_files::shell_path;
 
 use super::files;
 use super::trust::Kind;
+use crate::account::SYSTEM_PATH;
 use crate::error::CliError;
-
-/// A fixed `$PATH`, because after `su` without a dash, root's lacks the directory of `useradd`.
-const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Directories that the units hide from the services (`ProtectHome=`, `PrivateTmp=`).
 const HIDDEN: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];

@@ -250,7 +250,8 @@ impl<'a> Proxy<'a> {
             _ => None,
         };
         let mut text = import.map(|import| format!("{}\n", import.preamble)).unwrap_or_default();
-        text += "# Every setting and its default: configuration.md\n[proxy]\n";
+        text += &files::reference_comment("configuration.md");
+        text += "[proxy]\n";
         text += &format!("listen = {}\n", ports::to_toml(&self.listen));
         if !self.redirect_listen.is_empty() {
             text += &format!("plain-listen = {}\n", ports::to_toml(&self.redirect_listen));

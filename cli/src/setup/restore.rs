@@ -7,7 +7,6 @@ use std::time::Duration;
 use keycore_backup::{BackupReader, Identity, Manifest};
 use keycore_wire::{BackupEndBy, ClusterInfo, ClusterState};
 
-use super::account::Account;
 use super::cluster::Cluster;
 use super::engines::{self, Engines, Requirements, Settings};
 use super::link::Link;
@@ -18,6 +17,7 @@ use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, Service};
 use super::trust::{Kind, Owners};
 use super::unseal::{self, AutoUnseal};
 use super::{files, proxy};
+use crate::account::Account;
 use crate::backup::{self, IdentityFiles};
 use crate::connection::Connection;
 use crate::error::CliError;

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::account::Account;
 use super::engines::Settings;
 use super::program::{command, run};
 use super::report::Report;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
 use super::trust::{Kind, Owners};
 use super::{files, link, proxy};
+use crate::account::Account;
 use crate::error::CliError;
 use crate::file;
 

@@ -12,10 +12,10 @@ use keycore_wire::DeviceName;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
-use super::account::Account;
 use super::files;
 use super::program::{command, has_systemd, query, run};
 use super::report::Report;
+use crate::account::Account;
 use crate::error::CliError;
 
 pub(super) const ENGINE_CONFIGURATION: &str = "/etc/hsm-engine/engine.toml";

@@ -9,7 +9,7 @@ use keycore_files::FileStamp;
 use tracing::{info, warn};
 
 use crate::endpoint::{Endpoint, EngineAddress, TlsName};
-use crate::identity::Identity;
+use crate::identity::{Identity, PasswordSource, password_credential};
 use crate::tls::{RemoteAccess, TlsError, TlsFiles};
 
 /// How often the files are checked for changes.
@@ -23,6 +23,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// New connections use renewed TLS files. While a file is unusable, the last good version stays.
 pub struct CredentialFiles {
     password: Option<PathBuf>,
+    /// The original of `password`, if that is systemd's copy. Only the next start needs it.
+    source: Option<PasswordSource>,
     tls: TlsFiles,
     name: Option<TlsName>,
     access: OnceLock<RemoteAccess>,
@@ -38,7 +40,9 @@ pub struct CredentialFiles {
 impl CredentialFiles {
     /// Reads no file yet. `name` is as in [`TlsFiles::endpoints_with_server_name`].
     pub fn new(password: Option<PathBuf>, tls: TlsFiles, name: Option<TlsName>) -> Arc<Self> {
+        let is_copy = password.is_some() && password == password_credential();
         Arc::new(Self {
+            source: PasswordSource::of_service().filter(|it| is_copy && it.has_password()),
             password,
             tls,
             name,
@@ -121,17 +125,23 @@ impl CredentialFiles {
     /// Reads the files, unless they were usable with the stamps in `checked`.
     fn poll(&self, identity: &Identity, checked: &mut Option<Vec<Option<FileStamp>>>) {
         let paths = self.password.iter().chain(self.tls_paths().into_iter().flatten());
-        let stamps: Vec<_> = paths.map(|path| FileStamp::of(path)).collect();
+        let paths = paths.map(PathBuf::as_path).chain(self.source.iter().map(PasswordSource::path));
+        let stamps: Vec<_> = paths.map(FileStamp::of).collect();
         let had_problems = !self.lock_problems().is_empty();
         if checked.as_ref() == Some(&stamps) && !had_problems {
             return;
         }
         let password = identity.refresh_password().err();
         let tls = self.tls_paths().and_then(|_| self.reload_tls().err());
+        let source = self.source.iter().filter(|it| !it.has_password()).map(|source| {
+            let path = source.path().display();
+            format!("{path} is missing or empty, and the next start needs it: restore it")
+        });
         let problems: Vec<_> = password
             .map(|error| error.to_string())
             .into_iter()
             .chain(tls.map(|error| error.to_string()))
+            .chain(source)
             .collect();
         let is_first = checked.as_ref().is_none();
         let has_changed = checked.as_ref() != Some(&stamps);

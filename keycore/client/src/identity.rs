@@ -18,7 +18,9 @@ mod password_file;
 #[cfg(test)]
 mod tests;
 
-pub use password_file::{IdentityError, password_credential, read_password, read_password_file};
+pub use password_file::{
+    IdentityError, PasswordSource, password_credential, read_password, read_password_file,
+};
 
 /// The initial backoff after a wrong password. It doubles each time, so that a retrying server does
 /// not lock the account.

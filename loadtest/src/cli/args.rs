@@ -96,6 +96,9 @@ pub(super) struct DrillArgs {
     /// Maximum time for a killed engine to serve again.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     pub(super) max_restart: Duration,
+    /// Accepted as in `hsm-proxy drill`. This drill never asks for confirmation.
+    #[arg(long = "yes")]
+    _yes: bool,
     /// The server: host:port.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8443")]
     pub(super) connect: String,
@@ -175,8 +178,8 @@ pub(super) struct LoadArgs {
     /// cost for the client. This helps if the client has no more CPU time than the server.
     #[arg(long, value_name = "N", default_value = "1")]
     verify_one_in: NonZeroU32,
-    /// Write the report as JSON; - is standard output.
-    #[arg(long, value_name = "FILE")]
+    /// Write the report as JSON, to this file or to standard output (-).
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     pub(super) json: Option<PathBuf>,
 }
 

@@ -118,13 +118,15 @@ pub(super) enum AcmeError {
     NotOrdered(String),
 }
 
-/// Maximum length of a stored error message, in characters.
+/// Maximum length of a stored error message, in bytes.
 const MAX_STORED_LEN: usize = MAX_DETAIL_LEN + 500;
 
 impl AcmeError {
     /// Returns the message to store with the site.
     pub(super) fn stored_text(&self) -> String {
-        self.to_string().chars().take(MAX_STORED_LEN).collect()
+        let mut text = self.to_string();
+        text.truncate(text.floor_char_boundary(MAX_STORED_LEN));
+        text
     }
 
     /// Returns how long the CA asks to wait before the next request.

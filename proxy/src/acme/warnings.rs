@@ -1,4 +1,4 @@
-//! The warnings of `hsm-proxy check` about ACME.
+//! The state of ACME, as `hsm-proxy check` and `hsm-proxy certificates` report it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -7,11 +7,13 @@ use std::path::Path;
 use hsm_certs::StoredSite;
 use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter};
 use rustix::fs::{Access, access};
+use time::OffsetDateTime;
 
 use super::account::AccountKey;
 use super::directory::Directory;
 use super::error::{AcmeError, printable};
 use super::https::HttpsClient;
+use super::renewal::default_renewal_time;
 use super::site::AcmeSite;
 use super::site_key;
 use super::state::{Progress, SiteFiles};
@@ -103,12 +105,37 @@ fn unreachable_stream(config: &Config, site: &SiteSettings) -> Option<String> {
 
 /// Returns a warning if the last order of a site with `cert = "acme"` has failed.
 pub(crate) fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Option<String> {
+    Some(failure_warning(site.name(), &failure_of(stored_progress(defaults, site)?)?))
+}
+
+fn stored_progress(defaults: &AcmeSettings, site: &SiteSettings) -> Option<Progress> {
     let order_params = Progress::order_params(&site.acme.apply(defaults), &site.host);
     let files = SiteFiles { certificate: defaults.certificate_file(site) };
     let stored = file_io::call(&defaults.state_dir, move |_| Ok(files.read())).ok()?;
-    let Progress { failure, failures, .. } = stored.for_order(&order_params);
-    let failure = failure.or_else(|| (failures > 0).then(|| "see the log".to_owned()))?;
-    Some(failure_warning(site.name(), &failure))
+    Some(stored.for_order(&order_params))
+}
+
+fn failure_of(Progress { failure, failures, .. }: Progress) -> Option<String> {
+    failure.or_else(|| (failures > 0).then(|| "see the log".to_owned()))
+}
+
+/// Describes the next order of a site with `cert = "acme"`. Blocks.
+pub(crate) fn site_renewal(defaults: &AcmeSettings, site: &SiteSettings) -> String {
+    let progress = stored_progress(defaults, site).unwrap_or_default();
+    let chain = Chain::load(&defaults.certificate_file(site)).ok();
+    let is_current = |chain: &Chain| site.host.iter().all(|it| chain.covers(&it.to_certified()));
+    let chain = chain.filter(|chain| is_current(chain) && !progress.is_forced);
+    renewal_text(chain.as_ref(), failure_of(progress))
+}
+
+/// Describes when `chain` is renewed. The date is approximate: the CA may suggest another one.
+pub(crate) fn renewal_text(chain: Option<&Chain>, failure: Option<String>) -> String {
+    let time = chain.map(|chain| default_renewal_time(chain, 0.5));
+    match (failure, time.filter(|time| *time > OffsetDateTime::now_utc())) {
+        (Some(failure), _) => format!("failing: {failure}"),
+        (None, Some(time)) => format!("about {}", time.date()),
+        (None, None) => "due".to_owned(),
+    }
 }
 
 /// Returns warnings about the failed orders of the sites stored in the cluster. Blocks.

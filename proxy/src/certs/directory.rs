@@ -227,7 +227,7 @@ impl CertificateDirectory {
 
     /// Returns the cached certificate of a name or of its wildcard, even if it is due for a
     /// recheck.
-    fn find_cached(&self, name: &str) -> Option<Arc<LoadedCertificate>> {
+    pub(crate) fn find_cached(&self, name: &str) -> Option<Arc<LoadedCertificate>> {
         let cached = |host: &HostPattern| {
             self.shard(host).cached.get(host).map(|cached| Arc::clone(&cached.certificate))
         };

@@ -98,7 +98,8 @@ impl Certificates {
         Self { interim: hosts.collect(), ..self }
     }
 
-    fn interim_for(&self, sni: Option<&str>) -> Option<&Arc<CertifiedKey>> {
+    /// Returns the interim certificate of a name, if it has one.
+    pub(crate) fn interim_for(&self, sni: Option<&str>) -> Option<&Arc<CertifiedKey>> {
         let is_requested = |host: &HostPattern| match sni {
             Some(name) => hsm_certs::name_covers(host.certified_name(), name),
             None => self.served.is_empty() || host.address().is_some(),

@@ -10,11 +10,12 @@ use clap::{Parser, Subcommand};
 use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
-use crate::commands::{DEFAULT_CONFIG, check, drill, explain, renew};
+use crate::commands::service::Service;
+use crate::commands::{DEFAULT_CONFIG, certificates, check, drill, explain, renew};
 use crate::config::{Config, UpstreamUrl};
 use crate::import::{self, ImportError};
 use crate::process::proxy::Proxy;
-use crate::process::reload::WatchedConfig;
+use crate::process::reload::{WatchedConfig, request_reload};
 use crate::process::upgrade::Inherited;
 use crate::signing::engine_keys::EngineKeys;
 
@@ -44,6 +45,15 @@ enum Command {
     /// configuration is invalid, with 1 if a site would not work or the proxy would not start, and
     /// with 0 if there are only warnings.
     Check(Check),
+    /// Have the running proxy load its configuration now, and wait for the outcome.
+    ///
+    /// Exits with 1 if no proxy runs, the configuration is rejected, a changed setting needs a
+    /// restart, or a site's files can't be used. A pending ACME order is no error.
+    Reload(Service),
+    /// List each site's certificate, with its issuer, its expiry and its next renewal.
+    ///
+    /// Exits with 64 if the configuration is invalid, and with 1 if a certificate can't be read.
+    Certificates(Service),
     /// Show the site, the routes, the checks and the destination of a request.
     ///
     /// Reads the configuration and the files that it names, and opens no connection. Assumes that
@@ -90,10 +100,8 @@ struct Run {
 
 #[derive(Debug, clap::Args)]
 struct Check {
-    /// Configuration file [default: /etc/hsm-proxy/hsm-proxy.toml, which root checks with --as
-    /// hsm-proxy].
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    #[command(flatten)]
+    service: Service,
     /// Only parse and validate the configuration, and print its warnings. Reads no certificate and
     /// opens no connection.
     #[arg(long)]
@@ -102,23 +110,14 @@ struct Check {
     /// no engine, upstream or CA, and fails if there is no site. The systemd unit runs this.
     #[arg(long, conflicts_with = "syntax_only")]
     for_reload: bool,
-    /// Run the checks as this user, normally the service's, because root can read files that the
-    /// service cannot. Requires root.
-    #[arg(long = "as", value_name = "USER")]
-    user: Option<String>,
 }
 
 impl Check {
     fn run(&self) -> ExitCode {
-        let file = self.config.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG));
-        // The service logs in by its uid, so its configuration would fail the check as root.
-        let is_service =
-            self.config.is_none() && file.exists() && rustix::process::geteuid().is_root();
-        if let Some(user) = self.user.as_deref().or(is_service.then_some("hsm-proxy"))
-            && let Err(error) = crate::process::become_user(user)
-        {
-            return fail(&error, EX_USAGE);
-        }
+        let file = match self.service.enter() {
+            Ok(file) => file,
+            Err(error) => return fail(&error, EX_USAGE),
+        };
         if !self.syntax_only {
             return run_check(file, self.for_reload);
         }
@@ -183,7 +182,7 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     };
     start_logging(match arguments.command {
         Command::Check(_) | Command::Dev(_) | Command::Drill(_) | Command::Renew(_) => "warn",
-        Command::Explain(_) => "error",
+        Command::Explain(_) | Command::Reload(_) | Command::Certificates(_) => "error",
         Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
@@ -194,6 +193,10 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
             code
         }
         Command::Check(check) => check.run(),
+        Command::Reload(service) => run_reload(&service),
+        Command::Certificates(service) => {
+            certificates::run(&service).unwrap_or_else(|error| fail(&*error, EX_USAGE))
+        }
         Command::Explain(options) => explain::run(options)
             .map_or_else(|error| fail(&*error, EX_USAGE), |()| ExitCode::SUCCESS),
         Command::Drill(options) => run_drill(&options),
@@ -300,17 +303,34 @@ fn run_drill(options: &drill::Options) -> ExitCode {
         Ok(config) => config,
         Err(error) => return fail(&error, EX_USAGE),
     };
-    let report = match drill::run(options, &config) {
-        Ok(report) => report,
-        Err(error) => return fail(&error, if error.is_usage() { EX_USAGE } else { 1 }),
-    };
-    let text = match serde_json::to_string_pretty(&report) {
-        Ok(json) if options.json => format!("{json}\n"),
-        _ => report.to_string(),
-    };
-    // If the write fails, the exit code still gives the result.
-    let _ = write!(std::io::stdout(), "{text}");
-    if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    for round in 0..options.rounds {
+        let report = match drill::run(options, &config, round) {
+            Ok(report) => report,
+            Err(error) => return fail(&error, if error.is_usage() { EX_USAGE } else { 1 }),
+        };
+        let text = match serde_json::to_string_pretty(&report) {
+            Ok(json) if options.json => format!("{json}\n"),
+            _ => report.to_string(),
+        };
+        // If the write fails, the exit code still gives the result.
+        let _ = write!(std::io::stdout(), "{text}");
+        if !report.passed {
+            return ExitCode::FAILURE;
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+fn run_reload(service: &Service) -> ExitCode {
+    match service.enter().map(request_reload) {
+        Ok(Ok(())) => {
+            // If the write fails, the exit code still gives the result.
+            let _ = writeln!(std::io::stdout(), "the proxy uses the configuration");
+            ExitCode::SUCCESS
+        }
+        Ok(Err(error)) => fail(&error, 1),
+        Err(error) => fail(&error, EX_USAGE),
+    }
 }
 
 fn load(file: &Path) -> Result<(Config, EngineKeys), ExitCode> {

@@ -77,6 +77,25 @@ pub(crate) struct Options {
         value_parser = hsm_loadtest::parse_duration
     )]
     max_latency: Duration,
+    /// Maximum time for a killed engine to serve again [default: 10s, or --for if that is longer].
+    #[arg(long, value_name = "TIME", value_parser = hsm_loadtest::parse_duration)]
+    max_restart: Option<Duration>,
+    /// Number of rounds. The drill stops after the first that fails.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
+    pub(crate) rounds: u32,
+    /// Pause between two rounds.
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "500ms",
+        value_parser = hsm_loadtest::parse_duration
+    )]
+    pause: Duration,
     /// Server name to request [default: the first configured host that is not a wildcard].
     #[arg(long, visible_alias = "server-name", value_name = "HOST")]
     site: Option<String>,
@@ -142,13 +161,13 @@ impl Error {
     }
 }
 
-/// Kills or freezes the engine under load and reports the effect on clients.
+/// Kills or freezes the engine under load and reports the effect on clients. `round` counts from 0.
 ///
 /// # Errors
 ///
 /// Returns an [`Error`] if the drill can't run. A frozen engine is always resumed, unless this
 /// process is killed with SIGKILL.
-pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Error> {
+pub(crate) fn run(options: &Options, config: &Config, round: u32) -> Result<DrillReport, Error> {
     let engine = ChosenEngine::find(options.kill.or(options.freeze).unwrap_or(0), &config.hsm)?;
     let site = site(options.site.as_deref(), &config.sites)?;
     let listeners = config.proxy.listen.iter().copied().filter(|it| site.listens_on(*it));
@@ -165,7 +184,9 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         timeout: Duration::from_secs(10),
     };
     let process = engine.replica.process()?.pid();
-    if !options.yes {
+    if round > 0 {
+        std::thread::sleep(options.pause);
+    } else if !options.yes {
         confirm(&engine, process, options, address)?;
     }
     let admin = config.proxy.admin_listen.map(reachable);
@@ -175,7 +196,7 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         .map_err(Error::Runtime)?;
     runtime.block_on(async {
         let start = SignatureCounts::fetch(admin);
-        let before = run_load(&load).await?;
+        let before = run_load(&load, "before:  ").await?;
         if before.failed > 0 || before.handshakes == 0 {
             let reasons: Vec<_> = before.examples.values().cloned().collect();
             let total = before.failed + before.handshakes;
@@ -199,12 +220,12 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
             pause: Duration::ZERO,
             max_latency: options.max_latency,
             baseline: false,
-            max_restart: options.time.max(MIN_RESTART_TIMEOUT),
+            max_restart: options.max_restart.unwrap_or(options.time.max(MIN_RESTART_TIMEOUT)),
         };
         let mut outcome = drill.run(|_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
         let after_drill = SignatureCounts::fetch(admin);
-        let after = run_load(&load).await?;
+        let after = run_load(&load, "after:   ").await?;
         let end = SignatureCounts::fetch(admin);
         let mut problems = round.problems.clone();
         if after.failed > 0 {
@@ -223,10 +244,10 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
     })
 }
 
-async fn run_load(load: &Load) -> Result<Report, LoadError> {
+async fn run_load(load: &Load, title: &str) -> Result<Report, LoadError> {
     let started = Instant::now();
     let mut running = load.clone().start()?;
-    running.finished().await?;
+    running.finished_with_progress(title).await?;
     Ok(Report::new(load, started.elapsed(), running.tally()))
 }
 

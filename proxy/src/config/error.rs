@@ -164,7 +164,26 @@ fn array_of_tables_hint(text: &str, value: &Range<usize>) -> Option<String> {
 
 /// Returns advice to append to a parser message that gives none.
 fn advice(message: &str) -> Option<&'static str> {
-    message
-        .contains("socket address")
-        .then_some("write an IP address and a port, as in \"127.0.0.1:8443\"")
+    const ADVICE: [(&str, &str); 3] = [
+        ("socket address", "write an IP address and a port, as in \"127.0.0.1:8443\""),
+        ("duplicate key", "a table or key may appear only once; merge this one into the first"),
+        (
+            "key with no value",
+            "the file must be TOML, with lines like `host = \"example.org\"`. For a Caddyfile, see \
+             docs/examples.md; `hsm-proxy import nginx` translates an nginx.conf",
+        ),
+    ];
+    ADVICE.iter().find(|(cause, _)| message.contains(cause)).map(|(_, advice)| *advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_table_and_a_caddyfile_get_advice() {
+        let error = |text| Config::parse(text).unwrap_err().to_string();
+        assert!(error("[acme]\n[acme]\n").contains("merge this one into the first"));
+        assert!(error("example.org {\n  reverse_proxy :3000\n}\n").contains("must be TOML"));
+    }
 }

@@ -113,7 +113,8 @@ impl<'a> CertificateLoader<'a> {
             let directory = self.directory(settings.cert.directory(), settings)?;
             self.check_directory(&directory);
             self.directories.push((settings.name().into(), Arc::clone(&directory)));
-            return Ok(Certificates::from_lookup(directory));
+            let interim = self.interim(config, settings, &[]);
+            return Ok(Certificates::from_lookup(directory).with_interim(&interim));
         }
         let files = config.certificate_files(settings);
         let purpose = Purpose {
@@ -205,7 +206,8 @@ impl<'a> CertificateLoader<'a> {
         let is_served = |host: &HostPattern| {
             valid.clone().any(|it| names_cover(&it.names, &host.to_certified()))
         };
-        let unserved: Vec<_> = settings.host.iter().filter(|host| !is_served(host)).collect();
+        let unserved: Vec<_> =
+            settings.host.iter().filter(|host| !host.is_any() && !is_served(host)).collect();
         if unserved.is_empty() {
             return Vec::new();
         }
@@ -227,6 +229,15 @@ impl<'a> CertificateLoader<'a> {
         let previous = self.previous.filter(|previous| previous.has_document.is_none());
         for site in previous.iter().flat_map(|previous| previous.site_certificates.values()) {
             site.in_use().for_each(|(path, certificate)| add(path, certificate));
+        }
+        // Sites with a directory, or in the cluster, that have become ACME sites.
+        for (_, directory) in previous.iter().flat_map(|previous| previous.directories()) {
+            let sites = config.sites.iter().filter(|site| site.cert.is_acme());
+            for host in sites.flat_map(|site| &site.host) {
+                if let Some(certificate) = directory.find_cached(host.as_str()) {
+                    add(directory.path().unwrap_or(Path::new("cluster")), &certificate);
+                }
+            }
         }
         let old_files = self.previous.map(|previous| &previous.certificates);
         // Each site reports its own file, and the others are optional.

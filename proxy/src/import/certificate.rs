@@ -190,8 +190,7 @@ impl KeyFile {
     pub(super) fn commands(&self) -> impl Iterator<Item = String> {
         let import = self.key.as_deref().map(|key| {
             format!(
-                "runuser -u hsm-proxy -- hsm --user web --peer key import --usage tls-server \
-                 --label {} --file - < {}",
+                "hsm --user web key import --usage tls-server --label {} --file - < {}",
                 shell_quote(&self.label),
                 shell_path(key)
             )

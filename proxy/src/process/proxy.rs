@@ -8,6 +8,7 @@ mod sockets;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 
@@ -64,6 +65,9 @@ pub enum RunError {
     /// The sockets of the previous process can't be taken over.
     #[error("can't take over from the previous process: {0}")]
     TakeOver(String),
+    /// The file behind systemd's password credential has appeared since the start.
+    #[error("exiting, so that systemd starts the proxy with the password in {}", .0.display())]
+    PasswordRestored(PathBuf),
     /// A worker exited unexpectedly.
     #[error("worker {worker} failed: {reason}")]
     Worker {

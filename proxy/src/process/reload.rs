@@ -1,6 +1,7 @@
 //! Configuration reloads. The next handshake or request uses the new configuration.
 
 mod files;
+mod request;
 mod sources;
 mod trigger;
 
@@ -18,6 +19,7 @@ use crate::quic::Port;
 use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
+pub(crate) use request::request_reload;
 pub(crate) use trigger::{Backoff, WatchedConfig, watch_config};
 
 /// Timeout for the workers to close listeners.

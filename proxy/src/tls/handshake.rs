@@ -336,6 +336,9 @@ impl<'a> Selection<'a> {
         let certificate = match (site.certificates.lookup(), sni) {
             (Some(lookup), Some(name)) => match lookup.find(name).await {
                 Ok(Some(certificate)) => Some(certificate),
+                _ if let Some(interim) = site.certificates.interim_for(sni) => {
+                    Some(Arc::clone(interim))
+                }
                 Ok(None) => return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName)),
                 Err(error) => return Err((INTERNAL_ERROR, HandshakeError::Lookup(error))),
             },

@@ -47,6 +47,7 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
         "binaries.sh",
         "boot.sh packages.sh deb",
         "boot.sh packages.sh rpm",
+        "boot.sh reboots.sh",
         "boot.sh tarball.sh",
         "boot.sh without-systemd.sh",
     ];

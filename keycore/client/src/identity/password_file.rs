@@ -72,8 +72,35 @@ pub fn password_credential() -> Option<PathBuf> {
 }
 
 fn credential_in(directory: &Path) -> Option<PathBuf> {
-    let path = directory.join("hsm-password");
-    path.metadata().is_ok_and(|file| file.len() > 1).then_some(path)
+    Some(directory.join("hsm-password")).filter(|path| has_password(path))
+}
+
+/// The file from which systemd copies the `hsm-password` credential at the start of a service. In
+/// the shipped units, that is `/etc/NAME/password` for `NAME.service`.
+#[derive(Debug)]
+pub struct PasswordSource(PathBuf);
+
+impl PasswordSource {
+    /// Returns `None` unless this process is a service with credentials.
+    pub fn of_service() -> Option<Self> {
+        let directory = PathBuf::from(std::env::var_os("CREDENTIALS_DIRECTORY")?);
+        let name = directory.file_name()?.to_str()?.strip_suffix(".service")?;
+        Some(Self(Path::new("/etc").join(name).join("password")))
+    }
+
+    /// Returns the file's path.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Whether the file exists and is not empty.
+    pub fn has_password(&self) -> bool {
+        has_password(&self.0)
+    }
+}
+
+fn has_password(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.len() > 1)
 }
 
 /// Reads all of `source` as a password, ignoring one trailing newline. Returns `None` if it is

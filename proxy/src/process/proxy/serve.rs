@@ -3,11 +3,13 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use keycore_client::{PasswordSource, password_credential};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -32,6 +34,9 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval for polling the workers' status.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The interval for looking for a password file that was missing at the start.
+const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for the workers to return duplicates of their listeners.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -212,6 +217,7 @@ impl MainThread {
         }
         let Background { maintenance, successor, attempt, store } = background;
         let mut successors = None;
+        let mut restart = Ok(());
         tokio::select! {
             never = maintenance => match never {},
             () = self.signals.next() => {
@@ -227,9 +233,14 @@ impl MainThread {
             successor = successor => {
                 successors = self.drain_after_upgrade(successor, &mut exited, &workers).await;
             }
+            path = password_restored(Arc::clone(&self.shared)) => {
+                restart = Err(RunError::PasswordRestored(path));
+                self.keep_listening().await;
+                self.drain(&mut exited, &workers).await;
+            }
             () = drain_on_worker_exit(&mut exited, &self.handle) => {}
         }
-        let outcome = workers.join();
+        let outcome = workers.join().and(restart);
         let access_log = self.shared.generation.borrow().access_log.clone();
         if let Some(access_log) = access_log {
             access_log.finish();
@@ -309,6 +320,19 @@ async fn feed_watchdog(shared: Arc<Shared>) {
         // Retry soon, so that one late reply doesn't get the process killed.
         sleep(if all_responded { interval } else { interval.min(POLL_INTERVAL) }).await;
     }
+}
+
+/// Waits until the password file that systemd did not find at the start is back, and no engine has
+/// accepted the proxy without it. Only systemd can read that file, and only at a start.
+async fn password_restored(shared: Arc<Shared>) -> PathBuf {
+    let is_missing = |it: &PasswordSource| password_credential().is_none() && !it.has_password();
+    let Some(source) = PasswordSource::of_service().filter(is_missing) else {
+        return std::future::pending().await;
+    };
+    while !source.has_password() || shared.engine_status.all().await.ready {
+        sleep(PASSWORD_POLL_INTERVAL).await;
+    }
+    source.path().to_owned()
 }
 
 /// Waits until all workers can sign, starts accepting connections, and notifies `predecessor`.

@@ -1,4 +1,4 @@
-//! Reloads on SIGHUP and when files change.
+//! Reloads on request and when files change.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -6,30 +6,51 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use time::OffsetDateTime;
 use tokio::signal::unix::Signal;
 use tokio::time::sleep;
 
 use super::Reloader;
 use super::files::WatchedFiles;
+use super::request::Requests;
 use super::sources::Sources;
+use crate::certs::health::Problem;
 use crate::config::Config;
+use crate::file_loader::Effect;
 use crate::files;
+use crate::generation::Generation;
 use crate::http::policy::page_files;
 use crate::process::notify::notify;
 
-/// Reloads on `hangup` (SIGHUP), and when the configuration file or a file that it refers to
-/// changes. Never returns.
+/// Reloads on `hangup` (SIGHUP), for `hsm-proxy reload`, and when the configuration file or a file
+/// that it refers to changes. Never returns.
 ///
 /// File I/O runs on a blocking thread, so that signals are still handled.
-pub(crate) async fn watch_config(
+pub(crate) fn watch_config(
+    reloader: Reloader,
+    watched: WatchedConfig,
+    hangup: Signal,
+) -> impl Future<Output = Infallible> {
+    // Bound at once, so that a request can follow the notification of readiness.
+    let requests = Requests::bind(&watched.sources.main);
+    follow_triggers(reloader, watched, hangup, requests)
+}
+
+async fn follow_triggers(
     reloader: Reloader,
     mut watched: WatchedConfig,
     mut hangup: Signal,
+    requests: Requests,
 ) -> Infallible {
     let mut backoff: Option<Backoff> = None;
     loop {
+        let mut request = None;
         let trigger = tokio::select! {
             Some(()) = hangup.recv() => Trigger::Signal,
+            received = requests.next() => {
+                request = Some(received);
+                Trigger::Command
+            }
             () = sleep(watched.referenced.interval.max(watched.configuration.interval)) => {
                 watched.for_document.replace(reloader.document_files());
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
@@ -55,6 +76,7 @@ pub(crate) async fn watch_config(
         let Ok((outcome, returned)) = tokio::task::spawn_blocking(reload).await else {
             tracing::error!("a reload panicked, see above: reloading is disabled");
             notify("READY=1\nSTATUS=can't reload any more");
+            drop((request, requests));
             return std::future::pending().await;
         };
         watched = returned;
@@ -63,14 +85,17 @@ pub(crate) async fn watch_config(
         if trigger != Trigger::Retry || !outcome.is_temporary {
             notify(&format!("READY=1\nSTATUS={}", outcome.status.replace('\n', " ")));
         }
+        if let Some(request) = request {
+            request.answer(outcome.failure.as_deref()).await;
+        }
     }
 }
 
 /// The cause of a reload.
 #[derive(Clone, Copy, PartialEq)]
 enum Trigger {
-    /// The operator has requested it.
     Signal,
+    Command,
     FileChange,
     Retry,
 }
@@ -79,6 +104,7 @@ impl Trigger {
     fn description(self) -> &'static str {
         match self {
             Self::Signal => "SIGHUP",
+            Self::Command => "hsm-proxy reload",
             Self::FileChange => "a file has changed",
             Self::Retry => "retrying after a transient failure",
         }
@@ -118,6 +144,8 @@ impl Backoff {
 struct Outcome {
     /// The status text for the service manager.
     status: String,
+    /// What was not applied or can't be served.
+    failure: Option<String>,
     /// Whether the reload failed but may succeed later without any file changing.
     is_temporary: bool,
 }
@@ -177,7 +205,7 @@ impl WatchedConfig {
 /// missed.
 fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) -> Outcome {
     let why = trigger.description();
-    let is_requested = trigger == Trigger::Signal;
+    let is_requested = matches!(trigger, Trigger::Signal | Trigger::Command);
     watched.for_document.mark_loaded();
     if is_requested {
         watched.list_sources();
@@ -225,6 +253,7 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
             Err(error)
         }
     };
+    let is_applied = outcome.as_ref().is_ok_and(Vec::is_empty);
     let status = match outcome {
         Ok(restart) if restart.is_empty() => {
             tracing::info!(why, "reloaded");
@@ -263,7 +292,27 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
             format!("the last reload failed: {error}")
         }
     };
-    Outcome { status, is_temporary }
+    let failure =
+        if is_applied { site_errors(&reloader.generation()) } else { Some(status.clone()) };
+    Outcome { status, failure, is_temporary }
+}
+
+/// Describes the sites that are not served as configured, unless they only wait for an order.
+fn site_errors(generation: &Generation) -> Option<String> {
+    let now = OffsetDateTime::now_utc();
+    let mut errors = generation.all_certificates().flat_map(|(name, certificates)| {
+        let is_ordered = generation.sites.named(name).is_some_and(|it| it.challenges.is_some());
+        let problems = certificates.problems(&generation.known_keys, now);
+        let errors = problems.filter(move |problem| match problem {
+            Problem::Pending(_) | Problem::NameMismatch(..) => !is_ordered,
+            Problem::File(file) => file.is_error || file.effect == Effect::AllRefused,
+            other => other.is_error(),
+        });
+        errors.map(move |error| (name, error))
+    });
+    let (name, error) = errors.next()?;
+    let more = if errors.next().is_some() { "; the log has further errors" } else { "" };
+    Some(format!("reloaded, but with an error in {name}: {error}{more}"))
 }
 
 fn referenced(config: &Config) -> WatchedFiles {

@@ -49,8 +49,8 @@ fn install_certificates_of_a_public_ca(machine: &Machine) {
          -passout pass:test -out www.pfx && rm www.crt";
     machine.run(pfx).success();
     let pfx_route = [
-        ("web key generate", "# skipped"),
-        ("web cert csr", "# skipped"),
+        ("hsm key generate", "# skipped"),
+        ("hsm cert csr", "# skipped"),
         ("(openssl x509", "# skipped"),
         ("-in www.pfx", "-in www.pfx -passin pass:test"),
         ("--label www", "--label renewed"),

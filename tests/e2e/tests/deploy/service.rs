@@ -65,14 +65,19 @@ fn a_restart_refuses_no_client_and_a_rejected_reload_fails() {
         (String::new(), "no [[site]] is configured"),
         (good.replace("0.0.0.0:80", "127.0.0.1:3000"), "can't listen on 127.0.0.1:3000"),
         (format!("{good}basic-auth = '/root/users'\n"), "htpasswd file /root/users"),
+        (good.clone(), "proxy.workers requires a restart"),
     ] {
         write(&machine, PROXY, &text);
         let reload = machine.run("systemctl reload hsm-proxy");
         let log = machine.log();
         assert!(reload.code == Some(1) && log.contains(reason), "{reload:?}\n{log}");
     }
-    write(&machine, PROXY, &good);
+    write(&machine, PROXY, &good.replace("workers = 2\n", ""));
     machine.run("systemctl stop hsm-engine && systemctl reload hsm-proxy").success();
+    machine.run("hsm-proxy reload").success();
+    let other_user = machine.run(&format!("hsm-proxy reload --config {PROXY} --as nobody"));
+    assert!(other_user.stderr.contains("no proxy of this user"), "{other_user:?}");
+    write(&machine, PROXY, &good);
     machine.run("systemctl start hsm-engine && systemctl restart hsm-proxy").success();
     let get = format!("{CURL} https://www.example.org/");
     wait::eventually("the site is served", || machine.run(&get).code == Some(0));
@@ -115,4 +120,31 @@ fn a_restart_refuses_no_client_and_a_rejected_reload_fails() {
     }
     write(&machine, PROXY, &good.replace(":3001", ":3000"));
     assert_clean_check(&machine);
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn a_missing_password_credential_is_reported_and_its_return_restores_service() {
+    const FILE: &str = "/etc/hsm-proxy/password";
+    let machine = machine();
+    write(&machine, ANSWERS, &documented_answers());
+    machine.run(SETUP).success();
+    let admin = "hsm --user admin --password-file /root/hsm-admin.password user";
+    let change = format!(
+        "umask 077; openssl rand -hex 16 >{FILE} && {admin} change-password web \
+         --new-password-file {FILE} && {admin} set-peer-uid web --none && systemctl restart hsm-proxy"
+    );
+    machine.run(&change).success();
+    let serves = || machine.run(&format!("{CURL} https://www.example.org/")).code == Some(0);
+    wait::eventually("the site is served", serves);
+
+    machine.run(&format!("mv {FILE} /root/")).success();
+    wait::eventually("the proxy warns", || {
+        let status = machine.run("curl -s http://127.0.0.1:9443/status.json").stdout;
+        status.contains(&format!("{FILE} is missing"))
+    });
+    machine.run("systemctl restart hsm-proxy").success();
+    assert!(!serves());
+    machine.run(&format!("mv /root/password {FILE}")).success();
+    wait::eventually("the site is served again", serves);
 }

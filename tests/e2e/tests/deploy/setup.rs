@@ -112,8 +112,13 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     let check = machine.run("env -u RUST_LOG hsm-proxy check");
     assert!(!check.stderr.contains("INFO"), "{check:?}");
     assert!(check.success().contains("key proven"));
-    let as_root = machine.run("hsm --user web --peer key list");
-    assert_fails(&as_root, 77, "runuser -u hsm-proxy -- hsm --user web --peer");
+    for options in ["", "--user web", "--user web --peer"] {
+        assert!(machine.run(&format!("hsm {options} key list")).success().contains("tls-server"));
+    }
+    assert_fails(&machine.run("runuser -u hsm-engine hsm key list"), 77, "nobody is logged in");
+    assert_fails(&machine.run("hsm --user ca --peer key list"), 77, "has the peer uid");
+    let certificates = machine.run("hsm-proxy certificates").success();
+    assert!(certificates.ends_with("/www.example.org.pem  manual\n"), "{certificates}");
     let enabled = machine.run("systemctl is-enabled hsm-engine hsm-proxy").success();
     assert_eq!(enabled, "enabled\nenabled\n");
     let secrets = machine.run("stat -c '%U %a' /etc/hsm-engine/unseal /root/*.password").success();

@@ -252,8 +252,7 @@ fn the_hook_for_certbot_in_the_manual_works() {
     let (_, hook) = manual.split_once("```sh\n").unwrap();
     let (hook, _) = hook.split_once("```").unwrap();
     let hook = hook
-        .replace("runuser -u hsm-proxy -- ", "")
-        .replace("--peer", &format!("--password-file {:?}", stack.password_file("web")))
+        .replace(" web ", &format!(" web --password-file {:?} ", stack.password_file("web")))
         .replace("/etc/hsm-proxy/$site.pem", proxy.served.to_str().unwrap());
     let lineage = directory.path().join("live/localhost");
     std::fs::create_dir_all(&lineage).unwrap();

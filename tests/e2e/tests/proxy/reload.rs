@@ -4,9 +4,10 @@ mod growth;
 mod guarded_sites;
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{ProxyProcess, Stack, Upstream, tool};
+use hsm_e2e::{ProxyProcess, Stack, Upstream, binary, run, tool};
 use rustix::process::Signal;
 
 #[test]
@@ -60,6 +61,30 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     // Once the certificate exists, the proxy loads it by itself.
     replace(&missing, certificate_pem);
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
+}
+
+#[test]
+fn the_reload_command_fails_unless_everything_was_applied() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let proxy = ProxyProcess::start(&stack, directory.path(), "respond:200");
+    let reload =
+        |file| run(Command::new(binary("hsm-proxy")).args(["reload", "--config"]).arg(file));
+    let good = configuration(&stack, &proxy.certificate, proxy.address, "respond:201");
+    let missing = directory.path().join("missing.pem");
+    for (text, reason) in [
+        (format!("bogus = 1\n{good}"), "unknown key `bogus`"),
+        (format!("{good}[timeouts]\nsign = '7s'\n"), "timeouts.sign requires a restart"),
+        (configuration(&stack, &missing, proxy.address, "respond:200"), "missing.pem"),
+    ] {
+        replace(&proxy.file, text);
+        let output = reload(&proxy.file);
+        assert!(output.code == Some(1) && output.stderr.contains(reason), "{output:?}");
+    }
+    replace(&proxy.file, good);
+    reload(&proxy.file).success();
+    let other = reload(&missing);
+    assert!(other.code == Some(1) && other.stderr.contains("no proxy"), "{other:?}");
 }
 
 #[test]

@@ -12,7 +12,6 @@ use hsm_e2e::front::replace;
 use hsm_e2e::{
     Authority, AuthorityOptions, AuthorityTools, Stack, run, self_signed_for, tool, wait,
 };
-use rustix::process::Signal;
 
 use super::{ProxyProcess, TIMEOUT};
 use crate::testbed::Random;
@@ -26,6 +25,7 @@ const STEPS: usize = 24;
 struct Site {
     hosts: Vec<&'static str>,
     source: Source,
+    is_stream: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -50,7 +50,11 @@ fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
     let mut random = Random(env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
     let home = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
-    let acme = |hosts: &[&'static str]| Site { hosts: hosts.to_vec(), source: Source::Acme };
+    let acme = |hosts: &[&'static str]| Site {
+        hosts: hosts.to_vec(),
+        source: Source::Acme,
+        is_stream: false,
+    };
     let mut sites = vec![acme(&NAMES[..2]), acme(&NAMES[2..3])];
     let mut working = BTreeSet::new();
     let mut history = String::new();
@@ -108,18 +112,46 @@ fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
     assert!(reused >= 3, "only {reused} edits could reuse a certificate:\n{history}");
 }
 
-/// Reorders, splits, merges or extends a site, removes a host, or changes the source.
+#[test]
+#[ignore = "needs pebble"]
+fn a_name_keeps_its_certificate_when_it_moves_to_the_cluster_or_from_a_directory() {
+    let home = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
+    let site = Site { hosts: NAMES[..1].to_vec(), source: Source::Acme, is_stream: false };
+    fixture.load(std::slice::from_ref(&site), 0);
+    fixture.await_idle(&site);
+    let list = fixture.proxy.command(&["certificates"]).success();
+    assert!(list.contains("a.example  Pebble") && list.contains("  about 2"), "{list}");
+    fixture.authority.stop();
+
+    let directory = home.path().join("certificates");
+    fs::create_dir(&directory).unwrap();
+    fs::copy(home.path().join("file.pem"), directory.join("b.example.pem")).unwrap();
+    let file = home.path().join("proxy.toml");
+    let first = fs::read_to_string(&file).unwrap().replace("\"acme\"", "'cluster'");
+    for cert in [&format!("{}/", directory.display()), "acme"] {
+        let second = format!("[[site]]\nhost = 'b.example'\ncert = '{cert}'\nto = 'respond:200'\n");
+        replace(&file, format!("{first}{second}"));
+        fixture.proxy.command(&["reload"]).success();
+        assert!(fixture.serves("a.example") && fixture.serves("b.example"), "{cert}");
+        let list = fixture.proxy.command(&["certificates"]).success();
+        assert!(list.contains("\nb.example  "), "{list}");
+    }
+}
+
+/// Reorders, splits, merges or extends a site, removes a host, changes the source, or turns a
+/// site into a stream or back.
 fn edit(sites: &mut Vec<Site>, random: &mut Random) {
     let before = sites.clone();
     while *sites == before {
         let index = random.below(sites.len());
         let count = sites[index].hosts.len();
         let name = NAMES[random.below(NAMES.len())];
-        match random.below(7) {
+        match random.below(8) {
             0 => sites[index].hosts.rotate_left(1),
             1 if count > 1 => {
                 let hosts = sites[index].hosts.split_off(1 + random.below(count - 1));
-                sites.push(Site { hosts, source: sites[index].source });
+                sites.push(Site { hosts, ..sites[index].clone() });
             }
             2 if sites.len() > 1 => {
                 let hosts = sites.remove(index).hosts;
@@ -132,6 +164,7 @@ fn edit(sites: &mut Vec<Site>, random: &mut Random) {
             5 if count > 1 => drop(sites[index].hosts.remove(random.below(count))),
             6 if sites[index].source != Source::Acme => sites[index].source = Source::Acme,
             6 => sites[index].source = [Source::File, Source::MissingFile][random.below(2)],
+            7 => sites[index].is_stream ^= true,
             _ => {}
         }
     }
@@ -167,25 +200,29 @@ impl Fixture {
             proxy.admin,
             authority.settings().replace("retry = \"1s\"", "retry = '1h'"),
         );
-        for Site { hosts, source } in sites {
+        for Site { hosts, source, is_stream } in sites {
             let cert = match source {
                 Source::Acme => "acme".into(),
                 Source::File => proxy.directory.join("file.pem"),
                 Source::MissingFile => proxy.directory.join("missing.pem"),
             };
-            writeln!(text, "[[site]]\nhost = {hosts:?}\ncert = {cert:?}\nto = 'respond:200'")
-                .unwrap();
+            let table = if *is_stream {
+                format!("[[stream]]\nlisten = ['{}']\nto = 'tcp://{}'", proxy.tls, proxy.plain)
+            } else {
+                "[[site]]\nto = 'respond:200'".to_owned()
+            };
+            writeln!(text, "{table}\nhost = {hosts:?}\ncert = {cert:?}").unwrap();
         }
         replace(&proxy.directory.join("proxy.toml"), &text);
-        match &proxy.program {
-            Some(program) => program.signal(Signal::HUP),
-            None => proxy.start(),
+        if proxy.program.is_none() {
+            return proxy.start();
         }
-        wait::eventually("the proxy has the sites", || {
-            let mut curl = Command::new(&proxy.curl);
-            curl.args(["--silent", "--noproxy", "*", "--header", "Host: step"]);
-            run(curl.arg(proxy.plain.to_string())).stdout.contains(&format!("<{step}>"))
-        });
+        let reload = proxy.command(&["reload"]);
+        let lacks_file = sites.iter().any(|site| site.source == Source::MissingFile);
+        assert_eq!(reload.code, Some(lacks_file.into()), "{reload:?}\n{text}");
+        let mut curl = Command::new(&proxy.curl);
+        curl.args(["--silent", "--noproxy", "*", "--header", "Host: step"]);
+        assert!(run(curl.arg(proxy.plain.to_string())).success().contains(&format!("<{step}>")));
     }
 
     /// Waits until a site has a certificate for its hosts, or its order for them has failed.
@@ -218,7 +255,7 @@ impl Fixture {
     }
 
     fn serves(&self, name: &str) -> bool {
-        run(&mut self.proxy.curl(name, &self.roots)).code == Some(0)
+        run(self.proxy.curl(name, &self.roots).arg("--no-alpn")).code == Some(0)
     }
 
     fn log(&self) -> String {

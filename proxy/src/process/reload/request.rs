@@ -1,0 +1,124 @@
+//! Reloads whose result the caller learns, unlike that of SIGHUP.
+//!
+//! The proxy listens on an abstract Unix socket, which needs no writable directory. Its name has a
+//! digest of the configuration's path, and the PID, because processes overlap during an upgrade.
+//! Any user can bind such a name or connect to it, so each end accepts only its own user.
+//!
+//! A connection is a request. The answer is [`DONE`] or the reason for a failure.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{sleep, timeout};
+
+const DONE: &str = "done\n";
+
+/// How long the client waits for the result. Shorter than systemd's default timeout of 90 s.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
+
+/// Timeout for writing the answer, and the pause after `accept` has failed.
+const IO_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The socket on which the proxy receives requests. `None` if it could not be bound.
+pub(super) struct Requests(Option<UnixListener>);
+
+impl Requests {
+    pub(super) fn bind(config: &Path) -> Self {
+        let name = format!("\0{}{}", name_prefix(config), std::process::id());
+        let listener = UnixListener::bind(name).inspect_err(|error| {
+            tracing::warn!(%error, "`hsm-proxy reload` can't reach this process: send SIGHUP");
+        });
+        Self(listener.ok())
+    }
+
+    /// Waits for the next request. Cancel safe.
+    pub(super) async fn next(&self) -> Request {
+        let Some(listener) = &self.0 else { return std::future::pending().await };
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) if is_own_user(&stream) => return Request(stream),
+                Ok(_) => {}
+                Err(_) => sleep(IO_TIMEOUT).await,
+            }
+        }
+    }
+}
+
+/// A client that waits for the result of its reload.
+pub(super) struct Request(UnixStream);
+
+impl Request {
+    /// Reports success, or the reason for a failure.
+    pub(super) async fn answer(mut self, failure: Option<&str>) {
+        let answer = failure.unwrap_or(DONE).as_bytes();
+        let _client_is_gone = timeout(IO_TIMEOUT, self.0.write_all(answer)).await;
+    }
+}
+
+/// Why a requested reload has not applied the whole configuration.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error(
+        "no proxy of this user runs with {}: give the path that it was started with, and its user \
+         with --as. A proxy of an earlier release reloads only on SIGHUP",
+        .0.display()
+    )]
+    NoProxy(PathBuf),
+    #[error("{0}")]
+    Failed(String),
+    #[error("the proxy stopped before the reload was complete")]
+    Stopped,
+    #[error("the reload is not complete yet, and continues in the background; see the log")]
+    Timeout,
+    #[error("can't reach the proxy: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// Reloads this user's proxies that run with the file `config`, and waits for the result. Blocks.
+pub(crate) fn request_reload(config: &Path) -> Result<(), RequestError> {
+    let prefix = name_prefix(config);
+    // The unit's sandbox hides /proc/net.
+    let table = std::fs::read("/proc/self/net/unix")?;
+    let table = String::from_utf8_lossy(&table);
+    let names = table.lines().filter_map(|line| Some(line.split_once(" @")?.1));
+    let names: BTreeSet<_> = names.filter(|name| name.starts_with(&prefix)).collect();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut result = Err(RequestError::NoProxy(config.to_owned()));
+    for name in names {
+        let stream = runtime.block_on(UnixStream::connect(format!("\0{name}")));
+        let Some(stream) = stream.ok().filter(is_own_user) else { continue };
+        let answer = runtime.block_on(read_answer(stream));
+        if matches!(result, Ok(()) | Err(RequestError::NoProxy(_))) {
+            result = answer;
+        }
+    }
+    result
+}
+
+async fn read_answer(mut stream: UnixStream) -> Result<(), RequestError> {
+    let mut answer = String::new();
+    let read = timeout(RELOAD_TIMEOUT, stream.read_to_string(&mut answer)).await;
+    match read.map_err(|_elapsed| RequestError::Timeout)?? {
+        0 => Err(RequestError::Stopped),
+        _ if answer == DONE => Ok(()),
+        _ => Err(RequestError::Failed(answer)),
+    }
+}
+
+fn is_own_user(stream: &UnixStream) -> bool {
+    stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
+}
+
+/// Returns the name of a proxy's socket without the PID.
+fn name_prefix(config: &Path) -> String {
+    // Links are not resolved: deployments replace a configuration by retargeting one.
+    let path = std::path::absolute(config).unwrap_or_else(|_| config.to_owned());
+    let digest = digest(&SHA256, path.as_os_str().as_encoded_bytes());
+    let hex: String = digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("hsm-proxy/{hex}/")
+}
