@@ -408,7 +408,7 @@ impl Connection {
     /// If root may act as the crypto user that the proxy logs in as by its uid, replaces `client`
     /// with a connection from that uid, and returns the user. Root could do the same with runuser.
     fn switch_to_proxy_user(&self, client: &mut Client) -> Result<Option<UserName>, CliError> {
-        let is_possible = (self.user.is_some() || self.defaults_to_proxy.get())
+        let is_possible = (self.user.is_some() || (self.defaults_to_proxy.get() && !self.peer))
             && rustix::process::geteuid().is_root()
             && matches!(client.endpoint(), Endpoint::Unix(_));
         let Some(account) = is_possible.then(|| Account::find("hsm-proxy")).flatten() else {

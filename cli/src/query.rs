@@ -4,7 +4,7 @@ use hsm_certs::ObjectStore;
 use keycore_client::Error;
 use keycore_wire::{
     Attribute, DeviceKeyInfo, FindKey, KeyFilter, KeyInfo, KeySelector, ListDeviceKeys,
-    ListKeyDetails, ListNamedKeys, MAX_PAGE, ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256,
+    ListKeyDetails, ListNamedKeys, ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256,
 };
 
 use crate::connection::UserClient;

@@ -221,7 +221,11 @@ host = "$HOST"
 cert = "$cert"
 to = "$UPSTREAM"
 END
-    hsm-proxy check --as hsm-proxy --config /etc/hsm-proxy/next.toml
+    # The proxy retries a failed order, and the new configuration may be its fix.
+    local report
+    report=$(hsm-proxy check --as hsm-proxy --config /etc/hsm-proxy/next.toml) ||
+        [[ $report == *'the last order failed'* ]] || { echo "$report" >&2; return 1; }
+    echo "$report"
     mv /etc/hsm-proxy/next.toml /etc/hsm-proxy/hsm-proxy.toml
     systemctl --quiet enable hsm-proxy
     # A reload fails if a changed setting needs a restart.

@@ -65,7 +65,7 @@ pub(crate) struct Generation {
     /// The last good versions of the other files.
     files: LoadedFiles,
     /// Each site's certificates, with the reasons why newer ones are held back, and its unusable
-    /// files. A site in `directories` is here only if it has such a file.
+    /// files. A site in `directories` is here only if it has such a file or an interim certificate.
     pub(crate) site_certificates: BTreeMap<Box<str>, SiteCertificates>,
     /// Each upstream's client certificate and unusable files.
     pub(crate) client_certs: BTreeMap<Box<str>, SiteCertificates>,

@@ -39,7 +39,7 @@ alerts() {
 } >/dev/null
 
 checks_pass() {
-    hsm-engine check && hsm-kms check --config /etc/hsm-kms/hsm-kms.toml &&
+    hsm-engine check && runuser -u hsm-kms -- hsm-kms check --config /etc/hsm-kms/hsm-kms.toml &&
         { [ -n "${has_password:-}" ] || hsm-proxy check; }
 } &>/dev/null
 
@@ -63,6 +63,7 @@ failed=0
 # usage: cell missing|unreadable PATH
 cell() {
     local owner mode verdict=() is_reported=
+    await checks_pass
     read -r owner mode < <(stat --format '%u:%g %a' "$2")
     if [ "$1" = missing ]; then mv "$2" "$2.away"; else chown root: "$2" && chmod 0 "$2"; fi
     if ! checks_pass || within 8 alerts; then is_reported=1; fi
@@ -91,7 +92,7 @@ reboot_services
 await all_serve
 checks_pass
 files=$({ systemctl cat "${services[@]}"; cat /etc/hsm-*/*.toml; } | grep -v '^ *#' |
-    grep -oE '/(usr/bin|etc|srv|var/log)/[^ ",]+' | sort -u)
+    grep -oE '/(usr/bin|etc|srv|var/lib|var/log)/[^ ",]+' | sort -u)
 for file in $files; do
     # The other files are those of setup.
     if [ -e "$file" ]; then

@@ -10,6 +10,7 @@ use crate::config::{Config, Snapshot};
 use crate::exit::StartError;
 use crate::store_command::StoreCommand;
 use crate::unseal::CredentialSource;
+use crate::unseal_source::UnsealSource;
 use crate::{backups, check, replica, supervisor};
 
 /// The HSM engine: stores private keys and uses them on behalf of authorized clients.
@@ -121,6 +122,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::Replica { config, index, low_priority } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);
             keycore_service::log::start_queueing();
+            UnsealSource::new(&loaded).inspect(|source| source.record_if_new(config));
             replica::run(&loaded, *index, *low_priority)
         }),
     };

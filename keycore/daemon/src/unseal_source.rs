@@ -25,7 +25,7 @@ impl UnsealSource {
 
     /// Updates the record at the start of the service, unless that has no secret.
     pub(crate) fn record(&self, config_path: &Path) {
-        if !unseal::credential().is_some_and(|path| has_content(&path) == Some(true)) {
+        if unseal::credential().is_none_or(|path| has_content(&path) != Some(true)) {
             return;
         }
         let source = std::path::absolute(config_path.with_file_name("unseal")).ok();
@@ -40,11 +40,18 @@ impl UnsealSource {
         }
     }
 
+    /// Creates the record for a supervisor of an earlier release, which outlives an upgrade.
+    pub(crate) fn record_if_new(&self, config_path: &Path) {
+        if !self.record.exists() {
+            self.record(config_path);
+        }
+    }
+
     /// Returns a message if the recorded file is missing or empty.
     pub(crate) fn problem(&self) -> Option<String> {
         let path =
             keycore_files::read_to_string(&self.record, keycore_files::MAX_STATE_FILE).ok()?;
-        (exists(Path::new(&path)) == Some(false)).then(|| {
+        (!path.is_empty() && exists(Path::new(&path)) == Some(false)).then(|| {
             format!(
                 "{path} is missing or empty, and the service can't start without it: restore it. \
                  If it is lost, run `hsm cluster change-unseal` while the engines still run. If \

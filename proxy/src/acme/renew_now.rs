@@ -53,7 +53,11 @@ pub(crate) enum RenewError {
         "no site with cert = \"acme\" has this host, and no ACME site of the cluster this name"
     )]
     NoSuchSite,
-    #[error("can't write {}: {source}; run this as root or as the proxy's user", .path.display())]
+    #[error(
+        "can't write {}: {source}; run this as root or as the proxy's user, who must own \
+         acme.state-dir",
+        .path.display()
+    )]
     Unwritable { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Engine(#[from] keycore_client::Error),

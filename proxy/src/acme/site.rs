@@ -450,7 +450,8 @@ impl AcmeClient {
                 progress.failures = progress.failures.saturating_add(is_repeated.into());
                 return Err(error);
             }
-            tracing::warn!(site = &*site.name, %error, next = next.name(), "trying another challenge");
+            tracing::warn!(site = &*site.name, %error, next = next.name(),
+                "trying another challenge");
             is_repeated = true;
         }
     }

@@ -18,6 +18,7 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 use tokio::sync::{OnceCell, Semaphore};
 
+use crate::certs::chain::Chain;
 use crate::certs::files::LoadedCertificate;
 use crate::config::{HostPattern, Rate};
 use crate::file_io;
@@ -233,6 +234,18 @@ impl CertificateDirectory {
         };
         let host = exact_name(name)?;
         cached(&host).or_else(|| cached(&wildcard_for(&host)?))
+    }
+
+    /// Returns the chain that `host` gets, from the cache or else from its file. Blocks.
+    pub(crate) fn chain_for(&self, host: &HostPattern) -> Option<Chain> {
+        if let Some(cached) = self.find_cached(host.as_str()) {
+            return Chain::from_der(cached.certified_key.cert.clone(), Path::new("")).ok();
+        }
+        let names: Vec<_> = [host.clone()].into_iter().chain(wildcard_for(host)).collect();
+        let load = move |directory: &Path| {
+            Ok(names.iter().find_map(|name| Chain::load(&directory.join(file_name(name))).ok()))
+        };
+        file_io::call(self.path()?, load).ok()?
     }
 
     /// Returns the certificate stored under exactly this name or wildcard.

@@ -260,7 +260,8 @@ impl LoadedCertificate {
         keys.state(&self.key)
     }
 
-    fn new(
+    /// Pairs `chain` with its key.
+    pub(crate) fn new(
         chain: &Chain,
         stamp: Option<FileStamp>,
         keys: &dyn KeySource,

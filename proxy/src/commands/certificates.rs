@@ -97,8 +97,10 @@ impl Listing {
         let listed = objects.each_page(&ObjectFilter::All, &mut |page| {
             for site in page.objects.iter().filter_map(|it| StoredSite::from_content(&it.content)) {
                 let name = site.name.as_str();
-                let certificates = site.chain.into_iter().map(Into::into).collect();
-                let chain = Chain::from_der(certificates, Path::new(name)).ok();
+                let chain = Some(site.chain).filter(|it| !it.is_empty()).and_then(|chain| {
+                    let certificates = chain.into_iter().map(Into::into).collect();
+                    Chain::from_der(certificates, Path::new(name)).ok()
+                });
                 let renewal = site.renewal.map(|it| {
                     acme::renewal_text(chain.as_ref().filter(|_| !it.is_forced), it.failure)
                 });

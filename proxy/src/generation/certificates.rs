@@ -114,7 +114,12 @@ impl<'a> CertificateLoader<'a> {
             self.check_directory(&directory);
             self.directories.push((settings.name().into(), Arc::clone(&directory)));
             let interim = self.interim(config, settings, &[]);
-            return Ok(Certificates::from_lookup(directory).with_interim(&interim));
+            let certificates = Certificates::from_lookup(directory).with_interim(&interim);
+            if !interim.is_empty() {
+                let site = SiteCertificates { interim, ..SiteCertificates::new(Side::Server) };
+                self.sites.insert(settings.name().into(), site);
+            }
+            return Ok(certificates);
         }
         let files = config.certificate_files(settings);
         let purpose = Purpose {
@@ -231,11 +236,16 @@ impl<'a> CertificateLoader<'a> {
             site.in_use().for_each(|(path, certificate)| add(path, certificate));
         }
         // Sites with a directory, or in the cluster, that have become ACME sites.
-        for (_, directory) in previous.iter().flat_map(|previous| previous.directories()) {
+        if let Some(previous) = previous {
+            let directories: HashMap<_, _> = previous.directories().collect();
             let sites = config.sites.iter().filter(|site| site.cert.is_acme());
             for host in sites.flat_map(|site| &site.host) {
-                if let Some(certificate) = directory.find_cached(host.as_str()) {
-                    add(directory.path().unwrap_or(Path::new("cluster")), &certificate);
+                let site = previous.sites.find(host.as_str());
+                if let Some(directory) = site.and_then(|site| directories.get(site.name()))
+                    && let Some(chain) = directory.chain_for(host)
+                    && let Ok(certificate) = LoadedCertificate::new(&chain, None, &**keys)
+                {
+                    add(directory.path().unwrap_or(Path::new("cluster")), &Arc::new(certificate));
                 }
             }
         }
@@ -312,7 +322,7 @@ impl<'a> CertificateLoader<'a> {
         let read = read.and_then(|read| Ok(purpose.check(&read, path).map(|()| read)?));
         // For a site that has switched to ACME, the previous certificate is only an interim one.
         let is_acme = purpose.site.is_some_and(|site| site.cert.is_acme());
-        let old = old.filter(|old| read.is_ok() || old.path == path || !is_acme);
+        let old = old.filter(|old| old.path == path || !is_acme);
         let old = old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
         let old = old.filter(|old| purpose.check(old, path).is_ok());
         let old = old.map(|old| Candidate::new(old, purpose.site));

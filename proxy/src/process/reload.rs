@@ -171,7 +171,7 @@ impl Reloader {
     }
 
     /// Returns the running configuration.
-    fn configuration(&self) -> Config {
+    pub(crate) fn configuration(&self) -> Config {
         self.inner.state().current.clone()
     }
 

@@ -76,7 +76,7 @@ impl OrderClaim {
         let mut written = self.written();
         let mut site = StoredSite::from_content(&written.content).ok_or(AcmeError::ClaimLost)?;
         change(&mut site.chain, site.renewal.as_mut().ok_or(AcmeError::ClaimLost)?);
-        // A long chain leaves little space, and the failure must not keep the rest from being stored.
+        // A long chain leaves little space, and the rest must be stored even so.
         while site.content().is_err()
             && let Some(Renewal { failure: Some(failure), .. }) = &mut site.renewal
             && !failure.is_empty()

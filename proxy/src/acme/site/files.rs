@@ -40,7 +40,7 @@ impl AcmeClient {
             Ok(true) => tracing::info!(site, "using a stored certificate that has all its names"),
             Ok(false) => {}
             Err(error) => {
-                tracing::warn!(site, %error, "can't store the site's earlier certificate")
+                tracing::warn!(site, %error, "can't store the site's earlier certificate");
             }
         }
     }

@@ -62,7 +62,10 @@ impl AcmeSites {
         let problems: Vec<_> = match own {
             Ok(chain) => uncovered_site_hosts(chain.names(), site)
                 .iter()
-                .filter(|it| !matches!(it, Problem::NameMismatch(host, _) if certificates.has_interim(host)))
+                .filter(|problem| match problem {
+                    Problem::NameMismatch(host, _) => !certificates.has_interim(host),
+                    _ => true,
+                })
                 .map(ToString::to_string)
                 .collect(),
             Err(_) if site.host.iter().all(|host| certificates.has_interim(host)) => Vec::new(),

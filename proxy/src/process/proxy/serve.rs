@@ -218,9 +218,18 @@ impl MainThread {
         let Background { maintenance, successor, attempt, store } = background;
         let mut successors = None;
         let mut restart = Ok(());
+        let has_password_file = self.reloader.configuration().hsm.password_file.is_some();
+        let restored = password_restored(Arc::clone(&self.shared));
+        let stop = async {
+            tokio::select! {
+                () = self.signals.next() => Ok(()),
+                path = restored, if !has_password_file => Err(RunError::PasswordRestored(path)),
+            }
+        };
         tokio::select! {
             never = maintenance => match never {},
-            () = self.signals.next() => {
+            reason = stop => {
+                restart = reason;
                 tracing::info!("draining");
                 notify("STOPPING=1");
                 attempt.cancel();
@@ -232,11 +241,6 @@ impl MainThread {
             }
             successor = successor => {
                 successors = self.drain_after_upgrade(successor, &mut exited, &workers).await;
-            }
-            path = password_restored(Arc::clone(&self.shared)) => {
-                restart = Err(RunError::PasswordRestored(path));
-                self.keep_listening().await;
-                self.drain(&mut exited, &workers).await;
             }
             () = drain_on_worker_exit(&mut exited, &self.handle) => {}
         }
@@ -329,8 +333,11 @@ async fn password_restored(shared: Arc<Shared>) -> PathBuf {
     let Some(source) = PasswordSource::of_service().filter(is_missing) else {
         return std::future::pending().await;
     };
-    while !source.has_password() || shared.engine_status.all().await.ready {
+    while !source.has_password() {
         sleep(PASSWORD_POLL_INTERVAL).await;
+        if shared.engine_status.all().await.ready {
+            return std::future::pending().await;
+        }
     }
     source.path().to_owned()
 }

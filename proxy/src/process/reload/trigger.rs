@@ -17,10 +17,9 @@ use super::sources::Sources;
 use crate::certs::health::Problem;
 use crate::config::Config;
 use crate::file_loader::Effect;
-use crate::files;
-use crate::generation::Generation;
 use crate::http::policy::page_files;
 use crate::process::notify::notify;
+use crate::{acme, files};
 
 /// Reloads on `hangup` (SIGHUP), for `hsm-proxy reload`, and when the configuration file or a file
 /// that it refers to changes. Never returns.
@@ -292,19 +291,25 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
             format!("the last reload failed: {error}")
         }
     };
-    let failure =
-        if is_applied { site_errors(&reloader.generation()) } else { Some(status.clone()) };
+    let failure = if is_applied { site_errors(reloader) } else { Some(status.clone()) };
     Outcome { status, failure, is_temporary }
 }
 
 /// Describes the sites that are not served as configured, unless they only wait for an order.
-fn site_errors(generation: &Generation) -> Option<String> {
+fn site_errors(reloader: &Reloader) -> Option<String> {
+    let generation = reloader.generation();
+    let config = reloader.configuration();
+    let has_failed = |name: &str| {
+        let site = config.sites.iter().find(|site| site.name() == name);
+        site.is_some_and(|site| acme::last_failure(&config.acme, site).is_some())
+    };
     let now = OffsetDateTime::now_utc();
     let mut errors = generation.all_certificates().flat_map(|(name, certificates)| {
         let is_ordered = generation.sites.named(name).is_some_and(|it| it.challenges.is_some());
         let problems = certificates.problems(&generation.known_keys, now);
         let errors = problems.filter(move |problem| match problem {
-            Problem::Pending(_) | Problem::NameMismatch(..) => !is_ordered,
+            Problem::Pending(_) | Problem::NameMismatch(..) => !is_ordered || has_failed(name),
+            Problem::Stale { kind: "unreadable", .. } => !is_ordered,
             Problem::File(file) => file.is_error || file.effect == Effect::AllRefused,
             other => other.is_error(),
         });

@@ -132,7 +132,8 @@ fn a_missing_password_credential_is_reported_and_its_return_restores_service() {
     let admin = "hsm --user admin --password-file /root/hsm-admin.password user";
     let change = format!(
         "umask 077; openssl rand -hex 16 >{FILE} && {admin} change-password web \
-         --new-password-file {FILE} && {admin} set-peer-uid web --none && systemctl restart hsm-proxy"
+         --new-password-file {FILE} && {admin} set-peer-uid web --none && \
+         systemctl restart hsm-proxy"
     );
     machine.run(&change).success();
     let serves = || machine.run(&format!("{CURL} https://www.example.org/")).code == Some(0);

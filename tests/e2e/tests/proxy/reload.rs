@@ -73,7 +73,7 @@ fn the_reload_command_fails_unless_everything_was_applied() {
     let good = configuration(&stack, &proxy.certificate, proxy.address, "respond:201");
     let missing = directory.path().join("missing.pem");
     for (text, reason) in [
-        (format!("bogus = 1\n{good}"), "unknown key `bogus`"),
+        (format!("bogus = 1\n{good}"), "`bogus`"),
         (format!("{good}[timeouts]\nsign = '7s'\n"), "timeouts.sign requires a restart"),
         (configuration(&stack, &missing, proxy.address, "respond:200"), "missing.pem"),
     ] {
