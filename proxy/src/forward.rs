@@ -169,7 +169,8 @@ impl Client {
         let Some(forwarded_client) = &peer.forwarded_client else { return peer };
         let Some(settings) = peer.settings.upgrade() else { return peer };
         let load_balancers = &settings.sites.load_balancers;
-        let is_forwarded_https = !peer.connection.is_https() && load_balancers.is_https(headers);
+        let is_forwarded_https = peer.connection.is_forwarded_https
+            || (!peer.connection.is_https() && load_balancers.is_https(headers));
         let remote = match load_balancers.client(headers) {
             // Load balancers don't report the client's port.
             Some(address) => SocketAddr::new(address, 0),
@@ -343,6 +344,7 @@ impl NewConnection {
     {
         let protocol = self.connection.protocol;
         let shutdown = self.shutdown.clone();
+        let source = Rc::clone(&self.source);
         let client = self.into_client_with(activity);
         let io = client.metered(io);
         let limits = ConnectionTimeouts::new(&client.forwarder.timeouts, protocol);
@@ -373,12 +375,17 @@ impl NewConnection {
         client.with_latest_settings().finish(result);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
-            let Timeouts { idle, stall, drain, .. } =
-                client.with_latest_settings().forwarder.timeouts;
+            let stall = client.with_latest_settings().forwarder.timeouts.stall;
             // A tunnel may outlive many configurations, and needs none of them.
             drop(client);
+            let drained = async move {
+                shutdown.requested_in_task().await;
+                let drain = source.current().forwarder.timeouts.drain;
+                tokio::time::sleep(drain).await;
+                relay::Cause::Drain
+            };
             // The future is boxed because few connections need it.
-            Box::pin(tunnel.run(relay::RelayTimeouts { idle, stall, drain, shutdown })).await;
+            Box::pin(tunnel.run::<IO>(stall, drained)).await;
         } else if let Some(upgrade) = last_upgrade.take() {
             Box::pin(tunnel::close_declined(upgrade)).await;
         }

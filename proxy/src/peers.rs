@@ -8,3 +8,4 @@ pub(crate) mod connection;
 pub(crate) mod postgres;
 pub(crate) mod proxy_protocol;
 pub(crate) mod socket;
+pub(crate) mod transport;

@@ -22,6 +22,7 @@ use rustls::{ServerConfig, SupportedCipherSuite};
 
 pub(crate) use tickets::TicketKeys;
 
+use crate::certs::selection::KeyKinds;
 use crate::signing;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites};
@@ -33,14 +34,16 @@ use crate::sites::{Site, Sites};
 /// `docs/configuration.md`.
 pub(crate) struct Tls {
     pub(crate) sites: Arc<Sites>,
-    /// Indexed by [`TransportKind`].
-    by_policy: HashMap<TlsPolicy, [Configs; 2]>,
+    by_policy: HashMap<TlsPolicy, ByKeyKinds>,
     /// The same for sites and streams with `listen`, by name. The server name alone does not
     /// identify them, so each has configurations of its own.
-    by_name: HashMap<Box<str>, [Configs; 2]>,
+    by_name: HashMap<Box<str>, ByKeyKinds>,
     /// Protects QUIC Initial packets, before the site is known.
     quic_initial: Arc<QuicServerConfig>,
 }
+
+/// Configurations, indexed by [`KeyKinds`] and by [`TransportKind`].
+type ByKeyKinds = [Option<[Configs; 2]>; 3];
 
 /// The transport that carries a client's handshake.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,32 +81,46 @@ impl Tls {
         tickets: &Arc<TicketKeys>,
     ) -> Result<Self, rustls::Error> {
         let is_cnsa2 = sites.is_cnsa2;
-        let ticketer_for = |mut context: [u8; 32]| {
-            // A session that another preset authenticated must not be resumed.
-            if is_cnsa2 {
-                let bound = digest(&SHA256, &[&context[..], b"cnsa2"].concat());
+        let ticketer_for = |mut context: [u8; 32], kinds| {
+            // A session that another preset, or another kind of key, authenticated must not be
+            // resumed.
+            let kinds: Option<&[u8]> = match kinds {
+                KeyKinds::Classical => None,
+                KeyKinds::MlDsa => Some(b"ml-dsa"),
+                KeyKinds::Both => Some(b"ml-dsa and classical"),
+            };
+            for label in is_cnsa2.then_some(&b"cnsa2"[..]).into_iter().chain(kinds) {
+                let bound = digest(&SHA256, &[&context[..], label].concat());
                 context.copy_from_slice(bound.as_ref());
             }
             tickets.ticketer_for(context)
         };
-        let mut by_policy = HashMap::new();
-        let mut by_name = HashMap::new();
+        let mut by_policy = HashMap::<_, ByKeyKinds>::new();
+        let mut by_name = HashMap::<_, ByKeyKinds>::new();
         for site in sites.iter() {
-            if !site.listen.is_empty() {
-                let resolver = SniResolver::Site(Arc::clone(site));
-                let ticketer = ticketer_for(streams::ticket_context(site));
+            let all = if site.listen.is_empty() {
+                by_policy.entry(site.policy.clone()).or_default()
+            } else {
+                by_name.entry(site.name().into()).or_default()
+            };
+            // With a lookup, each name has a certificate of either kind.
+            let looked_up = site.certificates.lookup().map(|_| KeyKinds::MlDsa);
+            for kinds in [site.certificates.key_kinds()].into_iter().chain(looked_up) {
+                if all[kinds as usize].is_some() {
+                    continue;
+                }
+                let resolver = if site.listen.is_empty() {
+                    SniResolver::Sites(Arc::clone(sites))
+                } else {
+                    SniResolver::Site(Arc::clone(site))
+                };
+                let ticketer = ticketer_for(streams::ticket_context(site), kinds);
                 let mut configs = Configs::new(&site.policy, is_cnsa2, resolver, ticketer)?;
                 if let Some(stream) = &site.stream {
                     configs = configs.with_alpn(&stream.options.alpn);
                 }
                 let quic = configs.for_quic();
-                by_name.insert(site.name().into(), [configs, quic]);
-            } else if !by_policy.contains_key(&site.policy) {
-                let resolver = SniResolver::Sites(Arc::clone(sites));
-                let ticketer = ticketer_for(site.policy.ticket_context());
-                let configs = Configs::new(&site.policy, is_cnsa2, resolver, ticketer)?;
-                let quic = configs.for_quic();
-                by_policy.insert(site.policy.clone(), [configs, quic]);
+                all[kinds as usize] = Some([configs, quic]);
             }
         }
         let policy = TlsPolicy::default();
@@ -127,6 +144,7 @@ impl Tls {
         &self,
         hello: &ClientHello<'_>,
         site: &Site,
+        kinds: KeyKinds,
         transport: TransportKind,
     ) -> Option<Arc<ServerConfig>> {
         let configs = if site.listen.is_empty() {
@@ -134,7 +152,7 @@ impl Tls {
         } else {
             self.by_name.get(site.name())
         };
-        configs.map(|configs| configs[transport as usize].for_client(hello))
+        Some(configs?[kinds as usize].as_ref()?[transport as usize].for_client(hello))
     }
 }
 

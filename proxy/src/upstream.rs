@@ -70,9 +70,9 @@ pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};
 pub(crate) use login::is_connection_based;
 pub(crate) use probe::UpstreamProbe;
-pub(crate) use relayed::RelayedClient;
+pub(crate) use relayed::{RelayedClient, RelayedServer};
 pub(crate) use send::Outgoing;
-pub(crate) use stream::Stream;
+pub(crate) use stream::{Resettable, Stream};
 
 use balance::{Affinity, Balancer};
 use budget::{Failover, RetryBudget};
@@ -184,6 +184,7 @@ impl Group {
         let candidate = |index: usize| {
             let member = &upstream.members[index];
             let candidate = self.servers[index].candidate(member, affinity, &tried.pools);
+            let candidate = candidate.map(|it| it.with_backup(member.is_backup));
             candidate.filter(|_| !tried.servers.contains(&index))
         };
         if let Some(index) = tried.preferred {

@@ -81,6 +81,8 @@ pub(crate) struct Shared {
     pub(crate) fibers: Capacity,
     pub(crate) log_throttles: LogThrottles,
     pub(crate) drain_rounds: DrainRounds,
+    /// Each worker holds a receiver until its drain has ended.
+    pub(crate) active_workers: watch::Sender<()>,
 }
 
 /// Signals that sockets are closed. Each socket's task holds a clone, and the receiver is
@@ -160,7 +162,13 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
             );
             tokio::task::spawn_local(follow_health_checks(shared.generation.clone()));
         }
+        let active = shared.active_workers.subscribe();
         let served = worker.serve(commands, admin).await;
+        drop(active);
+        if number == 0 && served.is_ok() {
+            // The other workers' connections still need the health checks.
+            shared.active_workers.closed().await;
+        }
         shared.keys.stop_worker();
         served
     });

@@ -25,10 +25,7 @@ impl MlDsaChain {
         site: impl Iterator<Item = &'a CertifiedKey>,
     ) -> Option<Self> {
         let mut schemes = vec![key_scheme(certificate)?];
-        let chain = certificate.cert.iter().filter_map(|der| parse(der).ok());
-        let sets = chain.filter_map(|parsed| ml_dsa(&parsed.signature_algorithm.algorithm));
-        let signatures = sets.flat_map(KeyAlgorithm::schemes);
-        schemes.extend(signatures.map(|scheme| SignatureScheme::from(scheme.code())));
+        schemes.extend(ca_schemes(certificate));
         let classical: Vec<_> = site.filter(|it| !Self::is_ml_dsa(it)).flat_map(issuers).collect();
         let issuers = issuers(certificate).filter(|name| !classical.contains(name)).collect();
         Some(Self { schemes, issuers })
@@ -48,6 +45,13 @@ impl MlDsaChain {
     pub(super) fn is_issued_by_any(&self, authorities: &[DistinguishedName]) -> bool {
         authorities.iter().any(|name| self.issuers.iter().any(|own| own[..] == *name.as_ref()))
     }
+}
+
+/// Returns the ML-DSA schemes of the signatures in a chain.
+pub(super) fn ca_schemes(certificate: &CertifiedKey) -> impl Iterator<Item = SignatureScheme> {
+    let chain = certificate.cert.iter().filter_map(|der| parse(der).ok());
+    let sets = chain.filter_map(|parsed| ml_dsa(&parsed.signature_algorithm.algorithm));
+    sets.flat_map(KeyAlgorithm::schemes).map(|scheme| SignatureScheme::from(scheme.code()))
 }
 
 fn key_scheme(certificate: &CertifiedKey) -> Option<SignatureScheme> {

@@ -12,7 +12,7 @@ use rustls::sign::CertifiedKey;
 
 use crate::certs::directory::CertificateLookup;
 use crate::certs::interim::InterimCertificate;
-use crate::certs::ml_dsa::MlDsaChain;
+use crate::certs::ml_dsa::{MlDsaChain, ca_schemes};
 use crate::config::HostPattern;
 use crate::signing::in_progress;
 
@@ -35,6 +35,9 @@ struct Served {
     stapled: Option<Arc<Stapled>>,
     /// Set if the key is ML-DSA.
     ml_dsa: Option<Arc<MlDsaChain>>,
+    is_ml_dsa: bool,
+    /// The ML-DSA schemes with which its CAs have signed. Only set if the site has a choice.
+    ca_schemes: Box<[SignatureScheme]>,
     /// Whether only clients that can use no other certificate get this one.
     is_last_resort: Arc<AtomicBool>,
 }
@@ -47,6 +50,21 @@ struct Stapled {
     until: SystemTime,
     file: Box<Path>,
     expiry_logged: AtomicBool,
+}
+
+/// The kinds of keys with which a site authenticates itself. A session is resumed only while they
+/// are the same, or classical sessions would outlast the move to ML-DSA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyKinds {
+    Classical,
+    MlDsa,
+    Both,
+}
+
+impl KeyKinds {
+    pub(crate) fn of(certificate: &CertifiedKey) -> Self {
+        if MlDsaChain::is_ml_dsa(certificate) { Self::MlDsa } else { Self::Classical }
+    }
 }
 
 /// A certificate would never be selected for any client.
@@ -140,9 +158,21 @@ impl Certificates {
         let all = || ordered.iter().map(|(_, certificate)| certificate);
         let served = all().map(|certificate| {
             let ml_dsa = MlDsaChain::new(certificate, all().map(Arc::as_ref));
-            Served::new(Arc::clone(certificate), ml_dsa)
+            let ca_schemes = ca_schemes(certificate).collect();
+            Served { ca_schemes, ..Served::new(Arc::clone(certificate), ml_dsa) }
         });
         Ok(Self { served: served.collect(), ..Self::pending() })
+    }
+
+    /// Returns the kinds of the site's own certificates.
+    pub(crate) fn key_kinds(&self) -> KeyKinds {
+        // ML-DSA is sorted last.
+        match [self.served.first(), self.served.last()].map(|it| it.is_some_and(|it| it.is_ml_dsa))
+        {
+            [true, _] => KeyKinds::MlDsa,
+            [false, true] => KeyKinds::Both,
+            [false, false] => KeyKinds::Classical,
+        }
     }
 
     /// Applies the site's `prefer-ml-dsa`.
@@ -182,6 +212,9 @@ impl Certificates {
         let has_tls13 = || in_progress::current().is_none_or(|it| !it.lacks_tls13.get());
         ml_dsa(&|chain| chain.is_issued_by_any(authorities))
             .or_else(|| ml_dsa(&|_| self.prefers_ml_dsa && has_tls13()))
+            .or_else(|| {
+                usable().filter(fits).find(|it| it.ca_schemes.iter().all(|it| offered.contains(it)))
+            })
             .or_else(|| usable().find(fits))
             .or_else(|| self.served.iter().find(fits))
     }
@@ -259,7 +292,14 @@ impl Certificates {
 impl Served {
     fn new(certificate: Arc<CertifiedKey>, ml_dsa: Option<MlDsaChain>) -> Self {
         let ml_dsa = ml_dsa.map(Arc::new);
-        Self { certificate, stapled: None, ml_dsa, is_last_resort: Arc::default() }
+        Self {
+            is_ml_dsa: MlDsaChain::is_ml_dsa(&certificate),
+            ca_schemes: Box::new([]),
+            certificate,
+            stapled: None,
+            ml_dsa,
+            is_last_resort: Arc::default(),
+        }
     }
 
     /// Returns the certificate, with its OCSP response unless that has expired.

@@ -64,6 +64,10 @@ pub struct StreamSettings {
     #[serde(default, deserialize_with = "site::timeout")]
     #[schemars(with = "Option<units::Duration>")]
     pub idle: Option<Duration>,
+    /// Whether a side that closes without `close_notify` gets the other side reset, for servers
+    /// without TLS that must detect truncation. By default, that is an ordinary end.
+    #[serde(default)]
+    pub require_close_notify: bool,
     /// Whether all clients that offer ML-DSA get the ML-DSA certificate, if there is also a
     /// classical one. Those that don't trust its CA then fail.
     #[serde(default)]
@@ -116,6 +120,8 @@ pub struct StreamOptions {
     pub is_default: bool,
     /// See [`StreamSettings::idle`].
     pub idle: Duration,
+    /// See [`StreamSettings::require_close_notify`].
+    pub requires_close_notify: bool,
 }
 
 /// The idle timeout of HTTP would close connection pools and MQTT sessions.
@@ -135,6 +141,7 @@ impl StreamSettings {
             proxy_protocol: self.proxy_protocol,
             is_default: self.default,
             idle: self.idle.unwrap_or(DEFAULT_IDLE),
+            requires_close_notify: self.require_close_notify,
         };
         SiteSettings {
             listen: self.listen,

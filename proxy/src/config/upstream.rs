@@ -1,6 +1,7 @@
 //! The `[[upstream]]` tables.
 
 use std::collections::{HashMap, HashSet};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::destination::{Destination, UpstreamName};
 use super::host_header::HostHeader;
-use super::upstream_url::{UpstreamScheme, UpstreamUrl};
+use super::upstream_url::{UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use super::violation::Violation;
 use super::{Config, units};
 
@@ -39,6 +40,9 @@ pub struct UpstreamSettings {
     /// The servers' weights, in the same order. Each defaults to 1.
     #[serde(default)]
     pub weights: Vec<u32>,
+    /// Those of `servers` that are used only while none of the others is up.
+    #[serde(default)]
+    pub backup: Vec<UpstreamUrl>,
     /// The load balancing method.
     #[serde(default)]
     pub balance: Balance,
@@ -78,6 +82,12 @@ pub struct UpstreamSettings {
     /// The active health check: `tcp`, or `http:` and a path. Disabled by default.
     #[schemars(with = "Option<String>")]
     pub health_check: Option<HealthCheck>,
+    /// The port for health checks, which then use neither TLS nor a PROXY header. Defaults to the
+    /// server's own.
+    pub health_port: Option<NonZeroU16>,
+    /// Whether the open streams to a server are closed when its health check marks it as down.
+    #[serde(default)]
+    pub close_streams_when_down: bool,
     /// The status that an HTTP check expects. Defaults to any 2xx or 3xx.
     pub health_status: Option<HealthStatus>,
     /// Interval between health checks.
@@ -265,6 +275,20 @@ impl UpstreamSettings {
         }
         if self.weights.iter().any(|weight| !(1..=MAX_WEIGHT).contains(weight)) {
             return Some(format!("upstream {name}: a weight is a number from 1 to {MAX_WEIGHT}"));
+        }
+        if let Some(url) = self.backup.iter().find(|url| !self.servers.contains(url)) {
+            return Some(format!("upstream {name}: list the backup {url} in `servers` too"));
+        }
+        if self.health_check.is_none()
+            && (self.health_port.is_some() || self.close_streams_when_down)
+        {
+            return Some(format!(
+                "upstream {name}: health-port and close-streams-when-down require health-check"
+            ));
+        }
+        let is_unix = |url: &UpstreamUrl| matches!(url.address(), UpstreamAddress::Unix(_));
+        if self.health_port.is_some() && self.servers.iter().any(is_unix) {
+            return Some(format!("upstream {name}: a unix: server has no address for health-port"));
         }
         if self.hash_by != HashBy::default() && self.balance != Balance::Hash {
             return Some(format!("upstream {name}: hash-by requires balance = \"hash\""));

@@ -3,15 +3,17 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::peers::socket::Socket;
+use crate::peers::transport::{RecordPosition, Transport};
 use crate::tls::handshake::HandshakeIo;
 
 /// A client's connection. It can distinguish a client that has only finished sending from one that
 /// has disconnected.
-pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
+pub(crate) trait ClientStream: Transport {
     /// Whether writes go to rustls, which prefers large ones in pieces.
     const HAS_TLS: bool = true;
 
@@ -24,6 +26,16 @@ pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
 
     /// Hints that the client may wait for an acknowledgement before it sends more.
     fn acknowledge(&mut self) {}
+}
+
+impl Transport for Box<TlsStream<HandshakeIo<Socket>>> {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.get_ref().0.get_ref().tcp()
+    }
+
+    fn records(&self) -> Option<RecordPosition> {
+        self.get_ref().0.get_ref().records()
+    }
 }
 
 impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
@@ -52,7 +64,7 @@ impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
 }
 
 #[cfg(test)]
-impl ClientStream for tokio::net::TcpStream {
+impl ClientStream for TcpStream {
     fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
@@ -23,6 +24,7 @@ use super::http2::inspect::{Http2Inspector, Received, Refused};
 use super::raw_target::percent_encode;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
+use crate::peers::transport::{RecordPosition, Transport};
 use crate::slices::{poll_write_plaintext, poll_write_slices};
 
 /// How long to keep reading and discarding input after the last byte was sent (lingering close).
@@ -311,6 +313,16 @@ impl<IO: AsyncWrite + Unpin> Metered<IO> {
             }
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+impl<IO: ClientStream> Transport for Metered<IO> {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.io.tcp()
+    }
+
+    fn records(&self) -> Option<RecordPosition> {
+        self.io.records()
     }
 }
 

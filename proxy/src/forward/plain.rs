@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -21,6 +22,7 @@ use super::drive::{FIRST_REQUEST_TIMEOUT, ServeError};
 use super::metered::FIRST_READ_SIZE;
 use crate::peers::connection::Protocol;
 use crate::peers::socket::Socket;
+use crate::peers::transport::Transport;
 
 /// The first line of the HTTP/2 connection preface. h2 checks the rest.
 const PREFACE_LINE: &[u8] = b"PRI * HTTP/2.0\r\n";
@@ -88,6 +90,12 @@ impl PlainStream {
                 return Poll::Ready(Ok(Protocol::Http1));
             }
         }
+    }
+}
+
+impl Transport for Box<PlainStream> {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.socket.tcp()
     }
 }
 

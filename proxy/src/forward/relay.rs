@@ -3,17 +3,26 @@
 //! All connections of a worker read into one buffer. A connection allocates only for the bytes that
 //! its receiver does not accept at once, and reads no more until they are sent.
 
+mod delivery;
+mod ending;
+
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::io;
+use std::mem;
+use std::net::Shutdown;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, sleep, sleep_until};
+use socket2::SockRef;
+use tokio::io::{AsyncWrite, ReadBuf};
+use tokio::time::{Instant, sleep_until};
 
-use crate::shutdown::Shutdown;
+use crate::peers::transport::Transport;
+
+pub(crate) use delivery::{close_after_delivery, close_one};
+pub(crate) use ending::{Cause, Ending, Party};
 
 /// The most that is read at once, and so the most that a direction holds for a slow receiver.
 const BUFFER_SIZE: usize = 128 * 1024;
@@ -32,93 +41,96 @@ pub(crate) struct Transferred {
     pub(crate) to_client: Cell<u64>,
 }
 
-/// Time limits of a relayed connection.
-pub(crate) struct RelayTimeouts {
+/// The settings of a relayed connection.
+pub(crate) struct Relay {
     /// How long both sides may be idle.
     pub(crate) idle: Duration,
-    /// How long one side may leave its last bytes unread after a write to the other has failed.
+    /// Replaces `idle` once the server has closed, or a write has failed.
     pub(crate) stall: Duration,
-    /// How long the connection continues after `shutdown` is requested. Its protocol is unknown, so
-    /// the two sides can't be asked to finish.
-    pub(crate) drain: Duration,
-    pub(crate) shutdown: Shutdown,
+    /// Whether FIN without `close_notify` is a failure, instead of an end that is passed on.
+    pub(crate) requires_close_notify: bool,
+    /// Bytes that were read from the server before.
+    pub(crate) from_server: Vec<u8>,
 }
 
-/// Copies bytes in both directions until both sides have closed. If one side only finishes sending,
-/// it still gets the rest from the other. A side is shut down only if the other has ended cleanly.
-///
-/// # Errors
-///
-/// The first I/O error; `TimedOut` if a time limit was reached.
-pub(crate) async fn relay(
-    mut client: impl AsyncRead + AsyncWrite + Unpin,
-    mut server: impl AsyncRead + AsyncWrite + Unpin,
-    timeouts: RelayTimeouts,
-    transferred: &Transferred,
-) -> io::Result<()> {
-    relay_with(&mut client, &mut server, timeouts, transferred, |_, _| {}).await
-}
+impl Relay {
+    pub(crate) fn new(idle: Duration, stall: Duration) -> Self {
+        Self { idle, stall, requires_close_notify: false, from_server: Vec::new() }
+    }
 
-/// Like [`relay`], and calls `on_long_lived` once if the connection lasts, for work that short
-/// connections can skip.
-pub(crate) async fn relay_with<C, S>(
-    client: &mut C,
-    server: &mut S,
-    RelayTimeouts { mut idle, stall, drain, shutdown }: RelayTimeouts,
-    transferred: &Transferred,
-    on_long_lived: impl FnOnce(&mut C, &mut S),
-) -> io::Result<()>
-where
-    C: AsyncRead + AsyncWrite + Unpin,
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let mut directions = Directions::default();
-    let mut on_long_lived = Some(on_long_lived);
-    let mut last_transfer = Instant::now();
-    // A transfer does not reset the timer. Instead, the timer is extended when it fires.
-    let mut timer = pin!(sleep_until(last_transfer + idle.min(LONG_LIVED)));
-    let mut drain_deadline = pin!(async {
-        shutdown.requested_in_task().await;
-        sleep(drain).await;
-    });
-    poll_fn(|cx| {
-        let total = || transferred.from_client.get() + transferred.to_client.get();
-        let before = (total(), directions.ended());
-        let polled = BUFFER
-            .with_borrow_mut(|buffer| directions.poll(cx, client, server, buffer, transferred));
-        if polled.is_ready() {
-            return polled;
-        }
-        if (total(), directions.ended()) != before {
-            last_transfer = Instant::now();
-        }
-        if directions.write_error.is_some() && stall < idle {
-            idle = stall;
-            timer.as_mut().reset(last_transfer + idle);
-        }
-        while timer.as_mut().poll(cx).is_ready() {
-            let deadline = last_transfer + idle;
-            if deadline <= Instant::now() {
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+    /// Copies bytes in both directions until both sides have closed, one has failed, a time limit
+    /// is reached, or `interrupt` completes. If one side only finishes sending, it still gets the
+    /// rest from the other. After a failure, the caller should [`close_after_delivery`].
+    ///
+    /// Calls `on_long_lived` once if the connection lasts, for work that short ones can skip.
+    pub(crate) async fn run<C: Transport, S: Transport>(
+        self,
+        (client, server): (&mut C, &mut S),
+        transferred: &Transferred,
+        interrupt: impl Future<Output = Cause>,
+        on_long_lived: impl FnOnce(&C, &S),
+    ) -> Ending {
+        let Self { idle, stall, requires_close_notify, from_server } = self;
+        let mut directions = Directions {
+            from_client: Direction::new(Party::Client, Vec::new()),
+            to_client: Direction::new(Party::Server, from_server),
+            ends: Ends { requires_close_notify, first: None, write_error: None, reset_by: None },
+        };
+        let mut on_long_lived = Some(on_long_lived);
+        let mut last_transfer = Instant::now();
+        // A transfer does not reset the timer. Instead, the timer is extended when it fires.
+        let mut timer = pin!(sleep_until(last_transfer + idle.min(LONG_LIVED)));
+        let mut interrupt = pin!(interrupt);
+        let mut limit = idle;
+        poll_fn(|cx| {
+            let total = || transferred.from_client.get() + transferred.to_client.get();
+            let before = (total(), directions.ended());
+            let polled = BUFFER
+                .with_borrow_mut(|buffer| directions.poll(cx, client, server, buffer, transferred));
+            if polled.is_ready() {
+                return polled;
             }
-            timer.as_mut().reset(deadline);
-            if let Some(on_long_lived) = on_long_lived.take() {
-                on_long_lived(client, server);
+            if (total(), directions.ended()) != before {
+                last_transfer = Instant::now();
             }
-        }
-        drain_deadline.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    })
-    .await
+            let is_idle = matches!(directions.timeout(), Cause::Idle);
+            let previous = mem::replace(&mut limit, if is_idle { idle } else { idle.min(stall) });
+            if limit < previous {
+                timer.as_mut().reset(last_transfer + limit);
+            }
+            while timer.as_mut().poll(cx).is_ready() {
+                let deadline = last_transfer + limit;
+                if deadline <= Instant::now() {
+                    return Poll::Ready(Ending::by_proxy(directions.timeout()));
+                }
+                timer.as_mut().reset(deadline);
+                if let Some(on_long_lived) = on_long_lived.take() {
+                    on_long_lived(client, server);
+                }
+            }
+            interrupt.as_mut().poll(cx).map(Ending::by_proxy)
+        })
+        .await
+    }
 }
 
 /// The state of both directions.
-#[derive(Default)]
 struct Directions {
     from_client: Direction,
     to_client: Direction,
-    /// The first error of a write. The other direction continues, because a side may send its last
-    /// bytes and close without reading everything.
-    write_error: Option<io::Error>,
+    ends: Ends,
+}
+
+/// What is known about the end of the connection.
+struct Ends {
+    requires_close_notify: bool,
+    /// The side that has closed first.
+    first: Option<Ending>,
+    /// The first error of a write, with its receiver. The other direction continues, because a side
+    /// may send its last bytes and close without reading everything.
+    write_error: Option<(Party, io::Error)>,
+    /// The side whose reset was reported to the write of `close_notify`.
+    reset_by: Option<Party>,
 }
 
 impl Directions {
@@ -127,83 +139,167 @@ impl Directions {
             .map(|direction| matches!(direction.state, State::Discarding | State::Ended))
     }
 
+    /// Returns the timeout that applies now.
+    fn timeout(&self) -> Cause {
+        match (&self.ends.write_error, &self.from_client.state, &self.to_client.state) {
+            (Some(_), ..) => Cause::Stall,
+            // A client in a pool would otherwise hold the server's slot until `idle`.
+            (None, State::Reading, State::Ended) => Cause::ServerHasClosed,
+            (None, ..) => Cause::Idle,
+        }
+    }
+
     /// Advances the directions in turn, so that neither can use up the task's budget.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        client: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        server: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        client: &mut impl Transport,
+        server: &mut impl Transport,
         buffer: &mut [u8],
-        transferred: &Transferred,
-    ) -> Poll<io::Result<()>> {
-        let Transferred { from_client, to_client } = transferred;
-        let error = &mut self.write_error;
+        Transferred { from_client, to_client }: &Transferred,
+    ) -> Poll<Ending> {
+        let ends = &mut self.ends;
         let mut is_sending = true;
         let mut is_receiving = true;
         while is_sending || is_receiving {
-            is_sending = is_sending
-                && self
-                    .from_client
-                    .step(cx, client, server, buffer, from_client, error)?
-                    .is_ready();
-            is_receiving = is_receiving
-                && self.to_client.step(cx, server, client, buffer, to_client, error)?.is_ready();
+            if is_sending {
+                match self.from_client.step(cx, client, server, buffer, from_client, ends) {
+                    Poll::Ready(Err(error)) => return Poll::Ready(failure(Party::Client, error)),
+                    polled => is_sending = polled.is_ready(),
+                }
+            }
+            if is_receiving {
+                match self.to_client.step(cx, server, client, buffer, to_client, ends) {
+                    Poll::Ready(Err(error)) => return Poll::Ready(failure(Party::Server, error)),
+                    polled => is_receiving = polled.is_ready(),
+                }
+            }
         }
         if self.ended() != [true; 2] {
             return Poll::Pending;
         }
-        Poll::Ready(self.write_error.take().map_or(Ok(()), Err))
+        let failed = self.ends.write_error.take().map(|(party, error)| failure(party, error));
+        failed.or_else(|| self.ends.first.take()).map_or(Poll::Pending, Poll::Ready)
     }
 }
 
-#[derive(Default)]
+fn failure(by: Party, error: io::Error) -> Ending {
+    Ending { by, cause: Cause::Failed(error) }
+}
+
+impl Ends {
+    /// Returns the state that follows a `read` from `sender` without bytes, or its failure.
+    fn after_last_read(
+        &mut self,
+        sender: Party,
+        from: &impl Transport,
+        read: io::Result<()>,
+    ) -> io::Result<State> {
+        let truncated = |reason| Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
+        let lacks_notify = match (read, from.records()) {
+            (Ok(()), _) => false,
+            (Err(error), Some(records)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                if !records.is_at_boundary() {
+                    return truncated("closed within a TLS record");
+                } else if self.requires_close_notify {
+                    return truncated("closed without close_notify");
+                }
+                true
+            }
+            (Err(error), _) => return Err(error),
+        };
+        // A socket reports a reset only once. If a write has got it, reads see a normal end. But
+        // `EPIPE` means that the peer had closed before the reset, and so does `close_notify`.
+        let was_reset =
+            self.write_error.as_ref().is_some_and(|it| it.1.kind() != io::ErrorKind::BrokenPipe);
+        if was_reset && (lacks_notify || from.records().is_none()) {
+            return Ok(State::Ended);
+        }
+        if lacks_notify && self.reset_by == Some(sender) {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        let cause = if lacks_notify { Cause::ClosedWithoutNotify } else { Cause::Closed };
+        self.first.get_or_insert(Ending { by: sender, cause });
+        Ok(State::Closing { lacks_notify })
+    }
+}
+
 struct Direction {
+    sender: Party,
     state: State,
     /// The bytes that were read and not yet written are `backlog[written..]`.
     backlog: Vec<u8>,
     written: usize,
+    /// An error that follows the plaintext in rustls's buffer.
+    tls_error: Option<io::Error>,
 }
 
-#[derive(Default)]
 enum State {
-    #[default]
     Reading,
     Writing,
-    Closing,
+    Closing {
+        lacks_notify: bool,
+    },
     /// The receiver is gone. The sender may not read its last bytes until its own writes succeed.
     Discarding,
     Ended,
 }
 
 impl Direction {
+    fn new(sender: Party, backlog: Vec<u8>) -> Self {
+        // An empty backlog may still hold its buffer.
+        let (state, backlog) = if backlog.is_empty() {
+            (State::Reading, Vec::new())
+        } else {
+            (State::Writing, backlog)
+        };
+        Self { sender, state, backlog, written: 0, tls_error: None }
+    }
+
+    /// Reads from the sender. tokio-rustls reports an alert or a damaged record ahead of the intact
+    /// ones before it, so that error waits until they are read.
+    fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut impl Transport,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.tls_error.is_none() {
+            match ready!(Pin::new(&mut *from).poll_read(cx, buffer)) {
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                    self.tls_error = Some(error);
+                }
+                read => return Poll::Ready(read),
+            }
+        }
+        let _ = Pin::new(from).poll_read(cx, buffer);
+        Poll::Ready(self.tls_error.take_if(|_| buffer.filled().is_empty()).map_or(Ok(()), Err))
+    }
+
     /// Takes one step. Returns `Pending` if it is blocked or has ended, and an error if a read
     /// fails.
     fn step(
         &mut self,
         cx: &mut Context<'_>,
-        from: &mut (impl AsyncRead + Unpin),
-        to: &mut (impl AsyncWrite + Unpin),
+        from: &mut impl Transport,
+        to: &mut impl Transport,
         buffer: &mut [u8],
         transferred: &Cell<u64>,
-        write_error: &mut Option<io::Error>,
+        ends: &mut Ends,
     ) -> Poll<io::Result<()>> {
+        let receiver = if self.sender == Party::Client { Party::Server } else { Party::Client };
         let sent = match self.state {
             State::Reading => {
                 let mut buffer = ReadBuf::new(buffer);
-                ready!(Pin::new(from).poll_read(cx, &mut buffer))?;
+                let read = ready!(self.poll_read(cx, from, &mut buffer));
                 let mut bytes = buffer.filled();
                 if bytes.is_empty() {
-                    // A socket reports a reset only once. If a write has got it, reads see a normal
-                    // end. But `EPIPE` means that the peer had closed before the reset.
-                    let is_clean = write_error
-                        .as_ref()
-                        .is_none_or(|error| error.kind() == io::ErrorKind::BrokenPipe);
-                    self.state = if is_clean { State::Closing } else { State::Ended };
+                    self.state = ends.after_last_read(self.sender, from, read)?;
                     return Poll::Ready(Ok(()));
                 }
                 let sent = poll_send(cx, to, &mut bytes, transferred);
                 if sent.is_pending() {
-                    *self = Self { state: State::Writing, backlog: bytes.to_vec(), written: 0 };
+                    (self.state, self.backlog) = (State::Writing, bytes.to_vec());
                 }
                 ready!(sent)
             }
@@ -212,19 +308,27 @@ impl Direction {
                 let sent = poll_send(cx, to, &mut bytes, transferred);
                 self.written = self.backlog.len() - bytes.len();
                 let sent = ready!(sent);
-                *self = Self::default();
+                (self.state, self.backlog, self.written) = (State::Reading, Vec::new(), 0);
                 sent
             }
-            State::Closing => {
+            State::Closing { lacks_notify } => {
                 // A peer that has closed completely has lost nothing. Otherwise the other
                 // direction reports the failure.
-                let _ = ready!(Pin::new(to).poll_shutdown(cx));
+                let closed = match to.tcp().filter(|_| lacks_notify) {
+                    // This bypasses TLS, so that the receiver can see the truncation too.
+                    Some(tcp) => SockRef::from(tcp).shutdown(Shutdown::Write),
+                    None => ready!(Pin::new(to).poll_shutdown(cx)),
+                };
+                if closed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
+                    ends.reset_by = Some(receiver);
+                }
                 self.state = State::Ended;
                 Ok(())
             }
             State::Discarding => {
                 let mut buffer = ReadBuf::new(buffer);
-                ready!(Pin::new(from).poll_read(cx, &mut buffer))?;
+                // The sender may still read after an error, and a write will show if it doesn't.
+                let _ = ready!(Pin::new(from).poll_read(cx, &mut buffer));
                 if buffer.filled().is_empty() {
                     self.state = State::Ended;
                 }
@@ -233,7 +337,7 @@ impl Direction {
             State::Ended => return Poll::Pending,
         };
         if let Err(error) = sent {
-            write_error.get_or_insert(error);
+            ends.write_error.get_or_insert((receiver, error));
             self.state = State::Discarding;
         }
         Poll::Ready(Ok(()))

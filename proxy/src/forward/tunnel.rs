@@ -1,6 +1,5 @@
 //! Connections that have switched from HTTP to another protocol.
 
-use std::io;
 use std::time::Duration;
 
 use hyper::upgrade::OnUpgrade;
@@ -8,9 +7,11 @@ use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tracing::debug;
 
+use crate::forward::client_stream::ClientStream;
 use crate::forward::drive::GRACE_PERIOD;
-use crate::forward::relay::{RelayTimeouts, Transferred, relay};
-use crate::upstream::Lease;
+use crate::forward::metered::Metered;
+use crate::forward::relay::{Cause, Relay, Transferred, close_after_delivery};
+use crate::upstream::{Lease, Resettable};
 
 /// A client and an upstream that have switched protocols (RFC 9110, section 7.8). Bytes are copied
 /// both ways without being parsed.
@@ -24,27 +25,37 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
-    /// Runs until both sides have closed, one of them fails, or a time limit is reached.
-    pub(super) async fn run(self, timeouts: RelayTimeouts) {
+    /// Runs until both sides have closed, one of them fails, a time limit is reached, or `drained`
+    /// completes. `IO` is the type of the client's connection.
+    pub(super) async fn run<IO: ClientStream + Send + 'static>(
+        self,
+        stall: Duration,
+        drained: impl Future<Output = Cause>,
+    ) {
         let Self { client, upstream, lease, idle } = self;
-        let timeouts = RelayTimeouts { idle, ..timeouts };
-        let joined =
-            tokio::time::timeout(timeouts.idle, async { tokio::try_join!(client, upstream) }).await;
-        let result = match joined {
-            Ok(Ok((client, upstream))) => {
-                relay(
-                    TokioIo::new(client),
-                    TokioIo::new(upstream),
-                    timeouts,
-                    &Transferred::default(),
-                )
-                .await
-            }
-            Ok(Err(error)) => Err(io::Error::other(error)),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        let upstream_url = lease.upstream();
+        let joined = tokio::time::timeout(idle, async { tokio::try_join!(client, upstream) }).await;
+        // The relay needs the sockets, to tell how a side has ended and what it has received.
+        let parts = joined.ok().and_then(Result::ok).and_then(|(client, server)| {
+            let client = client.downcast::<TokioIo<Metered<IO>>>().ok()?;
+            Some((client, server.downcast::<TokioIo<Resettable>>().ok()?))
+        });
+        let Some((client, server)) = parts else {
+            return debug!(upstream = %upstream_url, "a side has left before the tunnel began");
         };
-        if let Err(error) = result {
-            debug!(upstream = %lease.upstream(), %error, "tunnel ended early");
+        let relay = Relay { from_server: server.read_buf.into(), ..Relay::new(idle, stall) };
+        let mut server = server.io.into_inner();
+        let server = server.for_tunnel();
+        let unread = client.read_buf;
+        let mut client = client.io.into_inner();
+        client.unread(unread);
+        let transferred = Transferred::default();
+        let ending = relay.run((&mut client, server), &transferred, drained, |_, _| {}).await;
+        if !ending.is_complete() {
+            debug!(upstream = %upstream_url, ?ending, "tunnel ended early");
+        }
+        if ending.awaits_delivery() {
+            Box::pin(close_after_delivery(client, server, stall)).await;
         }
     }
 }

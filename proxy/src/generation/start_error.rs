@@ -140,7 +140,10 @@ pub enum StartError {
 fn listen_hint(error: &io::Error, ss_options: &str) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
-            format!(": another program is using the port; `ss {ss_options}` shows which")
+            format!(
+                ": another program is using the port; `ss {ss_options}` shows which. If it is this \
+                 proxy, with another IP address, the change needs a restart"
+            )
         }
         io::ErrorKind::AddrNotAvailable => {
             ": this machine has no such address; `ip address` lists its addresses".to_owned()

@@ -468,7 +468,7 @@ fn server(
         match (name, value.parse::<u32>(), units::time(value)) {
             ("down", ..) => return None,
             ("backup", ..) => {
-                notes.ignored(directive, "backup servers are not supported");
+                notes.ignored(directive, "add it to `servers` and `backup` of the [[upstream]]");
                 return None;
             }
             ("weight", Ok(number), _) => weight = number,

@@ -10,11 +10,11 @@ use crate::labels::labels;
 labels! {
     /// The outcome of a stream's connection.
     pub(crate) enum StreamResult {
-        /// Both sides have closed cleanly.
+        /// Both sides have closed.
         Ok = "ok",
         /// No server accepted the connection.
         Unreachable = "unreachable",
-        /// One side failed, or closed without `close_notify`.
+        /// One side failed.
         Broken = "broken",
         /// The connection was idle for too long, or outlasted the drain.
         Timeout = "timeout",

@@ -29,6 +29,11 @@ const MAX_STARTUP_LEN: u32 = 4 + 10_000;
 const TLS_REQUIRED: &[u8] =
     b"SFATAL\0VFATAL\0C28000\0Mthis server requires TLS\0HConnect with sslmode=verify-full.\0\0";
 
+/// The same if no server can be reached. With this SQLSTATE, libpq tries its next host, and
+/// `pg_isready` reports that connections are rejected.
+const UNAVAILABLE: &[u8] =
+    b"SFATAL\0VFATAL\0C57P03\0Mthe proxy has no database server for this client\0\0";
+
 /// How a client begins its connection. It has no `Debug`, because a cancellation key is a secret.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Preamble {
@@ -64,11 +69,15 @@ pub(crate) enum PreambleError {
 }
 
 /// Reads and answers a client's packets up to its ClientHello. The caller must apply a timeout.
+/// `is_available` returns whether the client could reach a server with TLS.
 ///
 /// # Errors
 ///
 /// [`PreambleError`]; the connection can't be used after it.
-pub(crate) async fn read_preamble(client: &mut TcpStream) -> Result<Preamble, PreambleError> {
+pub(crate) async fn read_preamble(
+    client: &mut TcpStream,
+    is_available: impl FnOnce() -> bool,
+) -> Result<Preamble, PreambleError> {
     // Every valid length begins with a zero byte, and no TLS record does.
     let mut first = [0];
     if client.peek(&mut first).await? == 0 || first != [0] {
@@ -97,11 +106,22 @@ pub(crate) async fn read_preamble(client: &mut TcpStream) -> Result<Preamble, Pr
         }
         // The code of a `StartupMessage` is the major and minor version of the protocol.
         (length @ HEAD_LEN..=MAX_STARTUP_LEN, version) if version >> 16 == 3 => {
-            refuse_startup(client, length - HEAD_LEN).await?;
+            let error = if is_available() { TLS_REQUIRED } else { UNAVAILABLE };
+            refuse_startup(client, length - HEAD_LEN, error).await?;
             Err(PreambleError::NoTls)
         }
         _ => Err(PreambleError::Invalid),
     }
+}
+
+/// Answers the `StartupMessage` that follows the TLS handshake with an error, because no server can
+/// be reached. The caller must apply a timeout.
+pub(crate) async fn refuse_unavailable(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<()> {
+    let (length, _) = read_head(client).await?;
+    refuse_startup(client, length.clamp(HEAD_LEN, MAX_STARTUP_LEN) - HEAD_LEN, UNAVAILABLE).await?;
+    client.shutdown().await
 }
 
 /// Asks a server for TLS. Unlike direct TLS, this also works before PostgreSQL 17.
@@ -132,7 +152,7 @@ fn check_reply(reply: u8) -> io::Result<()> {
 }
 
 /// Returns the length and the code of a packet.
-async fn read_head(client: &mut TcpStream) -> io::Result<(u32, u32)> {
+async fn read_head(client: &mut (impl AsyncRead + Unpin)) -> io::Result<(u32, u32)> {
     let head = client.read_u64().await?;
     Ok(((head >> 32) as u32, head as u32))
 }
@@ -141,9 +161,13 @@ fn encode_head(length: u32, code: u32) -> Vec<u8> {
     [length.to_be_bytes(), code.to_be_bytes()].concat()
 }
 
-async fn refuse_startup(client: &mut TcpStream, unread: u32) -> io::Result<()> {
+async fn refuse_startup(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    unread: u32,
+    error: &[u8],
+) -> io::Result<()> {
     // Closing a socket with unread data resets it, and the client could lose the response.
     tokio::io::copy(&mut (&mut *client).take(unread.into()), &mut tokio::io::sink()).await?;
-    let length = (4 + TLS_REQUIRED.len() as u32).to_be_bytes();
-    client.write_all(&[b"E", &length[..], TLS_REQUIRED].concat()).await
+    let length = (4 + error.len() as u32).to_be_bytes();
+    client.write_all(&[b"E", &length[..], error].concat()).await
 }

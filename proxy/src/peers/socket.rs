@@ -1,4 +1,4 @@
-//! A client's TCP connection.
+//! The TCP connection of a client, or of an upstream with TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -9,18 +9,27 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
-/// A client's TCP connection that can send its last bytes with the FIN, which saves a packet.
+use super::transport::{RecordPosition, Transport};
+
+/// A TCP connection that can send its last bytes with the FIN, which saves a packet.
 pub(crate) struct Socket {
     tcp: TcpStream,
     flags: SendFlags,
+    /// Only if it carries TLS.
+    records: Option<RecordPosition>,
 }
 
 impl Socket {
     pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, flags: SendFlags::NOSIGNAL }
+        Self { tcp, flags: SendFlags::NOSIGNAL, records: None }
     }
 
-    pub(crate) fn tcp(&self) -> &TcpStream {
+    /// Wraps a connection whose next byte begins a TLS record.
+    pub(crate) fn for_tls(tcp: TcpStream) -> Self {
+        Self { records: Some(RecordPosition::default()), ..Self::new(tcp) }
+    }
+
+    pub(crate) fn get_ref(&self) -> &TcpStream {
         &self.tcp
     }
 
@@ -49,13 +58,28 @@ impl Socket {
     }
 }
 
+impl Transport for Socket {
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(&self.tcp)
+    }
+
+    fn records(&self) -> Option<RecordPosition> {
+        self.records
+    }
+}
+
 impl AsyncRead for Socket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tcp).poll_read(cx, buffer)
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.tcp).poll_read(cx, buffer))?;
+        if let Some(records) = &mut self.records {
+            records.advance(&buffer.filled()[before..]);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -73,7 +97,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let Self { tcp, flags } = &*self;
+        let Self { tcp, flags, .. } = &*self;
         loop {
             ready!(tcp.poll_write_ready(cx))?;
             let sent = tcp.try_io(Interest::WRITABLE, || {

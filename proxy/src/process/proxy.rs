@@ -196,6 +196,7 @@ impl ProxyBuilder {
             fibers: fibers.clone(),
             log_throttles: LogThrottles::new(),
             drain_rounds: DrainRounds::new(count),
+            active_workers: watch::Sender::new(()),
         });
         let addresses = listening.iter().map(|listening| listening.actual).collect();
         let parts = Parts {

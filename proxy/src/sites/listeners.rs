@@ -210,6 +210,12 @@ impl Sites {
         self.streams.as_ref().map_or(&[], |streams| &streams.all)
     }
 
+    /// Returns the PostgreSQL stream of a listener's table, unless there are several.
+    pub(crate) fn only_postgresql(&self) -> Option<&Arc<Site>> {
+        let mut streams = self.streams().iter().filter(|site| site.is_postgresql());
+        streams.next().filter(|_| streams.next().is_none())
+    }
+
     /// Returns the streams of a listener's table, by host.
     pub(super) fn stream_table(&self) -> Option<&Self> {
         self.streams.as_ref().map(|streams| &streams.table)

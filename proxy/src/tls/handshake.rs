@@ -48,6 +48,7 @@ use crate::boxed;
 use crate::capacity::Capacity;
 use crate::certs::cnsa2;
 use crate::certs::directory::LookupError;
+use crate::certs::selection::KeyKinds;
 use crate::challenges::{is_acme_validation, validated_address};
 use crate::metrics::Metrics;
 use crate::next_poll::next_poll;
@@ -198,6 +199,9 @@ impl Handshaker {
             return Err(HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into()));
         }
         let Selection { site, config, .. } = selection;
+        if site.stream.is_some() {
+            start.io.withhold_all_tickets();
+        }
         // `into_stream` already requests the signature, so it must be called inside the future,
         // which runs in a fiber.
         let handshake = Box::pin(async move {
@@ -205,10 +209,7 @@ impl Handshaker {
             boxed_output(&mut *accept).await
         });
         match self.in_fibers(handshake, &progress).await? {
-            Ok(stream) => {
-                let client_auth = site.policy.client_certificates.as_ref();
-                establish(stream, info.sni, client_auth, progress.take_signer()).await
-            }
+            Ok(stream) => establish(stream, info.sni, site, progress.take_signer()).await,
             Err((error, handshake_io)) => {
                 Err(Box::pin(abort(error, handshake_io, &progress, site)).await)
             }
@@ -283,7 +284,7 @@ impl Handshaker {
 
 /// The site, certificate and configuration selected for a client.
 struct Selection<'a> {
-    site: &'a Site,
+    site: &'a Arc<Site>,
     /// The certificate that was looked up for the SNI name, if the site has per-name certificates.
     certificate: Option<Arc<CertifiedKey>>,
     config: Arc<ServerConfig>,
@@ -301,7 +302,10 @@ impl<'a> Selection<'a> {
     ) -> Result<Self, ([u8; 7], HandshakeError)> {
         let sites = tls.sites.on(origin.listener);
         let host = sites.handshake_host(sni, origin.server);
-        let site = match sites.stream_for(host) {
+        // After `SSLRequest`, no site or other stream can be meant.
+        let postgresql = || sites.only_postgresql().filter(|it| it.certificates.lookup().is_none());
+        let implied = (origin.sent_ssl_request && sni.is_none()).then(postgresql).flatten();
+        let site = match implied.or_else(|| sites.stream_for(host)) {
             Some(stream) => Some(stream).filter(|_| transport == TransportKind::Tcp),
             None => sites.for_sni(host),
         };
@@ -355,7 +359,8 @@ impl<'a> Selection<'a> {
         if site.certificates.is_pending_for(sni) {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
         }
-        match tls.for_client(hello, site, transport) {
+        let kinds = certificate.as_deref().map_or(site.certificates.key_kinds(), KeyKinds::of);
+        match tls.for_client(hello, site, kinds, transport) {
             Some(config) => Ok(Self { site, certificate, config }),
             None => {
                 let error = rustls::Error::General("the site has no TLS configuration".to_owned());

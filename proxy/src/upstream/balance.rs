@@ -34,6 +34,8 @@ pub(super) struct Candidate {
     /// Set by [`Balancer::choose`].
     index: usize,
     pub(super) rank: Rank,
+    /// Within a rank, backups come last.
+    is_backup: bool,
     weight: f64,
     hash: u64,
     in_flight: u32,
@@ -58,12 +60,20 @@ impl Candidate {
             }
         }
         let (rank, factor) = best?;
-        Some(Self { index: 0, rank, weight: f64::from(weight) * factor, hash, in_flight })
+        Some(Self {
+            weight: f64::from(weight) * factor,
+            in_flight,
+            ..Self::idle(rank, weight, hash)
+        })
     }
 
     /// Describes a server whose addresses are not known yet.
     pub(super) fn idle(rank: Rank, weight: u32, hash: u64) -> Self {
-        Self { index: 0, rank, weight: f64::from(weight), hash, in_flight: 0 }
+        Self { index: 0, rank, is_backup: false, weight: f64::from(weight), hash, in_flight: 0 }
+    }
+
+    pub(super) fn with_backup(self, is_backup: bool) -> Self {
+        Self { is_backup, ..self }
     }
 
     /// The server's weighted load if it got one more request.
@@ -91,8 +101,9 @@ impl Balancer {
         candidates.extend(
             servers.enumerate().filter_map(|(index, server)| Some(Candidate { index, ..server? })),
         );
-        let best = candidates.iter().map(|candidate| candidate.rank).min()?;
-        candidates.retain(|candidate| candidate.rank == best);
+        let order = |candidate: &Candidate| (candidate.rank, candidate.is_backup);
+        let best = candidates.iter().map(order).min()?;
+        candidates.retain(|candidate| order(candidate) == best);
         if let Some(sticky_server) = affinity.sticky_server
             && candidates.iter().any(|candidate| candidate.index == sticky_server)
         {

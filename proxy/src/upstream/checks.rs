@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 use std::mem;
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +12,11 @@ use http::header::{CONNECTION, HOST, HeaderValue, USER_AGENT};
 use http::{Request, StatusCode, Uri};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::Settings;
 use super::addresses::Endpoints;
-use super::connect::Connection;
+use super::connect::{Connection, connect};
 use super::endpoint::Endpoint;
 use super::group::Server;
 use super::groups::ServerGroups;
@@ -24,11 +26,16 @@ use crate::config::{HealthCheck, Limits, Timeouts, UpstreamAddress};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
+use crate::peers::proxy_protocol::local_header;
 
 /// How a server is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Check {
     pub(super) kind: HealthCheck,
+    /// The port to check instead of the server's own.
+    pub(super) port: Option<NonZeroU16>,
+    /// Whether the streams to an address are closed when it is marked as down.
+    pub(super) closes_streams: bool,
     /// The expected status of an HTTP check. If absent, any 2xx or 3xx passes.
     pub(super) status: Option<StatusCode>,
     pub(super) interval: Duration,
@@ -130,7 +137,9 @@ async fn monitor_address(
                 Ok(result) => result,
                 Err(_elapsed) => Err(CheckError::Timeout(check.timeout)),
             };
-        if endpoint.is_gone() {
+        // Streams outlive their address, and each holds a reference to it.
+        let may_close_streams = server.marked_down.is_some() && !endpoint.health.is_down();
+        if endpoint.is_gone() && !(may_close_streams && Arc::strong_count(&endpoint) > 1) {
             return;
         }
         if result.is_err() && !endpoint.is_reachable() {
@@ -144,6 +153,10 @@ async fn monitor_address(
         if let Err(reason) = &result {
             endpoint.health.set_reason(&format_args!("health check: {reason}"));
         }
+        // A server that accepts connections may still be the wrong one, such as a database's
+        // replica. So with a separate port, the first result counts at once.
+        let is_first = check.port.is_some() && !endpoint.health.was_checked();
+        let fall = if is_first { 1 } else { check.fall };
         let streak = endpoint.health.record_check(result.is_ok());
         match result {
             Ok(()) if streak >= check.rise => {
@@ -151,13 +164,17 @@ async fn monitor_address(
                 tracing::info!(%upstream, server = %server.url, address,
                     "up again: health check passed");
             }
-            Err(_) if streak >= check.fall && endpoint.is_standby() => endpoint.health.mark_down(),
-            Err(reason) if streak >= check.fall => {
+            Err(_) if streak >= fall && endpoint.is_standby() => endpoint.health.mark_down(),
+            Err(reason) if streak >= fall => {
                 endpoint.health.mark_down();
                 tracing::warn!(%upstream, server = %server.url, address, %reason,
                     "down: health check failed");
             }
             _ => {}
+        }
+        if let Some(streams) = server.marked_down.as_ref().filter(|_| endpoint.health.is_down()) {
+            // This fails only if there are no streams.
+            let _ = streams.send(endpoint.address);
         }
     }
 }
@@ -170,10 +187,18 @@ async fn probe(
     check: &Check,
     settings: &Settings,
 ) -> Result<(), CheckError> {
+    let address = endpoint.address.zip(check.port);
+    let other =
+        address.and_then(|(it, port)| server.for_health_port(SocketAddr::new(it.ip(), port.get())));
+    let other_endpoints = other.as_ref().map(|other| other.addresses.all()).unwrap_or_default();
+    let target = other.as_ref().unwrap_or(server);
+    let endpoint = other_endpoints.first().map_or(endpoint, Arc::as_ref);
+    let HealthCheck::Http(path) = &check.kind else {
+        return Ok(probe_connection(target, endpoint, check, settings).await?);
+    };
     let limit_reached = |_| ForwardError::ConnectionLimit(check.timeout);
     let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.map_err(limit_reached)?;
-    let mut connection = Connection::open(server, endpoint, settings, None, permit, false).await?;
-    let HealthCheck::Http(path) = &check.kind else { return Ok(()) };
+    let mut connection = Connection::open(target, endpoint, settings, None, permit, false).await?;
     let mut request = Request::new(RequestBody::empty());
     *request.uri_mut() = Uri::from(path.clone());
     let headers = request.headers_mut();
@@ -185,7 +210,7 @@ async fn probe(
     headers.insert(HOST, host.unwrap_or(HeaderValue::from_static("localhost")));
     headers.insert(USER_AGENT, HeaderValue::from_static("hsm-proxy health check"));
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    adapt_request(&mut request, &connection, server.url.scheme(), None)?;
+    adapt_request(&mut request, &connection, target.url.scheme(), None)?;
     let response = connection
         .send(Box::new(request))
         .await
@@ -196,6 +221,24 @@ async fn probe(
         None => status.is_success() || status.is_redirection(),
     };
     if is_healthy { Ok(()) } else { Err(CheckError::Status(status)) }
+}
+
+/// Checks that the server accepts a connection and, with TLS, the proxy's handshake.
+async fn probe_connection(
+    server: &Server,
+    endpoint: &Endpoint,
+    check: &Check,
+    settings: &Settings,
+) -> Result<(), ForwardError> {
+    let started = Instant::now();
+    let header = server.options.sends_proxy_header.then(local_header).transpose();
+    let header = header.map_err(ForwardError::Unreachable)?.unwrap_or_default();
+    let connected =
+        timeout(settings.connect, connect(server, endpoint, false, &header, false, None));
+    let stream = connected.await.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
+    // A server that stays silent has not refused, so this ends before the check's timeout.
+    let limit = check.timeout.saturating_sub(started.elapsed()) / 2;
+    stream.close_probe(limit).await.map_err(ForwardError::UpstreamTls)
 }
 
 #[cfg(test)]

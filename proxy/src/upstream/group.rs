@@ -1,12 +1,13 @@
 //! Groups of upstream servers, as the configuration describes them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use http::HeaderMap;
 use http::header::COOKIE;
+use tokio::sync::broadcast;
 
 use super::addresses::Addresses;
 use super::by_name::ByName;
@@ -22,6 +23,9 @@ use crate::config::{
 use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
 use crate::outgoing::trust::TrustError;
+
+/// How many addresses of one server can go down before a stream's task has looked at them.
+const MAX_UNSEEN_ADDRESSES: usize = 64;
 
 /// The servers of an `[[upstream]]`, which share the requests of some sites. All workers use the
 /// same one. Only the addresses of its servers and their health change.
@@ -41,6 +45,7 @@ pub struct ServerGroup {
 pub(super) struct Member {
     pub(super) server: Arc<Server>,
     pub(super) weight: u32,
+    pub(super) is_backup: bool,
     /// The hash of the server's URL. It is the same in every process.
     pub(super) hash: u64,
 }
@@ -60,6 +65,9 @@ pub(super) struct Server {
     pub(super) response_times: Arc<RequestTimes>,
     /// Only for `https://`.
     pub(super) tls: Option<Arc<ClientTls>>,
+    /// With `close-streams-when-down`, announces each address that its health check marks as down.
+    /// Survives reloads like `aborted`.
+    pub(super) marked_down: Option<broadcast::Sender<Option<SocketAddr>>>,
 }
 
 /// The content of a sticky cookie.
@@ -147,7 +155,7 @@ impl ServerGroup {
 
     /// Whether a group of the same name has the same servers and balances them in the same way.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        let identity = |member: &Member| (member.server.id, member.weight);
+        let identity = |member: &Member| (member.server.id, member.weight, member.is_backup);
         self.members.iter().map(identity).eq(other.members.iter().map(identity))
             && self.balance == other.balance
             && self.hash_by == other.hash_by
@@ -186,6 +194,8 @@ impl ServerGroup {
             tls_name_follows_host: settings.tls_name_follows_host(),
             check: settings.health_check.clone().map(|kind| Check {
                 kind,
+                port: settings.health_port,
+                closes_streams: settings.close_streams_when_down,
                 status: settings.health_status.map(|status| status.0),
                 interval: settings.health_interval,
                 timeout: settings.health_timeout,
@@ -224,6 +234,7 @@ impl ServerGroup {
             Member {
                 server,
                 weight: settings.weight(index),
+                is_backup: settings.backup.contains(url),
                 hash: hash(url.to_string().as_bytes()),
             }
         };
@@ -313,7 +324,13 @@ impl Server {
         if let Some(previous) = previous {
             addresses.inherit(&previous.addresses, options.check.is_some());
         }
+        let closes_streams = options.check.as_ref().is_some_and(|check| check.closes_streams);
+        let marked_down = closes_streams.then(|| {
+            let kept = previous.and_then(|previous| previous.marked_down.clone());
+            kept.unwrap_or_else(|| broadcast::Sender::new(MAX_UNSEEN_ADDRESSES))
+        });
         Self {
+            marked_down,
             id: Self::next_id(),
             url: Arc::new(url),
             addresses,
@@ -322,6 +339,13 @@ impl Server {
             response_times: Arc::default(),
             tls,
         }
+    }
+
+    /// Returns a server for checks of `address`, without TLS and without a PROXY header.
+    pub(super) fn for_health_port(&self, address: SocketAddr) -> Option<Self> {
+        let options = Options { sends_proxy_header: false, check: None, ..self.options.clone() };
+        let url = format!("http://{address}").parse().ok()?;
+        Some(Self::new(url, self.addresses.policy.clone(), options, None, None))
     }
 
     pub(super) fn next_id() -> u64 {

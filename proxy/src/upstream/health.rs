@@ -35,6 +35,8 @@ pub(super) struct Health {
     down: AtomicBool,
     /// The number of consecutive health checks that contradict `down`.
     streak: AtomicU32,
+    /// Whether a health check has completed.
+    was_checked: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
 }
 
@@ -55,6 +57,8 @@ pub(super) struct SavedHealth {
     ejected_for: Option<i64>,
     down: bool,
     streak: u32,
+    #[serde(default)]
+    was_checked: bool,
 }
 
 /// Settings for ejection and slow start.
@@ -98,6 +102,7 @@ impl Health {
             ejected_until: AtomicU64::new(0),
             down: AtomicBool::new(false),
             streak: AtomicU32::new(0),
+            was_checked: AtomicBool::new(false),
             last_failure: Mutex::new(None),
         }
     }
@@ -110,6 +115,7 @@ impl Health {
             ejected_for: until.and_then(|until| until.checked_signed_diff(self.now())),
             down: self.is_down(),
             streak: self.streak.load(Relaxed),
+            was_checked: self.was_checked(),
         }
     }
 
@@ -125,12 +131,19 @@ impl Health {
         if is_checked {
             self.down.store(saved.down, Relaxed);
             self.streak.store(saved.streak, Relaxed);
+            self.was_checked.store(saved.was_checked, Relaxed);
         }
+    }
+
+    /// Whether a health check has completed, in this process or the previous one.
+    pub(super) fn was_checked(&self) -> bool {
+        self.was_checked.load(Relaxed)
     }
 
     /// Records the result of a health check. Returns how many consecutive results contradict the
     /// current state.
     pub(super) fn record_check(&self, has_passed: bool) -> u32 {
+        self.was_checked.store(true, Relaxed);
         let is_contrary = has_passed == self.is_down();
         let streak = if is_contrary { self.streak.load(Relaxed).saturating_add(1) } else { 0 };
         self.streak.store(streak, Relaxed);

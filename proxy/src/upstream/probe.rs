@@ -76,8 +76,17 @@ impl UpstreamProbe {
             return Err(io::Error::other("client-cert requires TLS 1.3, which the server lacks"));
         }
         connection.send_close_notify();
-        // The check was successful, so errors while closing don't matter.
+        // A server that has refused may be gone already.
         let _ = connection.complete_io(&mut stream);
-        Ok(())
+        // The probe has no engines, and so can't present a configured client certificate.
+        if self.has_client_cert {
+            return Ok(());
+        }
+        // With TLS 1.3, the refusal follows the handshake.
+        let _ = connection.read_tls(&mut stream);
+        match connection.process_new_packets() {
+            Err(alert @ rustls::Error::AlertReceived(_)) => Err(io::Error::other(alert)),
+            _ => Ok(()),
+        }
     }
 }

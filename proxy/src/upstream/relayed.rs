@@ -1,19 +1,28 @@
 //! Connections to the servers of streams. Each belongs to one client, and is never reused.
 
+use std::future::pending;
 use std::io;
-use std::sync::Arc;
+use std::mem;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
 
 use http::HeaderMap;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
 use super::balance::Affinity;
 use super::budget::Failover;
 use super::connect::connect;
 use super::pool::{InFlight, Pool};
+use super::stream::is_alert;
 use super::{ServerGroup, Stream, Tried, Upstreams, update_health};
 use crate::config::UpstreamUrl;
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
+use crate::peers::transport::{RecordPosition, Transport};
 
 /// The client of a stream, as its upstream sees it.
 #[derive(Clone, Copy)]
@@ -35,12 +44,116 @@ impl RelayedClient<'_> {
     }
 }
 
-/// Counts a connection as load of its server until it is dropped.
-pub(crate) struct ServerLoad(InFlight);
+/// The server's side of a stream. It counts as load of that server until it is dropped.
+pub(crate) struct RelayedServer {
+    stream: Stream,
+    load: InFlight,
+    upstream: Weak<ServerGroup>,
+    /// Whether the server may still refuse the handshake, which with TLS 1.3 it does afterwards.
+    is_unconfirmed: bool,
+    has_refused: bool,
+}
 
-impl ServerLoad {
+impl RelayedServer {
     pub(crate) fn url(&self) -> &Arc<UpstreamUrl> {
-        &self.0.pool().server().url
+        &self.load.pool().server().url
+    }
+
+    /// Whether the server has sent an alert instead of its first byte.
+    pub(crate) fn has_refused(&self) -> bool {
+        self.has_refused
+    }
+
+    /// Completes when the health check has failed, if the upstream then closes its streams.
+    pub(crate) fn marked_down(&self) -> impl Future<Output = ()> + use<> {
+        let pool = self.load.pool();
+        let address = pool.endpoint().address;
+        let wait = pool.server().marked_down.as_ref().map(|sender| {
+            let mut addresses = sender.subscribe();
+            // Each further check repeats the message, so a missed one does not matter.
+            Box::pin(async move {
+                loop {
+                    match addresses.recv().await {
+                        Ok(down) if down == address => return,
+                        Err(RecvError::Closed) => pending().await,
+                        _ => {}
+                    }
+                }
+            })
+        });
+        async move {
+            match wait {
+                Some(wait) => wait.await,
+                None => pending().await,
+            }
+        }
+    }
+
+    /// Counts a lasting connection as a success, since some servers never send anything.
+    pub(crate) fn confirm_if_silent(&self) {
+        if self.is_unconfirmed {
+            self.load.pool().endpoint().health.succeeded();
+        }
+    }
+
+    /// Counts the result of the first read for the server's health.
+    fn confirm(&mut self, read: &io::Result<()>) {
+        let pool = self.load.pool();
+        let has_bytes = matches!(&self.stream, Stream::Tls(tls) if !tls.get_ref().1.wants_read());
+        match read {
+            Err(error) if is_alert(error) && !has_bytes => {
+                self.has_refused = true;
+                let failure = ForwardError::UpstreamTls(io::Error::other(error.to_string()));
+                pool.log_stream_failure(&failure);
+                if let Some(upstream) = self.upstream.upgrade() {
+                    update_health(&upstream, pool, &failure, upstream.members.len() > 1);
+                }
+            }
+            _ => pool.endpoint().health.succeeded(),
+        }
+    }
+}
+
+impl Transport for RelayedServer {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.stream.tcp()
+    }
+
+    fn records(&self) -> Option<RecordPosition> {
+        self.stream.records()
+    }
+}
+
+impl AsyncRead for RelayedServer {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
+        if mem::take(&mut this.is_unconfirmed) {
+            this.confirm(&read);
+        }
+        Poll::Ready(read)
+    }
+}
+
+impl AsyncWrite for RelayedServer {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -55,7 +168,7 @@ impl Upstreams {
         &self,
         upstream: &Arc<ServerGroup>,
         client: RelayedClient<'_>,
-    ) -> Result<(Stream, ServerLoad), ForwardError> {
+    ) -> Result<RelayedServer, ForwardError> {
         let sni = client.connection.sni.as_deref();
         let named = upstream.by_name.as_ref().and_then(|by_name| by_name.get(upstream, sni?));
         let upstream = named.as_ref().unwrap_or(upstream);
@@ -84,7 +197,7 @@ impl Upstreams {
                 tried.servers.push(index);
                 continue;
             };
-            let load = ServerLoad(InFlight::begin(pool));
+            let load = InFlight::begin(pool);
             let limit = pool.server().options.max_connections;
             let is_full = limit.is_some_and(|limit| pool.in_flight() as usize > limit);
             let opened = if is_full {
@@ -94,8 +207,17 @@ impl Upstreams {
             };
             last_error = match opened {
                 Ok(stream) => {
-                    pool.endpoint().health.succeeded();
-                    return Ok((stream, load));
+                    let is_unconfirmed = stream.records().is_some();
+                    if !is_unconfirmed {
+                        pool.endpoint().health.succeeded();
+                    }
+                    return Ok(RelayedServer {
+                        stream,
+                        load,
+                        upstream: Arc::downgrade(upstream),
+                        is_unconfirmed,
+                        has_refused: false,
+                    });
                 }
                 Err(failure) => failure,
             };

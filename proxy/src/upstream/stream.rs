@@ -9,10 +9,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
+use crate::peers::socket::Socket;
+use crate::peers::transport::{RecordPosition, Transport};
 use crate::slices::{poll_write_plaintext, poll_write_slices};
 
 /// The idle time after which TCP keepalive probes an HTTP/2 connection.
@@ -23,7 +25,7 @@ pub(crate) enum Stream {
     Tcp(TcpStream),
     Unix(UnixStream),
     /// Boxed because its state is large.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<Socket>>),
 }
 
 impl Stream {
@@ -32,12 +34,20 @@ impl Stream {
         matches!(self, Self::Tls(tls) if tls.get_ref().1.alpn_protocol() == Some(b"h2"))
     }
 
-    /// Returns the TCP connection; `None` for a Unix socket.
-    pub(crate) fn tcp(&self) -> Option<&TcpStream> {
-        match self {
-            Self::Tcp(tcp) => Some(tcp),
-            Self::Tls(tls) => Some(tls.get_ref().0),
-            Self::Unix(_) => None,
+    /// Ends a connection that only tested the server. With TLS 1.3, a server refuses the client's
+    /// certificate only after the handshake, so this waits up to `limit` for an alert.
+    pub(super) async fn close_probe(mut self, limit: Duration) -> io::Result<()> {
+        if !matches!(self, Self::Tls(_)) {
+            return Ok(());
+        }
+        let closed = async {
+            // A server that has refused may be gone already.
+            let _ = self.shutdown().await;
+            self.read(&mut [0]).await
+        };
+        match tokio::time::timeout(limit, closed).await {
+            Ok(Err(error)) if is_alert(&error) => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -57,7 +67,7 @@ impl Stream {
     fn peek(&self) -> io::Result<usize> {
         let socket = match self {
             Self::Tcp(tcp) => SockRef::from(tcp),
-            Self::Tls(tls) => SockRef::from(tls.get_ref().0),
+            Self::Tls(tls) => SockRef::from(tls.get_ref().0.get_ref()),
             Self::Unix(unix) => SockRef::from(unix),
         };
         socket.peek(&mut [MaybeUninit::uninit()])
@@ -69,6 +79,29 @@ impl Stream {
         // If this fails, the connection is closed normally.
         let _ = tcp.set_zero_linger();
     }
+}
+
+impl Transport for Stream {
+    fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Tcp(tcp) => Some(tcp),
+            Self::Tls(tls) => tls.get_ref().0.tcp(),
+            Self::Unix(_) => None,
+        }
+    }
+
+    fn records(&self) -> Option<RecordPosition> {
+        match self {
+            Self::Tls(tls) => tls.get_ref().0.records(),
+            Self::Tcp(_) | Self::Unix(_) => None,
+        }
+    }
+}
+
+/// Whether a read has failed because the server sent a fatal TLS alert.
+pub(super) fn is_alert(error: &io::Error) -> bool {
+    let error = error.get_ref().and_then(|error| error.downcast_ref());
+    matches!(error, Some(rustls::Error::AlertReceived(_)))
 }
 
 macro_rules! dispatch {
@@ -133,7 +166,7 @@ const MAX_CAPTURED_HEAD: usize = 4096;
 /// The server then learns immediately that its response is not needed, and the local port can be
 /// reused. A normal close would leave the port in `TIME_WAIT` for a minute, so a client that keeps
 /// cancelling requests could exhaust the ports.
-pub(super) struct Resettable {
+pub(crate) struct Resettable {
     stream: Stream,
     tracker: ExchangeTracker,
     /// The number of the exchange that `head` belongs to.
@@ -203,6 +236,12 @@ impl Resettable {
 
     /// Returns the stream, for I/O that needs no record of the response's first bytes.
     pub(super) fn inner(&mut self) -> &mut Stream {
+        &mut self.stream
+    }
+
+    /// Returns the stream after a switch of protocols. It is then closed without a reset.
+    pub(crate) fn for_tunnel(&mut self) -> &mut Stream {
+        self.tracker.end();
         &mut self.stream
     }
 
@@ -315,7 +354,6 @@ impl AsyncWrite for Resettable {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;

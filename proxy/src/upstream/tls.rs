@@ -20,6 +20,7 @@ use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
     ServerVerifier, TrustError, anchors, no_anchors_error, parse_anchors,
 };
+use crate::peers::socket::Socket;
 use crate::signing::upstream_handshake;
 
 /// How many sessions are kept for resumption with one server.
@@ -135,9 +136,10 @@ impl ClientTls {
         stream: TcpStream,
         protocol: UpstreamProtocol,
         alpn: Option<&[u8]>,
-    ) -> io::Result<TlsStream<TcpStream>> {
+    ) -> io::Result<TlsStream<Socket>> {
         let (config, name) = self.for_host(host, protocol)?;
         let offer = alpn.map_or_else(|| config.alpn_protocols.clone(), |id| vec![id.to_vec()]);
+        let stream = Socket::for_tls(stream);
         // `connect` already generates the key shares, so it must be called inside the future.
         let handshake =
             async move { TlsConnector::from(config).with_alpn(offer).connect(name, stream).await };

@@ -28,7 +28,7 @@ use crate::peers::postgres::{self, Preamble};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
 use crate::signing::BudgetLimits;
-use crate::sites::Site;
+use crate::sites::{Site, Upstream};
 use crate::tls::handshake::{Accepted, HandshakeError, HandshakeInfo, HandshakeIo, Origin};
 use crate::worker::listener;
 
@@ -151,6 +151,7 @@ impl Worker {
     ) {
         let _open = OpenConnection::new(&self.shared.metrics, permit);
         let accepted = Instant::now();
+        let mut has_tls = false;
         let _guard = match admission {
             Admission::Granted(guard) => guard,
             Admission::AfterHeader(waiting) => {
@@ -158,7 +159,10 @@ impl Worker {
                 let header = timeout_at(deadline, proxy_protocol::read(&mut stream)).await;
                 drop(waiting);
                 match header.map_err(|_| HandshakeError::TimedOut).and_then(|read| Ok(read?)) {
-                    Ok(original) => endpoints = original.unwrap_or(endpoints),
+                    Ok(Some(original)) => {
+                        (endpoints, has_tls) = (original.endpoints, original.has_tls);
+                    }
+                    Ok(None) => {}
                     Err(error) => return self.handshake_failed(endpoints.client, None, &error),
                 }
                 let Ok(guard) = self.admit(&serving, endpoints.client) else { return };
@@ -169,7 +173,9 @@ impl Worker {
             ListenerKind::Tls => {
                 self.tls_client(stream, endpoints, listener, accepted, serving).await;
             }
-            ListenerKind::Redirect => self.plain_client(stream, endpoints, listener, serving).await,
+            ListenerKind::Redirect => {
+                self.plain_client(stream, endpoints, has_tls, listener, serving).await;
+            }
         }
     }
 
@@ -249,10 +255,8 @@ impl Worker {
             is_forwarded_https: false,
         };
         let connection = self.record_established(serving, &info, accepted, connection);
-        let sites = generation.sites.on(listener);
-        let host = sites.handshake_host(connection.sni.as_deref(), connection.local.ip());
-        Some(match sites.stream_for(host) {
-            Some(site) => AfterHandshake::Stream(established.stream, connection, Arc::clone(site)),
+        Some(match established.stream_site {
+            Some(site) => AfterHandshake::Stream(established.stream, connection, site),
             None => AfterHandshake::Client(established.stream, connection),
         })
     }
@@ -319,7 +323,14 @@ impl Worker {
         stream.readable().await.map_err(HandshakeError::Disconnected)?;
         let sites = generation.sites.on(origin.listener);
         if sites.streams().iter().any(|site| site.is_postgresql()) {
-            match Box::pin(postgres::read_preamble(&mut stream)).await? {
+            let client = origin.client;
+            let is_available = || {
+                sites.streams().iter().filter(|site| site.is_postgresql()).any(|site| {
+                    site.allows(client)
+                        && !matches!(&site.upstream, Upstream::Http(it) if it.is_down())
+                })
+            };
+            match Box::pin(postgres::read_preamble(&mut stream, is_available)).await? {
                 Preamble::Absent => {}
                 Preamble::SslRequest => origin.sent_ssl_request = true,
                 Preamble::Cancel(packet) => {
@@ -328,7 +339,7 @@ impl Worker {
                 }
             }
         }
-        let hello = self.handshaker.hello(Socket::new(stream)).await?;
+        let hello = self.handshaker.hello(Socket::for_tls(stream)).await?;
         let sni = hello.sni.clone();
         *info = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
         if let Some(to) = sni.as_deref().and_then(|name| sites.find_passthrough(name))
@@ -355,17 +366,19 @@ impl Worker {
         self.shared.log_throttles.handshakes.failed(client, sni, error);
     }
 
-    /// Serves a client without TLS.
+    /// Serves a client without TLS, or whose TLS a load balancer has terminated.
     async fn plain_client(
         self: &Rc<Self>,
         stream: TcpStream,
         endpoints: Endpoints,
+        is_forwarded_https: bool,
         listener: SocketAddr,
         serving: Rc<WorkerGeneration>,
     ) {
         let role = Role::Plain { port: serving.generation.redirect_port };
         let connection = Rc::new(ClientConnection {
             listener,
+            is_forwarded_https,
             ..ClientConnection::plain(endpoints.client, endpoints.server)
         });
         let new = self.new_connection(&serving, role, connection);

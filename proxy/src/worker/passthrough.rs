@@ -1,5 +1,6 @@
 //! Relays a connection to another server without TLS termination.
 
+use std::future::pending;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::{Worker, WorkerGeneration};
-use crate::forward::relay::{RelayTimeouts, Transferred, relay};
+use crate::forward::relay::{Cause, Ending, Relay, Transferred, close_after_delivery};
 use crate::http::respond::ForwardError;
 use crate::metrics::PassthroughResult;
 use crate::observe::access_log::{RelayEntry, RelayKind};
@@ -36,6 +37,7 @@ struct Record<'a> {
     received: OffsetDateTime,
     transferred: Transferred,
     result: PassthroughResult,
+    ending: Option<Ending>,
 }
 
 impl Worker {
@@ -45,7 +47,7 @@ impl Worker {
         endpoints: Endpoints,
         serving: Rc<WorkerGeneration>,
     ) {
-        let PassthroughConnection { client, first_bytes, sni, to } = connection;
+        let PassthroughConnection { mut client, first_bytes, sni, to } = connection;
         let sni = sni.as_deref().unwrap_or_default();
         let mut record = Record {
             worker: self,
@@ -56,6 +58,7 @@ impl Worker {
             received: OffsetDateTime::now_utc(),
             transferred: Transferred::default(),
             result: PassthroughResult::Unreachable,
+            ending: None,
         };
         let timeouts = &serving.generation.timeouts;
         let connected = timeout(
@@ -63,7 +66,7 @@ impl Worker {
             connect(&to, endpoints, sni, &first_bytes, &serving),
         )
         .await;
-        let server = match connected
+        let mut server = match connected
             .unwrap_or(Err(ForwardError::ConnectTimeout(timeouts.upstream_connect)))
         {
             Ok(server) => server,
@@ -80,19 +83,19 @@ impl Worker {
         record.transferred.from_client.set(first_bytes.len() as u64);
         record.result = PassthroughResult::Broken;
         drop(first_bytes);
-        let relay_timeouts = RelayTimeouts {
-            idle: timeouts.idle,
-            stall: timeouts.stall,
-            drain: timeouts.drain,
-            shutdown: self.drain_signal.borrow().clone(),
-        };
+        // The end if the worker exits first.
+        record.ending = Some(Ending::by_proxy(Cause::Drain));
+        let stall = timeouts.stall;
+        let relay = Relay::new(timeouts.idle, stall);
         // The connection may outlive many configurations, and needs none of them.
         drop(serving);
-        match relay(client, server, relay_timeouts, &record.transferred).await {
-            Ok(()) => record.result = PassthroughResult::Ok,
-            Err(error) => {
-                tracing::debug!(client = %endpoints.client, %error, "passthrough ended early");
-            }
+        let sides = (&mut client, &mut server);
+        let ending = relay.run(sides, &record.transferred, pending(), |_, _| {}).await;
+        let ending = record.ending.insert(ending);
+        if ending.is_complete() {
+            record.result = PassthroughResult::Ok;
+        } else if ending.awaits_delivery() {
+            Box::pin(close_after_delivery(client, server, stall)).await;
         }
     }
 }
@@ -130,6 +133,9 @@ impl Drop for Record<'_> {
             name: &self.to.name,
             sni: self.sni,
             signature: None,
+            resumed: None,
+            certificate: None,
+            ending: self.ending.as_ref().map(Ending::for_log),
             upstream: Some(&self.to.to),
             result: self.result.label(),
             from_client,

@@ -1,7 +1,6 @@
 //! Relays the connection of a `[[stream]]` to its upstream, after the TLS handshake.
 
 pub(super) mod cancel;
-mod reset;
 mod tls_client;
 
 use std::fmt::Display;
@@ -14,24 +13,28 @@ use std::time::Duration;
 use keycore_wire::SignatureScheme;
 use socket2::{SockRef, TcpKeepalive};
 use time::OffsetDateTime;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
 
 use super::{Worker, WorkerGeneration};
 use crate::boxed;
 use crate::config::UpstreamUrl;
-use crate::forward::relay::{RelayTimeouts, Transferred, relay_with};
+use crate::forward::relay::{
+    Cause, Ending, Party, Relay, Transferred, close_after_delivery, close_one,
+};
 use crate::metrics::StreamResult;
 use crate::observe::access_log::{RelayEntry, RelayKind};
+use crate::peers::client_identity::{ClientIdentity, SERIAL, SUBJECT};
 use crate::peers::connection::ClientConnection;
+use crate::peers::postgres;
 use crate::peers::socket::Socket;
+use crate::peers::transport::Transport;
 use crate::sites::listeners::SiteStream;
 use crate::sites::{Site, Upstream};
 use crate::tls::handshake::HandshakeIo;
-use crate::upstream::{RelayedClient, Stream};
+use crate::upstream::{RelayedClient, RelayedServer};
 
-use reset::{send_queued, set_reset_on_close};
-use tls_client::TlsClient;
+use tls_client::{TlsClient, set_reset_on_close};
 
 /// The idle time before TCP keepalive probes a peer. Cloud load balancers forget a connection after
 /// four minutes or more.
@@ -48,15 +51,38 @@ struct Record<'a> {
     client: IpAddr,
     sni: Option<Arc<str>>,
     signature: Option<SignatureScheme>,
+    resumed: bool,
+    identity: Option<Box<ClientIdentity>>,
     server: Option<Arc<UpstreamUrl>>,
     start: Instant,
     transferred: Transferred,
     result: StreamResult,
+    ending: Option<Ending>,
+}
+
+impl<'a> Record<'a> {
+    fn new(worker: &'a Worker, stream: &Arc<SiteStream>, connection: &ClientConnection) -> Self {
+        stream.counters.opened();
+        Self {
+            worker,
+            stream: Arc::clone(stream),
+            client: connection.remote.ip(),
+            sni: connection.sni.clone(),
+            signature: connection.signature,
+            resumed: connection.handshake.resumed,
+            identity: connection.identity.clone().map(Box::new),
+            server: None,
+            start: Instant::now(),
+            transferred: Transferred::default(),
+            result: StreamResult::Unreachable,
+            ending: None,
+        }
+    }
 }
 
 impl Worker {
-    /// Serves a client of the stream `site`. Unless both sides close cleanly, both are reset, so
-    /// that neither mistakes a truncated stream for a complete one.
+    /// Serves a client of the stream `site`. If a side fails or times out, the other is reset, so
+    /// that it does not mistake a truncated stream for a complete one.
     pub(super) async fn serve_stream(
         &self,
         tls: Box<TlsStream<HandshakeIo<Socket>>>,
@@ -67,84 +93,90 @@ impl Worker {
         let (Some(stream), Upstream::Http(upstream)) = (&site.stream, &site.upstream) else {
             return;
         };
-        stream.counters.opened();
-        let mut record = Record {
-            worker: self,
-            stream: Arc::clone(stream),
-            client: connection.remote.ip(),
-            sni: connection.sni.clone(),
-            signature: connection.signature,
-            server: None,
-            start: Instant::now(),
-            transferred: Transferred::default(),
-            result: StreamResult::Unreachable,
-        };
-        let mut client = TlsClient::new(tls).await;
+        let mut record = Record::new(self, stream, &connection);
+        let mut client = TlsClient::new(tls);
         let relayed = RelayedClient {
             connection: &connection,
             alpn: client.alpn(),
             sends_proxy_header: stream.options.proxy_protocol.is_some(),
         };
+        let timeouts = &serving.generation.timeouts;
         // The future is boxed, so that an idle connection does not keep its space.
         let upstreams = serving.settings.forwarder.upstreams();
         let connected = boxed::pin_with(|| upstreams.connect_relayed(upstream, relayed)).await;
-        let Ok((mut server, load)) = connected else { return };
+        let mut server = match connected {
+            Ok(server) => server,
+            Err(error) => {
+                let cause = Cause::Failed(io::Error::other(error.to_string()));
+                record.ending = Some(Ending { by: Party::Server, cause });
+                if site.is_postgresql() {
+                    let refusal = postgres::refuse_unavailable(&mut client);
+                    if let Ok(Ok(())) = Box::pin(timeout(timeouts.handshake, refusal)).await {
+                        client.close();
+                    }
+                }
+                return;
+            }
+        };
         // Set now, since the kernel would otherwise close it cleanly if this process is killed.
-        set_reset_on_close(server.tcp(), true);
-        record.server = Some(Arc::clone(load.url()));
+        set_reset_on_close(&server, true);
+        record.server = Some(Arc::clone(server.url()));
         // The result if the worker exits first.
         record.result = StreamResult::Timeout;
-        let stall = serving.generation.timeouts.stall;
-        let timeouts = RelayTimeouts {
-            idle: stream.options.idle,
-            stall,
-            drain: serving.generation.timeouts.drain,
-            shutdown: self.drain_signal.borrow().clone(),
+        record.ending = Some(Ending::by_proxy(Cause::Drain));
+        let stall = timeouts.stall;
+        let relay = Relay {
+            requires_close_notify: stream.options.requires_close_notify,
+            ..Relay::new(stream.options.idle, stall)
         };
         // The connection may outlive many configurations, and needs none of them.
         drop((serving, site, connection));
-        match relay_with(&mut client, &mut server, timeouts, &record.transferred, keep_alive).await
-        {
-            Ok(()) => {
+        let marked_down = server.marked_down();
+        let interrupt = async move {
+            marked_down.await;
+            Cause::ServerDown
+        };
+        let sides = (&mut client, &mut server);
+        let ending = relay.run(sides, &record.transferred, interrupt, on_long_lived).await;
+        let ending = record.ending.insert(ending);
+        match ending.cause {
+            Cause::Closed | Cause::ClosedWithoutNotify => {
                 record.result = StreamResult::Ok;
-                set_reset_on_close(server.tcp(), false);
+                set_reset_on_close(&server, false);
                 client.close();
             }
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => {}
-            Err(error) => {
-                tracing::debug!(client = %record.client, %error, "stream ended early");
-                record.result = StreamResult::Broken;
-                Box::pin(reset_both(client, server, stall)).await;
+            Cause::Failed(_) => {
+                let has_refused = server.has_refused();
+                record.result =
+                    if has_refused { StreamResult::Unreachable } else { StreamResult::Broken };
+                Box::pin(close_after_delivery(client, server, stall)).await;
             }
+            // Queued writes must not reach a former primary when its network returns.
+            Cause::ServerDown => {
+                record.result = StreamResult::Broken;
+                drop(server);
+                Box::pin(close_one(client, stall)).await;
+            }
+            Cause::ServerHasClosed => {
+                Box::pin(close_after_delivery(&mut client, server, stall)).await;
+                client.close();
+            }
+            Cause::Idle | Cause::Stall | Cause::Drain => {}
         }
     }
 }
 
-/// Enables TCP keepalive on both sides.
-fn keep_alive(client: &mut TlsClient, server: &mut Stream) {
+/// Enables TCP keepalive on both sides, and counts the connection for the server's health.
+fn on_long_lived(client: &TlsClient, server: &RelayedServer) {
+    server.confirm_if_silent();
     let probes = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_PROBES);
-    for tcp in [Some(client.tcp()), server.tcp()].into_iter().flatten() {
+    for tcp in [client.tcp(), server.tcp()].into_iter().flatten() {
         // If this fails, the idle timeout detects a dead peer.
         let _ = SockRef::from(tcp).set_tcp_keepalive(&probes);
     }
-}
-
-/// Resets each side as soon as the bytes for it are sent, or after `limit`.
-async fn reset_both(client: TlsClient, server: Stream, limit: Duration) {
-    let client = async move {
-        send_queued(client.tcp(), limit).await;
-        drop(client);
-    };
-    let server = async move {
-        if let Some(tcp) = server.tcp() {
-            send_queued(tcp, limit).await;
-        }
-        drop(server);
-    };
-    tokio::join!(client, server);
 }
 
 impl Drop for Record<'_> {
@@ -153,6 +185,8 @@ impl Drop for Record<'_> {
         let to_client = self.transferred.to_client.get();
         self.stream.counters.closed(self.result, from_client, to_client);
         let duration = self.start.elapsed();
+        let field = |name| Some(self.identity.as_ref()?.get(name)?.as_bytes());
+        let [subject, serial] = [SUBJECT, SERIAL];
         self.worker.record_relayed(&RelayEntry {
             kind: RelayKind::Stream,
             received: OffsetDateTime::now_utc() - duration,
@@ -161,6 +195,9 @@ impl Drop for Record<'_> {
             name: &self.stream.options.name,
             sni: self.sni.as_deref().unwrap_or_default(),
             signature: self.signature,
+            resumed: Some(self.resumed),
+            certificate: field(&subject).zip(field(&serial)),
+            ending: self.ending.as_ref().map(Ending::for_log),
             upstream: self.server.as_ref().map(|url| url as &dyn Display),
             result: self.result.label(),
             from_client,

@@ -121,3 +121,24 @@ fn connections_that_wait_for_headers_are_bounded() {
     let stream = connect_with_prefix(proxy.address(), &v1_header("192.0.2.1"));
     Client::new(&proxy).connect_over(stream, A).unwrap();
 }
+
+#[test]
+fn a_load_balancer_that_has_terminated_tls_satisfies_a_routes_redirect() {
+    let text = format!(
+        "[proxy]\nlisten = ['127.0.0.1:0']\nplain-listen = ['127.0.0.1:0']\n\
+         admin-listen = '127.0.0.1:0'\naccept-proxy-protocol-from = ['127.0.0.1']\n\
+         [[site]]\nhost = '{A}'\ncert = 'p256'\nplain = 'serve'\nto = 'respond:200'\n\
+         [[route]]\nsite = '{A}'\npath = '/admin'\nplain = 'redirect'\n"
+    );
+    let proxy = TestProxy::start(Config::parse(&text).unwrap(), Signing::Immediate);
+    for (flags, status) in [(0, "301"), (1, "200")] {
+        let request = [
+            &b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x14\xc0\0\x02\x01\xc0\0\x02\x02\0\x01\0\x02"[..],
+            &[0x20, 0, 5, flags, 0, 0, 0, 0],
+            b"GET /admin HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n",
+        ];
+        let client = connect_with_prefix(proxy.plain.unwrap(), &request.concat());
+        let response = io::read_to_string(client).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+    }
+}

@@ -228,15 +228,7 @@ fn a_ticket_resumes_only_on_its_own_stream() {
             if listener == 1 {
                 get(&mut connection, A);
             } else {
-                // The ticket arrives although the server says nothing.
-                let rustls::StreamOwned { conn, sock } = connection.stream();
-                while version.version == rustls::ProtocolVersion::TLSv1_3
-                    && conn.tls13_tickets_received() == 0
-                {
-                    assert_ne!(conn.read_tls(sock).unwrap(), 0);
-                    conn.process_new_packets().unwrap();
-                }
-                server.accept();
+                transfer(&mut server.accept(), connection.stream(), b"* OK");
             }
             let is_resumed = connection.tls().handshake_kind() == Some(HandshakeKind::Resumed);
             assert_eq!(is_resumed, resumes, "{version:?} {listener}");
@@ -285,7 +277,7 @@ fn servers_take_turns_and_replace_those_that_are_down_or_full() {
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionReset);
     await_result(&proxy, "unreachable", 1);
     drop(open.pop());
-    await_result(&proxy, "broken", 1);
+    await_result(&proxy, "ok", 1);
     two.connect(&client, A);
     drop((more, accepted));
 }
@@ -298,6 +290,102 @@ fn a_health_check_takes_a_server_out() {
     );
     let proxy = start(&(upstream + &stream(1, A, "u", "")));
     proxy.wait_for_metric(&format!("hsm_proxy_upstream_up{{upstream=\"u\",server=\"{down}\"}} 0"));
+}
+
+#[test]
+fn a_backup_is_used_only_while_the_other_port_of_the_primary_is_down() {
+    let primary = Server::new();
+    let backup = Server(TcpListener::bind("127.0.0.2:0").unwrap());
+    let [health] = hsm_hosts::address::free();
+    let agent =
+        |last| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], health.port()))).unwrap();
+    let (primary_agent, _backup_agent) = (agent(1), agent(2));
+    let [primary_url, backup_url] = [&primary, &backup].map(Server::url);
+    let upstream = format!(
+        "[[upstream]]\nname = 'u'\nservers = ['{backup_url}', '{primary_url}']\n\
+         backup = ['{backup_url}']\nhealth-check = 'tcp'\nhealth-port = {}\nhealth-fall = 1\n\
+         health-interval = '200ms'\nclose-streams-when-down = true\n",
+        health.port()
+    );
+    let proxy = start(&(upstream + &stream(1, A, "u", "")));
+    let client = client(&proxy, 1);
+    let open = [(); 4].map(|()| primary.connect(&client, A));
+    // Open streams must still hear from the check that replaces the old one.
+    let mut config = proxy.config();
+    config.upstreams[0].health_rise = 1;
+    proxy.reload(&config).unwrap();
+
+    drop(primary_agent);
+    for (mut connection, _accepted) in open {
+        let closed = connection.stream().read(&mut [0]);
+        assert_eq!(closed.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    }
+    let (mut connection, mut accepted) = backup.connect(&client, A);
+    let _primary_agent = agent(1);
+    proxy.wait_for_metric(&format!("_up{{upstream=\"u\",server=\"{primary_url}\"}} 1"));
+    primary.connect(&client, A);
+    transfer(connection.stream(), &mut accepted, b"still open");
+}
+
+#[test]
+fn a_server_that_refuses_the_proxys_handshake_is_down() {
+    let directory = tempfile::tempdir().unwrap();
+    let [ca, log] = ["ca", "log"].map(|name| directory.path().join(name));
+    let clients = ClientCa::new();
+    let keys = format!("client-auth = 'require'\nclient-ca = {:?}", clients.file());
+    let backend = start(&stream(1, B, "tcp://127.0.0.1:1", &keys));
+    std::fs::copy(&backend.config().sites[0].cert.files()[0], &ca).unwrap();
+    let url = format!("tls://{}", backend.address());
+    let front = |keys: &str| {
+        let tables = format!(
+            "[log]\naccess = {log:?}\n[[upstream]]\nname = 'u'\nservers = ['{url}']\n\
+             tls-ca = {ca:?}\ntls-name = '{B}'\n{keys}\n"
+        );
+        start(&(tables + &stream(1, A, "u", "")))
+    };
+    let down = format!("hsm_proxy_upstream_up{{upstream=\"u\",server=\"{url}\"}} 0");
+
+    let unchecked = front("max-failures = 2");
+    for _ in 0..2 {
+        client(&unchecked, 1).connect(A).unwrap().stream().read(&mut [0]).unwrap_err();
+    }
+    await_result(&unchecked, "unreachable", 2);
+    unchecked.wait_for_metric(&down);
+    let line = lines(&log, 2).remove(0);
+    let ending = r#""ended-by":"server","reason":"received fatal alert: CertificateRequired""#;
+    assert!(line.contains(ending), "{line}");
+    front("health-check = 'tcp'\nhealth-fall = 1").wait_for_metric(&down);
+}
+
+#[test]
+fn the_log_names_the_client_and_the_side_that_ended_its_stream() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("log");
+    let server = Server::new();
+    let ca = ClientCa::new();
+    let keys = format!("client-auth = 'require'\nclient-ca = {:?}", ca.file());
+    let proxy =
+        start(&(format!("[log]\naccess = {log:?}\n") + &stream(1, A, &server.url(), &keys)));
+    let ann = client(&proxy, 1).with_certificate(&ca.issue("ann", 7));
+
+    let (connection, mut accepted) = server.connect(&ann, A);
+    drop(connection);
+    assert_eq!(accepted.read(&mut [0]).unwrap(), 0);
+    drop(accepted);
+    await_result(&proxy, "ok", 1);
+    let (mut connection, _) = server.connect(&ann, A);
+    assert_eq!(request(&mut connection, ""), "");
+    drop(connection);
+    let ann = r#""client-subject":"CN=ann","client-serial":"07""#;
+    let expected = [
+        format!(
+            r#""resumed":false,{ann},"ended-by":"client","reason":"closed without close_notify""#
+        ),
+        format!(r#""resumed":true,{ann},"ended-by":"server","reason":"closed""#),
+    ];
+    for (line, expected) in lines(&log, 2).iter().zip(expected) {
+        assert!(line.contains(&expected), "{line}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs::{File, Permissions};
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -100,10 +100,12 @@ impl PostgresServer {
     pub fn start(&mut self) {
         // Retry, in case another process binds the port first.
         for _ in 0..5 {
-            [self.address] = address::free();
+            let [free] = address::free();
+            self.address.set_port(free.port());
             let log = File::create(self.path("log")).expect("a new file");
             let mut command = self.command("postgres");
-            command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(self.directory.path());
+            command.args(["-D", "data", "-k"]).arg(self.directory.path());
+            command.args(["-h", &self.address.ip().to_string()]);
             command.args(["-p", &self.address.port().to_string()]).stderr(log);
             self.process = Some(Program::start(&mut command));
             let _ = std::fs::remove_file(self.socket());
@@ -137,6 +139,12 @@ impl PostgresServer {
         self.stop();
         self.configure(settings);
         self.start();
+    }
+
+    /// Restarts the server on another loopback address.
+    pub fn move_to(&mut self, ip: Ipv4Addr) {
+        self.address.set_ip(ip.into());
+        self.restart_with("");
     }
 
     /// Makes this standby a primary.

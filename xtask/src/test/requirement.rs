@@ -149,6 +149,7 @@ static SECOND_TIER: &[Requirement] = &[
     ),
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),
+    programs("nginx-stream", &["libnginx-mod-stream"], &[tools::NGINX_STREAM_MODULE]),
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
     programs("node", &["nodejs"], &["node"]),
     programs("nss", &["libnss3-tools"], &["certutil", "modutil"]),

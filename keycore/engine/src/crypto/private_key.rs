@@ -119,7 +119,12 @@ impl PrivateKey {
                 Pair::Ed25519(Ed25519KeyPair::from_pkcs8(pkcs8).map_err(rejected)?)
             }
             KeyAlgorithm::MlDsa44 | KeyAlgorithm::MlDsa65 | KeyAlgorithm::MlDsa87 => Pair::MlDsa(
-                PqdsaKeyPair::from_pkcs8(ml_dsa_signing(algorithm)?, pkcs8).map_err(rejected)?,
+                PqdsaKeyPair::from_pkcs8(ml_dsa_signing(algorithm)?, pkcs8).map_err(|error| {
+                    invalid(&format!(
+                        "rejected ({error}); if it has one of OpenSSL's older formats, convert it: \
+                         openssl pkey -in OLD.key -out NEW.key"
+                    ))
+                })?,
             ),
             KeyAlgorithm::Aes128
             | KeyAlgorithm::Aes192

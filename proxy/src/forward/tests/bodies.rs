@@ -128,6 +128,12 @@ thread_local! {
     static ACKNOWLEDGEMENTS: watch::Sender<usize> = watch::Sender::new(0);
 }
 
+impl crate::peers::transport::Transport for BufReader<DuplexStream> {
+    fn tcp(&self) -> Option<&TcpStream> {
+        None
+    }
+}
+
 impl ClientStream for BufReader<DuplexStream> {
     fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())

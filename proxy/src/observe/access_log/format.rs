@@ -106,11 +106,7 @@ impl<'a> Entry<'a> {
 
     /// Appends `host ident user [date] "request" status bytes`.
     pub(super) fn common(&self, line: &mut Vec<u8>) {
-        append!(line, self.client, " - ");
-        // The user must be one word, since the field has no quotation marks.
-        for (index, word) in self.user.unwrap_or(b"-").split(|&byte| byte == b' ').enumerate() {
-            append!(line, if index == 0 { "" } else { "\\x20" }, Quoted(word));
-        }
+        append_client(line, self.client, self.user);
         append!(line, " [", Ncsa(self.received), "] \"", Quoted(self.method.as_str().as_bytes()));
         append!(line, " ", Quoted(self.target.as_bytes()), " ", self.version);
         append!(line, "\" ", self.status, " ");
@@ -137,6 +133,15 @@ impl<'a> Entry<'a> {
     }
 }
 
+/// Appends `host ident user`.
+fn append_client(line: &mut Vec<u8>, client: IpAddr, user: Option<&[u8]>) {
+    append!(line, client, " - ");
+    // The user must be one word, since the field has no quotation marks.
+    for (index, word) in user.unwrap_or(b"-").split(|&byte| byte == b' ').enumerate() {
+        append!(line, if index == 0 { "" } else { "\\x20" }, Quoted(word));
+    }
+}
+
 /// The kinds of connections that are relayed without HTTP.
 #[derive(Clone, Copy)]
 pub(crate) enum RelayKind {
@@ -157,6 +162,12 @@ pub(crate) struct RelayEntry<'a> {
     pub(crate) sni: &'a str,
     /// The scheme of the signature in a stream's handshake.
     pub(crate) signature: Option<SignatureScheme>,
+    /// Whether a stream's session was resumed.
+    pub(crate) resumed: Option<bool>,
+    /// The subject and the serial number of the client's certificate.
+    pub(crate) certificate: Option<(&'a [u8], &'a [u8])>,
+    /// Who ended the connection, and why.
+    pub(crate) ending: Option<(&'a str, &'a dyn Display)>,
     /// The server that the connection was forwarded to.
     pub(crate) upstream: Option<&'a dyn Display>,
     /// How the connection ended, as in the metrics.
@@ -180,6 +191,22 @@ impl RelayEntry<'_> {
         if let Some(scheme) = self.signature {
             append!(line, ",\"signature\":\"", scheme.name(), "\"");
         }
+        if let Some(resumed) = self.resumed {
+            append!(line, ",\"resumed\":", if resumed { "true" } else { "false" });
+        }
+        if let Some((subject, serial)) = self.certificate {
+            append!(
+                line,
+                ",\"client-subject\":",
+                Json(subject),
+                ",\"client-serial\":",
+                Json(serial)
+            );
+        }
+        if let Some((party, reason)) = self.ending {
+            let reason = reason.to_string();
+            append!(line, ",\"ended-by\":\"", party, "\",\"reason\":", Json(reason.as_bytes()));
+        }
         if let Some(upstream) = self.upstream {
             append!(line, ",\"upstream\":", Json(upstream.to_string().as_bytes()));
         }
@@ -193,7 +220,8 @@ impl RelayEntry<'_> {
             RelayKind::Passthrough => ("PASSTHROUGH", self.sni),
             RelayKind::Stream => ("STREAM", self.name),
         };
-        append!(line, self.client, " - - [", Ncsa(self.received), "] \"", method, " ");
+        append_client(line, self.client, self.certificate.map(|(subject, _)| subject));
+        append!(line, " [", Ncsa(self.received), "] \"", method, " ");
         append!(line, Quoted(target.as_bytes()), " ", self.result, "\" 0 ", self.to_client);
     }
 

@@ -90,7 +90,7 @@ async fn read_from(bytes: &[u8], size: usize) -> Outcome {
     };
     let result = tokio::select! {
         biased;
-        result = read_preamble(&mut server) => result,
+        result = read_preamble(&mut server, || true) => result,
         never = send => never,
     };
     let unread = ioctl_fionread(&server).expect("the socket is open") as usize;

@@ -57,7 +57,7 @@ async fn read_from(bytes: &[u8], size: usize) -> Option<Header> {
     };
     let endpoints = tokio::select! {
         biased;
-        result = read(&mut receiver) => result.ok()?,
+        result = read(&mut receiver) => result.ok()?.map(|it| it.endpoints),
         never = send => never,
     };
     let unread = rustix::io::ioctl_fionread(&receiver).expect("the socket is open");

@@ -6,6 +6,7 @@ use ppp::{v1, v2};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
+use super::tls::CLIENT_SSL;
 use super::{Endpoints, HeaderError};
 
 /// The maximum length of a header of version 1, including the end of the line.
@@ -25,6 +26,13 @@ const LOCAL: u8 = 0x20;
 /// The protocol allows 64 KiB.
 const MAX_V2_PAYLOAD: usize = 4096;
 
+/// The connection that a PROXY header describes.
+pub(crate) struct Original {
+    pub(crate) endpoints: Endpoints,
+    /// Whether the load balancer has terminated the client's TLS.
+    pub(crate) has_tls: bool,
+}
+
 /// Reads exactly the header at the beginning of a connection. The caller must apply a timeout.
 ///
 /// Returns `None` if the socket's own peer address applies: the sender opened the connection for
@@ -34,7 +42,7 @@ const MAX_V2_PAYLOAD: usize = 4096;
 /// # Errors
 ///
 /// [`HeaderError`]; the connection can't be used after it.
-pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Endpoints>, HeaderError> {
+pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Original>, HeaderError> {
     let mut header = vec![0; PREFIX_LEN];
     stream.read_exact(&mut header).await?;
     if header == v2::PROTOCOL_PREFIX {
@@ -47,7 +55,8 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Endpoints>, He
         }
         header.resize(V2_FIXED_LEN + length, 0);
         stream.read_exact(&mut header[V2_FIXED_LEN..]).await?;
-        return parse_v2(&header);
+        let has_tls = has_tls(&header);
+        return Ok(parse_v2(&header)?.map(|endpoints| Original { endpoints, has_tls }));
     }
     if !header.starts_with(b"PROXY ") {
         return Err(HeaderError::Missing);
@@ -68,7 +77,7 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Endpoints>, He
             break;
         }
     }
-    parse_v1(&header)
+    Ok(parse_v1(&header)?.map(|endpoints| Original { endpoints, has_tls: false }))
 }
 
 fn parse_v1(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
@@ -117,6 +126,12 @@ fn parse_v2(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
             (addresses.destination_address, addresses.destination_port),
         )),
     })
+}
+
+fn has_tls(header: &[u8]) -> bool {
+    let Ok(parsed) = v2::Header::try_from(header) else { return false };
+    let tls = parsed.tlvs().map_while(Result::ok).find(|it| it.kind == u8::from(v2::Type::SSL));
+    tls.is_some_and(|tls| tls.value.first().is_some_and(|flags| flags & CLIENT_SSL != 0))
 }
 
 fn endpoints(client: impl Into<SocketAddr>, server: impl Into<SocketAddr>) -> Endpoints {

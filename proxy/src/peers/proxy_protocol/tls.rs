@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use crate::certs::chain::parse;
 
 /// `PP2_CLIENT_SSL`: the client uses TLS.
-const CLIENT_SSL: u8 = 1;
+pub(super) const CLIENT_SSL: u8 = 1;
 
 /// `PP2_CLIENT_CERT_CONN`: the client sent a certificate on this connection.
 const CLIENT_CERT_CONN: u8 = 2;

@@ -2,7 +2,9 @@
 
 use std::io;
 
-use rustls::{AlertDescription, InvalidMessage, PeerIncompatible, PeerMisbehaved};
+use rustls::{
+    AlertDescription, CertificateError, InvalidMessage, PeerIncompatible, PeerMisbehaved,
+};
 
 use crate::certs::directory::LookupError;
 use crate::labels::labels;
@@ -73,6 +75,13 @@ pub(crate) enum HandshakeError {
 fn tls_error(error: &rustls::Error) -> String {
     if is_invalid_sni(error) {
         return "invalid SNI: the client must send one host name, without a port".to_owned();
+    }
+    if let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error
+        && let Some(webpki::Error::UnsupportedCertVersion) = other.0.downcast_ref()
+    {
+        return "the client's certificate is not of X.509 version 3: issue it again with an \
+                extension, such as extendedKeyUsage=clientAuth"
+            .to_owned();
     }
     error.to_string()
 }

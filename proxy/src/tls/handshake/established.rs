@@ -7,7 +7,7 @@ use std::task::Poll;
 use rustls::crypto::SupportedKxGroup;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CommonState, HandshakeKind, ServerConnection};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 
 use super::{Accepted, HandshakeError, HandshakeIo};
@@ -15,6 +15,8 @@ use crate::certs::client_auth::ClientCertificates;
 use crate::challenges::ACME_TLS;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::{Handshake, Protocol};
+use crate::peers::socket::Socket;
+use crate::sites::Site;
 
 /// A finished handshake.
 pub(crate) struct Established<IO> {
@@ -24,26 +26,33 @@ pub(crate) struct Established<IO> {
     pub(crate) protocol: Protocol,
     pub(crate) handshake: Handshake,
     pub(crate) identity: Option<ClientIdentity>,
+    /// The stream that the client has connected to; `None` for a site.
+    pub(crate) stream_site: Option<Arc<Site>>,
 }
 
 /// Returns the connection of a finished handshake. Closes it instead if it is a TLS-ALPN-01
 /// validation, or if the client's certificate is no longer valid.
-pub(super) async fn establish<IO>(
-    mut stream: Box<TlsStream<HandshakeIo<IO>>>,
+pub(super) async fn establish(
+    mut stream: Box<TlsStream<HandshakeIo<Socket>>>,
     sni: Option<Arc<str>>,
-    client_auth: Option<&ClientCertificates>,
+    site: &Arc<Site>,
     signed_by: Option<Arc<str>>,
-) -> Result<Accepted<IO>, HandshakeError>
-where
-    IO: AsyncRead + AsyncWrite + Unpin,
-{
+) -> Result<Accepted<Socket>, HandshakeError> {
+    let client_auth = site.policy.client_certificates.as_ref();
+    let stream_site = site.stream.is_some().then(|| Arc::clone(site));
     let (handshake_io, connection) = stream.get_mut();
     handshake_io.finish_handshake();
     // The wrapper buffers the session ticket, to send it with the next write. That write comes soon
     // if a request arrived with the client's Finished, or if HTTP/2 starts with SETTINGS. Otherwise
     // the ticket is sent now: a client that uses Nagle's algorithm holds back its request until its
     // Finished is acknowledged, and a delayed ACK would take 40 ms.
-    if connection.wants_read() && protocol(connection) == Protocol::Http1 {
+    if stream_site.is_some() {
+        // A client that only sends would reset its connection by closing it with an unread ticket,
+        // and lose its own last bytes. So the ticket waits for the server's first bytes.
+        if connection.wants_read() {
+            handshake_io.get_ref().acknowledge();
+        }
+    } else if connection.wants_read() && protocol(connection) == Protocol::Http1 {
         // Bytes that the socket does not accept now are sent before the next write.
         let _ = poll_fn(|cx| Poll::Ready(handshake_io.poll_release(cx))).await;
     }
@@ -61,7 +70,14 @@ where
     let identity = client_auth.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
     let protocol = protocol(connection);
     let handshake = handshake_details(connection, signed_by);
-    Ok(Accepted::Client(Box::new(Established { stream, sni, protocol, handshake, identity })))
+    Ok(Accepted::Client(Box::new(Established {
+        stream,
+        sni,
+        protocol,
+        handshake,
+        identity,
+        stream_site,
+    })))
 }
 
 /// Verifies the client certificate of a resumed session. rustls takes it from the ticket without

@@ -32,6 +32,8 @@ pub(crate) struct HandshakeIo<IO> {
     buffer: Vec<u8>,
     /// Whether something was read from the client since the last write.
     read_since_write: bool,
+    /// The maximum number of withheld bytes.
+    max_withheld: usize,
     /// Whether the ClientHello is still being read.
     is_reading_hello: bool,
     /// The description of the alert that rustls wrote while the ClientHello was read.
@@ -71,6 +73,7 @@ impl<IO> HandshakeIo<IO> {
             phase: Phase::Hello,
             buffer: Vec::new(),
             read_since_write: false,
+            max_withheld: MAX_WITHHELD,
             is_reading_hello: true,
             alert: None,
         }
@@ -91,6 +94,11 @@ impl<IO> HandshakeIo<IO> {
         let first = std::mem::take(&mut self.buffer);
         self.phase = Phase::Handshake;
         first
+    }
+
+    /// Withholds tickets of any size. There are at most four, of up to 24 KiB each.
+    pub(super) fn withhold_all_tickets(&mut self) {
+        self.max_withheld = usize::MAX;
     }
 
     /// Marks the handshake as finished. Withheld bytes are sent before the next write.
@@ -124,7 +132,7 @@ impl<IO> HandshakeIo<IO> {
         self.phase == Phase::Handshake
             && self.read_since_write
             && first == Some(&APPLICATION_DATA)
-            && self.buffer.len() + length <= MAX_WITHHELD
+            && self.buffer.len() + length <= self.max_withheld
     }
 
     fn has_withheld(&self) -> bool {
@@ -134,7 +142,7 @@ impl<IO> HandshakeIo<IO> {
 
 impl<IO: AsyncWrite + Unpin> HandshakeIo<IO> {
     /// Writes the withheld bytes.
-    pub(crate) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.has_withheld() {
             let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.buffer))?;
             self.consume_withheld(written)?;

@@ -5,10 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
 use super::Record;
-use crate::forward::relay::Transferred;
 use crate::metrics::StreamResult;
 use crate::peers::connection::ClientConnection;
 use crate::peers::postgres::PreambleError;
@@ -38,10 +36,7 @@ impl CancelRequest {
         sites: &Sites,
         address: IpAddr,
     ) -> Result<Self, HandshakeError> {
-        let mut streams = sites.streams().iter().filter(|site| site.is_postgresql());
-        let (Some(site), None) = (streams.next(), streams.next()) else {
-            return Err(PreambleError::AmbiguousCancel.into());
-        };
+        let site = sites.only_postgresql().ok_or(PreambleError::AmbiguousCancel)?;
         if let Some(stream) = site.stream.as_ref().filter(|_| !site.allows(address)) {
             stream.counters.denied();
             return Err(HandshakeError::Denied);
@@ -65,20 +60,10 @@ impl Worker {
         let (Some(stream), Upstream::Http(upstream)) = (&site.stream, &site.upstream) else {
             return;
         };
-        stream.counters.opened();
-        let mut record = Record {
-            worker: self,
-            stream: Arc::clone(stream),
-            client: endpoints.client.ip(),
-            sni: None,
-            signature: None,
-            server: None,
-            start: Instant::now(),
-            transferred: Transferred::default(),
-            result: StreamResult::Unreachable,
-        };
+        let connection = ClientConnection::plain(endpoints.client, endpoints.server);
+        let mut record = Record::new(self, stream, &connection);
         let relayed = RelayedClient {
-            connection: &ClientConnection::plain(endpoints.client, endpoints.server),
+            connection: &connection,
             alpn: None,
             sends_proxy_header: stream.options.proxy_protocol.is_some(),
         };

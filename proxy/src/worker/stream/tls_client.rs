@@ -1,17 +1,19 @@
 //! The client's side of a stream.
 
-use std::future::poll_fn;
+use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::io::{self, IoSlice, Read};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use rustls::ServerConnection;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use super::reset::set_reset_on_close;
 use crate::peers::socket::Socket;
+use crate::peers::transport::{RecordPosition, Transport};
 use crate::slices::poll_write_plaintext;
 use crate::tls::handshake::HandshakeIo;
 
@@ -27,26 +29,20 @@ pub(super) struct TlsClient {
     stream: Box<TlsStream<HandshakeIo<Socket>>>,
     /// An error that follows the plaintext of the last read.
     error: Option<io::Error>,
+    /// Whether the write of an alert got the socket's only report of a reset.
+    was_reset: bool,
     is_clean: bool,
 }
 
 impl TlsClient {
-    /// Sends the session ticket, which would otherwise wait for the server's first bytes.
-    pub(super) async fn new(mut stream: Box<TlsStream<HandshakeIo<Socket>>>) -> Self {
-        let (io, tls) = stream.get_mut();
+    pub(super) fn new(mut stream: Box<TlsStream<HandshakeIo<Socket>>>) -> Self {
         // The relay limits its writes. Another limit would only make it copy the rest.
-        tls.set_buffer_limit(None);
-        // Bytes that the socket does not accept now are sent before the next write.
-        let _ = poll_fn(|cx| Poll::Ready(io.poll_release(cx))).await;
-        Self { stream, error: None, is_clean: false }
+        stream.get_mut().1.set_buffer_limit(None);
+        Self { stream, error: None, was_reset: false, is_clean: false }
     }
 
     pub(super) fn alpn(&self) -> Option<&[u8]> {
         self.stream.get_ref().1.alpn_protocol()
-    }
-
-    pub(super) fn tcp(&self) -> &TcpStream {
-        self.stream.get_ref().0.get_ref().tcp()
     }
 
     /// Closes the connection without a reset.
@@ -58,8 +54,26 @@ impl TlsClient {
 impl Drop for TlsClient {
     fn drop(&mut self) {
         if !self.is_clean {
-            set_reset_on_close(Some(self.tcp()), true);
+            set_reset_on_close(self, true);
         }
+    }
+}
+
+/// Sets whether closing the socket resets its connection. Unix sockets have no reset.
+pub(super) fn set_reset_on_close(peer: &impl Transport, resets: bool) {
+    if let Some(tcp) = peer.tcp() {
+        // This fails only for an invalid descriptor.
+        let _ = SockRef::from(tcp).set_linger(resets.then_some(Duration::ZERO));
+    }
+}
+
+impl Transport for TlsClient {
+    fn tcp(&self) -> Option<&TcpStream> {
+        self.stream.tcp()
+    }
+
+    fn records(&self) -> Option<RecordPosition> {
+        self.stream.records()
     }
 }
 
@@ -69,16 +83,16 @@ impl AsyncRead for TlsClient {
         cx: &mut Context<'_>,
         output: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, error, .. } = self.get_mut();
+        let Self { stream, error, was_reset, .. } = self.get_mut();
         if let Some(error) = error.take() {
             return Poll::Ready(Err(error));
         }
         if output.remaining() <= MAX_RECORD_LEN {
             return Pin::new(stream).poll_read(cx, output);
         }
-        let (io, tls) = stream.get_mut();
         let buffer = output.initialize_unfilled();
         let length = loop {
+            let (io, tls) = stream.get_mut();
             // rustls may have data that came with the handshake, or `close_notify`.
             if !tls.wants_read() {
                 match tls.reader().read(buffer) {
@@ -90,10 +104,24 @@ impl AsyncRead for TlsClient {
             ready!(Pin::new(&mut *io).poll_read(cx, &mut records))?;
             let end = MAX_RECORD_LEN + records.filled().len();
             if end == MAX_RECORD_LEN {
-                let reason = "the client closed without close_notify";
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason)));
+                let kind = if *was_reset { ConnectionReset } else { UnexpectedEof };
+                return Poll::Ready(Err(kind.into()));
             }
-            match decrypt(tls, &mut buffer[..end]) {
+            let was_flushed = !tls.wants_write();
+            let decrypted = decrypt(tls, &mut buffer[..end]);
+            if was_flushed && decrypted.1.is_err() {
+                // rustls fails a flush after a fatal error, so its alert is written directly.
+                let mut alert = Vec::new();
+                if let Ok(1..) = tls.write_tls(&mut alert) {
+                    let _ = Pin::new(&mut *io).poll_write(cx, &alert);
+                }
+            } else if was_flushed && tls.wants_write() {
+                // rustls has queued an alert. If it can't be sent now, it precedes the next write.
+                let flushed = Pin::new(&mut *stream).poll_flush(cx);
+                *was_reset |=
+                    matches!(flushed, Poll::Ready(Err(it)) if it.kind() == ConnectionReset);
+            }
+            match decrypted {
                 (0, result) => result?,
                 (length, result) => {
                     *error = result.err();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use socket2::SockRef;
 
 use super::{A, Server, await_result, client, start, stream, transfer};
-use crate::support::{Connection, TEST_TIMEOUT, TestProxy};
+use crate::support::{ClientCa, Connection, TEST_TIMEOUT, TestProxy};
 
 fn proxy(keys: &str) -> (TestProxy, Server) {
     let server = Server::new();
@@ -66,7 +66,7 @@ fn a_half_close_passes_both_ways() {
 
 #[test]
 fn a_broken_stream_resets_the_other_side_after_its_last_bytes() {
-    let (proxy, server) = proxy("");
+    let (proxy, server) = proxy("require-close-notify = true");
     let client = client(&proxy, 1);
 
     let (mut connection, mut accepted) = server.connect(&client, A);
@@ -84,6 +84,7 @@ fn a_broken_stream_resets_the_other_side_after_its_last_bytes() {
     *records.last_mut().unwrap() ^= 1;
     connection.stream().sock.write_all(&records).unwrap();
     assert_eq!(read_all(&accepted), (b"valid".to_vec(), RESET));
+    assert_eq!(read_all(connection.stream()).1, Some(ErrorKind::InvalidData), "an alert");
 
     // The server reads slowly, so much is still queued when the client's FIN arrives.
     SockRef::from(&server.0).set_recv_buffer_size(4096).unwrap();
@@ -94,6 +95,71 @@ fn a_broken_stream_resets_the_other_side_after_its_last_bytes() {
     assert_eq!(read_all(connection.stream()), (Vec::new(), RESET));
     assert!(read_all(&accepted) == (sent, RESET), "a FIN without close_notify is a truncation");
     await_result(&proxy, "broken", 3);
+}
+
+#[test]
+fn fin_without_close_notify_is_an_ordinary_end_unless_it_cuts_a_record() {
+    let (proxy, server) = proxy("");
+    for missing in [0, 1, 17, 22, 24] {
+        let (mut connection, mut accepted) = server.connect(&client(&proxy, 1), A);
+        let mut records = Vec::new();
+        // The last record has 26 bytes.
+        for text in ["first", "last"] {
+            connection.stream().conn.writer().write_all(text.as_bytes()).unwrap();
+            connection.stream().conn.write_tls(&mut records).unwrap();
+        }
+        connection.stream().sock.write_all(&records[..records.len() - missing]).unwrap();
+        connection.stream().sock.shutdown(Shutdown::Write).unwrap();
+        if missing > 0 {
+            assert_eq!(read_all(&accepted), (b"first".to_vec(), RESET), "{missing}");
+            continue;
+        }
+        assert_eq!(read_all(&accepted), (b"firstlast".to_vec(), None));
+        transfer(&mut accepted, connection.stream(), b"response");
+    }
+    await_result(&proxy, "ok", 1);
+    await_result(&proxy, "broken", 4);
+}
+
+#[test]
+fn a_client_receives_nothing_until_the_server_sends() {
+    let ca = ClientCa::new();
+    let (proxy, server) = proxy(&format!("client-auth = 'request'\nclient-ca = {:?}", ca.file()));
+    // The second client's ticket is longer than those that a site withholds.
+    let with_certificate = client(&proxy, 1).with_certificate(&ca.issue(&"a".repeat(3000), 1));
+    for client in [client(&proxy, 1), with_certificate] {
+        let mut connection = client.connect(A).unwrap();
+        let mut accepted = server.accept();
+        transfer(connection.stream(), &mut accepted, b"message");
+        assert_eq!(rustix::io::ioctl_fionread(&connection.stream().sock), Ok(0));
+        assert_eq!(connection.tls().tls13_tickets_received(), 0);
+        transfer(&mut accepted, connection.stream(), b"reply");
+        assert_eq!(connection.tls().tls13_tickets_received(), 1);
+    }
+}
+
+#[test]
+fn a_silent_client_of_a_closed_server_loses_its_slot_but_no_bytes() {
+    let (proxy, server) = proxy("[timeouts]\nstall = '100ms'");
+    let (mut connection, mut accepted) = server.connect(&client(&proxy, 1), A);
+    accepted.write_all(b"bye").unwrap();
+    drop(accepted);
+    await_result(&proxy, "timeout", 1);
+    assert_eq!(read_all(connection.stream()), (b"bye".to_vec(), None));
+}
+
+#[test]
+fn a_drain_lasts_as_long_as_the_latest_configuration_says() {
+    let (proxy, server) = proxy("[timeouts]\ndrain = '0s'");
+    let (mut connection, mut accepted) = server.connect(&client(&proxy, 1), A);
+    let mut config = proxy.config();
+    config.timeouts.drain = TEST_TIMEOUT;
+    proxy.reload(&config).unwrap();
+    proxy.request_stop();
+    while TcpStream::connect(proxy.address()).is_ok() {
+        std::thread::sleep(Duration::from_millis(5)); // poll the listener
+    }
+    (0..20).for_each(|_| transfer(connection.stream(), &mut accepted, b"ping"));
 }
 
 #[test]
@@ -188,5 +254,6 @@ fn a_side_that_does_not_read_blocks_the_other() {
     let written = connection.stream().write_all(&vec![0; 8 << 20]).map_err(|error| error.kind());
     assert_ne!(written, Err(ErrorKind::WouldBlock));
     assert!(read_all(connection.stream()).1.is_some());
-    await_result(&proxy, "broken", 2);
+    await_result(&proxy, "broken", 1);
+    await_result(&proxy, "ok", 1);
 }

@@ -15,7 +15,7 @@ use rustls_pki_types::pem::PemObject;
 use serde_json::Value;
 
 /// Engines and a proxy. A key and its chain `NAME.pem` have the same name, and a key's `kind` is an
-/// ML-DSA parameter set or `p256`.
+/// ML-DSA parameter set or a curve like `p256`.
 struct Fixture {
     proxy: StandaloneProxy,
     engines: Installation,
@@ -37,7 +37,7 @@ impl Fixture {
     }
 
     fn generate(&self, user: &str, name: &str, kind: &str, usage: &str) {
-        let family = if kind == "p256" { "ec --curve" } else { "ml-dsa --parameter-set" };
+        let family = if kind.starts_with('p') { "ec --curve" } else { "ml-dsa --parameter-set" };
         let generate = format!("key generate-asymmetric-pair {family} {kind}");
         self.hsm(user, &format!("{generate} --label {name} --usage {usage}")).success();
     }

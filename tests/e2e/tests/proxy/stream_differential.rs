@@ -1,11 +1,11 @@
-//! Compares streams with HAProxy in TCP mode.
+//! Compares streams with HAProxy in TCP mode, and under packet loss also with nginx.
 //!
 //! Both proxies get the same generated scripts: writes, pauses and ends, from the client and from
-//! the server. Each side must receive the same bytes and see the same end from both, with two
+//! the server. Each side must receive the same bytes and see the same end from both, with these
 //! exceptions that docs/streams.md states:
 //!
-//! * After a reset, or a FIN without `close_notify`, the proxy resets the other side. HAProxy often
-//!   closes it cleanly, which hides the truncation.
+//! * After a reset, the proxy resets the other side, and a missing `close_notify` stays missing.
+//!   HAProxy often closes cleanly, which hides the truncation.
 //! * A Unix socket has no reset, so its server can't recognize a broken stream.
 //!
 //! Every combination of transports and ends is run. `HSM_TEST_SEED` selects other steps between
@@ -16,11 +16,13 @@ mod relays;
 mod script;
 
 use std::collections::BTreeMap;
+use std::process::Command;
 use std::time::Duration;
+use std::{env, fs};
 
-use hsm_e2e::memory;
+use hsm_e2e::{binary, memory, tool};
 
-use crate::testbed::{Random, Testbed};
+use crate::testbed::{Random, Testbed, source_path};
 use endpoint::{End, Ending, Observation, Pair, Side, Transport};
 use relays::{Relay, Servers};
 use script::{Outcome, Script, Step};
@@ -30,7 +32,7 @@ const SCRIPTS_PER_COMBINATION: usize = 2;
 #[test]
 #[ignore = "needs haproxy"]
 fn streams_carry_the_same_bytes_and_ends_as_in_haproxy() {
-    let seed = std::env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let seed = env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     let testbed = Testbed::start();
     let servers = Servers::listen(&testbed);
     let ours = Relay::ours(&testbed, &servers);
@@ -68,6 +70,8 @@ fn streams_carry_the_same_bytes_and_ends_as_in_haproxy() {
 fn is_correct(seen: Observation, outcome: Outcome, transport: Transport, sent: usize) -> bool {
     let has_end = match outcome {
         Outcome::Complete => seen.end == Some(End::Clean),
+        Outcome::Truncated if transport.is_tls() => seen.end == Some(End::Truncated),
+        Outcome::Truncated => seen.end == Some(End::Clean),
         _ if transport == Transport::Unix => seen.end.is_some(),
         _ => seen.end == Some(End::Reset),
     };
@@ -102,6 +106,33 @@ fn run(script: &Script, relay: &Relay<'_>) -> Pair {
         assert!(has_happened, "{}: {step:?} timed out with {seen:?} in {script:?}", relay.name);
     }
     pair
+}
+
+/// `HSM_TEST_COUNT` sets the number of transfers. `HSM_TEST_CASES` selects those whose description
+/// has all of its words, such as `client buffers loss=True`.
+#[test]
+#[ignore = "needs privileged, haproxy, nginx, nginx-stream, nftables, iproute2, python3"]
+fn no_byte_is_lost_to_packet_loss_slow_readers_or_a_missing_close_notify() {
+    let [python, ..] = tool::require_all(["python3", "haproxy", "nginx", "nft", "ip"]);
+    let testbed = Testbed::start();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    let hsm = format!(
+        "[hsm]\nengines = [{:?}]\npassword-file = {:?}\n\
+         [timeouts]\nsign = '50s'\nhandshake = '1m'\n",
+        testbed.stack.engine_socket(0),
+        testbed.stack.password_file("web"),
+    );
+    fs::write(path.join("hsm.toml"), hsm).unwrap();
+    fs::copy(&testbed.certificate, path.join("site.pem")).unwrap();
+    fs::copy(&testbed.key, path.join("site.key")).unwrap();
+    let mut script = Command::new("unshare");
+    script.args(["--net", "--pid", "--fork", "--kill-child"]).arg(python);
+    script.arg(source_path("stream_differential/losses.py")).arg(path);
+    for (name, default) in [("HSM_TEST_SEED", "1"), ("HSM_TEST_COUNT", "48")] {
+        script.arg(env::var(name).unwrap_or_else(|_| default.to_owned()));
+    }
+    assert!(script.env("HSM_PROXY", binary("hsm-proxy")).status().unwrap().success());
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Streams between real clients and servers, by the recipes of `docs/streams.md`.
 
 mod postgres;
+mod promotion;
 mod proxy_header;
 mod reconnect;
 

@@ -25,7 +25,7 @@ async fn outcome(pieces: &[&[u8]]) -> (Result<Option<Endpoints>, HeaderError>, V
         sender
     };
     let reading = async {
-        let read = read(&mut stream).await;
+        let read = read(&mut stream).await.map(|read| read.map(|it| it.endpoints));
         let mut rest = Vec::new();
         if read.is_ok() {
             stream.read_to_end(&mut rest).await.unwrap();

@@ -1,5 +1,6 @@
 //! Sites with an ML-DSA and a classical certificate.
 
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 use std::sync::Arc;
@@ -10,8 +11,8 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::version::{TLS12, TLS13};
 use rustls::{
-    ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName, Error,
-    SupportedProtocolVersion,
+    ClientConfig, ClientConnection, DigitallySignedStruct, DistinguishedName, Error, HandshakeKind,
+    StreamOwned, SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use serde_json::json;
@@ -65,6 +66,38 @@ fn served(fixture: &Fixture, site: &str, offer: Offer) -> &'static str {
         Ok(_) => "classical",
         Err(_) => "none",
     }
+}
+
+#[test]
+fn a_ticket_does_not_outlive_the_classical_certificate() {
+    let mut fixture = start();
+    let roots = fixture.roots(&["pq-root", "ec-root"]);
+    let config =
+        Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    for (chains, resumes) in [(&["pq", "ec"][..], false), (&["ec", "pq"], true), (&["pq"], false)] {
+        fixture.serve(&fixture.site("both", chains, ""));
+        let name = "both.example.org".try_into().unwrap();
+        let client = ClientConnection::new(Arc::clone(&config), name).unwrap();
+        let mut tls = StreamOwned::new(client, TcpStream::connect(fixture.address()).unwrap());
+        tls.write_all(b"GET / HTTP/1.1\r\nHost: both.example.org\r\n\r\n").unwrap();
+        tls.read_exact(&mut [0]).unwrap();
+        assert_eq!(
+            tls.conn.handshake_kind() == Some(HandshakeKind::Resumed),
+            resumes,
+            "{chains:?}"
+        );
+    }
+}
+
+#[test]
+fn a_classical_key_under_an_ml_dsa_ca_is_served_only_to_clients_that_offer_ml_dsa() {
+    let mut fixture = start();
+    fixture.server("below-pq", "p256", "pq-root");
+    fixture.server("p384", "p384", "ec-root");
+    fixture.serve(&fixture.site("both", &["below-pq", "p384"], ""));
+    let schemes = &[ECDSA_NISTP256_SHA256, SignatureScheme::ECDSA_NISTP384_SHA384];
+    assert_eq!(served(&fixture, "both", Offer { schemes, ..USUAL }), "classical");
+    assert_eq!(served(&fixture, "both", USUAL), "ml-dsa");
 }
 
 #[test]

@@ -105,7 +105,8 @@ impl Script {
         self.add_end(random, first, ending);
         let Some(reply) = reply else {
             self.steps.push(Step::AwaitEnd(second));
-            if ending != Ending::Reset {
+            // Without unread bytes, a Unix socket has no reset.
+            if ending != Ending::Reset && self.transport(second) != Transport::Unix {
                 // HAProxy would keep the other direction open.
                 self.steps.extend([Step::End(second, Ending::Reset), Step::AwaitEnd(first)]);
             }

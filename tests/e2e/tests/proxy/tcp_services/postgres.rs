@@ -126,6 +126,15 @@ fn each_kind_of_first_packet_gets_its_answer() {
         expect(&mut accept(&upstream), STARTUP_MESSAGE);
     }
 
+    // Without SNI, only the PostgreSQL stream can be meant.
+    let mut config =
+        ClientConfig::builder().with_root_certificates(roots(&testbed)).with_no_client_auth();
+    config.enable_sni = false;
+    let mut tls = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
+    let mut client = negotiate(&[ssl]);
+    tls.complete_io(&mut client).unwrap();
+    accept(&upstream);
+
     // Like the site, the port's other stream is served, but not to a PostgreSQL client.
     let _client = handshake(&testbed, negotiate(&[]), "other", None).unwrap();
     accept(&upstream);
@@ -145,6 +154,8 @@ fn each_kind_of_first_packet_gets_its_answer() {
     assert_eq!(last_reply(negotiate(&[]), &[SSL_REQUEST, STARTUP_MESSAGE].concat()), b"");
     let error = last_reply(negotiate(&[gssenc]), STARTUP_MESSAGE);
     assert!(error.starts_with(b"E") && String::from_utf8_lossy(&error).contains("requires TLS"));
+    let error = last_reply(connect(denied.parse().unwrap()), STARTUP_MESSAGE);
+    assert!(String::from_utf8_lossy(&error).contains("57P03"), "pg_isready must not see success");
     for address in [&denied, &ambiguous] {
         assert_eq!(last_reply(connect(address.parse().unwrap()), CANCEL_REQUEST), b"");
     }
