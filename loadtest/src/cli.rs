@@ -10,22 +10,22 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::drill::{Drill, DrillError, Fault, Replica, Trigger};
+use crate::drill::{DrillError, Replica};
 use crate::load::LoadError;
 use crate::report::Report;
 use crate::shutdown::{ShutdownSignal, wait_for_completion};
 use crate::target::TargetError;
 use crate::time::format_count;
 
-pub use args::Cli;
-use args::{Command, DrillArgs, FaultTime, HandshakesArgs};
+pub use args::{Cli, DrillArgs, LoadArgs};
+use args::{Command, HandshakesArgs};
 
 /// Runs the command. The exit code is 0 on success, 1 if handshakes or a drill failed, and 2 if the
 /// command could not run.
 pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
         Command::Handshakes(args) => handshakes(args),
-        Command::Drill(args) => drill(args),
+        Command::Drill { state_dir, args } => drill(state_dir, args),
         Command::Manual(manual) => return manual.run::<Cli>(),
     };
     match outcome {
@@ -53,9 +53,7 @@ enum Error {
 }
 
 fn handshakes(args: &HandshakesArgs) -> Result<bool, Error> {
-    // Each concurrent handshake needs a file descriptor.
-    keycore_files::raise_open_files(u64::from(args.load.concurrency) + 64);
-    let mut load = args.load.load(&args.connect, &args.ca)?;
+    let mut load = args.load.load(&args.connect, &args.ca, &[])?;
     load.target = load.target.with_fallbacks(&args.fallback)?;
     let report = runtime()?.block_on(async {
         let mut shutdown = ShutdownSignal::install().map_err(Error::Runtime)?;
@@ -72,37 +70,13 @@ fn handshakes(args: &HandshakesArgs) -> Result<bool, Error> {
     Ok(report.failed <= args.allow_failures && report.resumed == 0 && report.handshakes > 0)
 }
 
-fn drill(args: &DrillArgs) -> Result<bool, Error> {
-    // Each concurrent handshake needs a file descriptor.
-    keycore_files::raise_open_files(u64::from(args.load.concurrency) + 64);
-    let (number, fault) = match (args.kill, args.stop) {
-        (Some(number), _) => (number, Fault::Kill),
-        (None, stop) => (stop.unwrap_or(0), Fault::Stop(args.frozen)),
-    };
-    let replica = Replica::new(&args.state_dir, number);
+fn drill(state_dir: &Path, args: &DrillArgs) -> Result<bool, Error> {
+    let replica = Replica::new(state_dir, args.engine());
     // Checked first, because a wrong state directory is the most frequent mistake, and would
     // otherwise be reported as a missing CA file.
     replica.process().map_err(DrillError::from)?;
-    let ca = args.ca.clone().unwrap_or_else(|| args.state_dir.join("ca.pem"));
-    let load = args.load.load(&args.connect, &ca)?;
-    let limit = load.extent;
+    let drill = args.to_drill(replica, &state_dir.join("ca.pem"), &[])?;
     let json = args.load.json.as_deref();
-    let drill = Drill {
-        replica,
-        number,
-        disturbance: fault,
-        at: match args.at {
-            Some(FaultTime::After(time)) => Trigger::After(time),
-            Some(FaultTime::Percentage(percent)) => percent.to_trigger(limit),
-            None => Trigger::midpoint(limit),
-        },
-        load,
-        rounds: args.rounds,
-        pause: args.pause,
-        max_latency: args.max_latency,
-        baseline: args.baseline,
-        max_restart: args.max_restart,
-    };
     let report = runtime()?.block_on(drill.run(|round| print_text(json, &format!("{round}\n"))))?;
     if let Some(baseline) = &report.baseline {
         print_text(

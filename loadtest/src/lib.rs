@@ -22,7 +22,7 @@ mod test_server;
 mod time;
 mod trust;
 
-pub use cli::{Cli, run};
+pub use cli::{Cli, DrillArgs, LoadArgs, run};
 pub use drill::{
     Drill, DrillError, DrillReport, EngineProcess, Fault, Replica, ReplicaError, RoundReport,
     Trigger,

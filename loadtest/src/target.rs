@@ -120,9 +120,12 @@ impl Target {
         Self::with_group(options, options.key_exchange.map(KeyExchange::group), cas)
     }
 
-    /// Like [`Self::new`], but offers only X25519, with a key share that needs no computation.
-    pub(crate) fn with_insecure_key_share(options: &TargetOptions) -> Result<Self, TargetError> {
-        Self::with_group(options, Some(&BasePoint), &[])
+    /// Like [`Self::with_other_cas`], but offers only X25519, with a key share that costs nothing.
+    pub(crate) fn with_insecure_key_share(
+        options: &TargetOptions,
+        cas: &[PathBuf],
+    ) -> Result<Self, TargetError> {
+        Self::with_group(options, Some(&BasePoint), cas)
     }
 
     fn with_group(
@@ -151,8 +154,9 @@ impl Target {
     /// Like [`Self::with_insecure_key_share`], for X25519MLKEM768.
     pub(crate) fn with_cheap_hybrid_key_share(
         options: &TargetOptions,
+        cas: &[PathBuf],
     ) -> Result<Self, TargetError> {
-        Self::with_group(options, Some(&HybridBasePoint), &[])
+        Self::with_group(options, Some(&HybridBasePoint), cas)
     }
 
     /// Adds further addresses, which handshakes use in round-robin order. A handshake that gets no

@@ -9,7 +9,8 @@ dpkg --install /packages/*_"$(dpkg --print-architecture).deb" >/dev/null
 set_up_site
 cp /usr/share/doc/hsm-kms/examples/hsm-kms.sample.toml /etc/hsm-kms/hsm-kms.toml
 "${admin[@]}" user create kmsuser --role crypto-user --peer-uid "$(id -u hsm-kms)" >/dev/null
-systemctl --quiet enable --now hsm-kms
+sed -i "s/^allow-uids = \[/&$(id -u hsm-kms), /" /etc/hsm-engine/engine.toml
+systemctl --quiet enable hsm-kms
 mkdir -m 755 /srv/static
 echo static >/srv/static/file
 # The password is "password".

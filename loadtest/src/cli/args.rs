@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::drill::Trigger;
+use crate::drill::{Drill, Fault, Replica, Trigger};
 use crate::load::Load;
 use crate::schedule::LoadLimit;
 use crate::target::names::Numbers;
 use crate::target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
 use crate::time::parse_duration;
+
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+const DEFAULT_CONCURRENCY: u16 = 64;
+const DEFAULT_MAX_RESTART: Duration = Duration::from_secs(2);
 
 /// Runs thousands of full TLS handshakes, and can kill engines during the load.
 ///
@@ -31,7 +35,13 @@ pub(super) enum Command {
     Handshakes(HandshakesArgs),
     /// Kills or freezes an engine of `hsm-proxy dev` during a load, and fails if a client notices
     /// it.
-    Drill(DrillArgs),
+    Drill {
+        /// State directory of the running `hsm-proxy dev`.
+        #[arg(long, value_name = "DIR", default_value = ".hsm-dev")]
+        state_dir: PathBuf,
+        #[command(flatten)]
+        args: DrillArgs,
+    },
     #[command(flatten)]
     Manual(keycore_service::manual::Manual),
 }
@@ -56,25 +66,28 @@ pub(super) struct HandshakesArgs {
     pub(super) load: LoadArgs,
 }
 
-#[derive(Debug, Args)]
+/// The options of `hsm-loadtest drill` and `hsm-proxy drill`. A program with other defaults sets
+/// the fields that are `None`.
+#[derive(Clone, Debug, Args)]
 #[command(group = clap::ArgGroup::new("disturbance").required(true))]
-pub(super) struct DrillArgs {
-    /// State directory of the running `hsm-proxy dev`.
-    #[arg(long, value_name = "DIR", default_value = ".hsm-dev")]
-    pub(super) state_dir: PathBuf,
-    /// Kill engine N with SIGKILL.
+#[non_exhaustive]
+pub struct DrillArgs {
+    /// Kill engine N with SIGKILL. The first engine is 0.
     #[arg(long, value_name = "N", group = "disturbance")]
-    pub(super) kill: Option<u16>,
+    pub kill: Option<u16>,
     /// Freeze engine N with SIGSTOP, then resume it.
-    #[arg(long, visible_alias = "freeze", value_name = "N", group = "disturbance")]
-    pub(super) stop: Option<u16>,
+    #[arg(long, visible_alias = "stop", value_name = "N", group = "disturbance")]
+    freeze: Option<u16>,
     /// When to kill or freeze the engine: a time after the start of the load (3s), or a percentage
     /// of the load (50%) [default: 50%]
     #[arg(long, value_name = "TIME|PERCENT", value_parser = FaultTime::parse)]
-    pub(super) at: Option<FaultTime>,
+    at: Option<FaultTime>,
     /// How long the engine stays frozen. It continues earlier if the load ends earlier.
     #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
-    pub(super) frozen: Duration,
+    pub frozen: Duration,
+    /// Duration of the load before and after the failure.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub around: Option<Duration>,
     /// Number of rounds.
     #[arg(
         long,
@@ -82,38 +95,96 @@ pub(super) struct DrillArgs {
         default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..)
     )]
-    pub(super) rounds: u32,
+    pub rounds: u32,
     /// Pause between two rounds.
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
-    pub(super) pause: Duration,
+    pub pause: Duration,
     /// Maximum allowed handshake latency.
     #[arg(long, value_name = "TIME", default_value = "250ms", value_parser = parse_duration)]
-    pub(super) max_latency: Duration,
+    max_latency: Duration,
     /// Run a baseline round first. The latency limit becomes ten times its p99, if that exceeds
     /// --max-latency.
     #[arg(long)]
-    pub(super) baseline: bool,
-    /// Maximum time for a killed engine to serve again.
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
-    pub(super) max_restart: Duration,
-    /// Accepted as in `hsm-proxy drill`. This drill never asks for confirmation.
-    #[arg(long = "yes")]
-    _yes: bool,
-    /// The server: host:port.
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8443")]
-    pub(super) connect: String,
+    baseline: bool,
+    /// Maximum time for a killed engine to serve again [default: 2s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub max_restart: Option<Duration>,
+    /// Do not ask for confirmation. Only `hsm-proxy drill` asks.
+    #[arg(long)]
+    pub yes: bool,
+    /// The server: host:port [default: 127.0.0.1:8443]
+    #[arg(long, value_name = "ADDR")]
+    pub connect: Option<String>,
     /// PEM file of the certificates to trust [default: ca.pem in the state directory]
     #[arg(long, value_name = "FILE")]
-    pub(super) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
+    /// The options of the load.
     #[command(flatten)]
-    pub(super) load: LoadArgs,
+    pub load: LoadArgs,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct LoadArgs {
-    /// The server name to request. The certificate must be valid for it.
-    #[arg(long, visible_alias = "site", value_name = "NAME", default_value = "localhost")]
-    server_name: String,
+impl DrillArgs {
+    /// The number of the engine to kill or freeze.
+    pub fn engine(&self) -> u16 {
+        self.kill.or(self.freeze).unwrap_or(0)
+    }
+
+    /// The time of the fault, if `--at` gives one instead of a percentage.
+    pub fn time_of_fault(&self) -> Option<Duration> {
+        match self.at? {
+            FaultTime::After(time) => Some(time),
+            FaultTime::Percentage(_) => None,
+        }
+    }
+
+    /// Returns the drill of `replica`. Clients trust `ca` and `other_cas`, unless `--ca` is given.
+    ///
+    /// # Errors
+    ///
+    /// If the address, the name or a certificate file is unusable.
+    pub fn to_drill(
+        &self,
+        replica: Replica,
+        ca: &Path,
+        other_cas: &[PathBuf],
+    ) -> Result<Drill, TargetError> {
+        let disturbance = if self.kill.is_some() { Fault::Kill } else { Fault::Stop(self.frozen) };
+        let mut load = self.load.clone();
+        let before = self.time_of_fault().or(self.around);
+        if let Some((before, after)) = before.zip(self.around) {
+            let frozen = if self.kill.is_some() { Duration::ZERO } else { self.frozen };
+            load.duration.get_or_insert(before + frozen + after);
+        }
+        let connect = self.connect.as_deref().unwrap_or("127.0.0.1:8443");
+        let load = match &self.ca {
+            Some(ca) => load.load(connect, ca, &[])?,
+            None => load.load(connect, ca, other_cas)?,
+        };
+        Ok(Drill {
+            replica,
+            number: self.engine(),
+            disturbance,
+            at: match self.at {
+                Some(FaultTime::Percentage(percent)) => percent.to_trigger(load.extent),
+                _ => before.map_or(Trigger::midpoint(load.extent), Trigger::After),
+            },
+            load,
+            rounds: self.rounds,
+            pause: self.pause,
+            max_latency: self.max_latency,
+            baseline: self.baseline,
+            max_restart: self.max_restart.unwrap_or(DEFAULT_MAX_RESTART),
+        })
+    }
+}
+
+/// The options that shape a load.
+#[derive(Clone, Debug, Args)]
+#[non_exhaustive]
+pub struct LoadArgs {
+    /// The server name to request. The certificate must be valid for it [default: localhost]
+    #[arg(long, visible_alias = "site", value_name = "NAME")]
+    pub server_name: Option<String>,
     /// Request names with these numbers in turn: each replaces {} in --server-name. No name is
     /// repeated before all were requested.
     #[arg(long, value_name = "FROM..TO", conflicts_with = "resume")]
@@ -121,30 +192,19 @@ pub(super) struct LoadArgs {
     /// Skip this many of the numbered names, because an earlier run has requested them.
     #[arg(long, value_name = "N", default_value_t = 0, requires = "numbers")]
     skip: u64,
-    /// How long to start new handshakes.
-    #[arg(
-        long,
-        value_name = "TIME",
-        default_value = "10s",
-        value_parser = parse_duration,
-        conflicts_with = "count"
-    )]
-    duration: Duration,
+    /// How long to start new handshakes [default: 10s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "count")]
+    pub duration: Option<Duration>,
     /// Number of handshakes, instead of --duration.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Maximum number of concurrent handshakes.
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 64,
-        value_parser = clap::value_parser!(u16).range(1..=20_000)
-    )]
-    pub(super) concurrency: u16,
+    /// Maximum number of concurrent handshakes [default: 64]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20_000))]
+    pub concurrency: Option<u16>,
     /// Start this many handshakes per second, however slow the server is. Latencies then count from
     /// the time at which a handshake was due.
     #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate)]
-    rate: Option<f64>,
+    pub rate: Option<f64>,
     /// Number of threads of the client.
     #[arg(
         long,
@@ -180,21 +240,26 @@ pub(super) struct LoadArgs {
     verify_one_in: NonZeroU32,
     /// Write the report as JSON, to this file or to standard output (-).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
-    pub(super) json: Option<PathBuf>,
+    pub json: Option<PathBuf>,
 }
 
 impl LoadArgs {
-    pub(super) fn load(&self, connect: &str, ca: &Path) -> Result<Load, TargetError> {
+    pub(super) fn load(
+        &self,
+        connect: &str,
+        ca: &Path,
+        other_cas: &[PathBuf],
+    ) -> Result<Load, TargetError> {
         let new_target = match (self.insecure_key_share, self.key_exchange) {
-            (false, _) => Target::new,
+            (false, _) => Target::with_other_cas,
             (true, None | Some(KeyExchange::X25519)) => Target::with_insecure_key_share,
             (true, Some(KeyExchange::X25519Mlkem768)) => Target::with_cheap_hybrid_key_share,
             (true, Some(_)) => return Err(TargetError::KeyShare),
         };
-        let target = new_target(&TargetOptions {
+        let options = TargetOptions {
             connect: connect.to_owned(),
             ca: ca.to_owned(),
-            server_name: self.server_name.clone(),
+            server_name: self.server_name.as_deref().unwrap_or("localhost").to_owned(),
             numbers: self.numbers.clone(),
             skip: self.skip,
             version: self.tls,
@@ -202,12 +267,16 @@ impl LoadArgs {
             resume: self.resume,
             request: self.request,
             verify_one_in: self.verify_one_in,
-        })?;
+        };
+        let duration = LoadLimit::Duration(self.duration.unwrap_or(DEFAULT_DURATION));
+        let concurrency = self.concurrency.unwrap_or(DEFAULT_CONCURRENCY);
+        // Each concurrent handshake needs a file descriptor.
+        keycore_files::raise_open_files(u64::from(concurrency) + 64);
         Ok(Load {
-            target,
-            extent: self.count.map_or(LoadLimit::Duration(self.duration), LoadLimit::Count),
+            target: new_target(&options, other_cas)?,
+            extent: self.count.map_or(duration, LoadLimit::Count),
             rate: self.rate,
-            concurrency: self.concurrency,
+            concurrency,
             threads: self.threads,
             timeout: self.timeout,
         })

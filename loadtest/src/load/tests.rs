@@ -166,7 +166,7 @@ fn the_insecure_key_share_completes_handshakes_and_requests() {
         let options =
             crate::TargetOptions { request: true, version: Some(version), ..server.options() };
         let mut load = load(&options, LoadLimit::Count(3));
-        load.target = Target::with_insecure_key_share(&options).unwrap();
+        load.target = Target::with_insecure_key_share(&options, &[]).unwrap();
         let tally = run(load);
         assert_eq!((tally.handshakes(), categories(&tally)), (3, vec![]), "{version:?}");
     }
@@ -177,7 +177,7 @@ fn the_cheap_hybrid_key_share_completes_handshakes_and_requests() {
     let server = TestServer::start(Behaviour::Normal(200));
     let options = crate::TargetOptions { request: true, ..server.options() };
     let mut load = load(&options, LoadLimit::Count(3));
-    load.target = Target::with_cheap_hybrid_key_share(&options).unwrap();
+    load.target = Target::with_cheap_hybrid_key_share(&options, &[]).unwrap();
     let tally = run(load);
     assert_eq!((tally.handshakes(), categories(&tally)), (3, vec![]));
     assert_eq!(tally.negotiated.unwrap().key_exchange, "X25519MLKEM768");

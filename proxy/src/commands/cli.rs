@@ -77,7 +77,7 @@ enum Command {
     /// command is killed with SIGKILL. Requires permission to signal the engine: run it as root or
     /// as the engine's user. Exits with 64 on a usage error, and with 1 if clients were affected or
     /// the drill could not run.
-    Drill(drill::Options),
+    Drill(Box<drill::Options>),
     /// Run a local demo, with engines, cluster, users, keys, certificates and proxy in one
     /// directory.
     ///
@@ -303,14 +303,24 @@ fn run_drill(options: &drill::Options) -> ExitCode {
         Ok(config) => config,
         Err(error) => return fail(&error, EX_USAGE),
     };
-    for round in 0..options.rounds {
-        let report = match drill::run(options, &config, round) {
+    let mut reports = String::new();
+    for round in 0..options.drill.rounds {
+        let report = match drill::run(&options.drill, &config, round) {
             Ok(report) => report,
             Err(error) => return fail(&error, if error.is_usage() { EX_USAGE } else { 1 }),
         };
-        let text = match serde_json::to_string_pretty(&report) {
-            Ok(json) if options.json => format!("{json}\n"),
-            _ => report.to_string(),
+        let json = serde_json::to_string_pretty(&report).unwrap_or_default() + "\n";
+        let text = match options.drill.load.json.as_deref() {
+            Some(path) if path == Path::new("-") => json,
+            Some(path) => {
+                reports += &json;
+                if let Err(error) = std::fs::write(path, &reports) {
+                    let error = format!("--json {}: {error}", path.display());
+                    return fail(&std::io::Error::other(error), 1);
+                }
+                report.to_string()
+            }
+            None => report.to_string(),
         };
         // If the write fails, the exit code still gives the result.
         let _ = write!(std::io::stdout(), "{text}");

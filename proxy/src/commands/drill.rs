@@ -11,13 +11,12 @@ mod signature_counts;
 
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use hsm_loadtest::{
-    Drill, DrillError, Fault, Load, LoadError, LoadLimit, ReplicaError, Report, Target,
-    TargetError, TargetOptions, Trigger, format_duration,
+    Drill, DrillArgs, DrillError, Load, LoadError, LoadLimit, ReplicaError, Report, TargetError,
+    format_duration,
 };
 
 use crate::config::{Config, HostPattern, SiteSettings};
@@ -26,85 +25,41 @@ pub(crate) use report::DrillReport;
 use report::{EngineReport, Phase};
 use signature_counts::SignatureCounts;
 
-/// How long the load runs before the engine is killed or frozen.
-const WARM_UP: Duration = Duration::from_millis(300);
-
 /// Minimum time allowed for a killed engine to restart.
 const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `hsm-proxy drill`.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("disturbance").required(true))]
+#[command(
+    mut_arg("kill", |arg| arg.help("Kill engine N with SIGKILL. N is its index in [hsm] engines")),
+    mut_arg("at", |arg| arg.default_value("300ms").help(
+        "When to kill or freeze the engine: a time or a percentage of the load with the failure"
+    )),
+    mut_arg("frozen", |arg| arg.default_value("10s").help(
+        "How long the engine stays frozen, or how long the load continues after it is killed"
+    )),
+    mut_arg("duration", |arg| arg.help("Duration of the load with the failure")),
+    mut_arg("around", |arg| arg.default_value("3s")),
+    mut_arg("rate", |arg| arg.default_value("50")),
+    mut_arg("concurrency", |arg| arg.help(
+        "Maximum number of concurrent handshakes [default: twice --rate]"
+    )),
+    mut_arg("max_latency", |arg| arg.default_value("1s")),
+    mut_arg("max_restart", |arg| arg.help(
+        "Maximum time for a killed engine to serve again [default: 10s, or --for if that is longer]"
+    )),
+    mut_arg("server_name", |arg| arg.help(
+        "Server name to request [default: the first configured host that is not a wildcard]"
+    )),
+    mut_arg("connect", |arg| arg.help("The proxy: host:port [default: the site's address]")),
+    mut_arg("ca", |arg| arg.help("PEM file of the certificates to trust [default: the site's]")),
+)]
 pub(crate) struct Options {
     /// Configuration file of the running proxy.
     #[arg(long, value_name = "FILE", default_value = super::DEFAULT_CONFIG)]
     pub(crate) config: PathBuf,
-    /// Kill engine N with SIGKILL. N is its zero-based index in [hsm] engines.
-    #[arg(long, value_name = "N", group = "disturbance")]
-    kill: Option<u16>,
-    /// Freeze engine N with SIGSTOP, then resume it.
-    #[arg(long, visible_alias = "stop", value_name = "N", group = "disturbance")]
-    freeze: Option<u16>,
-    /// How long the engine stays frozen, or how long the load continues after it is killed.
-    #[arg(
-        long = "for",
-        value_name = "TIME",
-        default_value = "10s",
-        value_parser = hsm_loadtest::parse_duration
-    )]
-    time: Duration,
-    /// Duration of the load before and after the failure.
-    #[arg(
-        long,
-        value_name = "TIME",
-        default_value = "3s",
-        value_parser = hsm_loadtest::parse_duration
-    )]
-    around: Duration,
-    /// Handshakes started per second.
-    #[arg(
-        long,
-        value_name = "NUMBER",
-        default_value_t = 50,
-        value_parser = clap::value_parser!(u32).range(1..=10_000)
-    )]
-    rate: u32,
-    /// Maximum allowed handshake latency.
-    #[arg(
-        long,
-        value_name = "TIME",
-        default_value = "1s",
-        value_parser = hsm_loadtest::parse_duration
-    )]
-    max_latency: Duration,
-    /// Maximum time for a killed engine to serve again [default: 10s, or --for if that is longer].
-    #[arg(long, value_name = "TIME", value_parser = hsm_loadtest::parse_duration)]
-    max_restart: Option<Duration>,
-    /// Number of rounds. The drill stops after the first that fails.
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 1,
-        value_parser = clap::value_parser!(u32).range(1..)
-    )]
-    pub(crate) rounds: u32,
-    /// Pause between two rounds.
-    #[arg(
-        long,
-        value_name = "TIME",
-        default_value = "500ms",
-        value_parser = hsm_loadtest::parse_duration
-    )]
-    pause: Duration,
-    /// Server name to request [default: the first configured host that is not a wildcard].
-    #[arg(long, visible_alias = "server-name", value_name = "HOST")]
-    site: Option<String>,
-    /// Do not ask for confirmation.
-    #[arg(long)]
-    yes: bool,
-    /// Report as JSON.
-    #[arg(long)]
-    pub(crate) json: bool,
+    #[command(flatten)]
+    pub(crate) drill: DrillArgs,
 }
 
 /// An error that prevents a drill from running. Failed handshakes during the drill are part of the
@@ -121,7 +76,7 @@ pub(crate) enum Error {
     NoSite(String),
     #[error("every [[site]] host is a wildcard or has no certificate: specify a name with --site")]
     OnlyWildcards,
-    #[error("site {0} has no certificate file to verify the handshakes with")]
+    #[error("site {0} has no certificate file to verify the handshakes with; pass --ca")]
     NoCertificate(String),
     #[error("[proxy] listen has no address with a fixed port")]
     NoAddress,
@@ -167,22 +122,13 @@ impl Error {
 ///
 /// Returns an [`Error`] if the drill can't run. A frozen engine is always resumed, unless this
 /// process is killed with SIGKILL.
-pub(crate) fn run(options: &Options, config: &Config, round: u32) -> Result<DrillReport, Error> {
-    let engine = ChosenEngine::find(options.kill.or(options.freeze).unwrap_or(0), &config.hsm)?;
-    let site = site(options.site.as_deref(), &config.sites)?;
-    let listeners = config.proxy.listen.iter().copied().filter(|it| site.listens_on(*it));
-    let address = address_of(&listeners.collect::<Vec<_>>())?;
-    let load = Load {
-        target: target(address, config, site)?,
-        extent: LoadLimit::Duration(options.around),
-        rate: Some(f64::from(options.rate)),
-        // A frozen engine may stall all handshakes while new ones keep starting.
-        concurrency: u16::try_from(options.rate.saturating_mul(2))
-            .unwrap_or(u16::MAX)
-            .clamp(16, 2_000),
-        threads: 1,
-        timeout: Duration::from_secs(10),
-    };
+pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<DrillReport, Error> {
+    let engine = ChosenEngine::find(options.engine(), &config.hsm)?;
+    let site = site(options.load.server_name.as_deref(), &config.sites)?;
+    let drill = Drill { rounds: 1, ..plan(options.clone(), &engine, config, site)? };
+    let address = drill.load.target.address();
+    let around = LoadLimit::Duration(options.around.unwrap_or_default());
+    let load = Load { extent: around, ..drill.load.clone() };
     let process = engine.replica.process()?.pid();
     if round > 0 {
         std::thread::sleep(options.pause);
@@ -207,21 +153,6 @@ pub(crate) fn run(options: &Options, config: &Config, round: u32) -> Result<Dril
             });
         }
         let after_baseline = SignatureCounts::fetch(admin);
-        let drill = Drill {
-            replica: engine.replica.clone(),
-            number: engine.number,
-            disturbance: match options.kill {
-                Some(_) => Fault::Kill,
-                None => Fault::Stop(options.time),
-            },
-            at: Trigger::After(WARM_UP),
-            load: Load { extent: LoadLimit::Duration(WARM_UP + options.time), ..load.clone() },
-            rounds: 1,
-            pause: Duration::ZERO,
-            max_latency: options.max_latency,
-            baseline: false,
-            max_restart: options.max_restart.unwrap_or(options.time.max(MIN_RESTART_TIMEOUT)),
-        };
         let mut outcome = drill.run(|_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
         let after_drill = SignatureCounts::fetch(admin);
@@ -291,32 +222,38 @@ fn site<'a>(requested: Option<&str>, sites: &'a [SiteSettings]) -> Result<&'a Si
     }
 }
 
-/// Returns the load target. Clients trust the site's own certificates, so no CA file is needed.
-fn target(address: SocketAddr, config: &Config, site: &SiteSettings) -> Result<Target, Error> {
+/// Completes the options from the configuration. Clients trust the site's own certificates, so no
+/// CA file is needed.
+fn plan(
+    mut options: DrillArgs,
+    engine: &ChosenEngine,
+    config: &Config,
+    site: &SiteSettings,
+) -> Result<Drill, Error> {
     let name = host(site).ok_or(Error::OnlyWildcards)?;
+    options.load.server_name = Some(name.to_owned());
+    if options.connect.is_none() {
+        let listeners = config.proxy.listen.iter().copied().filter(|it| site.listens_on(*it));
+        options.connect = Some(address_of(&listeners.collect::<Vec<_>>())?.to_string());
+    }
+    // A frozen engine may stall all handshakes while new ones keep starting.
+    let stalled = options.load.rate.unwrap_or_default() * 2.0;
+    options.load.concurrency.get_or_insert(stalled.clamp(16.0, 2_000.0) as u16);
+    let duration = options.time_of_fault().unwrap_or(options.frozen) + options.frozen;
+    options.load.duration.get_or_insert(duration);
+    options.max_restart.get_or_insert(options.frozen.max(MIN_RESTART_TIMEOUT));
     let files = config.certificate_files(site);
-    let (certificate, others) =
-        files.split_first().ok_or_else(|| Error::NoCertificate(name.to_owned()))?;
-    let options = TargetOptions {
-        connect: address.to_string(),
-        ca: certificate.clone(),
-        server_name: name.to_owned(),
-        numbers: None,
-        skip: 0,
-        version: None,
-        key_exchange: None,
-        resume: false,
-        request: false,
-        verify_one_in: NonZeroU32::MIN,
-    };
-    Ok(Target::with_other_cas(&options, others)?)
+    let (certificate, others) = (files.split_first())
+        .or(options.ca.as_ref().map(|ca| (ca, &[][..])))
+        .ok_or_else(|| Error::NoCertificate(name.to_owned()))?;
+    Ok(options.to_drill(engine.replica.clone(), certificate, others)?)
 }
 
 /// Asks for confirmation at the terminal.
 fn confirm(
     engine: &ChosenEngine,
     process: i32,
-    options: &Options,
+    options: &DrillArgs,
     address: SocketAddr,
 ) -> Result<(), Error> {
     if !io::stdin().is_terminal() {
@@ -324,7 +261,7 @@ fn confirm(
     }
     let action = match options.kill {
         Some(_) => "killed".to_owned(),
-        None => format!("frozen for {}", format_duration(options.time)),
+        None => format!("frozen for {}", format_duration(options.frozen)),
     };
     let mut out = io::stderr().lock();
     // Write errors are ignored: nothing happens without a confirmation.
@@ -336,7 +273,7 @@ fn confirm(
     let _ = writeln!(
         out,
         "It serves the proxy at {address}; the drill adds {} handshakes per second.",
-        options.rate
+        options.load.rate.unwrap_or_default()
     );
     if engine.total <= 1 {
         let _ = writeln!(out, "It is the only engine: full handshakes will FAIL while it is down.");

@@ -141,6 +141,16 @@ impl<'a> CertificateLoader<'a> {
         }
         site.interim = self.interim(config, settings, &site.served);
         let is_covered = settings.host.iter().all(|host| site.has_interim(host));
+        if let Some(host) = site.interim.first().and_then(|it| it.hosts.first())
+            && errors.is_empty()
+            && !settings.cert.is_acme()
+        {
+            let reason = format!(
+                "no valid certificate in `cert` covers {host}; an earlier one is used, which is \
+                 not renewed"
+            );
+            self.loader.fail(Effect::Substituted, &reason);
+        }
         for error in errors {
             if settings.cert.is_acme() {
                 site.pending = self.pending(config, &error, &site).filter(|_| !is_covered);
@@ -194,16 +204,15 @@ impl<'a> CertificateLoader<'a> {
         Ok(certificates.with_ml_dsa_preferred(settings.prefer_ml_dsa))
     }
 
-    /// Selects certificates for the hosts that the site's `own` ones don't serve. A usable file in
-    /// `cert` is the operator's choice for all hosts, and so is what a controller provides.
+    /// Selects certificates for the hosts that the site's `own` ones don't serve. What a
+    /// controller provides is its choice for all hosts.
     fn interim(
         &mut self,
         config: &Config,
         settings: &SiteSettings,
         own: &[ServedCertificate],
     ) -> Vec<InterimCertificate> {
-        let has_usable_file = own.iter().any(|it| it.rejected.is_none());
-        if !settings.cert.is_acme() && (has_usable_file || self.document.is_some()) {
+        if !settings.cert.is_acme() && self.document.is_some() {
             return Vec::new();
         }
         let now = OffsetDateTime::now_utc();

@@ -293,6 +293,22 @@ fn a_health_check_takes_a_server_out() {
 }
 
 #[test]
+fn the_first_check_of_another_port_counts_at_once_also_for_http() {
+    let server = Server::new();
+    let url = server.url().replace("tcp", "http");
+    let [closed] = hsm_hosts::address::free();
+    let proxy = start(&format!(
+        "[[upstream]]\nname = 'u'\nservers = ['{url}']\nhealth-check = 'http:/primary'\n\
+         health-port = {}\nhealth-interval = '1h'\nhealth-fall = 5\n\
+         [[site]]\nhost = '{A}'\ncert = 'p256'\nto = 'u'\n",
+        closed.port()
+    ));
+    proxy.wait_for_metric(&format!("hsm_proxy_upstream_up{{upstream=\"u\",server=\"{url}\"}} 0"));
+    server.0.set_nonblocking(true).unwrap();
+    assert!(server.0.accept().is_err(), "the check went to the server's own port");
+}
+
+#[test]
 fn a_backup_is_used_only_while_the_other_port_of_the_primary_is_down() {
     let primary = Server::new();
     let backup = Server(TcpListener::bind("127.0.0.2:0").unwrap());

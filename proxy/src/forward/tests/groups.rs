@@ -45,6 +45,23 @@ fn a_request_that_was_not_sent_goes_to_another_server_and_the_dead_one_is_ejecte
 }
 
 #[test]
+fn a_backup_gets_requests_only_if_the_other_servers_fail() {
+    on_worker(async {
+        let (healthy, _) = mock_upstream(OK).await;
+        let (backup, seen) = mock_upstream(OK).await;
+        for (primary, expected) in [(healthy, 0), (unused_address().await, 4)] {
+            let servers = [format!("http://{backup}"), format!("http://{primary}")];
+            let proxy = proxy(&servers, &format!("backup = ['http://{backup}']"));
+            for _ in 0..4 {
+                let answer = proxy.raw(request("GET", "")).await;
+                assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+            }
+            assert_eq!(seen.count(), expected);
+        }
+    });
+}
+
+#[test]
 fn a_lost_request_is_sent_again_only_if_that_is_safe() {
     on_worker(async {
         let dropped = Rc::new(std::cell::Cell::new(0));

@@ -1,6 +1,7 @@
 //! `hsm-proxy drill`: kills or freezes an engine of a running proxy and reports what clients
 //! noticed.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -71,7 +72,7 @@ fn drills_that_kill_or_freeze_an_engine_pass() {
     let file = configuration(&stack, directory.path());
     let killed = stack.engine_pid(0);
     let frozen = stack.engine_pid(1);
-    let result = report(&file, &["--kill", "0", "--for", "2s"]);
+    let result = report(&file, &["--kill", "0", "--at", "10%", "--count", "40"]);
     let engine = &result["engine"];
     assert_eq!((&engine["action"], &engine["pid"]), (&"kill".into(), &killed.into()), "{result:#}");
     let replacement_pid = engine["back-pid"].as_i64();
@@ -100,6 +101,19 @@ fn drills_that_kill_or_freeze_an_engine_pass() {
     ] {
         assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
+}
+
+#[test]
+fn both_drills_accept_the_same_options() {
+    let options = |program, own| {
+        let help = run(Command::new(binary(program)).args(["drill", "--help"])).success();
+        let words = help.lines().filter_map(|line| line.split_whitespace().next());
+        let options = words.filter(|it| it.starts_with("--") && !it.ends_with('.') && *it != own);
+        options.map(str::to_owned).collect::<BTreeSet<_>>()
+    };
+    let of_proxy = options("hsm-proxy", "--config");
+    assert!(of_proxy.contains("--at") && of_proxy.contains("--around"), "{of_proxy:?}");
+    assert_eq!(of_proxy, options("hsm-loadtest", "--state-dir"));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use hsm_e2e::{Program, ProxyProcess, address, run, tool, wait};
+use hsm_e2e::{Program, ProxyProcess, address, binary, run, tool, wait};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -32,6 +32,24 @@ fn redis_mosquitto_and_slapd_work_by_their_recipes() {
     stores_a_value(&testbed.certificate, directory, redis);
     delivers_a_message(&testbed.certificate, directory, mqtt);
     finds_an_entry(&testbed.certificate, directory, ldap);
+}
+
+#[test]
+fn check_reports_a_server_that_requires_a_client_certificate() {
+    let testbed = Testbed::start();
+    let directory = tempfile::tempdir().unwrap();
+    let [back] = address::free();
+    let tables = format!(
+        "[[stream]]\nlisten = ['{back}']\nhost = 'b.example.org'\ncert = 'CERT'\n\
+         client-auth = 'require'\nclient-ca = 'CERT'\nto = 'tcp://SHARED'\n\
+         [[stream]]\nlisten = ['SHARED']\nhost = 'a.example.org'\ncert = 'CERT'\nto = 'back'\n\
+         [[upstream]]\nname = 'back'\nservers = ['tls://{back}']\ntls-ca = 'CERT'\n\
+         tls-name = 'b.example.org'\n"
+    );
+    let proxy = start_proxy(&testbed, directory.path(), &tables);
+    let mut check = Command::new(binary("hsm-proxy"));
+    let report = run(check.args(["check", "--config"]).arg(&proxy.file)).stdout;
+    assert!(report.contains("CertificateRequired"), "{report}");
 }
 
 fn stores_a_value(ca: &Path, directory: &Path, [listen, to]: [SocketAddr; 2]) {

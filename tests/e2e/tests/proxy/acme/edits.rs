@@ -31,7 +31,7 @@ struct Site {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Source {
     Acme,
-    /// A certificate for all of [`NAMES`].
+    /// A certificate for all of [`NAMES`] but the first.
     File,
     MissingFile,
 }
@@ -107,14 +107,14 @@ fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
         }
         assert_served(&fixture, &working);
         let files = sites.iter().filter(|site| site.source == Source::File);
-        working.extend(files.flat_map(|site| site.hosts.clone()));
+        working.extend(files.flat_map(|site| &site.hosts).filter(|host| **host != NAMES[0]));
     }
     assert!(reused >= 3, "only {reused} edits could reuse a certificate:\n{history}");
 }
 
 #[test]
 #[ignore = "needs pebble"]
-fn a_name_keeps_its_certificate_when_it_moves_to_the_cluster_or_from_a_directory() {
+fn a_name_keeps_its_certificate_when_it_moves_between_the_cluster_directories_and_files() {
     let home = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
     let site = Site { hosts: NAMES[..1].to_vec(), source: Source::Acme, is_stream: false };
@@ -137,6 +137,9 @@ fn a_name_keeps_its_certificate_when_it_moves_to_the_cluster_or_from_a_directory
         let list = fixture.proxy.command(&["certificates"]).success();
         assert!(list.contains("\nb.example  "), "{list}");
     }
+
+    fixture.load(&[Site { hosts: vec![NAMES[1], NAMES[0]], source: Source::File, ..site }], 1);
+    assert!(fixture.serves("a.example") && fixture.serves("b.example"));
 }
 
 /// Reorders, splits, merges or extends a site, removes a host, changes the source, or turns a
@@ -177,7 +180,7 @@ impl Fixture {
         let options = AuthorityOptions { bad_nonces: 0, ..proxy.options() };
         let mut authority = Authority::prepare(AuthorityTools::find(), home, options);
         authority.start();
-        let names = NAMES.map(|name| format!("DNS:{name}")).join(",");
+        let names = format!("DNS:{}", NAMES[1..].join(",DNS:"));
         let (key, file) = self_signed_for(&names, &tool::require("openssl"), home, "file");
         let import = "key import --label file --usage tls-server --file".split(' ');
         run(stack.hsm_as("web").args(import).arg(key)).success();
@@ -218,7 +221,11 @@ impl Fixture {
             return proxy.start();
         }
         let reload = proxy.command(&["reload"]);
-        let lacks_file = sites.iter().any(|site| site.source == Source::MissingFile);
+        let lacks_file = sites.iter().any(|site| match site.source {
+            Source::Acme => false,
+            Source::File => site.hosts.contains(&NAMES[0]),
+            Source::MissingFile => true,
+        });
         assert_eq!(reload.code, Some(lacks_file.into()), "{reload:?}\n{text}");
         let mut curl = Command::new(&proxy.curl);
         curl.args(["--silent", "--noproxy", "*", "--header", "Host: step"]);

@@ -4,41 +4,48 @@ It must run in a network namespace of its own, which makes its fixed ports safe.
 usage: losses.py DIRECTORY SEED COUNT, where DIRECTORY has `hsm.toml`, `site.pem` and `site.key`.
 """
 
-import asyncio, collections, itertools, os, random, socket, ssl, subprocess, sys, threading, time
+import asyncio, collections, concurrent.futures, itertools, os, random, socket, ssl, subprocess
+import sys, time
 
 directory, seed, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 os.chdir(directory)
-PORTS = {"hsm-proxy": 4000, "HAProxy": 4010, "nginx": 4020}
+NAMES = ["hsm-proxy", "HAProxy", "nginx"]
+# A proxy relays each of these ports to the next one. The peers treat a tunnel as a stream.
+LANES = itertools.product(NAMES, ["stream", "tunnel", "passthrough"], [False, True])
+PORTS = dict(zip(LANES, itertools.count(4000, 2)))
 LINE = b"x" * 99 + b"\n"
-TIMEOUT = 60
+UPGRADE = b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+TIMEOUT = 30
 
-Case = collections.namedtuple("Case", "sender version lines end reader loss")
+Case = collections.namedtuple("Case", "via sender version lines end reader loss")
 
 
 def start_proxies():
-    """Each proxy relays PORT to PORT + 1, and with packet loss PORT + 2 to PORT + 3."""
+    shared = [f"127.0.0.1:{port}" for lane, port in PORTS.items() if lane[0] == "hsm-proxy"]
     texts = {
-        "hsm.toml": open("hsm.toml").read(),
+        "hsm.toml": open("hsm.toml").read() + f"[proxy]\nlisten = {shared}\n",
         "haproxy.cfg": "global\n nbthread 1\n maxconn 100\ndefaults\n mode tcp\n"
         " timeout connect 1m\n timeout client 1m\n timeout server 1m\n",
         "nginx.conf": "load_module /usr/lib/nginx/modules/ngx_stream_module.so;\n"
-        "daemon off; master_process off; pid nginx.pid; events {}\nstream {\n",
+        "daemon off; master_process off; pid nginx.pid; events {}\nstream {\n"
+        "ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate site.pem; ssl_certificate_key site.key;\n",
         "bundle.pem": open("site.pem").read() + open("site.key").read(),
     }
-    for ours, haproxy, nginx in ([port + lossy for port in PORTS.values()] for lossy in (0, 2)):
-        texts["hsm.toml"] += (
-            f"[[stream]]\nlisten = ['127.0.0.1:{ours}']\nhost = 'example.org'\n"
-            f"cert = '{directory}/site.pem'\nto = 'tcp://127.0.0.1:{ours + 1}'\n"
-        )
-        texts["haproxy.cfg"] += (
-            f"listen l{haproxy}\n bind 127.0.0.1:{haproxy} ssl crt bundle.pem\n"
-            f" server s 127.0.0.1:{haproxy + 1}\n"
-        )
-        texts["nginx.conf"] += (
-            f"server {{ listen 127.0.0.1:{nginx} ssl; proxy_pass 127.0.0.1:{nginx + 1};\n"
-            "ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate site.pem;\n"
-            "ssl_certificate_key site.key; }\n"
-        )
+    for (name, via, _), port in PORTS.items():
+        listen, to = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+        has_tls = via != "passthrough"
+        if name == "HAProxy":
+            tls = "ssl crt bundle.pem" * has_tls
+            texts["haproxy.cfg"] += f"listen l{port}\n bind {listen} {tls}\n server s {to}\n"
+        elif name == "nginx":
+            tls = "ssl" * has_tls
+            texts["nginx.conf"] += f"server {{ listen {listen} {tls}; proxy_pass {to}; }}\n"
+        else:
+            table, scheme = ("site", "http") if via == "tunnel" else (via, "tcp")
+            texts["hsm.toml"] += (
+                f"[[{table}]]\nhost = '{port}.example.org'\nto = '{scheme}://{to}'\n"
+                + f"listen = ['{listen}']\ncert = '{directory}/site.pem'\n" * has_tls
+            )
     texts["nginx.conf"] += "}\n"
     for name, text in texts.items():
         open(name, "w").write(text)
@@ -52,9 +59,9 @@ def start_proxies():
 def lose_packets():
     # Without these limits, loopback would carry a whole transfer in one packet.
     subprocess.run("ip link set lo up mtu 1500 gso_max_size 1500".split(), check=True)
-    ports = ", ".join(f"{port + 2}, {port + 3}" for port in PORTS.values())
-    # A lost SYN would only cost a second.
-    drop = f"{{ {ports} }} tcp flags & syn == 0 numgen random mod 100 < 2 drop"
+    ports = ", ".join(f"{port}, {port + 1}" for lane, port in PORTS.items() if lane[2])
+    # A lost SYN would only cost a second, and a lost reset a timeout.
+    drop = f"{{ {ports} }} tcp flags & (syn | rst) == 0 numgen random mod 100 < 2 drop"
     rules = (
         "table ip loss { chain input { type filter hook input priority 0\n"
         f"tcp dport {drop}\ntcp sport {drop}\n}}\n}}"
@@ -62,11 +69,39 @@ def lose_packets():
     subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
 
 
-def connect(port, version):
+def read_head(connection):
+    head = b""
+    while not head.endswith(b"\r\n\r\n"):
+        if not (byte := connection.recv(1)):
+            raise ConnectionError(head)
+        head += byte
+
+
+def connect(port, case):
     context = ssl.create_default_context(cafile="site.pem")
-    context.minimum_version = context.maximum_version = version
+    context.minimum_version = context.maximum_version = case.version
+    host = f"{port}.example.org"
     tcp = socket.create_connection(("127.0.0.1", port), TIMEOUT)
-    return context.wrap_socket(tcp, server_hostname="example.org")
+    client = context.wrap_socket(tcp, server_hostname=host)
+    if case.via == "tunnel":
+        client.sendall(f"GET / HTTP/1.1\r\nHost: {host}\r\n".encode() + UPGRADE)
+        read_head(client)
+    return client
+
+
+def accept(listener, case):
+    server = listener.accept()[0]
+    server.settimeout(TIMEOUT)
+    if case.via == "tunnel":
+        read_head(server)
+        server.sendall(b"HTTP/1.1 101 Switching Protocols\r\n" + UPGRADE)
+    if case.via == "passthrough":
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain("bundle.pem")
+        # No proxy could keep this server's unread ticket from the client.
+        context.num_tickets = 0
+        return context.wrap_socket(server, server_side=True)
+    return server
 
 
 def send(connection, case):
@@ -87,10 +122,11 @@ async def read_buffered(connection):
     reader, writer = await asyncio.open_connection(sock=connection)
     received = 0
     try:
-        while line := await reader.readline():
-            received += len(line)
-            if received <= 200 * len(LINE):
-                await asyncio.sleep(0.0005)
+        async with asyncio.timeout(TIMEOUT):
+            while line := await reader.readline():
+                received += len(line)
+                if received <= 200 * len(LINE):
+                    await asyncio.sleep(0.0005)
     except OSError:
         pass
     writer.close()
@@ -113,47 +149,40 @@ def receive(connection, case):
 
 
 def transfer(port, listener, case):
-    client = connect(port, case.version)
-    if case.sender == "client":
-        # HAProxy may not connect until the client sends.
-        sender = threading.Thread(target=send, args=(client, case))
-        sender.start()
-        listener.settimeout(3 if port >= PORTS["HAProxy"] else TIMEOUT)
-        try:
-            receiver = listener.accept()[0]
-        except TimeoutError:
-            return 0
-    else:
-        listener.settimeout(TIMEOUT)
-        sender = threading.Thread(target=send, args=(listener.accept()[0], case))
-        sender.start()
-        receiver = client
-    receiver.settimeout(TIMEOUT)
-    received = receive(receiver, case)
-    sender.join()
-    return received
+    """Returns the number of bytes that have arrived."""
+    ends = [("client", lambda: connect(port, case)), ("server", lambda: accept(listener, case))]
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        for side, open_end in ends:
+            if side == case.sender:
+                threads.submit(lambda open_end=open_end: send(open_end(), case))
+            else:
+                received = threads.submit(lambda open_end=open_end: receive(open_end(), case))
+    # A proxy that has lost everything may never connect to the server.
+    return 0 if isinstance(received.exception(), OSError) else received.result()
 
 
-def run_cases(name, loss, results):
-    port = PORTS[name] + 2 * loss
-    deadline = time.monotonic() + TIMEOUT
-    listener = socket.create_server(("127.0.0.1", port + 1))
-    first = Case("server", ssl.TLSVersion.TLSv1_3, 1, "close", "reads", loss)
-    while True:
-        try:
-            transfer(port, listener, first)
-            break
-        except OSError:
-            assert time.monotonic() < deadline, f"{name} does not start"
-            time.sleep(0.1)
+def run_cases(lane, results):
+    name, via, loss = lane
+    listener = socket.create_server(("127.0.0.1", PORTS[lane] + 1))
+    # HAProxy may not connect at all, and that is a common outcome.
+    listener.settimeout(3 if name == "HAProxy" else TIMEOUT)
     for index, case in enumerate(cases):
-        if case.loss == loss:
-            results[index][name] = transfer(port, listener, case)
+        if (case.via, case.loss) == (via, loss):
+            results[index][name] = transfer(PORTS[lane], listener, case)
+
+
+def await_proxies():
+    deadline = time.monotonic() + TIMEOUT
+    sockets = lambda: open("/proc/thread-self/net/tcp").read()
+    while not all(f":{port:04X} 00000000:0000 0A" in sockets() for port in PORTS.values()):
+        assert time.monotonic() < deadline, "a proxy does not start"
+        time.sleep(0.05)
 
 
 kinds = [
     Case(*values)
     for values in itertools.product(
+        ["stream", "stream", "tunnel", "passthrough"],
         ["client", "server"],
         [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3],
         [200, 500, 10_000],
@@ -162,10 +191,11 @@ kinds = [
         [False, True],
     )
 ]
-# The server has no TLS, and asyncio can't adopt a TLS socket.
-kinds = [
-    it for it in kinds if it.sender == "client" or (it.end == "close" and it.reader != "buffers")
-]
+has_tls = lambda case, side: side == "client" or case.via == "passthrough"
+kinds = [it for it in kinds if it.end == "close" or has_tls(it, it.sender)]
+# asyncio can't adopt a TLS socket.
+receiver = {"client": "server", "server": "client"}
+kinds = [it for it in kinds if it.reader != "buffers" or not has_tls(it, receiver[it.sender])]
 if only := os.environ.get("HSM_TEST_CASES"):
     kinds = [it for it in kinds if all(word in str(it) for word in only.split())]
 random.Random(seed).shuffle(kinds)
@@ -175,23 +205,17 @@ lose_packets()
 proxies = start_proxies()
 results = [{} for _ in cases]
 try:
-    threads = [
-        threading.Thread(target=run_cases, args=(name, loss, results))
-        for name in PORTS
-        for loss in (False, True)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    await_proxies()
+    with concurrent.futures.ThreadPoolExecutor(len(PORTS)) as lanes:
+        list(lanes.map(lambda lane: run_cases(lane, results), PORTS))
 finally:
     for proxy in proxies:
         proxy.kill()
         proxy.wait()
 
-incomplete = collections.Counter({name: 0 for name in PORTS})
+incomplete = collections.Counter({name: 0 for name in NAMES})
 for case, received in zip(cases, results):
-    incomplete.update(name for name in PORTS if received[name] != case.lines * len(LINE))
+    incomplete.update(name for name in NAMES if received[name] != case.lines * len(LINE))
     if received["hsm-proxy"] != case.lines * len(LINE):
         print(case, received)
 print(f"incomplete transfers of {len(cases)}:", dict(incomplete))
