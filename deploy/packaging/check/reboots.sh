@@ -48,7 +48,7 @@ within() {
     local end=$((SECONDS + $1))
     until "${@:2}"; do
         ((SECONDS < end)) || return 1
-        sleep 0.2
+        sleep 0.5
     done
 }
 
@@ -78,7 +78,7 @@ cell() {
         verdict+=('NOT REPORTED')
     fi
     if [ "$1" = missing ]; then mv -T "$2.away" "$2"; else chown "$owner" "$2" && chmod "$mode" "$2"; fi
-    if ! within 30 all_serve; then
+    if ! within 15 all_serve; then
         verdict+=('NOT RESTORED')
         reboot_services
         await all_serve
@@ -94,7 +94,8 @@ await all_serve
 checks_pass
 files=$({ systemctl cat "${services[@]}"; cat /etc/hsm-*/*.toml; } | grep -v '^ *#' |
     grep -oE '/(usr/bin|etc|srv|var/lib|var/log)/[^ ",]+' | sort -u)
-for file in $files; do
+# StateDirectory= names the last two.
+for file in $files /var/lib/hsm-engine/{store.db,audit}; do
     # The other files are those of setup.
     if [ -e "$file" ]; then
         cell missing "$file"

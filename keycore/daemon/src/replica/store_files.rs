@@ -18,6 +18,14 @@ impl StoreFiles {
         Self(files.into_iter().filter_map(inode).collect())
     }
 
+    /// Whether another file has taken the place of the database.
+    pub(super) fn is_replaced(&self) -> bool {
+        let is_other = |(path, inode): &(PathBuf, u64)| {
+            fs::metadata(path).is_ok_and(|file| file.ino() != *inode)
+        };
+        self.0.first().is_some_and(is_other)
+    }
+
     /// Returns a warning if a path no longer leads to the open file.
     pub(super) fn warning(&self) -> Option<String> {
         let (path, _) = self.0.iter().find(|(path, inode)| match fs::metadata(path) {

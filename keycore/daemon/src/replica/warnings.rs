@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use keycore_engine::Engine;
 use keycore_service::expiry::{self, Expiry};
+use keycore_wire::ClusterState;
 use rustix::fs::Access;
 
 use super::store_files::StoreFiles;
 use crate::client_certificates::ClientCertificates;
+use crate::exit;
 use crate::unseal_source::UnsealSource;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +36,15 @@ pub(super) fn start(
         loop {
             let missing = needed.iter().find_map(|path| file_warning(path));
             let warnings = [store.warning(), missing.or_else(|| unseal_source.as_ref()?.problem())];
+            let is_replaced = store.is_replaced();
             let Some(engine) = weak.upgrade() else { return };
+            // The real store was missing at the start, and this empty one has nothing to lose.
+            if is_replaced && engine.cluster_state() == ClusterState::Uninitialized {
+                tracing::warn!("a store has appeared; this engine exits and will be restarted");
+                let _best_effort = engine.sync_audit();
+                keycore_service::log::flush();
+                std::process::exit(i32::from(exit::RESTART));
+            }
             for (topic, warning) in ["store files", "needed files"].into_iter().zip(warnings) {
                 engine.set_warning(topic, warning);
             }

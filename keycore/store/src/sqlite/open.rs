@@ -9,6 +9,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::error::StoreError;
+use crate::sqlite::commit::empty_journal;
 use crate::sqlite::error::store_error;
 use crate::sqlite::permissions::{check_directory, check_file, create_and_check};
 use crate::sqlite::schema::{create, create_changes_index, inspect, is_store};
@@ -55,6 +56,11 @@ pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
         create(&mut db, path)?;
     }
     create_changes_index(&mut db).map_err(map_error)?;
+    if is_empty {
+        // The real store may only be late. If it is put in this one's place, SQLite applies the
+        // write-ahead log that it finds there, and these empty tables would replace the keys.
+        empty_journal(&db).map_err(map_error)?;
+    }
     Ok(db)
 }
 

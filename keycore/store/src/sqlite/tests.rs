@@ -110,6 +110,19 @@ fn commits_persist_after_reopening() {
 }
 
 #[test]
+fn a_store_that_replaces_an_open_new_one_keeps_its_records() {
+    let [real, new] = [(); 2].map(|()| StoreFile::new());
+    let mut store = real.open();
+    store.commit(Revision(0), &[put(1, None, b"one", &[])]).unwrap();
+    let path = store.path.clone();
+    drop(store);
+    let empty = new.open();
+    std::fs::rename(path, &empty.path).unwrap();
+    drop(empty);
+    assert_eq!(new.open().load(KEYS, id(1)).unwrap(), Some(record(1, 1, b"one")));
+}
+
+#[test]
 fn a_stale_base_or_version_is_a_conflict_and_changes_nothing() {
     let file = StoreFile::new();
     let mut one = file.open();
