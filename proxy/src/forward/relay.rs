@@ -15,11 +15,12 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use rustls::AlertDescription;
 use socket2::SockRef;
 use tokio::io::{AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
-use crate::peers::transport::Transport;
+use crate::peers::transport::{Transport, received_alert};
 
 pub(crate) use delivery::{close_after_delivery, close_one};
 pub(crate) use ending::{Cause, Ending, Party};
@@ -204,6 +205,16 @@ impl Ends {
                 } else if self.requires_close_notify {
                     return truncated("closed without close_notify");
                 }
+                true
+            }
+            // This is how OpenSSL answers the FIN that was passed on to it.
+            (Err(error), _)
+                if received_alert(&error) == Some(AlertDescription::DecodeError)
+                    && matches!(
+                        self.first,
+                        Some(Ending { cause: Cause::ClosedWithoutNotify, .. })
+                    ) =>
+            {
                 true
             }
             (Err(error), _) => return Err(error),

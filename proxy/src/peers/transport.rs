@@ -71,6 +71,14 @@ impl RecordPosition {
     }
 }
 
+/// Returns the fatal TLS alert because of which a read has failed.
+pub(crate) fn received_alert(error: &std::io::Error) -> Option<rustls::AlertDescription> {
+    match error.get_ref()?.downcast_ref()? {
+        rustls::Error::AlertReceived(alert) => Some(*alert),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,7 +17,7 @@ use super::balance::Affinity;
 use super::budget::Failover;
 use super::connect::connect;
 use super::pool::{InFlight, Pool};
-use super::stream::is_alert;
+use super::stream::is_refusal;
 use super::{ServerGroup, Stream, Tried, Upstreams, update_health};
 use crate::config::UpstreamUrl;
 use crate::http::respond::ForwardError;
@@ -59,7 +59,7 @@ impl RelayedServer {
         &self.load.pool().server().url
     }
 
-    /// Whether the server has sent an alert instead of its first byte.
+    /// Whether the server has refused the handshake instead of sending its first byte.
     pub(crate) fn has_refused(&self) -> bool {
         self.has_refused
     }
@@ -101,7 +101,7 @@ impl RelayedServer {
         let pool = self.load.pool();
         let has_bytes = matches!(&self.stream, Stream::Tls(tls) if !tls.get_ref().1.wants_read());
         match read {
-            Err(error) if is_alert(error) && !has_bytes => {
+            Err(error) if is_refusal(error) && !has_bytes => {
                 self.has_refused = true;
                 let failure = ForwardError::UpstreamTls(io::Error::other(error.to_string()));
                 pool.log_stream_failure(&failure);

@@ -14,7 +14,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
 use crate::peers::socket::Socket;
-use crate::peers::transport::{RecordPosition, Transport};
+use crate::peers::transport::{RecordPosition, Transport, received_alert};
 use crate::slices::{poll_write_plaintext, poll_write_slices};
 
 /// The idle time after which TCP keepalive probes an HTTP/2 connection.
@@ -46,7 +46,7 @@ impl Stream {
             self.read(&mut [0]).await
         };
         match tokio::time::timeout(limit, closed).await {
-            Ok(Err(error)) if is_alert(&error) => Err(error),
+            Ok(Err(error)) if is_refusal(&error) => Err(error),
             _ => Ok(()),
         }
     }
@@ -98,10 +98,26 @@ impl Transport for Stream {
     }
 }
 
-/// Whether a read has failed because the server sent a fatal TLS alert.
-pub(super) fn is_alert(error: &io::Error) -> bool {
-    let error = error.get_ref().and_then(|error| error.downcast_ref());
-    matches!(error, Some(rustls::Error::AlertReceived(_)))
+/// Whether a read has failed because the server refuses the proxy's handshake. Other alerts may be
+/// a client's fault: OpenSSL answers a missing `close_notify` with `decode_error`.
+pub(super) fn is_refusal(error: &io::Error) -> bool {
+    use rustls::AlertDescription as Alert;
+
+    received_alert(error).is_some_and(|alert| {
+        [
+            Alert::AccessDenied,
+            Alert::BadCertificate,
+            Alert::CertificateExpired,
+            Alert::CertificateRequired,
+            Alert::CertificateRevoked,
+            Alert::CertificateUnknown,
+            Alert::DecryptError,
+            Alert::HandshakeFailure,
+            Alert::UnknownCA,
+            Alert::UnsupportedCertificate,
+        ]
+        .contains(&alert)
+    })
 }
 
 macro_rules! dispatch {

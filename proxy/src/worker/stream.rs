@@ -161,7 +161,12 @@ impl Worker {
                 Box::pin(close_after_delivery(&mut client, server, stall)).await;
                 client.close();
             }
-            Cause::Idle | Cause::Stall | Cause::Drain => {}
+            // A slow side may still be reading what the kernel has queued for it.
+            Cause::Idle => {
+                let limit = record.stream.options.idle.min(stall);
+                Box::pin(close_after_delivery(client, server, limit)).await;
+            }
+            Cause::Stall | Cause::Drain => {}
         }
     }
 }

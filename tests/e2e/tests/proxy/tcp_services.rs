@@ -11,9 +11,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use hsm_e2e::{Program, ProxyProcess, address, binary, run, tool, wait};
-use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use toml::Table;
 
 use crate::testbed::{Testbed, read_page};
@@ -50,6 +50,35 @@ fn check_reports_a_server_that_requires_a_client_certificate() {
     let mut check = Command::new(binary("hsm-proxy"));
     let report = run(check.args(["check", "--config"]).arg(&proxy.file)).stdout;
     assert!(report.contains("CertificateRequired"), "{report}");
+}
+
+#[test]
+fn clients_without_close_notify_do_not_get_an_openssl_server_ejected() {
+    let testbed = Testbed::start();
+    let directory = tempfile::tempdir().unwrap();
+    let [back, front] = address::free();
+    let mut server = Command::new(tool::require("openssl"));
+    server.args(["s_server", "-quiet", "-accept", &back.to_string(), "-cert"]);
+    server.arg(&testbed.certificate).arg("-key").arg(&testbed.key).stdin(Stdio::piped());
+    let _server = Program::start(&mut server);
+    address::await_port("openssl", back);
+    let log = directory.path().join("access.log");
+    let tables = format!(
+        "[log]\naccess = {log:?}\n\
+         [[stream]]\nlisten = ['{front}']\nhost = 'example.org'\ncert = 'CERT'\nto = 'back'\n\
+         [[upstream]]\nname = 'back'\nservers = ['tls://{back}']\ntls-ca = 'CERT'\n\
+         tls-name = 'example.org'\n"
+    );
+    let _proxy = start_proxy(&testbed, directory.path(), &tables);
+    let config = ClientConfig::builder().with_root_certificates(roots(&testbed));
+    let name = "example.org".try_into().unwrap();
+    let mut tls = ClientConnection::new(config.with_no_client_auth().into(), name).unwrap();
+    tls.complete_io(&mut TcpStream::connect(front).unwrap()).unwrap();
+    let line = wait::until("the stream is logged", wait::DEFAULT_TIMEOUT, || {
+        let text = std::fs::read_to_string(&log).ok()?;
+        text.lines().find(|line| line.contains("ended-by")).map(str::to_owned)
+    });
+    assert!(line.contains(r#""result":"ok""#) && line.contains(r#"-by":"client""#), "{line}");
 }
 
 fn stores_a_value(ca: &Path, directory: &Path, [listen, to]: [SocketAddr; 2]) {
