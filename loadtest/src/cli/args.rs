@@ -129,11 +129,14 @@ impl DrillArgs {
         self.kill.or(self.freeze).unwrap_or(0)
     }
 
-    /// The time of the fault, if `--at` gives one instead of a percentage.
-    pub fn time_of_fault(&self) -> Option<Duration> {
-        match self.at? {
-            FaultTime::After(time) => Some(time),
-            FaultTime::Percentage(_) => None,
+    /// Returns the duration of a load that continues for `rest` after the fault.
+    pub fn duration_with(&self, rest: Duration) -> Duration {
+        match self.at {
+            Some(FaultTime::After(time)) => time + rest,
+            Some(FaultTime::Percentage(Percent(before))) => {
+                rest * 100 / u32::from(100 - before).max(1)
+            }
+            None => self.around.unwrap_or(rest) + rest,
         }
     }
 
@@ -150,10 +153,9 @@ impl DrillArgs {
     ) -> Result<Drill, TargetError> {
         let disturbance = if self.kill.is_some() { Fault::Kill } else { Fault::Stop(self.frozen) };
         let mut load = self.load.clone();
-        let before = self.time_of_fault().or(self.around);
-        if let Some((before, after)) = before.zip(self.around) {
+        if let Some(around) = self.around {
             let frozen = if self.kill.is_some() { Duration::ZERO } else { self.frozen };
-            load.duration.get_or_insert(before + frozen + after);
+            load.duration.get_or_insert(self.duration_with(frozen + around));
         }
         let connect = self.connect.as_deref().unwrap_or("127.0.0.1:8443");
         let load = match &self.ca {
@@ -166,7 +168,8 @@ impl DrillArgs {
             disturbance,
             at: match self.at {
                 Some(FaultTime::Percentage(percent)) => percent.to_trigger(load.extent),
-                _ => before.map_or(Trigger::midpoint(load.extent), Trigger::After),
+                Some(FaultTime::After(time)) => Trigger::After(time),
+                None => self.around.map_or(Trigger::midpoint(load.extent), Trigger::After),
             },
             load,
             rounds: self.rounds,

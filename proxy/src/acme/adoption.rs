@@ -59,38 +59,60 @@ pub(super) fn adopt(
 /// Replaces a site's certificate. The caller must hold its lock.
 pub(super) fn replace(files: &SiteFiles, new: &Chain) -> Result<(), AcmeError> {
     let pem = to_pem(new.certificates());
-    let Some(old) = load_valid(files) else { return files.install(&pem) };
+    let mut old = load_valid(files);
     let is_covered = |name: &str| new.names().iter().any(|it| name_covers(it, name));
-    if !old.names().iter().all(|name| is_covered(name)) {
+    if let Some(old) = old.take_if(|old| !old.names().iter().all(|name| is_covered(name))) {
         let kept = kept(files, old.leaf());
         kept.write(&files.read())?;
         kept.install(&to_pem(old.certificates()))?;
-        return files.install(&pem);
     }
     files.install(&pem)?;
-    if let Err(error) = replace_copies(files, &to_pem(old.certificates()), &pem) {
-        tracing::warn!(%error, "can't replace the copies of a renewed certificate");
+    if let Err(error) = replace_superseded(files, old.as_ref(), new) {
+        tracing::warn!(%error, "can't replace the other certificates for the same names");
     }
     Ok(())
 }
 
-/// Replaces the copies of the certificate `old`, so that no later edit brings it back. Also removes
-/// the kept certificates that have expired.
-fn replace_copies(files: &SiteFiles, old: &str, new: &str) -> Result<(), AcmeError> {
+/// Replaces the copies of the certificate `old`, and the earlier ones whose names `new` all lists,
+/// so that no later edit brings one back. Also removes the kept certificates that have expired.
+fn replace_superseded(
+    files: &SiteFiles,
+    old: Option<&Chain>,
+    new: &Chain,
+) -> Result<(), AcmeError> {
     let directory = files.certificate.parent().unwrap_or(Path::new("."));
     let failed = |source| AcmeError::File { path: directory.to_owned(), source };
-    for path in pem_files(directory).map_err(failed)? {
-        let other = SiteFiles { certificate: path };
-        let content = keycore_files::read(&other.certificate, old.len());
-        let is_copy = content.is_ok_and(|content| content == old.as_bytes());
+    let paths = pem_files(directory).map_err(failed)?.into_iter();
+    for other in paths.map(|certificate| SiteFiles { certificate }) {
+        // Only these files can have no other names, and parsing all would take too long.
+        let stem = other.certificate.file_stem().unwrap_or_default().to_string_lossy();
+        let first_host = stem.replacen("_.", "*.", 1);
+        let is_candidate = new.names().iter().any(|name| name_covers(name, &first_host));
+        if other.certificate == files.certificate || !(is_candidate || is_kept(&other.certificate))
+        {
+            continue;
+        }
+        let chain = load_valid(&other);
+        let is_copy = chain.as_ref().zip(old).is_some_and(|(it, old)| it.leaf() == old.leaf());
+        let is_superseded = chain.as_ref().is_some_and(|it| {
+            it.leaf() != new.leaf()
+                && it.not_before() <= new.not_before()
+                && it.names().iter().all(|name| new.names().contains(name))
+        });
         if is_kept(&other.certificate) {
-            if is_copy || load_valid(&other).is_none() {
+            if is_copy || is_superseded || chain.is_none() {
                 fs::remove_file(&other.certificate).map_err(failed)?;
                 // A certificate from a configured file has none.
                 let _ = fs::remove_file(other.progress());
             }
-        } else if is_copy && let Some(_lock) = other.lock()? {
-            other.install(new)?;
+        } else if (is_copy || is_superseded)
+            && let Some(_lock) = other.lock()?
+        {
+            other.install(&to_pem(new.certificates()))?;
+            if !is_copy {
+                // It describes an order from which the certificate no longer comes.
+                let _ = fs::remove_file(other.progress());
+            }
         }
     }
     Ok(())

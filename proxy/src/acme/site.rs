@@ -298,7 +298,8 @@ impl AcmeClient {
     /// Returns a digest of everything that is configured for a site's orders.
     fn settings_digest(&self, overrides: &SiteAcmeSettings) -> String {
         let settings = overrides.apply(&self.settings);
-        fingerprint(format!("{settings:?} {:?}", self.ca_digest).as_bytes())
+        let has_plain_listener = self.observed.borrow().has_plain_listener;
+        fingerprint(format!("{settings:?} {:?} {has_plain_listener}", self.ca_digest).as_bytes())
     }
 
     /// Logs a warning about a key, unless it has been logged before.

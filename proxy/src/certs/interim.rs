@@ -46,6 +46,13 @@ impl CertificateIndex {
         }
     }
 
+    /// Returns the names of its certificates that a wildcard matches, but for that wildcard itself.
+    pub(crate) fn names_below(&self, wildcard: &HostPattern) -> Vec<HostPattern> {
+        let names = self.by_name.keys().filter(|name| !name.starts_with('*'));
+        let names = names.filter(|name| hsm_certs::name_covers(wildcard.certified_name(), name));
+        names.filter_map(|name| name.parse().ok()).collect()
+    }
+
     /// Selects certificates for the `unserved` ones among a site's `hosts`. It prefers the one that
     /// covers most hosts, then the newest, and then the one that was added last.
     pub(crate) fn select<'a>(

@@ -132,12 +132,12 @@ impl SiteCertificates {
         rejected.map(|candidate| &candidate.certificate).chain(self.in_use().map(|it| it.1))
     }
 
-    /// Returns the certificates that are served in place of what is in their files.
+    /// Returns the certificates that are served although no configured file has them.
     pub(crate) fn retained(&self) -> impl Iterator<Item = RetainedChain> {
         let retained = self.served.iter().filter(|served| served.rejected.is_some());
-        retained.map(|served| {
-            RetainedChain::new(served.path.clone(), &served.certificate.certified_key.cert)
-        })
+        let retained = retained.map(|served| (&served.path, &served.certificate));
+        let all = retained.chain(self.interim.iter().map(|it| (&it.path, &it.certificate)));
+        all.map(|(path, it)| RetainedChain::new(path.clone(), &it.certified_key.cert))
     }
 
     /// Whether a rejected replacement has become usable.

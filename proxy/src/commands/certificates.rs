@@ -14,6 +14,7 @@ use crate::acme;
 use crate::certs::chain::{Chain, ChainError, parse};
 use crate::certs::directory::host_from_file_name;
 use crate::certs::files::pem_files;
+use crate::certs::health::uncovered_site_hosts;
 use crate::config::{CertificateSource, Config, SiteSettings};
 use crate::generation::SharedResources;
 use crate::process::control::Store;
@@ -45,6 +46,9 @@ pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
         } else {
             for path in config.certificate_files(site) {
                 listing.add_file(site.name(), &path, MANUAL);
+                let Ok(chain) = Chain::load(&path) else { continue };
+                let problems = uncovered_site_hosts(chain.names(), site).into_iter();
+                listing.errors.extend(problems.map(|it| format!("{}: {it}", path.display())));
             }
         }
     }

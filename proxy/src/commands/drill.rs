@@ -239,10 +239,12 @@ fn plan(
     // A frozen engine may stall all handshakes while new ones keep starting.
     let stalled = options.load.rate.unwrap_or_default() * 2.0;
     options.load.concurrency.get_or_insert(stalled.clamp(16.0, 2_000.0) as u16);
-    let duration = options.time_of_fault().unwrap_or(options.frozen) + options.frozen;
+    let duration = options.duration_with(options.frozen);
     options.load.duration.get_or_insert(duration);
     options.max_restart.get_or_insert(options.frozen.max(MIN_RESTART_TIMEOUT));
-    let files = config.certificate_files(site);
+    // A site with an interim certificate has no file yet.
+    let mut files = config.certificate_files(site);
+    files.retain(|file| file.try_exists().unwrap_or(true));
     let (certificate, others) = (files.split_first())
         .or(options.ca.as_ref().map(|ca| (ca, &[][..])))
         .ok_or_else(|| Error::NoCertificate(name.to_owned()))?;

@@ -25,6 +25,11 @@ use crate::outgoing::trust::TrustError;
 use crate::signing::{ProofError, Side};
 use crate::{acme, file_io};
 
+/// The most hosts of a site whose files are looked for in its directory, as by `hsm-proxy check`.
+const MAX_CHECKED_HOSTS: usize = 20;
+
+const INTERIM_NOTE: &str = "an earlier one is used, but is not renewed, and a restart may drop it";
+
 /// The intended use of a certificate.
 #[derive(Clone, Copy)]
 struct Purpose<'a> {
@@ -114,6 +119,7 @@ impl<'a> CertificateLoader<'a> {
             self.check_directory(&directory);
             self.directories.push((settings.name().into(), Arc::clone(&directory)));
             let interim = self.interim(config, settings, &[]);
+            self.check_listed_hosts(&directory, settings, &interim);
             let certificates = Certificates::from_lookup(directory).with_interim(&interim);
             if !interim.is_empty() {
                 let site = SiteCertificates { interim, ..SiteCertificates::new(Side::Server) };
@@ -145,10 +151,7 @@ impl<'a> CertificateLoader<'a> {
             && errors.is_empty()
             && !settings.cert.is_acme()
         {
-            let reason = format!(
-                "no valid certificate in `cert` covers {host}; an earlier one is used, which is \
-                 not renewed"
-            );
+            let reason = format!("no valid certificate in `cert` covers {host}; {INTERIM_NOTE}");
             self.loader.fail(Effect::Substituted, &reason);
         }
         for error in errors {
@@ -216,7 +219,10 @@ impl<'a> CertificateLoader<'a> {
             return Vec::new();
         }
         let now = OffsetDateTime::now_utc();
-        let valid = own.iter().map(|it| &it.certificate).filter(|it| it.validity.not_after > now);
+        let keys = &self.resources.known_keys;
+        let valid = own.iter().map(|it| &it.certificate).filter(|it| {
+            it.validity.not_after > now && !matches!(it.key_state(keys), KeyState::Unusable(_))
+        });
         let is_served = |host: &HostPattern| {
             valid.clone().any(|it| names_cover(&it.names, &host.to_certified()))
         };
@@ -226,7 +232,15 @@ impl<'a> CertificateLoader<'a> {
             return Vec::new();
         }
         let index = self.index.take().unwrap_or_else(|| self.build_index(config));
-        self.index.insert(index).select(unserved, &settings.host)
+        let index = self.index.insert(index);
+        // Sites may have been merged into a wildcard.
+        let wildcards = unserved.iter().filter(|host| host.wildcard_suffix().is_some());
+        let wildcards = wildcards.filter(|_| !settings.cert.is_looked_up());
+        let mut below: Vec<_> = wildcards.flat_map(|host| index.names_below(host)).collect();
+        below.retain(|name| {
+            !is_served(name) && !config.sites.iter().any(|it| it.host.contains(name))
+        });
+        index.select(unserved.into_iter().chain(&below), &settings.host)
     }
 
     /// Indexes the certificates that were served until now, and those in `acme.state-dir`.
@@ -244,13 +258,19 @@ impl<'a> CertificateLoader<'a> {
         for site in previous.iter().flat_map(|previous| previous.site_certificates.values()) {
             site.in_use().for_each(|(path, certificate)| add(path, certificate));
         }
-        // Sites with a directory, or in the cluster, that have become ACME sites.
+        let inherited = self.resources.inherited.iter().filter(|_| self.previous.is_none());
+        let inherited = inherited.filter(|_| self.document.is_none());
+        inherited.for_each(|(path, certificate)| add(path, certificate));
+        // Sites with a directory, or in the cluster, that now have another source.
         if let Some(previous) = previous {
             let directories: HashMap<_, _> = previous.directories().collect();
-            let sites = config.sites.iter().filter(|site| site.cert.is_acme());
-            for host in sites.flat_map(|site| &site.host) {
+            let hosts =
+                config.sites.iter().flat_map(|it| it.host.iter().map(move |host| (it, host)));
+            for (settings, host) in hosts {
                 let site = previous.sites.find(host.as_str());
                 if let Some(directory) = site.and_then(|site| directories.get(site.name()))
+                    && !(settings.cert.is_looked_up()
+                        && settings.cert.directory() == directory.path())
                     && let Some(chain) = directory.chain_for(host)
                     && let Ok(certificate) = LoadedCertificate::new(&chain, None, &**keys)
                 {
@@ -432,6 +452,24 @@ impl<'a> CertificateLoader<'a> {
         };
         self.open_directories.insert(key, Arc::clone(&directory));
         Ok(directory)
+    }
+
+    /// Reports a host that a site lists, but for which its directory has no certificate.
+    fn check_listed_hosts(
+        &self,
+        directory: &CertificateDirectory,
+        settings: &SiteSettings,
+        interim: &[InterimCertificate],
+    ) {
+        let Some(path) = directory.path() else { return };
+        let names = settings.host.iter().filter(|host| !host.as_str().starts_with('*'));
+        let mut names = names.take(MAX_CHECKED_HOSTS);
+        let Some(host) = names.find(|host| directory.chain_for(host).is_none()) else { return };
+        let reason = format!("{} has no certificate for {host}", path.display());
+        match interim.iter().any(|it| it.hosts.contains(host)) {
+            true => self.loader.fail(Effect::Substituted, &format!("{reason}; {INTERIM_NOTE}")),
+            false => self.loader.fail(Effect::SomeRefused, &reason),
+        }
     }
 
     /// Reports a directory that can't be read. Its cached certificates stay in use.

@@ -22,6 +22,7 @@ struct Triggers {
     /// `None` if the file system does not respond.
     files: Option<[Option<FileStamp>; 2]>,
     lacks_key: bool,
+    has_plain_listener: bool,
 }
 
 impl AcmeClient {
@@ -140,7 +141,9 @@ impl AcmeClient {
 
     async fn triggers(&self, site: &AcmeSite, files: &SiteFiles) -> Triggers {
         let files = with_files(files, |files| Ok(files.stamps())).await.ok();
-        Triggers { files, lacks_key: self.observed.borrow().without_key.contains(&site.name) }
+        let observed = self.observed.borrow();
+        let lacks_key = observed.without_key.contains(&site.name);
+        Triggers { files, lacks_key, has_plain_listener: observed.has_plain_listener }
     }
 
     /// Returns when the site's triggers differ from `before`.

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -117,7 +117,13 @@ fn is_own_user(stream: &UnixStream) -> bool {
 /// Returns the name of a proxy's socket without the PID.
 fn name_prefix(config: &Path) -> String {
     // Links are not resolved: deployments replace a configuration by retargeting one.
-    let path = std::path::absolute(config).unwrap_or_else(|_| config.to_owned());
+    let mut path = PathBuf::new();
+    for component in std::path::absolute(config).as_deref().unwrap_or(config).components() {
+        match component {
+            Component::ParentDir if path.pop() => {}
+            _ => path.push(component),
+        }
+    }
     let digest = digest(&SHA256, path.as_os_str().as_encoded_bytes());
     let hex: String = digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("hsm-proxy/{hex}/")

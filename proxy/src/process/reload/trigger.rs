@@ -18,8 +18,9 @@ use crate::certs::health::Problem;
 use crate::config::Config;
 use crate::file_loader::Effect;
 use crate::http::policy::page_files;
+use crate::observe::access_log;
 use crate::process::notify::notify;
-use crate::{acme, files};
+use crate::{acme, file_io, files};
 
 /// Reloads on `hangup` (SIGHUP), for `hsm-proxy reload`, and when the configuration file or a file
 /// that it refers to changes. Never returns.
@@ -299,10 +300,11 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
 fn site_errors(reloader: &Reloader) -> Option<String> {
     let generation = reloader.generation();
     let config = reloader.configuration();
-    let has_failed = |name: &str| {
-        let site = config.sites.iter().find(|site| site.name() == name);
-        site.is_some_and(|site| acme::last_failure(&config.acme, site).is_some())
+    let failure = |name: &str| {
+        let site = config.sites.iter().find(|site| site.name() == name)?;
+        acme::last_failure(&config.acme, site)
     };
+    let has_failed = |name: &str| failure(name).is_some();
     let now = OffsetDateTime::now_utc();
     let mut errors = generation.all_certificates().flat_map(|(name, certificates)| {
         let is_ordered = generation.sites.named(name).is_some_and(|it| it.challenges.is_some());
@@ -315,9 +317,21 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
         });
         errors.map(move |error| (name, error))
     });
-    let (name, error) = errors.next()?;
+    let Some((name, error)) = errors.next() else { return access_log_error(&config) };
+    let error = failure(name).map_or_else(|| error.to_string(), |it| format!("{error}; {it}"));
     let more = if errors.next().is_some() { "; the log has further errors" } else { "" };
     Some(format!("reloaded, but with an error in {name}: {error}{more}"))
+}
+
+/// Describes an access log that the proxy can neither write nor create.
+fn access_log_error(config: &Config) -> Option<String> {
+    let path = config.log.access.as_deref().filter(|path| !access_log::is_stream(path))?;
+    let check = |path: &Path| {
+        let existing = path.parent().filter(|_| !path.exists()).unwrap_or(path);
+        Ok(rustix::fs::access(Path::new(".").join(existing), rustix::fs::Access::WRITE_OK)?)
+    };
+    let error = file_io::call(path, check).err()?;
+    Some(format!("reloaded, but the access log {} can't be written: {error}", path.display()))
 }
 
 fn referenced(config: &Config) -> WatchedFiles {

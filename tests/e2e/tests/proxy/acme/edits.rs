@@ -142,6 +142,34 @@ fn a_name_keeps_its_certificate_when_it_moves_between_the_cluster_directories_an
     assert!(fixture.serves("a.example") && fixture.serves("b.example"));
 }
 
+#[test]
+#[ignore = "needs pebble"]
+fn no_edit_brings_back_a_superseded_certificate_or_loses_a_name_to_a_wildcard() {
+    let home = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
+    let site = |hosts: &[&'static str]| Site {
+        hosts: hosts.to_vec(),
+        source: Source::Acme,
+        is_stream: false,
+    };
+    for (step, hosts) in [&["a.example"][..], &["b.example", "a.example"]].into_iter().enumerate() {
+        fixture.load(&[site(hosts)], step);
+        fixture.await_idle(&site(hosts));
+    }
+    let [a, b] = ["a", "b"].map(|name| home.path().join(format!("acme/{name}.example.pem")));
+    wait::eventually("the old file is replaced", || fs::read(&a).ok() == fs::read(&b).ok());
+
+    fixture.load(&[site(&["a.z.example"])], 2);
+    wait::eventually("the name is served", || fixture.serves("a.z.example"));
+    fixture.authority.stop();
+    let file = home.path().join("proxy.toml");
+    let text = fs::read_to_string(&file).unwrap().replace("a.z.example", "*.z.example");
+    replace(&file, text + "acme.dns-program = '/bin/false'\n");
+    fixture.proxy.program = None;
+    fixture.proxy.start();
+    assert!(fixture.serves("a.z.example"));
+}
+
 /// Reorders, splits, merges or extends a site, removes a host, changes the source, or turns a
 /// site into a stream or back.
 fn edit(sites: &mut Vec<Site>, random: &mut Random) {
