@@ -77,7 +77,12 @@ cell() {
     else
         verdict+=('NOT REPORTED')
     fi
-    if [ "$1" = missing ]; then mv -T "$2.away" "$2"; else chown "$owner" "$2" && chmod "$mode" "$2"; fi
+    if [ "$1" = unreadable ]; then
+        chown "$owner" "$2" && chmod "$mode" "$2"
+    elif [ ! -d "$2" ]; then
+        # The engines have already replaced a missing audit directory.
+        mv -T "$2.away" "$2"
+    fi
     if ! within 15 all_serve; then
         verdict+=('NOT RESTORED')
         reboot_services
