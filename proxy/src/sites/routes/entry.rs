@@ -182,7 +182,9 @@ impl RouteEntry {
         let rewrite = self.route.rewrite.as_deref()?.trim_end_matches('/');
         let rest = interpretation.strip_prefix(rewrite.as_bytes())?;
         let is_below = self.selector.path_match != PathMatch::Exact && rest.len() > 1;
-        is_below.then(|| [self.route.path.trim_end_matches('/').as_bytes(), rest].concat())
+        let path = &self.route.path;
+        let path = if rest.starts_with(b"/") { path.trim_end_matches('/') } else { path };
+        is_below.then(|| [path.as_bytes(), rest].concat())
     }
 
     /// Returns the upstream's path for a request that matches this route. `None` if a server could
