@@ -87,7 +87,11 @@ pub(crate) enum Located {
     Error(StatusCode),
 }
 
-pub(crate) struct FoundFile(Rc<Representation>);
+pub(crate) struct FoundFile {
+    file: Rc<Representation>,
+    /// Replaces the type of `file`.
+    content_type: Option<HeaderValue>,
+}
 
 /// An existing file that would answer a request.
 #[derive(Clone, Copy)]
@@ -102,7 +106,17 @@ pub(crate) struct Candidate<'a> {
 
 impl FoundFile {
     pub(crate) fn path(&self) -> &Path {
-        &self.0.path
+        &self.file.path
+    }
+
+    /// Gives a page the type that it has at its own URL, which `own` serves.
+    pub(crate) fn take_type_from(&mut self, own: &FileServer) {
+        let path = match self.file.coding {
+            Some(_) => self.path().with_extension(""),
+            None => self.path().to_owned(),
+        };
+        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+        self.content_type = Some(media_type::for_path(name, &own.directory.media_types));
     }
 }
 
@@ -130,6 +144,7 @@ impl FileServer {
             directory: Arc::new(Directory {
                 root: root.into(),
                 index: settings.index.clone(),
+                media_types: settings.media_types.clone(),
                 blocklist: exposed.blocklist(root),
             }),
             precompressed: settings.precompressed,
@@ -224,7 +239,7 @@ impl FileServer {
             _ => {}
         }
         Outcome::Local(match found {
-            Ok(file) => Located::File(FoundFile(file)),
+            Ok(file) => Located::File(FoundFile { file, content_type: None }),
             Err(error) => Located::Error(error.status()),
         })
     }
@@ -237,7 +252,10 @@ impl FileServer {
         request: &Parts,
     ) -> Response<FileBody> {
         match located {
-            Located::File(file) => response::for_file(&file.0, request, policy, self.precompressed),
+            Located::File(FoundFile { file, content_type }) => {
+                let content_type = content_type.as_ref().unwrap_or(&file.content_type);
+                response::for_file(file, content_type, request, policy, self.precompressed)
+            }
             Located::Directory(location) => {
                 respond::redirect(StatusCode::PERMANENT_REDIRECT, location.as_bytes())
                     .map(FileBody::Complete)

@@ -75,6 +75,7 @@ pub use config::{
 };
 pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Plain, Realm};
 pub use config::{ControlSettings, ForwardedAddress, HostTemplate, Include, RateLimit};
+pub use config::{CookieAttributes, CookiePath, MediaType};
 pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
 pub use observe::traces::TracesError;

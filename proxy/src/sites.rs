@@ -103,6 +103,8 @@ pub struct Site {
     pub(crate) identity_headers: Option<IdentityHeaders>,
     /// Whether a route matches the headers that describe the client's certificate.
     pub(crate) matches_certificate_headers: bool,
+    pub(crate) drops_underscore_headers: bool,
+    pub(crate) refuses_invalid_paths: bool,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
     /// The site's own `rate-limits`. `None` if its routes have none either.
@@ -151,6 +153,8 @@ impl Site {
             access: None,
             identity_headers: None,
             matches_certificate_headers: false,
+            drops_underscore_headers: false,
+            refuses_invalid_paths: false,
             max_requests: None,
             rate_limits: None,
             body_bytes: u64::MAX,

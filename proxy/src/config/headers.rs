@@ -36,6 +36,12 @@ pub struct InvalidField {
     reason: &'static str,
 }
 
+impl InvalidField {
+    pub(super) fn new(text: &str, reason: &'static str) -> Self {
+        Self { text: text.to_owned(), reason }
+    }
+}
+
 impl AddedField {
     /// Returns the value as a template.
     pub(crate) fn template(&self) -> Template {

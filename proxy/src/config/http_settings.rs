@@ -7,9 +7,9 @@ pub(super) mod prelude {
 
     pub(in crate::config) use super::{http_settings, override_struct, site_struct};
     pub(in crate::config) use crate::config::{
-        AddedField, AuthService, Coding, CopiedHeader, Fallback, HostTemplate, Hsts, Network,
-        Plain, Rate, RateLimit, Realm, RemovedField, Template, UpgradeProtocol, access, rate_limit,
-        site, static_files, units,
+        AddedField, AuthService, Coding, CookieAttributes, CookiePath, CopiedHeader, Fallback,
+        HostTemplate, Hsts, MediaType, Network, Plain, Rate, RateLimit, Realm, RemovedField,
+        Template, UpgradeProtocol, access, rate_limit, site, static_files, units,
     };
 }
 
@@ -49,6 +49,14 @@ macro_rules! http_settings {
 
         /// Whether to serve names that start with a dot. `.well-known` is always served.
         dotfiles: [#[serde(default)]] bool => [] Option<bool>, replace;
+
+        /// The types of files, as "html svg: text/plain", besides inherited ones. The last entry
+        /// for an extension applies. "*" stands for all others, and replaces the built-in types.
+        #[serde(default)]
+        media_types: [] Vec<MediaType> => [] Vec<MediaType>, extend;
+
+        /// Whether the upstream gets the request's body.
+        forward_body: [#[serde(default = "default_true")]] bool => [] Option<bool>, replace;
 
         /// Whether to receive a request's whole body before the upstream is contacted.
         buffer_requests: [#[serde(default)]] bool => [] Option<bool>, replace;
@@ -170,10 +178,20 @@ macro_rules! http_settings {
         /// Whether to rewrite WebDAV's `Destination` header to the upstream's scheme.
         rewrite_destination: [#[serde(default)]] bool => [] Option<bool>, replace;
 
+        /// Attributes for the upstream's cookies, as "NAME: Secure; SameSite=Lax". "*" stands for
+        /// any name. The first matching entry applies.
+        cookie_attributes: [#[serde(default)]] Vec<CookieAttributes>
+            => [] Option<Vec<CookieAttributes>>, replace;
+
+        /// Replacements for the start of the `Path` of the upstream's cookies, as "/app/: /". The
+        /// first matching entry applies.
+        cookie_paths: [#[serde(default)]] Vec<CookiePath> => [] Option<Vec<CookiePath>>, replace;
+
         /// Directory with pages like `502.html` for errors of this proxy.
         error_pages: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
 
         /// Protocols that clients may switch to besides WebSockets, like "tcp" or "SPDY/3.1".
+        /// "*" stands for all that may be listed.
         upgrades: [#[serde(default)]] Vec<UpgradeProtocol>
             => [] Option<Vec<UpgradeProtocol>>, replace;
 

@@ -44,6 +44,13 @@ pub struct SiteSettings {
     /// How the route of a request is selected.
     #[serde(default)]
     pub route_order: RouteOrder,
+    /// Whether to drop the request headers whose names have an underscore, or any other character
+    /// than letters, digits and hyphens.
+    #[serde(default)]
+    pub drop_underscore_headers: bool,
+    /// Whether to answer 400 if a path climbs above the root, or has `%00` or an invalid escape.
+    #[serde(default)]
+    pub refuse_invalid_paths: bool,
     /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
     #[serde(default)]
     pub acme: SiteAcmeSettings,
@@ -103,6 +110,7 @@ pub(crate) struct Handling {
     host_header: Option<HostTemplate>,
     upgrades: Vec<UpgradeProtocol>,
     rewrite_destination: bool,
+    forward_body: bool,
 }
 
 /// A site parsed from only the required keys, so that serde fills in the defaults.
@@ -156,6 +164,7 @@ impl SiteSettings {
             host_header: self.host_header.clone(),
             upgrades: self.upgrades.clone(),
             rewrite_destination: self.rewrite_destination,
+            forward_body: self.forward_body,
         }
     }
 

@@ -15,7 +15,14 @@ http_settings! {
     #[derive(Clone, Deserialize, JsonSchema)]
     #[serde(rename_all = "kebab-case", deny_unknown_fields)]
     #[schemars(rename = "SiteDefaults")]
-    pub(super) struct Defaults {}
+    pub(super) struct Defaults {
+        /// Whether to drop the request headers whose names have an underscore, or any other
+        /// character than letters, digits and hyphens.
+        drop_underscore_headers: Option<bool>,
+        /// Whether to answer 400 if a path climbs above the root, or has `%00` or an invalid
+        /// escape.
+        refuse_invalid_paths: Option<bool>,
+    }
 }
 
 /// Some keys of `[site-defaults]`. The others are visible only in the sites, because this struct
@@ -103,7 +110,14 @@ impl Defaults {
                 defaults.fallback = None;
                 defaults.try_files = None;
             }
-            defaults.override_keys(site, |field| keys.contains_key(&field.replace('_', "-")));
+            // The last entry applies, so the site's own must follow the defaults.
+            defaults.media_types.append(&mut site.media_types);
+            let is_set = |field: &str| keys.contains_key(&field.replace('_', "-"));
+            defaults.override_keys(site, is_set);
+            site.drop_underscore_headers |=
+                self.drop_underscore_headers == Some(true) && !is_set("drop-underscore-headers");
+            site.refuse_invalid_paths |=
+                self.refuse_invalid_paths == Some(true) && !is_set("refuse-invalid-paths");
         }
     }
 }

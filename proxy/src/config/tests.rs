@@ -402,6 +402,8 @@ fn documented_keys() -> BTreeSet<(String, String)> {
     for key in overrides.chain(["max-requests"]) {
         documented.extend(["route", "site-defaults"].map(|it| (it.to_owned(), key.to_owned())));
     }
+    let filters = ["drop-underscore-headers", "refuse-invalid-paths"];
+    documented.extend(filters.map(|key| ("site-defaults".to_owned(), key.to_owned())));
     for line in manual.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             section = heading.trim_matches(|c| "`[]".contains(c)).to_owned();

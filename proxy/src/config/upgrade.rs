@@ -19,6 +19,16 @@ pub struct InvalidUpgradeProtocol {
     reason: &'static str,
 }
 
+impl UpgradeProtocol {
+    /// Whether this entry allows a switch to the `requested` protocol.
+    pub(crate) fn allows(&self, requested: &HeaderValue) -> bool {
+        if self.0 == "*" {
+            return requested.to_str().is_ok_and(|text| text.parse::<Self>().is_ok());
+        }
+        self.0.as_bytes().eq_ignore_ascii_case(requested.as_bytes())
+    }
+}
+
 impl FromStr for UpgradeProtocol {
     type Err = InvalidUpgradeProtocol;
 
@@ -56,7 +66,9 @@ mod tests {
 
     #[test]
     fn protocols_that_tunnel_http_are_rejected() {
+        let any: UpgradeProtocol = "*".parse().unwrap();
         for valid in ["tcp", "SPDY/3.1", "irc/6.9"] {
+            assert!(any.allows(&valid.parse().unwrap()), "{valid}");
             assert!(valid.parse::<UpgradeProtocol>().is_ok(), "{valid}");
         }
         for (invalid, reason) in [
@@ -70,6 +82,7 @@ mod tests {
         ] {
             let error = invalid.parse::<UpgradeProtocol>().unwrap_err().to_string();
             assert!(error.contains(reason), "{invalid}: {error}");
+            assert!(!any.allows(&invalid.parse().unwrap()), "{invalid}");
         }
     }
 }

@@ -86,7 +86,12 @@ mod tests {
     const LATER: u64 = 1 << 33;
 
     fn directory(root: &Path) -> Arc<Directory> {
-        Arc::new(Directory { root: root.to_owned(), index: Vec::new(), blocklist: None })
+        Arc::new(Directory {
+            root: root.to_owned(),
+            index: Vec::new(),
+            media_types: Vec::new(),
+            blocklist: None,
+        })
     }
 
     /// Looks up a file that is not cached, and returns whether it is cached afterwards.

@@ -17,7 +17,7 @@ use super::exposed::Blocklist;
 use super::media_type;
 use super::root::{IoMode, Root};
 use super::validators;
-use crate::config::Coding;
+use crate::config::{Coding, MediaType};
 use crate::disk;
 
 /// Files up to this size are read during the lookup.
@@ -31,6 +31,7 @@ const MIN_AGE: u64 = 3;
 pub(super) struct Directory {
     pub(super) root: PathBuf,
     pub(super) index: Vec<String>,
+    pub(super) media_types: Vec<MediaType>,
     /// Present only if the root contains private files.
     pub(super) blocklist: Option<Arc<Blocklist>>,
 }
@@ -107,7 +108,7 @@ impl Directory {
                 return Err(LookupError::NotFound);
             }
         }
-        let content_type = media_type::for_path(&path);
+        let content_type = media_type::for_path(&path, &self.media_types);
         let index_path = is_index.then(|| path.clone());
         let mut coding = None;
         for &candidate in codings {
@@ -280,8 +281,12 @@ mod tests {
         fs::write(path("private"), "").unwrap();
         chmod("a", 0o100).unwrap();
         chmod("private", 0).unwrap();
-        let directory =
-            Directory { root: top.path().to_owned(), index: vec!["index".into()], blocklist: None };
+        let directory = Directory {
+            root: top.path().to_owned(),
+            index: vec!["index".into()],
+            media_types: Vec::new(),
+            blocklist: None,
+        };
         let unprivileged = std::thread::spawn(move || {
             // Root would ignore the modes. This affects only the calling thread.
             let mut sets = capabilities(None).unwrap();

@@ -2,11 +2,16 @@
 
 use http::HeaderValue;
 
+use crate::config::MediaType;
+
 const UNKNOWN: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-pub(super) fn for_path(path: &[u8]) -> HeaderValue {
-    let Some(dot) = path.iter().rposition(|&byte| byte == b'.') else { return UNKNOWN };
-    let Ok(extension) = str::from_utf8(&path[dot + 1..]) else { return UNKNOWN };
+pub(super) fn for_path(path: &[u8], configured: &[MediaType]) -> HeaderValue {
+    let extension = path.iter().rposition(|&byte| byte == b'.').map(|dot| &path[dot + 1..]);
+    let extension = extension.and_then(|it| str::from_utf8(it).ok()).unwrap_or_default();
+    if let Some(configured) = MediaType::find(configured, extension) {
+        return configured.clone();
+    }
     if let Some(known) = known_type(&extension.to_ascii_lowercase()) {
         return HeaderValue::from_static(known);
     }
@@ -108,7 +113,7 @@ mod tests {
             ("a.html/b", "application/octet-stream"),
             ("html", "application/octet-stream"),
         ] {
-            assert_eq!(for_path(path.as_bytes()), expected, "{path}");
+            assert_eq!(for_path(path.as_bytes(), &[]), expected, "{path}");
         }
     }
 }

@@ -29,6 +29,7 @@ enum Requested {
 /// selected another file.
 pub(super) fn for_file(
     file: &Representation,
+    content_type: &HeaderValue,
     request: &Parts,
     policy: &HttpPolicy,
     varies: bool,
@@ -50,7 +51,7 @@ pub(super) fn for_file(
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return response;
     }
-    headers.insert(CONTENT_TYPE, file.content_type.clone());
+    headers.insert(CONTENT_TYPE, content_type.clone());
     headers.insert(ACCEPT_RANGES, const { HeaderValue::from_static("bytes") });
     if let Some(coding) = file.coding {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding.name()));

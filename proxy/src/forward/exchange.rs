@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
-    ALLOW, ALT_SVC, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE, STRICT_TRANSPORT_SECURITY, UPGRADE,
+    ALLOW, ALT_SVC, CONTENT_LENGTH, EXPECT, HOST, HeaderValue, MAX_FORWARDS, SET_COOKIE,
+    STRICT_TRANSPORT_SECURITY, UPGRADE,
 };
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -149,6 +150,9 @@ async fn forward(
     site.prepare(&info, &mut parts);
     if let Some(identity) = &site.identity_headers {
         body = body.without_trailers(identity);
+    }
+    if site.drops_underscore_headers {
+        body = body.without_trailers(&headers::IdentityHeaders::Unusual);
     }
     let request = AccessRequest { client, site, info: &info, record };
     let permit = match admit(request, &mut parts, body.size_hint().lower()).await {
@@ -406,6 +410,12 @@ async fn to_upstream(
         Some(Upgrade { client, protocol, idle: policy.tunnel_idle_timeout(timeouts) })
     });
     let stall = policy.stall.unwrap_or(timeouts.stall);
+    if policy.drops_body {
+        let body = std::mem::take(&mut body);
+        Box::pin(buffering::request::discard(body, stall, permit.body_limit)).await?;
+        parts.remove(&CONTENT_LENGTH);
+        parts.remove(&EXPECT);
+    }
     if policy.buffers_requests
         && !body.is_end_stream()
         && upgrade.is_none()
@@ -463,6 +473,9 @@ async fn to_upstream(
     let (mut head, lease) = upstream_response;
     if url_rewriting.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());
+    }
+    if let Some(cookies) = &policy.cookies {
+        cookies.apply(head.headers_mut());
     }
     let mut response = from_upstream(client, (head, lease), upgrade)?;
     if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
@@ -548,9 +561,5 @@ fn asks_for_websocket(request: &Parts, body: &ClientBody) -> bool {
 fn listed_upgrade(policy: &HttpPolicy, request: &Parts) -> Option<HeaderValue> {
     let requested =
         headers::requested_protocol(&request.headers).filter(|_| !policy.upgrades.is_empty())?;
-    let listed = policy
-        .upgrades
-        .iter()
-        .find(|listed| listed.0.as_bytes().eq_ignore_ascii_case(requested.as_bytes()));
-    listed.map(|_| requested.clone())
+    policy.upgrades.iter().any(|listed| listed.allows(requested)).then(|| requested.clone())
 }

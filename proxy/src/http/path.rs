@@ -207,6 +207,22 @@ pub(crate) fn with_unreserved_decoded(text: &str) -> Vec<u8> {
     decode(text.as_bytes(), |byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte))
 }
 
+/// Whether the path stays below the root once it is decoded, and has neither `%00` nor an invalid
+/// escape.
+pub(crate) fn is_valid(path: &str) -> bool {
+    if is_plain(path) {
+        return true;
+    }
+    let path = path.as_bytes();
+    let descend = |depth: usize, segment: &[u8]| match segment {
+        b"" | b"." => Some(depth),
+        b".." => depth.checked_sub(1),
+        _ => Some(depth + 1),
+    };
+    memchr::memchr_iter(b'%', path).all(|at| escape_at(&path[at..]).is_some_and(|byte| byte != 0))
+        && decode(path, |_| true).split(|&byte| byte == b'/').try_fold(0, descend).is_some()
+}
+
 /// Whether some server could find a `.` or `..` segment in the path.
 pub(crate) fn may_have_dot_segments(path: &str) -> bool {
     let has_dots = |path: &[u8]| {

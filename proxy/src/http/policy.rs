@@ -1,6 +1,7 @@
 //! The rules of a site or route for rewriting requests and responses.
 
 mod caching;
+mod cookies;
 mod header_rules;
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use crate::http::headers::{IdentityHeaders, RequestHead};
 use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
 
+use cookies::CookieRules;
 pub(crate) use header_rules::ExpandedValues;
 use header_rules::{HeaderRules, Templates};
 
@@ -50,6 +52,9 @@ pub struct HttpPolicy {
     tunnel_idle: Option<Duration>,
     /// The maximum length of a request's body in bytes; `limits.body-bytes` if absent.
     pub(crate) body_bytes: Option<u64>,
+    pub(crate) cookies: Option<Box<CookieRules>>,
+    /// Whether requests are forwarded without their body.
+    pub(crate) drops_body: bool,
     pub(crate) buffers_requests: bool,
     pub(crate) buffers_responses: bool,
     /// Protocols that clients may switch to, besides WebSockets.
@@ -138,6 +143,8 @@ impl HttpPolicy {
             upstream_response: site.upstream_response,
             tunnel_idle: site.tunnel_idle,
             body_bytes: site.body_bytes.map(|size| size as u64),
+            cookies: CookieRules::new(site),
+            drops_body: !site.forward_body,
             buffers_requests: site.buffer_requests,
             buffers_responses: site.buffer_responses,
             upgrades: site.upgrades.clone(),

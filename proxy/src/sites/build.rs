@@ -67,6 +67,8 @@ impl SiteBuilder<'_> {
             let mut names = rule.match_headers.iter().map(|header| FoldedName::new(&header.name));
             names.any(FoldedName::is_certificate_header)
         });
+        site.drops_underscore_headers = settings.drop_underscore_headers;
+        site.refuses_invalid_paths = settings.refuse_invalid_paths;
         site.access = self.access(settings);
         site.identity_headers = self.identity_headers(settings);
         site.has_tls = settings.has_tls();

@@ -11,12 +11,14 @@ use http::uri::PathAndQuery;
 
 use super::handler::Handler;
 use super::rate_limits::RateLimiter;
-use super::routes::{OtherPath, PathAction, PathKind, Peer, RouteEntry, Selection, is_same_route};
+use super::routes::{
+    INVALID, OtherPath, PathAction, PathKind, Peer, RouteEntry, Selection, is_same_route,
+};
 use super::{Site, Upstream};
 use crate::access::AccessControl;
 use crate::files::{Candidate, FileCache, FileServer, Located, Outcome};
 use crate::http::authority::host_and_port;
-use crate::http::headers::RequestHead;
+use crate::http::headers::{IdentityHeaders, RequestHead};
 use crate::http::path;
 use crate::http::policy::HttpPolicy;
 use crate::http::respond::ForwardError;
@@ -62,6 +64,9 @@ impl Site {
     /// Gives a request what its routes may see of the client, and removes what they must not see.
     #[inline]
     pub(crate) fn prepare(&self, info: &RequestInfo<'_>, request: &mut RequestHead) {
+        if self.drops_underscore_headers {
+            request.remove_identity(&IdentityHeaders::Unusual, &[]);
+        }
         if self.routes.needs_peer() {
             let address = info.connection.remote.ip();
             request.insert_extension(Peer { address, is_https: info.connection.is_https() });
@@ -124,6 +129,9 @@ impl<'a> Resolution<'a> {
         request: &mut RequestHead,
         is_plain: bool,
     ) -> Result<Self, ForwardError> {
+        if site.refuses_invalid_paths && !path::is_valid(request.uri.path()) {
+            return Err(INVALID);
+        }
         let Selection { entry: route, mut path, others } = site.routes.find(request)?;
         let needs_tls = is_plain
             && !(site.plain.serves(route)
@@ -187,6 +195,12 @@ impl<'a> Resolution<'a> {
             // In a listed site, a page has the headers of the route that matched the request.
             if let Some(first) = own_urls.first().filter(|_| is_page && !site.routes.are_listed()) {
                 self.response_policy = site.policy_of(first.entry);
+                if let Upstream::Handler(handler) = site.upstream_of(first.entry)
+                    && let Answer::File(_, Located::File(file)) = &mut self.answer
+                    && let Some(own) = handler.file_server().filter(|it| !std::ptr::eq(*it, server))
+                {
+                    file.take_type_from(own);
+                }
             }
             urls.extend(own_urls);
         }

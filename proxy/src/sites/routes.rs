@@ -51,7 +51,7 @@ use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
 
 const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous");
-const INVALID: ForwardError = ForwardError::BadRequest("the path is not valid");
+pub(super) const INVALID: ForwardError = ForwardError::BadRequest("the path is not valid");
 
 /// The length in bytes up to which [`Routes::find_cheaply`] looks at a path.
 const MAX_CHEAP_PATH_LEN: usize = 256;

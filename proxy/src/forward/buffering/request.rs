@@ -77,6 +77,19 @@ pub(in crate::forward) async fn buffer(
     Ok(ClientBody::from_buffer(BufferedBody { spool, tail, length, remaining: length, activity }))
 }
 
+/// Receives a body that is not forwarded, so that its framing and its length are checked.
+pub(in crate::forward) async fn discard(
+    body: ClientBody,
+    stall: Duration,
+    limit: u64,
+) -> Result<(), ForwardError> {
+    let (mut body, progress) = RequestBody::streaming(body, stall, limit, None);
+    while let Some(frame) = body.frame().await {
+        frame.map_err(|_| progress.failure().unwrap_or(ForwardError::ClientGone))?;
+    }
+    Ok(())
+}
+
 impl StoredBody for BufferedBody {
     fn rewind(&mut self) {
         self.spool.rewind_file();

@@ -266,3 +266,18 @@ fn streams_are_not_buffered() {
         assert_eq!(request::is_allowed(&grpc, &upstream), expected, "{url}");
     }
 }
+
+#[test]
+fn a_body_that_is_not_forwarded_is_still_checked() {
+    on_worker(async {
+        let (upstream, seen) = mock_upstream(OK).await;
+        let config = format!("to = 'http://{upstream}'\nforward-body = false\nbody-bytes = '4B'");
+        let proxy = Proxy::from_config(&config);
+        for (chunk, status) in [("4\r\nbody", 200), ("5\r\nbody!", 413), ("zz\r\nbody", 400)] {
+            let head = format!("{POST}Transfer-Encoding: chunked\r\n\r\n");
+            let answer = proxy.raw(format!("{head}{chunk}\r\n0\r\n\r\n")).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+            assert!(seen.last().ends_with("\r\n\r\n") && !seen.last().contains("chunked"));
+        }
+    });
+}

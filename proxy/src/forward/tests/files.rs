@@ -488,3 +488,24 @@ fn the_proxys_own_credentials_are_not_served() {
         check(&proxy, &cases).await;
     });
 }
+
+#[test]
+fn a_page_has_the_media_type_of_its_own_route() {
+    on_worker(async {
+        let tree = Tree::new(&["www/a.html", "www/up/a.html"]);
+        let proxy = tree.proxy(
+            "fallback = '/up/a.html'
+            [[route]]
+            path = '/up'
+            media-types = ['html: text/plain']",
+        );
+        for (path, expected) in [
+            ("/a.html", "text/html; charset=utf-8"),
+            ("/up/a.html", "text/plain"),
+            ("/b", "text/plain"),
+        ] {
+            let response = send(&proxy, &format!("GET {path}")).await;
+            assert_eq!(response.headers()["content-type"], expected, "{path}");
+        }
+    });
+}

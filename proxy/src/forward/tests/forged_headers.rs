@@ -102,3 +102,16 @@ fn header_rules_also_remove_trailers() {
         assert!(!seen.contains("forged") && seen.contains("x-sum: 1"), "{seen}");
     });
 }
+
+#[test]
+fn unusual_names_can_be_dropped_from_headers_and_trailers() {
+    on_worker(async {
+        let (upstream, seen) = mock_upstream(OK).await;
+        let config = format!("to = 'http://{upstream}'\ndrop-underscore-headers = true");
+        let request = "POST /\nA_B: forged\nA.C: forged\nTrailer: X_A, X-Sum\n\
+                       Transfer-Encoding: chunked\n\n1\na\n0\nX_A: forged\nX-Sum: 1";
+        assert_eq!(status(&send(&Proxy::from_config(&config), request).await), 200);
+        let seen = seen.last().to_lowercase();
+        assert!(!seen.contains("forged") && seen.contains("x-sum: 1"), "{seen}");
+    });
+}

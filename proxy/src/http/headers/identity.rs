@@ -9,7 +9,11 @@ use super::{is_same_name, remove_matching};
 /// The names in all `forward-auth-headers` of a site, or those that header rules remove. Upstreams
 /// trust these headers, so the client's are removed.
 #[derive(Clone)]
-pub(crate) struct IdentityHeaders(Arc<[HeaderName]>);
+pub(crate) enum IdentityHeaders {
+    Listed(Arc<[HeaderName]>),
+    /// All names with other characters than letters, digits and hyphens.
+    Unusual,
+}
 
 impl IdentityHeaders {
     /// Returns `None` if there are no names.
@@ -17,7 +21,7 @@ impl IdentityHeaders {
         let mut names: Vec<_> = names.into_iter().collect();
         names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
         names.dedup();
-        (!names.is_empty()).then(|| Self(names.into()))
+        (!names.is_empty()).then(|| Self::Listed(names.into()))
     }
 
     /// Removes the headers in every spelling.
@@ -26,8 +30,12 @@ impl IdentityHeaders {
     }
 
     pub(super) fn remove_except(&self, headers: &mut HeaderMap, kept: &[HeaderName]) {
-        remove_matching(headers, |name| {
-            self.0.iter().any(|identity| is_same_name(identity, name)) && !kept.contains(name)
+        let is_usual = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+        remove_matching(headers, |name| match self {
+            Self::Listed(all) => {
+                all.iter().any(|it| is_same_name(it, name)) && !kept.contains(name)
+            }
+            Self::Unusual => !name.as_str().bytes().all(is_usual),
         });
     }
 }
