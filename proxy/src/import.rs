@@ -8,8 +8,10 @@ mod access_log;
 mod action;
 mod budget;
 mod certificate;
+mod client_address;
 mod condition;
 mod content;
+mod cookies;
 mod directives;
 mod document;
 mod dump;
@@ -19,6 +21,7 @@ mod files;
 pub(crate) mod fuzz;
 mod globals;
 mod headers;
+mod hidden_files;
 mod hosts;
 mod include;
 mod internal_redirects;
@@ -26,11 +29,14 @@ mod listen;
 mod listeners;
 mod location;
 mod map;
+mod media_types;
 mod names;
 mod notes;
+mod other_paths;
 mod pcre;
 mod plain;
 mod rate_limits;
+mod readers;
 mod route_table;
 mod routes;
 mod scope;
@@ -47,6 +53,7 @@ mod tests;
 mod translate;
 mod units;
 mod upstream;
+mod value;
 mod variables;
 
 use std::io::{self, Write};
@@ -93,6 +100,9 @@ pub(crate) struct Options {
     /// Print the configuration, the state of each site, the notes and the key files as JSON.
     #[arg(long)]
     json: bool,
+    /// List the directives that the proxy does not need, at the end of the configuration.
+    #[arg(long)]
+    list_unneeded: bool,
 }
 
 /// A failure that leaves no configuration to print.
@@ -122,7 +132,8 @@ pub(crate) fn run(Source::Nginx(options): &Source) -> Result<ExitCode, ImportErr
 
 fn import(options: &Options) -> Result<document::Document, ImportError> {
     let input = include::load(&options.file, options.conf_dir.as_deref())?;
-    let document = translate::translate(&input, options.address)?;
+    let mut document = translate::translate(&input, options.address)?;
+    document.lists_unneeded = options.list_unneeded;
     drop(input);
     let text = document.to_toml();
     if text.len() > keycore_files::MAX_CONFIG_FILE {

@@ -204,7 +204,7 @@ impl Import {
             let found = moves.clone().find(|(old, _)| word.parse::<SocketAddr>() == Ok(**old));
             found.map_or_else(|| word.to_owned(), |(_, new)| new.to_string())
         };
-        let line = |line: &str| match line.starts_with("listen = [") {
+        let line = |line: &str| match line.starts_with("listen = ") {
             true => line.split('"').map(moved).collect::<Vec<_>>().join("\""),
             false => line.to_owned(),
         };

@@ -45,9 +45,10 @@ pub(super) struct Network {
 }
 
 /// Whether passing one of several checks is enough. Fails if those are not the address and a login.
-pub(super) fn satisfies_any(scope: &Scope<'_>) -> Result<bool, Note> {
+pub(super) fn satisfies_any(scope: &Scope<'_>, variables: &Variables<'_>) -> Result<bool, Note> {
     let Some(satisfy) = scope.with_value("satisfy", "any") else { return Ok(false) };
-    match (scope.is_on("auth_basic"), scope.is_on("auth_request")) {
+    let has_service = scope.get("auth_request").is_some_and(|auth| auth.value() != "off");
+    match (realm(scope, variables)?.is_some(), has_service) {
         (true, true) => Err(Note::refused(satisfy, "the proxy requires both logins")),
         (has_password, has_service) => Ok(has_password || has_service),
     }
@@ -138,16 +139,24 @@ pub(super) fn basic_auth(
     directory: &Path,
 ) -> Result<Keys, Note> {
     let mut keys = Keys::default();
-    // Unlike a flag, the realm is case-sensitive.
-    let Some(realm) = scope.get("auth_basic").filter(|realm| realm.value() != "off") else {
-        return Ok(keys);
-    };
+    let Some((directive, realm)) = realm(scope, variables)? else { return Ok(keys) };
     let file = scope.get("auth_basic_user_file");
-    let file = file.ok_or_else(|| Note::refused(realm, "auth_basic_user_file is missing"))?;
+    let file = file.ok_or_else(|| Note::refused(directive, "auth_basic_user_file is missing"))?;
     let path = directory.join(variables.constant(file, file.value())?);
     keys.set("basic-auth", path.display().to_string());
-    keys.set("basic-auth-realm", variables.constant(realm, realm.value())?);
+    keys.set("basic-auth-realm", realm);
     Ok(keys)
+}
+
+/// Returns the `auth_basic` that applies with its realm, unless that is "off".
+fn realm<'a>(
+    scope: &Scope<'a>,
+    variables: &Variables<'_>,
+) -> Result<Option<(&'a Directive, String)>, Note> {
+    let Some(directive) = scope.get("auth_basic") else { return Ok(None) };
+    let realm = variables.constant(directive, directive.value())?;
+    // Unlike a flag, the realm is case-sensitive.
+    Ok((realm != "off").then_some((directive, realm)))
 }
 
 /// Fails if the location of an `auth_request` sets a header that the proxy does not send. The

@@ -147,6 +147,12 @@ impl<'a> Action<'a> {
         self.keys.get("rewrite-uri")?.as_str()
     }
 
+    /// Returns text that all rewritten paths start with, if it rewrites them.
+    pub(super) fn mapped_prefix(&self) -> Option<&str> {
+        let whole = self.new_uri().and_then(|uri| uri.split(['$', '?']).next());
+        whole.or(self.rewrite.as_ref().map(|rewrite| &*rewrite.to))
+    }
+
     /// Returns the status of a `respond:` destination.
     pub(super) fn status(&self) -> Option<u16> {
         self.to().strip_prefix("respond:")?.parse().ok()
@@ -154,6 +160,12 @@ impl<'a> Action<'a> {
 
     pub(super) fn is_upstream(&self) -> bool {
         !self.is_fixed() && !self.serves_files() && !self.is_reroute()
+    }
+
+    /// Whether its destination or its fallback is an upstream.
+    pub(super) fn forwards(&self) -> bool {
+        let fallback = self.keys.get("fallback").and_then(Value::as_str);
+        self.is_upstream() || fallback.is_some_and(|to| !to.starts_with('/'))
     }
 
     pub(super) fn to(&self) -> &str {

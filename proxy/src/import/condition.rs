@@ -11,7 +11,9 @@ use super::notes::Notes;
 use super::pcre::Regex;
 use super::scope::Scope;
 use super::syntax::Directive;
-use super::variables::{self, Variables};
+use super::value::Value;
+use super::variables::Variables;
+use crate::config::Variable;
 
 /// The most methods that a test may list.
 pub(super) const MAX_METHODS: usize = 64;
@@ -21,8 +23,18 @@ const METHODS: &str = "GET HEAD POST PUT DELETE OPTIONS PATCH MKCOL COPY MOVE PR
                        LOCK UNLOCK TRACE CONNECT";
 
 /// Variables that always have a value.
-const NEVER_EMPTY: &str = "host http_host proxy_add_x_forwarded_for remote_addr request_id \
-                           request_method request_uri server_port server_protocol uri";
+const NEVER_EMPTY: [Variable; 10] = [
+    Variable::Host,
+    Variable::HttpHost,
+    Variable::ProxyAddXForwardedFor,
+    Variable::RemoteAddr,
+    Variable::RequestId,
+    Variable::RequestMethod,
+    Variable::RequestUri,
+    Variable::ServerPort,
+    Variable::ServerProtocol,
+    Variable::Uri,
+];
 
 /// The condition of an `if`.
 pub(super) enum Condition<'a> {
@@ -112,36 +124,32 @@ impl<'a> Condition<'a> {
             }
             _ => return None,
         };
-        if let Some(header) = variables.untrusted_header(name) {
-            let reason = variables::UNTRUSTED_HEADER;
-            match header == "http_x_forwarded_proto" && variables.site.is_tls {
-                true => notes.changed(directive, reason),
-                false => notes.needed(directive, reason),
-            }
-        }
         let value = match name {
-            "$invalid_referer" if is_invalid_referer(scope, variables)? => "1".to_owned(),
-            "$invalid_referer" => String::new(),
+            "$invalid_referer" if is_invalid_referer(scope, variables)? => Value::from_text("1"),
+            "$invalid_referer" => Value::default(),
             // The file's name ends like the path.
-            "$request_filename" if operand.ends_with('$') && !operand.starts_with(['^', '/']) => {
+            "$request_filename" if is_extension_test(operand) && scope.get("alias").is_none() => {
                 variables.get("uri").ok().filter(|_| operator.contains('~'))?
             }
             _ => variables.substitute(name).ok()?,
         };
         let steps = directive.children();
-        // A route for GET includes HEAD, so HEAD needs its own if it is to be treated differently.
-        let is_decisive = steps.iter().any(|step| matches!(&*step.name, "return" | "rewrite"));
-        if value == "${request_method}"
-            && is_decisive
-            && comparison.holds_for("GET")
-            && !comparison.holds_for("HEAD")
-            && variables.decide(Check::Methods(vec!["HEAD".to_owned()]))
+        let refuses = |step: &Directive| step.name == "return" && step.value().starts_with('4');
+        let adds_header = |step: &Directive| matches!(&*step.name, "add_header" | "expires");
+        if value.as_variable() == Some(&Variable::RequestMethod)
+            && (steps.iter().all(adds_header) || (is_negated && steps.iter().any(refuses)))
+            && let Some(methods) = comparison.methods().filter(|it| comparison.matches_more(it))
         {
-            return Some(is_negated);
+            notes.changed(directive, "its pattern matches only standard methods");
+            return Some(has_method(variables, &comparison, methods, is_negated));
         }
         let mut texts = steps.iter().flat_map(Directive::arguments);
         let needs_captures = texts.any(|text| may_use_captures(&comparison, text));
-        compare(variables, &value, &comparison, is_negated, needs_captures)
+        let holds = compare(variables, &value, &comparison, is_negated, needs_captures)?;
+        if matches!(comparison, Comparison::Matches(_)) && holds == is_negated {
+            variables.explorer.has_lost_captures.set(true);
+        }
+        Some(holds)
     }
 }
 
@@ -174,28 +182,35 @@ impl Comparison {
             Self::Matches(regex) => regex.for_header().replace("(?i)", "").replace("(?:", "("),
         };
         let words = text.to_ascii_uppercase();
-        let words = words.split(['^', '$', '(', ')', '|']).filter(|word| !word.is_empty());
+        let mut words = words.split(['^', '$', '(', ')', '|']).filter(|word| !word.is_empty());
         let is_name = |word: &str| word.chars().all(|c| c.is_ascii_uppercase() || c == '-');
         if words.clone().count() > MAX_METHODS || !words.clone().all(is_name) {
             return None;
         }
         let mut methods: Vec<String> = Vec::new();
-        for method in words.chain(METHODS.split_whitespace()).filter(|it| self.holds_for(it)) {
+        let candidates = words.clone().chain(METHODS.split_whitespace());
+        for method in candidates.filter(|it| self.holds_for(it)) {
             for method in [method].into_iter().chain((method == "GET").then_some("HEAD")) {
                 if !methods.iter().any(|other| other == method) {
                     methods.push(method.to_owned());
                 }
             }
         }
-        Some(methods)
+        words.all(|word| self.holds_for(word)).then_some(methods)
+    }
+
+    /// Whether other methods than its `methods` may pass, because a pattern lacks an anchor.
+    fn matches_more(&self, methods: &[String]) -> bool {
+        let longer = methods.iter().flat_map(|it| [format!("_{it}"), format!("{it}_")]);
+        longer.chain(["_".to_owned()]).any(|method| self.holds_for(&method))
     }
 }
 
-/// Returns whether the template `value` passes a comparison, or with `is_negated`, fails it, and
+/// Returns whether `value` passes a comparison, or with `is_negated`, fails it, and
 /// sets the captures. Returns `None` if routes can't test that.
 pub(super) fn compare(
     variables: &mut Variables<'_>,
-    value: &str,
+    value: &Value,
     comparison: &Comparison,
     is_negated: bool,
     needs_captures: bool,
@@ -210,47 +225,92 @@ pub(super) fn compare(
         Comparison::Equals(text) => text.is_empty(),
         Comparison::Matches(regex) => regex.as_str() == "^$",
     };
-    let mut value = variables.fold(value);
-    match &*value {
-        "${ssl_protocol}" if is_emptiness_test => value = variables.fold("${https}"),
-        "${ssl_client_verify}" => {
+    let value = variables.fold(value.clone());
+    let known = match value.as_variable() {
+        Some(Variable::SslProtocol) if is_emptiness_test => {
+            Some(if variables.site.is_tls { "on" } else { "" })
+        }
+        Some(Variable::SslClientVerify) => {
             let (regex, values) = Comparison::Equals("SUCCESS".into()).regex(variables);
             let name = "X-Client-Cert-Verified".to_owned();
             let check = Check::Text { key: "match-headers", name, regex, values };
-            value = if variables.explorer.decide(check, true) { "NONE" } else { "SUCCESS" }.into();
+            Some(if variables.explorer.decide(check, true) { "NONE" } else { "SUCCESS" })
         }
-        "${host}" | "${http_host}" if needs_captures => {
-            value = own_host(variables).map_or(value, str::to_owned);
-        }
-        _ => {}
-    }
-    if !value.contains('$') {
-        if let Some(regex) = regex {
-            let groups = if needs_captures { regex.captures(&value) } else { Vec::new() };
-            variables.capture(regex, |index| groups.get(index).cloned());
-        }
-        return Some(comparison.holds_for(&value) != is_negated);
-    }
-    let name = value.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
-    let Some(name) = name.filter(|name| name.chars().all(variables::is_name)) else {
-        let has_text = value.split("${").enumerate().any(|(index, part)| {
-            part.contains(|c| c != '0') && (index == 0 || !part.ends_with('}'))
-        });
-        return (is_emptiness_test && has_text).then_some(is_negated);
+        Some(Variable::Host | Variable::HttpHost) if needs_captures => own_host(variables),
+        _ => value.as_text(),
     };
-    if is_emptiness_test && NEVER_EMPTY.split_whitespace().any(|other| other == name) {
+    if let Some(text) = known.map(str::to_owned) {
+        match regex {
+            Some(regex) if needs_captures => variables.capture_text(regex, &text),
+            Some(regex) => variables.capture(regex, |_| None),
+            None => {}
+        }
+        return Some(comparison.holds_for(&text) != is_negated);
+    }
+    let Some(variable) = value.as_variable() else {
+        return (is_emptiness_test && value.is_always_set()).then_some(is_negated);
+    };
+    if is_emptiness_test && NEVER_EMPTY.contains(variable) {
         return Some(is_negated);
     }
-    let holds = match name {
-        "host" => host_matches(variables, comparison, is_negated)?,
-        _ => variables.explorer.decide(check(variables, name, comparison)?, is_negated),
+    let holds = match variable {
+        Variable::Host => host_matches(variables, comparison, is_negated)?,
+        Variable::RequestMethod => {
+            let methods = comparison.methods()?;
+            if comparison.matches_more(&methods) {
+                let others = METHODS.split_whitespace().map(str::to_owned);
+                let others = others.filter(|method| !methods.contains(method));
+                let known = methods.iter().cloned().chain(others).collect();
+                variables.decide(Check::Methods(known)).then_some(())?;
+            }
+            has_method(variables, comparison, methods, is_negated)
+        }
+        _ => variables.explorer.decide(check(variables, variable, comparison)?, is_negated),
     };
     match regex {
-        Some(regex) if name == "uri" && holds != is_negated => variables.capture_path(regex),
+        Some(regex) if *variable == Variable::Uri && holds != is_negated => {
+            variables.capture_path(regex);
+        }
         Some(regex) => variables.capture(regex, |_| None),
         None => {}
     }
     Some(holds)
+}
+
+/// Returns whether the method is one of those of a comparison, or with `is_negated`, is not.
+fn has_method(
+    variables: &Variables<'_>,
+    comparison: &Comparison,
+    methods: Vec<String>,
+    is_negated: bool,
+) -> bool {
+    // A route for GET includes HEAD, so HEAD needs its own if it is to be treated differently.
+    if comparison.holds_for("GET")
+        && !comparison.holds_for("HEAD")
+        && variables.decide(Check::Methods(vec!["HEAD".to_owned()]))
+    {
+        return is_negated;
+    }
+    variables.explorer.decide(Check::Methods(methods), is_negated)
+}
+
+/// Whether a pattern like `\.(css|js)$` tests only the extension.
+fn is_extension_test(pcre: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "(?:|)".contains(c);
+    let start = pcre.trim_start_matches('^').strip_prefix(".*").unwrap_or(pcre);
+    let list =
+        start.trim_start_matches('?').strip_prefix(r"\.").and_then(|it| it.strip_suffix('$'));
+    list.is_some_and(|it| it.chars().all(is_plain) && (!it.contains('|') || it.ends_with(')')))
+}
+
+/// Whether a pattern means the same before and after its input is percent-decoded, as far as it
+/// can: it has neither `%`, `+` nor a space, and nothing but `.*` and `.+` can match those.
+fn ignores_encoding(regex: &Regex) -> bool {
+    let harmless = [r"\.", r"\d", r"\w", r"\b", r"\-", ".*", ".+"];
+    let text = harmless.iter().fold(regex.for_header(), |text, part| text.replace(part, ""));
+    let has_plus =
+        text.split('[').skip(1).any(|it| it.split(']').next().unwrap_or(it).contains('+'));
+    !text.contains(['%', ' ', '\\', '.']) && !text.contains("[^") && !has_plus
 }
 
 /// Whether `text` may refer to a group of the comparison's pattern.
@@ -273,41 +333,39 @@ pub(super) fn own_host<'b>(variables: &'b Variables<'_>) -> Option<&'b str> {
     Some(others.iter().find(is_requested).unwrap_or(first))
 }
 
-/// Returns the route condition for a comparison of the variable `name`.
-fn check(variables: &Variables<'_>, name: &str, comparison: &Comparison) -> Option<Check> {
-    let (key, field) = match (name, comparison) {
-        ("request_method", _) => return comparison.methods().map(Check::Methods),
-        ("uri", _) => {
+/// Returns the route condition for a comparison of a variable.
+fn check(variables: &Variables<'_>, variable: &Variable, comparison: &Comparison) -> Option<Check> {
+    let (key, field) = match (variable, comparison) {
+        (Variable::Uri, _) => {
             return Some(comparison.regex(variables).0)
                 .filter(|it| it.is_lossless)
                 .map(Check::Path);
         }
-        ("remote_addr", Comparison::Equals(address)) => {
+        (Variable::RemoteAddr, Comparison::Equals(address)) => {
             return address.parse::<IpAddr>().ok().map(|it| Check::Clients(vec![it.to_string()]));
         }
-        ("request_uri", _) => ("match-uri", String::new()),
-        ("args", _) => ("match-query", "*".to_owned()),
-        ("ssl_client_s_dn", _) => ("match-headers", "X-Client-Cert-Subject".to_owned()),
-        ("ssl_client_i_dn", _) => ("match-headers", "X-Client-Cert-Issuer".to_owned()),
-        _ => match name.split_once('_')? {
-            ("http", header) => ("match-headers", header.replace('_', "-")),
-            ("arg", parameter) => ("match-query", parameter.to_owned()),
-            ("cookie", cookie) => ("match-cookies", cookie.to_owned()),
-            _ => return None,
-        },
+        (Variable::RequestUri, _) => ("match-uri", ""),
+        (Variable::Args, _) => ("match-query", "*"),
+        (Variable::SslClientSubject, _) => ("match-headers", "X-Client-Cert-Subject"),
+        (Variable::SslClientIssuer, _) => ("match-headers", "X-Client-Cert-Issuer"),
+        (Variable::HttpHost, _) => ("match-headers", "host"),
+        (Variable::Header(name), _) => ("match-headers", name.as_str()),
+        (Variable::Argument(name), _) => ("match-query", &**name),
+        (Variable::Cookie(name), _) => ("match-cookies", &**name),
+        _ => return None,
     };
     // Routes decode the values of parameters and cookies, and nginx does not.
-    let is_decoded = name.starts_with("arg_") || name.starts_with("cookie_");
+    let is_decoded = matches!(variable, Variable::Argument(_) | Variable::Cookie(_));
     let (regex, values) = match comparison {
         Comparison::Equals(text) if is_decoded => {
             let text = if key == "match-query" { text.replace('+', " ") } else { text.clone() };
             Comparison::Equals(percent_decode_str(&text).decode_utf8().ok()?.into())
                 .regex(variables)
         }
-        Comparison::Matches(regex) if is_decoded && regex.as_str().contains('%') => return None,
+        Comparison::Matches(regex) if is_decoded && !ignores_encoding(regex) => return None,
         _ => comparison.regex(variables),
     };
-    regex.is_lossless.then_some(Check::Text { key, name: field, regex, values })
+    regex.is_lossless.then_some(Check::Text { key, name: field.to_owned(), regex, values })
 }
 
 /// Tests `$host`, which is the `Host` header in lower case and without its port.

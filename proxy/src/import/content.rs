@@ -17,7 +17,7 @@ use super::script::{self, Flow, State, Uri};
 use super::syntax::{self, Directive};
 use super::upstream::{Target, Upstreams};
 use super::variables::{self, Variables};
-use super::{headers, rate_limits, settings};
+use super::{cookies, headers, rate_limits, settings};
 
 /// The most internal redirects that are followed for one request.
 const MAX_REDIRECTS: usize = 4;
@@ -39,7 +39,9 @@ pub(super) struct Handlers<'a, 'b> {
     internal_targets: HashSet<*const Directive>,
     /// The directory of `nginx.conf`.
     pub(super) directory: &'b Path,
-    globals: &'b Globals<'a>,
+    pub(super) globals: &'b Globals<'a>,
+    /// The highest `client_max_body_size` of any location, in bytes.
+    max_body_limit: u64,
     upstreams: &'b Upstreams<'a>,
     pub(super) notes: &'b Notes,
 }
@@ -74,7 +76,9 @@ impl<'a, 'b> Handlers<'a, 'b> {
             let paths = paths.filter(|path| path.starts_with('/') && !path.contains('$'));
             internal_targets.extend(paths.map(|it| std::ptr::from_ref(root.find(it).directive)));
         }
-        Self { root, internal_targets, directory, globals, upstreams, notes }
+        let limits = root.descendants().into_iter().map(|it| settings::body_bytes(&it.scope));
+        let max_body_limit = limits.max().unwrap_or(0);
+        Self { root, internal_targets, directory, globals, max_body_limit, upstreams, notes }
     }
 
     /// Returns the action for a client's request to a location.
@@ -87,11 +91,18 @@ impl<'a, 'b> Handlers<'a, 'b> {
         let result = scope.check().and_then(|()| {
             let mut action = match scope.get("internal") {
                 Some(internal) => {
-                    if !self.internal_targets.contains(&std::ptr::from_ref(*directive)) {
+                    let hides_dotfiles = directive.arguments().concat().contains(r"/\.");
+                    // Servers often include the location for `auth_request` without using it.
+                    let is_for_login = matches!(location.kind, Kind::Exact(_))
+                        && scope.with_value("proxy_pass_request_body", "off").is_some();
+                    if !self.internal_targets.contains(&std::ptr::from_ref(*directive))
+                        && !hides_dotfiles
+                        && !is_for_login
+                    {
                         let reason = "clients get 404, and X-Accel-Redirect is not followed";
                         self.notes.needed(internal, reason);
                     }
-                    self.fixed(directive, 404, scope, &state.variables)
+                    self.error(directive, 404, scope, &state)?
                 }
                 None => self.enter(location, state)?,
             };
@@ -100,6 +111,11 @@ impl<'a, 'b> Handlers<'a, 'b> {
             if let Some(size) = limit.filter(|_| action.refusal.is_none() && !action.is_reroute()) {
                 action.keys.set("body-bytes", size);
             }
+            if action.is_reroute() && settings::body_bytes(scope) < self.max_body_limit {
+                let source = scope.get("client_max_body_size").unwrap_or(action.source);
+                self.notes.needed(source, "only the body limit of the next location applies");
+            }
+            ErrorPage::find(scope, 413).inspect(|page| page.report(self.notes));
             Ok(action)
         });
         result.unwrap_or_else(|reason| Action::refusal(directive, reason, self.notes))
@@ -145,7 +161,15 @@ impl<'a, 'b> Handlers<'a, 'b> {
                 .unwrap_or("302");
             if script::is_url(page.target) {
                 let url = state.variables.template(page.directive, page.target)?;
-                return Ok(Action::new(source, format!("redirect-{redirect_status}:{url}")));
+                let mut action = Action::new(source, format!("redirect-{redirect_status}:{url}"));
+                headers::add_to_fixed_response(
+                    &mut action,
+                    302,
+                    scope,
+                    &state.variables,
+                    self.notes,
+                );
+                return Ok(action);
             }
             // Only a response may follow the server's script, and only its own status is final.
             if page.new_status == Some("") && state.scope.context() != Context::Server {
@@ -197,12 +221,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
     ) -> Result<Action<'a>, Note> {
         match (flow, state.rewritten_by) {
             (Flow::Answer(action), _) => Ok(action),
-            (_, Some(rewrite)) => {
-                if !location.scope.own("set").is_empty() || !state.scope.own("set").is_empty() {
-                    self.notes.needed(rewrite, "the next location does not get the variables");
-                }
-                self.reroute(state)
-            }
+            (_, Some(_)) => self.reroute(state),
             (_, None) => self.content(location, state),
         }
     }
@@ -220,8 +239,36 @@ impl<'a, 'b> Handlers<'a, 'b> {
                 let redirects = state.redirects + 1;
                 self.enter(location, State { rewritten_by: None, redirects, ..state })
             }
-            _ => Ok(action),
+            _ => {
+                self.check_lost_variables(action.source, &state)?;
+                Ok(action)
+            }
         }
+    }
+
+    /// Reports a `set` whose variable another location may read after `source` has led there.
+    fn check_lost_variables(&self, source: &Directive, state: &State<'a>) -> Result<(), Note> {
+        let Some(location) = state.scope.levels().find(|it| it.context() == Context::Location)
+        else {
+            return Ok(());
+        };
+        let sets = syntax::find_all(vec![location.block()], &["set"]);
+        let names: Vec<_> = sets.iter().flat_map(|set| variables::names_in(set.value())).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let own = syntax::find_all(vec![location.block()], &["if"]);
+        let all = syntax::find_all(vec![self.root.scope.block()], &["if"]);
+        let others = all.iter().filter(|it| !own.iter().any(|own| std::ptr::eq(*own, **it)));
+        let mut tested = others.flat_map(|it| it.arguments()).flat_map(variables::names_in);
+        let reason = "the next location does not get the variables";
+        if self.notes.budget.step(all.len() * (own.len() + 4))
+            && tested.any(|it| names.contains(&it))
+        {
+            return Err(Note::refused(source, reason));
+        }
+        self.notes.needed(source, reason);
+        Ok(())
     }
 
     /// Runs the phases that follow the script.
@@ -251,10 +298,15 @@ impl<'a, 'b> Handlers<'a, 'b> {
                     self.notes
                         .changed(try_files.directive, "without `root`, all files count as missing");
                 }
-                let action = match try_files.status() {
+                let mut action = match try_files.status() {
                     Some(status) => self.error(try_files.directive, status, scope, &state)?,
                     None => self.redirect_to(try_files.directive, try_files.last, &state)?,
                 };
+                let own = headers::response(scope, false, variables, self.notes);
+                if !keys.is_empty() && headers::withhold_from_errors(&mut action.keys, &own) {
+                    let reason = "errors get only the headers that both locations add to them";
+                    self.notes.changed(try_files.directive, reason);
+                }
                 return restrict(action, &keys, try_files.directive);
             }
             (Some(pass), _) => {
@@ -267,6 +319,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
             (None, _) => {
                 keys.extend(headers::for_files(scope, variables, self.notes));
                 keys.extend(settings::compression(scope));
+                self.report_refusal_pages(scope, &keys, &state);
                 return self.files(location, try_files.as_ref(), keys, &state);
             }
         };
@@ -282,19 +335,13 @@ impl<'a, 'b> Handlers<'a, 'b> {
         let variables = &state.variables;
         let mut keys = Keys::default();
         let mut needs_login = true;
-        if access::satisfies_any(scope)? {
-            if scope.innermost(&["allow", "deny"]).is_some() {
-                self.globals.check_client_address(scope)?;
-            }
+        if access::satisfies_any(scope, variables)? {
             needs_login = !access::is_allowed(scope, variables)?;
         } else {
             match access::addresses(scope)? {
                 Addresses::None => return Ok(None),
                 Addresses::All => {}
-                Addresses::Some(own) => {
-                    self.globals.check_client_address(scope)?;
-                    keys = own;
-                }
+                Addresses::Some(own) => keys = own,
             }
         }
         if needs_login {
@@ -320,10 +367,8 @@ impl<'a, 'b> Handlers<'a, 'b> {
             (Some("${request_uri}"), _) => Uri::Original,
             // With variables, the path replaces the request's whole target.
             (Some(path), _) if target.has_variables => {
-                match script::new_uri(pass, &format!("{path}?"))? {
-                    uri if uri == "${uri}" => Uri::Original,
-                    uri => Uri::Whole(uri.clone(), variables.pattern_for(&uri)),
-                }
+                let uri = script::new_uri(pass, &format!("{path}?"))?;
+                Uri::Whole(uri.clone(), variables.pattern_for(&uri))
             }
             (Some(path), Uri::Original) if path.contains('?') && is_exact => {
                 Uri::Whole(path.to_owned(), None)
@@ -339,7 +384,6 @@ impl<'a, 'b> Handlers<'a, 'b> {
         let mut action = Action { keys, ..Action::new(location.directive, "") };
         match uri {
             Uri::Original => {}
-
             Uri::Prefix(rewrite) => action.rewrite = Some(rewrite),
             Uri::Whole(uri, pattern) => {
                 action.keys.set("rewrite-uri", variables::print(&uri));
@@ -352,6 +396,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
             let authority = &target.authority;
             let keys = headers::addresses_in_responses(scope, authority, &variables, self.notes);
             action.keys.extend(keys);
+            action.keys.extend(cookies::translate(scope, self.notes));
         }
         self.report_upstream_errors(scope, state, target.module);
         Ok(action)
@@ -370,6 +415,21 @@ impl<'a, 'b> Handlers<'a, 'b> {
                 self.notes.needed(page.directive, "the error is passed on to the client");
             } else {
                 self.notes.ignored(page.directive, ERROR_PAGES_HINT);
+            }
+        }
+    }
+
+    /// Reports the `error_page` directives for the refusals of a route with these keys.
+    fn report_refusal_pages(&self, scope: &Scope<'a>, keys: &Keys, state: &State<'a>) {
+        let is_restricted = !keys.select(&RESTRICTIONS.concat()).is_empty();
+        for status in [401, 403, 405, 429, 503] {
+            let Some(page) = ErrorPage::find(scope, status) else { continue };
+            let is_translated = status == 401
+                && keys.get("forward-auth").is_some()
+                && keys.get("basic-auth").is_none()
+                && self.login_page(&page, state).is_some();
+            if !is_translated && (is_restricted || matches!(status, 403 | 405)) {
+                page.report(self.notes);
             }
         }
     }
@@ -408,6 +468,9 @@ impl<'a, 'b> Handlers<'a, 'b> {
             service.own("proxy_pass").first().filter(|_| is_plain).ok_or_else(unsupported)?;
         let variables = &request.variables;
         let target = Target::parse(pass, variables)?;
+        if settings::body_bytes(service) < settings::body_bytes(scope) {
+            self.notes.changed(directive, "the body limit of its location does not apply");
+        }
         access::check_auth_headers(service, variables, self.notes)?;
         let path = match &target.path {
             Some(to) if target.has_variables => Some(to.clone()).filter(|to| !to.contains('$')),

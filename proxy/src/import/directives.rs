@@ -22,26 +22,29 @@ enum Class {
     Unsupported(&'static str),
 }
 
-/// Translated directives that nested blocks inherit. In all lists, `*` stands for any ending.
+/// Translated directives that nested blocks inherit. The grammar of the differential test must have
+/// all translated ones.
 const INHERITED: &str = "
     access_log add_header add_header_inherit allow auth_basic auth_basic_user_file auth_request
     auth_request_set brotli brotli_static client_body_timeout client_max_body_size default_type deny
-    disable_symlinks error_page expires grpc_connect_timeout grpc_hide_header grpc_next_upstream*
-    grpc_read_timeout grpc_send_timeout grpc_set_header grpc_ssl_certificate grpc_ssl_name
-    grpc_ssl_trusted_certificate grpc_ssl_verify gzip gzip_min_length gzip_static index
-    keepalive_timeout limit_conn limit_conn_status limit_req limit_req_dry_run limit_req_status
-    more_clear_headers more_set_headers proxy_buffering proxy_connect_timeout proxy_cookie_*
-    proxy_hide_header proxy_intercept_errors proxy_method proxy_next_upstream*
-    proxy_pass_request_body proxy_pass_request_headers proxy_read_timeout proxy_redirect
-    proxy_request_buffering proxy_send_timeout proxy_set_body proxy_set_header proxy_ssl_certificate
-    proxy_ssl_name proxy_ssl_trusted_certificate proxy_ssl_verify real_ip_header real_ip_recursive
-    root satisfy send_timeout set_real_ip_from types valid_referers";
+    disable_symlinks error_page expires grpc_connect_timeout grpc_hide_header grpc_next_upstream
+    grpc_next_upstream_timeout grpc_next_upstream_tries grpc_read_timeout grpc_send_timeout
+    grpc_set_header grpc_ssl_certificate grpc_ssl_name grpc_ssl_trusted_certificate grpc_ssl_verify
+    gzip gzip_min_length gzip_static index keepalive_timeout limit_conn limit_conn_status limit_req
+    limit_req_dry_run limit_req_status more_clear_headers more_set_headers proxy_buffering
+    proxy_connect_timeout proxy_cookie_domain proxy_cookie_flags proxy_cookie_path proxy_hide_header
+    proxy_intercept_errors proxy_method proxy_next_upstream proxy_next_upstream_timeout
+    proxy_next_upstream_tries proxy_pass_request_body proxy_pass_request_headers proxy_read_timeout
+    proxy_redirect proxy_request_buffering proxy_send_timeout proxy_set_body proxy_set_header
+    proxy_ssl_certificate proxy_ssl_name proxy_ssl_trusted_certificate proxy_ssl_verify
+    real_ip_header real_ip_recursive root satisfy send_timeout set_real_ip_from types
+    valid_referers";
 
 /// Translated directives of `http` and `server`.
-const TLS: &str = "
+const SERVER_WIDE: &str = "
     client_header_timeout ssl ssl_certificate ssl_certificate_key ssl_client_certificate ssl_crl
     ssl_ocsp ssl_protocols ssl_reject_handshake ssl_stapling_file ssl_trusted_certificate
-    ssl_verify_client ssl_verify_depth";
+    ssl_verify_client ssl_verify_depth underscores_in_headers";
 
 const HTTP: &str = "geo limit_conn_zone limit_req_zone map server upstream";
 const SERVER: &str = "break if listen location return rewrite server_name set try_files";
@@ -87,7 +90,7 @@ const UNNEEDED: &str = "
     ssl_early_data ssl_key_log ssl_ocsp_* ssl_prefer_server_ciphers ssl_session_*
     ssl_stapling_responder ssl_stapling_verify status_format sub_filter_*
     subrequest_output_buffer_size tcp_nodelay tcp_nopush tunnel_* types_hash_*
-    underscores_in_headers uninitialized_variable_warn userid_* uwsgi_* variables_hash_* xml_*
+    uninitialized_variable_warn userid_* uwsgi_* variables_hash_* xml_*
     xslt_last_modified xslt_param xslt_string_param xslt_types zstd_*";
 
 /// Directives without an equivalent that grant no access when they are left out.
@@ -176,7 +179,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Whether a list of names and patterns has `name`.
+/// Whether a list has `name`. In its entries, `*` stands for any ending.
 pub(super) fn is_listed(name: &str, list: &str) -> bool {
     list.split_ascii_whitespace().any(|entry| match entry.strip_suffix('*') {
         Some(start) => name.starts_with(start),
@@ -199,7 +202,7 @@ pub(super) fn report_main(directive: &Directive, notes: &Notes) -> Result<(), In
 
 /// Whether some block of `http` has a translation for this directive.
 fn is_translated(name: &str) -> bool {
-    [HTTP, SERVER, LOCATION, INHERITED, TLS].iter().any(|list| is_listed(name, list))
+    [HTTP, SERVER, LOCATION, INHERITED, SERVER_WIDE].iter().any(|list| is_listed(name, list))
 }
 
 /// Returns the refusal for the first directive of a block that is not supported there.
@@ -231,8 +234,8 @@ fn classify(directive: &Directive, context: Context) -> Class {
     let name = &*directive.name;
     let is_in = |list: &str| is_listed(name, list);
     let lists: &[&str] = match context {
-        Context::Http => &[HTTP, INHERITED, TLS],
-        Context::Server => &[SERVER, INHERITED, TLS],
+        Context::Http => &[HTTP, INHERITED, SERVER_WIDE],
+        Context::Server => &[SERVER, INHERITED, SERVER_WIDE],
         Context::Location => &[LOCATION, INHERITED],
         Context::If => &[IF],
         Context::LimitExcept => &[LIMIT_EXCEPT],

@@ -23,6 +23,7 @@ pub(super) struct Document {
     pub(super) key_files: Vec<KeyFile>,
     pub(super) sites: Vec<Summary>,
     pub(super) notes: Vec<Note>,
+    pub(super) lists_unneeded: bool,
 }
 
 /// A TOML table with the comments above it.
@@ -74,7 +75,8 @@ impl Document {
                 None => format!("\n{table}"),
             };
         }
-        let unneeded = self.notes.iter().filter(|note| note.severity == Severity::Unneeded);
+        let notes = self.notes.iter().filter(|_| self.lists_unneeded);
+        let unneeded = notes.filter(|note| note.severity == Severity::Unneeded);
         let unneeded = unneeded.map(|Note { position, directive, reason, .. }| match &**reason {
             "" => format!("{position}: {directive}"),
             _ => format!("{position}: {directive}: {reason}"),
@@ -164,7 +166,9 @@ impl fmt::Display for Table {
             match value.as_array().filter(|items| is_long && items.len() > 1 && may_wrap) {
                 Some(items) => {
                     writeln!(f, "{key} = [")?;
-                    lines(items).iter().try_for_each(|line| writeln!(f, "   {line}"))?;
+                    lines(items, *key == "media-types")
+                        .iter()
+                        .try_for_each(|line| writeln!(f, "   {line}"))?;
                     writeln!(f, "]")?;
                 }
                 None => writeln!(f, "{key} = {text}")?,
@@ -174,12 +178,13 @@ impl fmt::Display for Table {
     }
 }
 
-/// Formats the items of a long array. Single words like hosts and networks share their lines.
-fn lines(items: &[Value]) -> Vec<String> {
+/// Formats the items of a long array. Single words like hosts and networks share their lines, and
+/// with `is_packed` all items do.
+fn lines(items: &[Value], is_packed: bool) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     let mut follows_word = false;
     for item in items.iter().map(to_toml) {
-        let is_word = !item.contains(' ');
+        let is_word = is_packed || !item.contains(' ');
         match lines
             .last_mut()
             .filter(|line| is_word && follows_word && line.len() + item.len() < 96)

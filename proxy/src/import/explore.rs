@@ -24,6 +24,8 @@ pub(super) struct Explorer {
     runs: Cell<usize>,
     /// The pattern to which captures like `$1` refer.
     pub(super) captured: RefCell<Option<Regex>>,
+    /// Whether a later pattern has replaced them: that of a `map`, or one that has not matched.
+    pub(super) has_lost_captures: Cell<bool>,
     budget: Budget,
 }
 
@@ -74,6 +76,7 @@ impl Explorer {
             next: Cell::new(0),
             runs: Cell::new(0),
             captured: RefCell::default(),
+            has_lost_captures: Cell::new(false),
             budget: budget.clone(),
         }
     }
@@ -88,6 +91,7 @@ impl Explorer {
         let start = self.assumed.borrow().len();
         self.next.set(0);
         self.captured.take();
+        self.has_lost_captures.set(false);
         let mut outcomes = Vec::from_iter(run().map(|result| (Vec::new(), result)));
         while self.assumed.borrow().len() > start {
             let test = self.assumed.borrow_mut().pop()?;

@@ -8,11 +8,13 @@ use super::content::{self, ErrorPage, Handlers};
 use super::directives::Context;
 use super::headers;
 use super::location::{Kind, Location};
+use super::media_types::{self, MediaTypes};
 use super::notes::Note;
 use super::scope::Scope;
 use super::script::{self, State, Uri};
 use super::syntax::Directive;
 use super::upstream::report_hidden;
+use super::value::Value;
 use super::variables;
 use crate::http::path;
 
@@ -108,25 +110,78 @@ impl<'a> Handlers<'a, '_> {
             }
             self.add_fallback(&mut action, source, target, scope);
         }
-        headers::add_to_files(&mut action, scope, self.notes);
-        // Without an extension, nginx always uses the default type.
-        let file_name = match location.kind {
-            Kind::Exact(path) if try_files.is_none() => path.rsplit('/').next(),
-            _ => None,
-        };
-        let is_one_file = file_name.is_some_and(|name| !name.is_empty() && !name.contains('.'))
-            && matches!(state.uri, Uri::Original)
-            && action.keys.get("fallback").is_none();
-        headers::add_default_type(&mut action, scope, is_one_file, self.notes);
+        self.add_media_types(&mut action, location, state);
         report_hidden(location.directive, action.to(), self.notes);
-        // A fallback upstream gets the other methods anyway.
-        let fallback = action.keys.get("fallback").and_then(toml::Value::as_str);
-        if fallback.is_none_or(|to| to.starts_with('/'))
-            && let Some(page) = ErrorPage::find(scope, 405).filter(ErrorPage::is_functional)
-        {
-            page.report(self.notes);
-        }
+        self.report_hidden_files(&action, location);
         Ok(action)
+    }
+
+    fn add_media_types(&self, action: &mut Action<'a>, location: &Location<'a>, state: &State<'a>) {
+        let scope = &state.scope;
+        let inherited = self.globals.media_types.as_ref();
+        let is_one_file = matches!(location.kind, Kind::Exact(path) if !path.ends_with('/'))
+            && scope.own("try_files").is_empty()
+            && matches!(state.uri, Uri::Original);
+        let has_extension = location.kind.path().and_then(media_types::extension).is_some();
+        if inherited.is_none() && scope.get("types").is_none() && (!is_one_file || has_extension) {
+            // A site's file lacks the table, so the built-in one is used.
+            let is_inert = |it: &Directive| it.value().ends_with("/octet-stream");
+            let default = scope.get("default_type").filter(|it| it.value() != "text/plain");
+            if let Some(directive) = default.filter(|it| !is_inert(it)) {
+                self.notes
+                    .ignored(directive, "files of unknown types are application/octet-stream");
+            }
+            return;
+        }
+        let mut entries = match inherited {
+            Some(_) if media_types::are_inherited(scope) => Vec::new(),
+            None if scope.innermost(&["default_type", "types"]).is_none() => return,
+            None if scope.get("types").is_none() => {
+                vec![format!("*: {}", MediaTypes::new(scope).of(""))]
+            }
+            None if scope.innermost(&["types"]).is_some_and(|it| it.context() == Context::Http) => {
+                MediaTypes::additions(scope)
+            }
+            _ => MediaTypes::new(scope).entries(inherited),
+        };
+        // nginx takes the extension from the requested path, and the proxy from the file.
+        let alias = scope.innermost(&["alias", "root"]).and_then(|it| it.own("alias").first());
+        if let Some(alias) = alias.filter(|it| !it.value().ends_with('/')) {
+            let of_file = media_types::extension(alias.value()).filter(|it| !it.contains('$'));
+            let is_kept = |it: &str| location.directive.arguments().concat().contains(it);
+            match (location.kind.path(), of_file) {
+                (Some(path), _) if media_types::extension(path) == of_file => {}
+                (Some(path), _) if is_one_file || of_file.is_some() => {
+                    let name = MediaTypes::new(scope).of(path).to_owned();
+                    entries.push(format!("{}: {name}", of_file.unwrap_or("*")));
+                }
+                (None, Some(extension)) if !is_kept(&format!(r"\.{extension}$")) => {
+                    self.notes.changed(alias, "the media type follows the file's extension");
+                }
+                _ => {}
+            }
+        }
+        action.keys.set_list("media-types", entries);
+    }
+
+    /// Reports the existing files of a location that the proxy does not serve.
+    fn report_hidden_files(&self, action: &Action<'a>, location: &Location<'a>) {
+        let root = Path::new(action.to().trim_start_matches("files:"));
+        let start = action.mapped_prefix();
+        let found = self.globals.hidden_files.find(root, start.unwrap_or("/"));
+        let is_own = |path: &str| start.is_some() || std::ptr::eq(self.root.find(path), location);
+        let found = found.iter().filter(|file| self.notes.budget.step(4) && is_own(&file.path));
+        let (links, dotfiles): (Vec<_>, Vec<_>) = found.partition(|file| file.is_link);
+        let source = location.scope.get("alias").or_else(|| location.scope.get("root"));
+        let source = source.unwrap_or(location.directive);
+        for link in links {
+            let path = link.path.trim_end_matches('/');
+            let reason = format!("the link {path} leaves the root: give its target its own route");
+            self.notes.needed(source, reason);
+        }
+        if let Some(file) = dotfiles.first().filter(|_| action.keys.get("dotfiles").is_none()) {
+            self.notes.changed(source, format!("{} is hidden; see `dotfiles`", file.path));
+        }
     }
 
     /// Returns the action for a location in which all files count as missing.
@@ -318,11 +373,16 @@ impl<'a> Handlers<'a, '_> {
         // The fallback gets the path of the file, which an alias does not change in nginx.
         let has_same_path =
             (&target.rewrite, target.new_uri()) == (&action.rewrite, action.new_uri());
-        if !target.is_upstream() || !target.admits_clients_of(action) || !has_same_path {
+        let is_stricter = !target.admits_clients_of(action);
+        let merged = content::restrict(target, &action.keys, source).ok();
+        let Some(Action { mut keys, .. }) = merged.filter(|it| it.is_upstream() && has_same_path)
+        else {
             let reason = "missing files get 404: only a page or an upstream can replace them";
             return self.notes.needed(source, reason);
+        };
+        if is_stricter {
+            self.notes.needed(source, "the existing files also get the checks of the fallback");
         }
-        let Action { mut keys, .. } = target;
         // One route has one set of headers. The upstream's responses must not become cacheable.
         for key in ["add-headers", "append-headers"] {
             let mut merged = keys.list(key);
@@ -337,7 +397,7 @@ impl<'a> Handlers<'a, '_> {
                     self.notes.needed(source, reason);
                 }
                 let is_new = |header: &String| {
-                    let name = header.split(':').next().unwrap_or_default();
+                    let name = headers::name_of(header);
                     !["cache-control", "expires"].iter().any(|name| headers::has_name(header, name))
                         && !merged.iter().any(|other| headers::has_name(other, name))
                 };
@@ -351,8 +411,8 @@ impl<'a> Handlers<'a, '_> {
             action.keys.set("fallback", to.clone());
         }
         keys.remove(&["to"]);
-        if action.keys.get("rate-limits").is_some() {
-            keys.remove(&["rate-limits"]);
+        if keys.get("rate-limits") != action.keys.get("rate-limits") {
+            self.notes.changed(source, "the existing files also get the fallback's rate limits");
         }
         action.keys.extend(keys);
     }
@@ -393,7 +453,7 @@ fn try_candidates(
     let directive = try_files.directive;
     // In `try-files`, `$uri` is the path after rewriting.
     let mut variables = state.variables.clone();
-    variables.set_template("uri", Some("${uri}".to_owned()));
+    variables.set_value("uri", Value::from_variable("uri"));
     let alias = state.scope.innermost(&["alias", "root"]).and_then(|it| it.own("alias").first());
     let alias = action.rewrite.as_ref().filter(|_| alias.is_some());
     let mut names = Vec::new();

@@ -1,23 +1,28 @@
 //! Settings that nginx has for each block, but the proxy only for all sites: client addresses and
 //! connection timeouts. Also the definitions that all servers share.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::access::Network;
 use super::action::Keys;
-use super::notes::{Note, Notes};
+use super::client_address::Trust;
+use super::hidden_files::HiddenFiles;
+use super::media_types::MediaTypes;
+use super::notes::Notes;
 use super::scope::Scope;
 use super::syntax::{self, Directive};
 use super::units;
 
 /// The settings that all imported servers share.
 pub(super) struct Globals<'a> {
-    http: Scope<'a>,
+    pub(super) http: Scope<'a>,
     /// The `limit_req_zone` directives by name.
     pub(super) zones: HashMap<&'a str, &'a Directive>,
-    real_ip: Option<RealIp>,
+    pub(super) trust: Trust,
+    /// The types of `http`. A site's file lacks them, and so may a copy of `nginx.conf`.
+    pub(super) media_types: Option<MediaTypes>,
+    pub(super) hidden_files: HiddenFiles,
     /// The `map`, `geo` and `split_clients` blocks by variable.
     pub(super) maps: Rc<HashMap<String, &'a Directive>>,
     pub(super) proxy: Keys,
@@ -25,20 +30,12 @@ pub(super) struct Globals<'a> {
     pub(super) timeouts: Keys,
 }
 
-/// The trusted load balancers, and where they report the client's address.
-#[derive(PartialEq)]
-struct RealIp {
-    networks: BTreeSet<String>,
-    header: String,
-    /// Whether trusted addresses in the header are skipped.
-    is_recursive: bool,
-}
-
 impl<'a> Globals<'a> {
     pub(super) fn new(
         http: &Scope<'a>,
         servers: &[&Scope<'a>],
-        has_proxy_protocol: bool,
+        trust: Trust,
+        has_types: bool,
         notes: &Notes,
     ) -> Self {
         // In reverse, so that the first definition wins.
@@ -52,13 +49,14 @@ impl<'a> Globals<'a> {
         let mut globals = Self {
             http: http.clone(),
             zones: zones.collect(),
-            real_ip: None,
+            media_types: has_types.then(|| MediaTypes::new(http)),
+            hidden_files: HiddenFiles::default(),
             maps: Rc::new(maps.collect()),
-            proxy: Keys::default(),
+            proxy: trust.keys(),
+            trust,
             limits: Keys::default(),
             timeouts: Keys::default(),
         };
-        globals.trust_load_balancers(servers, has_proxy_protocol, notes);
         for directive in find_all(http, servers, &["limit_conn"]) {
             let reason = "concurrent requests are not limited; `connections-per-ip` in [limits] \
                           also counts idle connections";
@@ -73,50 +71,6 @@ impl<'a> Globals<'a> {
             globals.set_timeout(key, &find_all(http, servers, names), notes);
         }
         globals
-    }
-
-    /// Fails if `allow` and `deny` would test another address than they do in nginx.
-    pub(super) fn check_client_address(&self, scope: &Scope<'a>) -> Result<(), Note> {
-        let Some(directive) = scope.get("set_real_ip_from") else { return Ok(()) };
-        match RealIp::from_scope(scope) {
-            Some(own) if self.real_ip.as_ref() == Some(&own) => Ok(()),
-            _ => Err(Note::refused(directive, "`allow` and `deny` would test another address")),
-        }
-    }
-
-    fn trust_load_balancers(
-        &mut self,
-        servers: &[&Scope<'a>],
-        has_proxy_protocol: bool,
-        notes: &Notes,
-    ) {
-        // A server that only redirects has no use for the client's address.
-        let is_indifferent = |server: &&Scope<'a>| {
-            server.get("set_real_ip_from").is_none()
-                && (!server.own("return").is_empty() || !forwards(server))
-        };
-        let servers = &servers.iter().copied().filter(|it| !is_indifferent(it)).collect::<Vec<_>>();
-        let first = servers.first().and_then(|server| RealIp::from_scope(server));
-        self.real_ip = first.filter(|first| {
-            servers.iter().all(|server| RealIp::from_scope(server).as_ref() == Some(first))
-                && (has_proxy_protocol || first.header != "proxy_protocol")
-        });
-        let Some(RealIp { networks, header, is_recursive }) = &self.real_ip else {
-            for directive in find_all(&self.http, servers, &["set_real_ip_from"]) {
-                notes.needed(directive, "all servers must trust the same networks and header");
-            }
-            return;
-        };
-        let networks: Vec<_> = networks.iter().cloned().collect();
-        if header == "proxy_protocol" {
-            self.proxy.set("accept-proxy-protocol-from", networks);
-        } else {
-            self.proxy.set("accept-forwarded-from", networks);
-            self.proxy.set("forwarded-header", &**header);
-            if !is_recursive {
-                self.proxy.set("forwarded-address", "last");
-            }
-        }
     }
 
     /// Raises the disk space for buffered requests, so that the largest allowed body fits.
@@ -145,26 +99,6 @@ impl<'a> Globals<'a> {
             self.timeouts.set(key, units::timeout(longest));
         }
     }
-}
-
-impl RealIp {
-    /// Returns `None` if the block trusts nobody, or a host name.
-    fn from_scope(scope: &Scope<'_>) -> Option<Self> {
-        let trusted = scope.all("set_real_ip_from").iter().filter(|from| from.value() != "unix:");
-        let networks = trusted.map(|from| Some(Network::parse(from.value())?.to_string()));
-        let networks = networks.collect::<Option<BTreeSet<_>>>().filter(|all| !all.is_empty())?;
-        let header = scope.get("real_ip_header").map_or("X-Real-IP", Directive::value);
-        let is_recursive = scope.is_on("real_ip_recursive");
-        Some(Self { networks, header: header.to_ascii_lowercase(), is_recursive })
-    }
-}
-
-/// Whether a server passes on or tests the addresses of its clients.
-fn forwards(server: &Scope<'_>) -> bool {
-    let inherited = ["allow", "auth_request", "deny", "limit_req"];
-    let names = [&inherited[..], &["grpc_pass", "proxy_pass"]].concat();
-    server.innermost(&inherited).is_some()
-        || !syntax::find_all(vec![server.block()], &names).is_empty()
 }
 
 /// Returns the directives with these names in `http` itself, and at any depth in `servers`.

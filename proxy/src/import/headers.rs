@@ -4,17 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::action::{Action, Keys};
-use super::directives::Context;
 use super::explore::Check;
+use super::media_types::MediaTypes;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
 use super::units;
-use super::variables::{CONTENT_TYPE, UNTRUSTED_HEADER, VariableError, Variables};
+use super::variables::{self, CONTENT_TYPE, VariableError, Variables};
 use crate::config::{AddedField, RemovedField};
 
 /// The statuses that get the headers of `expires`, and of `add_header` without `always`.
 const SUCCESS_STATUSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
+
+/// The prefix of a header that the proxy omits from errors and refusals.
+pub(super) const ON_SUCCESS: &str = "on-success ";
 
 /// Headers that the proxy sets itself, as the protocol requires.
 const AUTOMATIC: [&str; 6] = [
@@ -51,54 +54,12 @@ pub(super) fn add_to_fixed_response(
     let mut headers = keys.list("add-headers");
     let has_type = headers.iter().any(|header| has_name(header, "content-type"));
     if action.keys.get("body").is_some() && !has_type {
-        headers.push(format!("Content-Type: {}", media_type(scope)));
+        let types = MediaTypes::new(scope);
+        headers.push(format!("Content-Type: {}", types.of(scope.path().unwrap_or_default())));
     }
     keys.set_list("add-headers", headers);
     action.keys.extend(keys);
     scope.budget().hold(action.size());
-}
-
-/// Applies a `types` block of a server or location to its files. An empty one gives all of them the
-/// default type, which keeps browsers from running uploaded pages.
-pub(super) fn add_to_files(action: &mut Action<'_>, scope: &Scope<'_>, notes: &Notes) {
-    let Some(owner) = scope.innermost(&["types"]) else { return };
-    let blocks = owner.own("types");
-    let mut headers = action.keys.list("add-headers");
-    let is_empty = blocks.iter().all(|types| types.children().is_empty());
-    if is_empty && action.keys.get("fallback").is_none() {
-        if !headers.iter().any(|header| has_name(header, "content-type")) {
-            headers.push(format!("Content-Type: {}", media_type(scope)));
-        }
-        action.keys.set("add-headers", headers);
-    } else if is_empty || owner.context() != Context::Http {
-        for types in blocks {
-            notes.ignored(types, "the proxy has its own table of media types");
-        }
-    }
-}
-
-/// Applies the `default_type` of a server or location to its files. With `is_one_file`, the
-/// location's path names the only file.
-pub(super) fn add_default_type(
-    action: &mut Action<'_>,
-    scope: &Scope<'_>,
-    is_one_file: bool,
-    notes: &Notes,
-) {
-    let owner = scope.innermost(&["default_type"]).filter(|it| it.context() != Context::Http);
-    let Some(directive) = owner.and_then(|owner| owner.get("default_type")) else { return };
-    let mut headers = action.keys.list("add-headers");
-    if matches!(directive.value(), "application/octet-stream" | "text/plain")
-        || headers.iter().any(|header| has_name(header, "content-type"))
-    {
-        return;
-    }
-    if is_one_file {
-        headers.push(format!("Content-Type: {}", media_type(scope)));
-        action.keys.set("add-headers", headers);
-    } else {
-        notes.ignored(directive, "files of unknown types are application/octet-stream");
-    }
 }
 
 /// Returns the keys for the headers of files. Those that depend on the media type are chosen by
@@ -106,6 +67,12 @@ pub(super) fn add_default_type(
 pub(super) fn for_files(scope: &Scope<'_>, variables: &Variables, notes: &Notes) -> Keys {
     let has_type = |value| matches!(variables.expand(value), Err(VariableError::ContentType));
     let all = scope.all("add_header").iter().chain(scope.all("expires"));
+    for directive in all.clone() {
+        let mut names = directive.arguments().into_iter().flat_map(variables::names_in);
+        if names.any(|name| name == "uri" || name == "document_uri") {
+            notes.changed(directive, "$uri is the requested path, and not that of an index file");
+        }
+    }
     let by_type: Vec<_> = all.filter(|it| it.arguments().into_iter().any(has_type)).collect();
     if by_type.is_empty() || scope.get("types").is_none() || variables.explorer.has_pattern() {
         return response(scope, true, variables, notes);
@@ -159,7 +126,8 @@ pub(super) fn response(
     if let Some(directive) = scope.get("expires").filter(|_| is_success) {
         let time = variables.expand(&directive.arguments().join(" ")).ok();
         match time.and_then(|time| cache_control(&time)) {
-            Some(value) => replaced.extend(value.map(|value| format!("Cache-Control: {value}"))),
+            Some(Some(value)) => replaced.push(format!("{ON_SUCCESS}Cache-Control: {value}")),
+            Some(None) => {}
             None => notes.ignored(directive, "only a fixed time after the request is supported"),
         }
     }
@@ -187,18 +155,10 @@ pub(super) fn response(
             }
         }
     }
-    let server = scope.levels().find(|level| level.context() == Context::Server);
-    let site_wide = server.filter(|_| !is_success).map(added_headers).unwrap_or_default();
-    notes.budget.step(site_wide.len() * site_wide.len() / 16);
     for directive in added_headers(scope) {
-        let (name, value) = match directive.arguments()[..] {
-            [name, value, "always"] => (name, value),
-            // The site's headers are added to every response anyway.
-            [name, value]
-                if is_success || site_wide.iter().any(|it| std::ptr::eq(*it, directive)) =>
-            {
-                (name, value)
-            }
+        let (name, value, condition) = match directive.arguments()[..] {
+            [name, value, "always"] => (name, value, ""),
+            [name, value] if is_success => (name, value, ON_SUCCESS),
             [_, _] => continue,
             _ => {
                 notes.ignored(directive, "it needs a name and a value");
@@ -212,16 +172,33 @@ pub(super) fn response(
         {
             continue;
         }
-        let replaces = name.eq_ignore_ascii_case("content-type")
+        let replaces = ["content-type", "etag", "last-modified"].contains(&&*name.to_lowercase())
             || replaced.iter().any(|header| has_name(header, name));
         let list = if replaces { &mut replaced } else { &mut appended };
-        list.extend(response_header(directive, name, value, variables, notes));
+        let header = response_header(directive, name, value, variables, notes);
+        list.extend(header.map(|header| format!("{condition}{header}")));
     }
     let mut keys = Keys::default();
     keys.set_list("add-headers", replaced);
     keys.set_list("append-headers", appended);
     keys.set_list("remove-headers", removed);
     keys
+}
+
+/// Keeps the headers in `keys` from the clients that a block with the error headers `own` refuses.
+/// Returns whether the two differ.
+pub(super) fn withhold_from_errors(keys: &mut Keys, own: &Keys) -> bool {
+    let mut differs = false;
+    for key in ["add-headers", "append-headers"] {
+        let own = own.list(key);
+        let mut all = keys.list(key);
+        differs |= !all.iter().filter(|it| !it.starts_with(ON_SUCCESS)).eq(&own);
+        for header in all.iter_mut().filter(|it| !it.starts_with(ON_SUCCESS) && !own.contains(it)) {
+            header.insert_str(0, ON_SUCCESS);
+        }
+        keys.set_list(key, all);
+    }
+    differs
 }
 
 /// Returns the `add_header` directives that apply.
@@ -272,20 +249,25 @@ pub(super) fn forwarded(
     variables: &Variables,
     notes: &Notes,
 ) -> Result<Keys, Note> {
+    let mut keys = Keys::default();
     let mut add = Vec::new();
     let mut remove = Vec::new();
     let mut copy = Vec::new();
     for directive in scope.all(&format!("{module}_set_header")) {
         let [name, value] = directive.arguments()[..] else { return Err(Note::invalid(directive)) };
-        if is_automatic(name) || name.eq_ignore_ascii_case("host") {
+        let lower = name.to_ascii_lowercase();
+        if lower == "upgrade" && value.contains('$') {
+            match passes_all_upgrades(scope, value, variables) {
+                true => keys.set("upgrades", vec!["*"]),
+                false => notes.changed(directive, "only WebSockets are passed on; see `upgrades`"),
+            }
+        } else if matches!(&*lower, "x-sendfile-type" | "x-accel-mapping") && !value.is_empty() {
+            notes.needed(directive, "it is removed, because X-Accel-Redirect is not followed");
+            remove.push(name);
             continue;
         }
-        let lower = name.to_ascii_lowercase();
-        // With TLS, a load balancer would report the same scheme.
-        if let Some(header) = variables.untrusted_header(value)
-            && (header != "http_x_forwarded_proto" || !variables.site.is_tls)
-        {
-            notes.changed(directive, UNTRUSTED_HEADER);
+        if is_automatic(name) || lower == "host" {
+            continue;
         }
         if let Err(error) = name.parse::<RemovedField>() {
             notes.ignored(directive, error.to_string());
@@ -328,7 +310,6 @@ pub(super) fn forwarded(
         }
     }
     let hidden = scope.all(&format!("{module}_hide_header")).iter().map(|hide| hide.value());
-    let mut keys = Keys::default();
     keys.set_list("forward-auth-headers", copy);
     keys.set_list("add-request-headers", add);
     keys.set_list("remove-request-headers", remove);
@@ -336,7 +317,26 @@ pub(super) fn forwarded(
     Ok(keys)
 }
 
-/// Translates `proxy_redirect`, and reports the directives that change cookies.
+/// Whether a block that sets `Upgrade` to `value` lets clients switch to any protocol.
+fn passes_all_upgrades(scope: &Scope<'_>, value: &str, variables: &Variables) -> bool {
+    let is_upgrade = |text: &str| text.eq_ignore_ascii_case("upgrade");
+    let headers = scope.all("proxy_set_header").iter().map(|header| header.arguments());
+    let mut connection =
+        headers.filter(|it| it.first().is_some_and(|it| it.eq_ignore_ascii_case("connection")));
+    let is_open = |text: &str| match text.strip_prefix('$').map(|it| variables.site.maps.get(it)) {
+        Some(Some(map)) => {
+            map.children().iter().any(|it| it.name == "default" && is_upgrade(it.value()))
+        }
+        // A site's file lacks the usual map.
+        Some(None) => matches!(text, "$connection_upgrade" | "$http_connection"),
+        None => is_upgrade(text),
+    };
+    value == "$http_upgrade"
+        && scope.with_value("proxy_http_version", "1.0").is_none()
+        && connection.any(|it| it.get(1).copied().is_some_and(is_open))
+}
+
+/// Translates `proxy_redirect`.
 pub(super) fn addresses_in_responses(
     scope: &Scope<'_>,
     authority: &str,
@@ -347,7 +347,8 @@ pub(super) fn addresses_in_responses(
     let split = |url: &str| {
         let url = variables.expand(url).ok()?.replace("localhost", "127.0.0.1");
         let rest = url.split_once("://").map_or(&*url, |(_, rest)| rest);
-        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let start = rest.find('/').or_else(|| rest.find("$request_uri"));
+        let (host, path) = rest.split_at(start.unwrap_or(rest.len()));
         Some((host.to_owned(), path.trim_end_matches('/').to_owned()))
     };
     let is_site = |host: &str| {
@@ -371,27 +372,21 @@ pub(super) fn addresses_in_responses(
             _ => notes.ignored(directive, "these arguments are not supported"),
         }
     }
-    for name in ["proxy_cookie_domain", "proxy_cookie_flags", "proxy_cookie_path"] {
-        for directive in scope.all(name) {
-            match directive.arguments()[..] {
-                ["off"] => {}
-                [from, to] if from == to && name != "proxy_cookie_flags" => {}
-                _ => notes
-                    .needed(directive, "cookies are not rewritten: set this in the application"),
-            }
-        }
-    }
     keys
 }
 
-/// Whether a header in the form `Name: value` has this name.
+/// Returns the name of a header in the form `Name: value`.
+pub(super) fn name_of(header: &str) -> &str {
+    header.trim_start_matches(ON_SUCCESS).split(':').next().unwrap_or_default()
+}
+
 pub(super) fn has_name(header: &str, name: &str) -> bool {
-    header.split(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
+    name_of(header).eq_ignore_ascii_case(name)
 }
 
 /// Whether a header in the form `Name: value` may protect a page, or be needed by it.
 pub(super) fn is_essential(header: &str) -> bool {
-    let name = header.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    let name = name_of(header).to_ascii_lowercase();
     PROTECTIVE.iter().chain(&FUNCTIONAL).any(|part| name.contains(part))
 }
 
@@ -407,7 +402,7 @@ fn added(
 ) -> Result<String, Note> {
     let header = format!("{name}: {}", variables.template(directive, value)?);
     match header.parse::<AddedField>() {
-        Ok(_) if !name.contains(':') => Ok(header),
+        Ok(_) if !name.contains([':', ' ']) => Ok(header),
         _ => Err(Note::refused(directive, "the proxy can't send this header")),
     }
 }
@@ -430,18 +425,4 @@ fn cache_control(time: &str) -> Option<Option<String>> {
         _ if time.starts_with('-') => "no-cache".to_owned(),
         _ => max_age(units::time(time.trim_start_matches('+'))?),
     }))
-}
-
-/// Returns the media type that nginx gives the text of a `return`.
-fn media_type<'a>(scope: &Scope<'a>) -> &'a str {
-    let file_name = scope.path().and_then(|path| path.rsplit('/').next());
-    let extension = file_name.and_then(|name| Some(name.rsplit_once('.')?.1.to_ascii_lowercase()));
-    let by_extension = extension.and_then(|extension| {
-        let mut types = scope.all("types").iter().flat_map(|types| types.children());
-        match types.rfind(|entry| entry.arguments().contains(&&*extension)) {
-            Some(entry) => Some(&*entry.name),
-            None => (scope.get("types").is_none() && extension == "html").then_some("text/html"),
-        }
-    });
-    by_extension.or_else(|| scope.get("default_type").map(Directive::value)).unwrap_or("text/plain")
 }

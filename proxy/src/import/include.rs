@@ -52,6 +52,8 @@ pub(super) struct Input {
     pub(super) files: BTreeSet<PathBuf>,
     /// Notes about `include` directives, with the position of the enclosing `server`.
     pub(super) notes: Vec<(Note, Option<Position>)>,
+    /// Whether it includes a `mime.types` that is missing.
+    pub(super) lacks_types: bool,
     /// Already charged for `directives`.
     pub(super) budget: Budget,
 }
@@ -79,7 +81,7 @@ pub(super) fn load(file: &Path, directory: Option<&Path>) -> Result<Input, Input
     }
     let mut directives = Vec::new();
     loader.file(&main, &position, 0, &mut directives)?;
-    let Loader { directory, files, dump, notes, budget, .. } = loader;
+    let Loader { directory, files, dump, notes, lacks_types, budget, .. } = loader;
     let mut files: BTreeSet<_> = files.into_keys().collect();
     if let Some(dump) = dump {
         if let Some(unused) = dump.files.keys().find(|path| !files.contains(*path)) {
@@ -91,7 +93,7 @@ pub(super) fn load(file: &Path, directory: Option<&Path>) -> Result<Input, Input
     files.retain(|path| !is_stdin || path != file);
     let directory = std::path::absolute(given.unwrap_or_else(|| directory.join(".")));
     let directory = directory.map_err(unreadable)?;
-    Ok(Input { file: position, directory, directives, files, notes, budget })
+    Ok(Input { file: position, directory, directives, files, notes, lacks_types, budget })
 }
 
 fn read_stdin() -> io::Result<Vec<u8>> {
@@ -121,6 +123,7 @@ struct Loader {
     /// The `server` block that is being read.
     server: Option<Position>,
     notes: Vec<(Note, Option<Position>)>,
+    lacks_types: bool,
     /// The files that are being included, to detect cycles.
     open_files: Vec<Rc<File>>,
     size: usize,
@@ -345,6 +348,7 @@ impl Loader {
         if self.dump.is_some() || path.try_exists().unwrap_or(true) {
             return None;
         }
+        self.lacks_types |= name == "mime.types";
         let severity = if text.is_empty() { Severity::Unneeded } else { Severity::Changed };
         self.note(severity, include, format!("{name} is missing, so its usual content is used"));
         Some(text)

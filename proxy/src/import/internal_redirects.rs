@@ -180,7 +180,7 @@ fn may_handle(entry: &Entry<'_>, name: &str, reach: Reach) -> bool {
     }
 }
 
-fn refuses(action: &Action<'_>) -> bool {
+pub(super) fn refuses(action: &Action<'_>) -> bool {
     action.status().is_some_and(|status| status >= 400)
 }
 
@@ -197,14 +197,20 @@ fn report_difference(own: &Action<'_>, other: &Action<'_>, is_minor: bool, notes
     if refuses(other) || !other.admits_clients_of(own) {
         return report(true, format!("{position} may refuse a file of try_files"));
     }
+    if other.to() != own.to() && !other.to().starts_with("redirect") {
+        return report(true, format!("a file of try_files is not sent if {position} handles it"));
+    }
+    if other.serves_files() && other.keys.get("media-types") != own.keys.get("media-types") {
+        report(false, format!("a file of try_files may get its media type from {position}"));
+    }
     let [before, after] = [&own.keys, &other.keys].map(|keys| {
         let all = keys.list("add-headers").into_iter().chain(keys.list("append-headers"));
         all.collect::<BTreeSet<String>>()
     });
     for header in before.symmetric_difference(&after) {
-        let name = header.split(':').next().unwrap_or_default();
+        let name = headers::name_of(header);
         let reason = format!("a file of try_files may get its {name} from {position} instead");
-        let stops_caching = header.starts_with("Cache-Control: no-") && after.contains(header);
+        let stops_caching = header.contains("Cache-Control: no-") && after.contains(header);
         report(headers::is_essential(header) && !stops_caching, reason);
     }
 }
@@ -230,7 +236,12 @@ impl<'a> Origin<'a, '_, '_> {
                 let is_error_page = name.contains('$')
                     && matches!(entry.matcher, Matcher::Exact)
                     && (entry.path.starts_with("/40") || entry.path.starts_with("/50"));
-                let others = self.counterparts(entry).unwrap_or_default();
+                let mut others = self.counterparts(entry).unwrap_or_default();
+                let refusals = entry.cases.iter().filter(|case| refuses(&case.action));
+                let is_shared = |case: &Case<'a>| {
+                    self.entry.cases.iter().any(|it| it.tests == case.tests && refuses(&it.action))
+                };
+                others.extend(refusals.filter(|it| !is_shared(it)).map(|case| &case.action));
                 // The routes of one location differ by the media type, which follows the file.
                 for other in others.into_iter().filter(|it| !std::ptr::eq(it.source, own.source)) {
                     report_difference(own, other, is_error_page, notes);

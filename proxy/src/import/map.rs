@@ -9,6 +9,7 @@ use super::condition::{self, Comparison};
 use super::explore::Check;
 use super::pcre::Regex;
 use super::syntax::Directive;
+use super::value::Value;
 use super::variables::{VariableError, Variables};
 
 /// The most keys with the same value that are joined in one pattern.
@@ -43,23 +44,25 @@ impl Map {
         }
     }
 
-    /// Returns the template of the value, or `None` if routes can't test the input.
-    pub(super) fn value(&self, variables: &Variables<'_>) -> Result<Option<String>, VariableError> {
+    /// Returns the value, or `None` if routes can't test the input.
+    pub(super) fn value(&self, variables: &Variables<'_>) -> Result<Option<Value>, VariableError> {
         let mut variables = variables.clone();
         let input = variables.substitute(&self.input)?;
         // A map like `{ default $scheme; https https; }` needs no test on a TLS site.
-        let scheme = variables.fold("${scheme}");
-        if self.default == "$scheme" && self.entries.iter().all(|(_, value)| *value == scheme) {
-            return Ok(Some("${scheme}".to_owned()));
+        let scheme = if variables.site.is_tls { "https" } else { "http" };
+        if self.default == "$scheme" && self.entries.iter().all(|(_, value)| value == scheme) {
+            return variables.get("scheme").map(Some);
         }
         // Without a load balancer these headers are empty, so no address would ever match.
         let is_address = matches!(&*self.input, "$http_x_forwarded_for" | "$http_x_real_ip");
         let mut values = self.entries.iter().map(|(_, value)| value).chain([&self.default]);
-        if is_address && input.is_empty() && !values.any(|value| value.contains('$')) {
+        if is_address && input.as_text() == Some("") && !values.any(|value| value.contains('$')) {
             return Ok(None);
         }
+        let had_lost_captures = variables.explorer.has_lost_captures.get();
         let empty = Comparison::Equals(String::new());
-        for (key, value) in &self.entries {
+        let mut chosen = None;
+        for entry @ (key, value) in &self.entries {
             let mut test = |comparison: &Comparison| {
                 let needs_captures = condition::may_use_captures(comparison, value);
                 condition::compare(&mut variables, &input, comparison, false, needs_captures)
@@ -74,12 +77,16 @@ impl Map {
                 Key::Networks(networks) => Some(variables.decide(Check::Clients(networks.clone()))),
             };
             match matches {
-                Some(true) => return variables.substitute(value).map(Some),
-                Some(false) => {}
+                Some(true) => chosen = Some(entry),
+                Some(false) => continue,
                 None => return Ok(None),
             }
+            break;
         }
-        variables.substitute(&self.default).map(Some)
+        let value = variables.substitute(chosen.map_or(&self.default, |(_, value)| value));
+        let is_pattern = matches!(chosen, Some((Key::Pattern(_), _)));
+        variables.explorer.has_lost_captures.set(had_lost_captures || is_pattern);
+        value.map(Some)
     }
 
     fn from_map(input: &str, block: &[Directive], budget: &Budget) -> Option<Self> {

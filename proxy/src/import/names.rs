@@ -44,6 +44,14 @@ impl<'a> Names<'a> {
                 }
             }
         }
+        // With TLS, no certificate of a wildcard is valid for longer names either.
+        let is_plain = !server.listens.iter().any(|listen| listen.has("ssl"));
+        if let Some((host, directive)) = names.hosts.iter().find(|(host, _)| host.contains('*'))
+            && is_plain
+            && server.https_redirect().is_none_or(|(_, target)| !target.starts_with('$'))
+        {
+            notes.changed(directive, format!("{host} matches one label; *{host} matches more"));
+        }
         names
     }
 

@@ -4,6 +4,7 @@ use toml::Value;
 
 use super::action::Action;
 use super::document::Table;
+use super::explore::intersect;
 use super::listen::HTTPS_PORT;
 use super::notes::Notes;
 use super::pcre::Regex;
@@ -54,9 +55,7 @@ pub(super) fn merge<'a>(
     }
     if tls.len() == plain.len() && tls.iter().zip(&plain).all(|(a, b)| a.selector == b.selector) {
         let pairs = tls.into_iter().zip(plain).flat_map(|(mut tls, mut plain)| {
-            let mut keys = plain.action.keys.clone();
-            keys.remove(&["plain"]);
-            if keys == tls.action.keys {
+            if agree(&tls, &plain) {
                 return vec![plain];
             }
             plain.selector.set("scheme", "http");
@@ -65,6 +64,13 @@ pub(super) fn merge<'a>(
         });
         return pairs.collect();
     }
+    // Both servers often start with the same tests.
+    let is_common = |(tls, plain): &(&Route<'_>, &Route<'_>)| {
+        tls.selector.get("first").is_some() && tls.selector == plain.selector && agree(tls, plain)
+    };
+    let count = tls.iter().zip(&plain).take_while(is_common).count();
+    tls.drain(..count);
+    let mut all: Vec<_> = plain.drain(..count).collect();
     for route in &mut plain {
         route.selector.set("scheme", "http");
     }
@@ -84,8 +90,15 @@ pub(super) fn merge<'a>(
             }
         }
     }
-    plain.append(&mut tls);
-    plain
+    all.extend(plain.into_iter().chain(tls));
+    all
+}
+
+/// Whether two routes differ only in `plain`.
+fn agree(tls: &Route<'_>, plain: &Route<'_>) -> bool {
+    let mut keys = plain.action.keys.clone();
+    keys.remove(&["plain"]);
+    keys == tls.action.keys
 }
 
 /// Whether a site with these routes has one for ACME challenges.
@@ -106,9 +119,15 @@ pub(super) fn is_root(route: &Route<'_>) -> bool {
 /// Whether the route of the TLS server may take requests from a prefix of the plain one.
 fn may_hide(tls: &Route<'_>, plain: &Route<'_>, notes: &Notes) -> bool {
     let prefix = text(plain, "path").unwrap_or("/");
-    let example = if CHALLENGE.starts_with(prefix) { CHALLENGE } else { prefix };
+    let is_challenge = CHALLENGE.starts_with(prefix) && prefix.contains("acme-challenge");
     // A pattern that is too complex to read again matches everything.
-    let matches = |pattern| Regex::new(pattern, false, &notes.budget).is_match(example);
+    let matches = |pattern| {
+        let regex = Regex::new(pattern, false, &notes.budget);
+        match is_challenge {
+            true => regex.is_match(CHALLENGE),
+            false => intersect(prefix, &regex.common_prefix()).is_some(),
+        }
+    };
     let path = text(tls, "path").unwrap_or("/");
     notes.budget.step(4)
         && (path.starts_with(prefix)

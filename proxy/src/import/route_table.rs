@@ -4,12 +4,20 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
+use toml::Value;
+
 use super::action::{Action, Case, Keys, Rewrite};
 use super::budget::Budget;
 use super::explore::{Check, Test, intersect};
 use super::notes::{Note, Notes};
 use super::pcre::Regex;
 use crate::prefix_map::PrefixMap;
+
+/// The most earlier routes that one may be joined with.
+const MAX_SEARCHED: usize = 16;
+
+/// The longest joined pattern in bytes, so that it can always be compiled.
+const MAX_JOINED_LEN: usize = 1024;
 
 /// An index of entries.
 pub(super) struct RouteTable<'a, 'b> {
@@ -60,6 +68,61 @@ pub(super) struct Route<'a> {
     /// The keys that select requests.
     pub(super) selector: Keys,
     pub(super) action: Action<'a>,
+}
+
+impl Route<'_> {
+    /// If the route has just one pattern or condition, returns its key, the name that it tests, and
+    /// its regular expression.
+    fn single_test(&self) -> Option<(&'static str, &str, &str)> {
+        let is_neutral = |key: &str, value: &Value| {
+            key == "first" || (key == "path" && value.as_str() == Some("/"))
+        };
+        let mut tests = self.selector.iter().filter(|(key, value)| !is_neutral(key, value));
+        let (key, value) = tests.next().filter(|_| tests.next().is_none())?;
+        let (name, regex) = match (*key, value.as_array().map(Vec::as_slice)) {
+            ("pattern", _) => ("", value.as_str()?),
+            ("match-uri", Some([entry])) => ("", entry.as_str()?),
+            ("match-cookies" | "match-headers" | "match-query", Some([entry])) => {
+                let entry = entry.as_str()?;
+                entry.split_at(entry.find(": ")? + ": ".len())
+            }
+            _ => return None,
+        };
+        let is_plain = !name.starts_with("not ") && !regex.starts_with("not ");
+        (is_plain && !regex.contains('{')).then_some((*key, name, regex))
+    }
+}
+
+/// Joins consecutive routes with the same response that test the same part of the request.
+pub(super) fn join_alternatives<'a>(
+    routes: impl Iterator<Item = Route<'a>>,
+    budget: &Budget,
+) -> Vec<Route<'a>> {
+    // Each with whether it is a result of joining.
+    let mut joined: Vec<(Route<'a>, bool)> = Vec::new();
+    for route in routes {
+        let test = route.single_test();
+        let test = test.filter(|_| route.action.is_fixed() && route.action.pattern.is_none());
+        let run = joined.iter_mut().rev().take(MAX_SEARCHED);
+        let mut run = run.take_while(|(other, _)| budget.step(20) && other.action == route.action);
+        let merged = test.and_then(|(key, name, regex)| {
+            run.find_map(|(other, is_joined)| {
+                let (.., first) = other.single_test().filter(|it| (it.0, it.1) == (key, name))?;
+                // The group keeps a flag from reaching the next alternative.
+                let first = if *is_joined { first.to_owned() } else { format!("(?:{first})") };
+                let text = format!("{name}{first}|(?:{regex})");
+                let text = Some(text).filter(|text| text.len() <= MAX_JOINED_LEN)?;
+                let value = if key == "pattern" { Value::from(text) } else { vec![text].into() };
+                other.selector.set(key, value);
+                *is_joined = true;
+                Some(())
+            })
+        });
+        if merged.is_none() {
+            joined.push((route, false));
+        }
+    }
+    joined.into_iter().map(|(route, _)| route).collect()
 }
 
 /// The routes that match the same paths. Only a pattern may lack a case for all requests.

@@ -17,16 +17,16 @@ use super::budget::Budget;
 use super::content::Handlers;
 use super::explore::{Check, Paths, Test, intersect};
 use super::globals::Globals;
-use super::internal_redirects;
 use super::location::{Kind, Location};
 use super::notes::{Note, Notes};
 use super::pcre::Regex;
-use super::route_table::{Entry, Matcher, Route};
+use super::route_table::{self, Entry, Matcher, Route};
 use super::script::{LOSSY_PATTERN, TOO_MANY_OUTCOMES};
 use super::server::Server;
 use super::syntax::{self, Directive};
 use super::upstream::Upstreams;
 use super::variables::{Cache, SiteFacts, Variables};
+use super::{internal_redirects, other_paths, readers};
 use crate::config::RoutePath;
 use crate::http::path;
 use crate::prefix_map::PrefixMap;
@@ -60,6 +60,8 @@ pub(super) fn translate<'a>(request: &Request<'a, '_>) -> Result<Vec<Route<'a>>,
     let root = Location::tree(server.directive, server.scope.clone())?;
     let handlers = Handlers::new(&root, directory, globals, upstreams, notes);
     let (cases, variables) = handlers.server_script(variables(request));
+    readers::report(&server.scope, &variables.site, notes);
+    other_paths::report_subrequests(&server.scope, &cases, notes);
     let budget = &notes.budget;
     let flattener =
         Flattener { handlers: &handlers, variables, budget, priority_patterns: Vec::new() };
@@ -80,11 +82,15 @@ pub(super) fn translate<'a>(request: &Request<'a, '_>) -> Result<Vec<Route<'a>>,
         true => complete.insert(entry.key()),
         false => !complete.contains(&entry.key()),
     });
-    remove_automatic_redirects(&mut entries);
     internal_redirects::check(&mut entries, notes);
+    other_paths::report(&first, &entries, notes);
+    remove_automatic_redirects(&mut entries);
     let first = first.into_iter().flat_map(|entry| entry.into_routes(true, notes));
-    let others = entries.into_iter().flat_map(|entry| entry.into_routes(false, notes));
-    Ok(first.chain(others).filter(|route| seen.insert(format!("{:?}", route.selector))).collect())
+    let mut routes = route_table::join_alternatives(first, budget);
+    routes.extend(entries.into_iter().flat_map(|entry| entry.into_routes(false, notes)));
+    globals.trust.check(&server.scope, &mut routes, notes);
+    routes.retain(|route| seen.insert(format!("{:?}", route.selector)));
+    Ok(routes)
 }
 
 /// Returns the variables at the start of a request.

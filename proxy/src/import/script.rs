@@ -2,7 +2,7 @@
 //! They run in order, before access control, and nested locations don't inherit them.
 
 use super::action::{Action, Case, Rewrite};
-use super::condition::Condition;
+use super::condition::{self, Comparison, Condition};
 use super::content::Handlers;
 use super::directives::Context;
 use super::explore::{Check, Paths, intersect};
@@ -11,7 +11,8 @@ use super::notes::Note;
 use super::pcre::{Regex, Split};
 use super::scope::Scope;
 use super::syntax::{self, Directive};
-use super::variables::{self, Variables};
+use super::value::Value;
+use super::variables::{self, NEW_QUERY, Variables};
 use crate::config::RoutePath;
 
 pub(super) const LOSSY_PATTERN: &str =
@@ -21,9 +22,6 @@ pub(super) const TOO_MANY_OUTCOMES: &str = "its conditions have more than 2000 c
 
 /// The directives of nginx's rewrite module.
 const DIRECTIVES: [&str; 5] = ["break", "if", "return", "rewrite", "set"];
-
-/// Variables that health checks like to print, and that the proxy does not have.
-const INFORMATIONAL: &str = "hostname nginx_version pid request_time time_iso8601 time_local";
 
 /// A variable that is set once `break` has ended a server's script. No text can name it.
 const STOPPED: &str = "$stopped";
@@ -156,7 +154,7 @@ impl<'a> Handlers<'a, '_> {
             let values = names.map(|name| {
                 let value = |variables| {
                     let value = run(variables).1.get(&name).ok();
-                    Some(value.filter(|value| !variables::has_captures(value)))
+                    Some(value.filter(|value| !value.has_captures()))
                 };
                 let cases = variables.explore(Paths::all(), value).unwrap_or_default();
                 (name, cases)
@@ -245,7 +243,7 @@ impl<'a> Handlers<'a, '_> {
             return Err(Note::refused(directive, reason));
         }
         for directive in scope.own("set") {
-            state.variables.set_template(assignment(directive)?.0, None);
+            state.variables.set_value(assignment(directive)?.0, None);
         }
         if steps().any(|step| matches!(&*step.name, "add_header" | "more_set_headers")) {
             self.notes.needed(directive, "routes can't test this condition");
@@ -262,6 +260,8 @@ impl<'a> Handlers<'a, '_> {
         scope: &Scope<'a>,
         state: &State<'a>,
     ) -> Result<Action<'a>, Note> {
+        // After an `if` in a location, the settings of the last one that held apply.
+        let scope = if state.scope.context() == Context::Server { scope } else { &state.scope };
         let variables = &state.variables;
         let (status, text) = match directive.arguments()[..] {
             [url] if is_url(url) => ("302", Some(url)),
@@ -283,14 +283,6 @@ impl<'a> Handlers<'a, '_> {
             (204 | 205 | 304, _) | (_, None) => Action::new(directive, format!("respond:{status}")),
             (_, Some(body)) => {
                 let mut action = Action::new(directive, format!("respond:{status}"));
-                let mut variables = variables.clone();
-                for name in INFORMATIONAL
-                    .split_whitespace()
-                    .filter(|name| body.contains(&format!("${name}")))
-                {
-                    self.notes.changed(directive, format!("${name} is left out"));
-                    variables.set(name, "");
-                }
                 action.keys.set("body", variables.template(directive, body)?);
                 action
             }
@@ -320,14 +312,16 @@ impl<'a> Handlers<'a, '_> {
         let stays = flag == "break" && status.is_none() && state.scope.context() != Context::Server;
         if let Some(rewrites) = prefix_rewrites(directive, &regex, block, state).filter(|_| stays) {
             let applies = |it: &Rewrite| state.variables.decide(Check::Prefix(it.from.clone()));
+            state.variables.explorer.has_lost_captures.set(true);
             let Some(rewrite) = rewrites.into_iter().find(applies) else {
                 return Ok(Flow::Continue);
             };
             state.uri = Uri::Prefix(rewrite);
-            state.variables.set_template("uri", None);
+            state.variables.set_value("uri", None);
             return Ok(state.stop());
         }
         if !matches_path(directive, &regex, state)? {
+            state.variables.explorer.has_lost_captures.set(true);
             return Ok(Flow::Continue);
         }
         if !regex.is_lossless {
@@ -340,15 +334,25 @@ impl<'a> Handlers<'a, '_> {
         if let Some(status) = status {
             let url = match replacement.strip_suffix('?') {
                 Some(url) => url.to_owned(),
+                None if replacement.contains('?') && lacks_query(variables) => replacement.into(),
                 None if replacement.contains('?') => format!("{replacement}&$args"),
                 None => format!("{replacement}$is_args$args"),
             };
             let mut action = redirect(directive, status, &url, variables)?;
-            headers::add_to_fixed_response(&mut action, status, block, variables, self.notes);
+            headers::add_to_fixed_response(
+                &mut action,
+                status,
+                &state.scope,
+                variables,
+                self.notes,
+            );
             return Ok(Flow::Answer(action));
         }
         let target = new_uri(directive, &variables.path(directive, replacement)?)?;
-        variables.set_template("uri", target.split('?').next().map(str::to_owned));
+        variables.set_value("uri", target.split('?').next().and_then(Value::from_template));
+        if target.contains('?') {
+            variables.set(NEW_QUERY, "");
+        }
         state.uri = Uri::Whole(target.clone(), variables.pattern_for(&target));
         state.rewritten_by = Some(directive);
         Ok(match flag {
@@ -391,6 +395,12 @@ fn redirect<'a>(
     Ok(Action { pattern: variables.pattern_for(&url), ..action })
 }
 
+fn lacks_query(variables: &mut Variables<'_>) -> bool {
+    let empty = Comparison::Equals(String::new());
+    let query = variables.get("args").ok();
+    query.and_then(|it| condition::compare(variables, &it, &empty, true, false)) == Some(false)
+}
+
 /// Returns whether the pattern of a `rewrite` matches the request's path, and sets the captures.
 fn matches_path(directive: &Directive, regex: &Regex, state: &mut State<'_>) -> Result<bool, Note> {
     let variables = &mut state.variables;
@@ -406,8 +416,7 @@ fn matches_path(directive: &Directive, regex: &Regex, state: &mut State<'_>) -> 
         Uri::Whole(target, _) => target.split('?').next().unwrap_or_default().to_owned(),
     };
     let Some((start, _)) = path.split_once('$') else {
-        let groups = regex.captures(&path);
-        variables.capture(regex, |index| groups.get(index).cloned());
+        variables.capture_text(regex, &path);
         return Ok(regex.is_match(&path));
     };
     if intersect(start, &regex.common_prefix()).is_none() {

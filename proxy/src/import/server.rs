@@ -41,6 +41,11 @@ impl<'a> Server<'a> {
         self.directive.contains(&is_error) && !self.directive.contains(&may_answer)
     }
 
+    pub(super) fn passes_underscores(&self) -> bool {
+        self.scope.is_on("underscores_in_headers")
+            || self.scope.with_value("ignore_invalid_headers", "off").is_some()
+    }
+
     /// Whether it has no TLS, and a location besides `/` and ACME's, such as a health check.
     pub(super) fn has_plain_pages(&self) -> bool {
         let is_page = |path: &str| path != "/" && !path.contains("well-known");

@@ -17,6 +17,14 @@ pub(super) fn body_limit(scope: &Scope<'_>) -> Result<Option<String>, Note> {
     Ok(Some(size).filter(|size| !size.starts_with('0')))
 }
 
+/// Returns the same limit in bytes, for comparisons.
+pub(super) fn body_bytes(scope: &Scope<'_>) -> u64 {
+    match scope.get("client_max_body_size").and_then(|limit| units::bytes(limit.value())) {
+        Some(0) => u64::MAX,
+        limit => limit.unwrap_or(1 << 20),
+    }
+}
+
 pub(super) fn compression(scope: &Scope<'_>) -> Keys {
     let codings = [("brotli", "br"), ("gzip", "gzip")].into_iter();
     let codings = codings.filter(|(name, _)| scope.is_on(name)).map(|(_, coding)| coding);
@@ -36,11 +44,11 @@ pub(super) fn forwarding(scope: &Scope<'_>, module: &str, notes: &Notes) -> Resu
         return Ok(keys);
     }
     let replaced = scope.get("proxy_method").or_else(|| scope.get("proxy_set_body"));
-    let dropped = ["proxy_pass_request_body", "proxy_pass_request_headers"].into_iter();
-    if let Some(directive) =
-        dropped.filter_map(|name| scope.with_value(name, "off")).chain(replaced).next()
-    {
+    if let Some(directive) = scope.with_value("proxy_pass_request_headers", "off").or(replaced) {
         return Err(Note::refused(directive, "the upstream would get the client's whole request"));
+    }
+    if scope.with_value("proxy_pass_request_body", "off").is_some() {
+        keys.set("forward-body", false);
     }
     for (name, key) in
         [("proxy_request_buffering", "buffer-requests"), ("proxy_buffering", "buffer-responses")]

@@ -7,6 +7,7 @@ use toml::Value;
 
 use super::action::{Action, Keys};
 use super::budget::Budget;
+use super::headers::{ON_SUCCESS, name_of};
 
 /// The kinds of requests that a setting affects, and that a table has, as bits.
 pub(super) type Uses = u16;
@@ -17,7 +18,7 @@ const SERVED: Uses = 1 << 1;
 /// From an upstream or files.
 const CONTENT: Uses = 1 << 2;
 pub(super) const UPSTREAM: Uses = 1 << 3;
-const FILES: Uses = 1 << 4;
+pub(super) const FILES: Uses = 1 << 4;
 const BODY: Uses = 1 << 5;
 const COMPRESSED: Uses = 1 << 6;
 const PASSWORD: Uses = 1 << 7;
@@ -48,6 +49,8 @@ pub(super) enum Parent {
 #[derive(Clone, Copy)]
 enum Reset {
     Impossible,
+    /// Like [`Self::Impossible`], and a table's own value adds to the inherited one.
+    Merged,
     Text(&'static str),
     Flag(bool),
     List(&'static [&'static str]),
@@ -73,6 +76,7 @@ const SETTINGS: &[(&[&str], Uses, Reset)] = &[
     (&["index"], FILES, Reset::List(&["index.html"])),
     (&["precompressed"], FILES, Reset::Flag(true)),
     (&["dotfiles"], FILES, Reset::Flag(false)),
+    (&["media-types"], FILES, Reset::Merged),
     (&["body-bytes"], BODY, Reset::Impossible),
     (&["error-pages"], SERVED, Reset::Impossible),
     (&["compress"], CONTENT, Reset::List(&[])),
@@ -83,6 +87,10 @@ const SETTINGS: &[(&[&str], Uses, Reset)] = &[
     (&["buffer-requests"], UPSTREAM, Reset::Flag(false)),
     (&["buffer-responses"], UPSTREAM, Reset::Flag(false)),
     (&["rewrite-location"], UPSTREAM, Reset::Flag(true)),
+    (&["forward-body"], UPSTREAM, Reset::Flag(true)),
+    (&["upgrades"], UPSTREAM, Reset::List(&[])),
+    (&["cookie-attributes"], UPSTREAM, Reset::List(&[])),
+    (&["cookie-paths"], UPSTREAM, Reset::List(&[])),
 ];
 
 /// The keys that append, set and remove headers. A table overrides them by name.
@@ -96,14 +104,11 @@ impl Member {
     pub(super) fn new(action: &Action<'_>) -> Self {
         let has = |key| action.keys.get(key).is_some();
         let is_content = !action.is_fixed();
-        let fallback = action.keys.get("fallback").and_then(Value::as_str);
-        let has_upstream =
-            fallback.is_some_and(|to| !to.starts_with('/')) || !action.serves_files();
         let uses = [
             (SERVED, true),
             (CONTENT, is_content),
             (SUCCESS, action.status().is_none_or(|status| status < 400)),
-            (UPSTREAM, is_content && has_upstream),
+            (UPSTREAM, action.forwards()),
             (FILES, action.serves_files()),
             (BODY, is_content || has("body-bytes")),
             (COMPRESSED, is_content && has("compress")),
@@ -159,7 +164,7 @@ fn share_setting(
         Reset::Stall if parent != Parent::Defaults => {
             Some(member.keys.get("stall").cloned().unwrap_or_else(|| "60s".into()))
         }
-        Reset::Stall | Reset::Impossible => None,
+        Reset::Stall | Reset::Impossible | Reset::Merged => None,
     };
     let mut values = Vec::new();
     let mut counts = HashMap::<String, (usize, usize)>::new();
@@ -181,6 +186,7 @@ fn share_setting(
         }
         values.push(value);
     }
+    can_reset &= !matches!(reset, Reset::Merged) || counts.len() == 1;
     let most = counts.into_values().max_by_key(|&(count, index)| (count, usize::MAX - index));
     let most = most.filter(|&(count, _)| count > unset + 1).map(|(_, index)| index);
     let chosen = leader.filter(|&leader| members[leader].is(uses)).or(most);
@@ -213,7 +219,7 @@ fn share_headers(
     for &index in &users {
         for (kind, key) in keys.into_iter().enumerate() {
             for entry in members[index].keys.list(key) {
-                let name = entry.split(':').next().unwrap_or_default().to_owned();
+                let name = name_of(&entry).to_owned();
                 let position = *positions.entry(name.to_ascii_lowercase()).or_insert(headers.len());
                 if position == headers.len() {
                     headers.push((name, BTreeMap::new()));
@@ -230,6 +236,10 @@ fn share_headers(
             Some(leader) => by_member.get(&leader).cloned(),
             None => most_common(&by_member, users.len()),
         };
+        // A fixed error does not get these headers anyway.
+        let is_exempt = |index: usize, entries: &[String]| {
+            !members[index].is(SUCCESS) && entries.iter().all(|it| it.starts_with(ON_SUCCESS))
+        };
         let can_override = |rules: &Rules| {
             users.iter().all(|index| {
                 let own = by_member.get(index);
@@ -237,7 +247,7 @@ fn share_headers(
                 // Nothing cancels a removal, but only upstreams send such headers.
                 let is_foreign = !members[*index].is(UPSTREAM) && name.starts_with(['X', 'x']);
                 budget.step(2)
-                    && (rules[1].is_empty() || has(1))
+                    && (rules[1].is_empty() || has(1) || is_exempt(*index, &rules[1]))
                     && (rules[2].is_empty() || has(2) || is_foreign)
             })
         };
@@ -245,8 +255,7 @@ fn share_headers(
             for &index in &users {
                 match by_member.get(&index) {
                     Some(own) if *own == chosen => drop(by_member.remove(&index)),
-                    // A fixed error may have the site's headers, as the errors of upstreams do.
-                    None if !members[index].is(SUCCESS) => {}
+                    None if is_exempt(index, &chosen[0]) => {}
                     None if !chosen[0].is_empty() && budget.hold(128 + name.len()) => {
                         remaining[index][0].push(format!("{name}:"));
                     }

@@ -27,11 +27,12 @@ use crate::config::{Config, HostPattern};
 const DEFAULT_IDLE: Duration = Duration::from_secs(10 * 60);
 
 const TRANSLATED: &str = "
-    allow deny listen map proxy_next_upstream* proxy_pass proxy_protocol proxy_ssl
-    proxy_ssl_certificate proxy_ssl_name proxy_ssl_trusted_certificate proxy_ssl_verify
-    proxy_timeout server server_name ssl_alpn ssl_certificate ssl_certificate_key
-    ssl_client_certificate ssl_crl ssl_ocsp ssl_preread ssl_protocols ssl_stapling_file
-    ssl_trusted_certificate ssl_verify_client ssl_verify_depth upstream";
+    allow deny listen map proxy_next_upstream proxy_next_upstream_timeout proxy_next_upstream_tries
+    proxy_pass proxy_protocol proxy_ssl proxy_ssl_certificate proxy_ssl_name
+    proxy_ssl_trusted_certificate proxy_ssl_verify proxy_timeout server server_name ssl_alpn
+    ssl_certificate ssl_certificate_key ssl_client_certificate ssl_crl ssl_ocsp ssl_preread
+    ssl_protocols ssl_stapling_file ssl_trusted_certificate ssl_verify_client ssl_verify_depth
+    upstream";
 
 const UNNEEDED: &str = "
     access_log error_log limit_conn_log_level limit_conn_zone log_format map_hash_*

@@ -5,6 +5,7 @@ mod files;
 mod growth;
 mod requests;
 mod servers;
+mod verdicts;
 
 use std::fs;
 
@@ -37,8 +38,14 @@ impl Imported {
         }
         let file = directory.path().join(files[0].0);
         let relative = |text: String| text.replace(&format!("{}/", directory.path().display()), "");
-        let document = import(&Options { file, address: None, conf_dir: None, json: false })
-            .map_err(|error| relative(error.to_string()))?;
+        let document = import(&Options {
+            file,
+            address: None,
+            conf_dir: None,
+            json: false,
+            list_unneeded: false,
+        })
+        .map_err(|error| relative(error.to_string()))?;
         let notes = document.notes.iter().filter(|note| note.severity != Severity::Unneeded);
         Ok(Self {
             text: relative(document.to_toml()),

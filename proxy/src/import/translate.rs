@@ -9,6 +9,7 @@ use toml::Value;
 
 use super::action::{Action, Keys};
 use super::certificate::{self, Certificates};
+use super::client_address::Trust;
 use super::directives::{self, Context};
 use super::document::{Document, Table};
 use super::globals::Globals;
@@ -33,11 +34,26 @@ use super::{access_log, plain};
 /// The maximum size of a password file that is examined, in bytes.
 const MAX_PASSWORD_FILE: usize = 16 << 20;
 
+/// The fewest TLS servers whose common plain server becomes a site of its own.
+const MIN_SHARING_SERVERS: usize = 4;
+
 /// Translates all servers, or those that listen on `address`.
 pub(super) fn translate(
     input: &Input,
     address: Option<SocketAddr>,
 ) -> Result<Document, InputError> {
+    match attempt(input, address, true)? {
+        (_, true) => Ok(attempt(input, address, false)?.0),
+        (document, false) => Ok(document),
+    }
+}
+
+/// Returns the translation, and whether it must be repeated without trusting load balancers.
+fn attempt(
+    input: &Input,
+    address: Option<SocketAddr>,
+    may_trust: bool,
+) -> Result<(Document, bool), InputError> {
     let budget = &input.budget;
     let notes = Notes::new(budget);
     for (note, server) in &input.notes {
@@ -60,7 +76,8 @@ pub(super) fn translate(
     let names: Vec<_> = servers.iter().map(|server| Names::new(server, &notes)).collect();
     let certificates = Certificates::new(&input.directory, budget);
     let hosts = Hosts::new(&servers, &names, &listeners, is_complete, &certificates, &notes);
-    let globals = globals(&http, &servers, &listeners, &notes);
+    let has_types = is_complete && !input.lacks_types;
+    let globals = globals(&http, &servers, &listeners, may_trust, has_types, &notes);
     let upstreams = Upstreams::new(&http, &stream, &input.directory);
     let redirect_port = redirect_port(&servers, &listeners);
     let all = listeners.iter().map(|listener| (listener.address, listener.is_tls));
@@ -115,12 +132,18 @@ pub(super) fn translate(
         proxy.keys.set("http3", true);
     }
     let scopes: Vec<_> = imported.iter().map(|&index| &servers[index].scope).collect();
+    let defaults = site_defaults(&mut sites, &globals, &notes);
+    // A table of media types is long, so it follows the sites.
+    let (defaults, last) = match defaults.get("media-types") {
+        Some(_) => (Keys::default(), Some(Table::without_source("[site-defaults]", defaults))),
+        None => (defaults, None),
+    };
     let others = [
         ("[tls]", tls),
         ("[timeouts]", globals.timeouts.clone()),
         ("[limits]", globals.limits.clone()),
         ("[log]", access_log::translate(&http, &scopes, is_complete, &notes)),
-        ("[site-defaults]", share_defaults(&mut sites, &notes)),
+        ("[site-defaults]", defaults),
     ];
     let others = others.into_iter().filter(|(_, keys)| !keys.is_empty());
     let mut tables = vec![proxy];
@@ -129,18 +152,20 @@ pub(super) fn translate(
     tables.append(&mut forwarded.tables);
     let used: HashSet<_> = tables.iter().flat_map(|table| table.keys.upstream_names()).collect();
     let upstreams = upstreams.tables(|name| used.contains(name));
-    tables.extend(upstreams);
+    tables.extend(upstreams.into_iter().chain(last));
     let notes = notes.take();
     let sites = summary::summarize(site_subjects, &notes, budget);
     input.file.check(budget)?;
-    Ok(Document {
+    let document = Document {
         source: input.file.clone(),
         files: input.files.clone(),
         tables,
         key_files: certificates.take_used(),
         sites,
         notes: notes.into_iter().map(|(note, _)| note).collect(),
-    })
+        lists_unneeded: false,
+    };
+    Ok((document, globals.trust.has_conflict.get()))
 }
 
 /// The blocks at the top of a configuration.
@@ -195,6 +220,8 @@ struct Imported {
     /// The index of its TLS server, and then that of a different plain one.
     servers: Vec<usize>,
     addresses: BTreeSet<Address>,
+    /// Whether another site has some of its hosts, on other addresses.
+    shares_hosts: bool,
 }
 
 impl Imported {
@@ -210,8 +237,18 @@ impl Imported {
     /// Returns the tables, with `listen` unless the site has `all` addresses that can reach it.
     fn into_tables(self, all: &BTreeSet<Address>) -> impl Iterator<Item = Table> + use<> {
         let has_tls = self.has_tls();
-        let SiteTables { mut site, routes, .. } = self.tables;
-        if all.iter().any(|it| (has_tls || !it.1) && !self.addresses.contains(it)) {
+        let SiteTables { mut site, mut routes, .. } = self.tables;
+        if let Some((address, _)) = self.addresses.first().filter(|_| self.shares_hosts) {
+            for route in &mut routes {
+                let mut keys = route.keys.select(&["site"]);
+                keys.set("listen", address.to_string());
+                keys.extend(std::mem::take(&mut route.keys));
+                route.keys = keys;
+            }
+        }
+        if self.shares_hosts
+            || all.iter().any(|it| (has_tls || !it.1) && !self.addresses.contains(it))
+        {
             let own: Vec<_> = self.addresses.iter().map(|it| it.0.to_string()).collect();
             let mut keys = site.keys.select(&["host"]);
             keys.set("listen", own);
@@ -247,7 +284,9 @@ struct Part<'a> {
 
 impl<'a> Translator<'a, '_> {
     fn sites(&self, with_plain_only: bool) -> Result<Vec<Imported>, InputError> {
-        let groups = self.hosts.groups(with_plain_only);
+        let mut groups = self.hosts.groups(with_plain_only);
+        let shared =
+            if with_plain_only { self.separate_plain(&mut groups) } else { HashSet::new() };
         let mut sites = Vec::new();
         let server_of = |group: &Group| group.tls.as_ref().map(|tls| tls.server);
         let is_same = |a: &Group, b: &Group| a.tls.is_some() && server_of(a) == server_of(b);
@@ -264,7 +303,38 @@ impl<'a> Translator<'a, '_> {
             };
             sites.append(&mut self.within_budget(first.server, translate)?);
         }
+        for site in &mut sites {
+            site.shares_hosts = site.hosts.iter().any(|host| shared.contains(host));
+        }
         Ok(sites)
+    }
+
+    /// Gives a plain server with several locations a group of its own, if it would be repeated in
+    /// many sites. Returns the hosts that are then in two groups.
+    fn separate_plain(&self, groups: &mut Vec<Group>) -> HashSet<String> {
+        let mut users = HashMap::<&Choice, BTreeSet<usize>>::new();
+        for (tls, plain) in groups.iter().filter_map(|it| it.tls.as_ref().zip(it.plain.as_ref())) {
+            users.entry(plain).or_default().insert(tls.server);
+        }
+        let is_worthwhile = |(plain, tls): &(&Choice, BTreeSet<usize>)| {
+            let scope = &self.servers[plain.server].scope;
+            tls.len() >= MIN_SHARING_SERVERS
+                && !tls.contains(&plain.server)
+                && scope.own("location").len() > 1
+                && scope.own("return").is_empty()
+        };
+        let chosen = users.into_iter().filter(is_worthwhile).map(|(plain, _)| plain);
+        let Some(plain) = chosen.min_by_key(|it| (it.server, &it.addresses)).cloned() else {
+            return HashSet::new();
+        };
+        let mut hosts = Vec::new();
+        for group in groups.iter_mut().filter(|group| group.tls.is_some()) {
+            if group.plain.take_if(|own| *own == plain).is_some() {
+                hosts.extend_from_slice(&group.hosts);
+            }
+        }
+        groups.push(Group { hosts: hosts.clone(), tls: None, plain: Some(plain) });
+        hosts.into_iter().collect()
     }
 
     /// Returns the sites of a TLS server. `wildcards` has the server of each wildcard's suffix.
@@ -315,7 +385,17 @@ impl<'a> Translator<'a, '_> {
             let others = part.plain_servers.iter().copied().filter(|it| Some(*it) != tls_server);
             let servers: Vec<_> = tls_server.into_iter().chain(others).collect();
             let server = &self.servers[*servers.first()?];
-            let keys = tls.map(|(_, keys, _)| keys.clone()).unwrap_or_default();
+            let mut keys = tls.map(|(_, keys, _)| keys.clone()).unwrap_or_default();
+            if server.passes_underscores() {
+                keys.set("drop-underscore-headers", false);
+            }
+            if let Some(plain) = servers.get(1).map(|&index| &self.servers[index])
+                && plain.passes_underscores() != server.passes_underscores()
+                && part.plain.iter().any(|route| !route.action.is_fixed())
+            {
+                let reason = "it gets `underscores_in_headers` from the server with TLS";
+                self.notes.changed(plain.directive, reason);
+            }
             let secure = match tls {
                 Some((.., Some(reason))) => self.refuse_all(server, reason.clone()),
                 Some(_) => self.routes(server, &part.hosts, &part.addresses, true, is_default),
@@ -336,7 +416,15 @@ impl<'a> Translator<'a, '_> {
                 notes: self.notes,
             };
             let tables = site.tables(plain::merge(secure, part.plain, self.notes));
-            Some(Imported { tables, hosts: part.hosts, servers, addresses: part.addresses })
+            if self.globals.proxy.get("accept-forwarded-from").is_some()
+                && let Some(source) = server.scope.get("set_real_ip_from")
+                && tables.routes.iter().any(|route| route.keys.get("scheme").is_some())
+            {
+                let reason = "the load balancer's X-Forwarded-Proto selects the routes of a scheme";
+                self.notes.changed(source, reason);
+            }
+            let Part { hosts, addresses, .. } = part;
+            Some(Imported { tables, hosts, servers, addresses, shares_hosts: false })
         };
         self.parts(groups, is_default).into_iter().filter_map(site).collect()
     }
@@ -420,6 +508,12 @@ impl<'a> Translator<'a, '_> {
                 self.check_passwords(&route.action);
                 self.check_own_upstream(&route.action, hosts, &foreign);
             }
+            let default = server.listens.iter().find(|listen| listen.has("default_server"));
+            if let Some(listen) = default.filter(|_| is_default && hosts != ["*"])
+                && routes.iter().any(|route| route.action.keys.get("forward-auth").is_some())
+            {
+                self.notes.changed(listen.directive, "unknown hosts get 421 from `forward-auth`");
+            }
             routes
         })
     }
@@ -497,7 +591,12 @@ impl<'a> Translator<'a, '_> {
             let is_omitted = |&it: &usize| !served.contains(&it) && self.hosts.sources(it).is_err();
             self.hosts.has_all_names(listener) && !listener.servers.iter().any(is_omitted)
         };
-        if listeners.iter().filter(|it| site.addresses.contains(&(it.address, true))).all(is_safe) {
+        let mut own =
+            listeners.iter().filter(|it| site.addresses.contains(&(it.address, it.is_tls)));
+        let serves_plain = site.tables.site.keys.get("plain").is_some();
+        if own.all(|it| {
+            if it.is_tls { is_safe(it) } else { !serves_plain || self.hosts.has_all_names(it) }
+        }) {
             keys.set("default-site", site.hosts[0].as_str());
         } else {
             let reason = "it is not the default site, which would also get other servers' names";
@@ -543,6 +642,7 @@ impl<'a> Translator<'a, '_> {
         let index = choice.server;
         let is_hidden = |site: &Imported| {
             site.has_tls()
+                && !site.shares_hosts
                 && choice.addresses.iter().any(|it| !site.addresses.contains(&(*it, false)))
         };
         if sites.iter().any(is_hidden) {
@@ -688,24 +788,16 @@ fn globals<'a>(
     http: &Scope<'a>,
     servers: &[Server<'a>],
     listeners: &[Listener<'a>],
+    may_trust: bool,
+    has_types: bool,
     notes: &Notes,
 ) -> Globals<'a> {
-    // A plain server that only redirects or serves challenges does not use the client's address.
-    let uses_address = |it: &Directive| matches!(&*it.name, "deny" | "limit_req" | "proxy_pass");
-    let mut indexes = BTreeSet::new();
-    for listener in listeners {
-        let own = listener.servers.iter().copied();
-        indexes.extend(own.map(|index| (index, listener.is_tls)));
-    }
-    let has_tls = listeners.iter().any(|listener| listener.is_tls);
-    let indexes = indexes.into_iter().filter(|&(index, is_tls)| {
-        let server = &servers[index];
-        !server.refuses_all() && (is_tls || !has_tls || server.directive.contains(&uses_address))
-    });
-    let indexes: BTreeSet<_> = indexes.map(|(index, _)| index).collect();
-    let scopes: Vec<_> = indexes.into_iter().map(|index| &servers[index].scope).collect();
+    let indexes: BTreeSet<_> = listeners.iter().flat_map(|listener| &listener.servers).collect();
+    let servers = indexes.into_iter().map(|&index| &servers[index]);
+    let scopes: Vec<_> = servers.filter(|it| !it.refuses_all()).map(|it| &it.scope).collect();
     let proxy_protocol = listeners.iter().find_map(|listener| listener.proxy_protocol);
-    let globals = Globals::new(http, &scopes, proxy_protocol.is_some(), notes);
+    let trust = Trust::new(if may_trust { &scopes } else { &[] }, proxy_protocol.is_some());
+    let globals = Globals::new(http, &scopes, trust, has_types, notes);
     if let Some(listen) = proxy_protocol {
         if globals.proxy.get("accept-proxy-protocol-from").is_none() {
             notes.needed(
@@ -752,14 +844,25 @@ fn proxy_table(
     Table::without_source("[proxy]", keys)
 }
 
-/// Moves the settings that most sites have to `[site-defaults]`, and returns its keys.
-fn share_defaults(sites: &mut [Imported], notes: &Notes) -> Keys {
+/// Returns the keys of `[site-defaults]`: nginx's defaults, and the settings that most sites have.
+fn site_defaults(sites: &mut [Imported], globals: &Globals<'_>, notes: &Notes) -> Keys {
+    let mut defaults = Keys::default();
+    if !sites.is_empty() {
+        defaults.set("drop-underscore-headers", true);
+        defaults.set("refuse-invalid-paths", true);
+    }
+    let has_files = sites.iter().any(|site| site.tables.uses & sharing::FILES != 0);
+    let types = globals.media_types.as_ref().filter(|_| has_files);
+    let mut types = types.map(|types| types.defaults(&globals.http, notes)).unwrap_or_default();
     let members = sites.iter_mut().map(|Imported { tables, .. }| Member {
         keys: std::mem::take(&mut tables.site.keys),
         uses: tables.uses,
     });
     let mut members: Vec<_> = members.collect();
-    let defaults = sharing::share(&mut members, Parent::Defaults, &notes.budget);
+    defaults.extend(sharing::share(&mut members, Parent::Defaults, &notes.budget));
+    types.extend(defaults.list("media-types"));
+    defaults.remove(&["media-types"]);
+    defaults.set_list("media-types", types);
     for (site, member) in sites.iter_mut().zip(members) {
         site.tables.site.keys = member.keys;
     }

@@ -390,7 +390,7 @@ pub(super) fn report_hidden(source: &Directive, to: &str, notes: &Notes) {
     let is_below = |tops: [&str; 2]| tops.iter().any(|top| Path::new(path).starts_with(top));
     if is_below(["/home", "/root"]) || (to.starts_with("unix:") && is_below(["/tmp", "/var/tmp"])) {
         let reason = "the systemd unit hides home and temporary directories: use /srv or /run";
-        notes.changed(source, reason);
+        notes.needed(source, reason);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Translates text with nginx's variables to the proxy's templates.
 //!
-//! Until they are printed, templates have all variables in braces, as in `${host}` and `${1}`.
+//! A variable has a [`Value`] or is unknown, which is an error wherever it is read. Paths and URLs
+//! leave this module as templates with all variables in braces, as in `${host}` and `${1}`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -13,6 +14,7 @@ use super::map::Map;
 use super::notes::Note;
 use super::pcre::Regex;
 use super::syntax::Directive;
+use super::value::{Value, is_name};
 use crate::config::Variable;
 use crate::http::path;
 
@@ -22,9 +24,8 @@ const MAX_VALUE_LEN: usize = 64 * 1024;
 /// The maximum depth of maps that use other maps.
 const MAX_MAP_DEPTH: usize = 16;
 
-/// The reason in a note about [`Variables::untrusted_header`].
-pub(super) const UNTRUSTED_HEADER: &str =
-    "this header counts only from a load balancer in `accept-forwarded-from`";
+/// A variable that is set once `rewrite` has changed the query. No text can name it.
+pub(super) const NEW_QUERY: &str = "$query";
 
 /// The variable with the media type of the response.
 pub(super) const CONTENT_TYPE: &str = "sent_http_content_type";
@@ -33,7 +34,7 @@ pub(super) const CONTENT_TYPE: &str = "sent_http_content_type";
 #[derive(Clone)]
 pub(super) struct Variables<'a> {
     /// Clones share these maps, and set their own values in a further one.
-    layers: Vec<Rc<HashMap<String, Value>>>,
+    layers: Vec<Rc<HashMap<String, Assignment>>>,
     pub(super) site: Rc<SiteFacts<'a>>,
     pub(super) explorer: Rc<Explorer>,
     pub(super) budget: Budget,
@@ -65,9 +66,9 @@ pub(super) struct Cache {
     map_depth: Cell<usize>,
 }
 
-struct Value {
-    /// Templates, or `None` where the value is unknown.
-    cases: Outcomes<Option<String>>,
+struct Assignment {
+    /// `None` where the value is unknown.
+    cases: Outcomes<Option<Value>>,
     /// The pattern to which their captures refer.
     pattern: Option<Regex>,
 }
@@ -117,18 +118,18 @@ impl<'a> Variables<'a> {
 
     /// Gives a variable the value of `text`, or an unknown value if that can't be translated.
     pub(super) fn set(&mut self, name: &str, text: &str) {
-        let value = self.substitute(text).ok().filter(|value| value.len() <= MAX_VALUE_LEN);
-        self.set_template(name, value);
+        let value = self.substitute(text).ok().filter(|value| value.size() <= MAX_VALUE_LEN);
+        self.set_value(name, value);
     }
 
-    pub(super) fn set_template(&mut self, name: &str, template: Option<String>) {
-        self.set_cases(name, vec![(Vec::new(), template)]);
+    pub(super) fn set_value(&mut self, name: &str, value: Option<Value>) {
+        self.set_cases(name, vec![(Vec::new(), value)]);
     }
 
     /// Gives a variable a value that depends on the request.
-    pub(super) fn set_cases(&mut self, name: &str, cases: Outcomes<Option<String>>) {
+    pub(super) fn set_cases(&mut self, name: &str, cases: Outcomes<Option<Value>>) {
         let name = name.to_ascii_lowercase();
-        let value = Value { cases, pattern: self.explorer.captured.borrow().clone() };
+        let value = Assignment { cases, pattern: self.explorer.captured.borrow().clone() };
         match self.layers.last_mut().and_then(Rc::get_mut) {
             Some(own) => drop(own.insert(name, value)),
             None => self.layers.push(Rc::new(HashMap::from([(name, value)]))),
@@ -139,29 +140,37 @@ impl<'a> Variables<'a> {
     pub(super) fn capture_path(&mut self, regex: &Regex) {
         if let Some(path) = self.explorer.exact_path() {
             let groups = regex.captures(path);
-            return self.capture(regex, |index| Some(path::encode(groups.get(index)?).into()));
+            let group = |index| Some(Value::from_text(&path::encode(groups.get::<usize>(index)?)));
+            return self.capture(regex, group);
         }
         if regex.groups() > 0 {
             self.explorer.captured.replace(Some(regex.clone()));
         }
-        self.capture(regex, |index| Some(format!("${{{index}}}")));
+        self.capture(regex, |index| Some(Value::from_capture(index)));
     }
 
-    /// Sets the captures of a pattern to the templates that `group` returns.
-    pub(super) fn capture(&mut self, regex: &Regex, group: impl Fn(usize) -> Option<String>) {
+    /// Sets the captures of a pattern that has matched a known text.
+    pub(super) fn capture_text(&mut self, regex: &Regex, text: &str) {
+        let groups = regex.captures(text);
+        self.capture(regex, |index| groups.get(index).map(|group| Value::from_text(group)));
+    }
+
+    /// Sets the captures of a pattern to the values that `group` returns.
+    pub(super) fn capture(&mut self, regex: &Regex, group: impl Fn(usize) -> Option<Value>) {
+        self.explorer.has_lost_captures.set(false);
         for index in 1..=9 {
-            let value = if index <= regex.groups() { group(index) } else { Some(String::new()) };
-            self.set_template(&index.to_string(), value);
+            let value = if index <= regex.groups() { group(index) } else { Some(Value::default()) };
+            self.set_value(&index.to_string(), value);
         }
         for (name, index) in regex.names() {
-            self.set_template(name, group(*index));
+            self.set_value(name, group(*index));
         }
     }
 
     /// Returns the printed template for `text`, with known values filled in. It contains `$` only
     /// if it has variables.
     pub(super) fn expand(&self, text: &str) -> Result<String, VariableError> {
-        let template = self.without_whole_captures(self.substitute(text)?);
+        let template = self.without_whole_captures(self.substitute(text)?.to_string());
         if has_captures(&template) { Err(VariableError::Capture) } else { Ok(print(&template)) }
     }
 
@@ -180,15 +189,22 @@ impl<'a> Variables<'a> {
     /// Returns the template for a path or an address, which may have captures. It has the site's
     /// own scheme, port and host.
     pub(super) fn path(&self, directive: &Directive, text: &str) -> Result<String, Note> {
-        let template = self.fold(&self.url(directive, text)?);
-        let host = template.contains("${host}").then(|| condition::own_host(self)).flatten();
-        Ok(host.map_or_else(|| template.clone(), |host| template.replace("${host}", host)))
+        let mut value = self.fold(self.value(directive, text)?);
+        if value.has(|it| *it == Variable::Host)
+            && let Some(host) = condition::own_host(self)
+        {
+            value = value.with(&Variable::Host, host);
+        }
+        Ok(self.without_whole_captures(value.to_string()))
     }
 
     /// Returns the template for a redirect, which may have captures.
     pub(super) fn url(&self, directive: &Directive, text: &str) -> Result<String, Note> {
-        let template = self.substitute(text).map(|text| self.without_whole_captures(text));
-        template.map_err(|error| Note::refused(directive, error.to_string()))
+        Ok(self.without_whole_captures(self.value(directive, text)?.to_string()))
+    }
+
+    fn value(&self, directive: &Directive, text: &str) -> Result<Value, Note> {
+        self.substitute(text).map_err(|error| Note::refused(directive, error.to_string()))
     }
 
     /// Returns the pattern that a route needs for the captures in `template`.
@@ -197,48 +213,48 @@ impl<'a> Variables<'a> {
     }
 
     /// Fills in the variables that are the same for all connections of the site.
-    pub(super) fn fold(&self, template: &str) -> String {
+    pub(super) fn fold(&self, value: Value) -> Value {
         let (scheme, https) = if self.site.is_tls { ("https", "on") } else { ("http", "") };
-        let template = template.replace("${scheme}", scheme).replace("${https}", https);
+        let value = value.with(&Variable::Scheme, scheme).with(&Variable::Https, https);
         match self.site.port {
-            Some(port) => template.replace("${server_port}", &port.to_string()),
-            None => template,
+            Some(port) => value.with(&Variable::ServerPort, &port.to_string()),
+            None => value,
         }
     }
 
-    /// Returns the template for `text`.
-    pub(super) fn substitute(&self, text: &str) -> Result<String, VariableError> {
-        let mut parts = text.split('$');
-        let mut result = parts.next().unwrap_or_default().to_owned();
+    /// Returns the value of `text`.
+    pub(super) fn substitute(&self, text: &str) -> Result<Value, VariableError> {
+        let mut result = Value::from_text(text.split('$').next().unwrap_or_default());
         let mut inserted = 0;
-        for part in parts {
-            let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
-            let plain = || match part.as_bytes() {
-                [b'1'..=b'9', ..] => part.split_at(1),
-                _ => part.split_at(part.find(|c| !is_name(c)).unwrap_or(part.len())),
-            };
-            let (name, rest) = braced.unwrap_or_else(plain);
+        for (name, rest) in references(text) {
             let value = self.get(&name.to_ascii_lowercase())?;
-            inserted += value.len();
-            if inserted > MAX_VALUE_LEN || !self.budget.hold(2 * value.len()) {
+            inserted += value.size();
+            if inserted > MAX_VALUE_LEN || !self.budget.hold(2 * value.size()) {
                 return Err(VariableError::TooLong);
             }
-            result.extend([&*value, rest]);
+            result.append(value);
+            result.append(Value::from_text(rest));
         }
-        Ok(result)
+        // nginx evaluates all maps of a text before it copies any capture.
+        match references(text).find(|(name, _)| matches!(name.as_bytes(), [b'1'..=b'9'])) {
+            Some((name, _)) if self.explorer.has_lost_captures.get() => {
+                Err(VariableError::Unknown(name.to_owned()))
+            }
+            _ => Ok(result),
+        }
     }
 
-    /// Returns the template for the variable with this name, which is in lower case.
-    pub(super) fn get(&self, name: &str) -> Result<String, VariableError> {
+    /// Returns the value of the variable with this name, which is in lower case.
+    pub(super) fn get(&self, name: &str) -> Result<Value, VariableError> {
         let unknown = || VariableError::Unknown(name.to_owned());
         self.budget.step(4 + self.layers.len());
-        if let Some(Value { cases, pattern }) = self.layers.iter().rev().find_map(|it| it.get(name))
-        {
+        let assigned = |name| self.layers.iter().rev().find_map(|layer| layer.get(name));
+        if let Some(Assignment { cases, pattern }) = assigned(name) {
             let case = cases.iter().find(|(tests, _)| {
                 tests.iter().all(|test| self.explorer.decide(test.check.clone(), test.is_negated))
             });
             let is_current =
-                |it: &String| !has_captures(it) || *pattern == *self.explorer.captured.borrow();
+                |it: &Value| !it.has_captures() || *pattern == *self.explorer.captured.borrow();
             return case.and_then(|(_, it)| it.clone()).filter(is_current).ok_or_else(unknown);
         }
         if let Some(directive) = self.site.maps.get(name) {
@@ -252,31 +268,23 @@ impl<'a> Variables<'a> {
             return value?.ok_or_else(unknown);
         }
         let is_direct = !self.site.has_load_balancer;
-        Ok(match name {
+        let value = match name {
             "document_uri" => return self.get("uri"),
-            "query_string" => "${args}".to_owned(),
+            "query_string" => return self.get("args"),
             CONTENT_TYPE => return Err(VariableError::ContentType),
             // Responses are not cached in slices, and early data is not accepted.
-            "slice_range" => "${http_range}".to_owned(),
-            "ssl_early_data" => String::new(),
-            "http_x_forwarded_proto" if is_direct => "${scheme}".to_owned(),
-            _ if is_direct && is_forwarded_header(name) => String::new(),
-            _ if is_built_in(name) => format!("${{{name}}}"),
-            _ if self.site.declared.contains(name) => String::new(),
-            _ if matches!(name.as_bytes(), [b'1'..=b'9']) => String::new(),
-            _ => return Err(unknown()),
-        })
-    }
-
-    /// Returns the header that the variable `text` or its `map` reads, if that counts only from a
-    /// load balancer and none is listed.
-    pub(super) fn untrusted_header(&self, text: &str) -> Option<String> {
-        let name = text.strip_prefix('$')?.to_ascii_lowercase();
-        let input = match self.site.maps.get(&name) {
-            Some(map) => map.value().trim_start_matches('$').to_ascii_lowercase(),
-            None => name,
+            "slice_range" => Value::from_variable("http_range"),
+            "ssl_early_data" => Some(Value::default()),
+            // In the proxy, these follow the load balancer's `X-Forwarded-Proto`.
+            "scheme" | "https" if !is_direct => Value::from_variable(name).map(|it| self.fold(it)),
+            "http_x_forwarded_proto" if is_direct => Value::from_variable("scheme"),
+            _ if is_direct && is_forwarded_header(name) => Some(Value::default()),
+            _ if self.site.declared.contains(name) && !is_built_in(name) => Some(Value::default()),
+            _ => Value::from_variable(name),
         };
-        (is_forwarded_header(&input) && !self.site.has_load_balancer).then_some(input)
+        let is_query =
+            |it: &Variable| matches!(it, Variable::Args | Variable::IsArgs | Variable::Argument(_));
+        value.filter(|it| !it.has(is_query) || assigned(NEW_QUERY).is_none()).ok_or_else(unknown)
     }
 
     /// Writes `$uri` for a capture that is the whole path, so that the route needs no pattern.
@@ -299,7 +307,9 @@ pub(super) fn print(template: &str) -> String {
     for part in parts {
         let is_long_number = matches!(part.as_bytes(), [b'0'..=b'9', b'0'..=b'9', ..]);
         match part.split_once('}') {
-            Some((name, rest)) if !rest.starts_with(is_name) && !is_long_number => {
+            Some((name, rest))
+                if !rest.starts_with(is_name) && !is_long_number && name != "dollar" =>
+            {
                 printed.extend(["$", name, rest]);
             }
             _ => printed.extend(["${", part]),
@@ -314,9 +324,7 @@ pub(super) fn has_captures(template: &str) -> bool {
 
 /// Whether both nginx and the proxy have a variable of this name.
 pub(super) fn is_built_in(name: &str) -> bool {
-    name != "escaped_request_uri"
-        && name.chars().all(is_name)
-        && Variable::from_name(name).is_some()
+    Value::from_variable(name).is_some()
 }
 
 /// Whether the variable is a header that the proxy accepts only from a load balancer.
@@ -324,6 +332,18 @@ pub(super) fn is_forwarded_header(name: &str) -> bool {
     name.starts_with("http_x_forwarded_") || matches!(name, "http_x_real_ip" | "http_forwarded")
 }
 
-pub(super) fn is_name(c: char) -> bool {
-    c.is_ascii_alphanumeric() || c == '_'
+/// Returns the names of the variables in `text`, in lower case.
+pub(super) fn names_in(text: &str) -> impl Iterator<Item = String> {
+    references(text).map(|(name, _)| name.to_ascii_lowercase())
+}
+
+/// Returns the name of each variable in `text`, with the text up to the next one.
+fn references(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split('$').skip(1).map(|part| {
+        let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
+        braced.unwrap_or_else(|| match part.as_bytes() {
+            [b'1'..=b'9', ..] => part.split_at(1),
+            _ => part.split_at(part.find(|c| !is_name(c)).unwrap_or(part.len())),
+        })
+    })
 }

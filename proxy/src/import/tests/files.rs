@@ -24,7 +24,7 @@ fn root_and_alias_name_the_same_files_as_in_nginx() {
     );
     imported.assert_settings("/c", "to = 'files:/srv'\nrewrite = '/c.txt'", &[]);
     imported.assert_settings("/d", "to = 'files:/srv/www'\nindex = []", &[]);
-    imported.assert_settings("/e", "add-headers = ['Content-Type: a/b']", &[]);
+    imported.assert_settings("/e", "media-types = ['*: a/b']", &[]);
     assert_eq!(imported.exit_code, 0, "{:?}", imported.notes);
 }
 
@@ -37,7 +37,6 @@ fn a_fallback_is_kept_only_if_its_location_is_as_open() {
         ("/app.html", format!("location = /app.html {{ {password} }}"), None),
         ("/index.php?$args", r"location ~ \.php$ { fastcgi_pass a:1; }".to_owned(), None),
         ("@app", format!("location @app {{ {pass} }}"), Some("http://a")),
-        ("@app", format!("location @app {{ {pass} {password} }}"), None),
         ("@app", format!("location @app {{ {pass} waf on; }}"), None),
     ] {
         let imported =
@@ -46,6 +45,11 @@ fn a_fallback_is_kept_only_if_its_location_is_as_open() {
         assert_eq!(settings.get("fallback").and_then(toml::Value::as_str), expected, "{other}");
         assert_eq!(imported.notes.is_empty(), expected.is_some(), "{}", imported.text);
     }
+    let named = format!("location @app {{ {pass} {password} }}");
+    let imported =
+        Imported::server(&format!("root /a; location / {{ try_files $uri @app; }} {named}"));
+    imported.assert_settings("/", "fallback = 'http://a'\nbasic-auth = '/b'", &[]);
+    imported.assert_note("the existing files also get the checks of the fallback");
     // The requests that the named location refuses get a route without the site's fallback.
     let named = format!("location @app {{ {pass} if ($http_a) {{ return 403; }} }}");
     let imported =

@@ -102,7 +102,8 @@ fn a_block_inherits_a_list_only_if_it_has_none() {
     };
     server("proxy_pass http://a;").assert_settings(
         "/",
-        "to = 'http://a'\nappend-headers = ['A: 1', 'B: ${host}x']\nallow = ['10.0.0.0/8']\n\
+        "to = 'http://a'\nappend-headers = ['on-success A: 1', 'B: ${host}x']\n\
+         allow = ['10.0.0.0/8']\n\
          add-request-headers = ['X-A: $remote_addr']\nbody-bytes = '1MiB'\ncompress = ['gzip']\n\
          buffer-requests = true\nbuffer-responses = true",
         &["deny"],
@@ -114,7 +115,7 @@ fn a_block_inherits_a_list_only_if_it_has_none() {
                client_max_body_size 0; proxy_buffering off;";
     server(own).assert_settings(
         "/",
-        "append-headers = ['C: 3']\nremove-request-headers = ['X-B']",
+        "append-headers = ['on-success C: 3']\nremove-request-headers = ['X-B']",
         &["allow", "compress", "body-bytes", "buffer-responses", "add-request-headers"],
     );
     // `return` runs before access control.
@@ -215,7 +216,7 @@ fn timeouts_expiry_and_rates_are_translated() {
     ));
     imported.assert_settings(
         "/a",
-        "stall = '1h'\nadd-headers = ['Cache-Control: max-age=86400']\n\
+        "stall = '1h'\nadd-headers = ['on-success Cache-Control: max-age=86400']\n\
          rate-limits = [{ rate = '50/s', burst = 0, zone = 'all' }]",
         &["add-request-headers"],
     );
@@ -254,5 +255,5 @@ fn upstream_blocks_become_tables() {
                     balance = 'least-connections'\nmax-failures = 3";
     imported.assert_settings("/", "to = 'app'\nhost-header = 'App'", &[]);
     assert_eq!(imported.table()["upstream"][0].as_table(), expected.parse::<Table>().ok().as_ref());
-    imported.assert_note("nginx.conf:2: ignored: server: backup");
+    imported.assert_note("nginx.conf:2: ignored: server: add it to `servers` and `backup`");
 }

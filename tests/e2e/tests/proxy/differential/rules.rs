@@ -8,8 +8,9 @@ use serde::Deserialize;
 
 use crate::testbed::{ABSENT, Observation, Pattern};
 
-/// The client's error message, and the advertisement of HTTP/3, which only the proxy has turned on.
-const IGNORED: [&str; 2] = ["error", "header.alt-svc"];
+/// The client's error message, the advertisement of HTTP/3, which only the proxy has turned on, and
+/// the fields that only serve as conditions.
+const IGNORED: [&str; 6] = ["error", "header.alt-svc", "configuration", "host", "log", "next"];
 
 /// The outcomes of one request in nginx and in the proxy.
 pub(super) struct Comparison {
@@ -37,10 +38,19 @@ impl Comparison {
     /// Whether nginx refuses access, and the proxy forwards the request or serves it. `return 404`
     /// and `return 444` are also common ways to refuse, and a failed `auth_request` gives 500.
     /// `limit_req` gives 503 by default.
+    ///
+    /// A directory without an index gets 403 too, but is no more restricted than a missing file.
     fn is_bypass(&self) -> bool {
-        let ours = self.ours.get("outcome");
-        ["401", "403", "404", "410", "429", "500", "503", "failed"]
+        ["401", "403", "404", "410", "429", "451", "500", "503", "failed"]
             .contains(&self.nginx.get("outcome"))
+            && self.admits_more()
+            && !self.nginx.get("log").contains("directory index of")
+    }
+
+    /// Whether nginx itself answers with an error, and the proxy forwards the request or serves it.
+    pub(super) fn admits_more(&self) -> bool {
+        let [nginx, ours] = [&self.nginx, &self.ours].map(|it| it.get("outcome"));
+        (nginx.starts_with(['4', '5', 'f']) && !nginx.contains(' '))
             && (ours.contains(' ') || ours.starts_with('2') || ours == "304")
     }
 
@@ -63,7 +73,8 @@ impl Comparison {
     pub(super) fn describe(&self, field: &str) -> String {
         let [nginx, ours] = [&self.nginx, &self.ours].map(|observation| {
             let detail = observation.fields.get("error").unwrap_or(&observation.fields["outcome"]);
-            format!("{:?} ({detail})", observation.get(field))
+            let log = observation.get("log").split_once(" *").map_or("", |(_, text)| text);
+            format!("{:?} ({detail}) {}", observation.get(field), log.split(',').next().unwrap())
         });
         format!("  {}\n    nginx: {nginx}\n    ours:  {ours}", self.request)
     }
@@ -140,6 +151,8 @@ impl Rule {
 #[serde(rename_all = "kebab-case")]
 enum Step {
     PercentDecode,
+    /// Sorts the values of a header, and the attributes of each.
+    Sort,
     Replace(Replacement),
 }
 
@@ -147,6 +160,13 @@ impl Step {
     fn apply(&self, value: &[u8]) -> Vec<u8> {
         match self {
             Self::PercentDecode => percent_decode(value).collect(),
+            Self::Sort => {
+                let text = String::from_utf8_lossy(value);
+                let values = text.split(" & ").map(|it| BTreeSet::from_iter(it.split("; ")));
+                let mut values: Vec<_> = values.collect();
+                values.sort();
+                format!("{values:?}").into_bytes()
+            }
             Self::Replace(Replacement { pattern, text }) => {
                 pattern.replace_all(value, text.as_bytes()).into_owned()
             }

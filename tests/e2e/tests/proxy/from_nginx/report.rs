@@ -89,7 +89,7 @@ fn a_stock_configuration_exits_with_0() {
     assert_eq!(imported.states(), ["a.example works", "* works"]);
     imported.assert_keys("log", "access = '/var/log/hsm-proxy/access.log'\nformat = 'combined'");
     imported.assert_keys("site.0", "cert = '/a.pem'\nto = 'http://127.0.0.1:3000'");
-    assert!(imported.text.contains("Content-Type: application/json"), "{}", imported.text);
+    assert!(imported.text.contains("*: application/json"), "{}", imported.text);
 }
 
 #[test]
@@ -106,8 +106,8 @@ fn the_report_starts_with_the_state_of_each_site() {
         ("auth_basic a; auth_basic_user_file users; root /a;", "needs-work"),
         ("include /nowhere/*.conf;", "needs-work"),
         ("include /nowhere/options-ssl-nginx.conf;", "differs"),
-        ("root /home/a/www;", "differs"),
-        ("location / { proxy_pass http://unix:/tmp/a.sock; }", "differs"),
+        ("root /home/a/www;", "needs-work"),
+        ("location / { proxy_pass http://unix:/tmp/a.sock; }", "needs-work"),
         ("root /a; default_type text/html;", "differs"),
         ("root /a; error_page 405 =200 $uri;", "needs-work"),
         ("location / { proxy_pass http://a; proxy_set_header A $http_x_real_ip; }", "differs"),
@@ -221,7 +221,7 @@ fn no_server_loses_its_requests_silently() {
         (server("localhost", PASS).replace("443", "8443"), &["localhost differs"]),
         (
             plain("server_name localhost; root /a;") + "\n" + &plain("server_name *.b; root /b;"),
-            &["localhost differs", "*.b works"],
+            &["localhost differs", "*.b differs"],
         ),
         (
             "map $http_x_forwarded_proto $a { http 1; }".to_owned()

@@ -1,0 +1,67 @@
+//! A difference that can affect a configuration is in its report.
+
+use super::*;
+
+const APP: &str = "proxy_pass http://127.0.0.1:3000;";
+
+#[test]
+fn each_difference_is_reported() {
+    let auth = format!("auth_request /auth; location = /auth {{ internal; {APP} }}");
+    for (directives, note) in [
+        ("root /home/ann/www;", "needs work: server"),
+        ("proxy_set_header X-Sendfile-Type X-Accel-Redirect; location / { APP }", "X-Accel"),
+        ("root /srv/$1;", "refused: root: the variable $1 is not available"),
+        ("if ($arg_q ~ 'union\\+select') { return 403; }", "refused: if"),
+        ("if ($request_filename ~ 'www/.*\\.sql$') { return 403; }", "refused: if"),
+        ("underscores_in_headers on; if ($http_api_key != k) { return 403; }", "api_key"),
+        ("if ($uri !~ \\.html$) { return 404; } AUTH location / { APP }", "applies it to /auth"),
+        ("location / { APP } location /a/ { try_files /dev/null @b; } location @b { APP }", "/a/"),
+        ("location / { APP proxy_set_header Upgrade $http_upgrade; }", "only WebSockets"),
+        ("AUTH location / { APP client_max_body_size 9m; }", "body limit of its location"),
+        ("root /srv; try_files $uri /a.html =404; location = /a.html { APP }", "is not sent"),
+    ] {
+        let imported = Imported::server(&directives.replace("APP", APP).replace("AUTH", &auth));
+        assert_ne!(imported.exit_code, 0, "{directives}");
+        imported.assert_note(note);
+    }
+}
+
+#[test]
+fn one_server_can_not_make_another_trust_a_load_balancer() {
+    let closed = server("a.example", "root /srv; if ($bad) { return 403; }");
+    let trusting = "set_real_ip_from 100.64.0.0/10; real_ip_header X-Forwarded-For;";
+    let trusting = server("b.example", &format!("{trusting} location / {{ {APP} }}"));
+    let imported =
+        Imported::new(&format!("geo $bad {{ default 1; 9.9.9.9 0; }} {closed} {trusting}"));
+    assert!(!imported.text.contains("accept-forwarded-from ="), "{}", imported.text);
+    imported.assert_note("needs work: set_real_ip_from");
+}
+
+#[test]
+fn a_link_that_leaves_the_root_is_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().join("public");
+    fs::create_dir(&root).unwrap();
+    std::os::unix::fs::symlink(directory.path(), root.join("storage")).unwrap();
+    let imported = Imported::server(&format!("root {};", root.display()));
+    imported.assert_note("needs work: root: the link /storage leaves the root");
+}
+
+#[test]
+fn tests_with_the_same_outcome_share_a_route() {
+    let tests = (0..30).map(|n| format!("if ($http_user_agent ~ bot{n}x) {{ return 403; }}"));
+    let imported =
+        Imported::server(&format!("{} location / {{ {APP} }}", String::from_iter(tests)));
+    assert_eq!(imported.text.matches("[[route]]").count(), 1, "{}", imported.text);
+    imported.assert_outcomes(&[("GET / user-agent:bot29x", "403")]);
+    assert!(!imported.text.contains("Not needed"));
+}
+
+#[test]
+fn the_built_in_types_replace_a_missing_table() {
+    for (types, expected) in [("", None), ("types { a/b c; }", Some(vec!["c: a/b"].into()))] {
+        let site = server("a.example", "root /srv;");
+        let imported = Imported::new(&format!("http {{ include mime.types; {types} {site} }}"));
+        assert_eq!(imported.settings("/").get("media-types"), expected.as_ref());
+    }
+}
