@@ -18,6 +18,7 @@ const SECOND_TIER_PREFIXES: &[&str] = &[
     "hsm-e2e::engines::trust_anchor::",
     "hsm-e2e::proxy::certificate_health::",
     "hsm-e2e::proxy::control::",
+    "hsm-e2e::proxy::differential::generated::",
     "hsm-e2e::proxy::from_nginx::",
     "hsm-e2e::proxy::listed_routes::",
     "hsm-e2e::proxy::ml_dsa::",

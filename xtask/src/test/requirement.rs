@@ -149,6 +149,19 @@ static SECOND_TIER: &[Requirement] = &[
     ),
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),
+    programs(
+        "nginx-modules",
+        &[
+            "libnginx-mod-http-brotli-filter",
+            "libnginx-mod-http-brotli-static",
+            "libnginx-mod-http-headers-more-filter",
+        ],
+        &[
+            "/usr/lib/nginx/modules/ngx_http_brotli_filter_module.so",
+            "/usr/lib/nginx/modules/ngx_http_brotli_static_module.so",
+            "/usr/lib/nginx/modules/ngx_http_headers_more_filter_module.so",
+        ],
+    ),
     programs("nginx-stream", &["libnginx-mod-stream"], &[tools::NGINX_STREAM_MODULE]),
     programs("ngtcp2", &["ngtcp2-client"], &["gtlsclient"]),
     programs("node", &["nodejs"], &["node"]),

@@ -8,6 +8,7 @@
 //! To explore, set `HSM_TEST_SEED` to a number, or `HSM_TEST_CORPUS` to the name of one file.
 
 mod forms;
+mod generated;
 mod generator;
 mod pair;
 mod rules;
@@ -122,7 +123,12 @@ fn the_documented_differences_are_those_of_the_rules() {
     let page = read_page("nginx-differences.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| **")?.split_once("** |"));
     let documented: BTreeSet<_> = rows.map(|(name, _)| name).collect();
-    assert_eq!(documented, rules.names());
+    let generated: Rules = read_toml("differential/generated/rules.toml");
+    assert_eq!(documented, &rules.names() | &generated.names());
+    let (unreported, _) = page.split_once("## Reported").unwrap();
+    for name in generated.names() {
+        assert!(unreported.contains(&format!("**{name}**")), "{name} is not reported");
+    }
 }
 
 /// Returns the name and text of each configuration.

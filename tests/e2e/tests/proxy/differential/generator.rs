@@ -1,7 +1,7 @@
 //! Generates reproducible requests from `requests.toml` and the comments of a configuration.
 //!
 //! A configuration lists the paths that matter to it in `# paths:` comments. It may also list
-//! `# hosts:`, and groups of alternative headers as `# headers: Name: one | Name: two`.
+//! `# hosts:`, `# queries:`, and groups of alternative headers as `# headers: A: one | A: two`.
 //!
 //! Where the order or an exact request matters, it has a script: `# request: 200 a | /path` is a
 //! GET with the outcome that nginx must have. A method and a host may precede the path, and headers
@@ -19,6 +19,7 @@ use crate::testbed::{Random, Request, Version, filler};
 pub(super) struct Vocabulary {
     pub(super) files: Vec<String>,
     pub(super) links: BTreeMap<String, String>,
+    hosts: Vec<String>,
     versions: Vec<Version>,
     methods: Vec<String>,
     prefixes: Vec<String>,
@@ -36,6 +37,7 @@ pub(super) struct Vocabulary {
 pub(super) struct Generator<'a> {
     vocabulary: &'a Vocabulary,
     paths: Vec<&'a str>,
+    queries: Vec<&'a str>,
     hosts: Vec<&'a str>,
     header_groups: Vec<Vec<&'a str>>,
     random: Random,
@@ -54,7 +56,8 @@ impl<'a> Generator<'a> {
         Self {
             vocabulary,
             paths,
-            hosts: hosts.chain(["localhost"]).collect(),
+            queries: comments("# queries:").flat_map(str::split_whitespace).collect(),
+            hosts: hosts.chain(vocabulary.hosts.iter().map(String::as_str)).collect(),
             header_groups: header_groups.collect(),
             random: Random(state),
         }
@@ -93,7 +96,9 @@ impl<'a> Generator<'a> {
                 _ => path.push_str(random.pick(&vocabulary.suffixes).as_str()),
             }
         }
-        if random.one_in(3) {
+        if !self.queries.is_empty() && random.one_in(2) {
+            path.push_str(random.pick::<&str>(&self.queries));
+        } else if random.one_in(3) {
             path.push_str(random.pick(&vocabulary.queries).as_str());
         }
         path
