@@ -239,6 +239,10 @@ impl Paths {
 }
 
 impl Test {
+    pub(super) fn is_for_query(&self) -> bool {
+        matches!(self.check, Check::Text { key: "match-query", .. })
+    }
+
     fn negated(&self) -> Self {
         Self { check: self.check.clone(), is_negated: !self.is_negated }
     }

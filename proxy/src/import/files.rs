@@ -310,7 +310,7 @@ impl<'a> Handlers<'a, '_> {
         state: &State<'a>,
     ) -> Option<(&'a Directive, Result<Action<'a>, Note>)> {
         if let Some(directive) = state.if_missing {
-            let scope = state.scope.enter(directive, Context::If);
+            let scope = location.scope.enter(directive, Context::If);
             let mut state = State { scope: scope.clone(), if_missing: None, ..state.clone() };
             let flow = self.script(&scope, &mut state);
             let action = scope.check().and_then(|()| self.after_script(location, flow, state));

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::action::{Action, Case};
 use super::budget::Budget;
-use super::explore::intersect;
+use super::explore::{Test, intersect};
 use super::headers;
 use super::notes::Notes;
 use super::route_table::{Entry, Matcher, RouteTable};
@@ -345,6 +345,9 @@ impl<'a> Origin<'a, '_, '_> {
         let action = self.action();
         let (try_files, path) = action.fallback.as_ref()?;
         let page = self.targets.table.find(path).and_then(|target| {
+            if target.cases.iter().flat_map(|case| &case.tests).any(Test::is_for_query) {
+                notes.changed(try_files, format!("the conditions for {path} still see the query"));
+            }
             let served = match self.is_served_by(target) {
                 true => action,
                 false => target.cases.first().map(|case| &case.action).filter(|other| {

@@ -115,8 +115,9 @@ pub(super) fn report_subrequests(server: &Scope<'_>, cases: &[Case<'_>], notes: 
         };
         let applies = |Case { tests, action }: &&Case<'_>| {
             // The proxy also refuses a page by its own path.
-            let is_kept =
-                directive.name == "try_files" && refuses(action) && !tests.iter().any(tests_query);
+            let is_kept = directive.name == "try_files"
+                && refuses(action)
+                && !tests.iter().any(Test::is_for_query);
             let all_hold = tests.iter().filter_map(holds).reduce(|a, b| a && b);
             !is_kept && all_hold.unwrap_or_else(|| action.is_reroute())
         };
@@ -195,9 +196,6 @@ fn tests_target(entry: &Entry<'_>) -> bool {
     let mut tests = entry.cases.iter().flat_map(|case| &case.tests);
     entry.is_pattern()
         || entry.path != "/"
-        || tests.any(|it| tests_query(it) || matches!(it.check, Check::Path(_) | Check::Prefix(_)))
-}
-
-fn tests_query(test: &Test) -> bool {
-    matches!(test.check, Check::Text { key: "match-query", .. })
+        || tests
+            .any(|it| it.is_for_query() || matches!(it.check, Check::Path(_) | Check::Prefix(_)))
 }

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use super::directives::is_listed;
 use super::notes::Notes;
 use super::scope::Scope;
+use super::script;
 use super::syntax::{self, Directive};
 use super::variables::{self, SiteFacts};
 
@@ -42,6 +43,10 @@ pub(super) fn report(server: &Scope<'_>, site: &SiteFacts<'_>, notes: &Notes) {
     let mut readers = syntax::find_all(vec![server.block()], &READERS);
     let inherited = READERS.iter().filter(|name| server.own(name).is_empty());
     readers.extend(inherited.flat_map(|name| server.all(name)));
+    let reroutes = readers.iter().any(|it| match it.arguments()[..] {
+        [_, target] | [_, target, "last"] => it.name == "rewrite" && !script::is_url(target),
+        _ => false,
+    });
     for directive in readers {
         let mut names = HashSet::new();
         let mut pending = vec![directive];
@@ -56,6 +61,9 @@ pub(super) fn report(server: &Scope<'_>, site: &SiteFacts<'_>, notes: &Notes) {
             }
         }
         report_forwarded(directive, &names, site, notes);
+        if reroutes && directive.name == "proxy_pass" && names.contains("request_uri") {
+            notes.needed(directive, "after a `rewrite`, the upstream gets the new path");
+        }
         let headers = names.iter().filter_map(|name| name.strip_prefix("http_"));
         let custom =
             headers.filter(|name| name.contains('_') && !is_listed(name, STANDARD_HEADERS));

@@ -18,6 +18,8 @@ fn each_difference_is_reported() {
         ("location / { APP } location /a/ { try_files /dev/null @b; } location @b { APP }", "/a/"),
         ("location / { APP proxy_set_header Upgrade $http_upgrade; }", "only WebSockets"),
         ("AUTH location / { APP client_max_body_size 9m; }", "body limit of its location"),
+        ("rewrite ^/a /b last; location / { proxy_pass http://a$request_uri; }", "the new path"),
+        ("root /srv; location / { if ($args) { return 403; } try_files $uri /a; }", "the query"),
         ("root /srv; try_files $uri /a.html =404; location = /a.html { APP }", "is not sent"),
     ] {
         let imported = Imported::server(&directives.replace("APP", APP).replace("AUTH", &auth));

@@ -40,11 +40,14 @@ impl Comparison {
     /// `limit_req` gives 503 by default.
     ///
     /// A directory without an index gets 403 too, but is no more restricted than a missing file.
+    /// With `%2F` and `..` in its path, a request can name another file in nginx.
     fn is_bypass(&self) -> bool {
+        let log = self.nginx.get("log");
         ["401", "403", "404", "410", "429", "451", "500", "503", "failed"]
             .contains(&self.nginx.get("outcome"))
             && self.admits_more()
-            && !self.nginx.get("log").contains("directory index of")
+            && !log.contains("directory index of")
+            && !(log.contains("No such file") && self.request.contains("%2F"))
     }
 
     /// Whether nginx itself answers with an error, and the proxy forwards the request or serves it.
