@@ -494,6 +494,9 @@ impl<'a, 'b> Handlers<'a, 'b> {
             return Some(format!("{}?rd=$escaped_request_uri", page.target));
         }
         let Some(named) = self.root.named(page.target) else {
+            if page.new_status.is_some_and(|status| status.starts_with('3') && status != "302") {
+                self.notes.changed(page.directive, "the redirect to the login has status 302");
+            }
             let is_url = |url: &String| script::is_url(url) || page.new_status == Some("302");
             return state.variables.expand(page.target).ok().filter(is_url);
         };
@@ -501,7 +504,10 @@ impl<'a, 'b> Handlers<'a, 'b> {
         let state = State::new(&named.scope, state.variables.clone());
         let mut state = State { redirects: MAX_REDIRECTS, ..state };
         let Flow::Answer(action) = self.script(&named.scope, &mut state) else { return None };
-        let (_, url) = action.to().strip_prefix("redirect-")?.split_once(':')?;
+        let (status, url) = action.to().strip_prefix("redirect-")?.split_once(':')?;
+        if status != "302" {
+            self.notes.changed(action.source, "the redirect to the login has status 302");
+        }
         action.pattern.is_none().then(|| url.to_owned())
     }
 }

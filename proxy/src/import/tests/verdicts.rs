@@ -20,6 +20,7 @@ fn each_difference_is_reported() {
         ("AUTH location / { APP client_max_body_size 9m; }", "body limit of its location"),
         ("rewrite ^/a /b last; location / { proxy_pass http://a$request_uri; }", "the new path"),
         ("root /srv; location / { if ($args) { return 403; } try_files $uri /a; }", "the query"),
+        ("AUTH location / { APP error_page 401 = @a; } location @a { return 307 /a; }", "302"),
         ("root /srv; try_files $uri /a.html =404; location = /a.html { APP }", "is not sent"),
     ] {
         let imported = Imported::server(&directives.replace("APP", APP).replace("AUTH", &auth));
