@@ -122,7 +122,7 @@ struct Directions {
     ends: Ends,
 }
 
-/// What is known about the end of the connection.
+/// The end of the connection, as far as it is known.
 struct Ends {
     requires_close_notify: bool,
     /// The side that has closed first.

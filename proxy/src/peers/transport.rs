@@ -1,4 +1,4 @@
-//! What a relay needs to know about a connection, beyond its bytes.
+//! The state of a connection that a relay needs, beyond its bytes.
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Who ended a relayed connection, and why.
+//! The side that ended a relayed connection, and the cause.
 
 use std::fmt::Display;
 use std::io;

@@ -166,7 +166,7 @@ pub(crate) struct RelayEntry<'a> {
     pub(crate) resumed: Option<bool>,
     /// The subject and the serial number of the client's certificate.
     pub(crate) certificate: Option<(&'a [u8], &'a [u8])>,
-    /// Who ended the connection, and why.
+    /// The side that ended the connection, and the cause.
     pub(crate) ending: Option<(&'a str, &'a dyn Display)>,
     /// The server that the connection was forwarded to.
     pub(crate) upstream: Option<&'a dyn Display>,

@@ -144,7 +144,7 @@ impl Backoff {
 struct Outcome {
     /// The status text for the service manager.
     status: String,
-    /// What was not applied or can't be served.
+    /// The settings that were not applied, and the sites that can't be served.
     failure: Option<String>,
     /// Whether the reload failed but may succeed later without any file changing.
     is_temporary: bool,
