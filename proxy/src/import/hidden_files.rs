@@ -14,10 +14,13 @@ const MAX_TOTAL_NAMES: usize = 500_000;
 /// The most results for one root.
 const MAX_RESULTS: usize = 16;
 
+/// A root, and a prefix of the paths below it.
+type Search = (PathBuf, String);
+
 /// The results of earlier searches.
 #[derive(Default)]
 pub(super) struct HiddenFiles {
-    found: RefCell<HashMap<(PathBuf, String), Rc<[HiddenFile]>>>,
+    found: RefCell<HashMap<Search, Rc<[HiddenFile]>>>,
     examined: Cell<usize>,
 }
 
