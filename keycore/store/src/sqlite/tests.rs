@@ -117,7 +117,7 @@ fn a_store_that_replaces_an_open_new_one_keeps_its_records() {
     let path = store.path.clone();
     drop(store);
     let empty = new.open();
-    std::fs::rename(path, &empty.path).unwrap();
+    fs::rename(path, &empty.path).unwrap();
     drop(empty);
     assert_eq!(new.open().load(KEYS, id(1)).unwrap(), Some(record(1, 1, b"one")));
 }

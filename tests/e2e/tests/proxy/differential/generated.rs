@@ -91,7 +91,7 @@ fn the_verdict_holds_for_generated_configurations() {
         }
     };
     std::thread::scope(|scope| {
-        (0..number("HSM_TEST_THREADS", 1)).for_each(|_| drop(scope.spawn(work)))
+        (0..number("HSM_TEST_THREADS", 1)).for_each(|_| drop(scope.spawn(work)));
     });
 
     let Results { exit_codes, findings, outcomes } = results.into_inner().unwrap();
