@@ -13,9 +13,14 @@ const REPEATABLE: &str = "
     proxy_cookie_path proxy_hide_header return rewrite server set set_real_ip_from
     upstream valid_referers";
 
-/// Translated directives that nginx 1.22 lacks.
-const NEWER: [&str; 4] =
-    ["add_header_inherit", "stream server_name", "stream ssl_ocsp", "stream ssl_stapling_file"];
+/// Translated directives that nginx 1.22 lacks, or does not allow in this block.
+const UNAVAILABLE: [&str; 5] = [
+    "add_header_inherit",
+    "http valid_referers",
+    "stream server_name",
+    "stream ssl_ocsp",
+    "stream ssl_stapling_file",
+];
 
 /// The importer's lists of translated directives, each with the blocks that may have them.
 const LISTS: [(&str, &[&str]); 7] = [
@@ -191,7 +196,9 @@ impl Uncovered {
         all.extend(quoted.captures_iter(&names).map(|found| format!("${}", &found[1])));
         all.extend(["$1", "$invalid_referer", "$request_filename", "$proxy_host"].map(Into::into));
         // The first is only the proxy's.
-        all.retain(|it| it != "$escaped_request_uri" && !NEWER.iter().any(|new| it.ends_with(new)));
+        all.retain(|it| {
+            it != "$escaped_request_uri" && !UNAVAILABLE.iter().any(|end| it.ends_with(end))
+        });
         Self(all)
     }
 
