@@ -12,6 +12,7 @@ mod client_address;
 mod condition;
 mod content;
 mod cookies;
+mod dependencies;
 mod directives;
 mod document;
 mod dump;

@@ -426,7 +426,7 @@ fn is_invalid_referer(scope: &Scope<'_>, variables: &Variables<'_>) -> Option<bo
                 _ => return None,
             },
             (_, _, Some((host, path))) => {
-                format!("https?://{}(?::[^/]*)?/{}", host_pcre(host), regex::escape(path))
+                format!("https?://{}(?::[^/]*)?(?-i:/{})", host_pcre(host), regex::escape(path))
             }
             _ => format!(r"https?://{}(?:[:/]|\z)", host_pcre(word)),
         });

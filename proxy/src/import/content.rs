@@ -6,6 +6,7 @@ use std::path::Path;
 use super::access::{self, Addresses};
 use super::action::{Action, Keys, Rewrite};
 use super::condition::MAX_METHODS;
+use super::dependencies::{Conflicts, Dependencies};
 use super::directives::Context;
 use super::explore::Check;
 use super::files::TryFiles;
@@ -37,6 +38,8 @@ pub(super) struct Handlers<'a, 'b> {
     pub(super) root: &'b Location<'a>,
     /// The `internal` locations to which the configuration itself redirects.
     internal_targets: HashSet<*const Directive>,
+    dependencies: Dependencies<'a>,
+    pub(super) conflicts: Conflicts,
     /// The directory of `nginx.conf`.
     pub(super) directory: &'b Path,
     pub(super) globals: &'b Globals<'a>,
@@ -78,7 +81,19 @@ impl<'a, 'b> Handlers<'a, 'b> {
         }
         let limits = root.descendants().into_iter().map(|it| settings::body_bytes(&it.scope));
         let max_body_limit = limits.max().unwrap_or(0);
-        Self { root, internal_targets, directory, globals, max_body_limit, upstreams, notes }
+        let dependencies = Dependencies::new(&root.scope, &globals.maps);
+        let conflicts = dependencies.clone().into_conflicts(&root.scope);
+        Self {
+            root,
+            internal_targets,
+            dependencies,
+            conflicts,
+            directory,
+            globals,
+            max_body_limit,
+            upstreams,
+            notes,
+        }
     }
 
     /// Returns the action for a client's request to a location.
@@ -253,14 +268,18 @@ impl<'a, 'b> Handlers<'a, 'b> {
             return Ok(());
         };
         let sets = syntax::find_all(vec![location.block()], &["set"]);
-        let names: Vec<_> = sets.iter().flat_map(|set| variables::names_in(set.value())).collect();
+        let mut names: Vec<_> =
+            sets.iter().flat_map(|set| variables::names_in(set.value())).collect();
+        // Without a `set`, a named capture is unknown in the next location.
+        let declared = &state.variables.site.declared;
+        names.extend(state.variables.captured.iter().filter(|it| declared.contains(*it)).cloned());
         if names.is_empty() {
             return Ok(());
         }
         let own = syntax::find_all(vec![location.block()], &["if"]);
         let all = syntax::find_all(vec![self.root.scope.block()], &["if"]);
         let others = all.iter().filter(|it| !own.iter().any(|own| std::ptr::eq(*own, **it)));
-        let mut tested = others.flat_map(|it| it.arguments()).flat_map(variables::names_in);
+        let mut tested = others.flat_map(|it| self.dependencies.read_by(it));
         let reason = "the next location does not get the variables";
         if self.notes.budget.step(all.len() * (own.len() + 4))
             && tested.any(|it| names.contains(&it))

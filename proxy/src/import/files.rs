@@ -98,7 +98,16 @@ impl<'a> Handlers<'a, '_> {
         };
         if is_rewritten && !action.keys.list("index").is_empty() {
             // nginx looks for the location of an index file by the rewritten path.
-            self.notes.changed(location.directive, "index files are not served after `rewrite`");
+            let reason = "index files are not served after `rewrite`";
+            let root = action.to().trim_start_matches("files:");
+            let directory = format!("{root}{}", action.mapped_prefix().unwrap_or_default());
+            let exists = |name: &String| {
+                self.notes.budget.step(100) && Path::new(&directory).join(name).exists()
+            };
+            match action.keys.list("index").iter().any(exists) {
+                true => self.notes.needed(location.directive, reason),
+                false => self.notes.changed(location.directive, reason),
+            }
             action.keys.set("index", Vec::<String>::new());
         }
         action.keys.extend(keys);

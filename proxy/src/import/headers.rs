@@ -172,6 +172,10 @@ pub(super) fn response(
         {
             continue;
         }
+        if value.is_empty() && ["etag", "last-modified"].contains(&&*name.to_lowercase()) {
+            removed.push(name);
+            continue;
+        }
         let replaces = ["content-type", "etag", "last-modified"].contains(&&*name.to_lowercase())
             || replaced.iter().any(|header| has_name(header, name));
         let list = if replaces { &mut replaced } else { &mut appended };
@@ -260,6 +264,17 @@ pub(super) fn forwarded(
             match passes_all_upgrades(scope, value, variables) {
                 true => keys.set("upgrades", vec!["*"]),
                 false => notes.changed(directive, "only WebSockets are passed on; see `upgrades`"),
+            }
+        } else if lower == "upgrade" && value.is_empty() {
+            let regex = variables.regex("websocket", true);
+            let name = "Upgrade".to_owned();
+            if variables.decide(Check::Text {
+                key: "match-headers",
+                name,
+                regex,
+                values: Vec::new(),
+            }) {
+                return Err(Note::refused(directive, "WebSockets would reach the upstream"));
             }
         } else if matches!(&*lower, "x-sendfile-type" | "x-accel-mapping") && !value.is_empty() {
             notes.needed(directive, "it is removed, because X-Accel-Redirect is not followed");
@@ -351,20 +366,27 @@ pub(super) fn addresses_in_responses(
         let (host, path) = rest.split_at(start.unwrap_or(rest.len()));
         Some((host.to_owned(), path.trim_end_matches('/').to_owned()))
     };
-    let is_site = |host: &str| {
-        let name = host.split(':').next().unwrap_or_default();
-        matches!(name, "" | "$host" | "$http_host")
-            || variables.site.hosts.iter().any(|own| own == name)
-    };
     let upstream = authority.replace("localhost", "127.0.0.1");
+    let own_port = variables.site.port.map(|port| port.to_string());
+    let is_site = |host: &str| {
+        let (name, port) = host.split_once(':').unwrap_or((host, "$server_port"));
+        (port == "$server_port" || own_port.as_deref() == Some(port))
+            && (matches!(name, "" | "$host" | "$http_host")
+                || variables.site.hosts.iter().any(|own| own == name))
+    };
+    let other_scheme = if variables.site.is_tls { "http:" } else { "https:" };
+    let has_other_scheme =
+        |url: &str| variables.expand(url).is_ok_and(|url| url.starts_with(other_scheme));
     for directive in scope.all("proxy_redirect") {
         match directive.arguments()[..] {
             ["off"] => keys.set("rewrite-location", false),
             ["default"] => {}
             [from, to] => {
-                let urls = split(from).zip(split(to));
+                let urls = split(from).zip(split(to)).filter(|_| !has_other_scheme(to));
+                let is_for_all_hosts = from.ends_with("://") && has_other_scheme(from);
                 match urls.filter(|(from, to)| from.1 == to.1 && is_site(&to.0)) {
-                    Some(((from, _), _)) if from == upstream || is_site(&from) => {}
+                    Some(((from, _), _))
+                        if from == upstream || (is_site(&from) && !is_for_all_hosts) => {}
                     Some(_) => notes.changed(directive, REWRITTEN_ADDRESSES),
                     None => notes.needed(directive, REWRITTEN_ADDRESSES),
                 }

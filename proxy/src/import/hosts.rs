@@ -91,10 +91,9 @@ impl<'a, 'b> Hosts<'a, 'b> {
             for pattern in self.names[index].patterns.iter().take(1).filter(|_| is_plain_only()) {
                 let reason = "its patterns match only the names that other servers list";
                 match self.servers[index].https_redirect() {
-                    None => self.notes.needed(pattern.directive, reason),
                     // Another name has no certificate, so its redirect would lead nowhere.
                     Some((_, to)) if to.starts_with("$host") || to.starts_with("$http_host") => {}
-                    Some(_) => self.notes.changed(pattern.directive, reason),
+                    _ => self.notes.needed(pattern.directive, reason),
                 }
             }
             for (host, _) in self.names[index].hosts.iter().filter(|it| known.insert(it.0.clone()))

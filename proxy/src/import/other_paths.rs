@@ -60,11 +60,15 @@ pub(super) fn report<'a>(first: &[Entry<'a>], entries: &[Entry<'a>], notes: &Not
         let Some(start) = action.mapped_prefix() else { continue };
         if action.is_reroute() {
             let mut refusals = refusals.iter().take_while(|_| notes.budget.step(4));
-            if let Some((_, other)) =
+            if let Some((tested, other)) =
                 refusals.find(|(other, _)| intersect(start, &other.common_prefix()).is_some())
             {
                 let reason = format!("{} also tests its result", other.source.position);
-                notes.changed(action.source, reason);
+                let prefix = tested.common_prefix();
+                match prefix.len() > 1 && start.starts_with(&prefix) {
+                    true => notes.needed(action.source, reason),
+                    false => notes.changed(action.source, reason),
+                }
             }
             if action.new_uri().is_some_and(|uri| uri.contains('$')) {
                 let is_internal = |other: &Action<'_>| {

@@ -1,31 +1,13 @@
 //! Reports the directives that read a variable whose value may differ in the proxy.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
+use super::dependencies::{self, Dependencies, internal_rewrite};
 use super::directives::is_listed;
 use super::notes::Notes;
 use super::scope::Scope;
-use super::script;
-use super::syntax::{self, Directive};
+use super::syntax::Directive;
 use super::variables::{self, SiteFacts};
-
-const READERS: [&str; 15] = [
-    "add_header",
-    "alias",
-    "auth_basic",
-    "auth_basic_user_file",
-    "error_page",
-    "expires",
-    "grpc_pass",
-    "grpc_set_header",
-    "if",
-    "proxy_pass",
-    "proxy_set_header",
-    "return",
-    "rewrite",
-    "root",
-    "try_files",
-];
 
 /// Headers that clients don't spell with underscores.
 const STANDARD_HEADERS: &str = "
@@ -35,31 +17,13 @@ const STANDARD_HEADERS: &str = "
 const UNTRUSTED_HEADER: &str =
     "this header counts only from a load balancer in `accept-forwarded-from`";
 
-pub(super) fn report(server: &Scope<'_>, site: &SiteFacts<'_>, notes: &Notes) {
-    let mut sets = HashMap::<String, Vec<&Directive>>::new();
-    for set in syntax::find_all(vec![server.block()], &["set"]) {
-        sets.entry(set.value().trim_start_matches('$').to_ascii_lowercase()).or_default().push(set);
-    }
-    let mut readers = syntax::find_all(vec![server.block()], &READERS);
-    let inherited = READERS.iter().filter(|name| server.own(name).is_empty());
-    readers.extend(inherited.flat_map(|name| server.all(name)));
-    let reroutes = readers.iter().any(|it| match it.arguments()[..] {
-        [_, target] | [_, target, "last"] => it.name == "rewrite" && !script::is_url(target),
-        _ => false,
-    });
-    for directive in readers {
-        let mut names = HashSet::new();
-        let mut pending = vec![directive];
-        while let Some(reader) = pending.pop().filter(|it| notes.budget.step(it.steps())) {
-            let used = reader.arguments().into_iter().flat_map(variables::names_in);
-            for name in used.filter(|name| names.insert(name.clone())) {
-                pending.extend(sets.get(&name).into_iter().flatten());
-                pending.extend(site.maps.get(&name));
-                let entries = site.maps.get(&name).map(|map| map.children()).unwrap_or_default();
-                // Long tables have constant values.
-                pending.extend(entries.iter().take(64));
-            }
-        }
+pub(super) fn report<'a>(server: &Scope<'a>, site: &SiteFacts<'a>, notes: &Notes) {
+    let definitions = Dependencies::new(server, &site.maps);
+    let readers = dependencies::readers(server);
+    let reroutes = readers.iter().any(|it| matches!(internal_rewrite(it), Some((_, "" | "last"))));
+    // The server may not use a zone that it inherits.
+    for directive in readers.into_iter().filter(|it| it.name != "limit_req_zone") {
+        let names = definitions.read_by(directive);
         report_forwarded(directive, &names, site, notes);
         if reroutes && directive.name == "proxy_pass" && names.contains("request_uri") {
             notes.needed(directive, "after a `rewrite`, the upstream gets the new path");

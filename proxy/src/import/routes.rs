@@ -15,6 +15,7 @@ use std::rc::Rc;
 use super::action::{Action, Case};
 use super::budget::Budget;
 use super::content::Handlers;
+use super::dependencies;
 use super::explore::{Check, Paths, Test, intersect};
 use super::globals::Globals;
 use super::location::{Kind, Location};
@@ -111,6 +112,9 @@ fn variables<'a>(request: &Request<'a, '_>) -> Variables<'a> {
         cache: Cache::default(),
     };
     let mut variables = Variables::new(facts, &notes.budget);
+    for name in server.scope.own("server_name").iter().flat_map(|it| dependencies::captured(it)) {
+        variables.set_value(&name, None);
+    }
     variables.set("server_name", &server.first_name());
     if !request.is_tls || !server.scope.is_on("ssl_verify_client") {
         variables.set("ssl_client_verify", if request.is_tls { "NONE" } else { "" });

@@ -4,6 +4,7 @@
 use super::action::{Action, Case, Rewrite};
 use super::condition::{self, Comparison, Condition};
 use super::content::Handlers;
+use super::dependencies;
 use super::directives::Context;
 use super::explore::{Check, Paths, intersect};
 use super::headers;
@@ -96,8 +97,6 @@ impl<'a> Handlers<'a, '_> {
         let scope = &self.root.scope;
         let budget = &self.notes.budget;
         let mut cases: Vec<Case<'a>> = Vec::new();
-        // Each `rewrite` without a flag, and the start of its result, which later steps would see.
-        let mut rewrites: Vec<(&Directive, String)> = Vec::new();
         for directive in scope.block().iter().filter(|step| is_step(step)) {
             let run = |variables: Variables<'a>| {
                 let mut state = State::new(scope, variables);
@@ -123,22 +122,6 @@ impl<'a> Handlers<'a, '_> {
                 vec![(Vec::new(), Action::refusal(directive, reason, self.notes))]
             });
             for (tests, action) in outcomes {
-                let prefix = tests.iter().find_map(|test| match &test.check {
-                    Check::Path(regex) if !test.is_negated => Some(regex.common_prefix()),
-                    _ => None,
-                });
-                let prefix = prefix.unwrap_or_default();
-                let is_skipped = action.status().is_none_or(|status| status < 400);
-                for (rewrite, start) in rewrites.iter().take_while(|_| budget.step(1)) {
-                    if is_skipped && intersect(start, &prefix).is_some() {
-                        self.notes.changed(rewrite, "later steps don't apply to its result");
-                    }
-                }
-                if let Some(uri) = action.new_uri().filter(|_| action.source.arguments().len() == 2)
-                {
-                    let start = uri.split(['$', '?']).next().unwrap_or_default();
-                    rewrites.push((action.source, start.to_owned()));
-                }
                 let case = Case { tests, action };
                 budget.hold(case.size());
                 cases.push(case);
@@ -151,7 +134,11 @@ impl<'a> Handlers<'a, '_> {
                 Some(name) => name.to_ascii_lowercase(),
                 None => STOPPED.to_owned(),
             });
-            let values = names.map(|name| {
+            // Without a `set`, a named capture is unknown after its step.
+            let patterns = std::iter::once(directive).chain(directive.children());
+            let captured = patterns.flat_map(dependencies::captured);
+            let captured = captured.filter(|name| variables.site.declared.contains(name));
+            let values = names.chain(captured).map(|name| {
                 let value = |variables| {
                     let value = run(variables).1.get(&name).ok();
                     Some(value.filter(|value| !value.has_captures()))
@@ -163,7 +150,46 @@ impl<'a> Handlers<'a, '_> {
                 variables.set_cases(&name, cases);
             }
         }
+        self.report_later_steps(&cases);
         (cases, variables)
+    }
+
+    /// Reports the rewrites of a server whose result gets other steps than in nginx. There it gets
+    /// all later ones, or none after a flag. In the proxy, it gets the refusals.
+    fn report_later_steps(&self, cases: &[Case<'a>]) {
+        let budget = &self.notes.budget;
+        // Each `rewrite`, and the start of its result.
+        let mut rewrites: Vec<(&Directive, String)> = Vec::new();
+        let mut flagged_rewrites = rewrites.clone();
+        for case in cases {
+            let Case { tests, action } = case;
+            let prefix = tests.iter().find_map(|test| match &test.check {
+                Check::Path(regex) if !test.is_negated => Some(regex.common_prefix()),
+                _ => None,
+            });
+            let prefix = prefix.unwrap_or_default();
+            let is_skipped = action.status().is_none_or(|status| status < 400);
+            let flagged = flagged_rewrites.iter().take_while(|_| case.answers_all() || !is_skipped);
+            for (rewrite, start) in flagged.take_while(|_| budget.step(4)) {
+                let reason = format!("{} also applies to its result", action.source.position);
+                if case.answers_all() {
+                    self.notes.needed(rewrite, reason);
+                } else if intersect(start, &prefix).is_some() {
+                    self.notes.changed(rewrite, reason);
+                }
+            }
+            for (rewrite, start) in rewrites.iter().take_while(|_| budget.step(1)) {
+                if is_skipped && intersect(start, &prefix).is_some() {
+                    self.notes.changed(rewrite, "later steps don't apply to its result");
+                }
+            }
+            if let Some(uri) = action.new_uri() {
+                let start = uri.split(['$', '?']).next().unwrap_or_default();
+                let has_flag = action.source.arguments().len() > 2;
+                let list = if has_flag { &mut flagged_rewrites } else { &mut rewrites };
+                list.push((action.source, start.to_owned()));
+            }
+        }
     }
 
     /// Runs the script of a block.
@@ -182,16 +208,23 @@ impl<'a> Handlers<'a, '_> {
             "if" => self.conditional(directive, block, state),
             "return" => self.response(directive, block, state).map(Flow::Answer),
             "rewrite" => self.rewrite(directive, block, state),
-            "set" => assignment(directive).map(|(name, text)| {
-                if name == "limit_rate" {
-                    self.notes.ignored(directive, "bandwidth is not limited");
-                }
-                state.variables.set(name, text);
-                Flow::Continue
-            }),
+            "set" => self.check_conflict(directive).and_then(|()| assignment(directive)).map(
+                |(name, text)| {
+                    if name == "limit_rate" {
+                        self.notes.ignored(directive, "bandwidth is not limited");
+                    }
+                    state.variables.set(name, text);
+                    Flow::Continue
+                },
+            ),
             _ => Ok(state.stop()),
         };
         result.unwrap_or_else(|reason| Flow::Answer(Action::refusal(directive, reason, self.notes)))
+    }
+
+    fn check_conflict(&self, step: &Directive) -> Result<(), Note> {
+        let Some(name) = self.conflicts.get(&std::ptr::from_ref(step)) else { return Ok(()) };
+        Err(Note::refused(step, format!("routes can't keep the value that ${name} has before it")))
     }
 
     fn conditional(
@@ -348,6 +381,7 @@ impl<'a> Handlers<'a, '_> {
             );
             return Ok(Flow::Answer(action));
         }
+        self.check_conflict(directive)?;
         let target = new_uri(directive, &variables.path(directive, replacement)?)?;
         variables.set_value("uri", target.split('?').next().and_then(Value::from_template));
         if target.contains('?') {
@@ -389,6 +423,11 @@ fn redirect<'a>(
     let mut url = variables.url(directive, url)?;
     // The proxy merges the slashes at the start.
     if url.split('}').next().is_some_and(|it| it.starts_with('$') && variables::has_captures(it)) {
+        let split = variables.pattern_for(&url).map(|regex| regex.split());
+        let follows_slash = |it: Split| it.literal.ends_with('/') && it.rest.starts_with('(');
+        if url.starts_with("${1}") && split.is_some_and(follows_slash) {
+            return Err(Note::refused(directive, "its URL must start with a scheme or a slash"));
+        }
         url.insert(0, '/');
     }
     let action = Action::new(directive, format!("redirect-{status}:{}", variables::print(&url)));
@@ -466,7 +505,7 @@ fn prefix_rewrites(
     Some(rewrites).filter(|all| all.iter().all(|it| is_path(&it.from) && is_path(&it.to)))
 }
 
-fn is_step(directive: &Directive) -> bool {
+pub(super) fn is_step(directive: &Directive) -> bool {
     DIRECTIVES.contains(&&*directive.name)
 }
 

@@ -16,6 +16,7 @@ use super::pcre::Regex;
 use super::syntax::Directive;
 use super::value::{Value, is_name};
 use crate::config::Variable;
+use crate::header_name::FoldedName;
 use crate::http::path;
 
 /// The maximum length of a variable's value, and of all values that are inserted into one text.
@@ -35,6 +36,8 @@ pub(super) const CONTENT_TYPE: &str = "sent_http_content_type";
 pub(super) struct Variables<'a> {
     /// Clones share these maps, and set their own values in a further one.
     layers: Vec<Rc<HashMap<String, Assignment>>>,
+    /// The names that the groups of matching patterns have set.
+    pub(super) captured: Vec<String>,
     pub(super) site: Rc<SiteFacts<'a>>,
     pub(super) explorer: Rc<Explorer>,
     pub(super) budget: Budget,
@@ -89,7 +92,13 @@ pub(super) enum VariableError {
 impl<'a> Variables<'a> {
     pub(super) fn new(site: SiteFacts<'a>, budget: &Budget) -> Self {
         let explorer = Rc::new(Explorer::new(Paths::all(), budget));
-        Self { layers: Vec::new(), site: Rc::new(site), explorer, budget: budget.clone() }
+        Self {
+            layers: Vec::new(),
+            captured: Vec::new(),
+            site: Rc::new(site),
+            explorer,
+            budget: budget.clone(),
+        }
     }
 
     /// Returns the results of `run` for all requests with these paths, or `None` if there are too
@@ -163,6 +172,7 @@ impl<'a> Variables<'a> {
             self.set_value(&index.to_string(), value);
         }
         for (name, index) in regex.names() {
+            self.captured.push(name.to_ascii_lowercase());
             self.set_value(name, group(*index));
         }
     }
@@ -284,6 +294,12 @@ impl<'a> Variables<'a> {
         };
         let is_query =
             |it: &Variable| matches!(it, Variable::Args | Variable::IsArgs | Variable::Argument(_));
+        // The proxy replaces these headers, even those of a load balancer.
+        let is_replaced = |it: &Variable| match it {
+            Variable::Header(name) => FoldedName::new(name).is_certificate_header(),
+            _ => false,
+        };
+        let value = value.filter(|it| !it.has(is_replaced));
         value.filter(|it| !it.has(is_query) || assigned(NEW_QUERY).is_none()).ok_or_else(unknown)
     }
 

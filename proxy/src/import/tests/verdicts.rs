@@ -22,11 +22,49 @@ fn each_difference_is_reported() {
         ("root /srv; location / { if ($args) { return 403; } try_files $uri /a; }", "the query"),
         ("AUTH location / { APP error_page 401 = @a; } location @a { return 307 /a; }", "302"),
         ("root /srv; try_files $uri /a.html =404; location = /a.html { APP }", "is not sent"),
+        (
+            "location / { APP proxy_redirect http://127.0.0.1:3000/ https://$host:8443/; }",
+            "work: proxy_redirect",
+        ),
+        ("location / { APP proxy_redirect https:// http://; }", "needs work: proxy_redirect"),
+        ("location / { APP proxy_redirect http:// https://; }", "changed: proxy_redirect"),
+        ("location / { APP proxy_set_header Upgrade ''; }", "refused: proxy_set_header"),
+        ("if ($http_x_ssl_client_verify = NONE) { return 403; }", "refused: if"),
+        ("location ~ ^/a/(.*) { return 302 $1; }", "refused: return"),
+        ("rewrite ^/a /b last; return 302 /c;", "needs work: rewrite"),
+        ("rewrite ^/a /b last; if ($http_c) { return 403; }", "also applies to its result"),
+        ("if ($uri ~ ^/b) { return 403; } location /a { rewrite ^ /b last; }", "work: rewrite"),
     ] {
         let imported = Imported::server(&directives.replace("APP", APP).replace("AUTH", &auth));
         assert_ne!(imported.exit_code, 0, "{directives}");
         imported.assert_note(note);
     }
+}
+
+#[test]
+fn a_refusal_does_not_lose_the_earlier_value_of_its_variable() {
+    let maps = "map $uri $by_path { /a 1; } map $v $by_v { 1 1; }";
+    for (directives, variable) in [
+        ("if ($uri = /a) { set $v 1; } location /a { REWRITE }", "$v"),
+        ("set $v $arg_q; location /a { rewrite ^ /b? last; }", "$v"),
+        ("set $v 1; REWRITE set $v 0;", "$v"),
+        ("if ($by_path = 2) { return 404; } REWRITE", "$by_path"),
+        ("location /a { if ($by_path = 2) { return 404; } REWRITE }", "$by_path"),
+        ("set $v 1; if ($by_v = 2) { return 404; } set $v 0;", "$by_v"),
+        ("location /a { set $v 1; REWRITE }", "$by_v"),
+        ("set $v 0; location ~ ^/(?<v>a) { REWRITE }", "$v"),
+        ("set $v 0; if ($args ~ (?<v>q)) { }", "$v"),
+    ] {
+        let directives = directives.replace("REWRITE", "rewrite ^/a /b last;");
+        let last = format!("location / {{ if ({variable}) {{ return 403; }} {APP} }}");
+        let site = server("a.example", &format!("{directives} {last}"));
+        let imported = Imported::new(&format!("{maps} {site}"));
+        imported.assert_outcomes(&[("/a?q=1", "403")]);
+        assert_eq!(imported.exit_code, 3, "{directives}");
+    }
+    let unread = format!("if ($by_path) {{ rewrite ^ /b last; }} location / {{ {APP} }}");
+    let imported = Imported::new(&format!("{maps} {}", server("a.example", &unread)));
+    assert_eq!(imported.exit_code, 0, "{}", imported.text);
 }
 
 #[test]
