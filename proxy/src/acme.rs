@@ -100,8 +100,8 @@ impl AcmePlan {
                 AcmeSite::new(&site.host, &site.acme, &config.acme.certificate_file(site))
             })
             .collect();
-        let looked_up = config.sites.iter().filter(|site| site.cert.is_looked_up());
-        let orderable = looked_up.filter(|site| config.may_order(site));
+        let stored = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
+        let orderable = stored.filter(|site| config.may_order(site));
         let cluster_hosts = Arc::new(ClusterHosts::new(orderable));
         let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
         is_needed.then(|| {

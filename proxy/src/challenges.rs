@@ -81,8 +81,12 @@ impl Challenges {
         })
     }
 
-    pub(crate) fn has_account(&self) -> bool {
-        self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).is_some()
+    /// Whether the proxies order the certificate of the cluster's site `name`.
+    pub(crate) async fn orders_stored_site(&self, name: &str) -> bool {
+        // Without `[acme]`, another process orders the cluster's certificates.
+        let has_account = self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).is_some();
+        let Some(shared) = self.shared.as_ref().filter(|_| has_account) else { return false };
+        shared.is_renewed(name).await
     }
 
     /// Sets the account key thumbprint for HTTP-01 responses.

@@ -361,7 +361,7 @@ impl Config {
     /// Returns a site's certificate files. An ACME certificate's file may not exist yet.
     pub(crate) fn certificate_files(&self, site: &SiteSettings) -> Vec<PathBuf> {
         match &site.cert {
-            CertificateSource::Files(files) => files.clone(),
+            CertificateSource::Files(files) | CertificateSource::Handover(files) => files.clone(),
             CertificateSource::Acme => vec![self.acme.certificate_file(site)],
             // These certificates are loaded on demand, so they are not part of a generation.
             CertificateSource::Directory(_) | CertificateSource::Cluster => Vec::new(),
@@ -395,7 +395,7 @@ impl Config {
 
     /// Whether this proxy orders certificates for the site.
     pub(crate) fn may_order(&self, site: &SiteSettings) -> bool {
-        site.cert.is_acme() || (site.cert == CertificateSource::Cluster && self.acme.terms_agreed)
+        site.cert.is_acme() || (site.cert.is_ordered_in_cluster() && self.acme.terms_agreed)
     }
 
     /// Returns the destinations of all sites and routes.

@@ -4,6 +4,7 @@ mod addresses;
 pub(crate) mod build;
 pub(crate) mod handler;
 pub(crate) mod listeners;
+mod ordering;
 pub(crate) mod passthrough;
 mod plain;
 pub(crate) mod policy;
@@ -27,6 +28,7 @@ use crate::metrics::{GenerationGuard, SiteRequests};
 use crate::sites::addresses::AddressHost;
 use crate::sites::handler::Handler;
 use crate::sites::listeners::{ListenerSites, SiteStream, Streams};
+use crate::sites::ordering::OrderingSites;
 use crate::sites::passthrough::{Passthrough, Passthroughs};
 use crate::sites::plain::PlainPolicy;
 use crate::sites::policy::TlsPolicy;
@@ -57,8 +59,8 @@ pub struct Sites {
     passthroughs: Passthroughs,
     /// The sites and streams with `listen`, by their names in logs.
     limited: HashMap<Box<str>, Arc<Site>>,
-    /// Those of `limited` whose certificates may be ordered, by host.
-    ordering: Option<Box<Self>>,
+    /// `None` if no site orders certificates.
+    ordering: Option<Box<OrderingSites>>,
     /// The sites of `limited` whose names no other listener may serve, by host, if there are any.
     limited_hosts: Option<Box<Self>>,
     /// The table of each listener. Empty if all listeners use this one.
@@ -114,6 +116,8 @@ pub struct Site {
     pub(crate) body_bytes: u64,
     /// The answers to ACME challenges, if the site's certificate comes from an ACME authority.
     pub(crate) challenges: Option<Arc<Challenges>>,
+    /// Whether it orders the names that are stored in the cluster, instead of its hosts.
+    pub(crate) is_ordered_in_cluster: bool,
     /// The configured addresses of the listeners that serve the site; empty if all do.
     pub(crate) listen: Vec<SocketAddr>,
     /// Set if this is a stream, whose connections are relayed to `upstream` without HTTP.
@@ -159,6 +163,7 @@ impl Site {
             rate_limits: None,
             body_bytes: u64::MAX,
             challenges: None,
+            is_ordered_in_cluster: false,
             listen: Vec::new(),
             stream: None,
             requests: Arc::default(),
@@ -228,6 +233,9 @@ impl Sites {
     /// one; the configuration has refused duplicates before.
     pub fn add(&mut self, site: Site) {
         let site = Arc::new(site);
+        if site.challenges.is_some() {
+            self.ordering.get_or_insert_default().insert(&site);
+        }
         if site.listen.is_empty() {
             self.insert(&site);
         } else {

@@ -17,7 +17,7 @@ use super::site::ATTEMPT_TIMEOUT;
 use super::state::SiteFiles;
 use super::{file_poll_interval, fingerprint, random_fraction};
 use crate::certs::chain::{Chain, ChainError};
-use crate::config::{CertificateSource, Config};
+use crate::config::Config;
 use crate::signing::SharedObjects;
 
 /// How long a proxy may take to start the order, after it can have noticed the request.
@@ -95,7 +95,7 @@ impl Request {
             let start_timeout = START_TIMEOUT + file_poll_interval(sites().count());
             return Ok(Self { target: Target::Files { files, id }, start_timeout });
         }
-        let stored = config.sites.iter().filter(|site| site.cert == CertificateSource::Cluster);
+        let stored = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
         ClusterHosts::new(stored).find(name).ok_or(RenewError::NoSuchSite)?;
         let objects = cluster()?.ok_or(RenewError::NoSuchSite)?;
         force(&*objects, name)?;

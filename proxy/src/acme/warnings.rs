@@ -18,7 +18,7 @@ use super::site::AcmeSite;
 use super::site_key;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
-use crate::config::{AcmeSettings, CertificateSource, ChallengeKind, Config, SiteSettings};
+use crate::config::{AcmeSettings, ChallengeKind, Config, SiteSettings};
 use crate::file_io;
 use crate::signing::CertificateKeys;
 use crate::signing::keys::KeySource;
@@ -140,7 +140,7 @@ pub(crate) fn renewal_text(chain: Option<&Chain>, failure: Option<String>) -> St
 
 /// Returns warnings about the failed orders of the sites stored in the cluster. Blocks.
 pub(crate) fn cluster_warnings(config: &Config, keys: &dyn KeySource) -> Vec<String> {
-    let is_used = config.sites.iter().any(|site| site.cert == CertificateSource::Cluster);
+    let is_used = config.sites.iter().any(|site| site.cert.is_ordered_in_cluster());
     let Some(objects) = keys.objects().filter(|_| is_used) else { return Vec::new() };
     let mut warnings = Vec::new();
     let mut request = ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE };

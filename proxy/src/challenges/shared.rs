@@ -5,10 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hsm_certs::StoredSite;
 use keycore_client::Error;
 use keycore_wire::{
-    DeleteObject, GivenId, GivenLabel, ObjectClass, ObjectContent, ObjectId, PublicKeyReply,
-    UnixMillis,
+    DeleteObject, GivenId, GivenLabel, ObjectClass, ObjectContent, ObjectId, ObjectInfo,
+    PublicKeyReply, UnixMillis,
 };
 use rustls::sign::CertifiedKey;
 use tokio::sync::Mutex;
@@ -72,13 +73,7 @@ impl SharedAnswers {
     /// polled on a worker thread.
     pub(super) async fn find(&self, name: &str) -> Option<CertifiedKey> {
         self.budget.take().ok()?;
-        let look_up = async || self.objects.look_up(label(name)?).await.ok()?.objects.pop();
-        let mut answer = look_up().await;
-        if answer.is_none() && self.objects.may_lag() {
-            sleep(REPLICATION_DELAY).await;
-            answer = look_up().await;
-        }
-        let answer = answer?;
+        let answer = self.look_up(label(name)?).await.ok()??;
         if is_expired(answer.created_at, unix_time::now()) {
             return None;
         }
@@ -96,6 +91,26 @@ impl SharedAnswers {
                 .or_else(|| certify(session_key.insert(certificate::generate_key(&*keys)?.ok()?)))
         };
         spawn_blocking(issue_certificate).await.ok()?
+    }
+
+    /// Whether the cluster has a site `name` that is renewed by ACME. If that can't be determined,
+    /// it is assumed, so that a flood of lookups can't make orders fail.
+    pub(super) async fn is_renewed(&self, name: &str) -> bool {
+        let Some(label) = StoredSite::label(name) else { return false };
+        if self.budget.take().is_err() {
+            return true;
+        }
+        let Ok(object) = self.look_up(label).await else { return true };
+        object.and_then(|object| StoredSite::from_content(&object.content)?.renewal).is_some()
+    }
+
+    async fn look_up(&self, label: GivenLabel) -> Result<Option<ObjectInfo>, Error> {
+        let mut page = self.objects.look_up(label.clone()).await?;
+        if page.objects.is_empty() && self.objects.may_lag() {
+            sleep(REPLICATION_DELAY).await;
+            page = self.objects.look_up(label).await?;
+        }
+        Ok(page.objects.pop())
     }
 }
 

@@ -15,7 +15,7 @@ use crate::certs::chain::{Chain, ChainError, parse};
 use crate::certs::directory::host_from_file_name;
 use crate::certs::files::pem_files;
 use crate::certs::health::uncovered_site_hosts;
-use crate::config::{CertificateSource, Config, SiteSettings};
+use crate::config::{Config, SiteSettings};
 use crate::generation::SharedResources;
 use crate::process::control::Store;
 use crate::signing::engine_keys::EngineKeys;
@@ -52,7 +52,7 @@ pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
             }
         }
     }
-    if config.sites.iter().any(|site| site.cert == CertificateSource::Cluster) {
+    if config.sites.iter().any(|site| site.cert.is_ordered_in_cluster()) {
         listing.add_cluster(&keys);
     }
     // If a write fails, the exit code still gives the result.

@@ -25,13 +25,16 @@ pub enum CertificateSource {
     /// The key is absent, and the site serves only plain HTTP.
     #[default]
     None,
+    /// PEM files that are served while the certificates in the cluster are ordered. Written as an
+    /// array that starts with "cluster".
+    Handover(Vec<PathBuf>),
 }
 
 impl CertificateSource {
     /// Returns the configured files, or an empty slice for other sources.
     pub fn files(&self) -> &[PathBuf] {
         match self {
-            Self::Files(files) => files,
+            Self::Files(files) | Self::Handover(files) => files,
             Self::Acme | Self::Directory(_) | Self::Cluster | Self::None => &[],
         }
     }
@@ -40,7 +43,7 @@ impl CertificateSource {
     pub fn directory(&self) -> Option<&Path> {
         match self {
             Self::Directory(path) => Some(path),
-            Self::Files(_) | Self::Acme | Self::Cluster | Self::None => None,
+            Self::Files(_) | Self::Handover(_) | Self::Acme | Self::Cluster | Self::None => None,
         }
     }
 
@@ -52,7 +55,13 @@ impl CertificateSource {
     /// Whether any proxy of the cluster may order the certificate, in which case this proxy must
     /// answer the CA's challenges.
     pub(crate) fn may_be_ordered(&self) -> bool {
-        matches!(self, Self::Acme | Self::Cluster)
+        self.is_acme() || self.is_ordered_in_cluster()
+    }
+
+    /// Whether the proxies order certificates for those of its names that were stored with
+    /// `hsm site add --acme`.
+    pub(crate) fn is_ordered_in_cluster(&self) -> bool {
+        matches!(self, Self::Cluster | Self::Handover(_))
     }
 
     /// Whether the certificate is obtained through ACME.
@@ -64,13 +73,17 @@ impl CertificateSource {
 impl<'de> Deserialize<'de> for CertificateSource {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let files = files::one_or_more(deserializer)?;
+        let is_file = |path: &PathBuf| !(is_acme(path) || is_cluster(path) || is_directory(path));
         match &files[..] {
             [only] if is_acme(only) => Ok(Self::Acme),
             [only] if is_cluster(only) => Ok(Self::Cluster),
+            [first, rest @ ..] if is_cluster(first) && rest.iter().all(is_file) => {
+                Ok(Self::Handover(rest.to_vec()))
+            }
             several if several.iter().any(|path| is_cluster(path)) => {
                 Err(serde::de::Error::custom(
-                    "\"cluster\" must be the only value: it provides the certificates for all of \
-                     the site's names (for a file of that name, use \"./cluster\")",
+                    "\"cluster\" must be the only value, or come before the files that are served \
+                     in its place (for a file of that name, use \"./cluster\")",
                 ))
             }
             [only] if is_directory(only) => Ok(Self::Directory(only.clone())),

@@ -108,7 +108,11 @@ impl Document {
             }
         }
         for site in &mut part.sites {
-            let CertificateSource::Files(paths) = &mut site.cert else { continue };
+            let (CertificateSource::Files(paths) | CertificateSource::Handover(paths)) =
+                &mut site.cert
+            else {
+                continue;
+            };
             for path in paths {
                 let Some(name) = path.to_str().filter(|name| self.files.contains_key(*name)) else {
                     return refuse(format!("cert {path:?} is not among the document's files"));

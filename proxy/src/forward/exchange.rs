@@ -19,10 +19,10 @@ use tracing::debug;
 
 use super::access::{AccessRequest, Grant};
 use super::activity::InFlight;
-use super::admission::{Permit, Refusal, admit};
+use super::admission::{Permit, Refusal, admit, count_for_client};
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
-use super::redirect::{self, PlainSite};
+use super::redirect;
 use super::response_body::{ResponseBody, Source, grpc};
 use super::stream::content_length;
 use super::target::{Target, add_missing_host, origin_form};
@@ -124,17 +124,23 @@ async fn forward(
     }
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::from_request(&parts)?;
-    let site = &match client.role {
-        Role::Forward => client.site_for(target.host)?,
-        Role::Plain { port } => match redirect::find_site(client, target.host, &parts)? {
-            PlainSite::Routing(site) => site,
-            PlainSite::Answering(site) => {
-                record.set_site(&site);
-                return redirect::answer(client, &site, target.authority, port, &parts, &body);
-            }
-        },
-    };
+    let site = client.site_for(target.host);
+    if matches!(client.role, Role::Plain { .. })
+        && let Some(ordering) = redirect::challenged_site(client, target.host, &parts)
+        && Box::pin(ordering.orders(target.host)).await
+    {
+        record.set_site(&ordering);
+        count_for_client(client)?;
+        return Ok(redirect::answer_challenge(&ordering, &parts, !body.is_end_stream()));
+    }
+    let site = &site?;
     record.set_site(site);
+    if let Role::Plain { port } = client.role
+        && !site.plain.serves_any()
+    {
+        count_for_client(client)?;
+        return redirect::to_https(target.authority, port, &parts, !body.is_end_stream());
+    }
     if is_final_hop {
         return Ok(options());
     }

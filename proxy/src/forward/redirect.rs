@@ -6,63 +6,36 @@ use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
 use http::request::Parts;
 use http::{Response, StatusCode, Uri};
-use hyper::body::Body;
 
+use super::Client;
 use super::response_body::Source;
 use super::target::origin_form;
-use super::{Client, admission};
-use crate::challenges::{Challenges, HTTP_01_PATH};
+use crate::challenges::HTTP_01_PATH;
 use crate::config::Redirect;
 use crate::http::authority::host_and_port;
-use crate::http::body::ClientBody;
 use crate::http::respond::ForwardError;
 use crate::http::variables;
 use crate::sites::Site;
 
-/// The site of a request without TLS.
-pub(super) enum PlainSite {
-    /// The request's route decides whether it is served.
-    Routing(Arc<Site>),
-    /// [`answer`] handles the request, whichever route it has.
-    Answering(Arc<Site>),
-}
-
-/// Returns the site of a request for `host`.
-pub(super) fn find_site(
-    client: &Client,
-    host: &str,
-    request: &Parts,
-) -> Result<PlainSite, ForwardError> {
-    if let Some(site) = limited_acme_site(client, host, request) {
-        return Ok(PlainSite::Answering(site));
+/// Returns the site that may order `host`, if the request is for an HTTP-01 challenge.
+pub(super) fn challenged_site(client: &Client, host: &str, request: &Parts) -> Option<Arc<Site>> {
+    if !request.uri.path().starts_with(HTTP_01_PATH) {
+        return None;
     }
-    let site = client.site_for(host)?;
-    let is_routed = site.plain.serves_any() && challenges(&site, request).is_none();
-    Ok(if is_routed { PlainSite::Routing(site) } else { PlainSite::Answering(site) })
+    client.settings.upgrade()?.sites.ordering_site(host).cloned()
 }
 
-/// Answers an ACME challenge, or else redirects the client.
-pub(super) fn answer(
-    client: &Client,
-    site: &Site,
-    authority: &str,
-    port: u16,
-    request: &Parts,
-    body: &ClientBody,
-) -> Result<Response<Source>, ForwardError> {
-    admission::count_for_client(client)?;
-    let has_body = !body.is_end_stream();
-    let Some(challenges) = challenges(site, request) else {
-        return to_https(authority, port, request, has_body);
-    };
-    let Some(key_authorization) = challenges.http_01_response(request.uri.path()) else {
+/// Answers the HTTP-01 challenge for a name that `site` orders.
+pub(super) fn answer_challenge(site: &Site, request: &Parts, has_body: bool) -> Response<Source> {
+    let answer = site.challenges.as_ref().and_then(|it| it.http_01_response(request.uri.path()));
+    let Some(key_authorization) = answer else {
         let text = Bytes::from_static(b"404 Not Found: no such challenge\n");
-        return Ok(text_response(StatusCode::NOT_FOUND, text, has_body));
+        return text_response(StatusCode::NOT_FOUND, text, has_body);
     };
     let mut response = Response::new(Source::local(Bytes::from(key_authorization)));
     let binary = HeaderValue::from_static("application/octet-stream");
     response.headers_mut().insert(CONTENT_TYPE, binary);
-    Ok(response)
+    response
 }
 
 /// Returns the redirect to HTTPS on `port`.
@@ -82,17 +55,6 @@ pub(super) fn to_https(
     Ok(response)
 }
 
-/// Returns the challenges if the request is for one that this proxy must answer. For other sites,
-/// another ACME client may respond, also over HTTPS: CAs follow redirects and don't verify the
-/// certificate there.
-fn challenges<'a>(site: &'a Site, request: &Parts) -> Option<&'a Challenges> {
-    let challenges = site.challenges.as_deref()?;
-    // Without `[acme]`, another process orders the cluster's certificates.
-    let is_answered = request.uri.path().starts_with(HTTP_01_PATH)
-        && (challenges.has_account() || site.certificates.lookup().is_none());
-    is_answered.then_some(challenges)
-}
-
 fn text_response(status: StatusCode, text: Bytes, request_has_body: bool) -> Response<Source> {
     let mut response = Response::new(Source::local(text));
     *response.status_mut() = status;
@@ -103,20 +65,6 @@ fn text_response(status: StatusCode, text: Bytes, request_has_body: bool) -> Res
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
-}
-
-/// Returns the stream or the site of other listeners whose HTTP-01 challenge this request is for.
-fn limited_acme_site(client: &Client, host: &str, request: &Parts) -> Option<Arc<Site>> {
-    if !request.uri.path().starts_with(HTTP_01_PATH) {
-        return None;
-    }
-    let settings = client.settings.upgrade()?;
-    let site = settings.sites.limited_acme_site(host)?;
-    // A wildcard or `*` must not take the challenges of names that another client orders.
-    let name = host.strip_suffix('.').unwrap_or(host);
-    let is_exact = site.hosts.iter().any(|pattern| pattern.is_url_host(name));
-    let is_unserved = || client.site_for(host).ok().is_none_or(|it| it.routes.rejects(request));
-    (is_exact || is_unserved()).then(|| Arc::clone(site))
 }
 
 fn location(host: &str, port: u16, uri: Uri) -> String {

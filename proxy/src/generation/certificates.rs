@@ -231,6 +231,16 @@ impl<'a> CertificateLoader<'a> {
         if unserved.is_empty() {
             return Vec::new();
         }
+        // A controller's certificate stays with its site, since others may have other tenants.
+        let previous = self.previous.filter(|_| self.document.is_some() && !config.is_cnsa2);
+        if let Some(old) = previous.and_then(|it| it.site_certificates.get(settings.name())) {
+            let mut index = CertificateIndex::default();
+            old.in_use().for_each(|(path, certificate)| index.add(path, certificate, keys));
+            let kept = index.select(unserved.iter().copied(), &settings.host);
+            if kept.iter().map(|it| it.hosts.len()).sum::<usize>() == unserved.len() {
+                return kept;
+            }
+        }
         let index = self.index.take().unwrap_or_else(|| self.build_index(config));
         let index = self.index.insert(index);
         // Sites may have been merged into a wildcard.

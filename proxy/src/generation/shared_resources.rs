@@ -306,6 +306,7 @@ impl SharedResources {
         built.map_err(|error| site_error(Box::new(error)))?;
         site.requests = self.metrics.requests.for_site(name);
         site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
+        site.is_ordered_in_cluster = settings.cert.is_ordered_in_cluster();
         site.stream = settings.stream.as_deref().cloned().map(|options| {
             Arc::new(SiteStream::new(options, self.metrics.streams.for_stream(name)))
         });

@@ -86,11 +86,6 @@ impl Sites {
             ListenerSites { address, table, is_for_streams }
         });
         self.listeners = listeners.chain(removed).collect();
-        let mut ordering = Self::new();
-        for site in self.limited.values().filter(|site| site.challenges.is_some()) {
-            ordering.insert(site);
-        }
-        self.ordering = Some(Box::new(ordering));
         // A listed site leaves its names to the wildcards of other listeners, unless their clients
         // could then avoid its checks.
         let mut rules = config.sites.iter().map(|site| site.restrictions().access);
@@ -199,12 +194,6 @@ impl Sites {
         self.limited.get(name).or_else(deep).or_else(|| self.find(name))
     }
 
-    /// Returns a site or stream with `listen` whose certificate for `host` may be ordered. The CA
-    /// validates the name on port 80 or 443, which need not be one of its listeners.
-    pub(crate) fn limited_acme_site(&self, host: &str) -> Option<&Arc<Site>> {
-        self.ordering.as_ref()?.find(host)
-    }
-
     /// Returns the streams of a listener's table.
     pub(crate) fn streams(&self) -> &[Arc<Site>] {
         self.streams.as_ref().map_or(&[], |streams| &streams.all)
@@ -251,6 +240,11 @@ impl Sites {
     /// Whether a site or stream has this host, other than through `*` or `**.`.
     pub(super) fn is_listed(&self, host: &str) -> bool {
         std::iter::once(self).chain(self.stream_table()).any(|it| it.specificity(host) >= WILDCARD)
+    }
+
+    /// Whether a site has this host, other than through a wildcard.
+    pub(super) fn has_exact(&self, host: &str) -> bool {
+        self.specificity(host) > WILDCARD
     }
 
     /// Ranks the match for `host`: an exact name, then `*.`, then the longest `**.`, then `*`.

@@ -311,7 +311,7 @@ impl<'a> Selection<'a> {
         };
         if let (Some(name), TransportKind::Tcp) = (sni, transport)
             && is_acme_validation(hello)
-            && let Some(selection) = Box::pin(Self::for_acme_validation(name, site, tls)).await
+            && let Some(selection) = Box::pin(Self::for_acme_validation(name, tls)).await
         {
             return Ok(selection);
         }
@@ -369,19 +369,11 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Selects the pending TLS-ALPN-01 response for `sni`, whose usual site is `site`.
-    async fn for_acme_validation(
-        sni: &str,
-        site: Option<&'a Arc<Site>>,
-        tls: &'a Tls,
-    ) -> Option<Self> {
+    /// Selects the pending TLS-ALPN-01 response for `sni`. Only an order creates one.
+    async fn for_acme_validation(sni: &str, tls: &'a Tls) -> Option<Self> {
         let address = validated_address(sni).map(|address| address.to_string());
-        let (name, site) = match &address {
-            Some(address) => (&**address, tls.sites.find_listed(address)),
-            None => (sni, site),
-        };
-        let site = site.filter(|site| site.challenges.is_some());
-        let site = site.or_else(|| tls.sites.limited_acme_site(name))?;
+        let name = address.as_deref().unwrap_or(sni);
+        let site = tls.sites.ordering_site(name)?;
         let config = site.challenges.as_ref()?.tls_alpn_01_config(name).await?;
         Some(Self { site, certificate: None, config })
     }

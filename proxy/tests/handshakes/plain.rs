@@ -343,7 +343,6 @@ fn a_wildcard_stream_leaves_a_site_its_acme_challenges() {
     ));
     let challenge = |host| plain_get(&proxy, host, "/.well-known/acme-challenge/token");
     assert!(challenge("a.example").ends_with("webroot"));
-    for host in ["b.example", "OWN.example."] {
-        assert_has(&challenge(host), &["no such challenge"]);
-    }
+    assert_eq!(status(&challenge("b.example")), "421");
+    assert_has(&challenge("OWN.example."), &["no such challenge"]);
 }

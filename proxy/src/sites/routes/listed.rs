@@ -136,13 +136,6 @@ impl Routes {
     pub(in crate::sites) fn are_listed(&self) -> bool {
         self.listed.is_some()
     }
-
-    /// Whether the site is listed, and responds with an error because no route matches.
-    pub(crate) fn rejects(&self, request: &Parts) -> bool {
-        self.are_listed()
-            && self.site_restrictions.refuses
-            && self.find(request).is_ok_and(|selection| selection.entry.is_none())
-    }
 }
 
 /// Returns the host of a request in lower case, without a port or a final dot.

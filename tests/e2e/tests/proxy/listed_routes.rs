@@ -226,7 +226,7 @@ fn each_address_has_its_own_sites() {
         (tls, "x.a.test", "a.test", "/", "421"),
         (plain, "a", "x.a.test", "/", "404"),
         (plain, "a", "guarded.test", "/", "421"),
-        (plain, "a", "x.example.org", challenge, "404 Not Found: no such challenge"),
+        (plain, "a", "x.example.org", challenge, "404"),
         (plain, "a", "own.example.org", challenge, "solver"),
     ] {
         let body = get(server, name, host, path);
