@@ -34,6 +34,7 @@ use crate::certs;
 use crate::certs::health::{Health, SiteProblem};
 use crate::config::HostPattern;
 use crate::generation::Generation;
+use crate::http::headers::loops;
 use crate::metrics::{Collector, Metrics, Page, quoted};
 use crate::shutdown::Shutdown;
 use crate::signing::keys::KeySource;
@@ -147,9 +148,15 @@ async fn handle_request(
         return response;
     }
     let path = request.uri().path();
-    if !matches!(path, "/healthz" | "/readyz")
-        && !is_trusted_host(request, &sources.generation.borrow().admin_hosts)
-    {
+    let is_probe = matches!(path, "/healthz" | "/readyz");
+    // A controller's route can lead here through any address, also from another replica.
+    let may_be_routed =
+        sources.generation.borrow().has_document.is_some() && loops::count(request.headers()) > 0;
+    if !is_probe && may_be_routed {
+        let text = "with [control], this port can't be used through hsm-proxy; connect directly\n";
+        return respond(StatusCode::FORBIDDEN, TEXT, text.to_owned());
+    }
+    if !is_probe && !is_trusted_host(request, &sources.generation.borrow().admin_hosts) {
         let text = "this name is not in proxy.admin-hosts; use an IP address or localhost\n";
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text.to_owned());
     }
@@ -164,8 +171,8 @@ async fn handle_request(
                 if verdict.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             // `/readyz` accepts any `Host`, because probes send arbitrary ones. That exposes it to
             // DNS rebinding, so untrusted hosts get only the number of problems.
-            let max_problems =
-                if is_trusted_host(request, &generation.admin_hosts) { MAX_PROBLEMS } else { 0 };
+            let is_trusted = !may_be_routed && is_trusted_host(request, &generation.admin_hosts);
+            let max_problems = if is_trusted { MAX_PROBLEMS } else { 0 };
             let text = readiness(
                 verdict.err().as_deref(),
                 draining,

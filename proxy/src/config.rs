@@ -19,6 +19,7 @@ mod host_header;
 mod hsm;
 mod http_settings;
 mod include;
+mod ipv6;
 mod limits;
 mod log;
 mod media_types;
@@ -208,6 +209,7 @@ impl Config {
     ) -> Result<(Self, Vec<Source>), ConfigError> {
         let mut config = Self { file: main.path.clone(), ..main.parse()? };
         config.is_cnsa2 = config.tls.is_cnsa2(&main.text);
+        config.proxy.is_admin_dual_stack = ipv6::is_admin_dual_stack(&config, &main.text);
         config.acme.normalize();
         let defaults = Defaults::find(&main.text);
         if let Some(defaults) = &defaults {
@@ -326,24 +328,19 @@ impl Config {
     /// duplicates.
     pub(crate) fn files(&self) -> impl Iterator<Item = PathBuf> {
         let certificates = self.sites.iter().flat_map(|site| self.certificate_files(site));
-        let is_local =
-            |path: &PathBuf| self.document().and_then(|it| it.certificate(path)).is_none();
-        certificates.filter(is_local).chain(self.other_files().cloned())
+        let client_cas = self.sites.iter().filter_map(|site| site.client_ca.as_ref());
+        let upstreams =
+            self.upstreams.iter().flat_map(|it| it.tls_ca.iter().chain(&it.client_cert));
+        let certificates = certificates.chain(client_cas.chain(upstreams).cloned());
+        certificates.filter(|path| !self.is_in_document(path)).chain(self.other_files().cloned())
     }
 
-    /// Returns those of [`Self::files`] that are not the certificates of sites.
+    /// Returns those of [`Self::files`] that a controller can't provide.
     fn other_files(&self) -> impl Iterator<Item = &PathBuf> {
-        let others = self
-            .sites
-            .iter()
-            .flat_map(|site| site.ocsp.iter().chain(&site.client_ca).chain(&site.client_crl));
-        let anchors = self.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
-        let client_certs =
-            self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
+        let others = self.sites.iter().flat_map(|site| site.ocsp.iter().chain(&site.client_crl));
         // The connections reload these themselves, but their expiry warnings need a reload.
         let hsm = self.hsm.tls_ca.iter().chain(&self.hsm.tls_certificate);
-        let others = others.chain(self.password_files()).chain(hsm);
-        others.chain(anchors).chain(client_certs)
+        others.chain(self.password_files()).chain(hsm)
     }
 
     /// Returns the `basic-auth` files of all sites and routes. May contain duplicates.

@@ -12,12 +12,14 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::config::{Config, Document};
 use crate::file_io;
 
 /// Loads the files of one configuration, each only once.
 #[derive(Default)]
 pub(crate) struct FileLoader<'a> {
     previous: Option<&'a LoadedFiles>,
+    document: Option<&'a Document>,
     loaded: RefCell<LoadedFiles>,
     problems: RefCell<Vec<FileProblem>>,
     /// The same problems, to skip duplicates.
@@ -66,6 +68,28 @@ impl<'a> FileLoader<'a> {
         Self { previous, ..Self::default() }
     }
 
+    /// Adds the files of the controller's document, if `config` has one.
+    pub(crate) fn with_document(self, config: &'a Config) -> Self {
+        Self { document: config.document().map(Arc::as_ref), ..self }
+    }
+
+    /// Like [`Self::load`], for a file of CAs. One of a controller is never half written, so it has
+    /// no last good version: the controller can withdraw all trust.
+    pub(crate) fn load_anchors<T: Clone + Send + Sync + 'static, E: Display>(
+        &self,
+        path: &Path,
+        parse: impl FnOnce(io::Result<Vec<u8>>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let Some(pem) = self.document.and_then(|document| document.certificate(path)) else {
+            let read = |path: &Path| keycore_files::read(path, keycore_files::MAX_CERTIFICATE_FILE);
+            return self.load(path, read, parse);
+        };
+        if let Some((content, _)) = self.loaded.borrow().get(path) {
+            return Ok(content);
+        }
+        parse(Ok(pem.into())).inspect(|content| self.keep(path, content.clone(), None))
+    }
+
     /// Reads and parses a file. If that fails, reports it and returns the last good version.
     ///
     /// # Errors
@@ -93,9 +117,13 @@ impl<'a> FileLoader<'a> {
         if let Some(reason) = &rejected {
             self.fail(Effect::Substituted, reason);
         }
-        let version = Version { content: Arc::new(content.clone()), rejected };
-        self.loaded.borrow_mut().versions.insert((path.to_owned(), TypeId::of::<T>()), version);
+        self.keep(path, content.clone(), rejected);
         Ok(content)
+    }
+
+    fn keep<T: Send + Sync + 'static>(&self, path: &Path, content: T, rejected: Option<Arc<str>>) {
+        let version = Version { content: Arc::new(content), rejected };
+        self.loaded.borrow_mut().versions.insert((path.to_owned(), TypeId::of::<T>()), version);
     }
 
     /// Runs an operation on a file, with a timeout. After one has failed, the others fail too.

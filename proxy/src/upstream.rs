@@ -26,6 +26,7 @@ mod login;
 mod lookup;
 mod metrics;
 mod no_response;
+mod own_listeners;
 mod pool;
 mod probe;
 mod relayed;

@@ -185,8 +185,7 @@ struct Anchors {
 
 impl Anchors {
     fn load(path: &Path, files: &FileLoader<'_>) -> Result<Arc<Self>, ClientAuthError> {
-        let read = |path: &Path| keycore_files::read(path, keycore_files::MAX_CERTIFICATE_FILE);
-        files.load(path, read, |pem| {
+        files.load_anchors(path, |pem| {
             let blocks = blocks(path, pem, Kind::Certificate)?;
             let certificates: Vec<_> =
                 blocks.iter().map(|der| CertificateDer::from(der.to_vec())).collect();

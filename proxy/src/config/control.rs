@@ -1,6 +1,6 @@
 //! The `[control]` table, and the documents in which a controller sends sites and listeners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use super::source::Source;
 use super::violation::Violation;
 use super::{
     CertificateSource, Config, ConfigError, Defaults, Destination, RouteRule, SiteSettings,
-    TlsName, UpstreamAddress, UpstreamProtocol, UpstreamSettings, UpstreamUrl, plain,
+    TlsName, UpstreamAddress, UpstreamProtocol, UpstreamSettings, UpstreamUrl, ipv6, plain,
 };
+use crate::header_name::FoldedName;
 
 /// Distinguishes the files of a document from local ones.
 const FILE_PREFIX: &str = "control:";
@@ -58,7 +59,7 @@ pub(crate) struct Document {
     pub(crate) version: String,
     /// [`Tables`] in TOML.
     text: String,
-    /// Certificate chains in PEM, by name.
+    /// Certificate chains and CA bundles in PEM, by name.
     #[serde(default)]
     files: BTreeMap<String, String>,
 }
@@ -81,7 +82,7 @@ struct Listeners {
 }
 
 impl Document {
-    /// Returns the PEM text of a certificate that a site of this document has at `path`.
+    /// Returns the PEM text of the file that a table of this document has at `path`.
     pub(crate) fn certificate(&self, path: &Path) -> Option<&str> {
         self.files.get(path.to_str()?.strip_prefix(FILE_PREFIX)?).map(String::as_str)
     }
@@ -95,6 +96,12 @@ impl Document {
         part.proxy.listen = proxy.listen;
         part.proxy.redirect_listen = proxy.plain_listen;
         let refuse = |message| Err(source.error(None, message));
+        for (key, path) in certificate_paths(&mut part) {
+            let Some(name) = path.to_str().filter(|name| self.files.contains_key(*name)) else {
+                return refuse(format!("{key} {path:?} is not among the document's files"));
+            };
+            *path = format!("{FILE_PREFIX}{name}").into();
+        }
         if let Some(path) = local_path(&part) {
             return refuse(format!("{path:?} is a local path, which a controller can't use"));
         }
@@ -107,25 +114,78 @@ impl Document {
                 return refuse(format!("{name} has a private key: send only certificates"));
             }
         }
-        for site in &mut part.sites {
-            let (CertificateSource::Files(paths) | CertificateSource::Handover(paths)) =
-                &mut site.cert
-            else {
-                continue;
-            };
-            for path in paths {
-                let Some(name) = path.to_str().filter(|name| self.files.contains_key(*name)) else {
-                    return refuse(format!("cert {path:?} is not among the document's files"));
-                };
-                *path = format!("{FILE_PREFIX}{name}").into();
-            }
+        if let Some(message) = foreign_reference(&part) {
+            return refuse(message);
+        }
+        remove_certificate_header_rules(&mut part);
+        if !ipv6::is_supported() {
+            ipv6::remove_optional_listeners(&mut part);
         }
         Ok(part)
     }
 }
 
-/// Returns a local file, directory, socket or program that `part` uses, other than a certificate
-/// file.
+/// Returns the paths that must name files of the document, each with its key.
+fn certificate_paths(part: &mut Config) -> Vec<(&'static str, &mut PathBuf)> {
+    let mut paths = Vec::new();
+    for site in &mut part.sites {
+        if let CertificateSource::Files(files) | CertificateSource::Handover(files) = &mut site.cert
+        {
+            paths.extend(files.iter_mut().map(|path| ("cert", path)));
+        }
+        paths.extend(site.client_ca.as_mut().map(|path| ("client-ca", path)));
+    }
+    for upstream in &mut part.upstreams {
+        paths.extend(upstream.tls_ca.as_mut().map(|path| ("tls-ca", path)));
+        paths.extend(upstream.client_cert.as_mut().map(|path| ("client-cert", path)));
+    }
+    paths
+}
+
+/// Describes a reference to a site or upstream that `part` does not have. After the merge, it could
+/// reach one of the proxy's own file.
+fn foreign_reference(part: &Config) -> Option<String> {
+    let by_host = part.sites_by_host();
+    let is_foreign = |rule: &&RouteRule| rule.owners(&by_host, &part.sites).next().is_none();
+    if let Some(rule) = part.route_rules.iter().find(is_foreign) {
+        return Some(format!("{}: the document has no such [[site]]", rule.name()));
+    }
+    let names: HashSet<_> = part.upstreams.iter().map(|upstream| &upstream.name).collect();
+    part.destinations().find_map(|to| match to {
+        Destination::Upstream(name) if !names.contains(name) => {
+            Some(format!("the document has no [[upstream]] named {name}"))
+        }
+        _ => None,
+    })
+}
+
+/// Removes the rules that would change what upstreams learn about a client's certificate. They may
+/// come from one tenant, so they don't invalidate the document.
+fn remove_certificate_header_rules(part: &mut Config) {
+    let sites = part.sites.iter_mut().map(|it| {
+        (
+            &mut it.add_request_headers,
+            &mut it.append_request_headers,
+            &mut it.remove_request_headers,
+        )
+    });
+    let routes = part.route_rules.iter_mut().map(|it| {
+        (
+            &mut it.add_request_headers,
+            &mut it.append_request_headers,
+            &mut it.remove_request_headers,
+        )
+    });
+    let is_allowed = |name: &http::HeaderName| !FoldedName::new(name).is_certificate_header();
+    for (added, appended, removed) in sites.chain(routes) {
+        added.retain(|field| is_allowed(&field.name));
+        appended.retain(|field| is_allowed(&field.name));
+        removed.retain(|field| is_allowed(&field.0));
+    }
+}
+
+/// Returns a local file, directory, socket or program that `part` uses, apart from
+/// [`certificate_paths`].
 fn local_path(part: &Config) -> Option<&Path> {
     fn socket(url: &UpstreamUrl) -> Option<&Path> {
         match url.address() {
@@ -157,6 +217,11 @@ impl Config {
         let Some(control) = &self.control else { return Ok(self.clone()) };
         let text = String::from(&*control.local_text).into();
         Self::from_sources(Source { path: self.file.clone(), text }, Some(document))
+    }
+
+    /// Whether `path` is a file of the controller's document.
+    pub(crate) fn is_in_document(&self, path: &Path) -> bool {
+        self.document().is_some_and(|document| document.certificate(path).is_some())
     }
 
     /// Returns the controller's document, if this configuration includes one.

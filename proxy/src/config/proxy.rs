@@ -1,6 +1,6 @@
 //! The `[proxy]` table.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use http::HeaderName;
@@ -52,9 +52,13 @@ pub struct ProxySettings {
     /// The PID file. None is written by default.
     pub pid_file: Option<PathBuf>,
     /// Address that serves the status page, `/healthz`, `/readyz` and `/metrics` over plain HTTP.
-    /// Disabled by default.
+    /// Disabled by default. "*:PORT" stands for all IPv4 and IPv6 addresses.
+    #[serde(deserialize_with = "super::ipv6::admin_listen")]
     #[schemars(with = "Option<String>")]
     pub admin_listen: Option<SocketAddr>,
+    /// Whether `admin_listen` was written as `*:PORT`, and the host supports IPv6.
+    #[serde(skip)]
+    pub is_admin_dual_stack: bool,
     /// Host names that the admin listener accepts, besides IP addresses and `localhost`.
     #[schemars(with = "Vec<String>")]
     pub admin_hosts: Vec<HostPattern>,
@@ -74,6 +78,13 @@ fn optional_port<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u1
 }
 
 impl ProxySettings {
+    /// Returns the address that the admin listener's socket is bound to.
+    pub(crate) fn admin_socket_address(&self) -> Option<SocketAddr> {
+        let address = self.admin_listen?;
+        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+        Some(if self.is_admin_dual_stack { both } else { address })
+    }
+
     /// Returns all client-facing listen addresses with their protocols.
     pub(crate) fn listeners(&self) -> impl Iterator<Item = (SocketAddr, ListenerKind)> {
         let tls = self.listen.iter().map(|&address| (address, ListenerKind::Tls));
@@ -147,6 +158,7 @@ impl Default for ProxySettings {
             workers: 0,
             pid_file: None,
             admin_listen: None,
+            is_admin_dual_stack: false,
             admin_hosts: Vec::new(),
         }
     }

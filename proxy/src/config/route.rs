@@ -7,7 +7,7 @@ mod path;
 mod rewriting;
 pub(super) mod unreachable;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
 use http::header::STRICT_TRANSPORT_SECURITY;
@@ -137,6 +137,16 @@ pub struct RouteRule {
 impl RouteRule {
     pub(super) fn site(&self) -> Option<&HostPattern> {
         self.site.as_ref()
+    }
+
+    /// Returns the indexes of the `sites` that match the route's `site` and `listen`.
+    pub(super) fn owners<'a>(
+        &'a self,
+        by_host: &'a HashMap<&'a HostPattern, Vec<usize>>,
+        sites: &'a [SiteSettings],
+    ) -> impl Iterator<Item = usize> {
+        let owners = self.site().and_then(|host| by_host.get(host)).into_iter().flatten().copied();
+        owners.filter(move |&it| self.listen.is_none_or(|at| sites[it].listen.contains(&at)))
     }
 
     pub(crate) fn path(&self) -> &str {
@@ -305,9 +315,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let sites: Vec<_> = config.sites.iter().map(SiteSettings::for_routes).collect();
     let mut seen = HashSet::new();
     for (index, route) in config.route_rules.iter().enumerate() {
-        let owners = route.site().and_then(|host| by_host.get(host)).into_iter().flatten().copied();
-        let mut owners =
-            owners.filter(|&it| route.listen.is_none_or(|at| sites[it].listen.contains(&at)));
+        let mut owners = route.owners(&by_host, &sites);
         let reason = match (owners.next(), owners.next()) {
             (None, _) if route.listen.is_some() => {
                 Some("no [[site]] has this host, and this address in its `listen`")

@@ -1,12 +1,13 @@
 //! The `[[upstream]]` tables.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use hsm_certs::UriName;
+use hsm_certs::{DnsName, UriName};
 use http::uri::PathAndQuery;
 use http::{HeaderName, StatusCode};
 use keycore_files::whole_number;
@@ -23,6 +24,9 @@ use super::{Config, units};
 
 /// Maximum servers per upstream. Hash balancing scans all of them for each request.
 const MAX_SERVERS: usize = 256;
+
+/// The most entries of `tls-verify-names`, as in the Gateway API.
+const MAX_VERIFY_NAMES: usize = 5;
 
 /// The largest weight of a server.
 const MAX_WEIGHT: u32 = 1000;
@@ -118,6 +122,11 @@ pub struct UpstreamSettings {
     /// to the URL's host. `$host` stands for the `Host` header of each request.
     #[serde(default, deserialize_with = "tls_name")]
     pub tls_name: Option<TlsName>,
+    /// DNS names, wildcards or URIs, one of which the servers' certificates must have. `tls-name`
+    /// is then only sent in SNI.
+    #[serde(default, deserialize_with = "tls_verify_names")]
+    #[schemars(length(min = 1, max = 5))]
+    pub tls_verify_names: Vec<TlsName>,
     /// The PROXY protocol version that sends the client's address to the server. Disabled by
     /// default.
     pub proxy_protocol: Option<ProxyProtocol>,
@@ -163,6 +172,8 @@ enum ExpectedName {
     Uri(UriName),
     /// `$host`, which only upstreams accept.
     RequestHost,
+    /// Only in `tls-verify-names`.
+    Wildcard(DnsName),
 }
 
 impl TlsName {
@@ -170,14 +181,30 @@ impl TlsName {
     pub(crate) fn server_name(&self) -> Option<&ServerName<'static>> {
         match &self.0 {
             ExpectedName::Host(name) => Some(name),
-            ExpectedName::Uri(_) | ExpectedName::RequestHost => None,
+            ExpectedName::Uri(_) | ExpectedName::Wildcard(_) | ExpectedName::RequestHost => None,
         }
+    }
+
+    pub(crate) fn wildcard(&self) -> Option<&str> {
+        let ExpectedName::Wildcard(name) = &self.0 else { return None };
+        Some(name.as_str())
     }
 
     pub(crate) fn uri(&self) -> Option<&UriName> {
         match &self.0 {
-            ExpectedName::Host(_) | ExpectedName::RequestHost => None,
+            ExpectedName::Host(_) | ExpectedName::Wildcard(_) | ExpectedName::RequestHost => None,
             ExpectedName::Uri(uri) => Some(uri),
+        }
+    }
+}
+
+impl fmt::Display for TlsName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            ExpectedName::Host(name) => f.write_str(&name.to_str()),
+            ExpectedName::Uri(uri) => f.write_str(uri.as_str()),
+            ExpectedName::RequestHost => f.write_str("$host"),
+            ExpectedName::Wildcard(name) => f.write_str(name.as_str()),
         }
     }
 }
@@ -302,6 +329,13 @@ impl UpstreamSettings {
                  or tls:// for a stream"
             ));
         }
+        let has_uri = self.tls_name.as_ref().and_then(TlsName::uri).is_some();
+        if !self.tls_verify_names.is_empty() && (!has_tls || has_uri) {
+            return Some(format!(
+                "upstream {name}: tls-verify-names requires servers with TLS, and replaces a URI \
+                 in tls-name"
+            ));
+        }
         if self.health_status.is_some() && !matches!(self.health_check, Some(HealthCheck::Http(_)))
         {
             return Some(format!(
@@ -321,6 +355,20 @@ fn tls_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<TlsName
         text if text == "$host" => Ok(Some(TlsName(ExpectedName::RequestHost))),
         text => TlsName::deserialize(StringDeserializer::new(text)).map(Some),
     }
+}
+
+fn tls_verify_names<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<TlsName>, D::Error> {
+    let names = Vec::<String>::deserialize(source)?;
+    if !(1..=MAX_VERIFY_NAMES).contains(&names.len()) {
+        return Err(serde::de::Error::custom(format_args!(
+            "list 1 to {MAX_VERIFY_NAMES} names, or leave the key out to verify tls-name"
+        )));
+    }
+    let parse = |text: String| match text.parse() {
+        Ok(name) if text.starts_with("*.") => Ok(TlsName(ExpectedName::Wildcard(name))),
+        _ => TlsName::deserialize(StringDeserializer::new(text)),
+    };
+    names.into_iter().map(parse).collect()
 }
 
 /// Checks constraints between the keys of upstreams, and that every referenced upstream exists.

@@ -354,7 +354,8 @@ impl<'a> CertificateLoader<'a> {
     ) -> Result<ServedCertificate, CertificateError> {
         let old_files = self.previous.map(|previous| &previous.certificates);
         let keys = &*self.resources.keys;
-        let read = match self.document.and_then(|document| document.certificate(path)) {
+        let provided = self.document.and_then(|document| document.certificate(path));
+        let read = match provided {
             Some(pem) => self.files.parse(path, pem, keys, old_files),
             None => self.files.load(path, keys, self.loader, old_files),
         };
@@ -363,7 +364,8 @@ impl<'a> CertificateLoader<'a> {
         let is_acme = purpose.site.is_some_and(|site| site.cert.is_acme());
         let old = old.filter(|old| old.path == path || !is_acme);
         let old = old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
-        let old = old.filter(|old| purpose.check(old, path).is_ok());
+        // With an empty file, a controller withdraws the certificate.
+        let old = old.filter(|old| provided != Some("") && purpose.check(old, path).is_ok());
         let old = old.map(|old| Candidate::new(old, purpose.site));
         let (candidate, old) = match (read, old) {
             (Ok(read), None) => return Ok(Candidate::new(&read, purpose.site).serve(path, None)),

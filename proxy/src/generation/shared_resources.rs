@@ -106,7 +106,8 @@ impl SharedResources {
         required: Required,
     ) -> Result<Generation, StartError> {
         self.metrics.prune();
-        let file_loader = FileLoader::new(previous.map(|previous| &previous.files));
+        let file_loader =
+            FileLoader::new(previous.map(|previous| &previous.files)).with_document(config);
         let mut loader = CertificateLoader::new(self, previous, &file_loader, config);
         let mut errors = Vec::new();
         let upstreams = upstreams(&mut loader, config, &mut errors);

@@ -4,9 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hsm_certs::UriName;
+use hsm_certs::name_covers;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
+use rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs as provider};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -22,6 +24,7 @@ use keycore_files::{Kind, MAX_CERTIFICATE_FILE, pem_of_kind};
 
 use crate::certs::chain::{ChainError, abbreviate_names, parse};
 use crate::certs::pinned::{self, PinnedCertificates};
+use crate::config::TlsName;
 use crate::signing::keys::KeyError;
 
 /// Why server certificates can't be verified, or the proxy's client certificate can't be used.
@@ -75,15 +78,16 @@ pub(crate) struct ServerVerifier {
     pinned: PinnedCertificates,
     algorithms: WebPkiSupportedAlgorithms,
     roots: Arc<RootCertStore>,
-    /// The name that certificates must have instead of the server's.
-    uri: Option<UriName>,
+    /// If there are any, certificates must have one of these instead of the server's name.
+    names: Vec<TlsName>,
 }
 
-/// A trusted certificate lacks the expected URI.
+/// A trusted certificate has none of the expected names.
 #[derive(Debug, thiserror::Error)]
-#[error("the certificate is not for {expected}; its URIs: {presented}")]
-struct UriMismatch {
-    expected: UriName,
+#[error("the certificate is not for {expected}; its {kind}: {presented}")]
+struct NameMismatch {
+    expected: String,
+    kind: &'static str,
     presented: String,
 }
 
@@ -99,13 +103,14 @@ impl ServerVerifier {
 
     /// Trusts these anchors. `None` if none of the certificates can be an anchor.
     pub(crate) fn new(anchors: &[CertificateDer<'static>]) -> Result<Option<Arc<Self>>, Error> {
-        Self::with_uri(anchors, None)
+        Self::with_names(anchors, None, &[])
     }
 
-    /// Like [`Self::new`]. If `uri` is set, it is verified instead of the server name.
-    pub(crate) fn with_uri(
+    /// Like [`Self::new`]. A URI in `tls_name`, or any of `names`, replaces the server name.
+    pub(crate) fn with_names(
         anchors: &[CertificateDer<'static>],
-        uri: Option<UriName>,
+        tls_name: Option<&TlsName>,
+        names: &[TlsName],
     ) -> Result<Option<Arc<Self>>, Error> {
         let provider: Arc<CryptoProvider> = Arc::new(provider::default_provider());
         let algorithms = provider.signature_verification_algorithms;
@@ -124,7 +129,7 @@ impl ServerVerifier {
             pinned: PinnedCertificates::new(anchors),
             algorithms,
             roots,
-            uri,
+            names: names.iter().chain(tls_name.filter(|it| it.uri().is_some())).cloned().collect(),
         })))
     }
 
@@ -160,7 +165,7 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(uri) = &self.uri {
+        if !self.names.is_empty() {
             let verified = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
                 let Self { roots, algorithms, .. } = self;
                 verify_server_cert_signed_by_trust_anchor(
@@ -175,7 +180,7 @@ impl ServerCertVerifier for ServerVerifier {
                 self.pinned.accept(end_entity, now, tls_error)?;
                 pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ServerAuth)?;
             }
-            return verify_uri(end_entity, uri).map(|()| ServerCertVerified::assertion());
+            return verify_names(end_entity, &self.names).map(|()| ServerCertVerified::assertion());
         }
         let verified = self.webpki.verify_server_cert(
             end_entity,
@@ -215,20 +220,39 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Verifies that a certificate has exactly this URI among its alternative names.
-fn verify_uri(certificate: &CertificateDer<'_>, expected: &UriName) -> Result<(), Error> {
+/// Verifies that a certificate has one of `expected` among its alternative names.
+fn verify_names(certificate: &CertificateDer<'_>, expected: &[TlsName]) -> Result<(), Error> {
     let parsed = parse(certificate).map_err(|_| CertificateError::BadEncoding)?;
     let names = parsed.subject_alternative_name().map_err(|_| CertificateError::BadEncoding)?;
     let names = names.iter().flat_map(|names| &names.value.general_names);
-    let uris = names.filter_map(|name| match name {
+    let uris = names.clone().filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),
         _ => None,
     });
-    if uris.clone().any(|uri| uri == expected.as_str()) {
+    let hosts = names.filter_map(|name| match name {
+        GeneralName::DNSName(host) => Some(*host),
+        _ => None,
+    });
+    let is_present = |name: &TlsName| match (name.server_name(), name.wildcard()) {
+        (Some(host), _) => ParsedCertificate::try_from(certificate)
+            .is_ok_and(|parsed| verify_server_name(&parsed, host).is_ok()),
+        (_, Some(wildcard)) => {
+            hosts.clone().any(|host| name_covers(wildcard, &host.to_ascii_lowercase()))
+        }
+        _ => name.uri().is_some_and(|expected| uris.clone().any(|uri| uri == expected.as_str())),
+    };
+    if expected.iter().any(is_present) {
         return Ok(());
     }
-    let presented: Vec<Box<str>> = uris.map(|uri| uri.escape_debug().to_string().into()).collect();
-    let error = UriMismatch { expected: expected.clone(), presented: abbreviate_names(&presented) };
+    let expects_host = expected.iter().any(|name| name.uri().is_none());
+    let presented = uris.chain(hosts.filter(|_| expects_host));
+    let presented: Vec<Box<str>> =
+        presented.map(|it| it.escape_debug().to_string().into()).collect();
+    let error = NameMismatch {
+        expected: expected.iter().map(TlsName::to_string).collect::<Vec<_>>().join(" or "),
+        kind: if expects_host { "names" } else { "URIs" },
+        presented: abbreviate_names(&presented),
+    };
     Err(Error::Other(OtherError(Arc::new(error))))
 }
 

@@ -388,7 +388,10 @@ fn needs_restart(initial: &Config, now: &Config) -> Vec<&'static str> {
     [
         ("proxy.workers", proxy.workers != initial_proxy.workers),
         ("proxy.pid-file", proxy.pid_file != initial_proxy.pid_file),
-        ("proxy.admin-listen", proxy.admin_listen != initial_proxy.admin_listen),
+        (
+            "proxy.admin-listen",
+            proxy.admin_socket_address() != initial_proxy.admin_socket_address(),
+        ),
         ("[hsm]", now.hsm != initial.hsm),
         ("[control]", now.control != initial.control),
         ("timeouts.sign", now.timeouts.sign != initial.timeouts.sign),

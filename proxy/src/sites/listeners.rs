@@ -1,11 +1,12 @@
 //! The site tables of individual listeners, and the streams in them.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::passthrough::Passthroughs;
 use super::{Site, Sites};
-use crate::config::{Config, HostPattern, ListenerKind, Rate, StreamOptions};
+use crate::config::{Config, HostPattern, ListenerKind, Rate, SiteSettings, StreamOptions};
 use crate::metrics::StreamCounters;
 use crate::throttle::SharedBucket;
 
@@ -91,9 +92,15 @@ impl Sites {
         let mut rules = config.sites.iter().map(|site| site.restrictions().access);
         let first = rules.next();
         let has_same_checks = rules.all(|other| Some(other) == first);
+        // A controller chooses for each port whether its clients need certificates.
+        let has_provided_ca = |site: &&SiteSettings| {
+            site.client_ca.as_ref().is_some_and(|ca| config.is_in_document(ca))
+        };
+        let per_port: HashSet<_> =
+            config.sites.iter().filter(has_provided_ca).map(SiteSettings::name).collect();
         let reserves_names = |site: &Site| {
             !site.routes.are_listed()
-                || site.policy.client_certificates.is_some()
+                || (site.policy.client_certificates.is_some() && !per_port.contains(site.name()))
                 || (site.access.is_some() && !has_same_checks)
         };
         for site in self.limited.values().filter(|it| it.stream.is_none() && reserves_names(it)) {

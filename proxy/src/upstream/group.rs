@@ -139,14 +139,13 @@ impl ServerGroup {
     ) -> Result<Arc<Self>, TrustError> {
         let tls = if settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https)
         {
-            let name = settings.tls_name.as_ref();
             let client_cert = match &settings.client_cert {
                 Some(path) => {
                     Some(client_cert.ok_or(TrustError::NoKeys)?(&settings.label(), path)?)
                 }
                 None => None,
             };
-            Some(Arc::new(ClientTls::new(settings.tls_ca.as_deref(), name, client_cert, files)?))
+            Some(Arc::new(ClientTls::new(settings, client_cert, files)?))
         } else {
             None
         };

@@ -12,6 +12,7 @@ use super::addresses::Addresses;
 use super::endpoint::SavedEndpoint;
 use super::group::{Server, ServerGroup};
 use super::health::{Failure, HealthPolicy, ServerState};
+use super::own_listeners::OwnListeners;
 use crate::config::{
     Config, Destination, PassthroughSettings, PassthroughTarget, UpstreamSettings, UpstreamUrl,
 };
@@ -39,6 +40,7 @@ pub(crate) struct ServerGroups {
     groups: HashMap<Box<str>, Arc<ServerGroup>>,
     /// The servers of passthroughs, by URL.
     pub(super) passthroughs: BTreeMap<String, Arc<Addresses>>,
+    own_listeners: OwnListeners,
 }
 
 impl ServerGroups {
@@ -69,7 +71,11 @@ impl ServerGroups {
             let new = || Arc::new(Addresses::new(to.address(), PASSTHROUGH_POLICY));
             (to.to_string(), kept.unwrap_or_else(new))
         });
-        Self { groups, passthroughs: passthroughs.collect() }
+        Self {
+            groups,
+            passthroughs: passthroughs.collect(),
+            own_listeners: OwnListeners::new(config),
+        }
     }
 
     #[cfg(test)]
@@ -115,11 +121,20 @@ impl ServerGroups {
     }
 
     /// Replaces the addresses of [`Self::endpoint_names`]. A name that is missing gets none.
+    /// The proxy's own listeners are left out.
     pub(crate) fn set_endpoints(&self, endpoints: &EndpointMap) {
+        let mut ignored = None;
         for (addresses, _) in self.addresses() {
             if let Some(name) = addresses.endpoint_name() {
-                addresses.replace(endpoints.get(name).cloned().unwrap_or_default());
+                let all = endpoints.get(name).into_iter().flatten().copied();
+                let (own, others): (Vec<_>, Vec<_>) =
+                    all.partition(|&address| self.own_listeners.contains(address));
+                ignored = ignored.or(own.first().map(|&address| (name, address)));
+                addresses.replace(others);
             }
+        }
+        if let Some((host, address)) = ignored {
+            tracing::warn!(host, %address, "ignoring an endpoint that is this proxy's own address");
         }
     }
 

@@ -34,9 +34,8 @@ impl UpstreamProbe {
         // Without a request, the name in the certificate may be unknown.
         let is_secure = !settings.tls_name_follows_host()
             && settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
-        let name = settings.tls_name.as_ref();
         let tls = is_secure
-            .then(|| ClientTls::new(settings.tls_ca.as_deref(), name, None, &FileLoader::default()))
+            .then(|| ClientTls::new(settings, None, &FileLoader::default()))
             .transpose()?;
         Ok(Self {
             tls: tls.map(Arc::new),

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use keycore_files::MAX_CERTIFICATE_FILE;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -14,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::config::{TlsName, UpstreamProtocol};
+use crate::config::{TlsName, UpstreamProtocol, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
@@ -37,7 +36,7 @@ pub(super) struct ClientTls {
     http2: Arc<ClientConfig>,
     /// Offers no protocol, for streams.
     opaque: Arc<ClientConfig>,
-    /// The name in SNI and, unless a URI is expected, in the server's certificate. If absent, the
+    /// The name in SNI and, unless others are expected, in the server's certificate. If absent, the
     /// host of the URL.
     name: Option<ServerName<'static>>,
     /// The hash of the settings, to compare them.
@@ -49,32 +48,36 @@ pub(crate) type ClientCertLoader<'a, 'b> =
     &'a mut (dyn FnMut(&str, &Path) -> Result<Arc<CertifiedKey>, TrustError> + 'b);
 
 impl ClientTls {
-    /// Trusts the anchors in the file `ca`, or those of the system. `client_cert` is the client
+    /// Trusts the anchors in `tls-ca`, or those of the system. `client_cert` is the client
     /// certificate for the servers, if they need one.
     pub(super) fn new(
-        ca: Option<&Path>,
-        name: Option<&TlsName>,
+        settings: &UpstreamSettings,
         client_cert: Option<Arc<CertifiedKey>>,
         files: &FileLoader<'_>,
     ) -> Result<Self, TrustError> {
+        let ca = settings.tls_ca.as_deref();
+        let name = settings.tls_name.as_ref();
         let anchors = load_anchors(ca, files)?.to_vec();
-        Self::from_anchors(anchors, name, client_cert)?.ok_or_else(|| no_anchors_error(ca))
+        Self::from_anchors(anchors, name, &settings.tls_verify_names, client_cert)?
+            .ok_or_else(|| no_anchors_error(ca))
     }
 
     /// Returns `None` if none of the certificates can be used as a trust anchor.
     fn from_anchors(
         mut anchors: Vec<CertificateDer<'static>>,
         name: Option<&TlsName>,
+        verified: &[TlsName],
         client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<Option<Self>, TrustError> {
         // The order in which a directory lists the anchors does not matter.
         anchors.sort_unstable_by(|one, other| one.as_ref().cmp(other.as_ref()));
-        let mut fingerprint = format!("{name:?}").into_bytes();
+        let mut fingerprint = format!("{name:?}{verified:?}").into_bytes();
         anchors
             .iter()
             .for_each(|anchor| fingerprint.extend_from_slice(digest(&SHA256, anchor).as_ref()));
-        let uri = name.and_then(TlsName::uri).cloned();
-        let Some(verifier) = ServerVerifier::with_uri(&anchors, uri)? else { return Ok(None) };
+        let Some(verifier) = ServerVerifier::with_names(&anchors, name, verified)? else {
+            return Ok(None);
+        };
         if let Some(client_cert) = &client_cert {
             fingerprint.push(0);
             for certificate in &client_cert.cert {
@@ -164,8 +167,7 @@ fn load_anchors(
             .ok_or_else(|| no_anchors_error(ca))
     };
     if let Some(path) = ca {
-        let read = |path: &Path| keycore_files::read(path, MAX_CERTIFICATE_FILE);
-        return files.load(path, read, |text| usable(parse_anchors(path, text)?));
+        return files.load_anchors(path, |text| usable(parse_anchors(path, text)?));
     }
     // Not a real path, since the location depends on the system.
     let store = Path::new("the system's trust store");
@@ -187,7 +189,7 @@ mod tests {
         let name = || Some(parsed.clone());
         let from_anchors = |anchors: &[&CertificateDer<'static>], name: Option<TlsName>| {
             let anchors = anchors.iter().map(|&anchor| anchor.clone()).collect();
-            ClientTls::from_anchors(anchors, name.as_ref(), None).unwrap().unwrap()
+            ClientTls::from_anchors(anchors, name.as_ref(), &[], None).unwrap().unwrap()
         };
         let before = from_anchors(&[&one, &other], None);
         assert!(before == from_anchors(&[&other, &one], None));
@@ -195,7 +197,7 @@ mod tests {
         assert!(before != from_anchors(&[&one, &other], name()));
         assert!(from_anchors(&[&one], name()) == from_anchors(&[&one], name()));
         assert!(
-            ClientTls::from_anchors(vec![CertificateDer::from(vec![1])], None, None)
+            ClientTls::from_anchors(vec![CertificateDer::from(vec![1])], None, &[], None)
                 .unwrap()
                 .is_none()
         );

@@ -39,6 +39,13 @@ pub(crate) fn bind_shared(address: SocketAddr, workers: usize) -> io::Result<Vec
     Ok(listeners)
 }
 
+/// Opens one listening socket on an IPv6 address that also accepts IPv4.
+pub(crate) fn bind_dual_stack(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = socket(address)?;
+    socket.set_only_v6(false)?;
+    listen(socket, address)
+}
+
 /// Checks whether an address is free to listen on. During the check nobody can connect, and a proxy
 /// can start there.
 ///
@@ -82,6 +89,10 @@ pub(crate) fn share(
 fn bind_one(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket(address)?;
     socket.set_reuse_port(true)?;
+    listen(socket, address)
+}
+
+fn listen(socket: Socket, address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
     configure(&socket)?;
     socket.bind(&address.into())?;

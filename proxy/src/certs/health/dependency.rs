@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use keycore_files::{Kind, pem_of_kind};
 use keycore_service::expiry::Expiry;
 use time::OffsetDateTime;
 
@@ -34,8 +35,11 @@ impl Dependency {
             ("[traces]".to_owned(), &config.traces.ca, None),
         ];
         let read = upstreams.chain(others).flat_map(|(table, ca, certificate)| {
-            let expiries = read_expiries(ca.as_deref(), certificate).into_iter();
-            expiries.map(move |expiry| (table.as_str().into(), Self::optional(expiry)))
+            let expiries = match ca.as_ref().and_then(|ca| config.document()?.certificate(ca)) {
+                Some(pem) => last_expiry(pem).into_iter().collect(),
+                None => read_expiries(ca.as_deref(), certificate),
+            };
+            expiries.into_iter().map(move |expiry| (table.as_str().into(), Self::optional(expiry)))
         });
         read.collect()
     }
@@ -49,6 +53,13 @@ impl Dependency {
             Problem::DependencyExpires(text)
         })
     }
+}
+
+/// Like [`Expiry::from_ca_file`], for a controller's file.
+fn last_expiry(pem: &str) -> Option<Expiry> {
+    let anchors = pem_of_kind(pem.as_bytes(), Kind::Certificate).ok()?;
+    let expiries = anchors.iter().filter_map(|der| Expiry::from_certificate("the CA", der));
+    expiries.max_by_key(Expiry::expires_at)
 }
 
 /// Returns the expiries in the files that can be read in time.

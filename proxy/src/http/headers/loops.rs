@@ -68,7 +68,7 @@ pub(crate) fn add_first_pass(headers: &mut HeaderMap) {
 }
 
 /// Counts the identifier without parsing the list, so that a malformed element can't hide it.
-fn count(headers: &HeaderMap) -> usize {
+pub(crate) fn count(headers: &HeaderMap) -> usize {
     let values = headers.get_all(CDN_LOOP).iter();
     let found = values.flat_map(|value| memchr::memmem::find_iter(value.as_bytes(), IDENTIFIER));
     found.take(MAX_PASSES).count()

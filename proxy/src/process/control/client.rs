@@ -217,8 +217,8 @@ impl Credentials {
     fn load(&self) -> Result<ClientConfig, ControlError> {
         let read =
             |path: &Path| trust::parse_anchors(path, file_io::read(path, MAX_CERTIFICATE_FILE));
-        let uri = self.server_name.as_ref().and_then(TlsName::uri).cloned();
-        let verifier = ServerVerifier::with_uri(&read(&self.ca)?, uri).map_err(TrustError::Tls)?;
+        let verifier = ServerVerifier::with_names(&read(&self.ca)?, self.server_name.as_ref(), &[])
+            .map_err(TrustError::Tls)?;
         let verifier = verifier.ok_or_else(|| trust::no_anchors_error(Some(&self.ca)))?;
         let chain = read(&self.certificate)?;
         let certified_key = file_io::call(&self.key, move |path| {

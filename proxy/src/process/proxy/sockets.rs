@@ -34,8 +34,9 @@ impl Sockets {
         inherited: &mut Inherited,
     ) -> Result<Self, StartError> {
         let settings = &config.proxy;
+        let admin_address = settings.admin_socket_address();
         let addresses = config.listeners().map(|(address, _)| address);
-        let addresses: Vec<_> = addresses.chain(settings.admin_listen).collect();
+        let addresses: Vec<_> = addresses.chain(admin_address).collect();
         let has_closed = inherited.close_unused_listeners(&addresses);
         let mut deadline = Instant::now();
         if has_descriptor_store() && inherited.predecessor.is_none() {
@@ -47,8 +48,12 @@ impl Sockets {
             }
         }
         let mut open = |address: SocketAddr, count: usize| {
+            let bind = || match settings.is_admin_dual_stack && Some(address) == admin_address {
+                true => listener::bind_dual_stack(address).map(|listener| vec![listener]),
+                false => listener::bind(address, count),
+            };
             let opened = match inherited.take(address, count) {
-                Ok(sockets) if sockets.is_empty() => bind(address, count, deadline),
+                Ok(sockets) if sockets.is_empty() => retry_while_in_use(bind, deadline),
                 result => result,
             };
             opened.map_err(|source| StartError::Listen { address, source })
@@ -62,7 +67,7 @@ impl Sockets {
             let opened = opened.into_iter().enumerate();
             listeners.extend(opened.map(|(index, listener)| (index % workers, listener, kind)));
         }
-        let admin = match settings.admin_listen {
+        let admin = match admin_address {
             Some(address) => open(address, 1)?.pop(),
             None => None,
         };
@@ -76,9 +81,12 @@ impl Sockets {
 }
 
 /// Binds an address, and retries until `deadline` while it is in use.
-fn bind(address: SocketAddr, count: usize, deadline: Instant) -> io::Result<Vec<TcpListener>> {
+fn retry_while_in_use(
+    bind: impl Fn() -> io::Result<Vec<TcpListener>>,
+    deadline: Instant,
+) -> io::Result<Vec<TcpListener>> {
     loop {
-        match listener::bind(address, count) {
+        match bind() {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(10));
             }
