@@ -278,6 +278,7 @@ impl WorkerGeneration {
             forwarder,
             sites: Arc::clone(&generation.sites),
             recorder,
+            has_controller: generation.has_document.is_some(),
             redirect_port: generation.redirect_port,
             replaced,
             reverification: Mutex::default(),

@@ -48,6 +48,8 @@ pub(super) struct Activity {
     unflushed: AtomicBool,
     /// Whether the connection is being closed.
     closing: AtomicBool,
+    /// Whether the proxy drains, so that the next HTTP/1 response is the last.
+    draining: AtomicBool,
     /// Whether a response from the proxy or an upstream looked like one of hyper's built-in error
     /// responses.
     ambiguous_response: AtomicBool,
@@ -90,6 +92,7 @@ impl Activity {
             within_request: AtomicBool::new(false),
             unflushed: AtomicBool::new(false),
             closing: AtomicBool::new(false),
+            draining: AtomicBool::new(false),
             ambiguous_response: AtomicBool::new(false),
             violation: OnceLock::new(),
             raw_paths: OnceLock::new(),
@@ -167,6 +170,14 @@ impl Activity {
     /// Records that the connection is being closed.
     pub(super) fn mark_closing(&self) {
         self.closing.store(true, Relaxed);
+    }
+
+    pub(super) fn mark_draining(&self) {
+        self.draining.store(true, Relaxed);
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining.load(Relaxed)
     }
 
     /// Records why the last request was rejected.

@@ -25,6 +25,13 @@ const HIBERNATE_AFTER: Duration = Duration::from_secs(2);
 /// request is probably on its way.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long an HTTP/1 connection must have been idle before a drain closes it. A request in transit
+/// would be lost, so a busy connection ends with `Connection: close` instead.
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same with a controller. Its proxies are replaced in turn, so no client waits for the exit.
+const CONTROLLED_DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long a connection may stay in each state.
 pub(super) struct ConnectionTimeouts {
     header: Duration,
@@ -113,6 +120,25 @@ impl ConnectionTimeouts {
         if deadline > now { Action::Wait(deadline) } else { action }
     }
 
+    /// Returns the earliest time at which a drain starts to close the connection.
+    #[cold]
+    fn idle_end(&self, client: &Rc<Client>, now: Instant) -> Instant {
+        let settings = Rc::clone(client).current().settings.upgrade();
+        let timeout = match client.connection.protocol {
+            // GOAWAY tells the client which requests it can repeat.
+            Protocol::Http2 | Protocol::Http3 => return now,
+            _ if settings.is_some_and(|it| it.has_controller) => CONTROLLED_DRAIN_IDLE_TIMEOUT,
+            Protocol::Http1 => DRAIN_IDLE_TIMEOUT,
+        };
+        let since = match client.activity.waiting() {
+            Waiting::FirstRequest(since) | Waiting::Head(since) | Waiting::NextRequest(since) => {
+                since
+            }
+            Waiting::Exchange(..) => now,
+        };
+        since + timeout.min(self.drain / 2)
+    }
+
     /// The maximum time between checks. The state must be polled, because changes don't wake the
     /// task.
     fn check_interval(&self) -> Duration {
@@ -146,6 +172,7 @@ where
     let first_request = || Box::pin(timeout(FIRST_REQUEST_TIMEOUT, activity.first_request()));
     let mut draining = pin!(async {
         shutdown.requested_in_task().await;
+        activity.mark_draining();
         let _ = first_request().await;
     });
     let mut retired = pin!(async {
@@ -165,6 +192,11 @@ where
                     return Err(ServeError::DrainTimeout);
                 }
                 let waiting = activity.waiting();
+                let mut close_at = (drained && !closing).then(|| limits.idle_end(client, now));
+                if close_at.take_if(|time| *time <= now).is_some() {
+                    closing = true;
+                    close(connection.as_mut());
+                }
                 match limits.check(waiting, now) {
                     Action::Wait(until) => {
                         let idle_since = match waiting {
@@ -183,7 +215,8 @@ where
                             None => limits.check_interval().min(HIBERNATE_AFTER),
                         };
                         let next = until.min(now + next_check);
-                        timer.as_mut().reset(drain_deadline.map_or(next, |end| next.min(end)));
+                        let ends = drain_deadline.into_iter().chain(close_at);
+                        timer.as_mut().reset(ends.fold(next, Instant::min));
                     }
                     Action::Close if !closing => {
                         closing = true;
@@ -201,11 +234,15 @@ where
             }
             () = draining.as_mut(), if !drained => {
                 drained = true;
-                closing = true;
-                close(connection.as_mut());
                 let now = Instant::now();
                 drain_deadline = now.checked_add(limits.drain);
-                timer.as_mut().reset(now + GRACE_PERIOD.min(limits.drain));
+                let mut next = limits.idle_end(client, now);
+                if next <= now {
+                    closing = true;
+                    close(connection.as_mut());
+                    next = now + GRACE_PERIOD.min(limits.drain);
+                }
+                timer.as_mut().reset(next);
             }
         }
     }

@@ -31,6 +31,8 @@ pub(crate) struct Settings {
     pub(crate) recorder: Rc<Recorder>,
     /// The HTTPS port to which clients of plain HTTP are redirected.
     pub(crate) redirect_port: u16,
+    /// Whether the proxy follows a controller.
+    pub(crate) has_controller: bool,
     /// Requested when a reload has replaced these settings.
     pub(crate) replaced: Shutdown,
     /// Makes open connections take turns to verify their client certificates again.
@@ -236,9 +238,9 @@ impl Client {
         }
     }
 
-    /// Makes `response` the last one of an HTTP/1 connection that a reload has retired.
+    /// Makes `response` the last one of an HTTP/1 connection that a reload or a drain has retired.
     pub(super) fn announce_close<B>(&self, response: &mut Response<B>) {
-        if self.reload_status != ReloadStatus::Current
+        if (self.reload_status != ReloadStatus::Current || self.activity.is_draining())
             && self.connection.protocol == Protocol::Http1
             && response.status() != StatusCode::SWITCHING_PROTOCOLS
         {

@@ -238,6 +238,7 @@ impl Proxy {
             sites: Arc::clone(&self.sites),
             recorder: Rc::clone(&self.recorder),
             redirect_port: 443,
+            has_controller: false,
             replaced: Shutdown::new().1,
             reverification: tokio::sync::Mutex::default(),
         });

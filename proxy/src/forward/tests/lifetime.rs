@@ -160,7 +160,7 @@ fn a_response_without_end_is_cut_off_after_the_drain() {
 }
 
 #[test]
-fn a_drain_closes_idle_connections_at_once() {
+fn a_drain_closes_idle_connections() {
     on_worker(async {
         let (upstream, _) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
