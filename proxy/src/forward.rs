@@ -12,6 +12,7 @@ mod admission;
 mod budget;
 mod buffering;
 mod client_stream;
+mod deadline;
 mod drive;
 mod exchange;
 mod http1;
@@ -229,7 +230,10 @@ impl Client {
             Role::Forward => sites.for_tls_request(*listener, sni.as_deref(), local.ip(), host),
             Role::Plain { .. } => sites.for_plain_request(*listener, host),
         };
-        site.cloned().ok_or(ForwardError::Misdirected)
+        site.cloned().ok_or_else(|| match sites.on(*listener).is_unknown(sni.as_deref(), host) {
+            true => ForwardError::UnknownHost,
+            false => ForwardError::Misdirected,
+        })
     }
 
     /// Returns the client's certificate, if `site` asks for one. A client without TLS is described

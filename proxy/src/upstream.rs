@@ -255,6 +255,21 @@ impl Upstreams {
         }
     }
 
+    /// Logs that a request got no response within its `exchange-timeout`, and returns the error.
+    #[cold]
+    pub(crate) fn overdue(&self, upstream: &Arc<ServerGroup>, timeout: Duration) -> ForwardError {
+        if let Some(suppressed) = self.group(upstream).log_throttle.admit() {
+            let reason = format!("no response within exchange-timeout ({timeout:?})");
+            tracing::warn!(
+                upstream = upstream.name(),
+                reason,
+                more_before = suppressed,
+                "request failed"
+            );
+        }
+        ForwardError::ResponseTimeout(timeout)
+    }
+
     /// Sends a client's request to a server of `upstream`, and waits for the head of the response.
     /// Dropping the future closes the connection.
     ///

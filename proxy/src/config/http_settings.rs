@@ -123,6 +123,12 @@ macro_rules! http_settings {
         #[schemars(with = "Option<units::Duration>")]
         upstream_response: [] Option<Duration> => [] Option<Duration>, replace_optional;
 
+        /// Time from the start of the upstream request to the end of its response. Unlimited by
+        /// default.
+        #[serde(default, deserialize_with = "site::timeout")]
+        #[schemars(with = "Option<units::Duration>")]
+        exchange_timeout: [] Option<Duration> => [] Option<Duration>, replace_optional;
+
         /// Idle timeout of WebSockets and other upgraded connections. Defaults to `timeouts.idle`,
         /// or to `stall` if that is longer.
         #[serde(default, deserialize_with = "site::timeout")]

@@ -1,8 +1,11 @@
 //! Forwards a request to its site's upstream, and returns the response.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +23,7 @@ use tracing::debug;
 use super::access::{AccessRequest, Grant};
 use super::activity::InFlight;
 use super::admission::{Permit, Refusal, admit, count_for_client};
+use super::deadline::Deadline;
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect;
@@ -470,8 +474,17 @@ async fn to_upstream(
     // This precedes the choice of a connection, which the server might close meanwhile.
     after_ready_tasks().await;
     let upstreams = &client.forwarder.upstreams;
-    let (upstream_response, cookie) =
-        upstreams.send(upstream, &client.connection, outgoing, servers).await?;
+    let mut deadline = policy.exchange_timeout.map(Deadline::new);
+    let (upstream_response, cookie) = {
+        let mut sending = pin!(upstreams.send(upstream, &client.connection, outgoing, servers));
+        poll_fn(|cx| match (sending.as_mut().poll(cx), &mut deadline) {
+            (Poll::Pending, Some(deadline)) => {
+                Poll::Ready(Err(upstreams.overdue(upstream, ready!(deadline.poll(cx)))))
+            }
+            (polled, _) => polled,
+        })
+        .await?
+    };
     // With the other versions, the connection's task writes for many requests anyway.
     if client.connection.protocol == Protocol::Http1 {
         after_ready_tasks().await;
@@ -484,6 +497,9 @@ async fn to_upstream(
         cookies.apply(head.headers_mut());
     }
     let mut response = from_upstream(client, (head, lease), upgrade)?;
+    if let Some(deadline) = deadline {
+        response = response.map(|source| source.with_deadline(deadline));
+    }
     if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
         response.headers_mut().append(SET_COOKIE, cookie);
     }

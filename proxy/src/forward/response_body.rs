@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::Forwarder;
 use super::activity::InFlight;
 use super::buffering::response::BufferedResponse;
+use super::deadline::Deadline;
 use super::recorder::RequestRecord;
 use crate::files::{FileBody, FileStream};
 use crate::http::body::{BodyError, StallTimer};
@@ -50,6 +51,8 @@ pub(crate) enum Source {
         /// The remaining length, if hyper does not know it.
         remaining: Option<u64>,
     },
+    /// An upstream's body that is aborted at a deadline.
+    Timed(Box<(Self, Deadline)>),
     /// Another source that is compressed.
     Compressed(Box<Compressed>),
     /// An upstream's body that is read ahead of the client.
@@ -97,6 +100,11 @@ impl Source {
         }
     }
 
+    /// Aborts an upstream's body if it is incomplete at `deadline`.
+    pub(super) fn with_deadline(self, deadline: Deadline) -> Self {
+        if self.is_end() { self } else { Self::Timed(Box::new((self, deadline))) }
+    }
+
     /// Compresses the body, unless it is empty.
     pub(crate) fn compressed(self, encoder: Encoder, slot: CompressorSlot) -> Self {
         match self {
@@ -131,6 +139,15 @@ impl Source {
             Self::Local(bytes) => {
                 return Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))));
             }
+            Self::Timed(timed) => {
+                let (source, deadline) = &mut **timed;
+                return match deadline.poll(cx) {
+                    Poll::Ready(timeout) => {
+                        Poll::Ready(source.abort(None, Interruption::Overdue(timeout)))
+                    }
+                    Poll::Pending => source.poll(cx, stall),
+                };
+            }
             Self::Compressed(compressed) => return compressed.poll(cx, stall),
             Self::Buffered(buffered) => return buffered.poll(cx),
             Self::File(file) => return file.poll(cx),
@@ -153,7 +170,8 @@ impl Source {
                 }
                 match &frame {
                     Some(Err(_)) => {
-                        return Poll::Ready(self.abort(frame.and_then(Result::err), stall));
+                        let stalled = Interruption::Stalled(stall.limit());
+                        return Poll::Ready(self.abort(frame.and_then(Result::err), stalled));
                     }
                     Some(Ok(frame)) if !frame.is_trailers() && !incoming.is_end_stream() => {}
                     // The body is complete: this was its last data frame, its trailers, or the
@@ -168,21 +186,21 @@ impl Source {
             }
             Poll::Pending => {
                 ready!(stall.poll_stalled(cx));
-                Poll::Ready(self.abort(None, stall))
+                Poll::Ready(self.abort(None, Interruption::Stalled(stall.limit())))
             }
         }
     }
 
-    /// Handles an upstream connection that failed or stalled. Returns the item that ends the body.
+    /// Handles an upstream connection with an `error`, or else a `timeout`. Returns the item that
+    /// ends the body.
     fn abort(
         &mut self,
         error: Option<UpstreamError>,
-        stall: &StallTimer,
+        timeout: Interruption<'_>,
     ) -> Option<Result<Frame<Bytes>, BodyError>> {
         let Self::Upstream { incoming, lease, remaining } = self else { return None };
         let lease = lease.take()?;
-        let interruption =
-            error.as_ref().map_or(Interruption::Stalled(stall.limit()), Interruption::Closed);
+        let interruption = error.as_ref().map_or(timeout, Interruption::Closed);
         let missing = remaining.or(incoming.size_hint().exact());
         let is_grpc = lease.is_grpc();
         let is_too_large = lease.is_request_too_large();
@@ -197,6 +215,7 @@ impl Source {
         match self {
             Self::Local(bytes) => bytes.is_none(),
             Self::Upstream { incoming, .. } => incoming.is_end_stream(),
+            Self::Timed(timed) => timed.0.is_end_stream(),
             Self::Compressed(compressed) => compressed.is_end(),
             Self::Buffered(buffered) => buffered.is_end(),
             Self::File(file) => file.remaining() == 0,
@@ -210,6 +229,7 @@ impl Source {
             }
             Self::Upstream { remaining: Some(remaining), .. } => SizeHint::with_exact(*remaining),
             Self::Upstream { incoming, .. } => incoming.size_hint(),
+            Self::Timed(timed) => timed.0.size_hint(),
             Self::Compressed(_) => SizeHint::default(),
             Self::Buffered(buffered) => buffered.size_hint(),
             Self::File(file) => SizeHint::with_exact(file.remaining()),

@@ -233,6 +233,21 @@ pub(crate) fn may_have_dot_segments(path: &str) -> bool {
             .is_ok_and(|interpretations| !interpretations.iter().any(has_dots))
 }
 
+/// Whether [`normalize`] would merge slashes, and no server could find a dot segment.
+pub(crate) fn has_only_extra_slashes(path: &str) -> bool {
+    path.contains("//") && !may_have_dot_segments(path)
+}
+
+/// Returns a percent-encoded path with only its unreserved characters decoded. `None` if it has no
+/// escapes, or if some server could drop a part of it, as after `..` or `;`.
+pub(crate) fn encoded_form(path: &str) -> Option<String> {
+    let decoded = path.contains('%').then(|| decode(path.as_bytes(), |_| true))?;
+    let may_shrink = decoded.starts_with(b"//")
+        || decoded.iter().any(|byte| matches!(byte, b';' | b'\\' | 0))
+        || decoded.split(|&byte| byte == b'/').any(|segment| matches!(segment, b"." | b".."));
+    decode_unreserved(path).filter(|_| !may_shrink)
+}
+
 /// Resolves dot segments, encoded or not, and merges slashes. The other segments keep their
 /// percent-encoding.
 pub(crate) fn normalize(path: &str) -> Cow<'_, str> {

@@ -15,7 +15,9 @@ use http::header::{CONTENT_TYPE, HeaderValue, LINK, SET_COOKIE, STRICT_TRANSPORT
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
-use crate::config::{AddedField, HostHeader, SiteSettings, Template, Timeouts, UpgradeProtocol};
+use crate::config::{
+    AddedField, HostHeader, RouteOrder, SiteSettings, Template, Timeouts, UpgradeProtocol,
+};
 use crate::file_io;
 use crate::file_loader::FileLoader;
 use crate::http::compression::Compression;
@@ -49,6 +51,7 @@ pub struct HttpPolicy {
     /// How long a request's or response's body may make no progress; `timeouts.stall` if absent.
     pub(crate) stall: Option<Duration>,
     upstream_response: Option<Duration>,
+    pub(crate) exchange_timeout: Option<Duration>,
     tunnel_idle: Option<Duration>,
     /// The maximum length of a request's body in bytes; `limits.body-bytes` if absent.
     pub(crate) body_bytes: Option<u64>,
@@ -97,8 +100,15 @@ impl HttpPolicy {
     /// Returns the rules of a site or route.
     pub(crate) fn new(site: &SiteSettings, error_pages: ErrorPages) -> Self {
         let mut templates = Templates::default();
-        let is_for_success =
-            |header: &AddedField| header.is_for_success || caching::allows_caching(header, site);
+        // Errors would otherwise lose the upstream's header, and get none in its place.
+        let is_replacement = |header: &AddedField| {
+            site.route_order == RouteOrder::Listed
+                && site.remove_headers.iter().any(|removed| removed.0 == header.name)
+        };
+        let is_for_success = |header: &AddedField| {
+            header.is_for_success
+                || (caching::allows_caching(header, site) && !is_replacement(header))
+        };
         let (conditional, added): (Vec<_>, Vec<_>) =
             site.add_headers.iter().cloned().partition(is_for_success);
         let mut appended = vec![SET_COOKIE, VARY, LINK];
@@ -141,6 +151,7 @@ impl HttpPolicy {
             },
             stall: site.stall,
             upstream_response: site.upstream_response,
+            exchange_timeout: site.exchange_timeout,
             tunnel_idle: site.tunnel_idle,
             body_bytes: site.body_bytes.map(|size| size as u64),
             cookies: CookieRules::new(site),

@@ -59,6 +59,8 @@ pub(crate) enum ForwardError {
     MethodNotAllowed,
     #[error("no site has this host name, or the site requires a separate connection")]
     Misdirected,
+    #[error("no site of this listener has this host name")]
+    UnknownHost,
     /// The name of the limit, and the time until it allows a request.
     #[error("{} is reached; try again in {:?}", .0.0, .0.1)]
     TooManyRequests(Box<(String, Duration)>),
@@ -125,6 +127,7 @@ impl ForwardError {
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests(_) | Self::PasswordQueueFull => StatusCode::TOO_MANY_REQUESTS,
+            Self::UnknownHost => StatusCode::NOT_FOUND,
             Self::AddressDenied => StatusCode::FORBIDDEN,
             Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
@@ -153,7 +156,7 @@ impl ForwardError {
 
     /// Whether the request was refused because of what the client sent.
     pub(crate) fn is_refusal(&self) -> bool {
-        !self.is_upstream_error() && !matches!(self, Self::ClientGone)
+        !self.is_upstream_error() && !matches!(self, Self::ClientGone | Self::UnknownHost)
     }
 
     /// Whether the error counts against the server's health. A server that has reached its limits
@@ -173,7 +176,7 @@ impl ForwardError {
             Self::ClientGone => "the request was aborted",
             Self::Loop => "the request was forwarded too often",
             Self::MethodNotAllowed => "this method is not forwarded",
-            Self::Misdirected => "no site has this host name here",
+            Self::Misdirected | Self::UnknownHost => "no site has this host name here",
             Self::TooManyRequests(_) | Self::PasswordQueueFull => {
                 "too many requests: try again later"
             }

@@ -188,6 +188,16 @@ impl Sites {
         (!site.plain.serves_any() || !is_foreign()).then_some(site)
     }
 
+    /// Whether a request for `host` on a connection for `sni` gets 404 instead of 421. The Gateway
+    /// API requires that if no other connection to this listener would help.
+    #[cold]
+    pub(crate) fn is_unknown(&self, sni: Option<&str>, host: &str) -> bool {
+        sni.and_then(|name| self.find_with_tls(name)).is_some_and(|site| site.routes.are_listed())
+            && self.find_with_tls(host).is_none()
+            && self.find_passthrough(host).is_none()
+            && self.find_stream(host).is_none()
+    }
+
     /// Whether a site of other listeners matches `host` better than any site in `table`.
     #[inline]
     fn is_served_elsewhere(&self, table: &Self, host: &str) -> bool {

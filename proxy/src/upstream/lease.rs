@@ -139,6 +139,9 @@ impl Lease {
             Interruption::Stalled(stall) => {
                 (AbortReason::Stalled, format!("the upstream sent no more data for {stall:?}"))
             }
+            Interruption::Overdue(timeout) => {
+                (AbortReason::Stalled, format!("exchange-timeout ({timeout:?}) has passed"))
+            }
             Interruption::Closed(error) => {
                 // TCP was closed without a TLS `close_notify`.
                 let is_unclean = self.end != BodyEnd::Framed
@@ -182,6 +185,8 @@ pub(super) enum BodyEnd {
 pub(crate) enum Interruption<'a> {
     /// No data arrived for this long.
     Stalled(Duration),
+    /// This `exchange-timeout` has passed.
+    Overdue(Duration),
     /// The connection or the stream was closed.
     Closed(&'a UpstreamError),
 }

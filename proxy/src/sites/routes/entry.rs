@@ -33,6 +33,8 @@ pub(crate) struct RouteEntry {
     pub(super) selector: Selector,
     /// The replacement for the whole path.
     pub(super) rewrite_uri: Option<Template>,
+    /// Whether `rewrite` keeps the repeated slashes after the prefix.
+    pub(super) keeps_slashes: bool,
     pub(super) restrictions: Restrictions,
     /// `None` if the route agrees with no other one.
     pub(in crate::sites) handling: Option<Arc<Handling>>,
@@ -107,6 +109,7 @@ impl RouteEntry {
             route,
             selector,
             rewrite_uri: None,
+            keeps_slashes: false,
             restrictions: Restrictions::default(),
             handling: None,
             inherits_destination: false,
@@ -198,6 +201,10 @@ impl RouteEntry {
         let normalized = path::normalize(requested);
         let rest = path::strip_prefix(&normalized, &self.route.path)?;
         let (rewritten, boundary) = match self.selector.path_match {
+            PathMatch::Segments if let Some(rest) = self.unmerged_rest(requested) => (
+                format!("{}{rest}", path::encode(rewrite.trim_end_matches('/'))),
+                PathMatch::Segments,
+            ),
             PathMatch::Segments => (join_segments(rewrite, rest, &normalized), PathMatch::Segments),
             PathMatch::Prefix | PathMatch::Exact => {
                 (format!("{}{rest}", path::encode(rewrite)), PathMatch::Prefix)
@@ -208,6 +215,13 @@ impl RouteEntry {
         let stays_inside = path::is_plain(&rewritten)
             || Interpretations::normalized(&rewritten, budget).ok()?.iter().all(is_inside);
         stays_inside.then_some(rewritten)
+    }
+
+    /// Returns the part of a path after the route's, if it has repeated slashes to keep.
+    fn unmerged_rest<'a>(&self, requested: &'a str) -> Option<&'a str> {
+        let requested =
+            Some(requested).filter(|it| self.keeps_slashes && path::has_only_extra_slashes(it))?;
+        path::strip_prefix(requested, self.route.path.trim_end_matches('/'))
     }
 }
 

@@ -4,6 +4,7 @@
 //! client gains nothing by choosing among them.
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
@@ -16,6 +17,7 @@ use super::restricted::RestrictedRoutes;
 use super::{RouteEntry, Routes};
 use crate::config::{HostPattern, Pattern, Restrictions, RouteRule, Share};
 use crate::http::authority::host_and_port;
+use crate::http::path::encoded_form;
 use crate::prefix_map::PrefixMap;
 
 /// An index of routes by host, and then by path.
@@ -76,10 +78,18 @@ impl ListedRoutes {
         path: &[u8],
         is_candidate: &dyn Fn(usize) -> bool,
     ) -> Option<usize> {
+        let encoded = LazyCell::new(|| encoded_form(request.uri.path()));
+        // Files are found by their decoded names.
+        let matches_encoded = |pattern: &Pattern, entry: &RouteEntry| {
+            entry.route.upstream.root().is_none()
+                && encoded.as_ref().is_some_and(|encoded| pattern.is_match(encoded.as_bytes()))
+        };
         let matches = |&index: &usize| {
             entries[index].matches_path(path)
                 && !entries[index].excepts(path)
-                && self.patterns[index].as_ref().is_none_or(|pattern| pattern.is_match(path))
+                && self.patterns[index].as_ref().is_none_or(|pattern| {
+                    pattern.is_match(path) || matches_encoded(pattern, &entries[index])
+                })
                 && is_candidate(index)
         };
         let host = canonical_host(request);
@@ -115,6 +125,7 @@ impl Routes {
         for entry in &mut entries {
             // This also disables the redirect from `/app` to `/app/`.
             entry.forwarded_prefix = None;
+            entry.keeps_slashes = entry.route.upstream.root().is_none();
         }
         let mut conditions = entries.iter().filter_map(|it| it.selector.conditions.as_deref());
         Ok(Self {

@@ -129,7 +129,7 @@ const NEUTRAL: &[&str] = &[
     "error-pages = 'DIR/errors' | media-types = ['css: text/plain']",
     "cookie-attributes = ['*: Secure'] | cookie-paths = ['/a/: /'] | forward-body = true",
     "rewrite-destination = true | rewrite-location = false",
-    "stall = '90s' | upstream-response = '90s'",
+    "stall = '90s' | upstream-response = '90s' | exchange-timeout = '90s'",
     "upgrades = ['tcp'] | tunnel-idle = '90s'",
 ];
 
