@@ -126,7 +126,9 @@ impl AcmePlan {
         certificates: &BTreeMap<Box<str>, SiteCertificates>,
     ) -> Self {
         for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
-            for it in certificates.get(site.name()).into_iter().flat_map(|it| &it.interim) {
+            let interim = certificates.get(site.name()).into_iter().flat_map(|it| &it.interim);
+            // In `state-dir`, a controller's certificate would be available to other tenants.
+            for it in interim.filter(|it| !config.is_in_document(&it.path)) {
                 let chain = RetainedChain::new(it.path.clone(), &it.certificate.certified_key.cert);
                 self.interim.entry(site.certified_name().into()).or_default().push(chain);
             }

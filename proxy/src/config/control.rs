@@ -16,7 +16,7 @@ use super::{
 };
 use crate::header_name::FoldedName;
 
-/// Distinguishes the files of a document from local ones.
+/// Distinguishes the files and zones of a document from local ones.
 const FILE_PREFIX: &str = "control:";
 
 /// `[control]`: the controller that provides sites, routes, listeners and upstream addresses.
@@ -118,6 +118,7 @@ impl Document {
             return refuse(message);
         }
         remove_certificate_header_rules(&mut part);
+        separate_zones(&mut part);
         if !ipv6::is_supported() {
             ipv6::remove_optional_listeners(&mut part);
         }
@@ -159,28 +160,24 @@ fn foreign_reference(part: &Config) -> Option<String> {
     })
 }
 
-/// Removes the rules that would change what upstreams learn about a client's certificate. They may
+/// Renames the zones of rate limits, so that they share no counters with the proxy's own file.
+fn separate_zones(part: &mut Config) {
+    let sites = part.sites.iter_mut().map(|site| &mut site.rate_limits);
+    let routes = part.route_rules.iter_mut().filter_map(|rule| rule.rate_limits.as_mut());
+    for zone in sites.chain(routes).flatten().filter_map(|limit| limit.zone.as_mut()) {
+        zone.insert_str(0, FILE_PREFIX);
+    }
+}
+
+/// Removes the rules that would forge what upstreams learn about a client's certificate. They may
 /// come from one tenant, so they don't invalidate the document.
 fn remove_certificate_header_rules(part: &mut Config) {
-    let sites = part.sites.iter_mut().map(|it| {
-        (
-            &mut it.add_request_headers,
-            &mut it.append_request_headers,
-            &mut it.remove_request_headers,
-        )
-    });
-    let routes = part.route_rules.iter_mut().map(|it| {
-        (
-            &mut it.add_request_headers,
-            &mut it.append_request_headers,
-            &mut it.remove_request_headers,
-        )
-    });
-    let is_allowed = |name: &http::HeaderName| !FoldedName::new(name).is_certificate_header();
-    for (added, appended, removed) in sites.chain(routes) {
-        added.retain(|field| is_allowed(&field.name));
-        appended.retain(|field| is_allowed(&field.name));
-        removed.retain(|field| is_allowed(&field.0));
+    let sites = part.sites.iter_mut();
+    let sites = sites.map(|it| [&mut it.add_request_headers, &mut it.append_request_headers]);
+    let routes = part.route_rules.iter_mut();
+    let routes = routes.map(|it| [&mut it.add_request_headers, &mut it.append_request_headers]);
+    for fields in sites.chain(routes).flatten() {
+        fields.retain(|field| !FoldedName::new(&field.name).is_certificate_header());
     }
 }
 
@@ -219,9 +216,9 @@ impl Config {
         Self::from_sources(Source { path: self.file.clone(), text }, Some(document))
     }
 
-    /// Whether `path` is a file of the controller's document.
+    /// Whether `path` is a file of the controller's current document, or of an earlier one.
     pub(crate) fn is_in_document(&self, path: &Path) -> bool {
-        self.document().is_some_and(|document| document.certificate(path).is_some())
+        self.document().is_some() && path.to_str().is_some_and(|it| it.starts_with(FILE_PREFIX))
     }
 
     /// Returns the controller's document, if this configuration includes one.

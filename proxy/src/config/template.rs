@@ -21,6 +21,8 @@ pub struct Template {
     parts: Vec<Part>,
     /// Present only if `parts` has captures.
     pattern: Option<Pattern>,
+    /// Whether captures keep repeated slashes, as in the redirects of a listed site.
+    pub(crate) keeps_slashes: bool,
 }
 
 /// A piece of a [`Template`].
@@ -100,7 +102,7 @@ impl Template {
             parts.push(Part::Text(source[text_start..].into()));
         }
         let pattern = pattern.filter(|_| parts.iter().any(Part::is_capture));
-        Self { source: source.into(), parts, pattern }
+        Self { source: source.into(), parts, pattern, keeps_slashes: false }
     }
 
     /// The pattern whose captures the template uses.

@@ -129,8 +129,8 @@ async fn forward(
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::from_request(&parts)?;
     let site = client.site_for(target.host);
-    if matches!(client.role, Role::Plain { .. })
-        && let Some(ordering) = redirect::challenged_site(client, target.host, &parts)
+    // A CDN that redirects to HTTPS delivers HTTP-01 challenges over TLS.
+    if let Some(ordering) = redirect::challenged_site(client, target.host, &parts)
         && Box::pin(ordering.orders(target.host)).await
     {
         record.set_site(&ordering);

@@ -66,7 +66,10 @@ fn expand(
     start: &[u8],
     variable: impl Fn(&Variable, &mut Vec<u8>),
 ) -> Option<Vec<u8>> {
-    let encoded = path::normalize(requested);
+    let keeps_slashes = template.keeps_slashes
+        && path::has_only_extra_slashes(requested)
+        && template.pattern().is_some_and(|it| it.is_match(&decode(requested.as_bytes()).0));
+    let encoded = if keeps_slashes { requested.into() } else { path::normalize(requested) };
     let (decoded, offsets) = decode(encoded.as_bytes());
     let captures = match template.pattern() {
         Some(pattern) => Some(pattern.captures(&decoded)?),

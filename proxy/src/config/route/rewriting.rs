@@ -1,6 +1,6 @@
 //! The keys of a route that use the captures of its pattern, and those that divert requests.
 
-use super::RouteRule;
+use super::{RouteOrder, RouteRule};
 use crate::config::{AddedField, Destination, Redirect, SiteSettings, Template, Variable};
 
 impl RouteRule {
@@ -11,7 +11,7 @@ impl RouteRule {
 
     /// Resolves the captures in the route's own redirect and `try-files`.
     pub(super) fn bind_captures(&self, settings: &mut SiteSettings) {
-        if let Some(to) = self.own_redirect() {
+        if let Some(to) = self.own_redirect(settings.route_order) {
             settings.to = Destination::Redirect(to);
         }
         if let Some(files) = &self.try_files {
@@ -35,7 +35,7 @@ impl RouteRule {
         } else if self.reroute && *self != self.without_settings() {
             "with reroute, the destination and all settings come from the route of the new path: \
              set them there"
-        } else if self.own_redirect().is_some_and(|to| to.has_capture_in_host()) {
+        } else if self.own_redirect(RouteOrder::Nginx).is_some_and(|to| to.has_capture_in_host()) {
             "a capture can't be part of the redirect's host: write a slash before it"
         } else {
             return None;
@@ -75,9 +75,13 @@ impl RouteRule {
     }
 
     /// Returns the route's redirect if it has captures.
-    fn own_redirect(&self) -> Option<Redirect> {
+    fn own_redirect(&self, order: RouteOrder) -> Option<Redirect> {
         let Some(Destination::Redirect(redirect)) = &self.to else { return None };
-        redirect.with_captures(|address| self.with_captures(address))
+        redirect.with_captures(|address| {
+            let mut address = self.with_captures(address);
+            address.keeps_slashes = order == RouteOrder::Listed;
+            address
+        })
     }
 
     fn with_captures(&self, template: &Template) -> Template {
