@@ -1,10 +1,11 @@
 //! A proxy with `[control]` follows a controller, and serves whatever happens to it.
 
 mod controller;
+mod tls;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{BufReader, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
@@ -26,6 +27,8 @@ struct Proxy {
     plain: SocketAddr,
     admin: SocketAddr,
     hsm: String,
+    /// The end of the proxy's own file at its start.
+    tables: String,
     program: Option<Program>,
     directory: TempDir,
 }
@@ -36,7 +39,7 @@ impl Proxy {
         let [plain, admin] = address::free();
         let controller = Controller::start(directory.path());
         let hsm = format!("engines = [{:?}]", directory.path().join("none.sock"));
-        Self { controller, plain, admin, hsm, program: None, directory }
+        Self { controller, plain, admin, hsm, tables: String::new(), program: None, directory }
     }
 
     /// Starts a proxy whose route `/web` leads to a new backend.
@@ -76,7 +79,7 @@ impl Proxy {
     /// Kills a proxy that is running, and starts another.
     fn start_as(&mut self, id: &str) {
         self.program = None;
-        self.configure("");
+        self.configure(&self.tables);
         let log = File::create(self.path("log")).unwrap();
         self.program = Some(Program::start(self.command(&["run", "--control-id", id]).stderr(log)));
         address::await_port("the proxy", self.admin);
@@ -334,7 +337,6 @@ fn a_bad_configuration_is_reported_and_changes_nothing() {
         "cert = 'local/'".to_owned(),
         "basic-auth = 'local'".to_owned(),
         "error-pages = 'local'".to_owned(),
-        "client-ca = 'local'".to_owned(),
         "client-crl = 'local'".to_owned(),
         "ocsp = 'local'".to_owned(),
         "acme.dns-program = 'local'".to_owned(),
@@ -344,12 +346,15 @@ fn a_bad_configuration_is_reported_and_changes_nothing() {
         format!("{route}basic-auth = 'local'"),
         format!("{route}error-pages = 'local'"),
         format!("{upstream}['unix:{}']", proxy.path("socket").display()),
-        format!("{upstream}['https://localhost']\ntls-ca = 'local'"),
-        format!("{upstream}['https://localhost']\nclient-cert = 'local'"),
     ] {
         reject(&tables, json!({ "local": "" }), "is a local path");
     }
-    reject("cert = 'proxy.crt'", json!({}), "is not among the document's files");
+    let secure = format!("{upstream}['https://localhost']\n");
+    for (table, key) in
+        [("", "cert"), ("", "client-ca"), (&secure, "tls-ca"), (&secure, "client-cert")]
+    {
+        reject(&format!("{table}{key} = 'ca.crt'"), json!({}), "is not among the document's files");
+    }
     reject("", json!({ "../a.pem": "" }), "is not a plain file name");
     let key = fs::read_to_string(proxy.path("proxy.key")).unwrap();
     reject("", json!({ "a.pem": key }), "has a private key");
@@ -369,6 +374,97 @@ fn a_bad_configuration_is_reported_and_changes_nothing() {
     assert_eq!(proxy.get("/web").0, 200);
     proxy.publish("", &[]);
     proxy.await_problem("config", 0);
+}
+
+#[test]
+fn a_document_reaches_neither_the_proxys_own_tables_nor_its_ports() {
+    let mut proxy = Proxy::new();
+    proxy.tables = format!("[[upstream]]\nname = 'own'\nservers = ['http://{}']", backend("own"));
+    proxy.start();
+    for (tables, expected) in [
+        ("[[route]]\nsite = 'own.test'\npath = '/'", "the document has no such [[site]]"),
+        ("[[route]]\nsite = 'localhost'\npath = '/'\nto = 'own'", "no [[upstream]] named own"),
+        ("forward-auth = 'own/auth'", "no [[upstream]] named own"),
+    ] {
+        let poll = proxy.controller.publish(&json!({ "config": { "text": proxy.text(tables) } }));
+        assert!(poll["error"].to_string().contains(expected), "{tables}: {poll}");
+    }
+    for own in [proxy.admin, proxy.plain] {
+        proxy.publish(&route("/", "web"), &[("web", &[own])]);
+        assert_eq!(proxy.get("/metrics").0, 503);
+    }
+    proxy.await_log("this proxy's own address");
+
+    let replica = Proxy::serving();
+    let tables = route("/", "web") + "remove-request-headers = ['CDN-Loop']";
+    proxy.publish(&tables, &[("web", &[replica.admin])]);
+    assert_eq!(["/metrics", "/status.json"].map(|path| proxy.get(path).0), [403; 2]);
+}
+
+#[test]
+fn listeners_accept_both_address_families() {
+    let mut proxy = Proxy::new();
+    let [port, admin] = [proxy.plain.port(), proxy.admin.port()];
+    proxy.configure("");
+    let file = fs::read_to_string(proxy.path("proxy.toml")).unwrap();
+    let file = file.replace(&proxy.admin.to_string(), &format!("*:{admin}"));
+    fs::write(proxy.path("proxy.toml"), file).unwrap();
+    proxy.program = Some(Program::start(&mut proxy.command(&["run"])));
+    let both = format!("['0.0.0.0:{port}', '[::]:{port}']");
+    let text = proxy.text(&format!("listen = {both}\n{}", route("/", "web")));
+    let config = json!({ "text": text.replace(&format!("['{}']", proxy.plain), &both) });
+    let endpoints = endpoints(&[("web", &[proxy.plain, proxy.admin, backend("web")])]);
+    proxy.controller.publish(&json!({ "config": config, "endpoints": endpoints }));
+    for host in ["127.0.0.1"].into_iter().chain(TcpListener::bind("[::1]:0").map(|_| "[::1]")) {
+        let open = |port: u16| Connection::open(format!("{host}:{port}").parse().unwrap());
+        assert_eq!(open(admin).get("/readyz").0, 200);
+        (0..10).for_each(|_| assert_eq!(open(port).get("/"), ok("web 0")));
+    }
+}
+
+#[test]
+fn a_drain_answers_the_next_request_of_an_idle_connection() {
+    let mut proxy = Proxy::serving();
+    let mut client = Connection::open(proxy.plain);
+    assert!(!client.exchange("/web").0.contains("connection: close"));
+    proxy.signal(Signal::TERM);
+    wait::eventually("the port is closed", || TcpStream::connect(proxy.plain).is_err());
+    // Longer than a proxy without a controller waits.
+    thread::sleep(Duration::from_millis(1200));
+    let (head, body) = client.exchange("/web");
+    assert!(head.contains("connection: close") && body == "web 0", "{head}");
+    assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
+    assert_eq!(proxy.program.as_mut().unwrap().wait(wait::DEFAULT_TIMEOUT), Some(0));
+}
+
+#[test]
+fn the_exchange_timeout_covers_the_head_and_the_body() {
+    let proxy = Proxy::serving();
+    let [silent, slow] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let tables = format!("exchange-timeout = '1s'\n{}", route("/", "web"));
+    proxy.publish(&tables, &[("web", &[backend("quick")])]);
+    assert_eq!([proxy.get("/"), proxy.get("/")], [ok("quick 0"), ok("quick 0")]);
+    proxy.publish(&tables, &[("web", &[silent.local_addr().unwrap()])]);
+    assert_eq!(proxy.get("/").0, 504);
+    proxy.await_log("no response within exchange-timeout");
+
+    proxy.publish(&tables, &[("web", &[slow.local_addr().unwrap()])]);
+    thread::spawn(move || {
+        let mut stream = BufReader::new(slow.accept()?.0);
+        read_message(&mut stream)?;
+        stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+        (0..200).try_for_each(|_| {
+            thread::sleep(Duration::from_millis(50));
+            stream.get_mut().write_all(b"x")
+        })
+    });
+    let mut client = Connection::open(proxy.plain);
+    assert_eq!(client.get("/").0, 200);
+    let mut chunks = Vec::new();
+    // The connection may end with a reset.
+    let _ = client.0.read_to_end(&mut chunks);
+    assert!(!chunks.ends_with(b"0\r\n\r\n"), "the response looks complete");
+    proxy.await_log("exchange-timeout (1s) has passed");
 }
 
 #[test]

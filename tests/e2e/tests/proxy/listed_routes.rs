@@ -49,6 +49,7 @@ fn requests_follow_the_rules_of_the_gateway_api() {
     let [plain, simple] = address::free();
     let echo = [Echo::start("echo", Role::Application)];
     let to = format!("to = 'http://{}'", echo[0].address);
+    let cache = "add-headers = ['Cache-Control: max-age=60']";
     let routes = [
         format!("path = '/all'; {}", text("all")),
         format!("hosts = ['**.test']; path = '/h'; {}", text("short")),
@@ -69,6 +70,13 @@ fn requests_follow_the_rules_of_the_gateway_api() {
         "path = '/s'; share = 0.5; to = 'respond:500'".to_owned(),
         format!("path = '/s'; {}", text("rest")),
         format!("path = '/dir/'; {to}"),
+        format!("pattern = '^/my%20files/.*$'; {}", text("encoded")),
+        format!("pattern = '^/projects/[^/]+/packages/.*$'; {}", text("package")),
+        format!(
+            "path = '/cached'; remove-headers = ['Cache-Control']; to = 'respond:500'; {cache}"
+        ),
+        format!("path = '/uncached'; to = 'respond:500'; {cache}"),
+        format!("path = '/v1'; rewrite = '/v2'; host-header = 'b:81'; {to}"),
         format!("path = '/strip'; rewrite = '/'; {to}"),
         format!("path = '/full'; rewrite-uri = '/${{dollar}}uri'; {to}"),
         format!(
@@ -122,6 +130,11 @@ fn requests_follow_the_rules_of_the_gateway_api() {
         ("GET a /broken", "500"),
         ("GET a /BROKEN/a", "intact"),
         ("GET a /dir", "404"),
+        ("GET a /my%20files/a", "encoded"),
+        ("GET a /my%20files/..%2Fa", "404"),
+        ("GET a /projects/a%2Fb/packages/x", "package"),
+        ("GET a /projects/a/b/packages/x", "404"),
+        ("GET a /projects/..%2Fb/packages/x", "400"),
         ("GET a /private/../all", "404"),
         ("GET a /all/..%2Fprivate", "400"),
     ] {
@@ -142,6 +155,13 @@ fn requests_follow_the_rules_of_the_gateway_api() {
 
     for (line, field, expected) in [
         ("GET a /strip", "upstream.target", "/"),
+        ("GET a /strip/https://b/c", "upstream.target", "/https://b/c"),
+        ("GET a /v1//b//", "upstream.target", "/v2//b//"),
+        ("GET a /v1/b//c/../d", "upstream.target", "/v2/b/d"),
+        ("GET a /v1", "upstream.header.host", "b:81"),
+        ("GET a /old/b//c", "header.location", "https://a/b//c"),
+        ("GET a /cached", "header.cache-control", "max-age=60"),
+        ("GET a /uncached", "header.cache-control", ABSENT),
         ("GET a /strip/b?c", "upstream.target", "/b?c"),
         ("GET a /strip/b", "upstream.header.x-forwarded-prefix", ABSENT),
         ("GET a /full/b?c", "upstream.target", "/$uri?c"),
@@ -224,6 +244,7 @@ fn each_address_has_its_own_sites() {
         (tls, "127.0.0.1", "other", "/", "any"),
         (tls, "127.0.0.1", "a.test", "/", "421"),
         (tls, "x.a.test", "a.test", "/", "421"),
+        (other, "a.test", "x.a.test", "/", "404"),
         (plain, "a", "x.a.test", "/", "404"),
         (plain, "a", "guarded.test", "/", "421"),
         (plain, "a", "x.example.org", challenge, "404"),
