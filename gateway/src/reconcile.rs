@@ -15,7 +15,7 @@ use crate::fleet::{Document, Documents, Fleet};
 use crate::health::SharedHealth;
 use crate::manifests::{Manifests, short_hash};
 use crate::translate::{
-    self, CertificateNeed, CertificateState, GatewayConfig, Objects, Translation,
+    self, CertificateNeed, CertificateState, GatewayConfig, Needs, Objects, Translation,
 };
 
 type Certificates = BTreeMap<CertificateNeed, CertificateState>;
@@ -23,7 +23,7 @@ type Certificates = BTreeMap<CertificateNeed, CertificateState>;
 pub(crate) struct Reconciler {
     pub(crate) controller_name: String,
     pub(crate) cluster: watch::Sender<Cluster>,
-    pub(crate) needs: watch::Sender<BTreeSet<CertificateNeed>>,
+    pub(crate) needs: watch::Sender<Needs>,
     pub(crate) certificates: watch::Receiver<Certificates>,
     pub(crate) manifests: Rc<Manifests>,
     pub(crate) fleet: Rc<Fleet>,
@@ -68,7 +68,7 @@ impl Reconciler {
             let must_translate = match translation {
                 Some(_) => changes.inputs,
                 // After a restart, the proxies have certificates that must not disappear.
-                None => self.needs.borrow().iter().all(|need| certificates.contains_key(need)),
+                None => self.needs.borrow().keys().all(|need| certificates.contains_key(need)),
             };
             if must_translate {
                 let started = Instant::now();
@@ -110,8 +110,7 @@ impl Reconciler {
     /// Returns the Gateways with a certificate that has not been looked up yet. They keep their
     /// documents for that moment, or a new `certificateRef` would interrupt the listener.
     fn awaiting_certificates(&self, objects: &Objects, known: &Certificates) -> BTreeSet<Name> {
-        let are_known =
-            |needs: &BTreeSet<CertificateNeed>| needs.iter().all(|need| known.contains_key(need));
+        let are_known = |needs: &Needs| needs.keys().all(|need| known.contains_key(need));
         if are_known(&self.needs.borrow()) {
             return BTreeSet::new();
         }

@@ -20,9 +20,12 @@ mod tests;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, Service};
+use keycore_wire::KeyAlgorithm;
 use serde_json::Value;
 
 use crate::api::{GROUP, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, ReferenceGrant};
@@ -61,28 +64,32 @@ pub(crate) fn translate(
         report.add(gateway, &attachments, certificates, &config.version);
         configs.insert(name.clone(), config);
     }
-    Translation { gateways: configs, report }
+    Translation { gateways: configs, unreadable: BTreeSet::new(), report }
 }
 
 /// Returns the certificates that listeners refer to and are permitted to use.
-pub(crate) fn certificate_needs(
-    objects: &Objects,
-    controller_name: &str,
-) -> BTreeSet<CertificateNeed> {
-    let gateways = CheckedGateway::all(objects, controller_name).into_values();
-    let listeners = gateways.flat_map(|gateway| gateway.listeners);
-    listeners
-        .filter_map(|listener| match listener.certificate {
-            Certificate::Needed(need) if listener.accepted.is_ok() => Some(need),
-            _ => None,
-        })
-        .collect()
+pub(crate) fn certificate_needs(objects: &Objects, controller_name: &str) -> Needs {
+    let mut needs = Needs::new();
+    for (name, gateway) in CheckedGateway::all(objects, controller_name) {
+        for listener in gateway.listeners.into_iter().filter(|it| it.accepted.is_ok()) {
+            if let Certificate::Needed(need) = listener.certificate {
+                needs.entry(need).or_default().insert(format!("{name}/{}", listener.source.name));
+            }
+        }
+    }
+    needs
 }
+
+/// Certificates with their users: `NAMESPACE/GATEWAY/LISTENER`, or `NAMESPACE/GATEWAY` for a client
+/// certificate.
+pub(crate) type Needs = BTreeMap<CertificateNeed, BTreeSet<String>>;
 
 /// The result of [`translate`].
 pub(crate) struct Translation {
     /// The configuration of each of this controller's Gateways, accepted or not.
     pub(crate) gateways: BTreeMap<Name, GatewayConfig>,
+    /// The Gateways that can't be parsed, or whose class can't. Their proxies stay as they are.
+    pub(crate) unreadable: BTreeSet<Name>,
     report: Report,
 }
 
@@ -147,6 +154,8 @@ pub(crate) struct GatewayConfig {
     /// The ports of the accepted listeners. Empty if the Gateway is not accepted.
     pub(crate) ports: BTreeSet<u16>,
     pub(crate) backends: BTreeSet<Backend>,
+    /// The address to request from the load balancer.
+    pub(crate) address: Option<IpAddr>,
     /// From `spec.infrastructure`.
     pub(crate) labels: BTreeMap<String, String>,
     /// From `spec.infrastructure`.
@@ -175,23 +184,40 @@ impl Backend {
 pub(crate) enum CertificateNeed {
     /// The certificate and key in a Secret.
     Secret(Name),
-    /// A certificate from the cert-manager issuer `name`.
-    Issuer { gateway: Name, host: String, kind: IssuerKind, name: String },
+    /// A certificate from a cert-manager issuer, for at least one host.
+    Issuer { gateway: Name, hosts: Vec<String>, issuer: Issuer },
     /// An ACME site in the cluster, for a Gateway in `namespace`.
     Acme { namespace: String, host: String },
+    /// The certificate and key in a Secret, to present to backends.
+    ClientSecret(Name),
+    /// A certificate from a cert-manager issuer, which identifies the Gateway to backends.
+    ClientIssuer { gateway: Name, issuer: Issuer },
 }
 
-/// The kinds of cert-manager's issuers.
-#[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
-pub(crate) enum IssuerKind {
-    Issuer,
-    ClusterIssuer,
+/// A cert-manager issuer, and the parameters of the requests to it.
+#[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Issuer {
+    pub(crate) group: String,
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    /// The default is P-256.
+    pub(crate) key: Option<KeyAlgorithm>,
+    /// The default is the issuer's.
+    pub(crate) duration: Option<Duration>,
 }
 
 /// The progress of a [`CertificateNeed`]. All text but the chain appears in a listener's status.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum CertificateState {
-    Ready { chain_pem: String, note: Option<String> },
+    Ready {
+        chain_pem: String,
+        note: Option<String>,
+    },
+    /// There is no chain yet, so its users keep their previous one.
+    Interim {
+        chain_pem: String,
+        note: String,
+    },
     Pending(String),
     Failed(String),
 }

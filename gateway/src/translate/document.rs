@@ -49,6 +49,11 @@ pub(super) fn write(
         }
         let certificate = match (&listener.certificate, listener.certificate.state(certificates)) {
             (Certificate::None, _) => None,
+            (_, Some(CertificateState::Interim { chain_pem, .. })) => {
+                let name = format!("{}.pem", hash(chain_pem));
+                config.files.insert(name.clone(), chain_pem.clone());
+                Some(name)
+            }
             (Certificate::Cluster | Certificate::Needed(CertificateNeed::Acme { .. }), _) => {
                 Some("cluster".to_owned())
             }

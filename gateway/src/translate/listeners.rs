@@ -7,7 +7,7 @@ use kube::core::{Selector, SelectorExt};
 use super::condition::Problem;
 use super::filters::Scheme;
 use super::host::Host;
-use super::{CertificateNeed, CertificateState, IssuerKind, Kind, Objects};
+use super::{CertificateNeed, CertificateState, Issuer, Kind, Objects};
 use crate::api::{GROUP, Gateway, GatewayClass, Listener, Name, Reference, RouteNamespaces};
 
 /// The TLS option that selects a certificate whose key is generated in the engines.
@@ -176,8 +176,7 @@ impl Certificate {
                 let namespace = gateway.namespace.clone();
                 return Ok(Self::Needed(CertificateNeed::Acme { namespace, host: host? }));
             }
-            Some(("Issuer", name)) => Some((IssuerKind::Issuer, name)),
-            Some(("ClusterIssuer", name)) => Some((IssuerKind::ClusterIssuer, name)),
+            Some((kind @ ("Issuer" | "ClusterIssuer"), name)) => Some((kind, name)),
             _ => None,
         };
         let is_name = |name: &str| {
@@ -190,7 +189,10 @@ impl Certificate {
             )));
         };
         let gateway = gateway.clone();
-        Ok(Self::Needed(CertificateNeed::Issuer { gateway, host: host?, kind, name: name.into() }))
+        let group = "cert-manager.io".to_owned();
+        let issuer =
+            Issuer { group, kind: kind.into(), name: name.into(), key: None, duration: None };
+        Ok(Self::Needed(CertificateNeed::Issuer { gateway, hosts: vec![host?], issuer }))
     }
 
     fn from_reference(reference: &Reference, gateway: &Name, objects: &Objects) -> Self {

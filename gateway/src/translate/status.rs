@@ -306,6 +306,7 @@ impl ListenerReport {
                 unresolved = Some(Problem::new("InvalidCertificateRef", error.as_str()));
             }
             (_, Some(CertificateState::Ready { note: text, .. })) => note = text.as_deref(),
+            (_, Some(CertificateState::Interim { note: text, .. })) => note = Some(text.as_str()),
             (_, Some(CertificateState::Pending(text))) => {
                 pending = Some(Problem::new("Pending", text.as_str()));
             }

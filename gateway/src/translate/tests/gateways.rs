@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{CONTROLLER, Cluster, column, condition, find, items, name, tables, yaml};
-use crate::translate::{CertificateNeed, CertificateState, IssuerKind, Proxies, certificate_needs};
+use crate::translate::{CertificateNeed, CertificateState, Issuer, Proxies, certificate_needs};
 
 #[test]
 fn only_the_classes_of_this_controller_are_served() {
@@ -140,7 +140,10 @@ to: [{group: '', kind: Secret, name: s}]";
 
     cluster.apply("ReferenceGrant", "vault/g", grant);
     let need = CertificateNeed::Secret(name("vault/s"));
-    assert_eq!(certificate_needs(&cluster.objects, CONTROLLER), [need.clone()].into());
+    assert_eq!(
+        certificate_needs(&cluster.objects, CONTROLLER),
+        [(need.clone(), ["app/gw/a".to_owned()].into())].into()
+    );
     assert!(cluster.tables().is_empty());
     assert_eq!(condition(cluster.listener(0), "ResolvedRefs"), "Unknown Pending");
     cluster.certificates.insert(need.clone(), CertificateState::Failed("no key".into()));
@@ -163,18 +166,16 @@ to: [{group: '', kind: Secret, name: s}]";
 #[test]
 fn the_tls_option_selects_the_source_of_the_certificate() {
     let host = || "*.example.org".to_owned();
-    let issuer = |kind| {
-        Some(CertificateNeed::Issuer {
-            gateway: name("app/gw"),
-            host: host(),
-            kind,
-            name: "i".into(),
-        })
+    let issuer = |kind: &str| {
+        let group = "cert-manager.io".to_owned();
+        let issuer =
+            Issuer { group, kind: kind.into(), name: "i".into(), key: None, duration: None };
+        Some(CertificateNeed::Issuer { gateway: name("app/gw"), hosts: vec![host()], issuer })
     };
     for (option, need, accepted) in [
         ("acme", Some(CertificateNeed::Acme { namespace: "app".into(), host: host() }), true),
-        ("Issuer/i", issuer(IssuerKind::Issuer), true),
-        ("ClusterIssuer/i", issuer(IssuerKind::ClusterIssuer), true),
+        ("Issuer/i", issuer("Issuer"), true),
+        ("ClusterIssuer/i", issuer("ClusterIssuer"), true),
         ("cluster", None, true),
         ("Issuer/../i", None, false),
         ("/etc/passwd", None, false),
@@ -184,7 +185,7 @@ fn the_tls_option_selects_the_source_of_the_certificate() {
             "- {{name: a, port: 443, protocol: HTTPS, hostname: '*.example.org', \
              tls: {{options: {{hsm-proxy.example/certificate: {option}}}}}}}"
         ));
-        assert_eq!(certificate_needs(&cluster.objects, CONTROLLER), need.into_iter().collect());
+        assert_eq!(certificate_needs(&cluster.objects, CONTROLLER).into_keys().next(), need);
         assert_eq!(cluster.reconcile().ports.len(), usize::from(accepted), "{option}");
     }
 }
