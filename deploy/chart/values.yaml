@@ -117,9 +117,11 @@ gateway:
   affinity: {}
   nodeSelector: {}
   tolerations: []
-  # Each Gateway's Service and proxies. The values are those of `proxy` above.
-  service: {type: LoadBalancer, loadBalancerClass: "", annotations: {}}
+  # Each Gateway's Service and proxies. The values are those of `proxy` above. In a dual-stack
+  # cluster, set ipFamilyPolicy to PreferDualStack.
+  service: {type: LoadBalancer, loadBalancerClass: "", ipFamilyPolicy: "", annotations: {}}
   proxy:
+    # "auto" leaves each Deployment's size to an autoscaler, or to kubectl scale.
     replicas: 2
     settings:
       proxy: {workers: 2}
@@ -145,3 +147,5 @@ networkPolicy:
   engineClients: []
 
 clusterDomain: cluster.local
+# Set this if the pods' only or first address is an IPv6 address.
+ipv6: false

@@ -7,19 +7,18 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Resource;
-use kube::core::PartialObjectMeta;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::{Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, Object, ReferenceGrant};
 use crate::health::SharedHealth;
-use crate::manifests::{Manifests, Part};
+use crate::manifests::{Manifests, Observed, Part};
 use crate::translate::{Objects, Translation};
 use crate::watcher::{Event, Source, Store};
 
-/// The metadata of the objects that the controller has generated.
-pub(crate) type Generated = BTreeMap<Part, Store<PartialObjectMeta>>;
+/// The objects that the controller has generated.
+pub(crate) type Generated = BTreeMap<Part, Store<Observed>>;
 
 #[derive(Default)]
 pub(crate) struct Cluster {

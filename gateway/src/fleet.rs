@@ -78,6 +78,14 @@ impl Fleet {
         self.changed.notify_one();
     }
 
+    /// Gives the proxies time to report, because they have been polling the previous leader.
+    pub(crate) fn expect_reports(&self, now: Instant) {
+        for proxy in self.groups.borrow_mut().values_mut().flat_map(|it| it.proxies.values_mut()) {
+            proxy.progress = now;
+            proxy.last_current = now;
+        }
+    }
+
     /// Records a poll. Returns the documents, or `None` if the Gateway is unknown.
     pub(crate) fn report(&self, poll: &Poll, now: Instant) -> Option<watch::Receiver<Documents>> {
         let (namespace, name) = poll.id.split_once('/')?;

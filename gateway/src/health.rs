@@ -13,6 +13,10 @@ pub(crate) type SharedHealth = Rc<RefCell<Health>>;
 pub(crate) struct Health {
     /// Whether the first configurations are published.
     pub(crate) is_configured: bool,
+    pub(crate) is_leader: bool,
+    /// Whether the last request for the Lease got no answer. A watch takes a minute to notice that.
+    pub(crate) is_disconnected: bool,
+    pub(crate) lease_error: Option<String>,
     pub(crate) watches: BTreeMap<String, WatchHealth>,
     pub(crate) translations: u64,
     pub(crate) translation_time: Duration,
@@ -29,10 +33,17 @@ impl Health {
     pub(crate) fn errors(&self) -> Vec<&str> {
         let mut errors: Vec<_> =
             self.watches.values().filter_map(|watch| watch.error.as_deref()).collect();
+        errors.extend(self.lease_error.as_deref());
         if errors.is_empty() && !self.is_configured {
             errors.push("waiting for the first state of the certificates");
         }
         errors
+    }
+
+    /// Returns whether another replica may have much newer documents.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_disconnected
+            || (!self.is_leader && self.watches.values().any(|watch| watch.error.is_some()))
     }
 
     /// Returns the problems that leave the controller ready: the first few of each kind.
@@ -48,6 +59,8 @@ impl Health {
     pub(crate) fn write(&self, page: &mut Page) {
         let help = "Whether changes in Kubernetes reach the proxies.";
         page.gauge("hsm_gateway_ready", help).value(u8::from(self.errors().is_empty()));
+        let help = "Whether this replica holds the Lease, and therefore writes.";
+        page.gauge("hsm_gateway_leader", help).value(u8::from(self.is_leader));
         let mut family = page.gauge("hsm_gateway_watch_up", "Whether the resource is watched.");
         for (resource, watch) in &self.watches {
             family.series(&[("resource", resource)], u8::from(watch.error.is_none()));
@@ -66,7 +79,8 @@ impl Health {
         page.counter("hsm_gateway_status_writes_total", help).value(self.status_writes);
         let help = "Objects whose status can't be written.";
         page.gauge("hsm_gateway_failing_status_writes", help).value(self.status_errors.len());
-        let help = "Generated objects that can't be applied or deleted; Gateways over the limit.";
+        let help =
+            "Failing writes of generated objects, stalled rollouts, Gateways over the limit.";
         page.gauge("hsm_gateway_failing_provisions", help).value(self.provision_errors.len());
         let help = "Certificates in the controller's TLS files that expire soon or have expired.";
         page.gauge("hsm_gateway_expiring_certificates", help).value(self.expiry_warnings.len());

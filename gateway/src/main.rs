@@ -5,6 +5,8 @@
 //!     ▲                                   │ snapshot             │ acknowledgements
 //!     └────────── provision, status ◀─────┴──────────────────────┘
 //! ```
+//!
+//! Every replica runs the upper row. Only the holder of the `lease` runs the lower one.
 
 mod api;
 mod api_server;
@@ -13,6 +15,7 @@ mod cluster;
 mod commands;
 mod fleet;
 mod health;
+mod lease;
 mod manifests;
 mod provision;
 mod reconcile;
@@ -21,6 +24,7 @@ mod settings;
 mod status;
 mod tls;
 mod translate;
+mod uninstall;
 mod watcher;
 
 use std::process::ExitCode;

@@ -1,6 +1,7 @@
 //! The Deployment, Service and PodDisruptionBudget of a Gateway, built from the templates.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
@@ -8,6 +9,7 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Resource;
+use kube::core::ObjectMeta;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -163,6 +165,11 @@ impl Manifests {
                 manifest["apiVersion"] = json!("v1");
                 add_missing(&mut manifest["metadata"]["annotations"], &spec.annotations);
                 manifest["spec"]["selector"][GATEWAY_LABEL] = json!(name);
+                // Never `externalIPs`, with which a tenant could intercept the cluster's traffic to
+                // any address (CVE-2020-8554).
+                if spec.address.is_some() && manifest["spec"]["type"] == "LoadBalancer" {
+                    manifest["spec"]["loadBalancerIP"] = json!(spec.address);
+                }
                 let ports = spec.ports.iter().map(|port| u64::from(*port));
                 manifest["spec"]["ports"] = ports
                     .filter(|port| !self.reserved_ports.contains(port))
@@ -188,8 +195,34 @@ pub(crate) struct Spec {
     /// The name and UID of its GatewayClass.
     pub(crate) class: Option<(String, String)>,
     pub(crate) ports: BTreeSet<u16>,
+    pub(crate) address: Option<IpAddr>,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
+}
+
+/// A generated object, with the fields that the controller reads.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Observed {
+    pub(crate) metadata: ObjectMeta,
+    pub(crate) spec: Scale,
+    status: Value,
+}
+
+impl Observed {
+    /// Returns Kubernetes' message if this is a Deployment whose rollout has stalled.
+    pub(crate) fn stall(&self) -> Option<&str> {
+        let find = |kind: &str, status: &str| {
+            let mut conditions = elements(&self.status["conditions"]).iter();
+            conditions.find(|it| it["type"] == kind && it["status"] == status)?["message"].as_str()
+        };
+        find("ReplicaFailure", "True").or_else(|| find("Progressing", "False"))
+    }
+}
+
+#[derive(Default, Deserialize)]
+pub(crate) struct Scale {
+    pub(crate) replicas: Option<i32>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -281,6 +314,7 @@ pub(crate) mod tests {
         let spec = Spec {
             gateway: Name::new("shop", "web"),
             class: None,
+            address: None,
             ports: [80, 9443].into(),
             labels: entries.clone(),
             annotations: entries,

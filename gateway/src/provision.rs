@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream};
 use kube::core::params::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::core::{ObjectMeta, Request};
 use serde::de::IgnoredAny;
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -15,7 +16,7 @@ use crate::api::Name;
 use crate::api_server::{self, ApiError, FIELD_MANAGER};
 use crate::cluster::Snapshot;
 use crate::health::SharedHealth;
-use crate::manifests::{Manifests, Part, Spec};
+use crate::manifests::{Manifests, Observed, Part, Spec};
 
 const MAX_CONCURRENT_WRITES: usize = 4;
 
@@ -40,7 +41,7 @@ pub(crate) struct Provisioner {
 }
 
 impl Provisioner {
-    pub(crate) async fn run(self, mut snapshots: watch::Receiver<Option<Snapshot>>) {
+    pub(crate) async fn run(&self, mut snapshots: watch::Receiver<Option<Snapshot>>) {
         let mut attempts = BTreeMap::new();
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
@@ -64,12 +65,16 @@ impl Provisioner {
         let has_written = !due.is_empty();
         let mut writes = stream::iter(due)
             .map(|(key, goal)| async move {
-                let result = self.write(&key, &goal).await;
+                let result = self.write(&key, &goal, observed(snapshot, &key)).await;
                 (key, goal, result)
             })
             .buffer_unordered(MAX_CONCURRENT_WRITES);
         while let Some((key, goal, result)) = writes.next().await {
             let last = attempts.remove(&key);
+            if result.as_ref().is_err_and(|error| error.code() == Some(409)) {
+                // The next pass has the object's new version.
+                continue;
+            }
             let verb = if goal.spec.is_some() { "apply" } else { "delete" };
             let error = result.err().map(|it| format!("can't {verb} {:?} {}: {it}", key.0, key.1));
             let mut failures = 0;
@@ -81,7 +86,7 @@ impl Provisioner {
             }
             attempts.insert(key, Attempt { goal, time: Instant::now(), failures, error });
         }
-        self.report(refused, attempts);
+        self.report(snapshot, refused, attempts);
         if has_written {
             sleep(WRITE_PAUSE).await;
         }
@@ -104,6 +109,12 @@ impl Provisioner {
         let existing: BTreeSet<_> =
             goals.keys().chain(attempts.keys()).map(|(_, name)| name.clone()).collect();
 
+        // A Gateway that can't be read may still be this controller's, so its objects remain.
+        let kept: BTreeSet<_> =
+            translation.unreadable.iter().map(|it| self.manifests.name(it)).collect();
+        goals.retain(|(_, name), _| !kept.contains(name));
+        let max_gateways = self.max_gateways.saturating_sub(kept.intersection(&existing).count());
+
         let mut candidates = Vec::new();
         for (name, gateway) in &objects.gateways {
             let class = objects.classes.get(&Name::new("", &gateway.spec.gateway_class_name));
@@ -123,7 +134,7 @@ impl Provisioner {
 
         let mut refused = Vec::new();
         for (index, (is_new, _, gateway, class, config)) in candidates.into_iter().enumerate() {
-            if is_new && index >= self.max_gateways {
+            if is_new && index >= max_gateways {
                 refused.push(gateway.clone());
                 continue;
             }
@@ -137,6 +148,7 @@ impl Provisioner {
                 gateway: gateway.clone(),
                 class: class.metadata.name.clone().zip(class.metadata.uid.clone()),
                 ports: config.ports.clone(),
+                address: config.address,
                 labels: config.labels.clone(),
                 annotations: config.annotations.clone(),
             };
@@ -147,7 +159,12 @@ impl Provisioner {
         (goals, refused)
     }
 
-    async fn write(&self, (part, name): &Key, goal: &Goal) -> Result<(), ApiError> {
+    async fn write(
+        &self,
+        (part, name): &Key,
+        goal: &Goal,
+        current: Option<&Observed>,
+    ) -> Result<(), ApiError> {
         let Some(spec) = &goal.spec else {
             let uid = goal.observed.as_ref().and_then(|observed| observed.uid.clone());
             let mut params = DeleteParams::background();
@@ -160,10 +177,18 @@ impl Provisioner {
                 _ => Ok(()),
             };
         };
-        apply(&self.client, &self.manifests, *part, spec, PatchParams::apply(FIELD_MANAGER)).await
+        apply(
+            &self.client,
+            &self.manifests,
+            *part,
+            spec,
+            current,
+            PatchParams::apply(FIELD_MANAGER),
+        )
+        .await
     }
 
-    fn report(&self, refused: Vec<Name>, attempts: &BTreeMap<Key, Attempt>) {
+    fn report(&self, snapshot: &Snapshot, refused: Vec<Name>, attempts: &BTreeMap<Key, Attempt>) {
         let mut messages = Vec::new();
         let mut errors = BTreeMap::new();
         for gateway in refused {
@@ -177,6 +202,19 @@ impl Provisioner {
             }
             messages.push(message.clone());
             errors.insert(gateway, message);
+        }
+        for gateway in snapshot.translation.gateways.keys() {
+            let key = (Part::Deployment, self.manifests.name(gateway));
+            let Some(reason) = observed(snapshot, &key).and_then(Observed::stall) else { continue };
+            let message = format!(
+                "the rollout of Deployment {} has stalled; see its pods' events and logs: {reason}",
+                key.1
+            );
+            if !self.errors.borrow().contains_key(gateway) {
+                tracing::warn!("{message}");
+            }
+            messages.push(message.clone());
+            errors.insert(gateway.clone(), message);
         }
         for attempt in attempts.values() {
             messages.extend(attempt.error.clone());
@@ -200,10 +238,20 @@ pub(crate) async fn apply(
     manifests: &Manifests,
     part: Part,
     spec: &Spec,
+    current: Option<&Observed>,
     params: PatchParams,
 ) -> Result<(), ApiError> {
     let name = manifests.name(&spec.gateway).name;
-    let patch = Patch::Apply(manifests.build(part, spec));
+    let mut manifest = manifests.build(part, spec);
+    if let Some(current) = current.filter(|current| current.spec.replicas.is_some())
+        && manifest["spec"]["replicas"].is_null()
+    {
+        // Omitting a number that an earlier template had would reset it to 1. The version keeps
+        // this from reverting an autoscaler's change.
+        manifest["spec"]["replicas"] = json!(current.spec.replicas);
+        manifest["metadata"]["resourceVersion"] = json!(current.metadata.resource_version);
+    }
+    let patch = Patch::Apply(manifest);
     let request = Request::new(manifests.source(part).path).patch(&name, &params.force(), &patch);
     api_server::send::<IgnoredAny>(client, request).await.map(drop)
 }
@@ -235,6 +283,10 @@ impl Attempt {
             goal.observed.is_none() && now >= self.time + CREATION_TIMEOUT
         }
     }
+}
+
+fn observed<'a>(snapshot: &'a Snapshot, (part, name): &Key) -> Option<&'a Observed> {
+    snapshot.generated.get(part)?.get(name).map(AsRef::as_ref)
 }
 
 /// Returns the metadata that reveals an edit. With a generation, status updates can be ignored.

@@ -40,6 +40,14 @@ const MAX_FIELD_LEN: usize = 512;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// A follower ends a poll after this time. Each poll has a new connection, so a proxy soon reaches
+/// the leader, which needs its report for the Gateway's status.
+const FOLLOWER_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a replica waits to reach a proxy's versions before it replaces them. They may be newer
+/// ones from another replica.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// After this time a connection closes gracefully, so its certificate is verified again.
 const CONNECTION_LIFETIME: Duration = Duration::from_mins(10);
 /// Time limit for a connection's last request. It ends a client that doesn't read.
@@ -168,8 +176,14 @@ impl Server {
             return unknown();
         };
         let mut is_stopping = self.is_stopping.subscribe();
-        let mut deadline = pin!(sleep(POLL_TIMEOUT));
-        loop {
+        let deadline = Instant::now() + POLL_TIMEOUT;
+        let is_level = |own: &Documents| {
+            poll.config.as_ref().is_none_or(|version| *version == own.config.version)
+                && poll.endpoints.as_ref().is_none_or(|version| *version == own.endpoints.version)
+        };
+        let _ = timeout(CATCH_UP_TIMEOUT, documents.wait_for(is_level)).await;
+        // Stale documents are only better than none.
+        while poll.serving.is_none() || !self.health.borrow().is_stale() {
             if let Some(json) = changes(&poll, &documents.borrow_and_update()) {
                 return respond(StatusCode::OK, "application/json", json.into());
             }
@@ -177,7 +191,11 @@ impl Server {
                 result = documents.changed() => if result.is_err() {
                     return unknown();
                 },
-                () = &mut deadline => break,
+                () = sleep(FOLLOWER_POLL_TIMEOUT) => {
+                    if !self.health.borrow().is_leader || Instant::now() >= deadline {
+                        break;
+                    }
+                }
                 _ = is_stopping.wait_for(|it| *it) => break,
             }
         }
@@ -200,7 +218,9 @@ impl Server {
             "/metrics" => {
                 let mut page = Page::default();
                 health.write(&mut page);
-                self.fleet.write(&mut page);
+                if health.is_leader {
+                    self.fleet.write(&mut page);
+                }
                 self.certificates.write_metrics(&mut page);
                 respond(StatusCode::OK, "text/plain; version=0.0.4", page.into_text().into())
             }

@@ -14,7 +14,7 @@ use crate::manifests::{Manifests, TemplateError};
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Settings {
     pub(crate) controller_name: String,
-    namespace: String,
+    pub(crate) namespace: String,
     templates: PathBuf,
     #[serde(default = "default_max_gateways")]
     #[serde(deserialize_with = "whole_number::<1, 10_000, _, _>")]

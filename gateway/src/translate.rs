@@ -64,7 +64,7 @@ pub(crate) fn translate(
         report.add(gateway, &attachments, certificates, &config.version);
         configs.insert(name.clone(), config);
     }
-    Translation { gateways: configs, unreadable: BTreeSet::new(), report }
+    Translation { gateways: configs, unreadable: objects.unreadable_gateways(), report }
 }
 
 /// Returns the certificates that listeners refer to and are permitted to use.
@@ -122,6 +122,16 @@ pub(crate) struct Objects {
 }
 
 impl Objects {
+    /// Returns the Gateways that can't be parsed, or whose class can't.
+    pub(crate) fn unreadable_gateways(&self) -> BTreeSet<Name> {
+        let gateways = self.gateways.iter().filter(|(_, gateway)| {
+            let class = Name::new("", &gateway.spec.gateway_class_name);
+            class.name.is_empty()
+                || self.classes.get(&class).is_some_and(|it| it.spec.controller_name.is_empty())
+        });
+        gateways.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Whether objects of `kind` in `namespace` may refer to `target`, which is in the core group.
     fn permits(&self, kind: Kind, namespace: &str, target_kind: &str, target: &Name) -> bool {
         if namespace == target.namespace {
@@ -217,6 +227,10 @@ pub(crate) enum CertificateState {
     Interim {
         chain_pem: String,
         note: String,
+        /// The Secret that the previous chain is from.
+        secret: Option<Name>,
+        /// Whether the new certificate has failed.
+        is_invalid: bool,
     },
     Pending(String),
     Failed(String),

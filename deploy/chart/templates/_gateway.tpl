@@ -32,6 +32,14 @@ proxy:
 {{/* The name of cluster-scoped objects. Neither part can contain a dot. */}}
 {{- define "hsm.gateway.globalName" }}{{ .Release.Namespace }}.{{ .Release.Name }}{{ end }}
 
+{{- define "hsm.gateway.controllerName" -}}
+hsm-proxy.example/{{ include "hsm.gateway.globalName" . }}
+{{- end }}
+
+{{- define "hsm.gateway.lease" -}}
+hsm-gateway-{{ include "hsm.gateway.controllerName" . | sha256sum | trunc 16 }}
+{{- end }}
+
 {{/* The following templates take a map, like those of _proxy.tpl. */}}
 
 {{- define "hsm.gateway.proxyConfig" -}}
@@ -39,8 +47,8 @@ proxy:
 {{- $url := printf "https://%s:8444" (include "hsm.domain" (list .root "gateway")) }}
 {{- $control := dict "url" $url "tls-name" (include "hsm.gateway.tlsName" .)
   "state-dir" "/var/lib/hsm-proxy/control" }}
-{{- $own := dict "proxy" (dict "admin-listen" "0.0.0.0:9443") "control" $control
-  "hsm" (include "hsm.login" (list .root .user) | fromYaml) }}
+{{- $own := dict "proxy" (dict "admin-listen" (include "hsm.listen" (list .root 9443)))
+  "control" $control "hsm" (include "hsm.login" (list .root .user) | fromYaml) }}
 {{- if hasKey $config "acme" }}
 {{- $challenge := dig "acme" "challenge" "http-01" $config }}
 {{- $own = set $own "acme" (dict "challenge" $challenge "state-dir" "/var/lib/hsm-proxy/acme") }}
@@ -65,7 +73,11 @@ deployment:
   kind: Deployment
   metadata: {{- include "hsm.metadata" $it | nindent 4 }}
   spec:
+    {{- if ne (toString .values.replicas) "auto" }}
     replicas: {{ .values.replicas }}
+    {{- end }}
+    # The Gateway's status then reports the rollout as stalled.
+    progressDeadlineSeconds: 120
     strategy: {rollingUpdate: {maxUnavailable: 0}}
     selector:
       matchLabels: {{- include "hsm.selector" $it | nindent 8 }}

@@ -31,6 +31,11 @@ labels: {{- include "hsm.selector" . | nindent 2 }}
 {{- join " " $names }}
 {{- end }}
 
+{{/* The address on which a pod listens: root, port */}}
+{{- define "hsm.listen" -}}
+{{ if (first .).Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}:{{ last . }}
+{{- end }}
+
 {{- define "hsm.enginePods" -}}
 {{ eq .Values.engine.store "etcd" | ternary .Values.engine.replicas 1 }}
 {{- end }}

@@ -32,9 +32,10 @@ sites, settings, user.
 {{- $own := dict "host" $site.hosts "cert" $cert "to" $site.to }}
 {{- $sites = append $sites (merge $own ($site.settings | default dict)) }}
 {{- end }}
-{{- $ports := dict "listen" (list "0.0.0.0:8443") "admin-listen" "0.0.0.0:9443" }}
+{{- $ports := dict "listen" (list (include "hsm.listen" (list .root 8443)))
+  "admin-listen" (include "hsm.listen" (list .root 9443)) }}
 {{- if eq .component "proxy" }}
-{{- $ports = set $ports "redirect-listen" (list "0.0.0.0:8080") }}
+{{- $ports = set $ports "redirect-listen" (list (include "hsm.listen" (list .root 8080))) }}
 {{- /* Older images know only that name of the key, and newer ones refuse both at once. */}}
 {{- $_ := unset (get $config "proxy" | default dict) "plain-listen" }}
 {{- end }}
@@ -132,6 +133,9 @@ metadata: {{- include "hsm.metadata" $it | nindent 2 }}
   annotations: {{ toJson .values.service.annotations }}
 spec:
   type: {{ .values.service.type }}
+  {{- with .values.service.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+  {{- end }}
   {{- if eq .values.service.type "LoadBalancer" }}
   # Preserves client addresses, for limits and logs.
   externalTrafficPolicy: Local

@@ -2,7 +2,9 @@
 # Subdirectories, because the volume roots are accessible to the pod's group.
 state-dir: /var/lib/hsm-engine/state
 socket-dir: /run/hsm-engine/sockets
-listen-tcp: ["0.0.0.0:2223", "0.0.0.0:2224"]
+listen-tcp:
+  - {{ include "hsm.listen" (list . 2223) | quote }}
+  - {{ include "hsm.listen" (list . 2224) | quote }}
 unseal: {{ .Values.engine.unseal }}
 {{- if eq .Values.engine.store "etcd" }}
 {{- $domain := include "hsm.domain" (list . "engine") }}

@@ -19,12 +19,20 @@ kind: ClusterRole
 metadata: {{- toYaml $global | nindent 2 }}
 rules:
   - apiGroups: [gateway.networking.k8s.io]
-    resources: [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants]
+    resources:
+      [gatewayclasses, gateways, httproutes, grpcroutes, referencegrants, backendtlspolicies]
     verbs: [list, watch]
   - apiGroups: [gateway.networking.k8s.io]
-    resources: [gatewayclasses/status, gateways/status, httproutes/status, grpcroutes/status]
+    resources:
+      - gatewayclasses/status
+      - gateways/status
+      - httproutes/status
+      - grpcroutes/status
+      - backendtlspolicies/status
     verbs: [patch]
   - {apiGroups: [""], resources: [namespaces, services], verbs: [list, watch]}
+  # The CA certificates that policies and Gateways refer to.
+  - {apiGroups: [""], resources: [configmaps], verbs: [get]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [cert-manager.io], resources: [certificaterequests], verbs: [get, create, delete]}
   {{- if eq $values.secrets "import" }}
@@ -48,7 +56,12 @@ rules:
     verbs: [list, watch, create, patch, delete]
   {{- end }}
   # Certificate chains, and the state of their requests.
-  - {apiGroups: [""], resources: [configmaps], verbs: [list, create, patch, delete]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [list, watch, create, patch, delete]}
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [{{ include "hsm.gateway.lease" . }}]
+    verbs: [get, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,13 +1,14 @@
 {{- if include "hsm.gateway.enabled" . }}
 {{- $it := list . "gateway" }}
 {{- $values := include "hsm.gateway.values" . | fromJson }}
-{{- $name := printf "hsm-proxy.example/%s" (include "hsm.gateway.globalName" .) }}
+{{- $name := include "hsm.gateway.controllerName" . }}
 {{- $proxy := dict "root" . "component" "gateway-proxy" "sites" dict "user" "web"
   "values" (set $values.proxy "service" $values.service) "settings" $values.proxy.settings }}
 {{- $templates := include "hsm.gateway.templates" $proxy | fromYaml }}
 {{- with $templates.Error }}{{ fail . }}{{ end }}
 {{- $own := dict "controller-name" $name "namespace" .Release.Namespace "secrets" $values.secrets
-  "templates" "/etc/hsm/templates.json" "listen" "0.0.0.0:8444" "admin-listen" "0.0.0.0:9443"
+  "templates" "/etc/hsm/templates.json"
+  "listen" (include "hsm.listen" (list . 8444)) "admin-listen" (include "hsm.listen" (list . 9443))
   "tls-certificate" "/secrets/gateway.crt" "tls-key" "/secrets/gateway.key"
   "hsm" (include "hsm.login" (list . "web") | fromYaml) }}
 {{- /* The proxies have the controller's own client certificate. */}}
@@ -42,19 +43,32 @@ apiVersion: v1
 kind: Service
 metadata: {{- include "hsm.metadata" $it | nindent 2 }}
 spec:
-  # While the API server is down, the controller is not ready, but still configures new proxies.
-  publishNotReadyAddresses: true
   selector: {{- include "hsm.selector" $it | nindent 4 }}
   ports:
     - {name: control, port: 8444}
+---
+# The controller would create it, but `helm uninstall` would then leave it behind.
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata:
+  name: {{ include "hsm.gateway.lease" . }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "hsm.selector" $it | nindent 4 }}
+---
+{{ include "hsm.disruptionBudget" $it }}
 ---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {{- include "hsm.metadata" $it | nindent 2 }}
 spec:
-  # There is no leader election.
-  replicas: 1
+  replicas: 2
+  {{- $old := lookup "apps/v1" "Deployment" .Release.Namespace (print .Release.Name "-gateway") }}
+  {{- if and $old (not (first $old.spec.template.spec.containers).startupProbe) }}
+  # The installed controller is from before the Lease, and must not run beside a new one.
   strategy: {type: Recreate}
+  {{- else }}
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  {{- end }}
   selector:
     matchLabels: {{- include "hsm.selector" $it | nindent 6 }}
   template:
@@ -64,8 +78,7 @@ spec:
       {{- include "hsm.annotations" (list $values $annotations) | nindent 6 }}
     spec:
       {{- $pod := include "hsm.pod" (list . "gateway" $values 995) | fromYaml }}
-      {{- omit $pod "automountServiceAccountToken" "topologySpreadConstraints"
-        | toYaml | nindent 6 }}
+      {{- omit $pod "automountServiceAccountToken" | toYaml | nindent 6 }}
       serviceAccountName: {{ .Release.Name }}-gateway
       initContainers:
         - name: prepare
@@ -86,10 +99,18 @@ spec:
             httpGet: {path: /healthz, port: admin}
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:
+          startupProbe:
             httpGet: {path: /readyz, port: admin}
             periodSeconds: 2
             timeoutSeconds: 2
+            failureThreshold: 1800
+          # While the API server is down, /readyz fails, but new proxies still get configurations.
+          readinessProbe:
+            httpGet: {path: /healthz, port: admin}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          # Polls keep arriving until every node has seen that the pod is terminating.
+          lifecycle: {preStop: {sleep: {seconds: 3}}}
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - {name: config, mountPath: /etc/hsm, readOnly: true}

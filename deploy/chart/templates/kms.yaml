@@ -6,7 +6,8 @@
   "settings" (dict "proxy" (dict "workers" 2) "upstream" (list $gateway)) }}
 {{- $files := include "hsm.proxy.files" $proxy | trim }}
 {{- $login := include "hsm.login" (list . "kmsuser") | fromYaml }}
-{{- $own := dict "listen" (list "127.0.0.1:4599") "metrics-listen" "0.0.0.0:9599" "hsm" $login }}
+{{- $own := dict "listen" (list "127.0.0.1:4599") "hsm" $login
+  "metrics-listen" (include "hsm.listen" (list . 9599)) }}
 {{- $config := include "hsm.toml" (mergeOverwrite (deepCopy .Values.kms.settings) $own) | trim }}
 apiVersion: v1
 kind: ConfigMap

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use hsm_certs::{DnsName, ObjectStore, Renewal, SiteTooLarge, StoredSite};
 use keycore_client::blocking::Client;
-use keycore_wire::{KeyAlgorithm, KeyLabel, KeySelector, ObjectInfo};
+use keycore_wire::{Attribute, KeyAlgorithm, KeyLabel, KeySelector, ObjectInfo};
 
 use super::chain::Chain;
 use super::context::{Context, Progress};
@@ -17,6 +17,7 @@ pub(super) async fn poll(
     context: &Context,
     handle: &mut RecordHandle,
     host: &str,
+    has_proxies: bool,
     now: i64,
 ) -> Result<Progress, CertificateError> {
     let name: DnsName = host.parse()?;
@@ -25,6 +26,11 @@ pub(super) async fn poll(
     let content = new_site.content()?;
     let label = content.label.clone();
     let objects = context.engines.run(move |client| Ok(client.all_labelled(&label)?)).await?;
+    if objects.is_empty() && !has_proxies {
+        // A starting proxy would order at once, before the CA's request can reach it.
+        handle.record.chain = None;
+        return Ok(Progress::Waiting("waiting for a ready proxy".to_owned()));
+    }
     // A site that an operator has added is used, but never removed.
     if objects.is_empty() || context.records.is_shared(&handle.id, &asset) {
         context.records.reserve(handle, &asset, now).await?;
@@ -46,12 +52,12 @@ pub(super) async fn poll(
     }
     match key {
         Some(key) => {
-            let has_key = context.engines.has_server_key(key).await?;
+            let has_key = context.engines.has_key(key, Attribute::TlsServer).await?;
             has_key.then_some(Progress::Done).ok_or(CertificateError::DeletedKey)
         }
         None => Ok(Progress::Waiting(
-            "waiting for a proxy to order the certificate, which requires acme.terms-agreed in \
-             the proxies' settings"
+            "the proxies are ordering the certificate; if that takes minutes, see their log and \
+             their [acme] settings"
                 .to_owned(),
         )),
     }
@@ -67,7 +73,8 @@ pub(super) fn remove(client: &RefCell<Client>, host: &str) -> Result<(), Certifi
         match StoredSite::from_content(&object.content) {
             Some(StoredSite { renewal: None, .. }) => return Ok(()),
             Some(site) if site.chain.is_empty() => delete_uncertified_keys(client, host, object)?,
-            _ => {}
+            Some(_) => {}
+            None => return Err(CertificateError::DamagedSite(host.to_owned())),
         }
     }
     client.delete_all(&objects)?;

@@ -56,6 +56,12 @@ impl Chain {
     pub(super) fn covers(&self, host: &str) -> bool {
         dns_names(&self.leaf).iter().any(|name| name_covers(name.as_str(), host))
     }
+
+    /// Whether the leaf covers `host` or, if that is a wildcard, a name below it.
+    pub(super) fn overlaps(&self, host: &str) -> bool {
+        let has_suffix = |it| dns_names(&self.leaf).iter().any(|name| name.as_str().ends_with(it));
+        self.covers(host) || host.strip_prefix('*').is_some_and(has_suffix)
+    }
 }
 
 impl TryFrom<String> for Chain {

@@ -1,16 +1,19 @@
 //! The state that the tasks of all certificates share.
 
 use serde::Deserialize;
+use tokio::sync::watch;
 
 use super::engines::Engines;
 use super::records::Records;
-use super::reports::Reports;
+use super::reports::{Reports, States};
 
 pub(super) struct Context {
     pub(super) client: kube::Client,
     pub(super) engines: Engines,
     pub(super) records: Records,
     pub(super) reports: Reports,
+    /// The states for the translation, including handovers.
+    pub(super) states: watch::Sender<States>,
     pub(super) secrets: SecretAccess,
 }
 

@@ -103,11 +103,15 @@ impl Engines {
         result
     }
 
-    /// Returns whether the key exists. Fails if it can't sign handshakes.
-    pub(super) async fn has_server_key(&self, key: KeySelector) -> Result<bool, CertificateError> {
-        self.run(|client| match find_key(client, key)? {
-            Some(key) if !key.attributes.has(Attribute::TlsServer) => {
-                Err(CertificateError::UnusableKey(key.label))
+    /// Returns whether the key exists. Fails if it doesn't have this usage.
+    pub(super) async fn has_key(
+        &self,
+        key: KeySelector,
+        usage: Attribute,
+    ) -> Result<bool, CertificateError> {
+        self.run(move |client| match find_key(client, key)? {
+            Some(key) if !key.attributes.has(usage) => {
+                Err(CertificateError::UnusableKey(key.label, usage))
             }
             found => Ok(found.is_some()),
         })

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use keycore_wire::KeyLabel;
+use keycore_wire::{Attribute, KeyLabel};
 
 /// Timeout for one request to the API server.
 const API_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,8 +35,8 @@ pub(crate) enum CertificateError {
          are removed after a day"
     )]
     Quota { namespace: String, limit: usize },
-    #[error("the key {0} is disabled, or its usage is not tls-server; see hsm key list")]
-    UnusableKey(KeyLabel),
+    #[error("the key {0} is disabled, or its usage is not {1}; see hsm key list")]
+    UnusableKey(KeyLabel, Attribute),
     #[error("the key {0} was not generated in the engines; rename or delete it")]
     ForeignKey(KeyLabel),
     #[error("the certificate's key was deleted from the engines")]

@@ -6,11 +6,13 @@
 use std::cell::RefCell;
 
 use data_encoding::BASE64;
-use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject};
+use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject, UriName};
 use http::StatusCode;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use keycore_client::blocking::Client;
-use keycore_wire::{Attributes, GenerateKey, KeyAlgorithm, KeyLabel, KeySelector, KeyTemplate};
+use keycore_wire::{
+    Attribute, Attributes, GenerateKey, KeyAlgorithm, KeyLabel, KeySelector, KeyTemplate,
+};
 use kube::Api;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams, TypeMeta};
 use serde_json::{Value, json};
@@ -19,8 +21,9 @@ use super::chain::Chain;
 use super::context::{Context, Progress};
 use super::engines::{find_key, idempotency_key};
 use super::error::{CertificateError, ContentError, api_call, api_call_opt};
-use super::records::{Asset, Issuance, Record, RecordHandle, issuer_kind};
-use crate::translate::IssuerKind;
+use super::records::{Asset, Issuance, Record, RecordHandle};
+use crate::api::Name;
+use crate::translate::Issuer;
 
 const GROUP: &str = "cert-manager.io";
 const KIND: &str = "CertificateRequest";
@@ -30,29 +33,67 @@ const KIND: &str = "CertificateRequest";
 const MIN_DELAY: i64 = 60;
 const MAX_DELAY: i64 = 6 * 3600;
 
+/// The domain of the names in the Gateways' client certificates.
+const CLIENT_DOMAIN: &str = "gateway.hsm.internal";
+
+/// The names and the purpose of a requested certificate.
+#[derive(Clone)]
+pub(super) struct Profile {
+    usage: Attribute,
+    subject: Subject,
+    hosts: Vec<String>,
+    names: Option<ServerNames>,
+    uri: Option<UriName>,
+}
+
+impl Profile {
+    pub(super) fn server(hosts: &[String]) -> Result<Self, CertificateError> {
+        let names = hosts.iter().map(|host| host.parse().map(AlternativeName::Dns));
+        let names = ServerNames::new(names.collect::<Result<Vec<_>, _>>()?)?;
+        Ok(Self {
+            usage: Attribute::TlsServer,
+            subject: Subject { common_name: names.common_name(), organization: None },
+            hosts: hosts.to_vec(),
+            names: Some(names),
+            uri: None,
+        })
+    }
+
+    /// A tenant that could choose these names could impersonate any client of the issuer's CA.
+    pub(super) fn client(Name { namespace, name }: &Name) -> Result<Self, CertificateError> {
+        // A name that is too long is omitted, because a shortened one could be another Gateway's.
+        let common_name = format!("{name}.{namespace}.{CLIENT_DOMAIN}").parse().ok();
+        Ok(Self {
+            usage: Attribute::TlsClient,
+            subject: Subject { common_name, organization: None },
+            hosts: Vec::new(),
+            names: None,
+            uri: Some(format!("spiffe://{CLIENT_DOMAIN}/ns/{namespace}/gateway/{name}").parse()?),
+        })
+    }
+}
+
 /// Requests a certificate if one is due, and follows the request.
 pub(super) async fn poll(
     context: &Context,
     handle: &mut RecordHandle,
-    host: &str,
-    kind: IssuerKind,
-    issuer: &str,
+    profile: Profile,
+    issuer: &Issuer,
     now: i64,
 ) -> Result<Progress, CertificateError> {
-    let names = ServerNames::new([AlternativeName::Dns(host.parse()?)])?;
     if let Some(chain) = &handle.record.chain
-        && !context.engines.has_server_key(chain.key()).await?
+        && !context.engines.has_key(chain.key(), profile.usage).await?
     {
         handle.record.chain = None;
     }
     let Issuance { serial, failures, renew_at, .. } = handle.record.issuance;
     if handle.record.chain.is_some() && now < renew_at {
         // The request remains if its deletion has failed.
-        delete_request(context, &mut handle.record).await?;
+        delete_request(&context.client, &mut handle.record).await?;
         return Ok(Progress::Done);
     }
     if handle.record.issuance.retry_at.is_some_and(|retry_at| now >= retry_at) {
-        delete_request(context, &mut handle.record).await?;
+        delete_request(&context.client, &mut handle.record).await?;
     }
 
     let id = handle.id.clone();
@@ -67,13 +108,16 @@ pub(super) async fn poll(
     let request = handle.record.issuance.request.get_or_insert(request).clone();
     context.records.save(handle).await?;
 
-    let api = requests(context, &handle.record);
+    let api = requests(&context.client, &handle.record);
     let object = match api_call_opt(api.get(&request)).await? {
         Some(object) => object,
         None => {
             let key = key.clone();
-            let csr = context.engines.run(move |client| sign_csr(client, key, &names)).await?;
-            let object = new_request(&request, &csr, kind, issuer);
+            let algorithm = issuer.key.unwrap_or(KeyAlgorithm::P256);
+            let requested = profile.clone();
+            let csr =
+                context.engines.run(move |it| sign_csr(it, key, algorithm, &requested)).await?;
+            let object = new_request(&request, &csr, profile.usage, issuer);
             handle.record.issuance.retry_at = None;
             match api_call(api.create(&PostParams::default(), &object)).await {
                 Err(error) if error.has_status(StatusCode::NOT_FOUND) => {
@@ -92,12 +136,12 @@ pub(super) async fn poll(
         Outcome::Issued(pem) => {
             // Tenants can create requests, so the CSR in this one is not trusted.
             let spki = context.engines.run(move |client| public_key(client, key)).await?;
-            accept(&pem, &spki, host, now).map_err(|error| error.to_string())
+            accept(&pem, &spki, &profile.hosts, now).map_err(|error| error.to_string())
         }
     };
     let record = &mut handle.record;
     match issued {
-        Ok(chain) if now < chain.not_before && record.chain.is_some() => {
+        Ok(chain) if now < chain.not_before => {
             Ok(Progress::Waiting(format!("the certificate of {KIND} {request} is not valid yet")))
         }
         Ok(chain) => {
@@ -110,7 +154,7 @@ pub(super) async fn poll(
             record.chain = Some(chain);
             record.use_only(&keys[..1], now);
             context.records.save(handle).await?;
-            delete_request(context, &mut handle.record).await?;
+            delete_request(&context.client, &mut handle.record).await?;
             Ok(Progress::Done)
         }
         Err(reason) => {
@@ -125,11 +169,11 @@ pub(super) async fn poll(
 
 /// Deletes the record's request, if it has one.
 pub(super) async fn delete_request(
-    context: &Context,
+    client: &kube::Client,
     record: &mut Record,
 ) -> Result<(), CertificateError> {
     if let Some(name) = &record.issuance.request {
-        api_call_opt(requests(context, record).delete(name, &DeleteParams::default())).await?;
+        api_call_opt(requests(client, record).delete(name, &DeleteParams::default())).await?;
     }
     record.issuance.request = None;
     record.issuance.retry_at = None;
@@ -177,20 +221,22 @@ impl Outcome {
     }
 }
 
-fn requests(context: &Context, record: &Record) -> Api<DynamicObject> {
+fn requests(client: &kube::Client, record: &Record) -> Api<DynamicObject> {
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", KIND));
-    Api::namespaced_with(context.client.clone(), &record.namespace, &resource)
+    Api::namespaced_with(client.clone(), &record.namespace, &resource)
 }
 
-fn new_request(name: &str, csr: &str, kind: IssuerKind, issuer: &str) -> DynamicObject {
+fn new_request(name: &str, csr: &str, usage: Attribute, issuer: &Issuer) -> DynamicObject {
+    let purpose = if usage == Attribute::TlsClient { "client auth" } else { "server auth" };
     DynamicObject {
         types: Some(TypeMeta { api_version: format!("{GROUP}/v1"), kind: KIND.to_owned() }),
         metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
         data: json!({ "spec": {
             "request": BASE64.encode(csr.as_bytes()),
-            "issuerRef": { "group": GROUP, "kind": issuer_kind(kind), "name": issuer },
+            "issuerRef": { "group": issuer.group, "kind": issuer.kind, "name": issuer.name },
+            "duration": issuer.duration.map(|duration| format!("{}s", duration.as_secs())),
             // cert-manager's webhook requires the same usages as in the CSR.
-            "usages": ["digital signature", "server auth"],
+            "usages": ["digital signature", purpose],
         }}),
     }
 }
@@ -199,21 +245,22 @@ fn new_request(name: &str, csr: &str, kind: IssuerKind, issuer: &str) -> Dynamic
 fn sign_csr(
     client: &RefCell<Client>,
     label: KeyLabel,
-    names: &ServerNames,
+    algorithm: KeyAlgorithm,
+    Profile { usage, subject, names, uri, .. }: &Profile,
 ) -> Result<String, CertificateError> {
     let key = match find_key(client, KeySelector::Label(label.clone()))? {
         Some(key) => key,
         None => client.borrow_mut().call(&GenerateKey {
             idempotency_key: idempotency_key()?,
-            algorithm: KeyAlgorithm::P256,
-            template: KeyTemplate::new(label, Attributes::TLS_SERVER),
+            algorithm,
+            template: KeyTemplate::new(label, Attributes::of(&[*usage])),
         })?,
     };
     if !key.is_confined() {
         return Err(CertificateError::ForeignKey(key.label));
     }
-    let subject = Subject { common_name: names.common_name(), organization: None };
-    Ok(hsm_certs::request(&RemoteKey::load(client, KeySelector::Id(key.id))?, &subject, names)?)
+    let key = RemoteKey::load(client, KeySelector::Id(key.id))?;
+    Ok(hsm_certs::request_with_uris(&key, subject, names.as_ref(), uri.as_slice())?)
 }
 
 /// Returns a key's SubjectPublicKeyInfo. For a deleted key it is empty, and matches no certificate.
@@ -226,11 +273,12 @@ fn public_key(client: &RefCell<Client>, label: KeyLabel) -> Result<Vec<u8>, Cert
 }
 
 /// Checks an issued chain, because an issuer may change anything that was requested.
-fn accept(pem: &[u8], spki: &[u8], host: &str, now: i64) -> Result<Chain, ContentError> {
-    match Chain::for_key(pem, spki)? {
-        chain if !chain.covers(host) => Err(ContentError::NameMismatch(host.to_owned())),
-        chain if chain.not_after <= now => Err(ContentError::Expired),
-        chain => Ok(chain),
+fn accept(pem: &[u8], spki: &[u8], hosts: &[String], now: i64) -> Result<Chain, ContentError> {
+    let chain = Chain::for_key(pem, spki)?;
+    match hosts.iter().find(|host| !chain.covers(host)) {
+        Some(host) => Err(ContentError::NameMismatch(host.clone())),
+        None if chain.not_after <= now => Err(ContentError::Expired),
+        None => Ok(chain),
     }
 }
 
@@ -278,7 +326,9 @@ mod tests {
         let issued = rcgen::generate_simple_self_signed(["*.a.example".to_owned()]).unwrap();
         let pem = issued.cert.pem();
         let spki = issued.signing_key.subject_public_key_info();
-        let error = |spki: &[u8], host: &str, now| accept(pem.as_bytes(), spki, host, now).err();
+        let error = |spki: &[u8], host: &str, now| {
+            accept(pem.as_bytes(), spki, &["www.a.example", host].map(str::to_owned), now).err()
+        };
         assert_eq!(error(&spki, "*.a.example", 0), None);
         assert_eq!(error(&[], "*.a.example", 0), Some(ContentError::KeyMismatch));
         assert!(matches!(error(&spki, "b.example", 0), Some(ContentError::NameMismatch(_))));

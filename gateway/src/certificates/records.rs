@@ -3,21 +3,24 @@
 //! A record lists a key or a site before it is created in the engines. A crash therefore leaks
 //! nothing, and cleanup deletes only what the controller has created.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use k8s_openapi::api::core::v1::ConfigMap;
-use keycore_wire::KeyLabel;
+use keycore_wire::{KeyAlgorithm, KeyLabel};
 use kube::Api;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::sync::watch;
 
 use super::chain::Chain;
 use super::error::{CertificateError, api_call, api_call_opt};
-use crate::translate::{CertificateNeed, IssuerKind};
+use crate::api::Name;
+use crate::translate::{CertificateNeed, Issuer};
+use crate::watcher::{Event, Source};
 
 const NAME_PREFIX: &str = "hsm-gateway-certificate-";
 const OWNER_LABEL: &str = "hsm-proxy.example/certificates-of";
@@ -38,6 +41,8 @@ pub(super) struct Records {
     owner: String,
     /// Updated before the ConfigMaps, so that concurrent tasks can't exceed the limit.
     records: Mutex<BTreeMap<String, Record>>,
+    /// The ConfigMaps as the watch reports them, once it has listed them.
+    stored: watch::Sender<Option<BTreeMap<String, Record>>>,
     /// Held during a cleanup, so that the last holder of a shared asset deletes it.
     pub(super) cleanup_lock: tokio::sync::Mutex<()>,
 }
@@ -48,21 +53,44 @@ impl Records {
             api: Api::namespaced(client, namespace),
             owner: fingerprint(controller_name.as_bytes()),
             records: Mutex::default(),
+            stored: watch::Sender::default(),
             cleanup_lock: tokio::sync::Mutex::default(),
         }
     }
 
-    pub(super) async fn load(&self) -> Result<(), CertificateError> {
-        let selector = ListParams::default().labels(&format!("{OWNER_LABEL}={}", self.owner));
-        for map in api_call(self.api.list(&selector)).await?.items {
-            let name = map.metadata.name.unwrap_or_default();
-            let text = map.data.and_then(|mut data| data.remove(DATA_KEY)).unwrap_or_default();
-            match (name.strip_prefix(NAME_PREFIX), serde_json::from_str(&text)) {
-                (Some(id), Ok(record)) => drop(self.lock().insert(id.to_owned(), record)),
-                _ => tracing::warn!(config_map = name, "ignoring a damaged certificate record"),
-            }
+    pub(super) fn source(&self) -> Source {
+        Source {
+            name: format!("{}/configmaps", self.api.namespace().unwrap_or_default()),
+            path: self.api.resource_url().to_owned(),
+            label_selector: Some(format!("{OWNER_LABEL}={}", self.owner)),
         }
+    }
+
+    /// Reads the working copies. The watch may not have the last writes of the previous leader.
+    pub(super) async fn load(&self) -> Result<(), CertificateError> {
+        let params =
+            ListParams { label_selector: self.source().label_selector, ..ListParams::default() };
+        let maps = api_call(self.api.list(&params)).await?;
+        *self.lock() = maps.iter().filter_map(parse).collect();
         Ok(())
+    }
+
+    /// Applies an event of the watch of [`source`](Self::source).
+    pub(super) fn observe(&self, event: Event<ConfigMap>) {
+        self.stored.send_modify(|stored| match event {
+            Event::Listed(maps) => {
+                *stored = Some(maps.values().filter_map(|map| parse(map)).collect());
+            }
+            Event::Changed(name, map) => {
+                let stored = stored.get_or_insert_default();
+                stored.remove(name.name.trim_start_matches(NAME_PREFIX));
+                stored.extend(map.as_deref().and_then(parse));
+            }
+        });
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<Option<BTreeMap<String, Record>>> {
+        self.stored.subscribe()
     }
 
     pub(super) fn id(&self, need: &CertificateNeed) -> String {
@@ -74,12 +102,8 @@ impl Records {
         fingerprint(&[self.owner.as_bytes(), data].concat())
     }
 
-    pub(super) fn ids(&self) -> Vec<String> {
-        self.lock().keys().cloned().collect()
-    }
-
-    pub(super) fn get(&self, id: &str) -> Option<Record> {
-        self.lock().get(id).cloned()
+    pub(super) fn all(&self) -> BTreeMap<String, Record> {
+        self.lock().clone()
     }
 
     /// Whether a record other than `id` lists the asset.
@@ -103,7 +127,8 @@ impl Records {
 
     /// Writes the ConfigMap if the record has changed, or deletes it if the record is empty.
     pub(super) async fn save(&self, handle: &mut RecordHandle) -> Result<(), CertificateError> {
-        if handle.saved.as_ref() == Some(&handle.record) {
+        let is_lost = self.stored.borrow().as_ref().is_some_and(|it| !it.contains_key(&handle.id));
+        if handle.saved.as_ref() == Some(&handle.record) && !is_lost {
             return Ok(());
         }
         let name = format!("{NAME_PREFIX}{}", handle.id);
@@ -120,7 +145,7 @@ impl Records {
             });
             let params = PatchParams::apply("hsm-gateway").force();
             api_call(self.api.patch(&name, &params, &Patch::Apply(map))).await?;
-        } else if self.get(&handle.id).is_some() {
+        } else if self.lock().contains_key(&handle.id) {
             api_call_opt(self.api.delete(&name, &DeleteParams::default())).await?;
             self.lock().remove(&handle.id);
         }
@@ -156,6 +181,8 @@ pub(super) struct Record {
     pub(super) namespace: String,
     /// The chain that the proxies serve.
     pub(super) chain: Option<Chain>,
+    /// The listeners that refer to the certificate, or did so and wait for its replacement.
+    pub(super) users: BTreeSet<String>,
     pub(super) assets: Vec<Holding>,
     /// The time since which no listener has referred to the certificate.
     pub(super) unused_since: Option<i64>,
@@ -165,12 +192,23 @@ pub(super) struct Record {
 impl Record {
     pub(super) fn new(need: &CertificateNeed) -> Self {
         let namespace = match need {
-            CertificateNeed::Secret(name) | CertificateNeed::Issuer { gateway: name, .. } => {
-                &name.namespace
-            }
+            CertificateNeed::Secret(name)
+            | CertificateNeed::ClientSecret(name)
+            | CertificateNeed::Issuer { gateway: name, .. }
+            | CertificateNeed::ClientIssuer { gateway: name, .. } => &name.namespace,
             CertificateNeed::Acme { namespace, .. } => namespace,
         };
         Self { certificate: describe(need), namespace: namespace.clone(), ..Self::default() }
+    }
+
+    /// Returns the Secret that the certificate is from.
+    pub(super) fn secret(&self) -> Option<Name> {
+        let name = self.certificate.trim_start_matches("client ").strip_prefix("Secret ")?;
+        name.split_once('/').map(|(namespace, name)| Name::new(namespace, name))
+    }
+
+    pub(super) fn valid_chain(&self, now: i64) -> Option<&Chain> {
+        self.chain.as_ref().filter(|chain| now <= chain.not_after)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -235,17 +273,41 @@ pub(super) fn describe(need: &CertificateNeed) -> String {
     match need {
         CertificateNeed::Secret(name) => format!("Secret {name}"),
         CertificateNeed::Acme { namespace, host } => format!("acme {namespace} {host}"),
-        CertificateNeed::Issuer { gateway, host, kind, name } => {
-            format!("{} {gateway} {host} {name}", issuer_kind(*kind))
+        CertificateNeed::Issuer { gateway, hosts, issuer } => {
+            let hosts = match hosts.as_slice() {
+                [first, _, ..] => format!("{first},{}", fingerprint(hosts.join(",").as_bytes())),
+                _ => hosts.concat(),
+            };
+            describe_request(issuer, &format!("{gateway} {hosts}"))
+        }
+        CertificateNeed::ClientSecret(name) => format!("client Secret {name}"),
+        CertificateNeed::ClientIssuer { gateway, issuer } => {
+            format!("client {}", describe_request(issuer, &gateway.to_string()))
         }
     }
 }
 
-pub(super) fn issuer_kind(kind: IssuerKind) -> &'static str {
-    match kind {
-        IssuerKind::Issuer => "Issuer",
-        IssuerKind::ClusterIssuer => "ClusterIssuer",
+/// Omits the defaults, which are all that older releases had.
+fn describe_request(issuer: &Issuer, subject: &str) -> String {
+    let Issuer { group, kind, name, key, duration } = issuer;
+    let mut text = match (group.as_str(), kind.as_str()) {
+        ("cert-manager.io", "Issuer" | "ClusterIssuer") => format!("{kind} {subject} {name}"),
+        _ => format!("{kind}.{group} {subject} {name}"),
+    };
+    text.extend(key.filter(|key| *key != KeyAlgorithm::P256).map(|key| format!(" {key}")));
+    text.extend(duration.map(|duration| format!(" {}s", duration.as_secs())));
+    text
+}
+
+/// Returns the id and the record in a ConfigMap.
+fn parse(map: &ConfigMap) -> Option<(String, Record)> {
+    let name = map.metadata.name.as_deref()?;
+    let text = map.data.as_ref().and_then(|data| data.get(DATA_KEY));
+    let record = text.and_then(|text| serde_json::from_str(text).ok());
+    if record.is_none() {
+        tracing::warn!(config_map = name, "ignoring a damaged certificate record");
     }
+    Some((name.strip_prefix(NAME_PREFIX)?.to_owned(), record?))
 }
 
 /// Returns the first half of the SHA-256 of `data`, in hexadecimal.
@@ -273,10 +335,31 @@ fn add_asset(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::Name;
 
     fn record(namespace: &str) -> Record {
         Record::new(&CertificateNeed::Secret(Name::new(namespace, "tls")))
+    }
+
+    #[test]
+    fn the_defaults_keep_their_released_id_and_each_option_changes_it() {
+        let text = |edit: fn(&mut Issuer, &mut Vec<String>)| {
+            let [group, kind, name] = ["cert-manager.io", "Issuer", "ca"].map(str::to_owned);
+            let mut issuer = Issuer { group, kind, name, key: None, duration: None };
+            let mut hosts = vec!["a.example".to_owned()];
+            edit(&mut issuer, &mut hosts);
+            describe(&CertificateNeed::Issuer { gateway: Name::new("a", "edge"), hosts, issuer })
+        };
+        assert_eq!(text(|_, _| {}), "Issuer a/edge a.example ca");
+        assert_eq!(text(|it, _| it.key = Some(KeyAlgorithm::P256)), text(|_, _| {}));
+        let texts = BTreeSet::from([
+            text(|_, _| {}),
+            text(|it, _| it.group = "other.example".to_owned()),
+            text(|it, _| it.key = Some(KeyAlgorithm::Rsa2048)),
+            text(|it, _| it.duration = Some(std::time::Duration::from_secs(3600))),
+            text(|_, hosts| hosts.push("b.example".to_owned())),
+            text(|_, hosts| hosts.push("c.example".to_owned())),
+        ]);
+        assert_eq!(texts.len(), 6);
     }
 
     #[test]

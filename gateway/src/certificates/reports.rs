@@ -14,16 +14,18 @@ use crate::translate::{CertificateNeed, CertificateState};
 /// The limit of a message in bytes, because CAs and issuers supply parts of it.
 const MAX_MESSAGE_LEN: usize = 1024;
 
+pub(super) type States = BTreeMap<CertificateNeed, CertificateState>;
+
 #[derive(Default)]
 pub(super) struct Reports {
-    states: watch::Sender<BTreeMap<CertificateNeed, CertificateState>>,
+    states: watch::Sender<States>,
     /// The health of each certificate, and its expiry.
     health: Mutex<BTreeMap<CertificateNeed, (Health, Option<i64>)>>,
     cleanup_failures: AtomicU64,
 }
 
 impl Reports {
-    pub(super) fn subscribe(&self) -> watch::Receiver<BTreeMap<CertificateNeed, CertificateState>> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<States> {
         self.states.subscribe()
     }
 
@@ -37,7 +39,9 @@ impl Reports {
         let certificate = describe(need);
         let detail = match &state {
             CertificateState::Ready { note, .. } => note.as_deref(),
-            CertificateState::Pending(text) | CertificateState::Failed(text) => Some(text.as_str()),
+            CertificateState::Interim { note: text, .. }
+            | CertificateState::Pending(text)
+            | CertificateState::Failed(text) => Some(text.as_str()),
         };
         match health {
             Health::Failing => tracing::warn!(certificate, detail, "a certificate is failing"),
@@ -49,6 +53,11 @@ impl Reports {
     pub(super) fn remove(&self, need: &CertificateNeed) {
         self.lock_health().remove(need);
         self.states.send_if_modified(|states| states.remove(need).is_some());
+    }
+
+    pub(super) fn clear(&self) {
+        self.lock_health().clear();
+        self.states.send_replace(States::new());
     }
 
     pub(super) fn count_cleanup_failure(&self) {

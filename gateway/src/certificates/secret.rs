@@ -8,7 +8,9 @@ use std::alloc::System;
 use http::Request;
 use http::header::{ACCEPT, CONNECTION};
 use k8s_openapi::api::core::v1::Secret;
-use keycore_wire::{Attributes, ImportKey, KeyLabel, KeyTemplate, PlainKey, RefusalCode};
+use keycore_wire::{
+    Attribute, Attributes, ImportKey, KeyLabel, KeyTemplate, PlainKey, RefusalCode,
+};
 use serde_json::Value;
 use zeroizing_alloc::ZeroAlloc;
 
@@ -43,9 +45,10 @@ impl SecretSource {
         context: &Context,
         handle: &mut RecordHandle,
         name: &Name,
+        usage: Attribute,
         now: i64,
     ) -> Result<Progress, CertificateError> {
-        let result = self.update(context, handle, name, now).await;
+        let result = self.update(context, handle, name, usage, now).await;
         if let Err(
             CertificateError::SecretsDisabled
             | CertificateError::NoSecret
@@ -63,6 +66,7 @@ impl SecretSource {
         context: &Context,
         handle: &mut RecordHandle,
         name: &Name,
+        usage: Attribute,
         now: i64,
     ) -> Result<(), CertificateError> {
         if context.secrets == SecretAccess::None {
@@ -75,12 +79,12 @@ impl SecretSource {
                 return Err(error.clone().into());
             }
             if let Some(chain) = &handle.record.chain
-                && context.engines.has_server_key(chain.key()).await?
+                && context.engines.has_key(chain.key(), usage).await?
             {
                 return Ok(());
             }
         }
-        let result = import(context, handle, &path, now).await;
+        let result = import(context, handle, &path, usage, now).await;
         self.last_read = match &result {
             Ok(()) => Some((version, None)),
             Err(CertificateError::Content(error)) => Some((version, Some(error.clone()))),
@@ -95,6 +99,7 @@ async fn import(
     context: &Context,
     handle: &mut RecordHandle,
     path: &str,
+    usage: Attribute,
     now: i64,
 ) -> Result<(), CertificateError> {
     let (chain, key) = parse(&read(context, path).await?)?;
@@ -102,10 +107,10 @@ async fn import(
     let label: KeyLabel = label.parse().map_err(CertificateError::internal)?;
     let asset = Asset::Key(label.clone());
     context.records.reserve(handle, &asset, now).await?;
-    if !context.engines.has_server_key(chain.key()).await? {
+    if !context.engines.has_key(chain.key(), usage).await? {
         let request = ImportKey {
             idempotency_key: idempotency_key()?,
-            template: KeyTemplate::new(label, Attributes::TLS_SERVER),
+            template: KeyTemplate::new(label, Attributes::of(&[usage])),
             key: PlainKey::Pkcs8(key.pkcs8),
         };
         let imported =
@@ -117,7 +122,7 @@ async fn import(
             });
         // The task of another Secret may have imported the same key meanwhile.
         if let Err(error) = imported.await
-            && !context.engines.has_server_key(chain.key()).await?
+            && !context.engines.has_key(chain.key(), usage).await?
         {
             return Err(error);
         }

@@ -47,11 +47,14 @@ def watch(kind, events):
 
 
 def assign_address(service, numbers):
-    """Gives a new load balancer the first free address. `numbers` has those in use, by uid."""
+    """Gives a load balancer the address that it requests, if that is free, or else the first free
+    one. `numbers` has those in use, by uid."""
     uid = service["metadata"]["uid"]
-    if service["spec"]["type"] != "LoadBalancer" or uid in numbers:
+    free = {f"10.79.0.{it}": it for it in range(1, 255) if it not in numbers.values()}
+    requested = free.get(service["spec"].get("loadBalancerIP"))
+    if service["spec"]["type"] != "LoadBalancer" or (uid in numbers and not requested):
         return
-    numbers[uid] = min(set(range(1, 255)) - set(numbers.values()))
+    numbers[uid] = requested or min(free.values())
     patch = {"status": {"loadBalancer": {"ingress": [{"ip": f"10.79.0.{numbers[uid]}"}]}}}
     try:
         call(

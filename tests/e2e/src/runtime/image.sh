@@ -2,6 +2,7 @@
 # Builds an image from local programs, their libraries and the files in docker/image, as an archive
 # for `docker load` and `ctr images import`.
 # usage: image.sh ARCHIVE REFERENCE USER COMMAND PROGRAM...
+# With COMMAND_FIELD=Entrypoint, a container's arguments follow COMMAND instead of replacing it.
 set -eu
 archive=$1 reference=$2 user=$3 command=$4
 shift 4
@@ -28,11 +29,11 @@ if [ -e usr/bin/busybox ]; then
 fi
 cd ..
 tar --create --file layer.tar --directory root .
-jq --null-input --arg user "$user" --arg command "$command" \
+jq --null-input --arg user "$user" --arg command "$command" --arg field "${COMMAND_FIELD:-Cmd}" \
     --arg architecture "$(dpkg --print-architecture)" \
     --arg layer "sha256:$(openssl dgst -sha256 -r layer.tar | cut -c-64)" \
     '{os: "linux", $architecture, rootfs: {type: "layers", diff_ids: [$layer]},
-      config: {User: $user, Cmd: ($command | split(" ")), Env: ["PATH=/usr/bin"]}}' >config.json
+      config: {User: $user, ($field): ($command | split(" ")), Env: ["PATH=/usr/bin"]}}' >config.json
 jq --null-input --arg reference "$reference" \
     '[{Config: "config.json", RepoTags: [$reference], Layers: ["layer.tar"]}]' >manifest.json
 tar --create --file "$archive" manifest.json config.json layer.tar

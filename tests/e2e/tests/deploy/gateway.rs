@@ -47,7 +47,7 @@ fn no_request_fails_while_routes_and_pods_change_and_the_api_server_restarts() {
         operator.until("trust_acme");
         let install = page_commands("gateway.md", "## Install");
         operator.sh(&format!(
-            "{} --values \"$TESTS/gateway/load.yaml\" \
+            "{} --namespace default --values \"$TESTS/gateway/load.yaml\" \
                  --set-file gateway.proxy.files.authority=other/etcd/ca.crt",
             install.trim_end(),
         ));

@@ -14,6 +14,7 @@ mod docker;
 mod engine_reload;
 mod faults;
 mod gateway;
+mod gateway_adoption;
 mod json;
 mod kubernetes;
 mod operations_page;

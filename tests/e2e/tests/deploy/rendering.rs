@@ -83,6 +83,20 @@ fn the_chart_overrides_the_plain_listener_under_either_name() {
 
 #[test]
 #[ignore = "manual: cargo xtask images --check"]
+fn the_chart_has_no_ipv4_listener_in_an_ipv6_cluster() {
+    let enabled = json!({ "enabled": true });
+    let manifests = render_chart(&json!({ "ipv6": true, "gateway": enabled, "kms": enabled }));
+    for name in ["hsm-engine", "hsm-proxy", "hsm-kms", "hsm-gateway"] {
+        assert!(find(&manifests, "ConfigMap", name).to_string().contains("[::]:"), "{name}");
+    }
+    // Go, and so etcd, listens on both families for this address.
+    for manifest in manifests.iter().filter(|it| it["metadata"]["name"] != "hsm-etcd") {
+        assert!(!manifest.to_string().contains("0.0.0.0"), "{manifest}");
+    }
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check"]
 fn the_chart_passes_pod_and_service_values_on() {
     let affinity = json!({ "nodeAffinity": { "a": 1 }, "podAntiAffinity": { "b": 2 } });
     let volume = json!({ "name": "extra", "emptyDir": {} });

@@ -110,16 +110,16 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 return self.reply(404, failure(404))
             if verb == "get":
                 return self.reply(200, api.objects[key])
-            if verb == "status":
-                expected = body.pop("metadata")["resourceVersion"]
-                if expected != api.objects[key]["metadata"]["resourceVersion"]:
-                    return self.reply(409, failure(409))
+            version = api.objects.get(key, {}).get("metadata", {}).get("resourceVersion")
+            is_taken = self.command == "POST" and version
+            if is_taken or body.get("metadata", {}).get("resourceVersion", version) != version:
+                return self.reply(409, failure(409))
             if "dryRun" not in query:
                 api.writes.append((verb, key))
                 body = api.delete(key) if verb == "delete" else api.put(key, **body)
             self.reply(200, body)
 
-    do_GET = do_PATCH = do_POST = do_DELETE = serve
+    do_GET = do_PATCH = do_POST = do_PUT = do_DELETE = serve
 
     def watch(self, version, deadline, selected):
         api = self.server

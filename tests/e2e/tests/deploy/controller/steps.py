@@ -43,13 +43,14 @@ api = ApiServer()
 
 
 class Controller:
-    def __init__(self):
-        with open("log", "w") as log:
-            self.process = run("run", stderr=log)
+    def __init__(self, log="log"):
+        self.log = pathlib.Path(log)
+        with self.log.open("w") as file:
+            self.process = run("run", stderr=file)
 
     def port(self, listener):
         pattern = listener + r" on 127.0.0.1:(\d+)"
-        return int(until(lambda: re.search(pattern, pathlib.Path("log").read_text()))[1])
+        return int(until(lambda: re.search(pattern, self.log.read_text()))[1])
 
     def get(self, path):
         connection = http.client.HTTPConnection("127.0.0.1", self.port("admin listener"))
@@ -85,8 +86,8 @@ class Controller:
         assert self.process.wait() == 0
 
 
-def run(command, **options):
-    environment = {"KUBECONFIG": "kubeconfig"}
+def run(command, kubeconfig="kubeconfig", **options):
+    environment = {"KUBECONFIG": kubeconfig}
     return subprocess.Popen([sys.argv[1], command, "--config", "settings.toml"], env=environment,
                             text=True, **options)
 
@@ -142,13 +143,13 @@ def refuse(code, *requests):
 
 def start_without_a_crd_and_a_right(controller):
     for code, advice in [(404, "install the standard CRDs"), (403, "service account")]:
-        refuse(code, ("list", "grpcroutes"))
-        until(lambda: re.match(f"(?s)503 .*grpcroutes.*{advice}", controller.get("/readyz")))
-    assert controller.metric('watch_up{resource="grpcroutes"}') == controller.metric("ready") == 0
+        refuse(code, ("list", "httproutes"))
+        until(lambda: re.match(f"(?s)503 .*httproutes.*{advice}", controller.get("/readyz")))
+    assert controller.metric('watch_up{resource="httproutes"}') == controller.metric("ready") == 0
     assert controller.get("/healthz") == "200 ok\n"
-    assert controller.poll() == 503 and not api.writes
+    assert controller.poll() == 503 and all(key[0] == "leases" for _, key in api.writes)
     check = run("check", stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    assert "grpcroutes" in check.communicate()[0] and check.returncode == 69
+    assert "httproutes" in check.communicate()[0] and check.returncode == 69
     refuse(None)
     until(lambda: controller.get("/readyz") == "200 ok\n")
     assert run("check", stdout=subprocess.DEVNULL).wait() == 0
@@ -262,6 +263,80 @@ def restart_without_changing_a_status(controller):
     assert not [it for it in api.writes if it == ("status", GATEWAY) or it[0] == "delete"]
 
 
+def report_a_stalled_rollout(controller):
+    controller.acknowledge()
+    [deployment] = api.keys("deployments")
+    for kind, status in [("Progressing", "False"), ("ReplicaFailure", "True")]:
+        condition = {"type": kind, "status": status, "message": kind}
+        api.put(deployment, status={"conditions": [condition]})
+        until(lambda: re.search(f"has stalled.*{kind}", programmed(GATEWAY)["message"]))
+        assert controller.metric("failing_provisions") == 1
+    api.put(deployment, status={})
+    until(lambda: programmed(GATEWAY)["status"] == "True")
+
+
+def leave_the_size_to_an_autoscaler(_):
+    [deployment] = api.keys("deployments")
+    api.put(deployment, spec={"replicas": 7})
+    until(lambda: "template" in api.objects[deployment]["spec"])
+    assert api.objects[deployment]["spec"]["replicas"] == 7
+
+
+def keep_the_proxies_of_what_cannot_be_read(controller):
+    for key, field in [(GATEWAY, "listeners"), (("gatewayclasses", "", "c"), "controllerName")]:
+        spec = api.objects[key]["spec"]
+        translations = controller.metric("translations_total")
+        api.put(key, spec={**spec, field: 1})
+        until(lambda: controller.metric("translations_total") > translations)
+        # The pass that deletes this would delete the Gateway's objects too.
+        orphan = ("deployments", "hsm", "orphan")
+        labels = api.objects[api.keys("deployments")[0]]["metadata"]["labels"]
+        api.put(orphan, metadata={"labels": labels})
+        until(lambda: orphan not in api.objects)
+        api.put(key, spec=spec)
+        until(lambda: controller.poll() != 404)
+        assert [key for verb, key in api.writes if verb == "delete"] == [orphan]
+        api.writes.clear()
+
+
+def serve_from_two_replicas_and_write_from_one(first):
+    second = Controller("second.log")
+    try:
+        until(lambda: second.get("/readyz") == "200 ok\n")
+        put_route("both")
+        until(lambda: "/both" in str(second.poll()) and second.poll() == first.poll())
+        until(lambda: has_status("both"))
+        assert (first.metric("leader"), second.metric("leader")) == (1, 0)
+        assert second.metric("status_writes_total") == 0
+
+        # A follower that may be outdated configures only proxies that have nothing.
+        refuse(500, ("list", "namespaces"))
+        api.compact()
+        until(lambda: "can't watch namespaces" in second.get("/readyz"))
+        assert second.poll(config="newer", serving="newer") == 204 and "config" in second.poll()
+        refuse(None)
+
+        first.stop()
+        until(lambda: second.metric("leader") == 1)
+        repair_generated_objects(second)
+
+        # This takes the Lease, so the leader stops writing.
+        assert run("uninstall", stdout=subprocess.DEVNULL).wait() == 0
+        until(lambda: second.metric("leader") == 0)
+        assert programmed(GATEWAY)["status"] == "Unknown"
+        assert not api.objects[GATEWAY]["status"]["addresses"]
+
+        [lease] = api.keys("leases")
+        api.put(lease, spec={"holderIdentity": "crashed", "leaseDurationSeconds": 1})
+        until(lambda: second.metric("leader") == 1)
+        second.stop()
+    finally:
+        second.process.kill()
+        print(second.log.read_text())
+    first.__init__()
+    until(lambda: first.get("/readyz") == "200 ok\n")
+
+
 def reload_the_tls_files(controller):
     for extension in ["crt", "key"]:
         shutil.copy(f"own.{extension}", f"old.{extension}")
@@ -291,7 +366,7 @@ def main():
     api.put(("services", "shop", "app"), spec={"ports": [{"port": 80}]})
     api.put(GATEWAY, spec=GATEWAY_SPEC)
     put_route("first")
-    refuse(404, ("list", "grpcroutes"))
+    refuse(404, ("list", "httproutes"))
     controller = Controller()
     try:
         start_without_a_crd_and_a_right(controller)
@@ -304,6 +379,10 @@ def main():
         ignore_a_partial_list(controller)
         limit_the_gateways(controller)
         restart_without_changing_a_status(controller)
+        report_a_stalled_rollout(controller)
+        leave_the_size_to_an_autoscaler(controller)
+        keep_the_proxies_of_what_cannot_be_read(controller)
+        serve_from_two_replicas_and_write_from_one(controller)
         reload_the_tls_files(controller)
         keep_the_address_until_the_gateway_is_deleted(controller)
         controller.stop()

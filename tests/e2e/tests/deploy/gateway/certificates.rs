@@ -38,8 +38,8 @@ fn each_source_serves_a_site_and_generated_keys_stay_in_the_engines() {
 }
 
 fn check_metrics(operator: &Workstation, node: &Node) {
-    let controller = operator.sh("kubectl get pods --selector \
-         app.kubernetes.io/component=gateway --output 'jsonpath={.items[0].status.podIP}'");
+    let controller = operator.sh(". \"$TESTS/gateway/steps.sh\"
+         kubectl get pod \"$(leader)\" --output 'jsonpath={.status.podIP}'");
     let metrics = node.run(&format!("curl --silent http://{controller}:9443/metrics")).stdout;
     let failing = "\nhsm_gateway_certificates{state=\"failing\"} ";
     let count = metrics.split_once(failing).and_then(|(_, rest)| rest.lines().next());

@@ -41,6 +41,11 @@ route_conditions() {
     conditions "$1" "httproute/$2" '.status.parents[0]'
 }
 
+# Prints the name of the controller's pod that holds the Lease.
+leader() {
+    kubectl get leases --output 'jsonpath={.items[0].spec.holderIdentity}' | cut -d_ -f1
+}
+
 # get URL OPTION... Sends the request to the Gateway, whatever its host.
 get() {
     curl --silent --show-error --include --max-time 30 --cacert ca.pem \
@@ -48,8 +53,8 @@ get() {
 }
 
 create_schemaless_crds() {
-    for kind in GatewayClass Gateway HTTPRoute GRPCRoute ReferenceGrant; do
-        plural=$(echo "${kind}s" | tr '[:upper:]' '[:lower:]' | sed 's/sss$/sses/')
+    for kind in GatewayClass Gateway HTTPRoute GRPCRoute ReferenceGrant BackendTLSPolicy; do
+        plural=$(echo "${kind}s" | tr '[:upper:]' '[:lower:]' | sed 's/sss$/sses/; s/cys$/cies/')
         cat <<END
 ---
 apiVersion: apiextensions.k8s.io/v1
@@ -231,6 +236,7 @@ check_rights() {
 
 uninstall() {
     helm uninstall hsm
+    expect 'Programmed Unknown Pending' conditions shop gateway/edge .status
     await 'No resources found.*' kubectl get deployments,services,poddisruptionbudgets $proxies
 }
 

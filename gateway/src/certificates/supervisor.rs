@@ -1,0 +1,171 @@
+//! Publishes the certificates' states. The leader runs a task for each certificate, and a follower
+//! reads the records that those tasks write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::context::Context;
+use super::handover::{gateway_of, interim_state};
+use super::records::Record;
+use super::reports::States;
+use super::task::{Assignment, Task, now};
+use crate::cluster::Cluster;
+use crate::fleet::Fleet;
+use crate::lease::{self, Role};
+use crate::translate::{CertificateState, Needs};
+
+/// How often finished tasks are replaced, and a failure to list the records is retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) struct Supervisor {
+    pub(super) context: Arc<Context>,
+    pub(super) needs: watch::Receiver<Needs>,
+    pub(super) cluster: watch::Receiver<Cluster>,
+    pub(super) fleet: Rc<Fleet>,
+}
+
+impl Supervisor {
+    pub(super) async fn run(mut self, roles: watch::Receiver<Role>) {
+        if self.needs.changed().await.is_err() {
+            return;
+        }
+        let job = async |role| {
+            self.context.reports.clear();
+            if role == Role::Leader { self.lead().await } else { self.follow().await }
+        };
+        lease::for_each_role(roles, job).await;
+    }
+
+    async fn follow(&mut self) {
+        let mut stored = self.context.records.subscribe();
+        let mut records = BTreeMap::<String, Record>::new();
+        loop {
+            let needs = self.needs.borrow_and_update().clone();
+            if let Some(stored) = &*stored.borrow_and_update() {
+                let ids: BTreeMap<_, _> =
+                    needs.keys().map(|need| (self.context.records.id(need), need)).collect();
+                // The leader restores a needed record that was deleted or damaged.
+                records.retain(|id, _| ids.contains_key(id));
+                records.extend(stored.clone());
+                let states = ids.into_iter().map(|(id, need)| {
+                    let record = records.get(&id).filter(|record| record.unused_since.is_none());
+                    let state = match record.and_then(|record| record.chain.clone()) {
+                        Some(chain) => CertificateState::Ready { chain_pem: chain.pem, note: None },
+                        None => CertificateState::Pending("waiting for the leader".to_owned()),
+                    };
+                    (need.clone(), state)
+                });
+                self.publish(&needs, states.collect(), &records);
+            }
+            self.await_change(&mut stored).await;
+        }
+    }
+
+    /// Runs a task for each need, and for each record that remains to be cleaned up.
+    async fn lead(&mut self) {
+        while let Err(error) = self.context.records.load().await {
+            tracing::warn!(%error, "can't list the ConfigMaps of the certificates");
+            sleep(RETRY_INTERVAL).await;
+        }
+        let mut reports = self.context.reports.subscribe();
+        // Dropping this at the end of the term cancels the tasks.
+        let mut running = JoinSet::new();
+        let mut tasks = BTreeMap::<String, watch::Sender<Assignment>>::new();
+        loop {
+            let needs = self.needs.borrow_and_update().clone();
+            let mut records = self.context.records.all();
+            let waiting = self.publish(&needs, reports.borrow_and_update().clone(), &records);
+            let mut assignments = self.assign(&needs, &waiting, &records);
+            while running.try_join_next().is_some() {}
+            tasks.retain(|_, task| !task.is_closed());
+            for (id, task) in &tasks {
+                let new = assignments.remove(id).unwrap_or_default();
+                task.send_if_modified(|old| std::mem::replace(old, new) != *old);
+            }
+            for (id, assignment) in assignments {
+                let new = || assignment.need.as_ref().map(Record::new);
+                let Some(record) = records.remove(&id).or_else(new) else { continue };
+                let (sender, receiver) = watch::channel(assignment);
+                let task = Task::new(Arc::clone(&self.context), id.clone(), record);
+                running.spawn(task.run(receiver));
+                tasks.insert(id, sender);
+            }
+            self.await_change(&mut reports).await;
+        }
+    }
+
+    /// Publishes `own` with the handovers. Returns the users that wait for a certificate.
+    fn publish<'a>(
+        &self,
+        needs: &'a Needs,
+        mut own: States,
+        records: &BTreeMap<String, Record>,
+    ) -> BTreeSet<&'a String> {
+        let published = &self.context.states;
+        let mut states = States::new();
+        let mut waiting = BTreeSet::new();
+        for (need, users) in needs {
+            let mut state = own.remove(need);
+            let record = records.get(&self.context.records.id(need));
+            if !matches!(state, Some(CertificateState::Ready { .. }))
+                || record.and_then(|record| record.valid_chain(now())).is_none()
+            {
+                waiting.extend(users);
+                state =
+                    state.map(|it| interim_state(need, users, &it, records, now()).unwrap_or(it));
+            }
+            // A new leader continues with its states as a follower, until its tasks report.
+            let state = state.or_else(|| published.borrow().get(need).cloned());
+            states.extend(state.map(|state| (need.clone(), state)));
+        }
+        published.send_if_modified(|old| std::mem::replace(old, states) != *old);
+        waiting
+    }
+
+    fn assign(
+        &self,
+        needs: &Needs,
+        waiting: &BTreeSet<&String>,
+        records: &BTreeMap<String, Record>,
+    ) -> BTreeMap<String, Assignment> {
+        let unreadable = self.cluster.borrow().objects.unreadable_gateways();
+        let is_unreadable = |user: &String| unreadable.contains(&gateway_of(user));
+        let mut assignments = BTreeMap::new();
+        for (id, record) in records {
+            let is_valid = record.valid_chain(now()).is_some();
+            let users = record
+                .users
+                .iter()
+                .filter(|user| is_unreadable(user) || (is_valid && waiting.contains(user)));
+            // The records of older releases list no users.
+            let is_frozen = record.users.iter().any(is_unreadable)
+                || unreadable.iter().any(|gateway| gateway.namespace == record.namespace);
+            let users = users.cloned().collect();
+            assignments
+                .insert(id.clone(), Assignment { users, is_frozen, ..Assignment::default() });
+        }
+        for (need, users) in needs {
+            let assignment = assignments.entry(self.context.records.id(need)).or_default();
+            assignment.need = Some(need.clone());
+            assignment.users.extend(users.iter().cloned());
+            assignment.has_proxies = users.iter().any(|user| {
+                !self.fleet.summary(&gateway_of(user), Instant::now()).serving.is_empty()
+            });
+        }
+        assignments
+    }
+
+    async fn await_change<T>(&mut self, other: &mut watch::Receiver<T>) {
+        tokio::select! {
+            Ok(()) = self.needs.changed() => {}
+            Ok(()) = other.changed() => {}
+            () = sleep(RETRY_INTERVAL) => {}
+        }
+    }
+}
