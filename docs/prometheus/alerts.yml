@@ -184,6 +184,11 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: Changes in Kubernetes don't reach the proxies. See /readyz.}
+      - alert: ControllerHasNoLeader
+        expr: max by (job, namespace) (hsm_gateway_leader) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: No controller holds the Lease. Certificates are not renewed.}
       - alert: ControllerWritesFailing
         expr: hsm_gateway_failing_status_writes + hsm_gateway_failing_provisions > 0
         for: 10m

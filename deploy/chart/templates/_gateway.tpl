@@ -47,8 +47,8 @@ hsm-gateway-{{ include "hsm.gateway.controllerName" . | sha256sum | trunc 16 }}
 {{- $url := printf "https://%s:8444" (include "hsm.domain" (list .root "gateway")) }}
 {{- $control := dict "url" $url "tls-name" (include "hsm.gateway.tlsName" .)
   "state-dir" "/var/lib/hsm-proxy/control" }}
-{{- $own := dict "proxy" (dict "admin-listen" (include "hsm.listen" (list .root 9443)))
-  "control" $control "hsm" (include "hsm.login" (list .root .user) | fromYaml) }}
+{{- $own := dict "proxy" (dict "admin-listen" "*:9443") "control" $control
+  "hsm" (include "hsm.login" (list .root .user) | fromYaml) }}
 {{- if hasKey $config "acme" }}
 {{- $challenge := dig "acme" "challenge" "http-01" $config }}
 {{- $own = set $own "acme" (dict "challenge" $challenge "state-dir" "/var/lib/hsm-proxy/acme") }}

@@ -29,6 +29,7 @@ spec:
 {{ include "hsm.gateway.hook" (list . (print "check-" $hash) "pre-install,pre-upgrade") }}
   template:
     metadata:
+      labels: {{- include "hsm.selector" (list . "gateway-hook") | nindent 8 }}
       {{- include "hsm.annotations" (list $values (dict "config" $config)) | nindent 6 }}
     spec:
       {{- toYaml $pod | nindent 6 }}
