@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::{ClusterResourceScope, NamespaceResourceScope};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// The API group of all kinds in this module.
 pub(crate) const GROUP: &str = "gateway.networking.k8s.io";
@@ -21,38 +21,58 @@ pub(crate) type Gateway = Object<GatewaySpec>;
 pub(crate) type HttpRoute = Object<RouteSpec<HttpMatch>>;
 pub(crate) type GrpcRoute = Object<RouteSpec<GrpcMatch>>;
 pub(crate) type ReferenceGrant = Object<ReferenceGrantSpec>;
+pub(crate) type BackendTlsPolicy = Object<PolicySpec>;
 
 /// An object of any kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Object<S> {
     pub(crate) metadata: ObjectMeta,
-    /// Empty if it is malformed: the object then refers to nothing and permits nothing.
+    /// Without its malformed fields.
     pub(crate) spec: S,
+    /// Why `spec` is incomplete. It may then only be used to find what the object concerns.
+    pub(crate) error: Option<String>,
     pub(crate) status: Value,
 }
 
 impl<'de, S: DeserializeOwned + Default> Deserialize<'de> for Object<S> {
-    /// Accepts any `spec`, because an error would fail the list or watch of all other objects.
+    /// Accepts any `metadata` and `spec`, because an object that is skipped would seem deleted.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Default, Deserialize)]
         #[serde(default)]
         struct Untyped {
             kind: String,
-            metadata: ObjectMeta,
+            metadata: Value,
             spec: Value,
             status: Value,
         }
 
-        let Untyped { kind, mut metadata, spec, status } = Untyped::deserialize(deserializer)?;
+        let Untyped { kind, metadata, spec, status } = Untyped::deserialize(deserializer)?;
+        let (mut metadata, _) = readable_fields::<ObjectMeta>(metadata);
         metadata.managed_fields = None;
         metadata.annotations = None;
-        let spec = Option::<S>::deserialize(spec).unwrap_or_else(|error| {
+        let (spec, error) = readable_fields(spec);
+        let error = error.map(|error| {
             let name = Name::from_metadata(&metadata);
-            tracing::warn!(%kind, %name, %error, "ignoring an object; check its CRD's version");
-            None
+            let message = format!("can't read the spec: {error}; check the version of the CRD");
+            tracing::warn!(%kind, %name, "{message}");
+            message
         });
-        Ok(Self { metadata, spec: spec.unwrap_or_default(), status })
+        Ok(Self { metadata, spec, error, status })
     }
+}
+
+/// Parses the fields of `value` that are well-formed, and returns the first error too.
+fn readable_fields<T: DeserializeOwned + Default>(
+    mut value: Value,
+) -> (T, Option<serde_json::Error>) {
+    let error = match Option::<T>::deserialize(&value) {
+        Ok(parsed) => return (parsed.unwrap_or_default(), None),
+        Err(error) => error,
+    };
+    if let Some(fields) = value.as_object_mut() {
+        fields.retain(|key, field| T::deserialize(&json!({ key: field })).is_ok());
+    }
+    (T::deserialize(&value).unwrap_or_default(), Some(error))
 }
 
 macro_rules! resource {
@@ -92,8 +112,20 @@ resource!(GatewayClass, "GatewayClass", "v1", "gatewayclasses", ClusterResourceS
 resource!(Gateway, "Gateway", "v1", "gateways", NamespaceResourceScope);
 resource!(HttpRoute, "HTTPRoute", "v1", "httproutes", NamespaceResourceScope);
 resource!(GrpcRoute, "GRPCRoute", "v1", "grpcroutes", NamespaceResourceScope);
+resource!(BackendTlsPolicy, "BackendTLSPolicy", "v1", "backendtlspolicies", NamespaceResourceScope);
 // The stored version, which older CRDs also serve.
 resource!(ReferenceGrant, "ReferenceGrant", "v1beta1", "referencegrants", NamespaceResourceScope);
+
+/// The resources that have no objects if their CRD is missing.
+pub(crate) const OPTIONAL: [&str; 3] = ["backendtlspolicies", "grpcroutes", "referencegrants"];
+
+/// Whether an object can have this name. The CRDs allow any characters in a reference, which in a
+/// URL could select an object of another kind or namespace.
+pub(crate) fn is_object_name(text: &str) -> bool {
+    text.len() <= 253
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+}
 
 /// The name of an object. Cluster-scoped objects have an empty namespace.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -144,9 +176,14 @@ parts! {
     struct GatewaySpec {
         gateway_class_name: String,
         listeners: Vec<Listener>,
-        addresses: Vec<IgnoredAny>,
+        addresses: Vec<Address>,
         infrastructure: Infrastructure,
         tls: GatewayTls,
+    }
+
+    struct Address {
+        r#type: Option<String>,
+        value: String,
     }
 
     struct Infrastructure {
@@ -161,7 +198,7 @@ parts! {
     }
 
     struct BackendTls {
-        client_certificate_ref: Option<IgnoredAny>,
+        client_certificate_ref: Option<Reference>,
     }
 
     struct FrontendTls {
@@ -175,7 +212,38 @@ parts! {
     }
 
     struct ClientValidation {
-        validation: Option<IgnoredAny>,
+        validation: Option<FrontendValidation>,
+    }
+
+    struct FrontendValidation {
+        ca_certificate_refs: Vec<Reference>,
+        mode: Option<String>,
+    }
+
+    struct PolicySpec {
+        target_refs: Vec<PolicyTarget>,
+        validation: BackendValidation,
+        options: BTreeMap<String, String>,
+    }
+
+    struct PolicyTarget {
+        #[serde(flatten)]
+        target: Reference,
+        section_name: Option<String>,
+    }
+
+    struct BackendValidation {
+        ca_certificate_refs: Vec<Reference>,
+        #[serde(rename = "wellKnownCACertificates")]
+        well_known_ca_certificates: String,
+        hostname: String,
+        subject_alt_names: Vec<SubjectAltName>,
+    }
+
+    struct SubjectAltName {
+        r#type: String,
+        hostname: String,
+        uri: String,
     }
 
     struct Listener {

@@ -11,7 +11,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::api::{Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, Object, ReferenceGrant};
+use crate::api::{
+    BackendTlsPolicy, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, Object, ReferenceGrant,
+};
+use crate::ca_bundles;
 use crate::health::SharedHealth;
 use crate::manifests::{Manifests, Observed, Part};
 use crate::translate::{Objects, Translation};
@@ -26,6 +29,8 @@ pub(crate) struct Cluster {
     slices: Store<EndpointSlice>,
     pub(crate) generated: Arc<Generated>,
     pub(crate) changes: Changes,
+    /// The ConfigMaps to read into `objects`.
+    pub(crate) ca_needs: watch::Sender<BTreeSet<Name>>,
     /// The number of watches that have not completed their first list.
     unlisted: usize,
 }
@@ -44,16 +49,14 @@ impl Cluster {
         watches.input::<HttpRoute>(|objects| &mut objects.http_routes, same_spec);
         watches.input::<GrpcRoute>(|objects| &mut objects.grpc_routes, same_spec);
         watches.input::<ReferenceGrant>(|objects| &mut objects.grants, same_spec);
+        watches.input::<BackendTlsPolicy>(|objects| &mut objects.policies, same_spec);
         watches.input::<Namespace>(
             |objects| &mut objects.namespaces,
             |old, new| old.metadata.labels == new.metadata.labels,
         );
         watches.input::<Service>(|objects| &mut objects.services, |old, new| old.spec == new.spec);
-        watches.spawn(Source::all::<EndpointSlice>(), |cluster, event| {
-            update(&mut cluster.slices, event, |old, new| {
-                cluster.changes.endpoints.extend(old.into_iter().chain(new).filter_map(service_of));
-            });
-        });
+        watches.spawn(Source::all::<EndpointSlice>(), Self::update_slices);
+        watches.ca_bundles();
         for part in Part::ALL {
             watches.spawn(manifests.source(part), move |cluster, event| {
                 let store = Arc::make_mut(&mut cluster.generated).entry(part).or_default();
@@ -71,6 +74,7 @@ impl Cluster {
             Source::all::<HttpRoute>(),
             Source::all::<GrpcRoute>(),
             Source::all::<ReferenceGrant>(),
+            Source::all::<BackendTlsPolicy>(),
             Source::all::<Namespace>(),
             Source::all::<Service>(),
             Source::all::<EndpointSlice>(),
@@ -96,6 +100,23 @@ impl Cluster {
     pub(crate) fn slices_of(&self, service: &Name) -> impl Iterator<Item = &EndpointSlice> {
         self.slices_in(&service.namespace)
             .filter(move |slice| service_of(slice).as_ref() == Some(service))
+    }
+
+    fn update_slices(&mut self, event: Event<EndpointSlice>) {
+        let has_names = |slice: &EndpointSlice| slice.address_type == "FQDN";
+        let mut affects_names = false;
+        update(&mut self.slices, event, |old, new| {
+            for slice in old.into_iter().chain(new) {
+                self.changes.endpoints.extend(service_of(slice));
+                affects_names |= has_names(slice);
+            }
+        });
+        if affects_names {
+            let slices = self.slices.values().filter(|slice| has_names(slice));
+            let services: BTreeSet<_> = slices.filter_map(|slice| service_of(slice)).collect();
+            self.changes.inputs |= services != self.objects.fqdn_services;
+            Arc::make_mut(&mut self.objects).fqdn_services = services;
+        }
     }
 }
 
@@ -143,6 +164,19 @@ impl Watches<'_> {
                 cluster.changes.inputs |= !old.zip(new).is_some_and(|(old, new)| is_same(old, new));
             });
         });
+    }
+
+    fn ca_bundles(&mut self) {
+        let needs = self.cluster.borrow().ca_needs.subscribe();
+        let cluster = self.cluster.clone();
+        let handle = move |bundles| {
+            cluster.send_modify(|cluster| {
+                Arc::make_mut(&mut cluster.objects).ca_bundles = bundles;
+                cluster.changes.inputs = true;
+            });
+        };
+        let health = Rc::clone(self.health);
+        self.tasks.spawn_local(ca_bundles::follow(self.client.clone(), health, needs, handle));
     }
 
     fn spawn<K: DeserializeOwned + 'static>(
@@ -194,6 +228,7 @@ fn same_spec<S: PartialEq>(old: &Object<S>, new: &Object<S>) -> bool {
     old.metadata.uid == new.metadata.uid
         && old.metadata.generation == new.metadata.generation
         && old.spec == new.spec
+        && old.error == new.error
 }
 
 fn service_of(slice: &EndpointSlice) -> Option<Name> {

@@ -10,6 +10,7 @@
 
 mod api;
 mod api_server;
+mod ca_bundles;
 mod certificates;
 mod cluster;
 mod commands;

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::api::Name;
 use crate::cluster::{Changes, Cluster, Snapshot};
@@ -15,8 +16,12 @@ use crate::fleet::{Document, Documents, Fleet};
 use crate::health::SharedHealth;
 use crate::manifests::{Manifests, short_hash};
 use crate::translate::{
-    self, CertificateNeed, CertificateState, GatewayConfig, Needs, Objects, Translation,
+    self, Backend, CertificateNeed, CertificateState, GatewayConfig, Needs, Objects, Translation,
 };
+
+/// How long a new reference to a CA may delay the configurations. Until the CA has been read, its
+/// backends and listeners fail.
+const CA_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Certificates = BTreeMap<CertificateNeed, CertificateState>;
 
@@ -45,7 +50,12 @@ impl Reconciler {
         let mut certificates = Arc::new(Certificates::new());
         let mut has_sent_needs = false;
         let mut held = BTreeSet::new();
+        // The backends of the configuration that each Gateway's proxies were last sent.
+        let mut backends = BTreeMap::new();
         loop {
+            // After a restart, the proxies have CAs that must not disappear.
+            let limit = if translation.is_some() { CA_TIMEOUT } else { Duration::MAX };
+            let _ = timeout(limit, cluster.wait_for(|cluster| self.request_cas(cluster))).await;
             let mut changes = Changes::default();
             self.cluster.send_if_modified(|cluster| {
                 changes = std::mem::take(&mut cluster.changes);
@@ -85,11 +95,17 @@ impl Reconciler {
             }
 
             if let Some(translation) = translation.clone() {
-                self.fleet.retain(|gateway| translation.gateways.contains_key(gateway));
-                for (gateway, config) in
-                    translation.gateways.iter().filter(|it| !held.contains(it.0))
-                {
-                    self.publish(gateway, config, must_translate, &changes.endpoints);
+                let Translation { gateways, unreadable, .. } = &*translation;
+                let exists = |it: &Name| gateways.contains_key(it) || unreadable.contains(it);
+                self.fleet.retain(exists);
+                backends.retain(|gateway, _| exists(gateway));
+                for gateway in gateways.keys().chain(unreadable) {
+                    let is_new = must_translate && !held.contains(gateway);
+                    let config = gateways.get(gateway).filter(|_| is_new);
+                    backends.extend(config.map(|it| (gateway.clone(), it.backends.clone())));
+                    if let Some(backends) = backends.get(gateway) {
+                        self.publish(gateway, config, backends, &changes.endpoints);
+                    }
                 }
                 let snapshot = Some(Snapshot { objects, generated, translation });
                 if *self.snapshots.borrow() != snapshot {
@@ -105,6 +121,17 @@ impl Reconciler {
                 return;
             }
         }
+    }
+
+    /// Requests the CAs that the objects refer to, and returns whether all have been looked up.
+    fn request_cas(&self, cluster: &Cluster) -> bool {
+        if !cluster.changes.inputs {
+            return true;
+        }
+        let needs = translate::ca_needs(&cluster.objects, &self.controller_name);
+        let are_known = needs.iter().all(|need| cluster.objects.ca_bundles.contains_key(need));
+        cluster.ca_needs.send_if_modified(|old| std::mem::replace(old, needs) != *old);
+        are_known
     }
 
     /// Returns the Gateways with a certificate that has not been looked up yet. They keep their
@@ -125,26 +152,31 @@ impl Reconciler {
         awaiting
     }
 
+    /// Without a new `config`, only the endpoints are updated.
     fn publish(
         &self,
         gateway: &Name,
-        config: &GatewayConfig,
-        is_translated: bool,
+        config: Option<&GatewayConfig>,
+        backends: &BTreeSet<Backend>,
         changed_services: &BTreeSet<Name>,
     ) {
         let cluster = self.cluster.borrow();
         let now = Instant::now();
         let old = self.fleet.documents(gateway);
-        if is_translated
-            || config.backends.iter().any(|backend| changed_services.contains(&backend.service))
-        {
+        let is_translated = config.is_some();
+        if let Some(config) = config {
             let unchanged = old.map(|old| old.config).filter(|old| old.version == config.version);
             let documents = Documents {
                 config: unchanged.unwrap_or_else(|| config_document(config)),
-                endpoints: endpoints_document(config, &cluster),
+                endpoints: endpoints_document(backends, &cluster),
                 has_ports: !config.ports.is_empty(),
             };
             self.fleet.publish(gateway, documents, now);
+        } else if let Some(old) = old
+            && backends.iter().any(|backend| changed_services.contains(&backend.service))
+        {
+            let endpoints = endpoints_document(backends, &cluster);
+            self.fleet.publish(gateway, Documents { endpoints, ..old }, now);
         }
         let service = self.manifests.name(gateway);
         if is_translated || changed_services.contains(&service) {
@@ -168,11 +200,11 @@ fn config_document(config: &GatewayConfig) -> Rc<Document> {
     Rc::new(Document { version: version.clone(), json })
 }
 
-fn endpoints_document(config: &GatewayConfig, cluster: &Cluster) -> Rc<Document> {
+fn endpoints_document(backends: &BTreeSet<Backend>, cluster: &Cluster) -> Rc<Document> {
     let namespaces: BTreeSet<_> =
-        config.backends.iter().map(|backend| backend.service.namespace.as_str()).collect();
+        backends.iter().map(|backend| backend.service.namespace.as_str()).collect();
     let slices = namespaces.into_iter().flat_map(|namespace| cluster.slices_in(namespace));
-    let addresses = json!(translate::endpoints(&config.backends, slices)).to_string();
+    let addresses = json!(translate::endpoints(backends, slices)).to_string();
     let version = short_hash(&addresses);
     let json = format!(r#"{{"version":"{version}","addresses":{addresses}}}"#);
     Rc::new(Document { version, json })

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::api::{Gateway, GatewayClass, GrpcRoute, HttpRoute, Name};
+use crate::api::{BackendTlsPolicy, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name};
 use crate::api_server::{self, ApiError, FIELD_MANAGER};
 use crate::cluster::Snapshot;
 use crate::fleet::Fleet;
@@ -229,6 +229,7 @@ async fn write(client: &kube::Client, update: &StatusUpdate) -> Result<Option<St
         Kind::GatewayClass => GatewayClass::url_path(&(), None),
         Kind::Gateway => Gateway::url_path(&(), namespace),
         Kind::HttpRoute => HttpRoute::url_path(&(), namespace),
+        Kind::BackendTlsPolicy => BackendTlsPolicy::url_path(&(), namespace),
         Kind::GrpcRoute => GrpcRoute::url_path(&(), namespace),
     };
     let params =

@@ -4,19 +4,24 @@
 //! `keys`, and only after the proxy's own parser has accepted its rule in `validation`.
 
 mod attachment;
+mod certificate;
 mod condition;
 mod document;
+mod duration;
 mod endpoint_slices;
 mod filters;
 mod host;
 mod keys;
 mod listeners;
 mod matches;
+mod policies;
 mod quota;
 mod routes;
 mod status;
 #[cfg(test)]
 mod tests;
+mod trust;
+mod upstreams;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,11 +33,16 @@ use k8s_openapi::api::core::v1::{Namespace, Service};
 use keycore_wire::KeyAlgorithm;
 use serde_json::Value;
 
-use crate::api::{GROUP, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, ReferenceGrant};
+use crate::api::{
+    BackendTlsPolicy, GROUP, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, ReferenceGrant,
+};
+use condition::Problem;
 pub(crate) use endpoint_slices::endpoints;
-use listeners::{Certificate, CheckedGateway};
+use listeners::CheckedGateway;
+use policies::Policies;
 use routes::Route;
 use status::Report;
+pub(crate) use trust::{CaBundle, CaBundles, CaError};
 pub(crate) use validation::Cache;
 
 /// Translates the Gateways of the classes of `controller_name`, and their routes.
@@ -44,8 +54,9 @@ pub(crate) fn translate(
     certificates: &BTreeMap<CertificateNeed, CertificateState>,
     cache: &mut Cache,
 ) -> Translation {
-    let gateways = CheckedGateway::all(objects, controller_name);
-    let routes = Route::all(objects, |gateway| gateways.contains_key(gateway), cache);
+    let gateways = CheckedGateway::all(objects, controller_name, certificates);
+    let policies = Policies::new(objects).checked(cache);
+    let routes = Route::all(objects, &policies, |gateway| gateways.contains_key(gateway), cache);
     cache.remove_unused();
 
     let mut children = BTreeMap::<_, Vec<_>>::new();
@@ -56,26 +67,40 @@ pub(crate) fn translate(
     }
 
     let mut configs = BTreeMap::new();
-    let mut report = Report::new(objects, controller_name);
+    let unreadable = objects.unreadable_gateways();
+    let mut report = Report::new(objects, controller_name, unreadable.clone());
     for (&name, gateway) in &gateways {
         let routes = children.get(name).map(Vec::as_slice).unwrap_or_default();
         let attachments = attachment::attach(gateway, routes, objects);
-        let config = document::write(gateway, &attachments, certificates);
-        report.add(gateway, &attachments, certificates, &config.version);
+        let config = document::write(gateway, &attachments);
+        report.add(gateway, &attachments, &policies, &config.version);
         configs.insert(name.clone(), config);
     }
-    Translation { gateways: configs, unreadable: objects.unreadable_gateways(), report }
+    Translation { gateways: configs, unreadable, report }
 }
 
-/// Returns the certificates that listeners refer to and are permitted to use.
+/// Returns the certificates that Gateways refer to and are permitted to use.
 pub(crate) fn certificate_needs(objects: &Objects, controller_name: &str) -> Needs {
     let mut needs = Needs::new();
-    for (name, gateway) in CheckedGateway::all(objects, controller_name) {
+    for (name, gateway) in CheckedGateway::all(objects, controller_name, &BTreeMap::new()) {
         for listener in gateway.listeners.into_iter().filter(|it| it.accepted.is_ok()) {
-            if let Certificate::Needed(need) = listener.certificate {
+            for need in listener.certificate.needs {
                 needs.entry(need).or_default().insert(format!("{name}/{}", listener.source.name));
             }
         }
+        for need in gateway.client_certificate.needs {
+            needs.entry(need).or_default().insert(name.to_string());
+        }
+    }
+    needs
+}
+
+/// Returns the ConfigMaps that policies and Gateways refer to and are permitted to use.
+pub(crate) fn ca_needs(objects: &Objects, controller_name: &str) -> BTreeSet<Name> {
+    let mut needs: BTreeSet<_> = Policies::new(objects).needs().cloned().collect();
+    for gateway in CheckedGateway::all(objects, controller_name, &BTreeMap::new()).into_values() {
+        let lists = gateway.listeners.into_iter().filter_map(|listener| listener.client_cas);
+        needs.extend(lists.flat_map(|trust| trust.needs));
     }
     needs
 }
@@ -115,6 +140,11 @@ pub(crate) struct Objects {
     pub(crate) http_routes: BTreeMap<Name, Arc<HttpRoute>>,
     pub(crate) grpc_routes: BTreeMap<Name, Arc<GrpcRoute>>,
     pub(crate) grants: BTreeMap<Name, Arc<ReferenceGrant>>,
+    pub(crate) policies: BTreeMap<Name, Arc<BackendTlsPolicy>>,
+    /// Those of [`ca_needs`].
+    pub(crate) ca_bundles: CaBundles,
+    /// The Services that have an EndpointSlice with names instead of addresses.
+    pub(crate) fqdn_services: BTreeSet<Name>,
     /// Only the labels are read.
     pub(crate) namespaces: BTreeMap<Name, Arc<Namespace>>,
     /// Only the type and the ports are read.
@@ -125,20 +155,26 @@ impl Objects {
     /// Returns the Gateways that can't be parsed, or whose class can't.
     pub(crate) fn unreadable_gateways(&self) -> BTreeSet<Name> {
         let gateways = self.gateways.iter().filter(|(_, gateway)| {
-            let class = Name::new("", &gateway.spec.gateway_class_name);
-            class.name.is_empty()
-                || self.classes.get(&class).is_some_and(|it| it.spec.controller_name.is_empty())
+            let class = self.classes.get(&Name::new("", &gateway.spec.gateway_class_name));
+            gateway.error.is_some() || class.is_some_and(|class| class.error.is_some())
         });
         gateways.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether objects of `kind` in `namespace` may refer to `target`, which is in the core group.
-    fn permits(&self, kind: Kind, namespace: &str, target_kind: &str, target: &Name) -> bool {
+    /// Checks that objects of `kind` in `namespace` may refer to `target`, in the core group.
+    fn require_grant(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        target_kind: &str,
+        target: &Name,
+    ) -> Result<(), Problem> {
         if namespace == target.namespace {
-            return true;
+            return Ok(());
         }
         let grants = self.grants.range(Name::new(target.namespace.as_str(), "")..);
-        grants.take_while(|(name, _)| name.namespace == target.namespace).any(|(_, grant)| {
+        let mut grants = grants.take_while(|(name, _)| name.namespace == target.namespace);
+        let is_granted = grants.any(|(_, grant)| {
             grant.spec.from.iter().any(|from| {
                 from.group.as_deref() == Some(GROUP)
                     && from.kind.as_deref() == Some(kind.name())
@@ -148,6 +184,11 @@ impl Objects {
                     && to.kind.as_deref() == Some(target_kind)
                     && to.name.as_ref().is_none_or(|name| *name == target.name)
             })
+        });
+        is_granted.then_some(()).ok_or_else(|| {
+            let message =
+                format!("no ReferenceGrant permits the use of the {target_kind} {target}");
+            Problem::new("RefNotPermitted", message)
         })
     }
 }
@@ -159,7 +200,7 @@ pub(crate) struct GatewayConfig {
     pub(crate) version: String,
     /// The listeners, sites and routes, in the proxy's TOML format.
     pub(crate) text: String,
-    /// The certificate chains that `text` names.
+    /// The certificate chains and CAs that `text` names.
     pub(crate) files: BTreeMap<String, String>,
     /// The ports of the accepted listeners. Empty if the Gateway is not accepted.
     pub(crate) ports: BTreeSet<u16>,
@@ -227,9 +268,9 @@ pub(crate) enum CertificateState {
     Interim {
         chain_pem: String,
         note: String,
-        /// The Secret that the previous chain is from.
+        /// The Secret that the chain is from. It must still be permitted.
         secret: Option<Name>,
-        /// Whether the new certificate has failed.
+        /// Whether the state would otherwise be `Failed`.
         is_invalid: bool,
     },
     Pending(String),
@@ -264,6 +305,7 @@ pub(crate) enum Kind {
     Gateway,
     HttpRoute,
     GrpcRoute,
+    BackendTlsPolicy,
 }
 
 impl Kind {
@@ -274,6 +316,7 @@ impl Kind {
             Self::Gateway => "Gateway",
             Self::HttpRoute => "HTTPRoute",
             Self::GrpcRoute => "GRPCRoute",
+            Self::BackendTlsPolicy => "BackendTLSPolicy",
         }
     }
 }

@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIGroup, APIResourceList};
 use kube::Resource;
-use kube::core::params::{ListParams, WatchParams};
+use kube::core::params::{GetParams, ListParams, WatchParams};
 use kube::core::{ObjectList, Request, WatchEvent};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Map, Value};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::api::Name;
+use crate::api::{GROUP, Name, OPTIONAL};
 use crate::api_server::{self, ApiError};
 use crate::health::{SharedHealth, WatchHealth};
 
@@ -26,6 +27,9 @@ const WATCH_SECONDS: u32 = 60;
 const WATCH_GRACE: Duration = Duration::from_secs(10);
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(4);
+
+/// How often the controller checks whether a missing CRD has been installed.
+const CRD_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Objects per response. This bounds the memory for their unused fields.
 const PAGE_SIZE: u32 = 250;
@@ -69,7 +73,7 @@ impl Source {
         let error = Some(format!("{} are not listed yet", self.name));
         let initial = WatchHealth { contact: Instant::now(), error };
         health.borrow_mut().watches.insert(self.name.clone(), initial);
-        let mut version = None;
+        let mut version = None::<String>;
         let mut failures = 0;
         loop {
             let started = tokio::time::Instant::now();
@@ -78,6 +82,9 @@ impl Source {
                     version = Some(listed);
                     handle(Event::Listed(objects));
                 }),
+                Some(listed) if listed.is_empty() => {
+                    self.await_crd(&client, &health).await.map(|()| version = None)
+                }
                 Some(version) => {
                     let limit = Duration::from_secs(WATCH_SECONDS.into()) + WATCH_GRACE;
                     let watch = self.watch(&client, &health, version, &mut handle);
@@ -92,7 +99,8 @@ impl Source {
             };
             let Err(error) = result else { continue };
             // 410: the version is too old. 504: it is too new, after a restore of etcd.
-            if matches!(error.code(), Some(410 | 504)) || is_malformed(&error) {
+            // 404: the CRD was deleted.
+            if matches!(error.code(), Some(404 | 410 | 504)) || is_malformed(&error) {
                 version = None;
             }
             if error.code() != Some(410) || failures > 0 {
@@ -103,7 +111,8 @@ impl Source {
         }
     }
 
-    /// Returns all objects, and the version from which to watch.
+    /// Returns all objects, and the version from which to watch. That is empty if the resource is
+    /// optional and its CRD is missing.
     pub(crate) async fn list<K: DeserializeOwned>(
         &self,
         client: &kube::Client,
@@ -113,7 +122,12 @@ impl Source {
         params.label_selector.clone_from(&self.label_selector);
         loop {
             let request = Request::new(&self.path).list(&params);
-            let page: ObjectList<Item> = api_server::send(client, request).await?;
+            let page: ObjectList<Item> = match api_server::send(client, request).await {
+                Err(error) if error.code() == Some(404) && self.is_absent(client).await? => {
+                    return Ok((Store::new(), String::new()));
+                }
+                page => page?,
+            };
             let items = page.items.into_iter().map(|item| item.parse::<K>(&self.name));
             objects.extend(items.filter_map(|(name, object)| Some((name, object?))));
             params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
@@ -121,6 +135,40 @@ impl Source {
                 return Ok((objects, page.metadata.resource_version.unwrap_or_default()));
             }
         }
+    }
+
+    /// Whether the resource is optional, and certainly has no objects. A 404 doesn't prove that: an
+    /// older CRD serves its policies only under another version.
+    async fn is_absent(&self, client: &kube::Client) -> Result<bool, ApiError> {
+        if !OPTIONAL.contains(&self.name.as_str()) {
+            return Ok(false);
+        }
+        let discover = |path: &str| Request::new("/apis").get(path, &GetParams::default());
+        let group: APIGroup = api_server::send(client, discover(GROUP)).await?;
+        for version in group.versions.into_iter().map(|it| it.group_version) {
+            let served: APIResourceList = api_server::send(client, discover(&version)).await?;
+            if served.resources.iter().any(|resource| resource.name == self.name) {
+                let path = format!("/apis/{version}/{}", self.name);
+                let request = Request::new(&path).list(&ListParams::default().limit(1));
+                let page: ObjectList<IgnoredAny> = api_server::send(client, request).await?;
+                if path == self.path || !page.items.is_empty() {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    async fn await_crd(
+        &self,
+        client: &kube::Client,
+        health: &SharedHealth,
+    ) -> Result<(), ApiError> {
+        while self.is_absent(client).await? {
+            self.record(health, None);
+            sleep(CRD_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn watch<K: DeserializeOwned>(

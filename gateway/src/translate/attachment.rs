@@ -1,14 +1,14 @@
 //! Attaches routes to the listeners of a Gateway.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
+use super::Objects;
 use super::condition::Problem;
-use super::host::{Host, HostSet};
+use super::host::Host;
 use super::keys::Keys;
 use super::listeners::{CheckedGateway, CheckedListener};
 use super::quota::fair_share;
 use super::routes::{Route, Table};
-use super::{Kind, Objects};
 use crate::api::ParentRef;
 
 /// The size limit of the routes of one Gateway: about 35,000 simple ones, well below the proxy's
@@ -32,6 +32,7 @@ pub(super) struct Attachment<'a> {
 
 /// A route on one listener.
 pub(super) struct Placement<'a> {
+    /// The route's own names, not their intersections with the listener's: they set its precedence.
     hosts: Vec<Host<'a>>,
     /// The keys that name the site and the hosts.
     pub(super) keys: Keys,
@@ -45,10 +46,10 @@ pub(super) fn attach<'a>(
 ) -> Vec<Attachment<'a>> {
     let mut attachments: Vec<_> =
         routes.iter().map(|route| Attachment::new(route, gateway, objects)).collect();
-    if routes.windows(2).any(|pair| pair[0].kind != pair[1].kind) {
-        separate_kinds(&mut attachments);
+    if routes.iter().any(|route| route.is_invalid()) {
+        withdraw_invalid(&mut attachments, gateway);
     }
-    limit(&mut attachments, Attachment::regexes, MAX_GATEWAY_REGEXES, "regular expressions");
+    limit(&mut attachments, |it, _| it.regexes(), MAX_GATEWAY_REGEXES, "regular expressions");
     limit(&mut attachments, Attachment::size, MAX_GATEWAY_BYTES, "bytes of configuration");
     attachments
 }
@@ -99,6 +100,7 @@ impl<'a> Attachment<'a> {
             return Err(Problem::new("NotAllowedByListeners", message));
         }
         let hosts = route.hosts.as_ref().map_err(Problem::clone)?;
+        let hosts = if hosts.is_empty() { &[Host::ANY] } else { hosts.as_slice() };
         let mut indexes = Vec::new();
         for (index, listener) in listeners {
             if let Some(placement) = Placement::new(hosts, listener) {
@@ -117,20 +119,26 @@ impl<'a> Attachment<'a> {
         self.listeners.len() * self.route.tables.iter().map(Table::regexes).sum::<usize>()
     }
 
-    fn size(&self) -> usize {
+    /// Returns the size without the upstreams and files in `counted`.
+    fn size(&self, counted: &HashSet<&str>) -> usize {
         let tables = self.route.tables.len();
-        self.listeners.values().map(|it| self.route.size + tables * it.keys.size()).sum()
+        let own = self.listeners.values().map(|it| self.route.size + tables * it.keys.size());
+        let shared = self.shared().filter(|(name, _)| !counted.contains(name));
+        own.chain(shared.map(|(_, size)| size)).sum()
+    }
+
+    fn shared(&self) -> impl Iterator<Item = (&'a str, usize)> {
+        let sizes = self.route.shared_sizes.iter().filter(|_| !self.listeners.is_empty());
+        sizes.map(|(name, &size)| (name.as_str(), size))
     }
 }
 
 impl<'a> Placement<'a> {
-    /// Returns `None` if the listener has none of the hosts. A route without any has all of them.
+    /// Returns `None` if the listener has none of the hosts.
     fn new(hosts: &[Host<'a>], listener: &CheckedListener<'a>) -> Option<Self> {
         let site = listener.host?;
-        let mut hosts: Vec<_> = match hosts {
-            [] => vec![site],
-            _ => hosts.iter().filter_map(|host| host.intersection(site)).collect(),
-        };
+        let mut hosts = hosts.to_vec();
+        hosts.retain(|host| host.intersection(site).is_some());
         hosts.sort_unstable();
         hosts.dedup();
         let mut keys = Keys::default();
@@ -143,53 +151,58 @@ impl<'a> Placement<'a> {
     }
 }
 
-/// Returns the address on which the proxies listen for a port.
+/// Returns the address by which routes select the sites of a port.
 pub(super) fn address(port: u16) -> String {
     format!("0.0.0.0:{port}")
 }
 
-/// Removes routes from the listeners where an older route of the other kind has one of their hosts,
-/// as the specification of GRPCRoute requires.
-fn separate_kinds(attachments: &mut [Attachment<'_>]) {
-    let mut taken = HashMap::<(usize, Kind), HostSet<'_>>::new();
-    for attachment in attachments.iter_mut().filter(|it| !it.route.tables.is_empty()) {
-        let kind = attachment.route.kind;
-        let other = if kind == Kind::HttpRoute { Kind::GrpcRoute } else { Kind::HttpRoute };
-        attachment.listeners.retain(|&index, placement| {
-            let hosts = &placement.hosts;
-            let of_other = taken.get(&(index, other));
-            if of_other.is_some_and(|set| hosts.iter().any(|&host| set.intersects(host))) {
-                let message =
-                    format!("an older {} on the listener has one of its hostnames", other.name());
-                attachment.removed = Some(Problem::new("NotAllowedByListeners", message));
-                return false;
+/// Withdraws the routes that have no valid rule from the hosts that only other namespaces serve.
+/// Elsewhere their error responses remain, so that requests don't reach a less specific route of
+/// the same namespace without a filter that should protect them.
+fn withdraw_invalid<'a>(attachments: &mut [Attachment<'a>], gateway: &CheckedGateway<'a>) {
+    let mut owners = HashMap::<(usize, Host<'a>), HashSet<&'a str>>::new();
+    for attachment in attachments.iter().filter(|it| it.route.has_valid_rule) {
+        for (&index, placement) in &attachment.listeners {
+            for &host in &placement.hosts {
+                owners.entry((index, host)).or_default().insert(&attachment.route.name.namespace);
             }
-            let own = taken.entry((index, kind)).or_default();
-            for &host in hosts {
-                own.insert(host);
+        }
+    }
+    for attachment in attachments.iter_mut().filter(|it| it.route.is_invalid()) {
+        let namespace = attachment.route.name.namespace.as_str();
+        for (index, Placement { mut hosts, .. }) in std::mem::take(&mut attachment.listeners) {
+            hosts.retain(|host| {
+                let owners = || host.with_wildcards().filter_map(|it| owners.get(&(index, it)));
+                owners().next().is_none() || owners().any(|it| it.contains(namespace))
+            });
+            if let Some(placement) = Placement::new(&hosts, &gateway.listeners[index]) {
+                attachment.listeners.insert(index, placement);
             }
-            true
-        });
+        }
     }
 }
 
 /// Removes the newest routes of the namespaces that use the most, until the rest fit.
 fn limit<'a>(
     attachments: &mut [Attachment<'a>],
-    usage: fn(&Attachment<'a>) -> usize,
+    usage: fn(&Attachment<'a>, &HashSet<&str>) -> usize,
     total: usize,
     unit: &str,
 ) {
-    let mut usages = HashMap::<&str, usize>::new();
+    // For each namespace, the sum and the shared parts that it includes.
+    let mut usages = HashMap::<&str, (usize, HashSet<&str>)>::new();
     for attachment in attachments.iter() {
-        *usages.entry(&attachment.route.name.namespace).or_default() += usage(attachment);
+        let (used, counted) = usages.entry(&attachment.route.name.namespace).or_default();
+        *used += usage(attachment, counted);
+        counted.extend(attachment.shared().map(|(name, _)| name));
     }
-    let share = fair_share(usages.drain().map(|(_, used)| used), total);
+    let share = fair_share(usages.drain().map(|(_, (used, _))| used), total);
     for attachment in attachments {
-        let needed = usage(attachment);
-        let used = usages.entry(&attachment.route.name.namespace).or_default();
+        let (used, counted) = usages.entry(&attachment.route.name.namespace).or_default();
+        let needed = usage(attachment, counted);
         if *used + needed <= share {
             *used += needed;
+            counted.extend(attachment.shared().map(|(name, _)| name));
             continue;
         }
         attachment.listeners.clear();

@@ -3,22 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use aws_lc_rs::digest::{SHA256, digest};
-use data_encoding::HEXLOWER;
-
+use super::GatewayConfig;
 use super::attachment::{Attachment, address};
 use super::filters::Scheme;
 use super::host::Host;
-use super::keys::Keys;
-use super::listeners::{Certificate, CheckedGateway};
-use super::{CertificateNeed, CertificateState, GatewayConfig};
+use super::keys::{Keys, hash};
+use super::listeners::{CheckedGateway, CheckedListener};
+use super::upstreams::Upstream;
 
 /// Writes one site for each accepted listener, with its routes in the order of their precedence.
-pub(super) fn write(
-    gateway: &CheckedGateway<'_>,
-    attachments: &[Attachment<'_>],
-    certificates: &BTreeMap<CertificateNeed, CertificateState>,
-) -> GatewayConfig {
+pub(super) fn write(gateway: &CheckedGateway<'_>, attachments: &[Attachment<'_>]) -> GatewayConfig {
     let sites: Vec<_> = (gateway.listeners.iter().enumerate())
         .filter(|(_, listener)| listener.accepted.is_ok())
         .filter_map(|(index, listener)| Some((index, listener, listener.scheme?, listener.host?)))
@@ -32,50 +26,36 @@ pub(super) fn write(
     let infrastructure = &gateway.source.spec.infrastructure;
     let mut config = GatewayConfig {
         text: format!(
-            "[proxy]\nlisten = [{}]\nplain-listen = [{}]\n",
+            "[proxy]\nlisten = {:?}\nplain-listen = {:?}\n",
             addresses(&tls_ports),
             addresses(&plain_ports)
         ),
         ports: &tls_ports | &plain_ports,
+        address: gateway.addresses.first().copied(),
         labels: infrastructure.labels.clone(),
         annotations: infrastructure.annotations.clone(),
         ..GatewayConfig::default()
     };
 
+    let mut upstreams = BTreeMap::<&String, &Upstream<'_>>::new();
     for (index, listener, scheme, host) in sites {
         let port = listener.source.port;
         if host == Host::ANY {
             plain_ports.remove(&port);
         }
-        let certificate = match (&listener.certificate, listener.certificate.state(certificates)) {
-            (Certificate::None, _) => None,
-            (_, Some(CertificateState::Interim { chain_pem, .. })) => {
-                let name = format!("{}.pem", hash(chain_pem));
-                config.files.insert(name.clone(), chain_pem.clone());
-                Some(name)
-            }
-            (Certificate::Cluster | Certificate::Needed(CertificateNeed::Acme { .. }), _) => {
-                Some("cluster".to_owned())
-            }
-            (_, Some(CertificateState::Ready { chain_pem, .. })) => {
-                // The name makes the version depend on the content.
-                let name = format!("{}.pem", hash(chain_pem));
-                config.files.insert(name.clone(), chain_pem.clone());
-                Some(name)
-            }
-            _ => {
-                // A site without routes keeps its names from the routes of a wildcard listener.
-                write_site(host, port, Some("cluster"), &mut config.text);
-                continue;
-            }
-        };
-        write_site(host, port, certificate.as_deref(), &mut config.text);
+        let tls = (scheme == Scheme::Https).then(|| tls_keys(listener, &mut config.files));
+        write_site(host, port, tls.as_ref(), &mut config.text);
+        let has_chain = listener.certificate.is_in_cluster || listener.certificate.chain.is_some();
+        if tls.is_some() && (!has_chain || listener.rejected().is_some()) {
+            // A site without routes keeps its names from the routes of a wildcard listener.
+            continue;
+        }
 
         let mut tables = Vec::new();
         for Attachment { route, listeners, .. } in attachments {
             if let Some(placement) = listeners.get(&index) {
                 tables.extend(route.tables.iter().map(|table| (table, &placement.keys)));
-                config.backends.extend(route.backends.iter().cloned());
+                upstreams.extend(&route.upstreams);
             }
         }
         // The sort is stable, so ties go to the oldest route and its first rule, and the backends
@@ -89,16 +69,52 @@ pub(super) fn write(
     for port in plain_ports {
         write_site(Host::ANY, port, None, &mut config.text);
     }
+    let mut client = Keys::default();
+    if let Some(chain) = gateway.client_certificate.chain {
+        client.string("client-cert", &add_file(chain, &mut config.files));
+    }
+    for upstream in upstreams.into_values() {
+        config.backends.insert(upstream.backend.clone());
+        if let Some(table) = upstream.table() {
+            config.text.extend([table.as_str(), client.as_str()]);
+        }
+        if let Some(trust) = upstream.trust() {
+            trust.add_file(&mut config.files);
+        }
+    }
     config.version = hash(&config.text);
     config
 }
 
-fn write_site(host: Host<'_>, port: u16, certificate: Option<&str>, text: &mut String) {
+/// Returns the TLS keys of a listener's site. With an empty file, it refuses all handshakes.
+fn tls_keys(listener: &CheckedListener<'_>, files: &mut BTreeMap<String, String>) -> Keys {
+    let mut keys = Keys::default();
+    match (listener.certificate.is_in_cluster, listener.certificate.chain) {
+        (true, None) => keys.string("cert", "cluster"),
+        (true, Some(chain)) => keys.list("cert", &["cluster".to_owned(), add_file(chain, files)]),
+        (false, chain) => keys.string("cert", &add_file(chain.unwrap_or_default(), files)),
+    }
+    if let Some(trust) = &listener.client_cas {
+        keys.string("client-auth", "require");
+        keys.string("client-ca", &trust.file_name());
+        trust.add_file(files);
+    }
+    keys
+}
+
+/// Returns the file's name, which makes the version depend on the content.
+fn add_file(content: &str, files: &mut BTreeMap<String, String>) -> String {
+    let name = format!("{}.pem", hash(content));
+    files.insert(name.clone(), content.to_owned());
+    name
+}
+
+fn write_site(host: Host<'_>, port: u16, tls: Option<&Keys>, text: &mut String) {
     let mut keys = Keys::default();
     keys.string("host", &host.to_string());
-    keys.list("listen", &[address(port)]);
-    match certificate {
-        Some(certificate) => keys.string("cert", certificate),
+    keys.list("listen", &addresses(&[port].into()));
+    match tls {
+        Some(tls) => keys.append(tls),
         None => keys.string("plain", "serve"),
     }
     keys.string("route-order", "listed");
@@ -106,10 +122,7 @@ fn write_site(host: Host<'_>, port: u16, certificate: Option<&str>, text: &mut S
     text.extend(["[[site]]\n", keys.as_str(), "rewrite-location = false\n"]);
 }
 
-fn addresses(ports: &BTreeSet<u16>) -> String {
-    ports.iter().map(|&port| format!("\"{}\"", address(port))).collect::<Vec<_>>().join(", ")
-}
-
-fn hash(text: &str) -> String {
-    HEXLOWER.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
+/// The proxy skips the IPv6 addresses on a host without IPv6.
+fn addresses(ports: &BTreeSet<u16>) -> Vec<String> {
+    ports.iter().flat_map(|&port| [address(port), format!("[::]:{port}")]).collect()
 }

@@ -89,7 +89,8 @@ fn is_draining(endpoint: &Endpoint) -> bool {
 }
 
 /// Whether a tenant may send requests to this address. Tenants can write EndpointSlices, and must
-/// not reach the proxy's own pod or the node's metadata service through them.
+/// not reach the proxy's loopback interface or the node's metadata service through them. The proxy
+/// itself refuses the addresses of its listeners.
 fn is_remote(ip: IpAddr) -> bool {
     let is_special = match ip {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),

@@ -54,12 +54,8 @@ impl<'a> Filters<'a> {
         selector: &Selector,
         keys: &mut Keys,
     ) -> Result<Option<Location>, Problem> {
-        let request = ["remove-request-headers", "add-request-headers", "append-request-headers"];
-        self.request.write(request, keys);
+        self.write_request_headers(keys)?;
         self.response.write(["remove-headers", "add-headers", "append-headers"], keys);
-        if let Some(host) = self.host {
-            keys.string("host-header", precise_host(host)?);
-        }
         match self.path.map(|path| NewPath::new(path, selector)).transpose()? {
             Some(NewPath::Full(path)) => keys.string("rewrite-uri", &encode_path(path)),
             Some(NewPath::Prefix("")) => keys.string("rewrite", "/"),
@@ -67,6 +63,33 @@ impl<'a> Filters<'a> {
             None => {}
         }
         self.redirect.map(|redirect| Location::new(redirect, selector, keys)).transpose()
+    }
+
+    fn write_request_headers(&self, keys: &mut Keys) -> Result<(), Problem> {
+        let mut changes = self.request.clone();
+        let host = match changes.0.remove("host") {
+            None => None,
+            Some(change) => match change.values[..] {
+                [host] if change.replaces && !host.contains('$') => Some(host),
+                _ => return Err(Problem::unsupported("Host can only be set, to a host and port")),
+            },
+        };
+        if let Some(host) = self.host.map(Host::precise).transpose()?.or(host) {
+            keys.string("host-header", host);
+        }
+        // The proxy already keeps connections alive, and forwards upgrades.
+        let is_implied = |value: &&str| {
+            ["keep-alive", "upgrade"].iter().any(|it| it.eq_ignore_ascii_case(value))
+        };
+        changes.0.retain(|name, it| name != "connection" || !it.values.iter().all(is_implied));
+        let mut added = changes.0.iter().filter(|(_, change)| !change.values.is_empty());
+        if let Some((name, _)) = added.find(|(name, _)| is_certificate_header(name)) {
+            let message = format!("{name} describes the client's certificate, and can't be set");
+            return Err(Problem::unsupported(message));
+        }
+        let names = ["remove-request-headers", "add-request-headers", "append-request-headers"];
+        changes.write(names, keys);
+        Ok(())
     }
 
     fn changes_url(&self) -> bool {
@@ -95,7 +118,7 @@ impl Location {
                 return Err(Problem::unsupported(format!("{other:?} is neither http nor https")));
             }
         };
-        let host = redirect.hostname.as_deref().map_or(Ok("${host}"), precise_host)?.to_owned();
+        let host = redirect.hostname.as_deref().map_or(Ok("${host}"), Host::precise)?.to_owned();
         let path = redirect.path.as_ref().map(|path| NewPath::new(path, selector)).transpose()?;
         let target = match path {
             None => "${request_uri}".to_owned(),
@@ -197,11 +220,7 @@ impl<'a> HeaderChanges<'a> {
     }
 
     fn entry(&mut self, name: &str) -> Result<&mut HeaderChange<'a>, Problem> {
-        let name = token(name)?.to_ascii_lowercase();
-        if name == "host" {
-            return Err(Problem::unsupported("to change Host, use the hostname of a URLRewrite"));
-        }
-        Ok(self.0.entry(name).or_default())
+        Ok(self.0.entry(token(name)?.to_ascii_lowercase()).or_default())
     }
 
     fn write(&self, [remove, set, append]: [&'static str; 3], keys: &mut Keys) {
@@ -221,11 +240,11 @@ impl<'a> HeaderChanges<'a> {
     }
 }
 
-fn precise_host(name: &str) -> Result<&str, Problem> {
-    if name.contains('*') {
-        return Err(Problem::unsupported(format!("{name:?} must not be a wildcard")));
-    }
-    Host::parse(name).map(|_| name)
+/// Whether backends may read the header as a description of the client's certificate.
+fn is_certificate_header(name: &str) -> bool {
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let prefixes = ["client-cert", "x-client-cert", "x-ssl-client", "ssl-client", "x-ssl-cert"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Percent-encodes what is not allowed in a path or has a meaning in a template, and keeps existing

@@ -1,6 +1,5 @@
 //! The host names of listeners and routes.
 
-use std::collections::HashSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -31,17 +30,25 @@ impl<'a> Host<'a> {
         Ok(host)
     }
 
+    /// Checks that `text` is a name without a wildcard.
+    pub(super) fn precise(text: &'a str) -> Result<&'a str, Problem> {
+        if text.contains('*') {
+            return Err(Problem::unsupported(format!("{text:?} must not be a wildcard")));
+        }
+        Self::parse(text).map(|_| text)
+    }
+
     /// Returns the more specific host if one includes the other.
     pub(super) fn intersection(self, other: Self) -> Option<Self> {
         let (wide, narrow) =
             if self.0.len() < other.0.len() { (self, other) } else { (other, self) };
-        (wide == narrow || narrow.wildcards().any(|host| host == wide)).then_some(narrow)
+        narrow.with_wildcards().any(|host| host == wide).then_some(narrow)
     }
 
-    /// Returns the suffixes that include this host.
-    fn wildcards(self) -> impl Iterator<Item = Self> {
+    /// Returns this host, and the suffixes that include it.
+    pub(super) fn with_wildcards(self) -> impl Iterator<Item = Self> {
         let text = self.0;
-        text.match_indices('.').map(move |(dot, _)| Self(&text[dot..])).chain([Self::ANY])
+        text.match_indices('.').map(move |(dot, _)| Self(&text[dot..])).chain([self, Self::ANY])
     }
 }
 
@@ -53,27 +60,5 @@ impl fmt::Display for Host<'_> {
             suffix if suffix.starts_with('.') => write!(f, "**{suffix}"),
             name => f.write_str(name),
         }
-    }
-}
-
-/// A set that finds intersecting hosts without a scan.
-#[derive(Default)]
-pub(super) struct HostSet<'a> {
-    hosts: HashSet<Host<'a>>,
-    /// The suffixes that include any of `hosts`.
-    wildcards: HashSet<Host<'a>>,
-}
-
-impl<'a> HostSet<'a> {
-    pub(super) fn insert(&mut self, host: Host<'a>) {
-        if self.hosts.insert(host) {
-            self.wildcards.extend(host.wildcards());
-        }
-    }
-
-    pub(super) fn intersects(&self, host: Host<'a>) -> bool {
-        self.hosts.contains(&host)
-            || self.wildcards.contains(&host)
-            || host.wildcards().any(|wildcard| self.hosts.contains(&wildcard))
     }
 }

@@ -1,5 +1,8 @@
 //! Writes the keys of a TOML table.
 
+use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
+
 /// Keys with their values, one on each line.
 #[derive(Clone, Default)]
 pub(super) struct Keys {
@@ -63,4 +66,9 @@ impl Keys {
         }
         self.text.push('"');
     }
+}
+
+/// Returns a name for `text`, for which no tenant can find another text.
+pub(super) fn hash(text: &str) -> String {
+    HEXLOWER.encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }

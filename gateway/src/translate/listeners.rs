@@ -1,17 +1,17 @@
 //! Checks Gateways and their listeners.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use kube::core::{Selector, SelectorExt};
 
+use super::certificate::{Certificate, Resolver};
 use super::condition::Problem;
 use super::filters::Scheme;
 use super::host::Host;
-use super::{CertificateNeed, CertificateState, Issuer, Kind, Objects};
+use super::trust::Trust;
+use super::{CertificateNeed, CertificateState, Kind, Objects};
 use crate::api::{GROUP, Gateway, GatewayClass, Listener, Name, Reference, RouteNamespaces};
-
-/// The TLS option that selects a certificate whose key is generated in the engines.
-const CERTIFICATE_OPTION: &str = "hsm-proxy.example/certificate";
 
 /// The port of the proxies' `admin-listen` in the chart.
 const ADMIN_PORT: u16 = 9443;
@@ -25,31 +25,50 @@ pub(super) struct CheckedGateway<'a> {
     /// A problem outside of the listeners, none of which is then accepted.
     pub(super) problem: Option<Problem>,
     pub(super) listeners: Vec<CheckedListener<'a>>,
+    /// The addresses that it requests.
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) client_certificate: Certificate<'a>,
 }
 
 impl<'a> CheckedGateway<'a> {
-    pub(super) fn all(objects: &'a Objects, controller_name: &str) -> BTreeMap<&'a Name, Self> {
+    /// Checks the Gateways of a controller, except for the unreadable ones.
+    pub(super) fn all(
+        objects: &'a Objects,
+        controller_name: &str,
+        states: &'a BTreeMap<CertificateNeed, CertificateState>,
+    ) -> BTreeMap<&'a Name, Self> {
         let gateways = objects.gateways.iter().filter_map(|(name, source)| {
             let class = Name::new("", source.spec.gateway_class_name.as_str());
             let class = objects.classes.get(&class)?;
             let is_ours = class.spec.controller_name == controller_name;
-            is_ours.then(|| (name, Self::new(name, source, class, objects)))
+            let resolver = Resolver { gateway: name, objects, states };
+            (is_ours && source.error.is_none() && class.error.is_none())
+                .then(|| (name, Self::new(source, class, &resolver)))
         });
         gateways.collect()
     }
 
-    fn new(name: &'a Name, source: &'a Gateway, class: &GatewayClass, objects: &Objects) -> Self {
+    fn new(source: &'a Gateway, class: &GatewayClass, resolver: &Resolver<'a>) -> Self {
+        let addresses = addresses(source);
         let problem = class_problem(class).or_else(|| gateway_problem(source));
+        let problem = problem.or_else(|| addresses.clone().err());
         let listeners = source.spec.listeners.iter();
-        let mut listeners: Vec<_> = listeners
-            .map(|listener| CheckedListener::new(listener, name, source, objects))
-            .collect();
+        let mut listeners: Vec<_> =
+            listeners.map(|listener| CheckedListener::new(listener, source, resolver)).collect();
         if problem.is_some() {
             for listener in listeners.iter_mut().filter(|listener| listener.accepted.is_ok()) {
                 listener.accepted = Err(Problem::unsupported("the Gateway is not accepted"));
             }
         }
-        Self { name, source, problem, listeners }
+        let reference = source.spec.tls.backend.client_certificate_ref.as_ref();
+        Self {
+            name: resolver.gateway,
+            source,
+            problem,
+            listeners,
+            addresses: addresses.unwrap_or_default(),
+            client_certificate: reference.map(|it| resolver.client(it)).unwrap_or_default(),
+        }
     }
 }
 
@@ -59,24 +78,29 @@ pub(super) struct CheckedListener<'a> {
     pub(super) scheme: Option<Scheme>,
     /// `None` if the name is invalid.
     pub(super) host: Option<Host<'a>>,
+    /// Whether the listener has a site. See [`rejected`](Self::rejected) for its status.
     pub(super) accepted: Result<(), Problem>,
     pub(super) conflict: Option<Problem>,
     /// The kinds of routes that may attach.
     pub(super) kinds: Vec<Kind>,
     pub(super) has_unknown_kind: bool,
     namespaces: Namespaces,
-    pub(super) certificate: Certificate,
+    pub(super) certificate: Certificate<'a>,
+    /// Present if clients need a certificate.
+    pub(super) client_cas: Option<Trust<'a>>,
 }
 
 impl<'a> CheckedListener<'a> {
-    fn new(source: &'a Listener, name: &Name, gateway: &Gateway, objects: &Objects) -> Self {
+    fn new(source: &'a Listener, gateway: &Gateway, resolver: &Resolver<'a>) -> Self {
         let scheme = scheme(source);
         let host = source.hostname.as_deref().map_or(Ok(Host::ANY), Host::parse);
         let conflict = conflict(source, &gateway.spec.listeners);
         let namespaces = Namespaces::new(&source.allowed_routes.namespaces);
-        let certificate = match scheme {
-            Ok(Scheme::Https) => Certificate::new(source, name, gateway, objects),
-            _ => Ok(Certificate::None),
+        let (certificate, client_cas) = match scheme {
+            Ok(Scheme::Https) => {
+                (resolver.listener(source), client_cas(source.port, gateway, resolver))
+            }
+            _ => (Ok(Certificate::default()), Ok(None)),
         };
         let is_taken = matches!(source.port, 0 | ADMIN_PORT);
         let port = is_taken.then(|| Problem::new("PortUnavailable", "the port is reserved"));
@@ -85,6 +109,7 @@ impl<'a> CheckedListener<'a> {
             .or(conflict.as_ref())
             .or(host.as_ref().err())
             .or(namespaces.as_ref().err())
+            .or(client_cas.as_ref().err())
             .or(certificate.as_ref().err());
         let accepted = problem.cloned().map_or(Ok(()), Err);
 
@@ -100,8 +125,15 @@ impl<'a> CheckedListener<'a> {
             has_unknown_kind: allowed.iter().any(|it| !kinds.iter().any(|&kind| is_kind(it, kind))),
             kinds,
             namespaces: namespaces.unwrap_or(Namespaces::None),
-            certificate: certificate.unwrap_or(Certificate::None),
+            certificate: certificate.unwrap_or_default(),
+            client_cas: client_cas.unwrap_or_default(),
         }
+    }
+
+    /// Returns the reason why the listener's status is not `Accepted`. Without a usable client CA,
+    /// it still keeps its port, its names and its certificate.
+    pub(super) fn rejected(&self) -> Option<Problem> {
+        self.accepted.clone().err().or_else(|| self.client_cas.as_ref()?.problem())
     }
 
     /// Whether routes of this kind and namespace may attach.
@@ -124,98 +156,6 @@ impl<'a> CheckedListener<'a> {
                     })
                 }
             }
-    }
-}
-
-/// The source of a listener's certificate.
-pub(super) enum Certificate {
-    /// The listener has no TLS, or is not accepted.
-    None,
-    /// The sites that are stored in the cluster.
-    Cluster,
-    Needed(CertificateNeed),
-    Unresolved(Problem),
-}
-
-impl Certificate {
-    fn new(
-        listener: &Listener,
-        name: &Name,
-        gateway: &Gateway,
-        objects: &Objects,
-    ) -> Result<Self, Problem> {
-        let tls = &listener.tls;
-        let frontend = &gateway.spec.tls.frontend;
-        let per_port = frontend.per_port.iter().find(|it| it.port == listener.port);
-        if per_port.map_or(&frontend.default, |it| &it.tls).validation.is_some() {
-            return Err(Problem::unsupported("client certificate validation is not supported"));
-        }
-        if tls.mode.as_deref().is_some_and(|mode| mode != "Terminate") {
-            return Err(Problem::unsupported("tls.mode must be Terminate"));
-        }
-        if let Some(key) = tls.options.keys().find(|key| *key != CERTIFICATE_OPTION) {
-            let message = format!("the only TLS option is {CERTIFICATE_OPTION}, not {key:?}");
-            return Err(Problem::unsupported(message));
-        }
-        match (tls.options.get(CERTIFICATE_OPTION), &tls.certificate_refs[..]) {
-            (Some(option), []) => Self::from_option(option, listener, name),
-            (None, [reference]) => Ok(Self::from_reference(reference, name, objects)),
-            _ => Err(Problem::unsupported(format!(
-                "set either the TLS option {CERTIFICATE_OPTION} or one entry of certificateRefs"
-            ))),
-        }
-    }
-
-    fn from_option(option: &str, listener: &Listener, gateway: &Name) -> Result<Self, Problem> {
-        let host = listener.hostname.clone().ok_or_else(|| {
-            Problem::unsupported("the listener needs a hostname to request a certificate for")
-        });
-        let issuer = match option.split_once('/') {
-            None if option == "cluster" => return Ok(Self::Cluster),
-            None if option == "acme" => {
-                let namespace = gateway.namespace.clone();
-                return Ok(Self::Needed(CertificateNeed::Acme { namespace, host: host? }));
-            }
-            Some((kind @ ("Issuer" | "ClusterIssuer"), name)) => Some((kind, name)),
-            _ => None,
-        };
-        let is_name = |name: &str| {
-            (1..=253).contains(&name.len())
-                && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
-        };
-        let Some((kind, name)) = issuer.filter(|(_, name)| is_name(name)) else {
-            return Err(Problem::unsupported(format!(
-                "{CERTIFICATE_OPTION} must be acme, cluster, Issuer/NAME or ClusterIssuer/NAME"
-            )));
-        };
-        let gateway = gateway.clone();
-        let group = "cert-manager.io".to_owned();
-        let issuer =
-            Issuer { group, kind: kind.into(), name: name.into(), key: None, duration: None };
-        Ok(Self::Needed(CertificateNeed::Issuer { gateway, hosts: vec![host?], issuer }))
-    }
-
-    fn from_reference(reference: &Reference, gateway: &Name, objects: &Objects) -> Self {
-        let Some(secret) = reference.in_core_group("Secret", &gateway.namespace) else {
-            let message = "certificateRefs must refer to a Secret";
-            return Self::Unresolved(Problem::new("InvalidCertificateRef", message));
-        };
-        if !objects.permits(Kind::Gateway, &gateway.namespace, "Secret", &secret) {
-            let message = format!("no ReferenceGrant permits the use of the Secret {secret}");
-            return Self::Unresolved(Problem::new("RefNotPermitted", message));
-        }
-        Self::Needed(CertificateNeed::Secret(secret))
-    }
-
-    /// Returns the progress of a certificate that the controller obtains, once there is any.
-    pub(super) fn state<'s>(
-        &self,
-        states: &'s BTreeMap<CertificateNeed, CertificateState>,
-    ) -> Option<&'s CertificateState> {
-        match self {
-            Self::Needed(need) => states.get(need),
-            Self::None | Self::Cluster | Self::Unresolved(_) => None,
-        }
     }
 }
 
@@ -250,16 +190,36 @@ pub(super) fn class_problem(class: &GatewayClass) -> Option<Problem> {
 }
 
 fn gateway_problem(gateway: &Gateway) -> Option<Problem> {
-    let (reason, field) = if gateway.spec.infrastructure.parameters_ref.is_some() {
-        ("InvalidParameters", "infrastructure.parametersRef")
-    } else if !gateway.spec.addresses.is_empty() {
-        ("UnsupportedAddress", "addresses")
-    } else if gateway.spec.tls.backend.client_certificate_ref.is_some() {
-        ("Invalid", "tls.backend")
-    } else {
-        return None;
+    let message = "spec.infrastructure.parametersRef is not supported";
+    gateway.spec.infrastructure.parameters_ref.map(|_| Problem::new("InvalidParameters", message))
+}
+
+fn addresses(gateway: &Gateway) -> Result<Vec<IpAddr>, Problem> {
+    let unsupported = || Problem::new("UnsupportedAddress", "only IP addresses can be requested");
+    let all = gateway.spec.addresses.iter();
+    if all.clone().any(|address| address.r#type.as_deref().is_some_and(|it| it != "IPAddress")) {
+        return Err(unsupported());
+    }
+    // Without a value, the load balancer chooses.
+    let values = all.map(|address| &address.value).filter(|value| !value.is_empty());
+    values.map(|value| value.parse().map_err(|_| unsupported())).collect()
+}
+
+fn client_cas<'a>(
+    port: u16,
+    gateway: &Gateway,
+    resolver: &Resolver<'a>,
+) -> Result<Option<Trust<'a>>, Problem> {
+    let frontend = &gateway.spec.tls.frontend;
+    let per_port = frontend.per_port.iter().find(|it| it.port == port);
+    let Some(validation) = &per_port.map_or(&frontend.default, |it| &it.tls).validation else {
+        return Ok(None);
     };
-    Some(Problem::new(reason, format!("spec.{field} is not supported")))
+    if validation.mode.as_deref().is_some_and(|mode| mode != "AllowValidOnly") {
+        return Err(Problem::unsupported("the mode of client validation must be AllowValidOnly"));
+    }
+    let references = &validation.ca_certificate_refs;
+    Ok(Some(Trust::new(references, Kind::Gateway, &resolver.gateway.namespace, resolver.objects)))
 }
 
 fn scheme(listener: &Listener) -> Result<Scheme, Problem> {

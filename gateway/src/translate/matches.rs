@@ -25,10 +25,14 @@ pub(super) trait Match: Default {
     const KIND: Kind;
 
     fn selector(&self) -> Result<Selector, Problem>;
+
+    /// Returns a selector for those of the match's requests that have a higher precedence.
+    fn preferred(&self) -> Option<Selector> {
+        None
+    }
 }
 
 /// The conditions under which a route applies.
-#[derive(Default)]
 pub(super) struct Selector {
     pub(super) keys: Keys,
     pub(super) precedence: Precedence,
@@ -37,7 +41,18 @@ pub(super) struct Selector {
 }
 
 /// The criteria of the Gateway API in their order. The greatest value wins.
-pub(super) type Precedence = [usize; 5];
+pub(super) type Precedence = (PathRank, [usize; 4]);
+
+/// The kinds of conditions on a path, lowest precedence first.
+#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum PathRank {
+    /// A GRPCRoute without conditions, for requests that are not gRPC.
+    Fallback,
+    Prefix,
+    Regex,
+    GrpcMethod,
+    Exact,
+}
 
 impl Match for HttpMatch {
     const KIND: Kind = Kind::HttpRoute;
@@ -46,23 +61,23 @@ impl Match for HttpMatch {
         let mut keys = Keys::default();
         let mut prefix = None;
         let path = self.path.value.as_deref().unwrap_or("/");
-        let path_rank = match self.path.r#type.as_deref().unwrap_or("PathPrefix") {
+        let (path_rank, length) = match self.path.r#type.as_deref().unwrap_or("PathPrefix") {
             "Exact" => {
                 keys.string("path", &decode_path(path)?);
                 keys.string("match", "exact");
-                2
+                (PathRank::Exact, 0)
             }
             "RegularExpression" => {
                 let pattern = Pattern::from_regex(path)?.anchored(&mut keys);
                 keys.string("pattern", &pattern);
-                1
+                (PathRank::Regex, path.len())
             }
             "PathPrefix" => {
                 let path = decode_path(path)?;
                 let path = path.trim_end_matches('/');
                 keys.string("path", if path.is_empty() { "/" } else { path });
                 prefix = Some(path.to_owned());
-                0
+                (PathRank::Prefix, path.len())
             }
             other => return Err(unknown_type(other)),
         };
@@ -72,14 +87,13 @@ impl Match for HttpMatch {
             }
             keys.list("methods", &[token(method)?.to_owned()]);
         }
-        let precedence = [
-            path_rank,
-            prefix.as_ref().map_or(0, String::len),
+        let criteria = [
+            length,
             usize::from(self.method.is_some()),
-            conditions(&mut keys, "match-headers", &self.headers, header_name)?,
+            header_conditions(&mut keys, &self.headers)?,
             conditions(&mut keys, "match-query", &self.query_params, parameter_name)?,
         ];
-        Ok(Selector { keys, precedence, prefix })
+        Ok(Selector { keys, precedence: (path_rank, criteria), prefix })
     }
 }
 
@@ -113,9 +127,23 @@ impl Match for GrpcMatch {
             let pattern = pattern.anchored(&mut keys);
             keys.string("pattern", &pattern);
         }
-        let headers = conditions(&mut keys, "match-headers", &self.headers, header_name)?;
-        let precedence = [service.len(), method.len(), headers, 0, 0];
+        let headers = header_conditions(&mut keys, &self.headers)?;
+        let precedence = match (service.len(), method.len(), headers) {
+            (0, 0, 0) => (PathRank::Fallback, [0; 4]),
+            // One more than the content type in `preferred`.
+            (0, 0, _) => (PathRank::Prefix, [0, 0, headers + 1, 0]),
+            (service, method, _) => (PathRank::GrpcMethod, [service, method, headers, 0]),
+        };
         Ok(Selector { keys, precedence, prefix: None })
+    }
+
+    /// If both kinds of route match all requests for a host, the content type decides.
+    fn preferred(&self) -> Option<Selector> {
+        let mut keys =
+            self.selector().ok().filter(|it| it.precedence.0 == PathRank::Fallback)?.keys;
+        keys.list("match-headers", &["content-type: ^application/grpc(?:[+;]|$)".to_owned()]);
+        keys.add_compiled_bytes(REGEX_BYTES);
+        Some(Selector { keys, precedence: (PathRank::Prefix, [0, 0, 1, 0]), prefix: None })
     }
 }
 
@@ -230,6 +258,22 @@ fn conditions(
     }
     keys.list(key, &list);
     Ok(names.len())
+}
+
+/// Like [`conditions`]. `X-Forwarded-Proto` becomes a condition on the scheme, which the proxy takes
+/// from that header only if a trusted load balancer has sent it.
+fn header_conditions(keys: &mut Keys, headers: &[ValueMatch]) -> Result<usize, Problem> {
+    let (schemes, others): (Vec<_>, Vec<_>) =
+        headers.iter().cloned().partition(|it| it.name.eq_ignore_ascii_case("x-forwarded-proto"));
+    if let Some(ValueMatch { r#type, value, .. }) = schemes.first() {
+        let value = value.as_deref().unwrap_or_default();
+        match Pattern::new(r#type.as_deref(), value)?.text.as_str() {
+            "http" | "(?:http)" => keys.string("scheme", "http"),
+            "https" | "(?:https)" => keys.string("scheme", "https"),
+            _ => return Err(Problem::unsupported("X-Forwarded-Proto must match http or https")),
+        }
+    }
+    Ok(conditions(keys, "match-headers", &others, header_name)? + schemes.len().min(1))
 }
 
 fn header_name(name: &str) -> Result<String, Problem> {

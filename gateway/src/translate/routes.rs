@@ -7,12 +7,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
 use super::condition::Problem;
+use super::duration::milliseconds;
 use super::filters::{Filters, Location, Scheme};
 use super::host::Host;
 use super::keys::Keys;
 use super::matches::{Match, Precedence, Selector};
+use super::policies::Policies;
+use super::upstreams::Upstream;
 use super::validation::Cache;
-use super::{Backend, Kind, Objects};
+use super::{Kind, Objects};
 use crate::api::{BackendRef, GROUP, Name, Object, ParentRef, RouteSpec, Rule};
 
 /// The size limit of one route's tables. Matches, backends and filters multiply, so a route within
@@ -37,7 +40,12 @@ pub(super) struct Route<'a> {
     pub(super) tables: Vec<Table>,
     /// The sum of the sizes of `tables`.
     pub(super) size: usize,
-    pub(super) backends: BTreeSet<Backend>,
+    /// By the `to` of the tables.
+    pub(super) upstreams: BTreeMap<String, Upstream<'a>>,
+    /// See [`Upstream::sizes`].
+    pub(super) shared_sizes: BTreeMap<String, usize>,
+    /// The Services that it refers to and is permitted to use.
+    pub(super) services: BTreeSet<Name>,
     /// The first backend that can't be resolved.
     pub(super) unresolved: Option<Problem>,
     pub(super) has_valid_rule: bool,
@@ -49,20 +57,27 @@ impl<'a> Route<'a> {
     /// Translates the routes of the Gateways that `is_ours` selects, and sorts them oldest first.
     pub(super) fn all(
         objects: &'a Objects,
+        policies: &'a Policies<'a>,
         is_ours: impl Fn(&Name) -> bool,
         cache: &mut Cache,
     ) -> Vec<Self> {
-        let mut routes = Self::from_kind(&objects.http_routes, objects, &is_ours, cache);
-        routes.extend(Self::from_kind(&objects.grpc_routes, objects, &is_ours, cache));
+        let mut routes = Self::from_kind(&objects.http_routes, objects, policies, &is_ours, cache);
+        routes.extend(Self::from_kind(&objects.grpc_routes, objects, policies, &is_ours, cache));
         routes.sort_by_cached_key(|route| {
             (route.metadata.creation_timestamp.clone(), route.name.to_string())
         });
         routes
     }
 
+    /// Whether the route has rules, and all of them are invalid.
+    pub(super) fn is_invalid(&self) -> bool {
+        !self.has_valid_rule && !self.dropped.is_empty()
+    }
+
     fn from_kind<M: Match>(
         sources: &'a BTreeMap<Name, Arc<Object<RouteSpec<M>>>>,
         objects: &Objects,
+        policies: &'a Policies<'a>,
         is_ours: &impl Fn(&Name) -> bool,
         cache: &mut Cache,
     ) -> Vec<Self> {
@@ -77,10 +92,15 @@ impl<'a> Route<'a> {
                 name,
                 metadata: &source.metadata,
                 parents,
-                hosts: source.spec.hostnames.iter().map(|text| Host::parse(text)).collect(),
+                hosts: match &source.error {
+                    Some(error) => Err(Problem::unsupported(error)),
+                    None => source.spec.hostnames.iter().map(|text| Host::parse(text)).collect(),
+                },
                 tables: Vec::new(),
                 size: 0,
-                backends: BTreeSet::new(),
+                upstreams: BTreeMap::new(),
+                shared_sizes: BTreeMap::new(),
+                services: BTreeSet::new(),
                 unresolved: None,
                 has_valid_rule: false,
                 dropped: Vec::new(),
@@ -88,7 +108,7 @@ impl<'a> Route<'a> {
             let default = [Rule::default()];
             let rules = source.spec.rules.as_deref().unwrap_or(&default);
             for (index, rule) in rules.iter().enumerate() {
-                match route.add_rule(rule, objects, cache) {
+                match route.add_rule(rule, objects, policies, cache) {
                     Ok(()) => route.has_valid_rule = true,
                     Err(problem) => route.dropped.push((index, problem)),
                 }
@@ -104,33 +124,39 @@ impl<'a> Route<'a> {
         &mut self,
         rule: &Rule<M>,
         objects: &Objects,
+        policies: &'a Policies<'a>,
         cache: &mut Cache,
     ) -> Result<(), Problem> {
         let mut targets = Vec::new();
+        let mut upstreams = BTreeMap::new();
         for reference in &rule.backend_refs {
-            let upstream = self.resolve(reference, objects);
+            let upstream = self.resolve(reference, objects, policies);
             if let Err(problem) = &upstream {
                 self.unresolved.get_or_insert_with(|| problem.clone());
             }
-            match reference.weight.unwrap_or(1) {
-                0 => {}
-                weight => targets.push(Target { reference, weight, upstream: upstream.ok() }),
+            let weight = reference.weight.unwrap_or(1);
+            if weight > 0 {
+                let to = upstream.as_ref().ok().map(Upstream::destination);
+                upstreams.extend(to.clone().zip(upstream.ok()));
+                targets.push(Target { reference, weight, to });
             }
         }
 
         let default = [M::default()];
         let matches = if rule.matches.is_empty() { &default[..] } else { &rule.matches[..] };
-        let selectors: Vec<_> = matches.iter().map(Match::selector).collect();
+        let mut selectors: Vec<_> = matches.iter().map(Match::selector).collect();
+        selectors.extend(matches.iter().filter_map(Match::preferred).map(Ok));
         let tables = self.tables_of(rule, &selectors, &targets);
-        let result = tables.and_then(|tables| self.add_tables(tables, cache));
+        let definitions = upstreams.values().filter_map(Upstream::table).collect();
+        let result = tables.and_then(|tables| self.add_tables(tables, definitions, cache));
         if result.is_ok() {
-            let upstreams = targets.into_iter().filter_map(|target| target.upstream);
-            self.backends.extend(upstreams.map(|upstream| upstream.backend));
+            self.shared_sizes.extend(upstreams.values().flat_map(Upstream::sizes));
+            self.upstreams.extend(upstreams);
             return Ok(());
         }
         for selector in selectors.iter().flatten() {
             // The rule's first problem is the one to report.
-            let _ = self.add_tables(vec![self.error_table(selector)], cache);
+            let _ = self.add_tables(vec![self.error_table(selector)], String::new(), cache);
         }
         result
     }
@@ -147,16 +173,16 @@ impl<'a> Route<'a> {
         let mut size = self.size;
         for selector in selectors {
             let selector = selector.as_ref().map_err(Problem::clone)?;
-            let mut add = |filters: &Filters<'_>, upstream: Option<&Upstream>, share: f64| {
+            let mut add = |filters: &Filters<'_>, to: Option<&str>, share: f64| {
                 let mut keys = selector.keys.clone();
                 if share < 1.0 {
                     keys.float("share", share);
                 }
                 let location = filters.write(selector, &mut keys)?;
-                match upstream {
+                match to {
                     _ if location.is_some() => {}
-                    Some(Upstream { scheme, backend }) => {
-                        keys.string("to", &format!("{scheme}://{}", backend.host()));
+                    Some(to) => {
+                        keys.string("to", to);
                         keys.append(&timeouts);
                     }
                     None => keys.string("to", self.error_response()),
@@ -175,19 +201,23 @@ impl<'a> Route<'a> {
             for target in targets {
                 let weight = f64::from(target.weight);
                 let filters = filters.then(&target.reference.filters)?;
-                add(&filters, target.upstream.as_ref(), weight / remaining)?;
+                add(&filters, target.to.as_deref(), weight / remaining)?;
                 remaining -= weight;
             }
         }
         Ok(tables)
     }
 
-    /// Adds all of `tables`, or none.
-    fn add_tables(&mut self, tables: Vec<Table>, cache: &mut Cache) -> Result<(), Problem> {
+    /// Adds all of `tables`, or none. `text` defines the upstreams that they name.
+    fn add_tables(
+        &mut self,
+        tables: Vec<Table>,
+        mut text: String,
+        cache: &mut Cache,
+    ) -> Result<(), Problem> {
         let size = within_limit(self.size + tables.iter().map(Table::size).sum::<usize>())?;
         let mut site = Keys::default();
         site.string("site", "*");
-        let mut text = String::new();
         for table in &tables {
             table.write(&site, Scheme::Http, 80, &mut text);
         }
@@ -208,40 +238,25 @@ impl<'a> Route<'a> {
         if self.kind == Kind::GrpcRoute { "respond:503" } else { "respond:500" }
     }
 
-    fn resolve(&self, reference: &BackendRef, objects: &Objects) -> Result<Upstream, Problem> {
+    fn resolve(
+        &mut self,
+        reference: &BackendRef,
+        objects: &Objects,
+        policies: &'a Policies<'a>,
+    ) -> Result<Upstream<'a>, Problem> {
         let namespace = &self.name.namespace;
         let Some(name) = reference.target.in_core_group("Service", namespace) else {
             return Err(Problem::new("InvalidKind", "a backend must be a Service"));
         };
         // First, so that the status reveals nothing about other namespaces.
-        if !objects.permits(self.kind, namespace, "Service", &name) {
-            let message = format!("no ReferenceGrant permits the use of the Service {name}");
-            return Err(Problem::new("RefNotPermitted", message));
+        objects.require_grant(self.kind, namespace, "Service", &name)?;
+        if objects.fqdn_services.contains(&name) {
+            // Its other slices still get requests.
+            let message = format!("Service {name} has FQDN endpoints, which are not supported");
+            self.unresolved.get_or_insert(Problem::new("InvalidKind", message));
         }
-        let problem = |reason, what: &str| Problem::new(reason, format!("Service {name} {what}"));
-        let service = objects.services.get(&name).and_then(|service| service.spec.as_ref());
-        let service = service.ok_or_else(|| problem("BackendNotFound", "does not exist"))?;
-        // It could name any host that the proxy can reach, without a ReferenceGrant.
-        if service.type_.as_deref() == Some("ExternalName") {
-            return Err(problem("InvalidKind", "is an ExternalName, which is not supported"));
-        }
-        let number = reference.port.unwrap_or_default();
-        let port = service.ports.iter().flatten().find(|port| {
-            port.port == i32::from(number) && port.protocol.as_deref().is_none_or(|it| it == "TCP")
-        });
-        let port =
-            port.ok_or_else(|| problem("BackendNotFound", &format!("has no TCP port {number}")))?;
-        let protocol = port.app_protocol.as_deref().unwrap_or("http").to_ascii_lowercase();
-        let scheme = match (protocol.as_str(), self.kind) {
-            ("kubernetes.io/h2c" | "grpc", _) | ("http", Kind::GrpcRoute) => "h2c",
-            ("http" | "kubernetes.io/ws", Kind::HttpRoute) => "http",
-            _ => {
-                let what = format!("has the appProtocol {protocol:?}, which is not supported");
-                return Err(problem("UnsupportedProtocol", &what));
-            }
-        };
-        let port_name = port.name.clone().unwrap_or_default();
-        Ok(Upstream { scheme, backend: Backend { service: name, port: number, port_name } })
+        self.services.insert(name.clone());
+        Upstream::new(&name, reference.port.unwrap_or_default(), self.kind, objects, policies)
     }
 }
 
@@ -277,12 +292,7 @@ struct Target<'a> {
     reference: &'a BackendRef,
     weight: u32,
     /// `None` if the reference is invalid.
-    upstream: Option<Upstream>,
-}
-
-struct Upstream {
-    scheme: &'static str,
-    backend: Backend,
+    to: Option<String>,
 }
 
 fn parents<'a>(
@@ -323,16 +333,23 @@ fn timeouts(kind: Kind, fields: &BTreeMap<String, Value>) -> Result<Keys, Proble
     if let Some(field) = fields.keys().find(|key| !matches!(key.as_str(), "name" | "timeouts")) {
         return Err(unsupported(field));
     }
-    let mut keys = Keys::default();
+    let mut timeouts = Vec::new();
     for (field, value) in fields.get("timeouts").and_then(Value::as_object).into_iter().flatten() {
-        if field != "request" {
-            return Err(unsupported(&format!("timeouts.{field}, unlike timeouts.request,")));
+        if !matches!(field.as_str(), "request" | "backendRequest") {
+            return Err(unsupported(&format!("timeouts.{field}")));
         }
-        let timeout = match value.as_str().and_then(milliseconds) {
+        timeouts.push(match value.as_str().and_then(milliseconds) {
             Some(0) => MAX_TIMEOUT,
             Some(timeout) => timeout.min(MAX_TIMEOUT),
             None => return Err(unsupported(&format!("the duration {value}"))),
-        };
+        });
+    }
+    let mut keys = Keys::default();
+    // Without retries, both timeouts cover the same exchange.
+    if let Some(timeout) = timeouts.into_iter().min() {
+        if timeout < MAX_TIMEOUT {
+            keys.string("exchange-timeout", &format!("{timeout}ms"));
+        }
         keys.string("upstream-response", &format!("{timeout}ms"));
         keys.string("stall", &format!("{timeout}ms"));
     }
@@ -341,19 +358,4 @@ fn timeouts(kind: Kind, fields: &BTreeMap<String, Value>) -> Result<Keys, Proble
         keys.string("stall", "1h");
     }
     Ok(keys)
-}
-
-/// Parses a duration such as `1h30m` (GEP-2257).
-fn milliseconds(mut text: &str) -> Option<u64> {
-    let mut total = 0_u64;
-    loop {
-        let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-        let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
-        let (unit, factor) = units.into_iter().find(|(unit, _)| rest.starts_with(unit))?;
-        total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(factor)?)?;
-        text = &rest[unit.len()..];
-        if text.is_empty() {
-            return Some(total);
-        }
-    }
 }

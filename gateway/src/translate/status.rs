@@ -1,6 +1,6 @@
 //! Computes the statuses of objects, and compares them with the stored ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,21 +8,29 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::attachment::Attachment;
+use super::certificate::Certificate;
 use super::condition::{Condition, Problem, items, merge};
 use super::filters::Scheme;
-use super::listeners::{Certificate, CheckedGateway, CheckedListener, class_problem};
+use super::listeners::{CheckedGateway, CheckedListener, class_problem};
+use super::policies::{Policies, Policy};
 use super::routes::Route;
-use super::{CertificateNeed, CertificateState, Kind, Objects, Proxies, StatusUpdate};
-use crate::api::{GROUP, Name, Object, ParentRef};
+use super::{Kind, Objects, Proxies, StatusUpdate};
+use crate::api::{GROUP, Gateway, Name, Object, ParentRef};
 
 /// The features of the conformance suite that work, sorted as the CRD requires.
-const FEATURES: [&str; 26] = [
+const FEATURES: [&str; 33] = [
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
+    "GatewayAddressEmpty",
+    "GatewayBackendClientCertificate",
+    "GatewayFrontendClientCertificateValidation",
     "GatewayHTTPListenerIsolation",
     "GatewayHTTPSListenerDetectMisdirectedRequests",
     "GatewayPort8080",
+    "GatewayStaticAddresses",
     "HTTPRoute",
     "HTTPRoute303RedirectStatusCode",
     "HTTPRoute307RedirectStatusCode",
@@ -30,6 +38,7 @@ const FEATURES: [&str; 26] = [
     "HTTPRouteBackendProtocolH2C",
     "HTTPRouteBackendProtocolWebSocket",
     "HTTPRouteBackendRequestHeaderModification",
+    "HTTPRouteBackendTimeout",
     "HTTPRouteDestinationPortMatching",
     "HTTPRouteHostRewrite",
     "HTTPRouteMethodMatching",
@@ -47,7 +56,15 @@ const FEATURES: [&str; 26] = [
 
 /// The CRDs' limits on lists in a status.
 const MAX_ADDRESSES: usize = 16;
-const MAX_PARENTS: usize = 32;
+const PARENTS: ParentList = ParentList { field: "parents", key: "parentRef", max_len: 32 };
+const ANCESTORS: ParentList = ParentList { field: "ancestors", key: "ancestorRef", max_len: 16 };
+
+/// A list in a status with an entry for each Gateway, which several controllers share.
+struct ParentList {
+    field: &'static str,
+    key: &'static str,
+    max_len: usize,
+}
 
 /// The parts of the statuses that depend neither on the proxies nor on the stored statuses.
 pub(super) struct Report {
@@ -56,10 +73,17 @@ pub(super) struct Report {
     gateways: BTreeMap<Name, Observed<GatewayReport>>,
     http_routes: BTreeMap<Name, Observed<Vec<ParentReport>>>,
     grpc_routes: BTreeMap<Name, Observed<Vec<ParentReport>>>,
+    policies: BTreeMap<Name, Observed<Vec<ParentReport>>>,
+    /// The Gateways whose proxies, and whose entries in other statuses, stay as they are.
+    unreadable: BTreeSet<Name>,
 }
 
 impl Report {
-    pub(super) fn new(objects: &Objects, controller_name: &str) -> Self {
+    pub(super) fn new(
+        objects: &Objects,
+        controller_name: &str,
+        unreadable: BTreeSet<Name>,
+    ) -> Self {
         let classes = objects.classes.iter();
         let classes = classes.filter(|(_, class)| class.spec.controller_name == controller_name);
         let classes = classes.map(|(name, class)| {
@@ -72,22 +96,24 @@ impl Report {
             gateways: BTreeMap::new(),
             http_routes: BTreeMap::new(),
             grpc_routes: BTreeMap::new(),
+            policies: BTreeMap::new(),
+            unreadable,
         }
     }
 
-    /// Adds a Gateway whose configuration has this version, and its routes.
+    /// Adds a Gateway whose configuration has this version, its routes and their policies.
     pub(super) fn add(
         &mut self,
         gateway: &CheckedGateway<'_>,
         attachments: &[Attachment<'_>],
-        certificates: &BTreeMap<CertificateNeed, CertificateState>,
+        policies: &Policies<'_>,
         version: &str,
     ) {
         let listeners = gateway.listeners.iter().enumerate().map(|(index, listener)| {
             let attached = attachments.iter().filter(|attachment| {
-                attachment.listeners.contains_key(&index) && !is_invalid(attachment.route)
+                attachment.listeners.contains_key(&index) && !attachment.route.is_invalid()
             });
-            ListenerReport::new(listener, gateway, attached.count(), certificates)
+            ListenerReport::new(listener, gateway, attached.count())
         });
         let report = GatewayReport::new(gateway, listeners.collect(), version);
         let generation = gateway.source.metadata.generation;
@@ -105,6 +131,16 @@ impl Report {
                 parents.map(|(parent, problem)| ParentReport::new(route, parent, problem));
             routes.entry(route.name.clone()).or_insert(empty).report.extend(parents);
         }
+
+        let attached = attachments.iter().filter(|it| !it.listeners.is_empty());
+        let services: BTreeSet<_> = attached.flat_map(|it| &it.route.services).collect();
+        let policies = services.into_iter().flat_map(|service| policies.of_service(service));
+        for (name, policy) in policies.map(|it| (it.name, it)).collect::<BTreeMap<_, _>>() {
+            let generation = policy.source.metadata.generation;
+            let empty = Observed { generation, report: Vec::new() };
+            let ancestor = ParentReport::from_policy(policy, gateway.name);
+            self.policies.entry(name.clone()).or_insert(empty).report.push(ancestor);
+        }
     }
 
     pub(super) fn updates(
@@ -120,31 +156,60 @@ impl Report {
             Some(json!({ "conditions": conditions, "supportedFeatures": features.as_slice() }))
         });
         updates.add(Kind::Gateway, &objects.gateways, &self.gateways, |old| {
+            if self.unreadable.contains(old.name) {
+                return self.unreadable_status(objects.gateways.get(old.name)?, now);
+            }
             let none = Proxies::default();
             let proxies = proxies.get(old.name).unwrap_or(&none);
             Some(old.report?.status(proxies, old.status, old.generation, now))
         });
         updates.add(Kind::HttpRoute, &objects.http_routes, &self.http_routes, |old| {
-            self.route_status(old, now)
+            self.parent_status(&PARENTS, old, now)
         });
         updates.add(Kind::GrpcRoute, &objects.grpc_routes, &self.grpc_routes, |old| {
-            self.route_status(old, now)
+            self.parent_status(&PARENTS, old, now)
+        });
+        updates.add(Kind::BackendTlsPolicy, &objects.policies, &self.policies, |old| {
+            self.parent_status(&ANCESTORS, old, now)
         });
         updates.0
     }
 
+    /// Keeps the addresses and listeners. Returns `None` if the Gateway may be another controller's.
+    fn unreadable_status(&self, gateway: &Gateway, now: &str) -> Option<Value> {
+        self.classes.get(&Name::new("", &gateway.spec.gateway_class_name))?;
+        let message = format!("the proxies keep their configuration: {}", gateway.error.as_ref()?);
+        let problem = Problem::new("Invalid", message);
+        let conditions = ["Accepted", "Programmed"].map(|it| Condition::new(it, Some(&problem)));
+        let generation = gateway.metadata.generation.unwrap_or_default();
+        let conditions = merge(&conditions, &gateway.status["conditions"], generation, now);
+        let mut status = gateway.status.as_object().cloned().unwrap_or_default();
+        status.insert("conditions".to_owned(), conditions);
+        Some(status.into())
+    }
+
     /// Replaces this controller's entries. They keep their places, or two controllers could keep
     /// reordering the list.
-    fn route_status(&self, old: &Stored<'_, Vec<ParentReport>>, now: &str) -> Option<Value> {
-        let stored = items(&old.status["parents"]);
-        let is_ours = |entry: &Value| entry["controllerName"] == self.controller_name;
+    fn parent_status(
+        &self,
+        list: &ParentList,
+        old: &Stored<'_, Vec<ParentReport>>,
+        now: &str,
+    ) -> Option<Value> {
+        let stored = items(&old.status[list.field]);
+        let is_ours = |entry: &Value| {
+            let namespace = entry[list.key]["namespace"].as_str().unwrap_or(&old.name.namespace);
+            let name = entry[list.key]["name"].as_str().unwrap_or_default();
+            entry["controllerName"] == self.controller_name
+                && !self.unreadable.contains(&Name::new(namespace, name))
+        };
         let mut missing: Vec<_> = old.report.into_iter().flatten().collect();
         if missing.is_empty() && !stored.iter().any(is_ours) {
             return None;
         }
         let entry = |parent: &ParentReport, stored: &Value| {
             let mut entry = json!({
-                "parentRef": parent.reference,
+                list.key: parent.reference,
                 "controllerName": self.controller_name,
             });
             entry["conditions"] = merge(&parent.conditions, stored, old.generation, now);
@@ -154,13 +219,13 @@ impl Report {
         for stored in stored {
             if !is_ours(stored) {
                 parents.push(stored.clone());
-            } else if let Some(index) = missing.iter().position(|parent| parent.is_for(stored)) {
+            } else if let Some(index) = missing.iter().position(|it| it.is_for(&stored[list.key])) {
                 parents.push(entry(missing.remove(index), &stored["conditions"]));
             }
         }
         parents.extend(missing.into_iter().map(|parent| entry(parent, &Value::Null)));
-        parents.truncate(MAX_PARENTS);
-        Some(Value::from_iter([("parents", parents)]))
+        parents.truncate(list.max_len);
+        Some(Value::from_iter([(list.field, parents)]))
     }
 }
 
@@ -211,6 +276,9 @@ impl Updates {
 struct GatewayReport {
     version: String,
     accepted: Condition,
+    resolved: Condition,
+    /// The addresses that the Gateway requests.
+    addresses: Vec<IpAddr>,
     /// Why the Gateway serves nothing, whatever its proxies do.
     not_ready: Option<Problem>,
     listeners: Vec<ListenerReport>,
@@ -218,7 +286,7 @@ struct GatewayReport {
 
 impl GatewayReport {
     fn new(gateway: &CheckedGateway<'_>, listeners: Vec<ListenerReport>, version: &str) -> Self {
-        let invalid = gateway.listeners.iter().filter(|listener| listener.accepted.is_err());
+        let invalid = gateway.listeners.iter().filter(|listener| listener.rejected().is_some());
         let invalid: Vec<_> = invalid.map(|listener| listener.source.name.as_str()).collect();
         let message = format!("these listeners are not accepted: {}", invalid.join(", "));
         let not_valid = Problem::new("ListenersNotValid", message);
@@ -236,7 +304,26 @@ impl GatewayReport {
             let reason = if is_pending { "Pending" } else { "Invalid" };
             Problem::new(reason, "no listener can serve; see their conditions")
         });
-        Self { version: version.to_owned(), accepted, not_ready, listeners }
+        let unresolved = listeners.iter().find(|listener| listener.is_unresolved).map(|listener| {
+            Problem::new("ListenersNotResolved", format!("see the listener {}", listener.name))
+        });
+        let resolved = resolved_refs(&gateway.client_certificate, unresolved.as_ref());
+        let addresses = gateway.addresses.clone();
+        Self { version: version.to_owned(), accepted, resolved, addresses, not_ready, listeners }
+    }
+
+    fn address_problem(&self, assigned: &[String]) -> Option<Problem> {
+        if assigned.is_empty() && self.addresses.len() <= 1 {
+            let message = "the proxies' Service has no address yet";
+            return Some(Problem::new("AddressNotAssigned", message));
+        }
+        let assigned: Vec<IpAddr> = assigned.iter().filter_map(|it| it.parse().ok()).collect();
+        let missing = self.addresses.iter().find(|address| !assigned.contains(address))?;
+        let message = format!(
+            "no load balancer has assigned {missing}; only the first address is requested, as \
+             loadBalancerIP, so see the events of the proxies' Service"
+        );
+        Some(Problem::new("AddressNotUsable", message))
     }
 
     fn status(&self, proxies: &Proxies, stored: &Value, generation: i64, now: &str) -> Value {
@@ -245,12 +332,9 @@ impl GatewayReport {
             None if proxies.serving.iter().eq([&self.version]) => None,
             None => Some(Problem::new("Pending", "waiting for the proxies")),
         };
-        let no_address = proxies
-            .addresses
-            .is_empty()
-            .then(|| Problem::new("AddressNotAssigned", "the proxies' Service has no address yet"));
+        let no_address = self.address_problem(&proxies.addresses);
         let problem = self.not_ready.as_ref().or(unapplied.as_ref()).or(no_address.as_ref());
-        let conditions = [&self.accepted, &Condition::new("Programmed", problem)];
+        let conditions = [&self.accepted, &Condition::new("Programmed", problem), &self.resolved];
 
         let addresses = proxies.addresses.iter().take(MAX_ADDRESSES).map(|address| {
             let kind = if address.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
@@ -283,6 +367,7 @@ struct ListenerReport {
     name: String,
     kinds: Vec<Kind>,
     attached_routes: usize,
+    is_unresolved: bool,
     /// All but `Programmed`.
     conditions: Vec<Condition>,
     /// Why the listener serves nothing, whatever the proxies do.
@@ -294,43 +379,24 @@ impl ListenerReport {
         listener: &CheckedListener<'_>,
         gateway: &CheckedGateway<'_>,
         attached_routes: usize,
-        certificates: &BTreeMap<CertificateNeed, CertificateState>,
     ) -> Self {
-        let mut note = None;
-        let mut unresolved = None;
-        let mut pending = None;
-        match (&listener.certificate, listener.certificate.state(certificates)) {
-            (Certificate::None | Certificate::Cluster, _) => {}
-            (Certificate::Unresolved(problem), _) => unresolved = Some(problem.clone()),
-            (_, Some(CertificateState::Failed(error))) => {
-                unresolved = Some(Problem::new("InvalidCertificateRef", error.as_str()));
-            }
-            (_, Some(CertificateState::Ready { note: text, .. })) => note = text.as_deref(),
-            (_, Some(CertificateState::Interim { note: text, .. })) => note = Some(text.as_str()),
-            (_, Some(CertificateState::Pending(text))) => {
-                pending = Some(Problem::new("Pending", text.as_str()));
-            }
-            (_, None) => pending = Some(Problem::new("Pending", "waiting for the certificate")),
-        }
-        let invalid = listener.accepted.as_ref().err().or(unresolved.as_ref());
+        let certificate = &listener.certificate;
+        let rejected = listener.rejected();
+        let invalid = rejected.as_ref().or(certificate.unresolved.as_ref());
         let invalid = invalid.map(|problem| Problem::new("Invalid", problem.message.as_str()));
+        let mut unresolved = listener.client_cas.as_ref().and_then(|it| it.unresolved.clone());
         if listener.has_unknown_kind {
             let message = "only HTTPRoute and GRPCRoute are supported, with HTTP or HTTPS";
             unresolved.get_or_insert(Problem::new("InvalidRouteKinds", message));
         }
 
-        let resolved = Problem::new("ResolvedRefs", note.unwrap_or_default());
         let mut conditions = vec![
-            Condition::new("Accepted", listener.accepted.as_ref().err()),
+            Condition::new("Accepted", rejected.as_ref()),
             match &listener.conflict {
                 Some(conflict) => Condition::with_status("Conflicted", "True", conflict),
                 None => Condition::new("Conflicted", Some(&Problem::new("NoConflicts", ""))),
             },
-            match (&unresolved, &pending) {
-                (Some(problem), _) => Condition::new("ResolvedRefs", Some(problem)),
-                (None, Some(pending)) => Condition::with_status("ResolvedRefs", "Unknown", pending),
-                (None, None) => Condition::with_status("ResolvedRefs", "True", &resolved),
-            },
+            resolved_refs(certificate, unresolved.as_ref()),
         ];
         if let Some(other) = gateway.listeners.iter().find(|other| overlap(listener, other)) {
             let message = format!("the hostname overlaps that of {}", other.source.name);
@@ -342,12 +408,13 @@ impl ListenerReport {
             kinds: listener.kinds.clone(),
             attached_routes,
             conditions,
-            not_ready: invalid.or(pending),
+            is_unresolved: unresolved.is_some() || certificate.unresolved.is_some(),
+            not_ready: invalid.or_else(|| certificate.pending.clone()),
         }
     }
 }
 
-/// A route's status for one of its parents.
+/// The status of a route or a policy for one Gateway.
 struct ParentReport {
     /// With the defaults that the API server would add.
     reference: ParentRef,
@@ -362,7 +429,7 @@ impl ParentReport {
             let rules = rules.collect::<Vec<_>>().join("; ");
             Problem::new(first.reason, format!("Dropped Rule {rules}"))
         });
-        let rejected = unattached.or(dropped.as_ref().filter(|_| is_invalid(route)));
+        let rejected = unattached.or(dropped.as_ref().filter(|_| route.is_invalid()));
         let mut conditions = vec![
             Condition::new("Accepted", rejected),
             Condition::new("ResolvedRefs", route.unresolved.as_ref()),
@@ -370,20 +437,38 @@ impl ParentReport {
         if let (Some(dropped), None) = (&dropped, rejected) {
             conditions.push(Condition::with_status("PartiallyInvalid", "True", dropped));
         }
-        let group = Some(GROUP.to_owned());
-        let kind = Some(Kind::Gateway.name().to_owned());
-        Self { reference: ParentRef { group, kind, ..reference.clone() }, conditions }
+        Self::with_defaults(reference.clone(), conditions)
     }
 
-    fn is_for(&self, entry: &Value) -> bool {
-        ParentRef::deserialize(&entry["parentRef"])
-            .is_ok_and(|reference| reference == self.reference)
+    fn from_policy(policy: &Policy<'_>, gateway: &Name) -> Self {
+        let conditions = vec![
+            Condition::new("Accepted", policy.rejected()),
+            Condition::new("ResolvedRefs", policy.unresolved()),
+        ];
+        let Name { namespace, name } = gateway.clone();
+        let reference = ParentRef { namespace: Some(namespace), name, ..ParentRef::default() };
+        Self::with_defaults(reference, conditions)
+    }
+
+    fn with_defaults(reference: ParentRef, conditions: Vec<Condition>) -> Self {
+        let group = Some(GROUP.to_owned());
+        let kind = Some(Kind::Gateway.name().to_owned());
+        Self { reference: ParentRef { group, kind, ..reference }, conditions }
+    }
+
+    fn is_for(&self, reference: &Value) -> bool {
+        ParentRef::deserialize(reference).is_ok_and(|reference| reference == self.reference)
     }
 }
 
-/// Whether the route has rules, and all of them are invalid.
-fn is_invalid(route: &Route<'_>) -> bool {
-    !route.has_valid_rule && !route.dropped.is_empty()
+/// Returns the `ResolvedRefs` condition of a listener or Gateway, which may have another problem.
+fn resolved_refs(certificate: &Certificate<'_>, other: Option<&Problem>) -> Condition {
+    let resolved = Problem::new("ResolvedRefs", certificate.note.unwrap_or_default());
+    match (certificate.unresolved.as_ref().or(other), &certificate.pending) {
+        (Some(problem), _) => Condition::new("ResolvedRefs", Some(problem)),
+        (None, Some(pending)) => Condition::with_status("ResolvedRefs", "Unknown", pending),
+        (None, None) => Condition::with_status("ResolvedRefs", "True", &resolved),
+    }
 }
 
 /// Whether a client might reuse a TLS connection to one listener for a host of the other.

@@ -1,19 +1,21 @@
 mod gateways;
 mod hostile;
+mod isolation;
 mod rules;
+mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hsm_proxy::Config;
+use hsm_proxy::{Config, Explainer};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::condition::items;
 use super::{
-    Backend, Cache, CertificateNeed, CertificateState, GatewayConfig, Kind, Objects, Proxies,
-    StatusUpdate, Translation, endpoints, translate,
+    Backend, CaBundle, Cache, CertificateNeed, CertificateState, GatewayConfig, Kind, Objects,
+    Proxies, StatusUpdate, Translation, endpoints, translate,
 };
 use crate::api::Name;
 
@@ -98,9 +100,23 @@ impl Cluster {
             "HTTPRoute" => store(&mut self.objects.http_routes, id, object),
             "GRPCRoute" => store(&mut self.objects.grpc_routes, id, object),
             "ReferenceGrant" => store(&mut self.objects.grants, id, object),
+            "BackendTLSPolicy" => store(&mut self.objects.policies, id, object),
             "Namespace" => store(&mut self.objects.namespaces, id, object),
             _ => store(&mut self.objects.services, id, object),
         }
+    }
+
+    /// Stores a new CA in a ConfigMap, and returns it.
+    fn ca(&mut self, id: &str) -> String {
+        let pem = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
+        self.objects.ca_bundles.insert(name(id), CaBundle::from_pem(&pem).map(Arc::new));
+        pem
+    }
+
+    fn router(&mut self) -> Router {
+        let config = self.reconcile();
+        let explainer = Explainer::parse(&config.text).unwrap();
+        Router { explainer, upstreams: tables(&config, "upstream"), config }
     }
 
     fn translate(&mut self) -> Translation {
@@ -144,6 +160,26 @@ impl Cluster {
     /// Returns the status of an HTTPRoute for its first parent.
     fn parent(&self, id: &str) -> &Value {
         &self.status("HTTPRoute", id)["parents"][0]
+    }
+}
+
+/// The proxy's routing for a configuration.
+struct Router {
+    config: GatewayConfig,
+    explainer: Explainer,
+    upstreams: Vec<Value>,
+}
+
+impl Router {
+    /// Returns the URL of the backend and its path, or else the status.
+    fn answer(&self, url: &str, headers: &[(&str, &str)]) -> String {
+        let request = http::Request::post(url);
+        let request = headers.iter().fold(request, |it, &(name, value)| it.header(name, value));
+        let report = self.explainer.explain(request.body(()).unwrap(), [192, 0, 2, 1].into());
+        let lines = report.lines().filter(|it| it.starts_with("to ") || it.starts_with("answer "));
+        self.upstreams.iter().fold(lines.collect(), |text: String, it| {
+            text.replace(it["name"].as_str().unwrap(), it["servers"][0].as_str().unwrap())
+        })
     }
 }
 
@@ -206,12 +242,30 @@ fn statuses_keep_times_and_the_entries_of_other_controllers() {
 }
 
 #[test]
-fn a_malformed_object_is_ignored() {
+fn an_unreadable_route_is_not_accepted() {
     let mut cluster = Cluster::new();
     cluster.route("HTTPRoute", "app/bad", "rules: 7");
     cluster.route("HTTPRoute", "app/good", "rules: [{}]");
     assert_eq!(cluster.tables().len(), 1);
-    assert!(cluster.status("HTTPRoute", "app/bad").is_null());
+    assert_eq!(condition(cluster.parent("app/bad"), "Accepted"), "False UnsupportedValue");
+}
+
+#[test]
+fn an_unreadable_gateway_keeps_its_addresses_and_the_statuses_of_its_routes() {
+    let mut cluster = Cluster::new();
+    cluster.route("HTTPRoute", "app/r", "rules: [{}]");
+    cluster.proxies.entry(name("app/gw")).or_default().addresses.push("192.0.2.1".to_owned());
+    cluster.edit("Gateway", "app/gw", |it| it["metadata"]["deletionTimestamp"] = "never".into());
+    assert_eq!(cluster.tables().len(), 1);
+
+    cluster.listeners("- {name: web, port: eighty}");
+    let translation = cluster.translate();
+    assert!(translation.gateways.is_empty());
+    assert_eq!(translation.unreadable, [name("app/gw")].into());
+    let updates = translation.statuses(&cluster.objects, &BTreeMap::new(), NOW);
+    let [StatusUpdate { kind: Kind::Gateway, status, .. }] = &updates[..] else { panic!() };
+    assert_eq!(condition(status, "Accepted"), "False Invalid");
+    assert_eq!(status["addresses"][0]["value"], "192.0.2.1");
 }
 
 #[test]

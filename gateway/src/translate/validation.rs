@@ -30,7 +30,7 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Checks `[[route]]` tables of the site `*`.
+    /// Checks `[[upstream]]` tables, and `[[route]]` tables of the site `*`.
     pub(super) fn check(&mut self, tables: &str) -> Result<(), Problem> {
         let hash = digest(&SHA256, tables.as_bytes()).as_ref().to_vec();
         let (verdict, is_used) = self.verdicts.entry(hash).or_insert_with(|| (parse(tables), true));

@@ -30,9 +30,8 @@ fn only_the_classes_of_this_controller_are_served() {
 #[test]
 fn a_gateway_with_unsupported_settings_serves_nothing() {
     for (key, value, reason) in [
-        ("addresses", "[{value: 192.0.2.1}]", "UnsupportedAddress"),
+        ("addresses", "[{type: Hostname, value: lb.example}]", "UnsupportedAddress"),
         ("infrastructure", "parametersRef: {name: x}", "InvalidParameters"),
-        ("tls", "backend: {clientCertificateRef: {name: x}}", "Invalid"),
         ("listeners", "[{name: x, port: 53, protocol: UDP}]", "ListenersNotValid"),
     ] {
         let mut cluster = Cluster::new();
@@ -89,7 +88,7 @@ fn invalid_listeners_leave_the_others_working() {
     );
     cluster.edit("Gateway", "app/gw", |gateway| {
         gateway["spec"]["tls"] =
-            yaml("frontend: {default: {validation: {}}, perPort: [{port: 444, tls: {}}]}");
+            yaml("frontend: {default: {validation: {mode: Any}}, perPort: [{port: 444, tls: {}}]}");
     });
     let config = cluster.reconcile();
     assert_eq!(config.ports, [80, 444].into());
@@ -218,10 +217,7 @@ fn routes_attach_by_section_port_namespace_and_hostname() {
     for (id, spec, _) in routes {
         cluster.route("HTTPRoute", id, spec);
     }
-    assert_eq!(
-        column(&cluster.tables(), "hosts"),
-        json!([["www.example.org"], ["www.example.org"], ["a.b.example.org"]])
-    );
+    assert_eq!(column(&cluster.tables(), "hosts"), json!([null, ["**.org"], ["a.b.example.org"]]));
     for (id, _, accepted) in routes {
         assert_eq!(condition(cluster.parent(id), "Accepted"), accepted, "{id}");
         assert_eq!(condition(cluster.parent(id), "ResolvedRefs"), "True ResolvedRefs");
@@ -231,13 +227,19 @@ fn routes_attach_by_section_port_namespace_and_hostname() {
 }
 
 #[test]
-fn the_older_kind_of_route_keeps_a_hostname() {
+fn a_gateway_is_programmed_once_it_has_the_addresses_that_it_requests() {
     let mut cluster = Cluster::new();
-    cluster.route("GRPCRoute", "app/grpc", "hostnames: [a.rpc.example]");
-    cluster.route("HTTPRoute", "app/overlaps", "hostnames: ['*.rpc.example']");
-    cluster.route("HTTPRoute", "app/apart", "hostnames: [rpc.example]");
-    assert_eq!(column(&cluster.tables(), "hosts"), json!([["a.rpc.example"], ["rpc.example"]]));
-    let accepted = condition(cluster.parent("app/overlaps"), "Accepted");
-    assert_eq!(accepted, "False NotAllowedByListeners");
-    assert_eq!(cluster.listener(0)["attachedRoutes"], 2);
+    let serving = [cluster.reconcile().version].into();
+    let addresses = vec!["192.0.2.1".to_owned()];
+    cluster.proxies.insert(name("app/gw"), Proxies { serving, addresses, error: None });
+    for (addresses, requested, expected) in [
+        ("[{type: IPAddress}]", "", "True Programmed"),
+        ("[{value: 192.0.2.1}]", "192.0.2.1", "True Programmed"),
+        ("[{value: 192.0.2.2}]", "192.0.2.2", "False AddressNotUsable"),
+        ("[{value: 192.0.2.1}, {value: 192.0.2.2}]", "192.0.2.1", "False AddressNotUsable"),
+    ] {
+        cluster.edit("Gateway", "app/gw", |it| it["spec"]["addresses"] = yaml(addresses));
+        assert_eq!(cluster.reconcile().address, requested.parse().ok());
+        assert_eq!(condition(cluster.gateway(), "Programmed"), expected);
+    }
 }

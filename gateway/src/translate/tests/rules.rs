@@ -67,7 +67,6 @@ fn values_match_literally_and_expressions_match_whole_values() {
 #[test]
 fn grpc_methods_become_paths() {
     for (method, expected) in [
-        ("", "path: /"),
         ("service: .a.B", "path: /a.B"),
         ("service: a.B, method: C", "{path: /a.B/C, match: exact}"),
         ("method: C", "pattern: '^/(?:[^/]+)/C$'"),
@@ -111,7 +110,9 @@ ports:
 - {port: 1, protocol: UDP}
 - {port: 2, appProtocol: https}
 - {port: 3, appProtocol: kubernetes.io/h2c}
-- {port: 4, appProtocol: kubernetes.io/ws}";
+- {port: 4, appProtocol: kubernetes.io/ws}
+- {port: 5, appProtocol: tcp}
+- {port: 6, appProtocol: http2}";
     cluster.apply("Service", "far/s", ports);
     cluster.apply("Service", "private/s", ports);
     let grant = "
@@ -127,6 +128,8 @@ to: [{group: '', kind: Service}]";
         ("namespace: far, name: s, port: 2", Err("UnsupportedProtocol")),
         ("namespace: far, name: s, port: 3", Ok("h2c://p3.s.far.endpoints.invalid")),
         ("namespace: far, name: s, port: 4", Ok("http://p4.s.far.endpoints.invalid")),
+        ("namespace: far, name: s, port: 5", Ok("http://p5.s.far.endpoints.invalid")),
+        ("namespace: far, name: s, port: 6", Ok("h2c://p6.s.far.endpoints.invalid")),
     ] {
         cluster.route("HTTPRoute", "app/r", &format!("rules: [{{backendRefs: [{{{backend}}}]}}]"));
         assert_eq!(cluster.tables()[0]["to"], expected.unwrap_or("respond:500"));
@@ -211,10 +214,47 @@ fn paths_are_replaced_in_rewrites_and_redirects() {
 }
 
 #[test]
-fn the_request_timeout_limits_the_upstream() {
-    for (timeout, expected) in [("1m5s20ms", "65020ms"), ("0s", "31536000000ms")] {
-        let table = table("HTTPRoute", &format!("timeouts: {{request: {timeout}}}"));
-        assert_eq!(table["upstream-response"], expected);
+fn the_shorter_timeout_limits_the_exchange() {
+    for (timeouts, expected) in [
+        ("request: 1m5s20ms, backendRequest: 0s", Some("65020ms")),
+        ("request: 2s, backendRequest: 1s", Some("1000ms")),
+        ("request: 0s", None),
+    ] {
+        let table = table("HTTPRoute", &format!("timeouts: {{{timeouts}}}"));
+        assert_eq!(table["exchange-timeout"].as_str(), expected);
+        assert_eq!(table["upstream-response"], expected.unwrap_or("31536000000ms"));
+    }
+}
+
+#[test]
+fn headers_that_the_proxy_manages_become_its_own_settings() {
+    let table = table(
+        "HTTPRoute",
+        "matches: [{headers: [{name: X-Forwarded-Proto, value: http}]}],
+         filters: [{type: RequestHeaderModifier, requestHeaderModifier:
+           {set: [{name: Host, value: 'b:81'}, {name: Connection, value: Keep-Alive}]}}]",
+    );
+    assert_eq!(table, json!({"path": "/", "scheme": "http", "host-header": "b:81", "to": A}));
+}
+
+#[test]
+fn the_longer_expression_wins_and_paths_keep_their_encoding_and_slashes() {
+    let mut cluster = Cluster::new();
+    let spec = "
+rules:
+- matches: [{path: {type: RegularExpression, value: '/api/.*'}}]
+- matches: [{path: {type: RegularExpression, value: '/api/my%20files/.*'}}]
+  backendRefs: [{name: a, port: 80}]
+- matches: [{path: {type: RegularExpression, value: '/projects/[^/]+/x'}}]
+  backendRefs: [{name: a, port: 80}]
+- matches: [{path: {value: /app}}]
+  filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch}}}]
+  backendRefs: [{name: a, port: 80}]";
+    cluster.route("HTTPRoute", "app/r", spec);
+    let router = cluster.router();
+    for path in ["/api/my%20files/x", "/projects/a%2Fb/x", "/app/https://example.org/x"] {
+        let answer = router.answer(&format!("http://a.example{path}"), &[]);
+        assert!(answer.contains(&format!("for {}", path.trim_start_matches("/app"))), "{answer}");
     }
 }
 
@@ -225,7 +265,10 @@ fn an_unsupported_rule_answers_with_an_error_instead_of_falling_through() {
         "filters: [{type: CORS}]",
         "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {remove: [Upgrade]}}]",
         "filters: [{type: RequestRedirect, requestRedirect: {statusCode: 200}}]",
-        "timeouts: {backendRequest: 1s}",
+        "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {remove: [Host]}}]",
+        "filters: [{type: RequestHeaderModifier, \
+         requestHeaderModifier: {add: [{name: X_Client.Cert-Verified, value: SUCCESS}]}}]",
+        "timeouts: {idle: 1s}",
         "retry: {attempts: 2}",
     ] {
         let mut cluster = Cluster::new();
