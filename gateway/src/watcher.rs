@@ -143,12 +143,14 @@ impl Source {
         if !OPTIONAL.contains(&self.name.as_str()) {
             return Ok(false);
         }
-        let discover = |path: &str| Request::new("/apis").get(path, &GetParams::default());
-        let group: APIGroup = api_server::send(client, discover(GROUP)).await?;
-        for version in group.versions.into_iter().map(|it| it.group_version) {
-            let served: APIResourceList = api_server::send(client, discover(&version)).await?;
+        let discover = |path: &str, name: &str| Request::new(path).get(name, &GetParams::default());
+        let group: APIGroup = api_server::send(client, discover("/apis", GROUP)).await?;
+        let root = format!("/apis/{GROUP}");
+        for version in group.versions.into_iter().map(|it| it.version) {
+            let served: APIResourceList =
+                api_server::send(client, discover(&root, &version)).await?;
             if served.resources.iter().any(|resource| resource.name == self.name) {
-                let path = format!("/apis/{version}/{}", self.name);
+                let path = format!("{root}/{version}/{}", self.name);
                 let request = Request::new(&path).list(&ListParams::default().limit(1));
                 let page: ObjectList<IgnoredAny> = api_server::send(client, request).await?;
                 if path == self.path || !page.items.is_empty() {

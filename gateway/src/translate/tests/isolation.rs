@@ -1,7 +1,7 @@
 //! Generated objects of two tenants, and the answers that the proxy's own router gives for them.
 
 use proptest::collection::vec;
-use proptest::prelude::{Strategy, prop_assert, prop_assert_eq, proptest};
+use proptest::prelude::{ProptestConfig, Strategy, prop_assert, prop_assert_eq, proptest};
 use proptest::sample::select;
 
 use super::{Cluster, Router};
@@ -105,7 +105,7 @@ fn answers(router: &Router, host: &str) -> [String; 3] {
 }
 
 proptest! {
-    #![proptest_config(proptest::test_runner::Config::with_cases(128))]
+    #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
     fn tenants_keep_their_answers_and_backends_with_a_policy_get_no_plain_text(

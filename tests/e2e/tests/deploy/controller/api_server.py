@@ -20,6 +20,7 @@ class ApiServer(http.server.ThreadingHTTPServer):
         self.objects = {}  # by (plural, namespace, name)
         self.events = []  # an object's version is the number of events up to its own
         self.compacted = 0
+        self.versions = {}  # the only API version of a plural, or None if it has no CRD
         self.writes = []  # (verb, key) of the successful ones
         # Returns a status code to refuse a request with. It may also block, or change objects.
         self.fault = lambda verb, plural: None
@@ -71,6 +72,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         url = urllib.parse.urlsplit(self.path)
         query = dict(urllib.parse.parse_qsl(url.query))
         parts = url.path.split("/")[3 if url.path.startswith("/api/") else 4:]
+        if not parts:
+            return self.discover(url.path.split("/")[-1])
         namespace = ""
         if parts[0] == "namespaces" and len(parts) > 2:
             namespace, parts = parts[1], parts[2:]
@@ -86,6 +89,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         else:
             verb = "watch" if "watch" in query else "page" if "continue" in query else "list"
         api = self.server
+        if parts[0] in api.versions and f"/{api.versions[parts[0]]}/" not in url.path:
+            return self.reply(404, failure(404))
         if code := api.fault(verb, parts[0]):
             return self.reply(code, failure(code))
 
@@ -120,6 +125,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.reply(200, body)
 
     do_GET = do_PATCH = do_POST = do_PUT = do_DELETE = serve
+
+    def discover(self, last):
+        """Describes the Gateway API's group, or one of its versions."""
+        if not last.startswith("v1"):
+            versions = [{"version": it} for it in ["v1", "v1alpha3"]]
+            return self.reply(200, {"versions": versions})
+        served = [{"name": name} for name, it in self.server.versions.items() if it == last]
+        self.reply(200, {"resources": served})
 
     def watch(self, version, deadline, selected):
         api = self.server

@@ -221,6 +221,43 @@ def tolerate_malformed_objects(controller):
     assert controller.get("/readyz") == "200 ok\n"
 
 
+def follow_a_policy_and_its_ca(controller):
+    policy = ("backendtlspolicies", "shop", "tls")
+    ca = ("configmaps", "shop", "ca")
+    pem = pathlib.Path("other.crt").read_text()
+    api.put(ca, data={"ca.crt": pem})
+    validation = {"hostname": "app", "caCertificateRefs": [{"name": "ca"}]}
+    api.put(policy, spec={"targetRefs": [{"name": "app"}], "validation": validation})
+    api.versions[policy[0]] = "v1alpha3"
+    until(lambda: re.match("(?s)503 .*backendtlspolicies.*CRDs", controller.get("/readyz")))
+    api.versions[policy[0]] = "v1"
+    until(lambda: pem in controller.poll()["config"]["files"].values())
+    until(lambda: "status" in api.objects[policy])
+
+    before = controller.poll()
+    refuse(500, ("get", "configmaps"))
+    until(lambda: "can't get the ConfigMap shop/ca" in controller.get("/readyz"))
+    assert controller.poll() == before
+    controller.stop()
+    controller.__init__()
+    until(lambda: "can't get the ConfigMap shop/ca" in controller.get("/readyz"))
+    assert controller.poll() == 503
+    api.delete(ca)
+    refuse(None)
+    until(lambda: controller.poll() != 503)
+    assert "p80.app" not in controller.poll()["config"]["text"]
+    api.delete(policy)
+    until(lambda: "http://p80.app" in controller.poll()["config"]["text"])
+
+
+def report_endpoints_with_names(_):
+    key = ("endpointslices", "shop", "names")
+    api.put(key, addressType="FQDN", metadata={"labels": {"kubernetes.io/service-name": "app"}})
+    until(lambda: "FQDN" in str(api.objects["httproutes", "shop", "first"]))
+    api.delete(key)
+    until(lambda: "FQDN" not in str(api.objects["httproutes", "shop", "first"]))
+
+
 def repair_generated_objects(_):
     [deployment] = api.keys("deployments")
     spec = api.objects[deployment]["spec"]
@@ -366,6 +403,7 @@ def main():
     api.put(("services", "shop", "app"), spec={"ports": [{"port": 80}]})
     api.put(GATEWAY, spec=GATEWAY_SPEC)
     put_route("first")
+    api.versions = dict.fromkeys(["backendtlspolicies", "grpcroutes", "referencegrants"])
     refuse(404, ("list", "httproutes"))
     controller = Controller()
     try:
@@ -375,6 +413,8 @@ def main():
         translate_only_for_new_specs(controller)
         publish_while_status_writes_hang_conflict_or_fail(controller)
         tolerate_malformed_objects(controller)
+        follow_a_policy_and_its_ca(controller)
+        report_endpoints_with_names(controller)
         repair_generated_objects(controller)
         ignore_a_partial_list(controller)
         limit_the_gateways(controller)
