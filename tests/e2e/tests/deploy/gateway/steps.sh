@@ -157,7 +157,7 @@ check_routing() {
 check_https() {
     await 'blue GET /' get https://www.example.org/
     expect 'x-forwarded-proto: https' get https://www.example.org/
-    expect 'HTTP/2 421 ?' get https://www.example.org/ --header 'Host: blog.example.org'
+    expect 'HTTP/2 404 ?' get https://www.example.org/ --header 'Host: blog.example.org'
 }
 
 # check_grpc PYTHON
