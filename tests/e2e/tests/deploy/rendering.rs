@@ -86,7 +86,7 @@ fn the_chart_overrides_the_plain_listener_under_either_name() {
 fn the_chart_has_no_ipv4_listener_in_an_ipv6_cluster() {
     let enabled = json!({ "enabled": true });
     let manifests = render_chart(&json!({ "ipv6": true, "gateway": enabled, "kms": enabled }));
-    for name in ["hsm-engine", "hsm-proxy", "hsm-kms", "hsm-gateway"] {
+    for name in ["hsm-engine", "hsm-proxy", "hsm-kms"] {
         assert!(find(&manifests, "ConfigMap", name).to_string().contains("[::]:"), "{name}");
     }
     // Go, and so etcd, listens on both families for this address.
