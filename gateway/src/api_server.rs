@@ -1,5 +1,7 @@
 //! Requests to the Kubernetes API server, with a timeout.
 
+mod self_signed;
+
 use std::error::Error;
 use std::time::Duration;
 
@@ -18,7 +20,10 @@ pub(crate) async fn client() -> Result<kube::Client, ApiError> {
     config.connect_timeout = Some(Duration::from_secs(5));
     // Callers retry with current data. kube's own retries can take many minutes.
     config.default_retry = false;
-    Ok(config.try_into()?)
+    match self_signed::client(&config)? {
+        Some(client) => Ok(client),
+        None => Ok(config.try_into()?),
+    }
 }
 
 /// Sends a request, and parses the response.

@@ -80,6 +80,8 @@ pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
 pub use observe::traces::TracesError;
 pub use outgoing::trust::TrustError;
+#[doc(hidden)]
+pub use outgoing::trust::server_verifier;
 pub use peers::client_identity::ClientIdentity;
 pub use peers::connection::{ClientConnection, Handshake, Protocol};
 pub use process::proxy::{Proxy, ProxyBuilder, RunError};

@@ -20,7 +20,7 @@ use super::engines::{idempotency_key, is_refusal};
 use super::error::{CertificateError, ContentError, api_call_opt};
 use super::private_key::PrivateKey;
 use super::records::{Asset, RecordHandle};
-use crate::api::Name;
+use crate::api::{Name, is_object_name};
 
 /// A Secret passes through buffers of rustls, hyper and serde_json, which wipe nothing. So all
 /// memory is wiped when it is freed.
@@ -132,15 +132,10 @@ async fn import(
     Ok(())
 }
 
-/// Returns the Secret's path in the API; `None` if no Secret can have this name. The CRD allows any
-/// characters in a reference, which could otherwise select a Secret in another namespace.
+/// Returns the Secret's path in the API; `None` if no Secret can have this name.
 fn path(name: &Name) -> Option<String> {
-    let is_valid = |text: &str| {
-        text.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
-    };
     let Name { namespace, name } = name;
-    (is_valid(namespace) && is_valid(name))
+    (is_object_name(namespace) && is_object_name(name))
         .then(|| format!("/api/v1/namespaces/{namespace}/secrets/{name}"))
 }
 

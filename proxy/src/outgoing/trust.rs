@@ -220,6 +220,11 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
+/// Returns the proxy's verifier for `hsm-gateway`; `None` if no certificate can be an anchor.
+pub fn server_verifier(anchors: &[CertificateDer<'static>]) -> Option<Arc<dyn ServerCertVerifier>> {
+    Some(ServerVerifier::new(anchors).ok()??)
+}
+
 /// Verifies that a certificate has one of `expected` among its alternative names.
 fn verify_names(certificate: &CertificateDer<'_>, expected: &[TlsName]) -> Result<(), Error> {
     let parsed = parse(certificate).map_err(|_| CertificateError::BadEncoding)?;

@@ -41,7 +41,6 @@ create_credentials() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 \
         -subj /O=system:masters/CN=admin -addext "subjectAltName=IP:$ADDRESS" \
         -keyout tls.key -out tls.crt 2>/dev/null
-    # rustls refuses a server whose certificate is a CA's.
     openssl req -x509 -key tls.key -CA tls.crt -CAkey tls.key -days 2 -subj /CN=api \
         -addext "subjectAltName=IP:$ADDRESS,IP:10.96.0.1" -addext basicConstraints=CA:FALSE \
         -out api.crt

@@ -14,8 +14,10 @@ class ApiServer(http.server.ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 64
 
-    def __init__(self, port=0):
+    def __init__(self, port=0, tls=None):
         super().__init__(("127.0.0.1", port), Handler)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.changed = threading.Condition()
         self.objects = {}  # by (plural, namespace, name)
         self.events = []  # an object's version is the number of events up to its own
@@ -152,6 +154,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def reply(self, code, value):
         self.send_response(code)
+        self.send_header("Content-Length", len(json.dumps(value)) + 1)
         self.end_headers()
         self.line(value)
 

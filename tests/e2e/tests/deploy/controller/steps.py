@@ -100,19 +100,27 @@ def until(condition):
     return result
 
 
+def self_sign(name, extension):
+    subprocess.run(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 "
+        f"-subj /CN={name} -addext {extension} -keyout {name}.key -out {name}.crt".split(),
+        check=True, capture_output=True)
+
+
 def write_files():
     for name in ["own", "other"]:
-        subprocess.run(
-            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 "
-            f"-subj /CN={name} -addext basicConstraints=CA:FALSE -keyout {name}.key "
-            f"-out {name}.crt".split(), check=True, capture_output=True)
+        self_sign(name, "basicConstraints=CA:FALSE")
     pathlib.Path("settings.toml").write_text(SETTINGS.replace("ENGINES", f"{os.getcwd()}/none"))
     pathlib.Path("templates.json").write_text(json.dumps(TEMPLATES))
-    pathlib.Path("kubeconfig").write_text(json.dumps({
+    write_kubeconfig("kubeconfig", {"server": f"http://127.0.0.1:{api.server_port}"})
+
+
+def write_kubeconfig(path, cluster):
+    pathlib.Path(path).write_text(json.dumps({
         "current-context": "c",
         "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
         "users": [{"name": "u", "user": {}}],
-        "clusters": [{"name": "c", "cluster": {"server": f"http://127.0.0.1:{api.server_port}"}}],
+        "clusters": [{"name": "c", "cluster": cluster}],
     }))
 
 
@@ -272,7 +280,7 @@ def ignore_a_partial_list(controller):
     refuse(500, ("page", "httproutes"))
     api.compact()
     until(lambda: "can't watch httproutes" in controller.get("/readyz"))
-    assert controller.poll() == before
+    assert controller.poll() == before and "ERROR" not in controller.log.read_text()
     api.delete(("httproutes", "shop", "forbidden"))
     refuse(None)
     until(lambda: "/forbidden" not in controller.poll()["config"]["text"])
@@ -397,8 +405,20 @@ def keep_the_address_until_the_gateway_is_deleted(controller):
     assert controller.poll() == 404
 
 
+def trust_an_api_server_that_is_its_own_ca():
+    for name in ["api", "unrelated"]:
+        self_sign(name, "subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:TRUE")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain("api.crt", "api.key")
+    url = f"https://127.0.0.1:{ApiServer(tls=tls).server_port}"
+    for name, code in [("api", 0), ("unrelated", 69)]:
+        write_kubeconfig(name, {"server": url, "certificate-authority": f"{name}.crt"})
+        assert run("check", name).wait() == code
+
+
 def main():
     write_files()
+    trust_an_api_server_that_is_its_own_ca()
     api.put(("gatewayclasses", "", "c"), spec={"controllerName": "test.example/c"})
     api.put(("services", "shop", "app"), spec={"ports": [{"port": 80}]})
     api.put(GATEWAY, spec=GATEWAY_SPEC)

@@ -1,6 +1,6 @@
 //! The certificates of Gateways, and where their private keys are. `certificates.sh` has the steps.
 //!
-//! cert-manager is not packaged, so those steps act as its approver and its issuer.
+//! Those steps act as cert-manager's approver and issuer, to produce each failure.
 
 use std::fs;
 use std::path::{Path, PathBuf};
