@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::records::Record;
 use crate::api::Name;
-use crate::translate::{CertificateNeed, CertificateState};
+use crate::translate::{CertificateNeed, CertificateState, Objects};
 
 /// Returns the state of a need that has no valid chain, if its users had another one before.
 pub(super) fn interim_state(
@@ -43,6 +43,15 @@ pub(super) fn interim_state(
         note: format!("the previous certificate is still in use; {reason}"),
         secret: record.secret(),
         is_invalid: matches!(state, CertificateState::Failed(_)),
+    })
+}
+
+/// Whether a user is a listener whose TLS options ask for a certificate, even if they are invalid.
+pub(super) fn requests_certificate(user: &str, objects: &Objects) -> bool {
+    let gateway = objects.gateways.get(&gateway_of(user));
+    gateway.iter().flat_map(|gateway| &gateway.spec.listeners).any(|listener| {
+        user.split('/').nth(2) == Some(listener.name.as_str())
+            && listener.tls.options.values().any(|value| value != "cluster")
     })
 }
 

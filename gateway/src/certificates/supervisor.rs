@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::context::Context;
-use super::handover::{gateway_of, interim_state};
+use super::handover::{gateway_of, interim_state, requests_certificate};
 use super::records::Record;
 use super::reports::States;
 use super::task::{Assignment, Task, now};
@@ -134,7 +134,14 @@ impl Supervisor {
         waiting: &BTreeSet<&String>,
         records: &BTreeMap<String, Record>,
     ) -> BTreeMap<String, Assignment> {
-        let unreadable = self.cluster.borrow().objects.unreadable_gateways();
+        let objects = Arc::clone(&self.cluster.borrow().objects);
+        let accepted: BTreeSet<_> = needs.values().flatten().collect();
+        // After a typo in its options is corrected, a listener gets its previous chain back.
+        let is_waiting = |user: &String| {
+            waiting.contains(&user)
+                || (!accepted.contains(&user) && requests_certificate(user, &objects))
+        };
+        let unreadable = objects.unreadable_gateways();
         let is_unreadable = |user: &String| unreadable.contains(&gateway_of(user));
         let mut assignments = BTreeMap::new();
         for (id, record) in records {
@@ -142,7 +149,7 @@ impl Supervisor {
             let users = record
                 .users
                 .iter()
-                .filter(|user| is_unreadable(user) || (is_valid && waiting.contains(user)));
+                .filter(|user| is_unreadable(user) || (is_valid && is_waiting(user)));
             // The records of older releases list no users.
             let is_frozen = record.users.iter().any(is_unreadable)
                 || unreadable.iter().any(|gateway| gateway.namespace == record.namespace);

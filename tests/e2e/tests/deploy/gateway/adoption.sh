@@ -235,11 +235,15 @@ request_an_address() {
     expect '' kubectl get services --output 'jsonpath={.items[*].spec.externalIPs}'
 }
 
+# The previous certificate also outlasts a typo.
 uninstall_with_a_pending_request() {
+    set_options "{$option/certificate: Isuer}"
+    await 'Accepted False .*certificate must be.*' messages
     set_options "{$option/certificate: AWSPCAClusterIssuer.awspca.cert-manager.io/absent,
         $option/names: www.example.org}"
     await '.*"awspca.cert-manager.io","kind":"AWSPCAClusterIssuer".*' \
         shop get certificaterequests --output 'jsonpath={.items[*].spec.issuerRef}'
+    await 'a page' visit --connect-timeout 3 --connect-to ::10.79.0.77:
     helm uninstall hsm --namespace hsm
     await 'No resources found.*' kubectl get deployments,leases
     expect 'No resources found.*' shop get certificaterequests
