@@ -18,7 +18,7 @@ spec:
 {{- if include "hsm.gateway.enabled" . }}
 {{- $values := include "hsm.gateway.values" . | fromJson }}
 {{- $placement := pick $values "nodeSelector" "tolerations" }}
-{{- $placement = set $placement "affinity" (pick ($values.affinity | default dict) "nodeAffinity") }}
+{{- $_ := set $placement "affinity" (pick ($values.affinity | default dict) "nodeAffinity") }}
 {{- $pod := include "hsm.pod" (list . "gateway-hook" $placement 995) | fromYaml }}
 {{- $pod = set (omit $pod "topologySpreadConstraints") "restartPolicy" "Never" }}
 {{- $config := dict "root" . "user" "web" "settings" $values.proxy.settings

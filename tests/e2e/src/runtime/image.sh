@@ -33,7 +33,8 @@ jq --null-input --arg user "$user" --arg command "$command" --arg field "${COMMA
     --arg architecture "$(dpkg --print-architecture)" \
     --arg layer "sha256:$(openssl dgst -sha256 -r layer.tar | cut -c-64)" \
     '{os: "linux", $architecture, rootfs: {type: "layers", diff_ids: [$layer]},
-      config: {User: $user, ($field): ($command | split(" ")), Env: ["PATH=/usr/bin"]}}' >config.json
+      config: {User: $user, ($field): ($command | split(" ")), Env: ["PATH=/usr/bin"]}}' \
+    >config.json
 jq --null-input --arg reference "$reference" \
     '[{Config: "config.json", RepoTags: [$reference], Layers: ["layer.tar"]}]' >manifest.json
 tar --create --file "$archive" manifest.json config.json layer.tar

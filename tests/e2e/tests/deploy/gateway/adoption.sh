@@ -48,8 +48,8 @@ await_new_leaf() {
 
 # issuer NAME SPEC
 issuer() {
-    printf -- '---\n{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: %s}, spec: %s}' \
-        "$1" "$2" | shop create --filename -
+    printf -- '---\n{apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: %s},
+        spec: %s}' "$1" "$2" | shop create --filename -
 }
 
 # install_cert_manager DIRECTORY
@@ -160,14 +160,14 @@ encrypt_the_backend() {
 }
 
 # under_load STEP
-under_load() {
+under_load() (
     rm -f enough-posts
     trap 'touch enough-posts' EXIT
     python3 "$TESTS/gateway/posts.py" &
     "$@"
     touch enough-posts
     wait $!
-}
+)
 
 roll_the_proxies() {
     roll_proxies
