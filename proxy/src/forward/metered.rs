@@ -216,7 +216,8 @@ impl<IO> Metered<IO> {
             &self.inspection,
             Inspection::Http1(inspector) if inspector.is_within_request()
         );
-        self.activity.may_still_send() || is_within_request
+        // A tunnel still relays what its client sends after a half-close.
+        !self.activity.is_upgraded() && (self.activity.may_still_send() || is_within_request)
     }
 
     /// Whether the connection is closed because the HTTP/2 client flooded.

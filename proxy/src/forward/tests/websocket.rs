@@ -76,6 +76,38 @@ fn bytes_go_both_ways_until_the_client_closes() {
     });
 }
 
+/// Docker's `exec` is such a request. A lingering close would discard the client's bytes.
+#[test]
+fn a_half_close_of_the_server_loses_nothing_after_an_upgrade_with_a_body() {
+    const HEADERS: &str = "Upgrade: tcp\r\nConnection: Upgrade\r\n\r\n";
+    on_worker(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let upstream = listener.local_addr().unwrap();
+        let proxy = Proxy::from_config(&format!("to = 'http://{upstream}'\nupgrades = ['tcp']"));
+        let (mut client, _task) = proxy.connect(Protocol::Http1);
+        let request =
+            format!("POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: 2\r\n{HEADERS}hi");
+        client.write_all(request.as_bytes()).await.unwrap();
+        let (mut server, _) = listener.accept().await.unwrap();
+        read_request(&mut server).await.unwrap();
+        server.write_all(format!("HTTP/1.1 101 Upgraded\r\n{HEADERS}").as_bytes()).await.unwrap();
+        assert!(head(&mut client).await.starts_with("HTTP/1.1 101 "));
+        server.shutdown().await.unwrap();
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+        let sent = vec![7; 16 << 20];
+        let sending = async {
+            client.write_all(&sent).await.unwrap();
+            client.shutdown().await.unwrap();
+        };
+        let slow_reading = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            server.read_to_end(&mut Vec::new()).await
+        };
+        let ((), length) = tokio::join!(sending, slow_reading);
+        assert_eq!(length.unwrap(), sent.len());
+    });
+}
+
 #[test]
 fn a_refusal_is_an_ordinary_response() {
     on_worker(async {
