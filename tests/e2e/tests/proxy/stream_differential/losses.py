@@ -112,6 +112,9 @@ def send(connection, case):
         connection.sendall(LINE * case.lines)
         if case.end == "close_notify":
             connection.unwrap()
+        elif case.end == "cut":
+            # After part of a record, the proxy resets the server. That must not overtake the rest.
+            socket.socket.sendall(connection, b"\x17\x03")
     except OSError:
         pass
     connection.close()
@@ -125,8 +128,8 @@ async def read_buffered(connection):
         async with asyncio.timeout(TIMEOUT):
             while line := await reader.readline():
                 received += len(line)
-                if received <= 200 * len(LINE):
-                    await asyncio.sleep(0.0005)
+                if received <= 5 * len(LINE):
+                    await asyncio.sleep(0.03)
     except OSError:
         pass
     writer.close()
@@ -186,13 +189,14 @@ kinds = [
         ["client", "server"],
         [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3],
         [200, 500, 10_000],
-        ["close", "close_notify"],
+        ["close", "close_notify", "cut"],
         ["reads", "pauses", "buffers"],
         [False, True],
     )
 ]
 has_tls = lambda case, side: side == "client" or case.via == "passthrough"
 kinds = [it for it in kinds if it.end == "close" or has_tls(it, it.sender)]
+kinds = [it for it in kinds if (it.end, it.reader) != ("cut", "buffers")]
 # asyncio can't adopt a TLS socket.
 receiver = {"client": "server", "server": "client"}
 kinds = [it for it in kinds if it.reader != "buffers" or not has_tls(it, receiver[it.sender])]
@@ -219,4 +223,6 @@ for case, received in zip(cases, results):
     if received["hsm-proxy"] != case.lines * len(LINE):
         print(case, received)
 print(f"incomplete transfers of {len(cases)}:", dict(incomplete))
+fewest = sum(it["hsm-proxy"] < min(it["HAProxy"], it["nginx"]) for it in results)
+print("transfers with fewer bytes than both peers:", fewest)
 sys.exit(incomplete["hsm-proxy"] > 0)
