@@ -14,6 +14,7 @@ mod checks;
 mod connect;
 mod endpoint;
 mod executor;
+mod first_check;
 mod frames;
 mod framing;
 mod group;
@@ -221,6 +222,7 @@ struct Tried {
     /// The server whose other addresses come first, because the last one was unreachable.
     preferred: Option<usize>,
     extra_rounds: u8,
+    has_awaited_check: bool,
     /// Set once the request waits for a restart of the only server.
     restart_deadline: Option<Instant>,
 }
@@ -312,6 +314,10 @@ impl Upstreams {
         let mut failover = Failover::new(upstream.retries, self.settings.response);
         let mut last_error = ForwardError::NoServer;
         loop {
+            if group.needs_first_check(upstream, &tried) {
+                Box::pin(group.await_first_check(upstream, &mut tried, self.settings.connect))
+                    .await;
+            }
             let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
             let Some(index) = group.choose(upstream, affinity, &tried) else {
                 group.log_if_no_server(upstream, &last_error);

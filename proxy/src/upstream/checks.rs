@@ -153,13 +153,13 @@ async fn monitor_address(
         if let Err(reason) = &result {
             endpoint.health.set_reason(&format_args!("health check: {reason}"));
         }
-        // A server that accepts connections may still be the wrong one, such as a database's
-        // replica. So with a separate port, the first result counts at once.
-        let is_first = check.port.is_some() && !endpoint.health.was_checked();
+        let is_first = endpoint.health.is_pending();
         let fall = if is_first { 1 } else { check.fall };
         let streak = endpoint.health.record_check(result.is_ok());
         match result {
             Ok(()) if streak >= check.rise => {
+                // A check of another port does not connect to the address, which ends a standby.
+                endpoint.mark_reachable();
                 endpoint.health.mark_up();
                 tracing::info!(%upstream, server = %server.url, address,
                     "up again: health check passed");
@@ -171,6 +171,9 @@ async fn monitor_address(
                     "down: health check failed");
             }
             _ => {}
+        }
+        if is_first {
+            endpoint.health.mark_checked();
         }
         if let Some(streams) = server.marked_down.as_ref().filter(|_| endpoint.health.is_down()) {
             // This fails only if there are no streams.

@@ -37,6 +37,8 @@ pub struct ServerGroup {
     pub(super) hash_by: HashBy,
     pub(super) sticky_cookie: Option<CookieName>,
     pub(super) retries: usize,
+    /// Whether its servers are not interchangeable, because of `backup` or `health-port`.
+    pub(super) has_roles: bool,
     /// Only with `tls-name = "$host"`.
     pub(super) by_name: Option<ByName>,
 }
@@ -182,6 +184,7 @@ impl ServerGroup {
             max_failures: settings.max_failures,
             eject: settings.eject,
             slow_start: settings.slow_start,
+            requires_check: settings.health_port.is_some(),
         };
         let options = Options {
             max_connections: settings.max_connections,
@@ -244,6 +247,7 @@ impl ServerGroup {
             hash_by: settings.hash_by.clone(),
             sticky_cookie: settings.sticky_cookie.clone(),
             retries: settings.retries,
+            has_roles: !settings.backup.is_empty() || settings.health_port.is_some(),
             by_name: settings.tls_name_follows_host().then(ByName::new),
         }
     }

@@ -21,8 +21,12 @@ use crate::config::{
 const PASSTHROUGH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A passthrough tries an address last after one failure.
-const PASSTHROUGH_POLICY: HealthPolicy =
-    HealthPolicy { max_failures: 1, eject: Duration::from_secs(10), slow_start: Duration::ZERO };
+const PASSTHROUGH_POLICY: HealthPolicy = HealthPolicy {
+    max_failures: 1,
+    eject: Duration::from_secs(10),
+    slow_start: Duration::ZERO,
+    requires_check: false,
+};
 
 /// The addresses that a controller provides, by host name.
 pub(crate) type EndpointMap = BTreeMap<String, Vec<SocketAddr>>;

@@ -1,7 +1,8 @@
 //! Decides whether a server gets requests, by its failures and its health check.
 
 use std::fmt::Display;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ pub(super) struct Health {
     down: AtomicBool,
     /// The number of consecutive health checks that contradict `down`.
     streak: AtomicU32,
-    /// Whether a health check has completed.
+    /// Whether the check that [`HealthPolicy::requires_check`] demands has completed.
     was_checked: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
 }
@@ -69,6 +70,9 @@ pub(super) struct HealthPolicy {
     /// How long the first ejection lasts.
     pub(super) eject: Duration,
     pub(super) slow_start: Duration,
+    /// Whether an address is down until its first health check has passed. A server that accepts
+    /// connections may still be the wrong one, such as a database's replica.
+    pub(super) requires_check: bool,
 }
 
 labels! {
@@ -109,13 +113,14 @@ impl Health {
 
     pub(super) fn save(&self) -> SavedHealth {
         let until = Some(self.ejected_until.load(Relaxed)).filter(|&until| until != 0);
+        let was_checked = self.was_checked.load(Acquire);
         SavedHealth {
             failures: self.failures.load(Relaxed),
             ejections: self.ejections.load(Relaxed),
             ejected_for: until.and_then(|until| until.checked_signed_diff(self.now())),
-            down: self.is_down(),
+            down: self.down.load(Relaxed),
             streak: self.streak.load(Relaxed),
-            was_checked: self.was_checked(),
+            was_checked,
         }
     }
 
@@ -131,20 +136,24 @@ impl Health {
         if is_checked {
             self.down.store(saved.down, Relaxed);
             self.streak.store(saved.streak, Relaxed);
-            self.was_checked.store(saved.was_checked, Relaxed);
+            self.was_checked.store(saved.was_checked && self.policy.requires_check, Relaxed);
         }
     }
 
-    /// Whether a health check has completed, in this process or the previous one.
-    pub(super) fn was_checked(&self) -> bool {
-        self.was_checked.load(Relaxed)
+    /// Whether the server is down because its first health check has not completed.
+    pub(super) fn is_pending(&self) -> bool {
+        self.policy.requires_check && !self.was_checked.load(Acquire)
+    }
+
+    /// Ends [`Self::is_pending`]. The result of the check must have been applied.
+    pub(super) fn mark_checked(&self) {
+        self.was_checked.store(true, Release);
     }
 
     /// Records the result of a health check. Returns how many consecutive results contradict the
     /// current state.
     pub(super) fn record_check(&self, has_passed: bool) -> u32 {
-        self.was_checked.store(true, Relaxed);
-        let is_contrary = has_passed == self.is_down();
+        let is_contrary = has_passed == self.down.load(Relaxed);
         let streak = if is_contrary { self.streak.load(Relaxed).saturating_add(1) } else { 0 };
         self.streak.store(streak, Relaxed);
         streak
@@ -210,7 +219,7 @@ impl Health {
     /// Whether the server is down according to its health check. Then it gets no requests, even if
     /// there is no other server.
     pub(super) fn is_down(&self) -> bool {
-        self.down.load(Relaxed)
+        self.is_pending() || self.down.load(Relaxed)
     }
 
     /// Whether the server should get requests.
@@ -263,7 +272,12 @@ mod tests {
 
     fn health() -> Health {
         let slow_start = Duration::from_secs(20);
-        Health::new(HealthPolicy { max_failures: 3, eject: Duration::from_secs(10), slow_start })
+        Health::new(HealthPolicy {
+            max_failures: 3,
+            eject: Duration::from_secs(10),
+            slow_start,
+            requires_check: false,
+        })
     }
 
     #[tokio::test(start_paused = true)]

@@ -179,6 +179,10 @@ impl Upstreams {
         let mut failover = Failover::new(upstream.retries, self.settings.response);
         let mut last_error = ForwardError::NoServer;
         loop {
+            if group.needs_first_check(upstream, &tried) {
+                Box::pin(group.await_first_check(upstream, &mut tried, self.settings.connect))
+                    .await;
+            }
             let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
             let Some(index) = group.choose(upstream, affinity, &tried) else {
                 group.log_if_no_server(upstream, &last_error);

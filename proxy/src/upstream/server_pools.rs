@@ -104,6 +104,17 @@ impl ServerPools {
         !self.is_resolved.get()
     }
 
+    /// Whether any address is neither down, ejected nor on standby.
+    pub(super) fn is_up(&self) -> bool {
+        self.pools.borrow().iter().any(|pool| pool.endpoint().rank() == Some(Rank::Up))
+    }
+
+    /// Whether the first lookup, or the required first check of an address, has not ended.
+    pub(super) fn is_pending(&self) -> bool {
+        (self.is_unresolved() && !self.server.addresses.has_lookup_failed())
+            || self.pools.borrow().iter().any(|pool| pool.endpoint().health.is_pending())
+    }
+
     /// Waits for the first addresses of a name, and logs a failure.
     pub(super) async fn resolve(&self) -> Result<(), ForwardError> {
         let limit = self.settings.connect;

@@ -60,7 +60,12 @@ struct Server(TcpListener);
 
 impl Server {
     fn new() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        Self::at(1, 0)
+    }
+
+    /// Listens on `127.0.0.{host}`.
+    fn at(host: u8, port: u16) -> Self {
+        let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, host], port))).unwrap();
         socket2::SockRef::from(&listener).set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         Self(listener)
     }
@@ -293,28 +298,49 @@ fn a_health_check_takes_a_server_out() {
 }
 
 #[test]
-fn the_first_check_of_another_port_counts_at_once_also_for_http() {
-    let server = Server::new();
-    let url = server.url().replace("tcp", "http");
-    let [closed] = hsm_hosts::address::free();
-    let proxy = start(&format!(
-        "[[upstream]]\nname = 'u'\nservers = ['{url}']\nhealth-check = 'http:/primary'\n\
-         health-port = {}\nhealth-interval = '1h'\nhealth-fall = 5\n\
-         [[site]]\nhost = '{A}'\ncert = 'p256'\nto = 'u'\n",
-        closed.port()
-    ));
-    proxy.wait_for_metric(&format!("hsm_proxy_upstream_up{{upstream=\"u\",server=\"{url}\"}} 0"));
-    server.0.set_nonblocking(true).unwrap();
-    assert!(server.0.accept().is_err(), "the check went to the server's own port");
+fn clients_wait_for_the_first_check_of_another_port_and_reach_no_replica_or_backup() {
+    for scheme in ["tcp", "http"] {
+        let [health] = hsm_hosts::address::free();
+        let agents = [1, 2, 3, 4].map(|host| Server::at(host, health.port()));
+        let servers = [1, 2, 3, 4].map(|host| Server::at(host, 0));
+        let urls = servers.each_ref().map(|it| it.url().replace("tcp", scheme));
+        let front = match scheme {
+            "tcp" => stream(1, A, "u", ""),
+            _ => format!("[[site]]\nhost = '{A}'\ncert = 'p256'\nto = 'u'\n"),
+        };
+        let proxy = start(&format!(
+            "[timeouts]\nupstream-connect = '1m'\n\
+             [[upstream]]\nname = 'u'\nservers = {urls:?}\nbackup = ['{}']\n\
+             balance = 'round-robin'\nhealth-check = 'http:/primary'\nhealth-port = {}\n\
+             health-interval = '1h'\nhealth-timeout = '1m'\n{front}",
+            urls[1],
+            health.port()
+        ));
+        let answer = |index: usize, status: u16| {
+            let mut check = agents[index].accept();
+            check.read_exact(&mut [0]).unwrap();
+            write!(check, "HTTP/1.1 {status} Role\r\nContent-Length: 0\r\n\r\n").unwrap();
+            check
+        };
+        // A replica and the backup answer first. The last server never does.
+        let _checks = [answer(0, 503), answer(1, 200)];
+        proxy.wait_for_metric(&format!("_up{{upstream=\"u\",server=\"{}\"}} 1", urls[1]));
+        let waiting = [(); 4].map(|()| {
+            let mut connection = client(&proxy, 1).connect(A).unwrap();
+            write!(connection.stream(), "GET / HTTP/1.1\r\nHost: {A}\r\n\r\n").unwrap();
+            connection
+        });
+        let _check = answer(2, 200);
+        let _accepted = waiting.each_ref().map(|_| servers[2].accept());
+    }
 }
 
 #[test]
 fn a_backup_is_used_only_while_the_other_port_of_the_primary_is_down() {
     let primary = Server::new();
-    let backup = Server(TcpListener::bind("127.0.0.2:0").unwrap());
+    let backup = Server::at(2, 0);
     let [health] = hsm_hosts::address::free();
-    let agent =
-        |last| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], health.port()))).unwrap();
+    let agent = |host| Server::at(host, health.port());
     let (primary_agent, _backup_agent) = (agent(1), agent(2));
     let [primary_url, backup_url] = [&primary, &backup].map(Server::url);
     let upstream = format!(

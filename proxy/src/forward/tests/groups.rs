@@ -62,6 +62,27 @@ fn a_backup_gets_requests_only_if_the_other_servers_fail() {
 }
 
 #[test]
+fn a_backup_gets_no_request_during_the_first_lookup_of_the_other_server() {
+    on_worker(async {
+        let (primary, seen) = mock_upstream(OK).await;
+        let (backup, _) = mock_upstream(OK).await;
+        let config = Config::parse(&format!(
+            "[[upstream]]\nname = 'a'\nservers = ['http://localhost:1', 'http://{backup}']\n\
+             backup = ['http://{backup}']"
+        ));
+        let config = config.unwrap();
+        let group = ServerGroup::from_settings(&config.upstreams[0], None).unwrap();
+        let proxy = Proxy::to_group(Arc::clone(&group), &config.timeouts, &config.limits);
+        let slow_lookup = async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            group.addresses(0).replace(vec![primary]);
+        };
+        tokio::join!(proxy.raw(request("GET", "")), slow_lookup);
+        assert_eq!(seen.count(), 1);
+    });
+}
+
+#[test]
 fn a_lost_request_is_sent_again_only_if_that_is_safe() {
     on_worker(async {
         let dropped = Rc::new(std::cell::Cell::new(0));

@@ -30,6 +30,8 @@ fn new_connections_follow_a_promotion_and_old_ones_are_closed() {
     let upstream = &mut tables["upstream"][0];
     upstream["servers"] = servers.map(|it| format!("tcp://{}", it.address())).to_vec().into();
     upstream["health-port"] = i64::from(health.port()).into();
+    // Each check starts psql, which is slow on a loaded machine.
+    upstream.as_table_mut().unwrap().insert("health-timeout".into(), "1m".into());
     let psql = |query: &str| {
         let mut psql = Command::new(tool::require("psql"));
         psql.env_clear().env("PGSSLROOTCERT", &testbed.certificate).args(["-XAtc", query]);
@@ -52,7 +54,7 @@ fn new_connections_follow_a_promotion_and_old_ones_are_closed() {
             scope.spawn(move || report_role(&agent.unwrap(), server, is_done));
         }
         let _proxy = start_proxy(&testbed, directory.path(), &tables.to_string());
-        wait::eventually("only the primary is used", || is_served_by(&primary));
+        assert!(is_served_by(&primary), "the replica was used");
         let mut old = Program::start(psql("SELECT pg_sleep(600)").stderr(Stdio::piped()));
         primary
             .await_true("SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
