@@ -13,9 +13,11 @@ mod start;
 use std::collections::HashSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keycore_service::proxy_output::{SITE_ERROR, SITE_WARNING, WARNING};
+use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, parse};
@@ -130,7 +132,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(start_warnings)
         .chain(engines.into_iter().flat_map(EngineKeys::query_warnings))
         .chain(environment::loose_permissions(config, file))
-        .chain(environment::unreachable_upstreams(config))
+        .chain(environment::unreachable_upstreams(config, |path| load_client_cert(path, keys)))
         .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))
         .chain(spool::directory_warning(config))
         .chain(Exporter::warning(&config.traces))
@@ -179,6 +181,13 @@ fn check_client_cert(
         Err(error) => report.errors.push(error.to_string()),
     }
     report
+}
+
+/// Loads a client certificate for a probe. [`check_client_cert`] reports why that fails.
+fn load_client_cert(path: &Path, keys: &EngineKeys) -> Option<Arc<CertifiedKey>> {
+    let chain = Chain::load(path).ok()?;
+    let key = keys.signing_key(chain.spki()).ok()?;
+    Some(Arc::new(CertifiedKey::new(chain.certificates().to_vec(), key)))
 }
 
 /// Runs the checks common to server and client certificates.

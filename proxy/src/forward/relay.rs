@@ -23,7 +23,8 @@ use tokio::time::{Instant, sleep_until};
 use crate::peers::transport::{Transport, received_alert};
 
 pub(crate) use delivery::{close_after_delivery, close_one};
-pub(crate) use ending::{Cause, Ending, Party};
+use ending::Party;
+pub(crate) use ending::{Cause, Ending};
 
 /// The most that is read at once, and so the most that a direction holds for a slow receiver.
 const BUFFER_SIZE: usize = 128 * 1024;

@@ -251,7 +251,7 @@ impl Client {
 
 /// Lets one connection continue per iteration of the event loop. Otherwise a new CRL would stall
 /// the worker until it has verified the certificates of all connections.
-async fn wait_for_turn(settings: Rc<Settings>) {
+pub(crate) async fn wait_for_turn(settings: Rc<Settings>) {
     let _turn = settings.reverification.lock().await;
     yield_now().await;
 }

@@ -4,17 +4,19 @@ use std::io::{self, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use rustls::{ClientConnection, ProtocolVersion};
+use rustls::sign::CertifiedKey;
+use rustls::{AlertDescription, ClientConnection};
 
+use super::stream::is_refusal;
 use super::tls::ClientTls;
 use crate::config::{ProxyProtocol, UpstreamProtocol, UpstreamScheme, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::outgoing::trust::{TrustError, with_advice};
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
+use crate::peers::transport::received_alert;
 
-/// Tests the PROXY header and TLS settings of an upstream. It needs neither a worker nor the
-/// engines.
+/// Tests the PROXY header and TLS settings of an upstream. It needs no worker.
 #[derive(Clone)]
 pub(crate) struct UpstreamProbe {
     tls: Option<Arc<ClientTls>>,
@@ -30,12 +32,15 @@ impl UpstreamProbe {
     /// # Errors
     ///
     /// [`TrustError`] if there are no trust anchors.
-    pub(crate) fn from_settings(settings: &UpstreamSettings) -> Result<Self, TrustError> {
+    pub(crate) fn from_settings(
+        settings: &UpstreamSettings,
+        client_cert: Option<Arc<CertifiedKey>>,
+    ) -> Result<Self, TrustError> {
         // Without a request, the name in the certificate may be unknown.
         let is_secure = !settings.tls_name_follows_host()
             && settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
         let tls = is_secure
-            .then(|| ClientTls::new(settings, None, &FileLoader::default()))
+            .then(|| ClientTls::new(settings, client_cert, &FileLoader::default()))
             .transpose()?;
         Ok(Self {
             tls: tls.map(Arc::new),
@@ -69,22 +74,20 @@ impl UpstreamProbe {
         let (config, name) = tls.for_host(host, protocol)?;
         let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
         while connection.is_handshaking() {
-            connection.complete_io(&mut stream).map_err(with_advice)?;
-        }
-        if self.has_client_cert && connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
-            return Err(io::Error::other("client-cert requires TLS 1.3, which the server lacks"));
+            connection.complete_io(&mut stream).map_err(|error| match received_alert(&error) {
+                Some(AlertDescription::ProtocolVersion) if self.has_client_cert => {
+                    io::Error::other("client-cert requires TLS 1.3, which the server lacks")
+                }
+                _ => with_advice(error),
+            })?;
         }
         connection.send_close_notify();
         // A server that has refused may be gone already.
         let _ = connection.complete_io(&mut stream);
-        // The probe has no engines, and so can't present a configured client certificate.
-        if self.has_client_cert {
-            return Ok(());
-        }
         // With TLS 1.3, the refusal follows the handshake.
         let _ = connection.read_tls(&mut stream);
-        match connection.process_new_packets() {
-            Err(alert @ rustls::Error::AlertReceived(_)) => Err(io::Error::other(alert)),
+        match connection.process_new_packets().map_err(io::Error::other) {
+            Err(error) if is_refusal(&error) => Err(error),
             _ => Ok(()),
         }
     }

@@ -77,6 +77,7 @@ impl Worker {
                     tracing::warn!(passthrough, %to, %error, held_back = suppressed,
                         "passthrough failed");
                 }
+                record.ending = Some(Ending::unreachable(&error));
                 return;
             }
         };

@@ -1,11 +1,13 @@
 //! Relays the connection of a `[[stream]]` to its upstream, after the TLS handshake.
 
 pub(super) mod cancel;
+mod revocation;
 mod tls_client;
 
 use std::fmt::Display;
-use std::io;
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +21,7 @@ use tokio_rustls::server::TlsStream;
 use super::{Worker, WorkerGeneration};
 use crate::boxed;
 use crate::config::UpstreamUrl;
-use crate::forward::relay::{
-    Cause, Ending, Party, Relay, Transferred, close_after_delivery, close_one,
-};
+use crate::forward::relay::{Cause, Ending, Relay, Transferred, close_after_delivery, close_one};
 use crate::metrics::StreamResult;
 use crate::observe::access_log::{RelayEntry, RelayKind};
 use crate::peers::client_identity::{ClientIdentity, SERIAL, SUBJECT};
@@ -107,8 +107,7 @@ impl Worker {
         let mut server = match connected {
             Ok(server) => server,
             Err(error) => {
-                let cause = Cause::Failed(io::Error::other(error.to_string()));
-                record.ending = Some(Ending { by: Party::Server, cause });
+                record.ending = Some(Ending::unreachable(&error));
                 if site.is_postgresql() {
                     let refusal = postgres::refuse_unavailable(&mut client);
                     if let Ok(Ok(())) = Box::pin(timeout(timeouts.handshake, refusal)).await {
@@ -129,13 +128,18 @@ impl Worker {
             requires_close_notify: stream.options.requires_close_notify,
             ..Relay::new(stream.options.idle, stall)
         };
+        let policy = site.policy.client_certificates.as_ref();
+        let mut revocations =
+            policy.map(|it| Box::pin(self.report_revocations(Rc::clone(&connection), it.digest())));
         // The connection may outlive many configurations, and needs none of them.
         drop((serving, site, connection));
-        let marked_down = server.marked_down();
-        let interrupt = async move {
-            marked_down.await;
-            Cause::ServerDown
-        };
+        let mut marked_down = pin!(server.marked_down());
+        let interrupt = poll_fn(move |cx| {
+            if let Some(revocations) = &mut revocations {
+                let _always_pending = revocations.as_mut().poll(cx);
+            }
+            marked_down.as_mut().poll(cx).map(|()| Cause::ServerDown)
+        });
         let sides = (&mut client, &mut server);
         let ending = relay.run(sides, &record.transferred, interrupt, on_long_lived).await;
         let ending = record.ending.insert(ending);

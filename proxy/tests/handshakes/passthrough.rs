@@ -109,12 +109,17 @@ fn unreachable_or_silent_upstream_closes_the_connection() {
     let (listener, address) = bind_listener();
     let mut config = passthrough_config(address, None);
     config.timeouts.idle = Duration::from_millis(200);
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("access.log");
+    config.log.access = Some(log.clone());
     let proxy = TestProxy::start(config, Signing::Immediate);
     assert!(Client::new(&proxy).hello_and_read(LEGACY).is_empty(), "silent");
     proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"broken\"} 1\n");
     drop(listener);
     assert!(Client::new(&proxy).connect(LEGACY).is_err(), "the upstream is down");
     proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"unreachable\"} 1\n");
+    let logged = lines(&log, 2).concat();
+    assert!(logged.contains(r#""ended-by":"server","reason":"#), "{logged}");
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
 }
 

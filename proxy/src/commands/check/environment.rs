@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use keycore_client::eyeballs::connect_blocking;
+use rustls::sign::CertifiedKey;
 
 use crate::config::{
     Config, Destination, UpstreamAddress, UpstreamProtocol, UpstreamScheme, UpstreamSettings,
@@ -34,13 +35,30 @@ struct Server {
     location: UpstreamAddress,
     scheme: UpstreamScheme,
     protocol: UpstreamProtocol,
-    /// The upstream that it belongs to; `None` for a passthrough.
+    /// The upstream that it belongs to; `None` for a passthrough or a `health-port`.
     upstream: Option<Arc<UpstreamSettings>>,
+    client_cert: Option<Arc<CertifiedKey>>,
+}
+
+impl Server {
+    /// Describes a server that only has to accept a connection.
+    fn plain(location: UpstreamAddress) -> Self {
+        Self {
+            location,
+            scheme: UpstreamScheme::Http,
+            protocol: UpstreamProtocol::Http1,
+            upstream: None,
+            client_cert: None,
+        }
+    }
 }
 
 /// Returns a warning for each unreachable upstream server. The probe connects and, for `https://`,
 /// completes the TLS handshake, but sends no request.
-pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
+pub(super) fn unreachable_upstreams(
+    config: &Config,
+    load_client_cert: impl Fn(&Path) -> Option<Arc<CertifiedKey>>,
+) -> Vec<String> {
     let implicit = config.destinations().filter_map(|to| match to {
         Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
         _ => None,
@@ -49,21 +67,24 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     let mut servers = BTreeMap::new();
     for upstream in implicit.chain(config.upstreams.iter().cloned()) {
         let upstream = Arc::new(upstream);
+        let client_cert = upstream.client_cert.as_deref().and_then(&load_client_cert);
         servers.extend(upstream.servers.iter().map(|url| {
             let location = url.address().clone();
             let scheme = url.scheme();
             let upstream = Some(Arc::clone(&upstream));
-            (url.to_string(), Server { location, scheme, protocol: url.protocol(), upstream })
+            let protocol = url.protocol();
+            let client_cert = client_cert.clone();
+            (url.to_string(), Server { location, scheme, protocol, upstream, client_cert })
+        }));
+        servers.extend(upstream.servers.iter().filter_map(|url| {
+            let port = upstream.health_port?.get();
+            let UpstreamAddress::Tcp { authority, .. } = url.address().clone() else { return None };
+            let server = Server::plain(UpstreamAddress::Tcp { authority, port });
+            Some((format!("{url} (health-port {port})"), server))
         }));
     }
     servers.extend(config.passthroughs.iter().map(|passthrough| {
-        let server = Server {
-            location: passthrough.to.address().clone(),
-            scheme: UpstreamScheme::Http,
-            protocol: UpstreamProtocol::Http1,
-            upstream: None,
-        };
-        (passthrough.to.to_string(), server)
+        (passthrough.to.to_string(), Server::plain(passthrough.to.address().clone()))
     }));
     servers.retain(|_, server| server.location.endpoint_name().is_none());
     // Log each probe: a copied configuration may point at someone else's servers.
@@ -115,8 +136,8 @@ fn probe(server: &Server) -> Result<(), String> {
             let addresses: Vec<_> = (host, *port).to_socket_addrs().map_err(failed)?.collect();
             let stream = connect_blocking(&addresses, CONNECT_TIMEOUT).map_err(failed)?;
             let Some(upstream) = &server.upstream else { return Ok(()) };
-            let upstream_probe =
-                UpstreamProbe::from_settings(upstream).map_err(|error| error.to_string())?;
+            let upstream_probe = UpstreamProbe::from_settings(upstream, server.client_cert.clone())
+                .map_err(|error| error.to_string())?;
             stream.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
             upstream_probe
                 .run(authority.host(), server.scheme, server.protocol, stream)
@@ -241,7 +262,7 @@ mod tests {
         let lines =
             tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap()));
         let guard = tracing::subscriber::set_default(lines.finish());
-        let warnings = unreachable_upstreams(&Config::parse(&config).unwrap());
+        let warnings = unreachable_upstreams(&Config::parse(&config).unwrap(), |_| None);
         drop(guard);
         let logged = fs::read_to_string(&log).unwrap();
         assert!(
@@ -281,7 +302,7 @@ mod tests {
         let warnings = |keys: &str| {
             let text =
                 format!("[[upstream]]\nname = \"a\"\nservers = [{url:?}]\ntls-ca = {ca:?}\n{keys}");
-            unreachable_upstreams(&Config::parse(&text).unwrap())
+            unreachable_upstreams(&Config::parse(&text).unwrap(), |_| None)
         };
         assert!(warnings("tls-name = \"upstream.test\"").is_empty());
         let messages = warnings("");

@@ -45,6 +45,11 @@ impl Ending {
         Self { by: Party::Proxy, cause }
     }
 
+    /// Returns the end of a connection for which no server could be reached.
+    pub(crate) fn unreachable(error: &dyn Display) -> Self {
+        Self { by: Party::Server, cause: Cause::Failed(io::Error::other(error.to_string())) }
+    }
+
     pub(crate) fn for_log(&self) -> (&str, &dyn Display) {
         let by = match self.by {
             Party::Client => "client",

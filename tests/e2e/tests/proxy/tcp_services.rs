@@ -4,6 +4,7 @@ mod postgres;
 mod promotion;
 mod proxy_header;
 mod reconnect;
+mod revocation;
 
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -35,21 +36,24 @@ fn redis_mosquitto_and_slapd_work_by_their_recipes() {
 }
 
 #[test]
-fn check_reports_a_server_that_requires_a_client_certificate() {
+fn check_reports_a_server_that_requires_a_client_certificate_and_a_closed_health_port() {
     let testbed = Testbed::start();
     let directory = tempfile::tempdir().unwrap();
-    let [back] = address::free();
+    let [back, closed] = address::free();
     let tables = format!(
         "[[stream]]\nlisten = ['{back}']\nhost = 'b.example.org'\ncert = 'CERT'\n\
          client-auth = 'require'\nclient-ca = 'CERT'\nto = 'tcp://SHARED'\n\
          [[stream]]\nlisten = ['SHARED']\nhost = 'a.example.org'\ncert = 'CERT'\nto = 'back'\n\
          [[upstream]]\nname = 'back'\nservers = ['tls://{back}']\ntls-ca = 'CERT'\n\
-         tls-name = 'b.example.org'\n"
+         tls-name = 'b.example.org'\nhealth-check = 'tcp'\nhealth-port = {}\n",
+        closed.port()
     );
     let proxy = start_proxy(&testbed, directory.path(), &tables);
     let mut check = Command::new(binary("hsm-proxy"));
     let report = run(check.args(["check", "--config"]).arg(&proxy.file)).stdout;
     assert!(report.contains("CertificateRequired"), "{report}");
+    let warning = format!("(health-port {}) can't be reached", closed.port());
+    assert!(report.contains(&warning), "{report}");
 }
 
 #[test]

@@ -2,9 +2,12 @@
 //! engines.
 
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{OpensslAuthority, ProxyProcess, Stack, address, nginx, run, self_signed, tool};
+use hsm_e2e::{
+    OpensslAuthority, Program, ProxyProcess, Stack, address, binary, nginx, run, self_signed, tool,
+};
 use rustix::process::Signal;
 
 /// Makes a key of usage tls-client and its certificate as in docs/certificates.md, with openssl as
@@ -17,6 +20,40 @@ fn certify(stack: &Stack, openssl: &Path, directory: &Path) {
     web(&[&generate[..], &["--usage", "tls-client"]].concat());
     web(&["cert", "csr", "--key", "out", "--cn", "proxy.example.org", "--out", "client.csr"]);
     OpensslAuthority::create(openssl, directory).sign("client", "clientAuth", &[]);
+}
+
+#[test]
+fn check_reports_a_server_that_refuses_the_client_certificate() {
+    let openssl = tool::require("openssl");
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path();
+    certify(&stack, &openssl, dir);
+    let (key, certificate) = self_signed(&openssl, dir, "server");
+    for (options, expected) in [
+        ("-CAfile ca.crt", None),
+        ("-no-CAfile", Some("received fatal alert: UnknownCA")),
+        ("-CAfile ca.crt -tls1_2", Some("client-cert requires TLS 1.3, which the server lacks")),
+    ] {
+        let [front, back] = address::free();
+        let options = format!("s_server -quiet -Verify 1 -verify_return_error {options} -accept");
+        let mut server = Command::new(&openssl);
+        server.current_dir(dir).args(options.split(' ')).arg(back.to_string());
+        server.arg("-cert").arg(&certificate).arg("-key").arg(&key).stdin(Stdio::piped());
+        let _server = Program::start(&mut server);
+        address::await_port("openssl", back);
+        let site = configuration(&stack, &stack.state_dir().join("localhost.pem"), front, "inner");
+        let text = format!(
+            "{site}[[upstream]]\nname = 'inner'\nservers = ['https://{back}']\n\
+             tls-name = 'localhost'\ntls-ca = {certificate:?}\nclient-cert = {:?}\n",
+            dir.join("client.crt")
+        );
+        let file = dir.join("proxy.toml");
+        replace(&file, text);
+        let report = run(Command::new(binary("hsm-proxy")).args(["check", "--config"]).arg(file));
+        let reason = report.stdout.lines().find_map(|line| line.split("can't be reached: ").nth(1));
+        assert_eq!(reason, expected, "{report:?}");
+    }
 }
 
 #[test]
