@@ -156,7 +156,7 @@ pub(super) fn address(port: u16) -> String {
     format!("0.0.0.0:{port}")
 }
 
-/// Withdraws the routes that have no valid rule from the hosts that only other namespaces serve.
+/// Withdraws the routes that have no valid rule from the hosts that other namespaces would serve.
 /// Elsewhere their error responses remain, so that requests don't reach a less specific route of
 /// the same namespace without a filter that should protect them.
 fn withdraw_invalid<'a>(attachments: &mut [Attachment<'a>], gateway: &CheckedGateway<'a>) {
@@ -172,8 +172,8 @@ fn withdraw_invalid<'a>(attachments: &mut [Attachment<'a>], gateway: &CheckedGat
         let namespace = attachment.route.name.namespace.as_str();
         for (index, Placement { mut hosts, .. }) in std::mem::take(&mut attachment.listeners) {
             hosts.retain(|host| {
-                let owners = || host.with_wildcards().filter_map(|it| owners.get(&(index, it)));
-                owners().next().is_none() || owners().any(|it| it.contains(namespace))
+                let owners = host.with_wildcards().find_map(|it| owners.get(&(index, it)));
+                owners.is_none_or(|owners| owners.contains(namespace))
             });
             if let Some(placement) = Placement::new(&hosts, &gateway.listeners[index]) {
                 attachment.listeners.insert(index, placement);

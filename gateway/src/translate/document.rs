@@ -11,14 +11,15 @@ use super::keys::{Keys, hash};
 use super::listeners::{CheckedGateway, CheckedListener};
 use super::upstreams::Upstream;
 
-/// Writes one site for each accepted listener, with its routes in the order of their precedence.
+/// Writes one site for each listener, with its routes in the order of their precedence.
 pub(super) fn write(gateway: &CheckedGateway<'_>, attachments: &[Attachment<'_>]) -> GatewayConfig {
     let sites: Vec<_> = (gateway.listeners.iter().enumerate())
-        .filter(|(_, listener)| listener.accepted.is_ok())
+        .filter(|(_, listener)| listener.conflict.is_none())
         .filter_map(|(index, listener)| Some((index, listener, listener.scheme?, listener.host?)))
         .collect();
     let ports = |wanted: Scheme| -> BTreeSet<u16> {
-        let sites = sites.iter().filter(|(_, _, scheme, _)| *scheme == wanted);
+        let sites =
+            sites.iter().filter(|(_, it, scheme, _)| *scheme == wanted && it.accepted.is_ok());
         sites.map(|(_, listener, ..)| listener.source.port).collect()
     };
     let tls_ports = ports(Scheme::Https);
@@ -40,13 +41,16 @@ pub(super) fn write(gateway: &CheckedGateway<'_>, attachments: &[Attachment<'_>]
     let mut upstreams = BTreeMap::<&String, &Upstream<'_>>::new();
     for (index, listener, scheme, host) in sites {
         let port = listener.source.port;
+        if !config.ports.contains(&port) {
+            continue;
+        }
         if host == Host::ANY {
             plain_ports.remove(&port);
         }
         let tls = (scheme == Scheme::Https).then(|| tls_keys(listener, &mut config.files));
         write_site(host, port, tls.as_ref(), &mut config.text);
         let has_chain = listener.certificate.is_in_cluster || listener.certificate.chain.is_some();
-        if tls.is_some() && (!has_chain || listener.rejected().is_some()) {
+        if listener.rejected().is_some() || (tls.is_some() && !has_chain) {
             // A site without routes keeps its names from the routes of a wildcard listener.
             continue;
         }
@@ -70,7 +74,9 @@ pub(super) fn write(gateway: &CheckedGateway<'_>, attachments: &[Attachment<'_>]
         write_site(Host::ANY, port, None, &mut config.text);
     }
     let mut client = Keys::default();
-    if let Some(chain) = gateway.client_certificate.chain {
+    // With an empty file, the upstreams fail. They keep working while a first one is being issued.
+    let invalid = gateway.client_certificate.unresolved.as_ref().map(|_| "");
+    if let Some(chain) = gateway.client_certificate.chain.or(invalid) {
         client.string("client-cert", &add_file(chain, &mut config.files));
     }
     for upstream in upstreams.into_values() {

@@ -45,10 +45,11 @@ impl<'a> Host<'a> {
         narrow.with_wildcards().any(|host| host == wide).then_some(narrow)
     }
 
-    /// Returns this host, and the suffixes that include it.
+    /// Returns this host, and the suffixes that include it, most specific first.
     pub(super) fn with_wildcards(self) -> impl Iterator<Item = Self> {
         let text = self.0;
-        text.match_indices('.').map(move |(dot, _)| Self(&text[dot..])).chain([self, Self::ANY])
+        let suffixes = text.match_indices('.').map(move |(dot, _)| Self(&text[dot..]));
+        [self].into_iter().chain(suffixes).chain([Self::ANY])
     }
 }
 

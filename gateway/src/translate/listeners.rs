@@ -78,7 +78,7 @@ pub(super) struct CheckedListener<'a> {
     pub(super) scheme: Option<Scheme>,
     /// `None` if the name is invalid.
     pub(super) host: Option<Host<'a>>,
-    /// Whether the listener has a site. See [`rejected`](Self::rejected) for its status.
+    /// Whether the listener opens its port. See [`rejected`](Self::rejected) for its status.
     pub(super) accepted: Result<(), Problem>,
     pub(super) conflict: Option<Problem>,
     /// The kinds of routes that may attach.

@@ -260,8 +260,8 @@ fn conditions(
     Ok(names.len())
 }
 
-/// Like [`conditions`]. `X-Forwarded-Proto` becomes a condition on the scheme, which the proxy takes
-/// from that header only if a trusted load balancer has sent it.
+/// Like [`conditions`]. `X-Forwarded-Proto` becomes a condition on the scheme, which the proxy
+/// takes from that header only if a trusted load balancer has sent it.
 fn header_conditions(keys: &mut Keys, headers: &[ValueMatch]) -> Result<usize, Problem> {
     let (schemes, others): (Vec<_>, Vec<_>) =
         headers.iter().cloned().partition(|it| it.name.eq_ignore_ascii_case("x-forwarded-proto"));

@@ -175,7 +175,7 @@ impl Report {
         updates.0
     }
 
-    /// Keeps the addresses and listeners. Returns `None` if the Gateway may be another controller's.
+    /// Keeps the addresses and listeners. Returns `None` unless the class is this controller's.
     fn unreadable_status(&self, gateway: &Gateway, now: &str) -> Option<Value> {
         self.classes.get(&Name::new("", &gateway.spec.gateway_class_name))?;
         let message = format!("the proxies keep their configuration: {}", gateway.error.as_ref()?);

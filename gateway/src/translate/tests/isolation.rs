@@ -70,7 +70,8 @@ fn tenant(hosts: &'static [&'static str]) -> impl Strategy<Value = Tenant> {
     let policy =
         text("{targetRefs: [{name: §}], validation: {hostname: a, §}}", &[targets, validations]);
     let grant = text(
-        "{from: [{group: gateway.networking.k8s.io, kind: §, namespace: other}], to: [{kind: Service}]}",
+        "{from: [{group: gateway.networking.k8s.io, kind: §, namespace: other}], \
+         to: [{kind: Service}]}",
         &[&["HTTPRoute", "GRPCRoute"]],
     );
     (http, grpc, vec(service, 2), vec(policy, 0..=2), vec(grant, 0..=1)).prop_map(|specs| {
@@ -118,7 +119,8 @@ proptest! {
         tenants.rotate_left(usize::from(is_older));
         let (shared, after) = cluster(&tenants);
 
-        let claims = |host: &str| other.iter().any(|it| it.2.contains(&format!("hostnames: [{host}]")));
+        let claims =
+            |host: &str| other.iter().any(|it| it.2.contains(&format!("hostnames: [{host}]")));
         for host in HOSTS[..2].iter().filter(|host| !claims(host)) {
             for (before, after) in answers(&before, host).iter().zip(&answers(&after, host)) {
                 // A wildcard also claims the host, but only gets what no backend of `app` would.
@@ -173,6 +175,7 @@ fn neither_a_route_without_names_nor_an_invalid_one_displaces_another_tenant() {
             let mut cluster = Cluster::new();
             cluster.listeners(&LISTENERS.replace("*.shop", "shop"));
             cluster.route(kind, "other/older", spec);
+            cluster.route(kind, "other/valid", "rules: [{}]");
             let own = "{hostnames: [shop.test], rules: [{backendRefs: [{name: a, port: 80}]}]}";
             cluster.route("HTTPRoute", "app/r", own);
             for answer in answers(&cluster.router(), "shop.test") {
@@ -180,4 +183,14 @@ fn neither_a_route_without_names_nor_an_invalid_one_displaces_another_tenant() {
             }
         }
     }
+}
+
+#[test]
+fn an_invalid_listener_keeps_its_names_from_a_wildcard_listener() {
+    let mut cluster = Cluster::new();
+    cluster.listeners(&LISTENERS.replace("*all", "{namespaces: {from: Typo}}"));
+    cluster.route("HTTPRoute", "app/r", "rules: [{backendRefs: [{name: a, port: 80}]}]");
+    let router = cluster.router();
+    assert!(router.answer("http://blog.test/", &[]).contains("http://p80.a."));
+    assert!(router.answer("http://www.shop.test/", &[]).contains("404"));
 }

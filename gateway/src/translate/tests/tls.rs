@@ -206,7 +206,7 @@ fn the_client_certificate_comes_from_a_permitted_secret_or_an_issuer() {
         assert_eq!(condition(cluster.gateway(), "ResolvedRefs"), resolved);
         let upstream = &tables(&config, "upstream")[0];
         let chain = upstream["client-cert"].as_str().map(|file| config.files[file].as_str());
-        assert_eq!(chain, resolved.starts_with("True").then_some("chain"));
+        assert_eq!(chain, Some(if resolved.starts_with("True") { "chain" } else { "" }));
     }
 }
 
