@@ -26,6 +26,6 @@ site_serves() {
 set_up_site() {
     echo 'the site behind' >/srv/index.html
     busybox httpd -p 127.0.0.1:3000 -h /srv
-    hsm setup --answers /check/answers.toml &>/root/setup || { cat /root/setup; false; }
+    hsm setup --answers /check/answers.toml "$@" &>/root/setup || { cat /root/setup; false; }
     site_serves
 }

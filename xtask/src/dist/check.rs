@@ -23,7 +23,8 @@ const TOOLS: [(&str, &str); 5] = [
 ];
 
 /// Packages that the scripts need on top of a minimal Debian. busybox is the web server.
-const EXTRA_PACKAGES: &str = "--include=systemd,curl,busybox,logrotate,rpm";
+const EXTRA_PACKAGES: &str =
+    "--include=systemd,curl,busybox,logrotate,rpm,openssl,softhsm2,etcd-server";
 
 pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<(), Error> {
     let checksums = checksums::verify(out)?;
@@ -48,6 +49,7 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
         "boot.sh packages.sh deb",
         "boot.sh packages.sh rpm",
         "boot.sh reboots.sh",
+        "boot.sh reboots.sh links",
         "boot.sh tarball.sh",
         "boot.sh without-systemd.sh",
     ];
@@ -78,7 +80,8 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
 
 /// Returns a Debian root file system. It is cached for the next run; checks use copies of it.
 fn bootstrap(revision: &Revision, suite: &str) -> Result<PathBuf, Error> {
-    let root = revision.work.join(format!("debian-{suite}"));
+    // The name changes when a package is added.
+    let root = revision.work.join(format!("debian-{suite}-{}", EXTRA_PACKAGES.split(',').count()));
     if !root.is_dir() {
         println!("== debootstrap {suite}");
         let scratch = revision.scratch()?;
