@@ -25,6 +25,13 @@ data:
 
 {{- if .Values.secrets.create }}
 {{- if eq .Values.engine.unseal "secret" }}
+{{- /* A new secret would overwrite the last copies of a deleted one, in the running pods. */}}
+{{- $name := printf "%s-unseal" .Release.Name }}
+{{- $engines := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-engine" .Release.Name) }}
+{{- $isMounted := dig "spec" "template" "spec" "volumes" list $engines | toJson | contains (quote $name) }}
+{{- if and $isMounted (not (lookup "v1" "Secret" .Release.Namespace $name)) }}
+{{- fail (printf "the Secret %s is missing, and the engines can't start without it: restore it before any pod restarts (docs/failures.md)" $name) }}
+{{- end }}
 {{- include "hsm.secret" (list . "unseal" (dict "unseal" (randBytes 32))) }}
 {{- end }}
 

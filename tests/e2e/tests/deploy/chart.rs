@@ -88,6 +88,12 @@ fn run_routine_operations(store: &str, engine_pods: u8, pods_to_delete: &[&'stat
     with_dns_cache(|operator| {
         operator.sh(&format!("echo 'engine: {{store: {store}}}' >>deploy/site.yaml"));
         install_as_documented(operator);
+        operator.sh(&format!(
+            "kubectl get secret hsm-unseal --output yaml >unseal.yaml
+             kubectl delete secret hsm-unseal
+             ({UPGRADE} 2>&1 || true) | grep 'hsm-unseal is missing'
+             grep -v resourceVersion: unseal.yaml | kubectl create --filename -"
+        ));
         let mut keys = vec![create_key(operator, "installed")];
         // No pod may need the admin's first password after this.
         operator.sh(&format!(
