@@ -54,8 +54,8 @@ pub(crate) enum RenewError {
     )]
     NoSuchSite,
     #[error(
-        "can't write {}: {source}; run this as root or as the proxy's user, who must own \
-         acme.state-dir",
+        "can't write {}: {source}; acme.state-dir must belong to the proxy's user, and this \
+         command must run as that user (--as)",
         .path.display()
     )]
     Unwritable { path: PathBuf, source: io::Error },

@@ -159,6 +159,14 @@ impl Chain {
         self.not_after
     }
 
+    /// Returns when the leaf or its issuer expires, whichever is earlier.
+    pub(crate) fn first_expiry(&self) -> OffsetDateTime {
+        let issuers = self.expiring_issuers.iter().filter(|issuer| issuer.is_required);
+        issuers
+            .filter_map(|it| OffsetDateTime::from_unix_timestamp(it.expiry.expires_at()).ok())
+            .fold(self.not_after, Ord::min)
+    }
+
     pub(crate) fn validity(&self) -> Validity {
         Validity { not_before: self.not_before, not_after: self.not_after }
     }

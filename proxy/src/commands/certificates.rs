@@ -123,7 +123,8 @@ impl Listing {
 
     fn add(&mut self, site: &str, chain: Option<&Chain>, source: &str, renewal: &str) {
         let issuer = chain.and_then(issuer).unwrap_or_else(|| "-".to_owned());
-        let expires = chain.map_or_else(|| "-".to_owned(), |it| it.not_after().date().to_string());
+        let expires =
+            chain.map_or_else(|| "-".to_owned(), |it| it.first_expiry().date().to_string());
         let row = [site, &issuer, &expires, source, renewal];
         self.rows.push(row.map(|cell| cell.replace(keycore_files::is_unprintable, " ")));
     }

@@ -219,10 +219,7 @@ fn check_chain(
             Err(error) => report.errors.push(error.to_string()),
         }
     }
-    let issuers = chain.expiring_issuers().iter().filter(|issuer| issuer.is_required);
-    let ends =
-        issuers.filter_map(|it| OffsetDateTime::from_unix_timestamp(it.expiry.expires_at()).ok());
-    let until = ends.fold(chain.validity().usable_until(&state), Ord::min);
+    let until = chain.validity().usable_until(&state).min(chain.first_expiry());
     report.days_left = Some((until - now).whole_days());
     certificate::inspect(side, chain, path, &state, now, report);
 }

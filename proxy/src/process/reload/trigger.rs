@@ -305,13 +305,14 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
         acme::last_failure(&config.acme, site)
     };
     let has_failed = |name: &str| failure(name).is_some();
+    let is_blocked = |name: &str| has_failed(name) || acme::storage_problem(&config.acme).is_some();
     let now = OffsetDateTime::now_utc();
     let mut errors = generation.all_certificates().flat_map(|(name, certificates)| {
         let is_ordered = generation.sites.named(name).is_some_and(|it| it.challenges.is_some());
         let problems = certificates.problems(&generation.known_keys, now);
         let errors = problems.filter(move |problem| match problem {
             Problem::Pending(_) | Problem::NameMismatch(..) => !is_ordered || has_failed(name),
-            Problem::Stale { kind: "unreadable", .. } => !is_ordered,
+            Problem::Stale { kind: "unreadable", .. } => !is_ordered || is_blocked(name),
             Problem::File(file) => file.is_error || file.effect == Effect::AllRefused,
             other => other.is_error(),
         });

@@ -247,6 +247,11 @@ fn every_input_warns_before_it_expires() {
          name = 'app'\nservers = ['https://{}']\ntls-ca = {ca:?}\n",
         stack.proxy.tls
     ));
+    let list = ["certificates", "--config", "proxy.toml"];
+    let list = run(&mut stack.engines.command(&binary("hsm-proxy"), &list)).success();
+    let end = ["x509", "-in", "issuer.crt", "-noout", "-enddate", "-dateopt", "iso_8601"];
+    let end = run(&mut stack.engines.command(&openssl, &end)).success();
+    assert!(list.contains(end.split(['=', ' ']).nth(1).unwrap()), "{end}{list}");
     let checked = stack.proxy.check().success();
     for subject in [
         "the intermediate certificate (CN=issuer)",
