@@ -34,6 +34,7 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+pub(crate) use adoption::Origins;
 pub(crate) use dns::dns_warnings;
 pub(crate) use renew_now::{RenewError, Request};
 pub(crate) use site::AcmeSite;

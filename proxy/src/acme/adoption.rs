@@ -3,8 +3,9 @@
 //! A site's file is named after its first host. So an edited site copies the certificate that it
 //! needs from another file, and a replaced certificate is kept if the new one lacks a name.
 
+use std::collections::HashMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use hsm_certs::name_covers;
 use time::OffsetDateTime;
@@ -15,17 +16,45 @@ use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
 use crate::certs::files::pem_files;
 use crate::certs::retained::RetainedChain;
-use crate::config::HostPattern;
+use crate::config::{AcmeSettings, HostPattern};
+use crate::file_io;
 
 /// Starts the name of a file that belongs to no site. No host name has a plus sign.
 const KEPT_PREFIX: &str = "kept+";
 
-/// Takes over the `interim` certificates that a site is served with. One that an order has obtained
-/// for all `hosts` becomes the site's own. Returns whether there was one.
+/// The CAs of the certificates in `acme.state-dir`. Clients may not trust one that is no longer
+/// configured, such as a staging CA.
+pub(crate) struct Origins(HashMap<PathBuf, bool>);
+
+impl Origins {
+    /// Blocks. If the directory can't be read, no origin is known.
+    pub(crate) fn read(settings: &AcmeSettings) -> Self {
+        let ca = settings.directory.to_string();
+        let origin = move |certificate| {
+            let files = SiteFiles { certificate };
+            is_from(&files.read(), &ca).map(|is_configured| (files.certificate, is_configured))
+        };
+        let read = |path: &Path| Ok(pem_files(path)?.into_iter().filter_map(origin).collect());
+        Self(file_io::call(&settings.state_dir, read).unwrap_or_default())
+    }
+
+    /// Whether the configured CA has issued the certificate in a file. `None` if that is unknown.
+    pub(crate) fn is_configured_ca(&self, certificate: &Path) -> Option<bool> {
+        self.0.get(certificate).copied()
+    }
+}
+
+fn is_from(progress: &Progress, ca: &str) -> Option<bool> {
+    progress.origin().map(|(directory, _)| directory == ca)
+}
+
+/// Takes over the `interim` certificates that a site is served with. One that the directory `ca`
+/// has issued for all `hosts` becomes the site's own. Returns whether there was one.
 pub(super) fn adopt(
     files: &SiteFiles,
     interim: &[RetainedChain],
     hosts: &[HostPattern],
+    ca: &str,
     order_params: &str,
 ) -> Result<bool, AcmeError> {
     let Some(_lock) = files.lock()? else { return Ok(false) };
@@ -36,7 +65,8 @@ pub(super) fn adopt(
         kept(files, &chain[0]).install(&to_pem(&chain))?;
     }
     let suitable = |files: &SiteFiles| {
-        load_valid(files).filter(|chain| hosts.iter().all(|host| chain.covers(host)))
+        let chain = load_valid(files).filter(|_| is_from(&files.read(), ca) != Some(false));
+        chain.filter(|chain| hosts.iter().all(|host| chain.covers(host)))
     };
     let own = files.read();
     // Deleting the file is a request for a new certificate.
@@ -47,7 +77,7 @@ pub(super) fn adopt(
         let progress = source.read();
         let is_foreign = is_kept(&source.certificate) && progress.origin().is_none();
         if let Some(chain) = suitable(&source).filter(|_| !is_foreign) {
-            replace(files, &chain)?;
+            install(files, &chain, progress.certificate_params())?;
             let request = own.request;
             files.write(&Progress { request, ..progress.for_other_site(order_params) })?;
             return Ok(true);
@@ -56,8 +86,13 @@ pub(super) fn adopt(
     Ok(false)
 }
 
-/// Replaces a site's certificate. The caller must hold its lock.
+/// Replaces a site's certificate with the result of its order. The caller must hold its lock.
 pub(super) fn replace(files: &SiteFiles, new: &Chain) -> Result<(), AcmeError> {
+    install(files, new, &files.read().order_params)
+}
+
+/// Replaces a site's certificate with one that was ordered with `order_params`.
+fn install(files: &SiteFiles, new: &Chain, order_params: &str) -> Result<(), AcmeError> {
     let pem = to_pem(new.certificates());
     let mut old = load_valid(files);
     let is_covered = |name: &str| new.names().iter().any(|it| name_covers(it, name));
@@ -67,7 +102,7 @@ pub(super) fn replace(files: &SiteFiles, new: &Chain) -> Result<(), AcmeError> {
         kept.install(&to_pem(old.certificates()))?;
     }
     files.install(&pem)?;
-    if let Err(error) = replace_superseded(files, old.as_ref(), new) {
+    if let Err(error) = replace_superseded(files, old.as_ref(), new, order_params) {
         tracing::warn!(%error, "can't replace the other certificates for the same names");
     }
     Ok(())
@@ -79,6 +114,7 @@ fn replace_superseded(
     files: &SiteFiles,
     old: Option<&Chain>,
     new: &Chain,
+    order_params: &str,
 ) -> Result<(), AcmeError> {
     let directory = files.certificate.parent().unwrap_or(Path::new("."));
     let failed = |source| AcmeError::File { path: directory.to_owned(), source };
@@ -109,10 +145,12 @@ fn replace_superseded(
             && let Some(_lock) = other.lock()?
         {
             other.install(&to_pem(new.certificates()))?;
-            if !is_copy {
-                // It describes an order from which the certificate no longer comes.
-                let _ = fs::remove_file(other.progress());
-            }
+            // A site that returns to this file must notice if the CA has changed since.
+            other.write(&Progress {
+                previous_params: order_params.to_owned(),
+                challenge: files.read().challenge,
+                ..Progress::default()
+            })?;
         }
     }
     Ok(())

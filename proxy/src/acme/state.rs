@@ -106,7 +106,7 @@ impl Progress {
         Some((directory, params.split_once(PROFILE_PREFIX).map(|(_, profile)| profile)))
     }
 
-    fn certificate_params(&self) -> &str {
+    pub(super) fn certificate_params(&self) -> &str {
         if self.issued > 0 { &self.order_params } else { &self.previous_params }
     }
 

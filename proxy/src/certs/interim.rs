@@ -26,8 +26,10 @@ pub(crate) struct InterimCertificate {
 /// The certificates that clients accept, by name.
 #[derive(Default)]
 pub(crate) struct CertificateIndex {
-    certificates: Vec<(PathBuf, Arc<LoadedCertificate>)>,
+    certificates: Vec<Entry>,
     by_name: HashMap<Box<str>, Vec<usize>>,
+    /// The certificate of each host before the reload.
+    previous: HashMap<Box<str>, Arc<LoadedCertificate>>,
 }
 
 impl CertificateIndex {
@@ -36,14 +38,25 @@ impl CertificateIndex {
         &mut self,
         path: &Path,
         certificate: &Arc<LoadedCertificate>,
+        is_from_configured_ca: bool,
         keys: &KnownKeys,
     ) {
         if certificate.problems(keys, OffsetDateTime::now_utc()).all(|it| it.severity() == 0) {
             for name in &certificate.names {
                 self.by_name.entry(name.clone()).or_default().push(self.certificates.len());
             }
-            self.certificates.push((path.to_owned(), Arc::clone(certificate)));
+            self.certificates.push(Entry {
+                path: path.to_owned(),
+                certificate: Arc::clone(certificate),
+                is_from_configured_ca,
+            });
         }
+    }
+
+    /// Records the certificate that `hosts` were served with before the reload.
+    pub(crate) fn set_previous(&mut self, hosts: &[HostPattern], served: &Arc<LoadedCertificate>) {
+        let entries = hosts.iter().map(|host| (host.certified_name().into(), Arc::clone(served)));
+        self.previous.extend(entries);
     }
 
     /// Returns the names of its certificates that a wildcard matches, but for that wildcard itself.
@@ -53,35 +66,85 @@ impl CertificateIndex {
         names.filter_map(|name| name.parse().ok()).collect()
     }
 
-    /// Selects certificates for the `unserved` ones among a site's `hosts`. It prefers the one that
-    /// covers most hosts, then the newest, and then the one that was added last.
+    /// Selects certificates for the `unserved` ones among a site's `hosts`. Among those with the
+    /// highest [`Preference`], it prefers the one that covers most hosts, then the newest, and then
+    /// the one that was added last. A host gets none if that is the site's `own` certificate.
     pub(crate) fn select<'a>(
         &self,
         unserved: impl IntoIterator<Item = &'a HostPattern>,
         hosts: &[HostPattern],
+        own: Option<&LoadedCertificate>,
     ) -> Vec<InterimCertificate> {
-        let rank = |&index: &usize| {
-            let LoadedCertificate { names, validity, .. } = &*self.certificates[index].1;
-            let covered = hosts.iter().filter(|host| names_cover(names, &host.to_certified()));
-            (covered.count(), validity.not_before, index)
+        let coverage = |names: &[Box<str>]| {
+            hosts.iter().filter(|host| names_cover(names, &host.to_certified())).count()
         };
+        let mut coverages = HashMap::new();
         let mut selected = Vec::<InterimCertificate>::new();
         for host in unserved {
-            let covers = |names: &[Box<str>]| names_cover(names, &host.to_certified());
-            if let Some(known) = selected.iter_mut().find(|it| covers(&it.certificate.names)) {
-                known.hosts.push(host.clone());
-                continue;
-            }
             let name = host.certified_name();
             let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
             let names = [name].into_iter().chain(wildcard.as_deref());
-            let indexes = names.filter_map(|name| self.by_name.get(name)).flatten().copied();
-            let best =
-                indexes.filter(|&it| covers(&self.certificates[it].1.names)).max_by_key(rank);
-            if let Some((path, certificate)) = best.map(|it| self.certificates[it].clone()) {
-                selected.push(InterimCertificate { hosts: vec![host.clone()], path, certificate });
+            let previous = names.clone().chain(["*"]).find_map(|name| self.previous.get(name));
+            let indexes = names.filter_map(|name| self.by_name.get(name)).flatten();
+            let best = indexes
+                .map(|&index| (index, &self.certificates[index]))
+                .filter(|(_, it)| names_cover(&it.certificate.names, &host.to_certified()))
+                .max_by_key(|&(index, it)| {
+                    let LoadedCertificate { names, validity, .. } = &*it.certificate;
+                    let covered = *coverages.entry(index).or_insert_with(|| coverage(names));
+                    let preference = it.preference(previous.map(Arc::as_ref), own);
+                    (preference, covered, validity.not_before, index)
+                });
+            let Some((_, best)) = best.filter(|(_, it)| !it.is(own)) else { continue };
+            match selected.iter_mut().find(|it| best.is(Some(&*it.certificate))) {
+                Some(known) => known.hosts.push(host.clone()),
+                None => selected.push(InterimCertificate {
+                    hosts: vec![host.clone()],
+                    path: best.path.clone(),
+                    certificate: Arc::clone(&best.certificate),
+                }),
             }
         }
         selected
     }
+}
+
+struct Entry {
+    path: PathBuf,
+    certificate: Arc<LoadedCertificate>,
+    is_from_configured_ca: bool,
+}
+
+impl Entry {
+    fn is(&self, other: Option<&LoadedCertificate>) -> bool {
+        other.is_some_and(|it| it.certified_key.cert == self.certificate.certified_key.cert)
+    }
+
+    fn preference(
+        &self,
+        previous: Option<&LoadedCertificate>,
+        own: Option<&LoadedCertificate>,
+    ) -> Preference {
+        if self.is_from_configured_ca {
+            Preference::ConfiguredCa
+        } else if self.is(previous) {
+            Preference::Previous
+        } else if self.is(own) {
+            Preference::Own
+        } else {
+            Preference::Other
+        }
+    }
+}
+
+/// The evidence that a host's clients trust a certificate, from the weakest to the strongest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Preference {
+    Other,
+    /// It is in the file of the host's site.
+    Own,
+    /// The host was served with it before the reload.
+    Previous,
+    /// It was ordered from `acme.directory`.
+    ConfiguredCa,
 }

@@ -69,6 +69,7 @@ pub(super) struct CertificateLoader<'a> {
     by_path: OnceCell<HashMap<&'a Path, &'a Arc<LoadedCertificate>>>,
     /// The sources of interim certificates, built on first use.
     index: Option<CertificateIndex>,
+    origins: OnceCell<acme::Origins>,
     /// The error from the first attempt to reach an engine, cached so that the other sites don't
     /// wait for the same timeout.
     engine_error: Option<ProofError>,
@@ -95,6 +96,7 @@ impl<'a> CertificateLoader<'a> {
             open_directories: old.collect(),
             by_path: OnceCell::new(),
             index: None,
+            origins: OnceCell::new(),
             engine_error: None,
         }
     }
@@ -223,8 +225,19 @@ impl<'a> CertificateLoader<'a> {
         let valid = own.iter().map(|it| &it.certificate).filter(|it| {
             it.validity.not_after > now && !matches!(it.key_state(keys), KeyState::Unusable(_))
         });
+        // A certificate from an earlier CA, perhaps a staging one, competes with the others. One
+        // that has just been ordered does not, and its origin may not be stored yet.
+        let outdated = own.first().filter(|own| {
+            let old = || self.by_path().get(&*own.path);
+            settings.cert.is_acme()
+                && old()
+                    .is_none_or(|it| it.certified_key.cert == own.certificate.certified_key.cert)
+                && self.is_from_configured_ca(config, &own.path) == Some(false)
+        });
+        let outdated = outdated.map(|it| &*it.certificate);
         let is_served = |host: &HostPattern| {
-            valid.clone().any(|it| names_cover(&it.names, &host.to_certified()))
+            outdated.is_none()
+                && valid.clone().any(|it| names_cover(&it.names, &host.to_certified()))
         };
         let unserved: Vec<_> =
             settings.host.iter().filter(|host| !host.is_any() && !is_served(host)).collect();
@@ -235,8 +248,12 @@ impl<'a> CertificateLoader<'a> {
         let previous = self.previous.filter(|_| self.document.is_some() && !config.is_cnsa2);
         if let Some(old) = previous.and_then(|it| it.site_certificates.get(settings.name())) {
             let mut index = CertificateIndex::default();
-            old.in_use().for_each(|(path, certificate)| index.add(path, certificate, keys));
-            let kept = index.select(unserved.iter().copied(), &settings.host);
+            old.in_use().for_each(|(path, certificate)| index.add(path, certificate, false, keys));
+            if let Some(own) = old.served.first() {
+                index.set_previous(&settings.host, &own.certificate);
+            }
+            old.interim.iter().for_each(|it| index.set_previous(&it.hosts, &it.certificate));
+            let kept = index.select(unserved.iter().copied(), &settings.host, outdated);
             if kept.iter().map(|it| it.hosts.len()).sum::<usize>() == unserved.len() {
                 return kept;
             }
@@ -250,27 +267,39 @@ impl<'a> CertificateLoader<'a> {
         below.retain(|name| {
             !is_served(name) && !config.sites.iter().any(|it| it.host.contains(name))
         });
-        index.select(unserved.into_iter().chain(&below), &settings.host)
+        index.select(unserved.into_iter().chain(&below), &settings.host, outdated)
+    }
+
+    fn is_from_configured_ca(&self, config: &Config, path: &Path) -> Option<bool> {
+        self.origins.get_or_init(|| acme::Origins::read(&config.acme)).is_configured_ca(path)
     }
 
     /// Indexes the certificates that were served until now, and those in `acme.state-dir`.
     fn build_index(&mut self, config: &Config) -> CertificateIndex {
         let SharedResources { keys, known_keys, .. } = self.resources;
         let mut index = CertificateIndex::default();
-        let mut add = |path: &Path, certificate: &Arc<LoadedCertificate>| {
+        let add = |index: &mut CertificateIndex,
+                   path: &Path,
+                   certificate: &Arc<LoadedCertificate>,
+                   is_from_configured_ca| {
             if !config.is_cnsa2 || cnsa2::check_chain(&certificate.certified_key.cert, path).is_ok()
             {
-                index.add(path, certificate, known_keys);
+                index.add(path, certificate, is_from_configured_ca, known_keys);
             }
         };
         // A controller's certificates may belong to different tenants.
         let previous = self.previous.filter(|previous| previous.has_document.is_none());
-        for site in previous.iter().flat_map(|previous| previous.site_certificates.values()) {
-            site.in_use().for_each(|(path, certificate)| add(path, certificate));
+        for (name, site) in previous.iter().flat_map(|previous| &previous.site_certificates) {
+            site.in_use().for_each(|(path, certificate)| add(&mut index, path, certificate, false));
+            let hosts = previous.and_then(|it| it.sites.named(name)).map(|it| &it.hosts);
+            if let Some((hosts, own)) = hosts.zip(site.served.first()) {
+                index.set_previous(hosts, &own.certificate);
+            }
+            site.interim.iter().for_each(|it| index.set_previous(&it.hosts, &it.certificate));
         }
         let inherited = self.resources.inherited.iter().filter(|_| self.previous.is_none());
         let inherited = inherited.filter(|_| self.document.is_none());
-        inherited.for_each(|(path, certificate)| add(path, certificate));
+        inherited.for_each(|(path, certificate)| add(&mut index, path, certificate, false));
         // Sites with a directory, or in the cluster, that now have another source.
         if let Some(previous) = previous {
             let directories: HashMap<_, _> = previous.directories().collect();
@@ -284,7 +313,10 @@ impl<'a> CertificateLoader<'a> {
                     && let Some(chain) = directory.chain_for(host)
                     && let Ok(certificate) = LoadedCertificate::new(&chain, None, &**keys)
                 {
-                    add(directory.path().unwrap_or(Path::new("cluster")), &Arc::new(certificate));
+                    let certificate = Arc::new(certificate);
+                    let path = directory.path().unwrap_or(Path::new("cluster"));
+                    add(&mut index, path, &certificate, false);
+                    index.set_previous(std::slice::from_ref(host), &certificate);
                 }
             }
         }
@@ -292,7 +324,8 @@ impl<'a> CertificateLoader<'a> {
         // Each site reports its own file, and the others are optional.
         for path in file_io::call(&config.acme.state_dir, pem_files).unwrap_or_default() {
             if let Ok(certificate) = self.files.load(&path, &**keys, self.loader, old_files) {
-                add(&path, &certificate);
+                let is_configured = self.is_from_configured_ca(config, &path) == Some(true);
+                add(&mut index, &path, &certificate, is_configured);
             }
         }
         index

@@ -34,8 +34,9 @@ impl AcmeClient {
         }
         let hosts = site.hosts.clone();
         let order_params = Progress::order_params(&self.settings_of(site), &hosts);
+        let ca = self.settings.directory.to_string();
         let adopt =
-            move |files: &SiteFiles| adoption::adopt(files, &interim, &hosts, &order_params);
+            move |files: &SiteFiles| adoption::adopt(files, &interim, &hosts, &ca, &order_params);
         let site = &*site.name;
         match with_files(files, adopt).await {
             Ok(true) => tracing::info!(site, "using a stored certificate that has all its names"),

@@ -50,11 +50,6 @@ fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
     let mut random = Random(env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
     let home = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
-    let acme = |hosts: &[&'static str]| Site {
-        hosts: hosts.to_vec(),
-        source: Source::Acme,
-        is_stream: false,
-    };
     let mut sites = vec![acme(&NAMES[..2]), acme(&NAMES[2..3])];
     let mut working = BTreeSet::new();
     let mut history = String::new();
@@ -89,12 +84,12 @@ fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
         assert_served(&fixture, &working);
         let orders = sites.iter().filter(|site| site.source == Source::Acme);
         orders.clone().for_each(|site| fixture.await_idle(site));
-        for site in orders.filter(|site| !before.contains(site)) {
+        for site in orders {
             if stored.iter().any(|names| site.hosts.iter().all(|host| names.contains(*host))) {
                 let log = fixture.log().split_off(logged);
                 let subject = format!("new certificate site=\"{}\"", site.hosts[0]);
                 assert!(!log.contains(&subject), "{site:?} is ordered after:\n{history}");
-                reused += 1;
+                reused += usize::from(!before.contains(site));
             }
         }
         if restarts {
@@ -102,8 +97,7 @@ fn no_edit_takes_a_name_down_or_causes_a_needless_order() {
             for site in sites.iter().filter(|site| site.source == Source::MissingFile) {
                 working.retain(|name| !site.hosts.contains(name) || is_stored(name));
             }
-            fixture.proxy.program = None;
-            fixture.proxy.start();
+            fixture.restart();
         }
         assert_served(&fixture, &working);
         let files = sites.iter().filter(|site| site.source == Source::File);
@@ -123,6 +117,14 @@ fn a_name_keeps_its_certificate_when_it_moves_between_the_cluster_directories_an
     let list = fixture.proxy.command(&["certificates"]).success();
     assert!(list.contains("a.example  Pebble") && list.contains("  about 2"), "{list}");
     fixture.authority.stop();
+
+    // The certificate would not survive a restart, and no replacement can be stored.
+    let [state, away] = ["acme", "away"].map(|name| home.path().join(name));
+    fs::rename(&state, &away).unwrap();
+    fs::write(&state, "").unwrap();
+    assert_eq!(fixture.proxy.command(&["reload"]).code, Some(1));
+    fs::remove_file(&state).unwrap();
+    fs::rename(&away, &state).unwrap();
 
     let directory = home.path().join("certificates");
     fs::create_dir(&directory).unwrap();
@@ -147,27 +149,63 @@ fn a_name_keeps_its_certificate_when_it_moves_between_the_cluster_directories_an
 fn no_edit_brings_back_a_superseded_certificate_or_loses_a_name_to_a_wildcard() {
     let home = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
-    let site = |hosts: &[&'static str]| Site {
-        hosts: hosts.to_vec(),
-        source: Source::Acme,
-        is_stream: false,
-    };
     for (step, hosts) in [&["a.example"][..], &["b.example", "a.example"]].into_iter().enumerate() {
-        fixture.load(&[site(hosts)], step);
-        fixture.await_idle(&site(hosts));
+        fixture.load(&[acme(hosts)], step);
+        fixture.await_idle(&acme(hosts));
     }
     let [a, b] = ["a", "b"].map(|name| home.path().join(format!("acme/{name}.example.pem")));
     wait::eventually("the old file is replaced", || fs::read(&a).ok() == fs::read(&b).ok());
 
-    fixture.load(&[site(&["a.z.example"])], 2);
+    fixture.load(&[acme(&["a.z.example"])], 2);
     wait::eventually("the name is served", || fixture.serves("a.z.example"));
     fixture.authority.stop();
     let file = home.path().join("proxy.toml");
     let text = fs::read_to_string(&file).unwrap().replace("a.z.example", "*.z.example");
     replace(&file, text + "acme.dns-program = '/bin/false'\n");
-    fixture.proxy.program = None;
-    fixture.proxy.start();
+    fixture.restart();
     assert!(fixture.serves("a.z.example"));
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn no_edit_brings_back_a_certificate_of_the_staging_ca() {
+    let home = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
+    let [a, b, c, d, e] = NAMES;
+    let file = Site { source: Source::File, ..acme(&[e]) };
+    fixture.serve(&[acme(&[a, b]), acme(&[c, d]), acme(&[e])]);
+    fixture.switch_authority();
+    fixture.serve(&[acme(&[a]), acme(&[b, c]), file]);
+    fixture.authority.stop();
+
+    // A staging certificate covers more of the first site, and is in the files of the other two.
+    let sites = [acme(&[a, b]), acme(&[c]), acme(&[e])];
+    for step in 0..2 {
+        fixture.load(&sites, step);
+        assert_eq!([a, b, c, e].map(|name| fixture.serves(name)), [true; 4], "reload {step}");
+    }
+    fixture.restart();
+    assert_eq!([a, b, c].map(|name| fixture.serves(name)), [true; 3]);
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn a_certificate_keeps_its_origin_in_the_files_of_earlier_sites() {
+    let home = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
+    let [a, b, ..] = NAMES;
+    fixture.serve(&[acme(&[a])]);
+    fixture.serve(&[acme(&[b, a])]);
+    fixture.switch_authority();
+    fixture.serve(&[acme(&[a, b])]);
+    fixture.serve(&[acme(&[b, a])]);
+    fixture.proxy.program = None;
+    fixture.serve(&[acme(&[b, a])]);
+    assert_eq!(fixture.log().matches("new certificate site=").count(), 3);
+}
+
+fn acme(hosts: &[&'static str]) -> Site {
+    Site { hosts: hosts.to_vec(), source: Source::Acme, is_stream: false }
 }
 
 /// Reorders, splits, merges or extends a site, removes a host, changes the source, or turns a
@@ -218,6 +256,33 @@ impl Fixture {
         Self { proxy, stack, authority, roots }
     }
 
+    /// Also waits for the login, which on a busy machine takes longer than a handshake may.
+    fn restart(&mut self) {
+        self.proxy.program = None;
+        self.proxy.start();
+        wait::eventually("an engine is connected", || {
+            let is_up = |it: &str| it.starts_with("hsm_proxy_engine_up{") && it.ends_with(" 1");
+            self.proxy.metrics().lines().any(is_up)
+        });
+    }
+
+    /// Replaces the CA. Clients no longer trust the previous one.
+    fn switch_authority(&mut self) {
+        self.proxy.program = None;
+        let home = &self.proxy.directory;
+        let options = AuthorityOptions { bad_nonces: 0, ..self.proxy.options() };
+        self.authority = Authority::prepare(AuthorityTools::find(), home, options);
+        self.authority.start();
+        let roots = [self.authority.root(), home.join("file.pem")];
+        fs::write(&self.roots, roots.map(|it| fs::read(it).unwrap()).concat()).unwrap();
+    }
+
+    /// Loads these sites, and waits for their orders.
+    fn serve(&mut self, sites: &[Site]) {
+        self.load(sites, 0);
+        sites.iter().filter(|it| it.source == Source::Acme).for_each(|it| self.await_idle(it));
+    }
+
     /// Starts or reloads the proxy, and waits until it has these sites.
     fn load(&mut self, sites: &[Site], step: usize) {
         let Self { proxy, stack, authority, .. } = self;
@@ -246,7 +311,7 @@ impl Fixture {
         }
         replace(&proxy.directory.join("proxy.toml"), &text);
         if proxy.program.is_none() {
-            return proxy.start();
+            return self.restart();
         }
         let reload = proxy.command(&["reload"]);
         let lacks_file = sites.iter().any(|site| match site.source {
