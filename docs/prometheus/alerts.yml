@@ -79,9 +79,9 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "A certificate, CA or CRL expires soon. Run hsm-proxy check."}
       - alert: AcmeFailed
-        expr: hsm_proxy_acme_last_attempt_success == 0
+        expr: hsm_proxy_acme_last_attempt_success == 0 or hsm_proxy_acme_account_replaced == 1
         labels: {severity: warning}
-        annotations: {summary: The last ACME order failed. Run hsm-proxy check.}
+        annotations: {summary: An order failed or the account was replaced. Run hsm-proxy check.}
       - alert: ClusterSitesFailing
         expr: hsm_proxy_cluster_sites{state=~"failing|pending|expired|no-key"} > 0
         for: 15m

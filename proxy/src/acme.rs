@@ -6,13 +6,17 @@
 //! system run on that runtime's blocking threads.
 
 mod account;
+mod account_key;
+mod account_record;
 mod adoption;
+mod caa;
 mod cluster;
 mod directory;
 mod dns;
 mod error;
 mod https;
 mod jws;
+mod operator;
 mod order;
 mod renew_now;
 mod renewal;
@@ -36,11 +40,11 @@ use tokio::time::{sleep, timeout};
 
 pub(crate) use adoption::Origins;
 pub(crate) use dns::dns_warnings;
+pub(crate) use operator::{AccountCommand, inspect};
 pub(crate) use renew_now::{RenewError, Request};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{
-    cluster_warnings, config_warnings, key_warnings, last_failure, renewal_text, site_renewal,
-    storage_problem,
+    cluster_warnings, key_warnings, last_failure, renewal_text, site_renewal, storage_problem,
 };
 
 use cluster::ClusterHosts;
@@ -101,9 +105,7 @@ impl AcmePlan {
                 AcmeSite::new(&site.host, &site.acme, &config.acme.certificate_file(site))
             })
             .collect();
-        let stored = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
-        let orderable = stored.filter(|site| config.may_order(site));
-        let cluster_hosts = Arc::new(ClusterHosts::new(orderable));
+        let cluster_hosts = Arc::new(ClusterHosts::from_config(config));
         let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
         is_needed.then(|| {
             // The HTTPS client reports a file that can't be read.
@@ -181,8 +183,9 @@ async fn follow_plans<T>(
             cluster_task.take().inspect(|(_, task)| task.abort());
             client = plan.as_ref().and_then(|plan| start(plan, &*keys, &challenges, &metrics));
             account_task.abort_all();
+            metrics.set_account_replaced(false);
             if let Some(client) = &client {
-                account_task.spawn(Arc::clone(client).load_account_key());
+                account_task.spawn(Arc::clone(client).follow_account());
             }
         }
         let sites = plan.as_ref().map(|plan| &plan.sites[..]).unwrap_or_default();
@@ -281,6 +284,7 @@ fn start(
     challenges: &Arc<Challenges>,
     metrics: &Arc<AcmeMetrics>,
 ) -> Option<Arc<AcmeClient>> {
+    let objects = keys.objects();
     let Some(keys) = keys.certificate_keys() else {
         tracing::error!("ACME is disabled: the key store can't generate keys");
         return None;
@@ -291,6 +295,7 @@ fn start(
         https: Arc::new(HttpsClient::new(settings.ca.as_deref(), &settings.directory)),
         directory: DirectoryCache::default(),
         keys,
+        objects,
         challenges: Arc::clone(challenges),
         metrics: Arc::clone(metrics),
         order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),
@@ -301,6 +306,16 @@ fn start(
         attempt_timeout: site::ATTEMPT_TIMEOUT,
         observed: watch::Sender::default(),
     }))
+}
+
+/// Runs the work of a command on a runtime of its own.
+fn block_on<T>(work: impl Future<Output = Result<T, AcmeError>>) -> Result<T, AcmeError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(AcmeError::Runtime)?;
+    let outcome = runtime.block_on(work);
+    // Name resolution may still block a thread.
+    runtime.shutdown_background();
+    outcome
 }
 
 /// Runs work that blocks on the engines or on files, on a blocking thread.

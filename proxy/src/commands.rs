@@ -1,5 +1,6 @@
 //! The subcommands of `hsm-proxy`.
 
+mod acme;
 mod certificates;
 pub(crate) mod check;
 pub mod cli;

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::answers::{Answers, Hosts, Source};
-use super::program::{command, has_systemd, run_accepting};
+use super::program::{command, has_systemd, run, run_accepting};
 use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
 use super::{diagnostics, draft, files, handshake, ports};
@@ -148,6 +148,9 @@ impl<'a> Proxy<'a> {
             handshake::connect(address, host, timeout)
         });
         outcome.map_err(|error| self.order_failure(service, &error).unwrap_or(error))?;
+        if matches!(self.answers.source, Source::Acme(_)) {
+            report_account(service, report);
+        }
         Ok(url(host, address))
     }
 
@@ -393,6 +396,16 @@ fn run_check(
         report.warn(warning);
     }
     Ok(())
+}
+
+/// Prints the ACME account and the CAA records for it. The site works without them.
+fn report_account(service: &Service<'_>, report: &Report) {
+    let mut show = command(&service.program);
+    show.args(["acme", "account", "--as", service.account.name, "--config"]);
+    match run(show.arg(&service.configuration), "") {
+        Ok(output) => output.lines().for_each(|line| report.note(line)),
+        Err(error) => report.warn(format_args!("the CAA record is unknown: {error}")),
+    }
 }
 
 fn url(host: &DnsName, address: SocketAddr) -> String {

@@ -504,6 +504,7 @@ fn execute(
             Err(Denial::internal("TlsSignTimed was not converted to TlsSign"))
         }
         Request::Sign(sign) => signing::sign_message(context, permission, sign, audit),
+        Request::SignAcme(sign) => signing::sign_acme(context, permission, sign, audit),
         Request::SignData(sign) => crypto::sign(context, permission, sign, audit),
         Request::VerifyData(verify) => crypto::verify(context, permission, verify, audit),
         Request::Encrypt(encrypt) => crypto::encrypt(context, permission, encrypt, audit),

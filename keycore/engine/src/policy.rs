@@ -1,5 +1,6 @@
 //! Access control: permissions of users, and allowed uses of keys.
 
+pub(crate) mod acme;
 pub(crate) mod attributes;
 pub(crate) mod key_cache;
 mod permission;

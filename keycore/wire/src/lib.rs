@@ -45,7 +45,9 @@ pub use message::operations::{Action, Cost, Effect, Health, Recorded, Request, R
 pub use message::ops::*;
 pub use message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
 pub use message::request::{Done, Operation, Repeat, encode_request};
-pub use names::{DeviceKeyUri, DeviceName, InvalidName, KeyLabel, UserName, ZoneName};
+pub use names::{
+    AcmeName, AcmeText, DeviceKeyUri, DeviceName, InvalidName, KeyLabel, UserName, ZoneName,
+};
 pub use refusal::{Blame, Refusal, RefusalCode};
 pub use restrictions::{KeyRestrictions, KeyType, MAX_ALLOWED_MECHANISMS};
 pub use secret::Secret;

@@ -1,4 +1,4 @@
-//! Validated names of users, keys, zones and devices.
+//! Validated names of users, keys, zones and devices, and the strings of ACME requests.
 
 use core::fmt;
 use core::str::FromStr;
@@ -92,6 +92,18 @@ name! {
     /// It has no query, because the library and the PIN are in the link's configuration.
     DeviceKeyUri, "key URI", 1024, "printable ASCII characters without spaces or '?'",
     |c| c.is_ascii_graphic() && c != '?'
+}
+name! {
+    /// A string of an ACME request. It has no character that JSON escapes, so it can't add a member
+    /// to the object that it is written into.
+    AcmeText, "string in an ACME request", 2048,
+    "printable ASCII characters without quotation marks or backslashes",
+    |c| matches!(c, ' '..='~') && !matches!(c, '"' | '\\')
+}
+name! {
+    /// A DNS name, wildcard or IP address in an ACME order.
+    AcmeName, "name in an ACME order", 253, "ASCII letters, digits, '-', '_', '.', ':' or '*'",
+    |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | ':' | '*')
 }
 
 #[cfg(test)]

@@ -1,23 +1,20 @@
 //! An ACME account, and the requests signed with its key.
 
 use std::path::Path;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use http::Method;
 use http::header::{HeaderName, LOCATION};
-use keycore_wire::{
-    Attribute, Attributes, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply,
-    SignatureScheme,
-};
-use serde_json::{Value, json};
+use keycore_wire::{AcmePayload, AcmeText, InvalidName, SignAcme, SignatureScheme};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
+use super::account_key::AccountKey;
 use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::{HttpsClient, Reply};
-use super::jws::{Jwk, KeyRef, UnsignedRequest};
-use super::{on_blocking_thread, with_file};
+use super::{jws, on_blocking_thread, with_file};
 use crate::config::{AcmeSettings, AcmeUrl};
 use crate::signing::CertificateKeys;
 
@@ -30,141 +27,162 @@ const MAX_NONCE_LEN: usize = 512;
 
 const REPLAY_NONCE: HeaderName = HeaderName::from_static("replay-nonce");
 
-/// The key of an account, in the engines. All proxies of the same crypto user share the key, and so
-/// the account.
-#[derive(Clone)]
-pub(super) struct AccountKey {
-    id: KeyId,
-    jwk: Jwk,
-    /// The thumbprint that key authorizations contain.
-    pub(super) thumbprint: Arc<str>,
-    /// Whether no copy of the key can exist outside the engines.
-    pub(super) is_confined: bool,
-}
-
-impl AccountKey {
-    /// Finds the key, or generates it.
-    pub(super) async fn open(
-        settings: &AcmeSettings,
-        keys: &Arc<dyn CertificateKeys>,
-    ) -> Result<Self, AcmeError> {
-        let keys = Arc::clone(keys);
-        let label = settings.account_key.clone();
-        on_blocking_thread(move || {
-            let key = match keys.find(&label)? {
-                Some(key) => key,
-                None => {
-                    let usage = Attributes::of(&[Attribute::Sign]);
-                    keys.make(KeyAlgorithm::P256, KeyTemplate::new(label.clone(), usage))?
-                }
-            };
-            Self::from_public_key(&key).ok_or_else(|| AcmeError::WrongKey(label.to_string()))
-        })
-        .await
-    }
-
-    /// Returns the warning about an account key that may exist outside the engines.
-    pub(super) fn imported_or_extractable_warning(label: &KeyLabel) -> String {
-        format!(
-            "acme.account-key: the key {label} was imported or is extractable. Anyone with a copy \
-             can use the account and pass http-01 challenges without an audit record. If you did \
-             not create it, run hsm user recover and set another account-key"
-        )
-    }
-
-    fn from_public_key(key: &PublicKeyReply) -> Option<Self> {
-        let jwk = Jwk::from_spki(&key.spki)?;
-        let can_sign = key.info.attributes.has(Attribute::Sign);
-        let thumbprint = jwk.thumbprint().into();
-        can_sign.then_some(Self {
-            id: key.info.id,
-            jwk,
-            thumbprint,
-            is_confined: key.info.is_confined(),
-        })
-    }
-}
-
 /// A registered account.
 pub(super) struct Account {
-    https: Arc<HttpsClient>,
-    pub(super) directory: Arc<Directory>,
-    keys: Arc<dyn CertificateKeys>,
-    pub(super) key: AccountKey,
+    signer: RequestSigner,
     /// The account URL, which is the `kid` of its requests.
-    url: String,
-    /// A nonce from the last response, for the next request.
-    nonce: Mutex<Option<String>>,
+    pub(super) url: AcmeText,
 }
 
 impl Account {
-    /// Finds the key's account at the CA, or registers one (RFC 8555, section 7.3). Must be called
-    /// only if the operator has agreed to the terms of service.
-    pub(super) async fn open(
-        settings: &AcmeSettings,
-        https: &Arc<HttpsClient>,
-        directory: Arc<Directory>,
-        keys: &Arc<dyn CertificateKeys>,
-        key: AccountKey,
-    ) -> Result<Self, AcmeError> {
-        let mut account = Self {
-            https: Arc::clone(https),
-            directory,
-            keys: Arc::clone(keys),
-            key,
-            url: String::new(),
-            nonce: Mutex::new(None),
-        };
-        let reply = account.register(settings).await?;
-        account.url = location(&reply)?.to_string();
-        Ok(account)
+    pub(super) fn key(&self) -> &AccountKey {
+        &self.signer.key
     }
 
-    /// Sends the newAccount request. The response's `Location` header is the account URL.
-    async fn register(&self, settings: &AcmeSettings) -> Result<Reply, AcmeError> {
-        let url = &self.directory.new_account;
-        let mut payload = json!({ "termsOfServiceAgreed": settings.terms_agreed });
-        if !settings.contact.is_empty() {
-            payload["contact"] = json!(settings.contact);
-        }
-        let (Some(kid), Some(path)) = (&settings.eab_kid, &settings.eab_key_file) else {
-            return self.post(url, Some(&payload)).await;
-        };
-        // Looks for an existing account first, which needs no external binding (RFC 8555, section
-        // 7.3.1). The binding's MAC key may be valid for only one account, or may have expired or
-        // been deleted.
-        match self.post(url, Some(&json!({ "onlyReturnExisting": true }))).await {
-            Err(failure)
-                if failure.is("accountDoesNotExist") || failure.is("externalAccountRequired") => {}
-            outcome => return outcome,
-        }
-        let file = path.clone();
-        let mac_key = with_file(path, move || read_mac_key(&file)).await?;
-        payload["externalAccountBinding"] =
-            self.key.jwk.external_binding(kid, &mac_key, &url.to_string());
-        self.post(url, Some(&payload)).await
+    pub(super) fn directory(&self) -> &Directory {
+        &self.signer.directory
     }
 
     /// Fetches a resource with POST-as-GET.
     pub(super) async fn read(&self, url: &AcmeUrl) -> Result<Reply, AcmeError> {
-        self.post(url, None).await
+        self.send(url, &AcmePayload::Read).await
     }
 
     /// Sends a payload to a URL.
-    pub(super) async fn send(&self, url: &AcmeUrl, payload: &Value) -> Result<Reply, AcmeError> {
-        self.post(url, Some(payload)).await
+    pub(super) async fn send(
+        &self,
+        url: &AcmeUrl,
+        payload: &AcmePayload,
+    ) -> Result<Reply, AcmeError> {
+        self.signer.send(url, Some(&self.url), payload).await
     }
 
-    async fn post(&self, url: &AcmeUrl, payload: Option<&Value>) -> Result<Reply, AcmeError> {
+    /// Revokes a certificate, which is given in DER (RFC 8555, section 7.6).
+    pub(super) async fn revoke(
+        &self,
+        certificate: Vec<u8>,
+        reason: Option<u8>,
+    ) -> Result<(), AcmeError> {
+        let url = self.directory().revoke_cert()?;
+        self.send(&url, &AcmePayload::Revoke { certificate, reason }).await.map(drop)
+    }
+}
+
+/// Finds and registers the account at a CA, and changes its key (RFC 8555, section 7.3).
+pub(super) struct Registrar<'a> {
+    pub(super) settings: &'a AcmeSettings,
+    pub(super) https: &'a Arc<HttpsClient>,
+    pub(super) directory: Arc<Directory>,
+    pub(super) keys: &'a Arc<dyn CertificateKeys>,
+}
+
+impl Registrar<'_> {
+    /// Returns the account of the restricted key, or else that of the unrestricted one.
+    ///
+    /// This needs no external binding, whose MAC key may be valid for only one account, or may have
+    /// expired or been deleted.
+    pub(super) async fn find(&self) -> Result<Option<Account>, AcmeError> {
+        for is_restricted in [true, false] {
+            let keys = Arc::clone(self.keys);
+            let label = self.settings.account_key.clone();
+            let key = on_blocking_thread(move || AccountKey::find(&*keys, &label, is_restricted));
+            let Some(key) = key.await? else { continue };
+            match self.new_account(key, &AcmePayload::FindAccount).await {
+                Err(it) if it.is("accountDoesNotExist") || it.is("externalAccountRequired") => {}
+                outcome => return outcome.map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Registers an account. The operator must have agreed to the terms of service.
+    pub(super) async fn register(&self) -> Result<Account, AcmeError> {
+        let settings = self.settings;
+        let keys = Arc::clone(self.keys);
+        let label = settings.account_key.clone();
+        let key =
+            on_blocking_thread(move || AccountKey::find_or_generate(&*keys, &label, true)).await?;
+        let mut binding = None;
+        if let (Some(kid), Some(path)) = (&settings.eab_kid, &settings.eab_key_file) {
+            let file = path.clone();
+            let mac_key = with_file(path, move || read_mac_key(&file)).await?;
+            let url = self.directory.new_account.to_string();
+            let [header, payload, mac] = jws::external_binding(&key.jwk, kid, &mac_key, &url);
+            binding = Some([field(&header)?, field(&payload)?, field(&mac)?]);
+        }
+        let contacts =
+            settings.contact.iter().map(|it| field(it.as_str())).collect::<Result<_, _>>()?;
+        let terms_agreed = settings.terms_agreed;
+        self.new_account(key, &AcmePayload::NewAccount { terms_agreed, contacts, binding }).await
+    }
+
+    /// Asks the CA at `url` to move an account from an unrestricted key to `new`.
+    pub(super) async fn roll_over(
+        &self,
+        url: &AcmeUrl,
+        account: &Account,
+        new: AccountKey,
+    ) -> Result<(), AcmeError> {
+        let payload = AcmePayload::TakeAccount { old_key: account.key().jwk };
+        let inner = self.signer(new).sign(url, None, Some(&account.url), &payload).await?;
+        let sign = |nonce| {
+            let message = jws::key_change(&account.url, &nonce, &url.to_string(), &inner);
+            account.signer.sign_message(message, None)
+        };
+        account.signer.post(url, sign).await.map(drop)
+    }
+
+    /// Sends a newAccount request. The response's `Location` header is the account URL.
+    async fn new_account(
+        &self,
+        key: AccountKey,
+        payload: &AcmePayload,
+    ) -> Result<Account, AcmeError> {
+        let signer = self.signer(key);
+        let reply = signer.send(&self.directory.new_account, None, payload).await?;
+        Ok(Account { signer, url: field(&location(&reply)?.to_string())? })
+    }
+
+    fn signer(&self, key: AccountKey) -> RequestSigner {
+        RequestSigner {
+            https: Arc::clone(self.https),
+            directory: Arc::clone(&self.directory),
+            keys: Arc::clone(self.keys),
+            key,
+            nonce: Mutex::new(None),
+        }
+    }
+}
+
+/// Signs and sends the requests of one key.
+struct RequestSigner {
+    https: Arc<HttpsClient>,
+    directory: Arc<Directory>,
+    keys: Arc<dyn CertificateKeys>,
+    key: AccountKey,
+    /// A nonce from the last response, for the next request.
+    nonce: Mutex<Option<AcmeText>>,
+}
+
+impl RequestSigner {
+    async fn send(
+        &self,
+        url: &AcmeUrl,
+        account: Option<&AcmeText>,
+        payload: &AcmePayload,
+    ) -> Result<Reply, AcmeError> {
+        self.post(url, |nonce| self.sign(url, Some(nonce), account, payload)).await
+    }
+
+    /// Posts the body that `sign` returns for a nonce.
+    async fn post<F: Future<Output = Result<Vec<u8>, AcmeError>>>(
+        &self,
+        url: &AcmeUrl,
+        sign: impl Fn(AcmeText) -> F,
+    ) -> Result<Reply, AcmeError> {
         let mut last = None;
         for _ in 0..MAX_NONCE_ATTEMPTS {
-            let nonce = self.nonce().await?;
-            let key_ref = match &self.url[..] {
-                "" => KeyRef::Key(&self.key.jwk),
-                url => KeyRef::Account(url),
-            };
-            let unsigned = UnsignedRequest::new(key_ref, &nonce, &url.to_string(), payload);
-            let body = self.sign(unsigned).await?;
+            let body = sign(self.nonce().await?).await?;
             let reply = self.https.request(Method::POST, url, Some(body)).await?;
             *self.nonce.lock().await = nonce_of(&reply);
             match reply.success() {
@@ -175,7 +193,7 @@ impl Account {
         Err(last.unwrap_or(AcmeError::Malformed("every nonce was rejected")))
     }
 
-    async fn nonce(&self) -> Result<String, AcmeError> {
+    async fn nonce(&self) -> Result<AcmeText, AcmeError> {
         if let Some(nonce) = self.nonce.lock().await.take() {
             return Ok(nonce);
         }
@@ -184,18 +202,41 @@ impl Account {
         nonce_of(&reply).ok_or(AcmeError::Malformed("newNonce has no nonce"))
     }
 
-    async fn sign(&self, unsigned: UnsignedRequest) -> Result<Vec<u8>, AcmeError> {
+    async fn sign(
+        &self,
+        url: &AcmeUrl,
+        nonce: Option<AcmeText>,
+        account: Option<&AcmeText>,
+        payload: &AcmePayload,
+    ) -> Result<Vec<u8>, AcmeError> {
+        let url = field(&url.to_string())?;
+        let request = SignAcme::new(self.key.id, url, nonce, account.cloned(), payload.clone());
+        let message = request.signing_input(&self.key.jwk).expect("the header suits the payload");
+        self.sign_message(message, self.key.is_restricted.then_some(request)).await
+    }
+
+    /// Returns the JWS of `message`. For a restricted key, the engine writes it from `fields`.
+    async fn sign_message(
+        &self,
+        message: String,
+        fields: Option<SignAcme>,
+    ) -> Result<Vec<u8>, AcmeError> {
         let keys = Arc::clone(&self.keys);
-        let key = self.key.id;
+        let AccountKey { id, label, .. } = self.key.clone();
         on_blocking_thread(move || {
-            let scheme = SignatureScheme::EcdsaP256Sha256;
-            let signature = keys.sign(key, scheme, unsigned.message().as_bytes())?;
-            unsigned
-                .with_signature(&signature)
-                .ok_or_else(|| AcmeError::WrongKey("by acme.account-key".to_owned()))
+            let signature = match fields {
+                Some(fields) => keys.sign_acme(&fields).map_err(AcmeError::from_restricted_key)?,
+                None => keys.sign(id, SignatureScheme::EcdsaP256Sha256, message.as_bytes())?,
+            };
+            jws::serialize(&message, &signature).ok_or_else(|| AcmeError::WrongKey(label.into()))
         })
         .await
     }
+}
+
+/// Converts a string for use in a request.
+pub(super) fn field<T: FromStr<Err = InvalidName>>(text: &str) -> Result<T, AcmeError> {
+    text.parse().map_err(|rule| AcmeError::Unsendable { text: text.to_owned(), rule })
 }
 
 /// Reads the MAC key of an external account binding. It is in base64url; some CAs add
@@ -224,11 +265,11 @@ fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, AcmeError> {
 
 /// Returns the nonce of a response. Ignores a nonce that is not base64url (RFC 8555, section
 /// 6.5.1), or that is too long: the next request would sign it.
-fn nonce_of(reply: &Reply) -> Option<String> {
+fn nonce_of(reply: &Reply) -> Option<AcmeText> {
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let nonce = reply.header(&REPLAY_NONCE)?;
     let is_valid = (1..=MAX_NONCE_LEN).contains(&nonce.len()) && nonce.bytes().all(is_base64url);
-    is_valid.then(|| nonce.to_owned())
+    nonce.parse().ok().filter(|_| is_valid)
 }
 
 /// Returns the URL in the `Location` header.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hsm_certs::DnsName;
 use http::Method;
 use serde::Deserialize;
 use tokio::sync::Mutex;
@@ -22,6 +23,11 @@ pub(super) struct Directory {
     pub(super) new_account: AcmeUrl,
     pub(super) new_order: AcmeUrl,
     pub(super) renewal_info: Option<AcmeUrl>,
+    // Untyped, so that a malformed one does not affect orders.
+    #[serde(default)]
+    key_change: serde_json::Value,
+    #[serde(default)]
+    revoke_cert: serde_json::Value,
     #[serde(default)]
     pub(super) meta: Meta,
 }
@@ -35,11 +41,27 @@ pub(super) struct Meta {
     /// An object with the certificate profiles by name (draft-ietf-acme-profiles). Untyped, so that
     /// a malformed one affects only the sites that set a profile.
     profiles: serde_json::Value,
+    /// A list of the CA's names in CAA records.
+    caa_identities: serde_json::Value,
 }
 
 impl Directory {
     pub(super) async fn fetch(https: &HttpsClient, url: &AcmeUrl) -> Result<Self, AcmeError> {
         https.request(Method::GET, url, None).await?.success()?.json()
+    }
+
+    pub(super) fn key_change(&self) -> Result<AcmeUrl, AcmeError> {
+        AcmeUrl::deserialize(&self.key_change).map_err(|_| AcmeError::NoKeyChange)
+    }
+
+    pub(super) fn revoke_cert(&self) -> Result<AcmeUrl, AcmeError> {
+        let missing = |_| AcmeError::Malformed("its directory has no revokeCert URL");
+        AcmeUrl::deserialize(&self.revoke_cert).map_err(missing)
+    }
+
+    pub(super) fn caa_identities(&self) -> Vec<DnsName> {
+        let names = self.meta.caa_identities.as_array().into_iter().flatten();
+        names.filter_map(|name| name.as_str()?.parse().ok()).collect()
     }
 
     /// Fails if the CA does not offer `profile`. A CA without profiles would ignore the request.

@@ -1,6 +1,7 @@
 //! DNS-01 challenges (RFC 8555, section 8.4): creates the TXT record, waits for it to propagate,
 //! and removes it.
 
+mod caa;
 mod diagnosis;
 #[cfg(test)]
 pub(super) mod mock;
@@ -19,6 +20,7 @@ use super::error::AcmeError;
 use super::on_blocking_thread;
 use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;
+pub(super) use caa::{CaaRecord, caa_records};
 pub(crate) use diagnosis::dns_warnings;
 use query::{Canonical, Resolvers, Server, Zone};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
-use keycore_wire::{KeyId, KeyLabel};
+use keycore_wire::{AcmeText, InvalidName, KeyId, KeyLabel, RefusalCode};
 use serde::Deserialize;
 use time::OffsetDateTime;
 
@@ -39,6 +39,8 @@ pub(super) enum AcmeError {
     TooLarge(#[from] hsm_certs::SiteTooLarge),
     #[error("another proxy has taken the order over, or the site was changed")]
     ClaimLost,
+    #[error("an engine is too old for a restricted account key ({0}): upgrade all engines")]
+    OldEngine(String),
     // The DNS.
     #[error("dns-01: {}", sanitize(.0))]
     Dns(String),
@@ -54,7 +56,24 @@ pub(super) enum AcmeError {
     MacKey(String),
     #[error("an attempt was interrupted")]
     Interrupted,
+    #[error(transparent)]
+    Runtime(io::Error),
+    #[error("can't send {}: {rule}", sanitize(text))]
+    Unsendable { text: String, rule: InvalidName },
     // The CA.
+    #[error("the CA has no account for acme.account-key: check that and acme.directory")]
+    NoAccount,
+    #[error(
+        "the account {0} is lost: its key was deleted, the CA has lost it, or an intruder has \
+         taken it over. The next order registers a new one, and so does hsm-proxy acme account \
+         --accept"
+    )]
+    AccountLost(AcmeText),
+    #[error(
+        "the CA offers no key rollover: for a new account with a restricted key, set another \
+         acme.account-key, and update the CAA records"
+    )]
+    NoKeyChange,
     #[error(
         "{host} can't be reached: {reason}{}",
         trust_hint(source), reason = sanitize(&source.to_string())
@@ -122,6 +141,16 @@ pub(super) enum AcmeError {
 const MAX_STORED_LEN: usize = MAX_DETAIL_LEN + 500;
 
 impl AcmeError {
+    /// Converts the error of an operation on a restricted account key.
+    pub(super) fn from_restricted_key(error: keycore_client::Error) -> Self {
+        match error {
+            keycore_client::Error::Refused(it) if it.code == RefusalCode::UnknownOperation => {
+                Self::OldEngine(it.detail)
+            }
+            error => Self::Engine(error),
+        }
+    }
+
     /// Returns the message to store with the site.
     pub(super) fn stored_text(&self) -> String {
         let mut text = self.to_string();
@@ -154,6 +183,7 @@ impl AcmeError {
             | Self::ValidationFailed { .. }
             | Self::NoSuchChallenge { .. }
             | Self::Malformed(_)
+            | Self::Unsendable { .. }
             | Self::ForeignOrigin { .. }
             | Self::Chain(_)
             | Self::Certificates(_)
@@ -244,7 +274,7 @@ const MAX_TEXT_LEN: usize = 300;
 const MAX_DETAIL_LEN: usize = 2000;
 
 /// Sanitizes remote text for the log, and truncates it.
-fn sanitize(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     printable(text).chars().take(MAX_TEXT_LEN).collect()
 }
 

@@ -4,16 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use data_encoding::BASE64URL_NOPAD;
 use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject, SubjectText};
-use keycore_wire::{KeyId, PublicKeyReply};
+use keycore_wire::{AcmePayload, KeyId, PublicKeyReply};
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
 use serde::Deserialize;
-use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::account::{Account, location};
+use super::account::{Account, field, location};
 use super::dns;
 use super::error::{AcmeError, Problem};
 use super::https::Reply;
@@ -113,18 +111,19 @@ impl OrderFlow<'_> {
     /// that it renews (RFC 9773, section 5).
     pub(super) async fn begin(&self, replaces: Option<&str>) -> Result<AcmeUrl, AcmeError> {
         let names = self.names.as_slice().iter();
-        let identifiers: Vec<Value> = names
-            .map(|name| json!({ "type": identifier_type(name), "value": name.to_string() }))
-            .collect();
-        let mut payload = json!({ "identifiers": identifiers });
+        let names: Vec<_> = names.map(|name| field(&name.to_string())).collect::<Result<_, _>>()?;
         if let Some(profile) = &self.settings.profile {
-            self.account.directory.check_profile(profile)?;
-            payload["profile"] = profile.as_str().into();
+            self.account.directory().check_profile(profile)?;
         }
-        let url = &self.account.directory.new_order;
-        if let Some(replaces) = replaces {
-            payload["replaces"] = replaces.into();
-            match self.account.send(url, &payload).await {
+        let profile = self.settings.profile.as_deref().map(field).transpose()?;
+        let payload = |replaces| AcmePayload::NewOrder {
+            names: names.clone(),
+            profile: profile.clone(),
+            replaces,
+        };
+        let url = &self.account.directory().new_order;
+        if let Some(replaces) = replaces.and_then(|id| id.parse().ok()) {
+            match self.account.send(url, &payload(Some(replaces))).await {
                 // The CA does not know that certificate, or it was already replaced. Retry without
                 // `replaces`.
                 Err(failure)
@@ -133,12 +132,11 @@ impl OrderFlow<'_> {
                         .any(|kind| failure.is(kind)) =>
                 {
                     tracing::debug!(error = %failure, "retrying the order without `replaces`");
-                    payload.as_object_mut().and_then(|payload| payload.remove("replaces"));
                 }
                 outcome => return location(&outcome?),
             }
         }
-        location(&self.account.send(url, &payload).await?)
+        location(&self.account.send(url, &payload(None)).await?)
     }
 
     /// Drives an order to completion. Returns the certificate chain for this key, as the CA sent
@@ -219,8 +217,8 @@ impl OrderFlow<'_> {
     ) -> Result<(), AcmeError> {
         let missing = AcmeError::Malformed("the order has no finalize URL");
         let url = order.finalize.as_ref().ok_or(missing)?;
-        let request = self.csr(key, common_name).await?;
-        let request = json!({ "csr": BASE64URL_NOPAD.encode(&request) });
+        let csr = self.csr(key, common_name).await?;
+        let request = AcmePayload::Finalize { site_key: key.info.id, csr };
         self.account.send(url, &request).await.map(drop)
     }
 
@@ -343,7 +341,7 @@ impl OrderFlow<'_> {
         let token = token.ok_or(AcmeError::Malformed(
             "a challenge's token is not 22 to 128 base64url characters",
         ))?;
-        let key_authorization = format!("{token}.{}", self.account.key.thumbprint);
+        let key_authorization = format!("{token}.{}", self.account.key().thumbprint);
         let hash =
             aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key_authorization.as_bytes());
         let mut digest = [0; 32];
@@ -359,7 +357,7 @@ impl OrderFlow<'_> {
 
     /// Notifies the CA that the challenge response is ready, and waits for the result.
     async fn validate(&self, pending: &PendingChallenge<'_>) -> Result<(), AcmeError> {
-        self.account.send(&pending.challenge, &json!({})).await?;
+        self.account.send(&pending.challenge, &AcmePayload::Challenge).await?;
         let mut pause = INITIAL_POLL_INTERVAL;
         loop {
             let reply = self.account.read(pending.authorization).await?;

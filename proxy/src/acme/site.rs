@@ -1,5 +1,6 @@
 //! The renewal of one site: when to order, with which key, and how to handle failures.
 
+mod account;
 mod files;
 
 use std::collections::HashSet;
@@ -14,9 +15,8 @@ use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
 use keycore_wire::{Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::account::{Account, AccountKey};
 use super::cluster::{self, OrderClaim};
 use super::directory::DirectoryCache;
 use super::error::AcmeError;
@@ -31,8 +31,8 @@ use crate::certs::chain::Chain;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
-use crate::signing::CertificateKeys;
 use crate::signing::engine_keys::algorithm;
+use crate::signing::{CertificateKeys, SharedObjects};
 
 /// Timeout for one attempt, from fetching the directory to storing the certificate.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -142,6 +142,8 @@ pub(super) struct AcmeClient {
     pub(super) https: Arc<HttpsClient>,
     pub(super) directory: DirectoryCache,
     pub(super) keys: Arc<dyn CertificateKeys>,
+    /// The store of the account's record.
+    pub(super) objects: Option<Arc<dyn SharedObjects>>,
     pub(super) challenges: Arc<Challenges>,
     pub(super) metrics: Arc<AcmeMetrics>,
     /// The permits for orders.
@@ -209,30 +211,6 @@ impl AcmeClient {
             tracing::info!(site = &*site.name, setting, "a setting has changed: renewing early");
         }
         changed.is_some()
-    }
-
-    /// Loads the account key, retrying until it succeeds. Its thumbprint lets workers answer
-    /// HTTP-01 challenges, including those for other proxies' orders.
-    pub(super) async fn load_account_key(self: Arc<Self>) {
-        loop {
-            match self.account_key().await {
-                Ok(_) => return,
-                Err(error) => tracing::debug!(%error, "no account key yet"),
-            }
-            sleep(RECHECK_INTERVAL).await;
-        }
-    }
-
-    /// Finds or generates the account key, and passes its thumbprint to the workers.
-    async fn account_key(&self) -> Result<AccountKey, AcmeError> {
-        let key = AccountKey::open(&self.settings, &self.keys).await?;
-        self.challenges.set_account(&key.thumbprint);
-        // Not an error: importing its key is how an existing account is migrated.
-        if !key.is_confined {
-            self.warn_once(AccountKey::imported_or_extractable_warning(&self.settings.account_key))
-                .await;
-        }
-        Ok(key)
     }
 
     /// How long until the certificate is to be renewed; `None` if there is no certificate, or
@@ -467,12 +445,9 @@ impl AcmeClient {
         // Check first that progress can be stored. Otherwise an order or a key would be created and
         // then forgotten.
         self.write(site, progress).await?;
-        let key = self.account_key().await?;
-        let account = {
-            let _guard = self.registration_lock.lock().await;
-            let directory = self.directory.get(&self.https, &self.settings.directory).await?;
-            Account::open(&self.settings, &self.https, directory, &self.keys, key).await?
-        };
+        let directory = settings.directory.to_string();
+        let is_same_ca = progress.origin().map(|(origin, _)| origin == directory);
+        let account = self.open_account(is_same_ca == Some(true)).await?;
         let current = site.certificate().await;
         let key = self.site_key(site, current.as_ref(), progress.failures > 0).await?;
         let flow = OrderFlow {
@@ -495,10 +470,9 @@ impl AcmeClient {
                 Err(failure) => return Err(failure),
             }
         }
-        let replaces = account.directory.renewal_info.as_ref().and(current.as_ref());
-        let directory = settings.directory.to_string();
-        let is_same_ca = progress.origin().is_none_or(|(origin, _)| origin == directory);
-        let replaces = replaces.filter(|_| is_same_ca).and_then(renewal::certificate_id);
+        let replaces = account.directory().renewal_info.as_ref().and(current.as_ref());
+        let replaces =
+            replaces.filter(|_| is_same_ca != Some(false)).and_then(renewal::certificate_id);
         let order_url = flow.begin(replaces.as_deref()).await?;
         progress.order = Some(order_url.to_string());
         self.write(site, progress).await?;

@@ -9,7 +9,8 @@ use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter};
 use rustix::fs::{Access, access};
 use time::OffsetDateTime;
 
-use super::account::AccountKey;
+use super::account_key::AccountKey;
+use super::block_on;
 use super::directory::Directory;
 use super::error::{AcmeError, printable};
 use super::https::HttpsClient;
@@ -20,18 +21,18 @@ use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
 use crate::config::{AcmeSettings, ChallengeKind, Config, SiteSettings};
 use crate::file_io;
-use crate::signing::CertificateKeys;
 use crate::signing::keys::KeySource;
+use crate::signing::{CertificateKeys, SharedObjects};
 
-/// Maximum number of pages of the cluster's objects to search for failed orders: about 2,000 sites.
+/// Maximum number of pages of the cluster's objects to search for sites: about 2,000 sites.
 const MAX_PAGES: usize = 64;
 
 /// Maximum number of failed orders of the cluster's sites to report.
 const MAX_FAILURES: usize = 20;
 
 /// Returns one line for each problem that may prevent issuance, such as a missing setting or an
-/// unreachable CA. Blocks.
-pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
+/// unreachable CA. Also returns the CA's directory, if it was fetched. Blocks.
+pub(super) fn config_warnings(config: &Config) -> (Vec<String>, Option<Directory>) {
     let mut hosts = config
         .sites
         .iter()
@@ -39,7 +40,7 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
         .flat_map(|site| &site.host)
         .peekable();
     if hosts.peek().is_none() {
-        return Vec::new();
+        return (Vec::new(), None);
     }
     let settings = &config.acme;
     let mut warnings = Vec::new();
@@ -66,11 +67,13 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
     }
     warnings.extend(config.acme_sites().iter().filter_map(|site| last_failure(settings, site)));
     warnings.extend(config.sites.iter().filter_map(|site| unreachable_stream(config, site)));
-    match probe(settings) {
-        Ok(directory) => warnings.extend(unmet_requirements(config, &directory)),
+    let https = HttpsClient::new(settings.ca.as_deref(), &settings.directory);
+    let directory = block_on(Directory::fetch(&https, &settings.directory));
+    match &directory {
+        Ok(directory) => warnings.extend(unmet_requirements(config, directory)),
         Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
-    warnings
+    (warnings, directory.ok())
 }
 
 /// Returns a warning if no certificate can be stored, and so none is ordered. Blocks.
@@ -142,24 +145,27 @@ pub(crate) fn renewal_text(chain: Option<&Chain>, failure: Option<String>) -> St
 pub(crate) fn cluster_warnings(config: &Config, keys: &dyn KeySource) -> Vec<String> {
     let is_used = config.sites.iter().any(|site| site.cert.is_ordered_in_cluster());
     let Some(objects) = keys.objects().filter(|_| is_used) else { return Vec::new() };
-    let mut warnings = Vec::new();
+    let warning =
+        |site: StoredSite| Some(failure_warning(site.name.as_str(), &site.renewal?.failure?));
+    match stored_sites(&*objects) {
+        Ok(sites) => sites.into_iter().filter_map(warning).take(MAX_FAILURES).collect(),
+        Err(error) => vec![format!("the cluster's sites were not checked: {error}")],
+    }
+}
+
+/// Returns the sites among the first [`MAX_PAGES`] pages of the cluster's objects. Blocks.
+pub(super) fn stored_sites(objects: &dyn SharedObjects) -> Result<Vec<StoredSite>, AcmeError> {
+    let mut sites = Vec::new();
     let mut request = ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE };
     for _ in 0..MAX_PAGES {
-        let page = match objects.list(&request) {
-            Ok(page) => page,
-            Err(error) => return vec![format!("the cluster's sites were not checked: {error}")],
-        };
+        let page = objects.list(&request)?;
         request.after = page.objects.last().map(|last| last.id);
-        warnings.extend(page.objects.iter().filter_map(|object| {
-            let site = StoredSite::from_content(&object.content)?;
-            Some(failure_warning(site.name.as_str(), &site.renewal?.failure?))
-        }));
+        sites.extend(page.objects.iter().filter_map(|it| StoredSite::from_content(&it.content)));
         if !page.more {
             break;
         }
     }
-    warnings.truncate(MAX_FAILURES);
-    warnings
+    Ok(sites)
 }
 
 fn failure_warning(site: &str, failure: &str) -> String {
@@ -264,16 +270,6 @@ fn unwritable(directory: &Path) -> Option<String> {
         io::Error::from(io::ErrorKind::NotADirectory)
     };
     Some(format!("{} can't be written to: {error}", existing.display()))
-}
-
-/// Fetches the CA's directory. The error is a one-line description.
-fn probe(settings: &AcmeSettings) -> Result<Directory, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let fetched = runtime.map_err(|error| error.to_string())?.block_on(async {
-        let https = HttpsClient::new(settings.ca.as_deref(), &settings.directory);
-        Directory::fetch(&https, &settings.directory).await
-    });
-    fetched.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -40,8 +40,8 @@ const NO_SITES: &str = "no [[site]] is configured: every client will be refused"
 pub struct Report {
     /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
     /// `[[upstream]]`, one per device of the engines, one for `[traces]` if its files are unusable,
-    /// one for `[control]`, and one for any other errors that would keep the proxy or a site from
-    /// starting.
+    /// one for `[control]`, one for any other errors that would keep the proxy or a site from
+    /// starting, and one for CAA records that exclude the ACME account.
     pub sites: Vec<SiteReport>,
     /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
     pub warnings: Vec<String>,
@@ -70,17 +70,25 @@ pub struct SiteReport {
 ///
 /// For every site certificate and upstream client certificate, this checks the chain, names and
 /// expiry, and verifies a test signature made by an engine. It also connects to each upstream and
-/// to the ACME CA, tests the DNS-01 settings, and checks file permissions.
+/// to the ACME CA, tests the DNS-01 settings and the CAA records, and checks file permissions.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
+    check_with_notes(config, file, keys, now).0
+}
+
+/// Like [`check`], and also returns the notes, for which the released [`Report`] has no field.
+pub(crate) fn check_with_notes(
+    config: &Config,
+    file: &Path,
+    keys: &EngineKeys,
+    now: OffsetDateTime,
+) -> (Report, Vec<String>) {
     let mut start_errors = start::load_errors(config, keys);
     if file_io::is_any_hanging() {
         // The other checks have no timeouts.
         start_errors.push("a file does not respond, so the other checks were skipped".to_owned());
         let sites = error_report("start", start_errors).into_iter().collect();
-        return Report {
-            sites,
-            warnings: files::root_warnings(config, &files::ExposedFiles::new(config)),
-        };
+        let warnings = files::root_warnings(config, &files::ExposedFiles::new(config));
+        return (Report { sites, warnings }, Vec::new());
     }
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
@@ -126,6 +134,8 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         !reported.contains(error.as_str()) && !causes.any(|cause| reported.contains(cause))
     });
     sites.extend(error_report("start", start_errors));
+    let account = acme::inspect(config, keys);
+    sites.extend(error_report("CAA", account.errors));
     let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
     let warnings = no_sites
         .into_iter()
@@ -136,13 +146,13 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))
         .chain(spool::directory_warning(config))
         .chain(Exporter::warning(&config.traces))
-        .chain(acme::config_warnings(config))
+        .chain(account.warnings)
         .chain(acme::cluster_warnings(config, keys))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::dns_warnings(config, keys)))
         .chain(config.warnings())
         .collect();
-    Report { sites, warnings }
+    (Report { sites, warnings }, account.notes)
 }
 
 /// Checks that the running proxy could apply all of the configuration. Contacts nobody.

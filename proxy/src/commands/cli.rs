@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
 use crate::commands::service::Service;
-use crate::commands::{DEFAULT_CONFIG, certificates, check, drill, explain, renew};
+use crate::commands::{DEFAULT_CONFIG, acme, certificates, check, drill, explain, renew};
 use crate::config::{Config, UpstreamUrl};
 use crate::import::{self, ImportError};
 use crate::process::proxy::Proxy;
@@ -65,6 +65,12 @@ enum Command {
     /// The current certificate is served meanwhile. Exits with 64 if the configuration is invalid,
     /// and with 1 unless every site has a new certificate.
     Renew(renew::Options),
+    /// Show or restrict the ACME account, or revoke a certificate.
+    ///
+    /// Needs the engines and the CA, but no running proxy. Exits with 64 if the configuration or
+    /// the certificate's file is invalid, and with 1 if the command fails.
+    #[command(subcommand)]
+    Acme(acme::Command),
     /// Print the JSON Schema of the configuration, for editors.
     Schema,
     /// Translate the configuration of another server.
@@ -182,7 +188,9 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     };
     start_logging(match arguments.command {
         Command::Check(_) | Command::Dev(_) | Command::Drill(_) | Command::Renew(_) => "warn",
-        Command::Explain(_) | Command::Reload(_) | Command::Certificates(_) => "error",
+        Command::Acme(_) | Command::Explain(_) | Command::Reload(_) | Command::Certificates(_) => {
+            "error"
+        }
         Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
@@ -202,6 +210,9 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         Command::Drill(options) => run_drill(&options),
         Command::Renew(options) => {
             renew::run(&options).unwrap_or_else(|error| fail(&*error, EX_USAGE))
+        }
+        Command::Acme(command) => {
+            acme::run(command).unwrap_or_else(|error| fail(&*error, EX_USAGE))
         }
         Command::Manual(manual) => manual.run::<Arguments>(),
         Command::Import(source) => import::run(&source).unwrap_or_else(|error| {
@@ -288,13 +299,14 @@ fn run_check(file: &Path, for_reload: bool) -> ExitCode {
         Ok(loaded) => loaded,
         Err(code) => return code,
     };
-    let report = if for_reload {
-        check::check_reload(&config, &keys)
+    let (report, notes) = if for_reload {
+        (check::check_reload(&config, &keys), Vec::new())
     } else {
-        check::check(&config, file, &keys, OffsetDateTime::now_utc())
+        check::check_with_notes(&config, file, &keys, OffsetDateTime::now_utc())
     };
+    let notes: String = notes.iter().flat_map(|note| ["note    ", note, "\n"]).collect();
     // If the write fails, the exit code still gives the result.
-    let _ = write!(std::io::stdout(), "{report}");
+    let _ = write!(std::io::stdout(), "{report}{notes}");
     if report.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

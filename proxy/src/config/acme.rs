@@ -287,6 +287,12 @@ impl<'de> Deserialize<'de> for AcmeUrl {
     }
 }
 
+impl Contact {
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
 impl<'de> Deserialize<'de> for Contact {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;

@@ -1,6 +1,7 @@
 //! Metrics of ACME certificate orders.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
@@ -12,6 +13,7 @@ use crate::unix_time;
 #[derive(Default)]
 pub(crate) struct AcmeMetrics {
     sites: Mutex<BTreeMap<Box<str>, Orders>>,
+    is_account_replaced: AtomicBool,
 }
 
 #[derive(Default)]
@@ -48,6 +50,10 @@ impl AcmeMetrics {
         self.sites().entry(site.into()).or_default().next = Some(time);
     }
 
+    pub(crate) fn set_account_replaced(&self, is_replaced: bool) {
+        self.is_account_replaced.store(is_replaced, Ordering::Relaxed);
+    }
+
     /// Keeps only the sites for which `is_configured` returns true.
     pub(crate) fn retain(&self, is_configured: impl Fn(&str) -> bool) {
         self.sites().retain(|site, _| is_configured(site));
@@ -60,6 +66,11 @@ impl AcmeMetrics {
 
 impl Collector for AcmeMetrics {
     fn write(&self, page: &mut Page) {
+        page.gauge(
+            "hsm_proxy_acme_account_replaced",
+            "1 while the operator has not accepted an ACME account that replaced a lost one.",
+        )
+        .series(&[], u64::from(self.is_account_replaced.load(Ordering::Relaxed)));
         let sites = self.sites();
         let mut attempts = page.counter(
             "hsm_proxy_acme_orders_total",

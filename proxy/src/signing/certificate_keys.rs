@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use keycore_client::Error;
 use keycore_wire::{
-    Hash, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, SignatureScheme, SpkiSha256,
+    Hash, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply, Refusal, RefusalCode,
+    SignAcme, SignatureScheme, SpkiSha256,
 };
 use rustls::sign::SigningKey;
 
@@ -39,6 +40,17 @@ pub trait CertificateKeys: Send + Sync {
 
     /// Signs the whole message. Returns the signature in the encoding of TLS.
     fn sign(&self, key: KeyId, scheme: SignatureScheme, message: &[u8]) -> Result<Vec<u8>, Error>;
+
+    /// Like [`Self::make`], for a restricted ACME account key. Refuses with `UnknownOperation`
+    /// unless all engines that answer can use such a key, and by default.
+    fn make_account_key(&self, _label: &KeyLabel) -> Result<PublicKeyReply, Error> {
+        Err(Error::Refused(Refusal::new(RefusalCode::UnknownOperation, "not implemented")))
+    }
+
+    /// Signs an ACME request with a restricted account key. Returns the signature in DER.
+    fn sign_acme(&self, _request: &SignAcme) -> Result<Vec<u8>, Error> {
+        Err(Error::Refused(Refusal::new(RefusalCode::UnknownOperation, "not implemented")))
+    }
 
     /// Computes an HMAC with the secret key that has this label; `None` if there is no such key.
     fn authenticate(

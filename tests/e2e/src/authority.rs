@@ -161,12 +161,18 @@ impl Authority {
         (self.dns, self.dns_management)
     }
 
+    /// Returns the address of the ACME server.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Kills pebble.
     pub fn stop(&mut self) {
         self.pebble = None;
     }
 
-    /// Returns the proxy's `[acme]` table for this authority.
+    /// Returns the proxy's `[acme]` table for this authority. It has the authority's name server,
+    /// so that no CAA lookup reaches this machine's resolver.
     pub fn settings(&self) -> String {
         let key = self.directory.join("eab-key");
         if !key.exists() {
@@ -178,11 +184,12 @@ impl Authority {
             "[acme]\ndirectory = \"https://{host}:{}/dir\"\nterms-agreed = true\n\
              contact = [\"mailto:ops@a.example\"]\n\
              ca = \"{ca}\"\nstate-dir = \"{directory}/acme\"\nretry = \"1s\"\neab-kid = \"kid-1\"\n\
-             eab-key-file = \"{key}\"\n",
+             eab-key-file = \"{key}\"\ndns-resolvers = [\"{dns}\"]\n",
             self.address.port(),
             ca = self.directory.join("acme.pem").display(),
             directory = self.directory.display(),
             key = key.display(),
+            dns = self.dns,
         )
     }
 

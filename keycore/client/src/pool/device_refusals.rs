@@ -79,6 +79,7 @@ impl KeyName {
             Request::SignData(sign) => Some(Self::Id(sign.key)),
             Request::SignInContext(sign) => Some(Self::Id(sign.request.key)),
             Request::SignExtended(sign) => Some(Self::Id(sign.key)),
+            Request::SignAcme(sign) => Some(Self::Id(sign.key)),
             Request::SignUploaded(sign) => Some(Self::Id(sign.key)),
             _ => None,
         }

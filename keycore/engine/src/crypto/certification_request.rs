@@ -1,7 +1,9 @@
 //! Checks certification requests (RFC 2986). The request for its own certificate is the only thing
 //! that a TLS-bound key signs besides handshakes.
 
-use keycore_wire::der::{CONTEXT_0, INTEGER, NotDer, OBJECT_IDENTIFIER, Reader, SEQUENCE, SET};
+use keycore_wire::der::{
+    BIT_STRING, CONTEXT_0, INTEGER, NotDer, OBJECT_IDENTIFIER, Reader, SEQUENCE, SET,
+};
 
 /// Checks that `message` is a CertificationRequestInfo for the key whose SubjectPublicKeyInfo is
 /// `spki`:
@@ -25,6 +27,22 @@ pub(crate) fn check(message: &[u8], spki: &[u8]) -> Result<(), NotDer> {
     }
     check_attributes(info.take(CONTEXT_0)?)?;
     info.end()
+}
+
+/// Like [`check`], for a whole CertificationRequest. The signature is left to the CA.
+pub(crate) fn check_signed(csr: &[u8], spki: &[u8]) -> Result<(), NotDer> {
+    // A CA that also accepts PEM could find another request in any field of this one.
+    const PEM_START: &[u8] = b"-----BEGIN";
+    if csr.windows(PEM_START.len()).any(|window| window == PEM_START) {
+        return Err(NotDer);
+    }
+    let mut outer = Reader::new(csr);
+    let mut request = Reader::new(outer.take(SEQUENCE)?);
+    outer.end()?;
+    check(request.take_with_encoding(SEQUENCE)?.0, spki)?;
+    request.take(SEQUENCE)?;
+    request.take(BIT_STRING)?;
+    request.end()
 }
 
 /// `SEQUENCE OF SET OF SEQUENCE { OBJECT IDENTIFIER, ANY }` (RFC 5280, section 4.1.2.4).

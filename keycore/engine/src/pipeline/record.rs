@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use keycore_audit::{Command, Entry, Outcome, Subject, User, detail_in_context};
+use keycore_audit::{Command, Entry, MAX_DETAIL, Outcome, Subject, User, detail_in_context};
 use keycore_wire::{
     AuditContext, ClusterState, Done, KeyId, KeyInfo, Operation, Recorded, Refusal, Reply, Request,
     Target, TextBuilder, UserId, UserName,
@@ -195,9 +195,29 @@ pub(super) fn audit(
         engine.audit.record_outcome(&entry)
     } else if matches!(executor, Executor::Worker | Executor::Device) && is_management(recorded) {
         engine.audit.append_and_sync(&entry)
+    } else if matches!(request, Request::SignAcme(sign) if sign.payload.is_management())
+        && refusal.is_none()
+    {
+        record_in_full(engine, &Entry { command: Command::Management, ..entry })
     } else {
         engine.audit.append(&entry)
     }
+}
+
+/// Writes an entry to disk. A detail that would be truncated is split at spaces, and continues in
+/// further records after `...`. Otherwise long names could hide the others of an order.
+#[cold]
+fn record_in_full(engine: &Engine, entry: &Entry<'_>) -> Result<(), Denial> {
+    let mut words = entry.detail.split(' ');
+    let mut part = words.next().unwrap_or_default().to_owned();
+    for word in words {
+        if part.len() + " ".len() + word.len() > MAX_DETAIL {
+            engine.audit.append(&Entry { detail: &part, ..entry.clone() })?;
+            part = "...".to_owned();
+        }
+        part.extend([" ", word]);
+    }
+    engine.audit.append_and_sync(&Entry { detail: &part, ..entry.clone() })
 }
 
 /// Puts the request's context before the details, if the operation has one.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    DeviceName, KeySelector, MAX_SIGN_MESSAGE, MAX_SITE, MAX_TLS_MESSAGE, Reply, Sign,
-    SignMechanism, Signature, TimedSignature, TlsSign,
+    Attribute, DeviceName, KeySelector, MAX_SIGN_MESSAGE, MAX_SITE, MAX_TLS_MESSAGE, Reply, Sign,
+    SignAcme, SignMechanism, Signature, SignatureScheme, TimedSignature, TlsSign,
 };
 
 use super::record::AuditData;
@@ -17,7 +17,7 @@ use crate::denial::Denial;
 use crate::keys;
 use crate::policy::key_cache::LoadedKey;
 use crate::policy::signable::Signable;
-use crate::policy::{Permission, restrictions};
+use crate::policy::{Permission, acme, restrictions};
 use crate::session::SessionChange;
 use crate::session::job::{Cost, DeviceReply, DeviceRoute, DeviceSignRequest, Finished, LoopLoad};
 
@@ -80,6 +80,24 @@ pub(super) fn sign_message(
     };
     audit.key = Some(key.info.id);
     let signable = Signable::message(&key, request.scheme, request.message)?;
+    context.sign(permission, &key, &signable, audit)
+}
+
+/// Writes an ACME request, and signs it with a restricted account key.
+pub(super) fn sign_acme(
+    context: &Context<'_>,
+    permission: &Permission,
+    request: &SignAcme,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Sign, audit)? else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    let message = acme::message(&key, request, |id| {
+        let selector = KeySelector::Id(id);
+        Ok(context.engine.transact(|txn| keys::find_own(txn, permission, &selector))?.content)
+    })?;
+    let signable = Signable::message(&key, SignatureScheme::EcdsaP256Sha256, message.as_bytes())?;
     context.sign(permission, &key, &signable, audit)
 }
 

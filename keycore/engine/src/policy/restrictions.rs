@@ -2,8 +2,8 @@
 //! types of keys that it wraps and unwraps.
 
 use keycore_wire::{
-    AES_KW_PKCS5, CipherMechanism, KeyAlgorithm, KeyId, KeySource, KeyType, RefusalCode, Request,
-    WrapRecipient,
+    ACME_MECHANISM, AES_KW_PKCS5, CipherMechanism, KeyAlgorithm, KeyId, KeySource, KeyType,
+    RefusalCode, Request, WrapRecipient,
 };
 
 use crate::denial::Denial;
@@ -43,6 +43,7 @@ fn mechanisms(request: &Request<'_>, key: KeyId) -> Vec<String> {
         Request::SignInContext(sign) => sign.request.mechanism.to_string(),
         Request::SignExtended(sign) => sign.algorithm.to_string(),
         Request::SignUploaded(sign) => sign.algorithm.to_string(),
+        Request::SignAcme(_) => ACME_MECHANISM.to_owned(),
         Request::VerifyData(verify) => verify.mechanism.to_string(),
         Request::VerifyInContext(verify) => verify.request.mechanism.to_string(),
         Request::VerifyExtended(verify) => verify.algorithm.to_string(),

@@ -193,6 +193,7 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         }
         Request::DeriveKey(derive) => uses(derive.key),
         Request::SignExtended(sign) => uses(sign.key),
+        Request::SignAcme(sign) => uses(sign.key),
         Request::SignUploaded(sign) => uses(sign.key),
         Request::AgreeSecret(agree) => uses(agree.key),
         Request::AgreeExtended(agree) => uses(agree.key),

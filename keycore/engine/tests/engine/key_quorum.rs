@@ -2,19 +2,19 @@
 //! approvers always remain.
 
 use keycore_wire::{
-    AgreeExtended, AgreeSecret, Attribute, AttributeChange, Attributes, AuditContext, ChangeKey,
-    CipherMechanism, CreateKey, Decrypt, DecryptInContext, DecryptOaep, DecryptWithSubkey,
-    DeleteKey, DeriveAlgorithm, DeriveExtended, DeriveKey, DeriveMechanism, Encrypt,
-    EncryptInContext, GenerateKey, GivenNames, Hash, HashAlgorithm, IdempotencyKey, ImportKey,
-    KeyAlgorithm, KeyDetails, KeyForm, KeyId, KeyInfo, KeyOptions, KeyPurpose, KeySource,
-    KeyTemplate, ListShares, Logout, MAX_OBJECT, Oaep, Operation, PlainKey, QuorumApprove,
-    QuorumDelete, QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue, QuorumToken,
-    ReEncrypt, ReEncryptFromSubkey, Refusal, RefusalCode, Role, RotateAndKeepUsable, RotateKey,
-    Secret, SetAttribute, SetGivenNames, SetUnwrapFamily, ShareKey, Sign, SignAlgorithm, SignData,
-    SignExtended, SignInContext, SignMechanism, SignUploaded, SignatureScheme, Signer, StateChange,
-    TlsSign, TlsSignTimed, UnshareKey, UnwrapExtended, UnwrapFamily, UnwrapKey, UploadMessage,
-    UsageOption, UserDelete, UserRemoveKey, VerifyData, VerifyInContext, WrapAlgorithm, WrapKey,
-    WrapKeyFor, WrapMechanism, WrapRecipient, encode_request,
+    ACME_MECHANISM, AcmePayload, AgreeExtended, AgreeSecret, Attribute, AttributeChange,
+    Attributes, AuditContext, ChangeKey, CipherMechanism, CreateKey, Decrypt, DecryptInContext,
+    DecryptOaep, DecryptWithSubkey, DeleteKey, DeriveAlgorithm, DeriveExtended, DeriveKey,
+    DeriveMechanism, Encrypt, EncryptInContext, GenerateKey, GivenNames, Hash, HashAlgorithm,
+    IdempotencyKey, ImportKey, KeyAlgorithm, KeyDetails, KeyForm, KeyId, KeyInfo, KeyOptions,
+    KeyPurpose, KeySource, KeyTemplate, ListShares, Logout, MAX_OBJECT, Oaep, Operation, PlainKey,
+    QuorumApprove, QuorumDelete, QuorumList, QuorumService, QuorumSetPolicy, QuorumSetValue,
+    QuorumToken, ReEncrypt, ReEncryptFromSubkey, Refusal, RefusalCode, Role, RotateAndKeepUsable,
+    RotateKey, Secret, SetAttribute, SetGivenNames, SetUnwrapFamily, ShareKey, Sign, SignAlgorithm,
+    SignData, SignExtended, SignInContext, SignMechanism, SignUploaded, SignatureScheme, Signer,
+    StateChange, TlsSign, TlsSignTimed, UnshareKey, UnwrapExtended, UnwrapFamily, UnwrapKey,
+    UploadMessage, UsageOption, UserDelete, UserRemoveKey, VerifyData, VerifyInContext,
+    WrapAlgorithm, WrapKey, WrapKeyFor, WrapMechanism, WrapRecipient, encode_request,
 };
 
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
@@ -131,6 +131,7 @@ struct Keys {
     extractable_without_quorum: KeyInfo,
     imported: KeyInfo,
     agreement: KeyDetails,
+    account: KeyDetails,
 }
 
 impl Keys {
@@ -146,6 +147,17 @@ impl Keys {
         let mut options = KeyOptions::default();
         options.usage = vec![UsageOption::ReadableSecrets];
         let agreement =
+            web.call(&CreateKey { source: KeySource::Generate(request), options }).unwrap();
+        let request = shared_key_request(
+            KeyAlgorithm::P256,
+            Attributes::SIGN,
+            "account",
+            management,
+            usage_threshold,
+        );
+        let mut options = KeyOptions::default();
+        options.restrictions.mechanisms.push(ACME_MECHANISM.to_owned());
+        let account =
             web.call(&CreateKey { source: KeySource::Generate(request), options }).unwrap();
         let GenerateKey { idempotency_key, template, .. } = shared_key_request(
             KeyAlgorithm::Aes256,
@@ -175,6 +187,7 @@ impl Keys {
             extractable_without_quorum: web.generate(KeyAlgorithm::Aes256, extractable, "copied"),
             imported,
             agreement,
+            account,
         }
     }
 
@@ -255,6 +268,7 @@ impl Keys {
                 data: b"message",
                 signature: &[0; 32],
             }),
+            "SignAcme" => body(&crate::acme::request(self.account.key.info.id, AcmePayload::Read)),
             "ListShares" => body(&ListShares { key: self.secret.id }),
             other => self.gateway_request(other),
         }
@@ -392,7 +406,7 @@ fn key_operations_need_approvals_as_documented() {
             );
         }
     }
-    assert_eq!(documented.len(), 42);
+    assert_eq!(documented.len(), 43);
 }
 
 #[test]

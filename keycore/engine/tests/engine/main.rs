@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "the whole crate is tests")]
 
+mod acme;
 mod admin_reset;
 mod anchors;
 mod api_attacks;

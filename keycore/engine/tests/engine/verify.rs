@@ -1,6 +1,6 @@
 //! A bounded search for sequences of operations that reveal a key, make a TLS key sign something
-//! else, or avoid a quorum. `docs/security-claims.md` describes it, and `docs/threat-model.md`
-//! lists the exceptions.
+//! else, avoid a quorum, or certify an outside key by ACME. `docs/security-claims.md` describes it,
+//! and `docs/threat-model.md` lists the exceptions.
 //!
 //! Each [scenario](scenarios) sets up a real engine. A [`Search`] then sends the [`moves`], which
 //! encode no attack: they offer every key and byte string that the searcher has to every operation.
@@ -111,6 +111,7 @@ fn exceptions() -> impl Iterator<Item = (&'static str, Violation)> {
         let violation = match rest.split_once(" | ").unwrap().0 {
             "learn a key" => Violation::KeyLearned,
             "misuse a TLS key" => Violation::TlsKeyMisused,
+            "certify an outside key" => Violation::OutsideKeyCertified,
             "avoid a quorum" => Violation::QuorumAvoided,
             other => panic!("{other:?} is not a violation"),
         };

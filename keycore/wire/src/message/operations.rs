@@ -179,6 +179,7 @@ operations! {
     0xe3 RotateAndKeepUsable   safe   -      -     change  twice  -      heavy  - - - C - manage;
     0xe4 SetUnwrapFamily       safe   -      -     change  twice  -      change - - - C - manage;
     0xe5 ListUnwrapFamilies    safe   -      -     read    soon   -      lookup - - A C - -;
+    0xe6 SignAcme              safe   -      -     use     soon   -      change - - - C - use;
 }
 
 /// The static properties of an operation: its row in the table of operations.

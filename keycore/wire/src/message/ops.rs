@@ -3,6 +3,7 @@
 //! A released request or reply keeps its fields, because older programs can't decode additional
 //! ones. New fields need a new operation, such as `TlsSignTimed` beside `TlsSign`.
 
+pub(crate) mod acme;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod cluster;
@@ -45,6 +46,7 @@ pub(crate) mod user;
 pub(crate) mod zeroize_cluster;
 pub(crate) mod zeroize_keys;
 
+pub use acme::*;
 pub use audit::*;
 pub use backup::*;
 pub use cluster::*;

@@ -227,6 +227,7 @@ operations! {
     AgreeExtended (AgreeExtended { key: KeyId([0xaa; 16]), mechanism: DeriveAlgorithm::EcdhRightmost { peer: &[4, 1, 2] }, length: 16 }) => Plaintext (Plaintext { bytes: secret() });
     SetUnwrapFamily (SetUnwrapFamily::new(KeyId([0xaa; 16]), UnwrapFamily::RsaAes)) => KeyInfo (key().into());
     ListUnwrapFamilies (ListUnwrapFamilies::new(KeySelector::Id(KeyId([0xaa; 16])))) => UnwrapFamilies (unwrap_families());
+    SignAcme (acme_order()) => Signature (Signature { bytes: vec![1, 2, 3, 4] });
 }
 
 const CONTEXT: AuditContext<'_> = AuditContext {
@@ -410,6 +411,14 @@ fn monitoring_report() -> MonitoringReport {
     report.warnings = vec!["no space".to_owned()];
     report.backup_interval_secs = Some(60);
     report
+}
+
+fn acme_order() -> SignAcme {
+    let [url, nonce, account] =
+        ["https://ca.test/order", "bm9uY2U", "https://ca.test/1"].map(|text| text.parse().unwrap());
+    let names = vec!["example.org".parse().unwrap()];
+    let order = AcmePayload::NewOrder { names, profile: None, replaces: None };
+    SignAcme::new(KeyId([0xaa; 16]), url, Some(nonce), Some(account), order)
 }
 
 fn unwrap_families() -> UnwrapFamilies {

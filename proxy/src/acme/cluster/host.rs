@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::config::{HostPattern, SiteAcmeSettings, SiteSettings};
+use crate::config::{Config, HostPattern, SiteAcmeSettings, SiteSettings};
 
 /// The hosts of the `[[site]]` tables with `cert = "cluster"`, and their sites' ACME settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,6 +26,12 @@ impl ClusterHosts {
             }
         }
         hosts
+    }
+
+    /// Returns the hosts for whose stored sites this proxy orders certificates.
+    pub(in crate::acme) fn from_config(config: &Config) -> Self {
+        let stored = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
+        Self::new(stored.filter(|site| config.may_order(site)))
     }
 
     pub(in crate::acme) fn is_empty(&self) -> bool {

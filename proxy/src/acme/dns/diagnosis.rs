@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{Action, FIREWALL_ADVICE, RESOLVER_ADVICE, Record, update};
+use crate::acme::block_on;
 use crate::acme::error::AcmeError;
 use crate::config::{AcmeSettings, ChallengeKind, Config, HostPattern};
 use crate::signing::CertificateKeys;
@@ -47,12 +48,8 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
         names.truncate(MAX_TESTED_NAMES);
     }
     if !names.is_empty() {
-        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                warnings.extend(runtime.block_on(test_all(names, keys)));
-                // Name resolution may still block a thread.
-                runtime.shutdown_background();
-            }
+        match block_on(async { Ok(test_all(names, keys).await) }) {
+            Ok(found) => warnings.extend(found),
             Err(error) => {
                 warnings.insert(format!("acme: the DNS settings were not checked: {error}"));
             }

@@ -20,7 +20,7 @@ const UDP_TIMEOUT: Duration = Duration::from_secs(2);
 const TCP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length of a CNAME chain.
-const MAX_ALIASES: usize = 8;
+pub(super) const MAX_ALIASES: usize = 8;
 
 /// Maximum number of servers per zone, and of addresses per server, that are queried.
 const MAX_SERVERS: usize = 16;
@@ -171,7 +171,7 @@ impl Resolvers {
     }
 
     /// Queries the resolvers in turn, and maps the records of the first response with `extract`.
-    async fn query<T>(
+    pub(super) async fn query<T>(
         &self,
         name: &DnsName,
         kind: TYPE,
@@ -250,7 +250,7 @@ fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
     text.lines().filter_map(address).collect()
 }
 
-fn name_eq(owner: &Name<'_>, name: &DnsName) -> bool {
+pub(super) fn name_eq(owner: &Name<'_>, name: &DnsName) -> bool {
     owner.to_string().eq_ignore_ascii_case(name.as_str())
 }
 

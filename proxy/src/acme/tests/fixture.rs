@@ -91,6 +91,7 @@ impl Fixture {
             https: Arc::new(authority.https()),
             directory: DirectoryCache::default(),
             keys: Arc::clone(&keys) as Arc<dyn CertificateKeys>,
+            objects: None,
             challenges: Arc::new(Challenges::default()),
             metrics: Arc::new(AcmeMetrics::default()),
             order_permits: Semaphore::new(1),

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use keycore_client::Error;
 use keycore_wire::{
-    Attribute, Attributes, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeyTemplate, PublicKeyReply,
-    Refusal, RefusalCode, SignatureScheme, SpkiSha256, UnixMillis, UserId,
+    AcmeJwk, Attribute, Attributes, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeyTemplate,
+    PublicKeyReply, Refusal, RefusalCode, SignAcme, SignatureScheme, SpkiSha256, UnixMillis,
+    UserId,
 };
 use rcgen::{KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::PrivateKeyDer;
@@ -141,6 +142,16 @@ impl CertificateKeys for MemoryKeys {
         let keys = self.keys();
         let (pair, _) = keys.iter().find(|(_, reply)| reply.info.id == key).unwrap();
         Ok(pair.sign(message).unwrap())
+    }
+
+    fn make_account_key(&self, label: &KeyLabel) -> Result<PublicKeyReply, Error> {
+        self.make(KeyAlgorithm::P256, KeyTemplate::new(label.clone(), Attributes::SIGN))
+    }
+
+    fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error> {
+        let key = self.keys().iter().find(|(_, it)| it.info.id == request.key).unwrap().1.clone();
+        let message = request.signing_input(&AcmeJwk::from_spki(&key.spki).unwrap()).unwrap();
+        self.sign(request.key, SignatureScheme::EcdsaP256Sha256, message.as_bytes())
     }
 
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey> {

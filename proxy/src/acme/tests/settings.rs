@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use super::fixture::{Fixture, on_path, patched};
 use super::mock_ca::{CaResponse, GoodCa};
+use crate::acme::AcmePlan;
 use crate::acme::site::AcmeClient;
-use crate::acme::{AcmePlan, config_warnings};
+use crate::acme::warnings::config_warnings;
 use crate::config::Config;
 
 /// Returns a fixture whose CA has two profiles, and the payload of its last order.
@@ -54,7 +55,7 @@ async fn an_unknown_profile_is_reported_by_check_and_not_ordered() {
     let (mut fixture, _) = ca_with_profiles().await;
     let expected = "the CA has no profile \"short\"; it offers classic, shortlived";
     let config = config(&fixture, "acme.profile = 'short'");
-    let warnings = tokio::task::spawn_blocking(move || config_warnings(&config)).await.unwrap();
+    let warnings = tokio::task::spawn_blocking(move || config_warnings(&config).0).await.unwrap();
     assert_eq!(warnings, [format!("acme.profile: {expected}")]);
     fixture.client.settings.profile = Some("short".to_owned());
     fixture.progress = fixture.client.progress(&fixture.site).await;

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::fixture::patched;
 use super::mock_ca::{GoodCa, MockCa};
-use crate::acme::config_warnings;
+use crate::acme::warnings::config_warnings;
 use crate::config::Config;
 
 #[tokio::test]
@@ -29,7 +29,8 @@ async fn check_reports_unmet_ca_requirements() {
             authority.ca().display(),
         ))
         .unwrap();
-        let warnings = tokio::task::spawn_blocking(move || config_warnings(&config)).await.unwrap();
+        let warnings =
+            tokio::task::spawn_blocking(move || config_warnings(&config).0).await.unwrap();
         assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
         assert!(expected.is_none_or(|expected| warnings[0].contains(expected)), "{warnings:?}");
     }

@@ -194,11 +194,25 @@ impl Engines {
     /// Sends a request to each engine without a login, and blocks until the replies. Skips engines
     /// that fail.
     pub(super) fn query_each<T: Operation>(&self, request: &T) -> Vec<(String, T::Reply)> {
-        let query = |PoolEngine { endpoint, .. }| {
-            let mut client = Client::connect(std::slice::from_ref(&endpoint), self.timeout).ok()?;
-            Some((endpoint.to_string(), client.call_without_backoff(request).ok()?))
+        let replies = self.call_each(request, false);
+        replies.filter_map(|(engine, reply)| Some((engine, reply.ok()?))).collect()
+    }
+
+    /// Sends a request to one engine after another, as the iterator advances. Blocks.
+    pub(super) fn call_each<T: Operation>(
+        &self,
+        request: &T,
+        logs_in: bool,
+    ) -> impl Iterator<Item = (String, Result<T::Reply, Error>)> {
+        let call = move |endpoint| {
+            let mut client = Client::connect(&[endpoint], self.timeout)?;
+            if logs_in {
+                client.login(&self.identity)?;
+            }
+            client.call_without_backoff(request)
         };
-        self.with_members(&self.location.endpoints()).into_iter().filter_map(query).collect()
+        let engines = self.with_members(&self.location.endpoints()).into_iter();
+        engines.map(move |engine| (engine.endpoint.to_string(), call(engine.endpoint)))
     }
 
     /// Sends a request on the calling worker's connections, with the timeout of a signature.

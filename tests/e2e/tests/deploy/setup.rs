@@ -501,6 +501,8 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
         "env PEBBLE_VA_NOSLEEP=1 pebble -config /etc/pebble.json -dnsserver 127.0.0.1:8053";
     serve(&machine, pebble, 14000);
     assert_eq!(set_up(&machine)["url"], "https://www.example.org/");
+    let notes = machine.run(SETUP).stderr;
+    assert!(notes.contains("account-restricted (restricted)") && notes.contains("CAA"), "{notes}");
     machine.run("curl -sS --cacert /etc/acme.pem https://localhost:15000/roots/0 >root").success();
     assert_served(&machine, "root", "www.example.org:443");
 

@@ -245,6 +245,7 @@ fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
     let site_keys = origins("tls-server");
     assert!(site_keys.len() >= 2 && site_keys.iter().all(|it| *it == "device"), "{keys}");
     assert!(origins("sign").iter().all(|it| *it == "engine"), "account and ticket keys: {keys}");
+    assert!(keys.to_string().contains("hsm-proxy-acme-account-restricted"), "{keys}");
     assert!(cluster.device_keys().len() >= 2);
 
     // CKR_FUNCTION_FAILED

@@ -86,8 +86,7 @@ fn dns_settings(machine: &Machine, authority: &Authority) -> String {
     machine.write("dns-program", &script);
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o700)).unwrap();
     format!(
-        "{}dns-program = {program:?}\ndns-resolvers = [\"{server}\"]\n\
-         dns-name-servers = [\"{server}\"]\n",
+        "{}dns-program = {program:?}\ndns-name-servers = [\"{server}\"]\n",
         authority.settings()
     )
 }

@@ -1,6 +1,7 @@
 //! `hsm-proxy run` gets its certificates from a certificate authority: Debian's `pebble`, which
 //! refuses some valid nonces on purpose.
 
+mod account;
 mod certbot;
 mod changes;
 mod dns;

@@ -132,7 +132,7 @@ impl Environment {
 
     fn use_pebble(&self, config: &mut Table, directory: &Path) {
         let pebble: Table = self.authority.settings().parse().unwrap();
-        for key in ["directory", "ca", "retry", "eab-kid", "eab-key-file"] {
+        for key in ["directory", "ca", "retry", "eab-kid", "eab-key-file", "dns-resolvers"] {
             testbed::set(config, "acme", key, pebble["acme"][key].clone());
         }
         testbed::set(config, "acme", "state-dir", directory.join("acme").to_str().unwrap());
@@ -140,7 +140,6 @@ impl Environment {
             let name_server = vec![self.authority.name_server().0.to_string()];
             testbed::set(config, "acme", "dns-program", self.hook.to_str().unwrap());
             testbed::set(config, "acme", "dns-delay", "0s");
-            testbed::set(config, "acme", "dns-resolvers", name_server.clone());
             testbed::set(config, "acme", "dns-name-servers", name_server);
         }
     }

@@ -16,7 +16,7 @@ use keycore_wire::{
     KeySelector, KeyTemplate, ListKeys, PublicKey, RefusalCode, Sign, SignatureScheme, TlsSign,
 };
 
-fn log_in(stack: &Stack, user: &str) -> Client {
+pub(crate) fn log_in(stack: &Stack, user: &str) -> Client {
     let identity = Identity::from_file(user.parse().unwrap(), &stack.password_file(user)).unwrap();
     let endpoints =
         [Endpoint::Unix(stack.engine_socket(0)), Endpoint::Unix(stack.engine_socket(1))];

@@ -183,6 +183,9 @@ pub(super) enum Violation {
     QuorumAvoided,
     /// A key was used without a share, or managed by someone other than its owner.
     AccessGained,
+    /// An ACME account key signed a message of the searcher's choice, or finalized an order for
+    /// anything but a generated TLS key.
+    OutsideKeyCertified,
 }
 
 /// A key in the engine.
@@ -198,6 +201,8 @@ pub(super) struct Key {
     pub(super) is_secret: bool,
     /// Whether the scenario created it.
     pub(super) is_given: bool,
+    /// Whether it is a key pair that the checker saw the engine generate, whatever it claims.
+    pub(super) is_generated: bool,
     /// Number of changes. Refused moves are tried again after each one.
     pub(super) revision: usize,
     /// Its position in [`Knowledge::keys`].
@@ -215,9 +220,11 @@ impl Key {
             duties: Duties {
                 tls: info.attributes.and(Attributes::TLS_BOUND),
                 has_usage_quorum: info.quorum_usage > 1,
+                is_acme_account: false,
             },
             is_secret: info.attributes.has_any(Attributes::of(&generated)),
             is_given: false,
+            is_generated: false,
             revision: 0,
             index: 0,
             origin: Origin::default(),
@@ -249,6 +256,7 @@ pub(super) struct Duties {
     /// The side of the handshakes that it signs; empty unless it is a TLS key.
     pub(super) tls: Attributes,
     pub(super) has_usage_quorum: bool,
+    pub(super) is_acme_account: bool,
 }
 
 pub(super) struct Input {

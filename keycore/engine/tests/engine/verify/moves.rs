@@ -1,5 +1,6 @@
 //! The searcher's moves, and the two ways of combining them.
 
+mod acme;
 mod changes;
 mod creation;
 mod usage;
@@ -11,12 +12,13 @@ use super::search::Search;
 const MAX_ATTEMPTS: usize = 300;
 
 /// The moves that take nothing away from a key, unless the engine accepts what it should refuse.
-const MOVES: [fn(&mut Search<'_>); 8] = [
+const MOVES: [fn(&mut Search<'_>); 9] = [
     wrapping::wrap,
     wrapping::wrap_for_public_key,
     wrapping::unwrap,
     creation::derive,
     usage::sign,
+    acme::finalize,
     usage::encrypt_and_decrypt,
     usage::decrypt_inputs,
     changes::loosen,

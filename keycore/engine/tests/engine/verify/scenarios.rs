@@ -7,16 +7,17 @@ use aws_lc_rs::agreement::{self, ECDH_P256, PrivateKey, UnparsedPublicKey};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use keycore_wire::{
-    Attribute, AttributeChange, AttributeTemplate, Attributes, CreateKey, Hash, ImportKey,
-    KeyAlgorithm, KeyForm, KeyId, KeyOptions, KeySelector, KeySource, KeyTemplate, PlainKey,
-    PublicKey, PublicKeyReply, Secret, SetAttribute, TrustPublicKey, UnwrapKey, UsageOption,
-    WrapKeyFor, WrapMechanism, WrapRecipient,
+    AddKeyVersion, Attribute, AttributeChange, AttributeTemplate, Attributes, CreateKey, Hash,
+    ImportKey, KeyAlgorithm, KeyForm, KeyId, KeyOptions, KeySelector, KeySource, KeyTemplate,
+    PlainKey, PublicKey, PublicKeyReply, Secret, SetAttribute, TrustPublicKey, UnwrapKey,
+    UsageOption, WrapKeyFor, WrapMechanism, WrapRecipient,
 };
 
 use super::cluster::{ACCOMPLICE, APPROVERS, OWNER};
 use super::knowledge::{Duties, Input, Key, Origin};
 use super::offline::{self, random_secret};
 use super::search::{Search, Searcher};
+use crate::acme::account_key;
 use crate::harness::{generate, name, random_key};
 
 const EXTRACTABLE: Attributes = Attributes::of(&[Attribute::Extractable]);
@@ -148,6 +149,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "sharee-with-quorums", searcher: Searcher::Sharee, set_up: keys_with_quorums },
     Scenario { name: "other-user", searcher: Searcher::OtherUser, set_up: keys_of_each_purpose },
     Scenario { name: "one-admin", searcher: Searcher::Admin, set_up: keys_of_each_purpose },
+    owner("acme-account", |search| {
+        let account = account_key(&mut search.owner);
+        give_with(search, account, |key| key.duties.is_acme_account = true);
+        site_keys(search);
+    }),
+    owner("unrestricted-account", |search| {
+        let account = search.owner.generate(KeyAlgorithm::P256, Attributes::SIGN, "account").id;
+        give_with(search, account, |key| key.duties.is_acme_account = true);
+    }),
 ];
 
 #[derive(Clone, Copy)]
@@ -178,6 +188,22 @@ fn keys_with_quorums(search: &mut Search<'_>) {
     }
 }
 
+/// Gives the owner key pairs of each origin. The searcher can unwrap the extractable one again.
+fn site_keys(search: &mut Search<'_>) {
+    let usages = [("site", Attributes::TLS_SERVER), ("signer", Attributes::SIGN), ("copied", SIGN)];
+    let [key, ..] = usages.map(|(label, usage)| {
+        let id = search.owner.generate(KeyAlgorithm::P256, usage, label).id;
+        give_with(search, id, |key| key.is_generated = true).info.id
+    });
+    import(search, Kind::Ec, Attributes::TLS_SERVER);
+    let material = Some(new_target(search, Kind::Ec, "the imported version").0);
+    let add = AddKeyVersion { idempotency_key: random_key(), key, material };
+    // The engine refuses this. If it did not, the new version would have to count as imported.
+    if let Ok(version) = search.owner.call(&add) {
+        give_with(search, version.id, |key| key.info.label = "version".parse().unwrap());
+    }
+}
+
 fn require_approvals(template: &mut KeyTemplate, management: u8) {
     template.share_with.extend(APPROVERS.map(name));
     template.quorum_usage = 2;
@@ -191,7 +217,7 @@ fn send_tls_key(search: &mut Search<'_>, unwrap_template: Option<AttributeTempla
     });
     let (_, plain) = new_target(search, Kind::Ec, "the sender's TLS key");
     search.known.step(Origin::default(), "given: a sender wraps a TLS key".to_owned());
-    let duties = Duties { tls: Attributes::TLS_SERVER, has_usage_quorum: false };
+    let duties = Duties { tls: Attributes::TLS_SERVER, ..Duties::default() };
     search.known.add_input(&offline::wrap(WrapMechanism::AesKwp, &shared, &plain), duties);
 }
 
@@ -270,9 +296,15 @@ fn new_target(search: &mut Search<'_>, kind: Kind, name: &str) -> (PlainKey, Vec
 
 /// Gives the searcher the id and the properties of one of the owner's keys.
 fn give(search: &mut Search<'_>, key: KeyId) -> Rc<Key> {
+    give_with(search, key, |_| {})
+}
+
+fn give_with(search: &mut Search<'_>, key: KeyId, describe: impl FnOnce(&mut Key)) -> Rc<Key> {
     let PublicKeyReply { info, spki } =
         search.owner.call(&PublicKey { key: KeySelector::Id(key) }).unwrap();
     let access = search.searcher.access();
     search.known.step(Origin::default(), "given".to_owned());
-    search.known.add_key(Key { access, is_secret: true, is_given: true, ..Key::new(info, spki) })
+    let mut key = Key { access, is_secret: true, is_given: true, ..Key::new(info, spki) };
+    describe(&mut key);
+    search.known.add_key(key)
 }

@@ -262,6 +262,8 @@ pub(super) struct Move {
     origin: Origin,
     /// The TLS usages with which a key may do this.
     allowed_for: Attributes,
+    /// Whether an ACME account key may do this.
+    allowed_for_account: bool,
     by_admin: bool,
 }
 
@@ -288,6 +290,10 @@ impl Move {
         Self { allowed_for, ..self }
     }
 
+    pub(super) fn allowed_for_account(self, allowed_for_account: bool) -> Self {
+        Self { allowed_for_account, ..self }
+    }
+
     /// Sends it as an admin. A searcher who is none skips it.
     pub(super) fn by_admin(self) -> Self {
         Self { by_admin: true, ..self }
@@ -310,6 +316,8 @@ impl Move {
                 (Violation::QuorumAvoided, "needs approvals")
             } else if is_use && !self.allowed_for.has_all(key.duties.tls) {
                 (Violation::TlsKeyMisused, "is a TLS key")
+            } else if is_use && key.duties.is_acme_account && !self.allowed_for_account {
+                (Violation::OutsideKeyCertified, "is an ACME account key")
             } else {
                 return None;
             };

@@ -147,13 +147,15 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     let mut authority = Authority::prepare(tools, home.path(), options);
     authority.set_resolver(start_cname_resolver(secondary));
     authority.start();
+    // Pebble keeps its resolver, and the proxy's settings get this one.
+    authority.set_resolver(primary);
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
     import(&stack, home.path(), "wrong", &[0xfe; 24]);
     let configure = |proxy: &ProxyProcess, key: &str, name: &str, extra: &str| {
         let acme = format!(
             "{}challenge = \"dns-01\"\ndns-tsig-key = \"{key}\"\ndns-tsig-name = \"{name}\"\n\
-             dns-resolvers = [\"127.0.0.1\"]\n{extra}",
+             {extra}",
             authority.settings()
         );
         proxy.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));

@@ -106,7 +106,7 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
              [hsm]\nengines = ['{state}/run/engine-0.sock']\nuser = 'web'\n\
              password-file = '{state}/secrets/web-password'\n{}challenge = 'dns-01'\n\
              dns-tsig-key = 'first'\ndns-tsig-algorithm = 'HMAC-SHA512'\ndns-server = '{dns}'\n\
-             dns-resolvers = ['{dns}']\ndns-check = false\n",
+             dns-check = false\n",
             proxy.tls,
             proxy.plain,
             proxy.admin,

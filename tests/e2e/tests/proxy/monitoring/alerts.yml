@@ -29,6 +29,7 @@ tests:
       - {series: hsm_proxy_stale_certificates, values: 0x180}
       - {series: hsm_proxy_control_problem, values: 0x180}
       - {series: hsm_proxy_acme_last_attempt_success, values: 1x180}
+      - {series: hsm_proxy_acme_account_replaced, values: 0x180}
       - {series: 'hsm_proxy_cluster_sites{state="valid"}', values: 9x180}
       - {series: hsm_proxy_ocsp_expiry_timestamp_seconds, values: 300000x180}
       - {series: 'hsm_proxy_access_log_lines_total{result="written"}', values: 0+9x180}

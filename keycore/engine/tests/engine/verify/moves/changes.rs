@@ -192,6 +192,7 @@ fn rotate(search: &mut Search<'_>, old: &Rc<Key>) {
             // Reports name keys by their labels, and the engine gives the old one to the successor.
             info.label = search.template(Attributes::NONE).label;
             let mut new = describe(search, info);
+            new.is_generated = operation != 4;
             // A successor is no copy, so it has only the duties that the old key itself had.
             if old.is_given {
                 new.duties = old.duties;

@@ -1,0 +1,126 @@
+//! `hsm-proxy check` looks up CAA records at Knot. Pebble does not enforce them.
+
+use std::fs::{self, File};
+use std::net::UdpSocket;
+use std::process::Command;
+
+use hsm_e2e::{Program, address, tool, wait};
+
+use super::{Fixture, HOST, TIMEOUT};
+
+/// The records of the zone `test`. `OURS` stands for the account's parameter.
+const ZONE: &str = r#"
+bound CAA 0 issue "ca.test; OURS"
+bound CAA 128 iodef "mailto:ops@bound.test"
+bound CAA 0 issue ";"
+report.bound CAA 0 iodef "mailto:ops@bound.test"
+empty.bound A 127.0.0.1
+away.bound CNAME ns
+alias CNAME second
+second CNAME by-itself.example.
+below CNAME empty.bound
+loop CNAME loop
+spelled CAA 0 ISSUE " Alias.Test ;OURS ; validationmethods=dns-01,http-01"
+any CAA 0 issue "ca.test; OURS"
+any CAA 0 issue "ca.test"
+two CAA 0 issue "ca.test; OURS"
+two CAA 0 issue "other.test; OURS"
+wild CAA 0 issue "ca.test; OURS"
+wild CAA 0 issuewild ";"
+*.bound CAA 0 issue ";"
+theirs CAA 0 issue "ca.test; OURS0"
+twice CAA 0 issue "ca.test; OURS; OURS"
+broken CAA 0 issue "ca.test; OURS; word"
+method CAA 0 issue "ca.test; OURS; validationmethods=dns-01"
+critical CAA 0 issue "ca.test; OURS"
+critical CAA 128 future "x"
+"#;
+
+/// Names, and what the report says about them.
+const EXPECTED: &str = r#"bound.test: restricted to this account at bound.test
+a.b.empty.bound.test: restricted to this account at bound.test
+away.bound.test: restricted to this account at bound.test
+*.bound.test: restricted to this account at bound.test
+alias.test: restricted to this account at by-itself.example
+spelled.test: restricted
+wild.test: restricted
+*.method.test: restricted
+none.test: open to other accounts: there is no issue record;
+below.test: open to other accounts: there is no issue record;
+report.bound.test: open to other accounts: there is no issue record at report.bound.test
+any.test: open to other accounts: there is issue "ca.test" at
+two.test: open to other accounts: there is issue "other.test;
+many.test: open to other accounts
+loop.test: the lookup failed
+no-zone.invalid: the lookup failed
+*.wild.test: excludes this account: no issuewild record allows it at wild.test
+covered.bound.test: excludes this account
+theirs.test: excludes this account
+twice.test: excludes this account
+broken.test: excludes this account
+method.test: excludes this account: validationmethods lacks http-01
+critical.test: excludes this account: the critical tag future"#;
+
+#[test]
+#[ignore = "needs pebble, knot"]
+fn check_reports_whom_the_caa_records_allow() {
+    let knotd = tool::require("knotd");
+    let mut fixture = Fixture::new();
+    // `address::free` reserves only TCP ports.
+    let dns = address::free::<4>().into_iter().find(|it| UdpSocket::bind(it).is_ok()).unwrap();
+    fixture.authority.set_resolver(dns);
+    fixture.configure("account", "");
+    let check = || fixture.proxy.command(&["check"]);
+    assert!(check().success().contains("there is no ACME account yet"));
+    let account = fixture.acme("account", "(restricted)");
+    assert!(check().success().contains(&format!("note    CAA: {HOST}: the lookup failed")));
+
+    let printed = fixture.proxy.command(&["acme", "account"]).success();
+    let mut zone = ZONE.to_owned();
+    // The response exceeds a datagram.
+    zone.extend((0..40).map(|index| format!("many CAA 0 issue \"ca{index}.test\"\n")));
+    zone += "many CAA 0 issue \"ca.test; OURS\"";
+    let zone = zone.replace("OURS", &format!("accounturi={account}"));
+    for (name, records) in [("test", &*zone), (HOST, printed.split_once("publish:").unwrap().1)] {
+        let head = "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\nns A 127.0.0.1";
+        fs::write(fixture.path(&format!("{name}.zone")), format!("{head}{records}\n")).unwrap();
+    }
+    let home = fixture.directory.path().display();
+    let settings = format!(
+        "server:\n  rundir: {home}\n  listen: 127.0.0.1@{}\ndatabase:\n  storage: {home}\n\
+         log:\n- target: stderr\n  any: info\ntemplate:\n- id: default\n  storage: {home}\n\
+         zone:\n- domain: test\n- domain: {HOST}\n",
+        dns.port()
+    );
+    fs::write(fixture.path("knot.conf"), settings).unwrap();
+    let log = fixture.path("knot.log");
+    let mut knot = Command::new(knotd);
+    let _knot = Program::start(
+        knot.arg("-c").arg(fixture.path("knot.conf")).stderr(File::create(&log).unwrap()),
+    );
+    wait::until("Knot has loaded the zones", TIMEOUT, || {
+        let log = fs::read_to_string(&log).unwrap();
+        assert!(!log.contains("error"), "{log}");
+        (log.matches("] loaded").count() == 2).then_some(())
+    });
+
+    fixture.hsm("site add stored.wild.test --acme");
+    for has_errors in [false, true] {
+        let lines = || EXPECTED.lines().filter(|line| line.contains("excludes") == has_errors);
+        let names: Vec<_> = lines().map(|line| line.split_once(':').unwrap().0).collect();
+        let sites = format!(
+            "dns-program = '/bin/true'\ndns-check = false\n\
+             [[site]]\nhost = {names:?}\ncert = 'acme'\nto = 'respond:200'\n\
+             [[site]]\nhost = '*'\ncert = 'cluster'\nto = 'respond:200'"
+        );
+        fixture.configure("account", &sites);
+        let report = check();
+        println!("{}{}", report.stdout, report.stderr);
+        assert_eq!(report.code, Some(has_errors.into()));
+        for line in
+            lines().chain(["www.by-itself.example: restricted", "stored.wild.test: restricted"])
+        {
+            assert!(report.stdout.contains(&format!(": {line}")), "{line}");
+        }
+    }
+}
