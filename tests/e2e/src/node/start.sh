@@ -196,4 +196,8 @@ for object in serviceaccount/default node/node; do
     kubectl wait --for create --timeout 5m $object
 done
 kubectl wait --for condition=Ready --timeout 5m node/node
-while :; do kubectl get pods --watch --output json || sleep 1; done >pods.json 2>history.log &
+# Helm reports the failures of its hooks.
+while :; do
+    kubectl get pods --selector 'app.kubernetes.io/component!=gateway-hook' --watch --output json ||
+        sleep 1
+done >pods.json 2>history.log &

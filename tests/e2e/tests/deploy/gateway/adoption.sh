@@ -1,11 +1,11 @@
 # The steps of gateway_adoption.rs. They use the functions of steps.sh. The release is in the
-# namespace hsm, and the Gateway in shop.
+# namespace default, where the node enforces its policies, and the Gateway is in shop.
 
 controller=--selector=app.kubernetes.io/component=gateway
 option=hsm-proxy.example
 
 kubectl() {
-    command kubectl --namespace "${namespace:-hsm}" "$@"
+    command kubectl --namespace "${namespace:-default}" "$@"
 }
 
 # in_shop COMMAND...
@@ -19,7 +19,7 @@ shop() {
 }
 
 upgrade() {
-    helm upgrade hsm deploy/chart --namespace hsm --reuse-values --wait --timeout 5m "$@"
+    helm upgrade hsm deploy/chart --reuse-values --wait --timeout 5m "$@"
 }
 
 # Prints the conditions of the Gateway and its listeners, with their messages.
@@ -34,10 +34,10 @@ leaf() {
         openssl x509 "$@"
 }
 
-# set_options MAP [PATCH]. Replaces the TLS settings of the HTTPS listener.
+# set_options MAP. Replaces the TLS settings of the HTTPS listener.
 set_options() {
     shop patch gateway/www --type json \
-        --patch "[{op: replace, path: /spec/listeners/1/tls, value: {options: $1}}, ${2-}]"
+        --patch "[{op: replace, path: /spec/listeners/1/tls, value: {options: $1}}]"
 }
 
 # await_new_leaf FILE. Waits until all proxies serve another certificate than this one.
@@ -66,7 +66,7 @@ serve_cert_manager() {
 
 # with_test_values COMMAND...
 with_test_values() {
-    "$@" --values "$TESTS/gateway/certificates.yaml" \
+    "$@" --namespace default --values "$TESTS/gateway/certificates.yaml" \
         --set engine.store=volume,gateway.proxy.resources.requests.cpu=10m \
         --set-file gateway.proxy.files.authority=other/etcd/ca.crt
 }
@@ -84,11 +84,14 @@ issue_into_a_secret() {
     await_gateway shop www >/dev/null
     shop get secret www --output 'jsonpath={.data.tls\.crt}' | base64 -d | openssl x509 >first.pem
     leaf | cmp - first.pem
+    # The options give the names from now on. This change closes the listener's connections.
+    shop patch gateway/www --type json --patch '[{op: remove, path: /spec/listeners/1/hostname}]'
+    await_gateway shop www >/dev/null
     leaf -noout -issuer
 }
 
 move_to_a_keyless_certificate() {
-    set_options "{$option/certificate: Issuer/acme}"
+    set_options "{$option/certificate: Issuer/acme, $option/names: www.example.org}"
     await_new_leaf first.pem
     shop delete secret www
     expect 2 grep -c 'set VALID by completed challenge' acme.log
@@ -97,12 +100,11 @@ move_to_a_keyless_certificate() {
     leaf -noout -issuer
 }
 
-# The listener also loses its host name, and both controllers are replaced while it waits.
+# Both controllers are replaced while the listener waits.
 move_to_an_issuer_that_is_late() {
     leaf >second.pem
     set_options "{$option/certificate: Issuer/private, $option/key-type: rsa-2048,
-        $option/duration: 48h, $option/names: 'www.example.org,example.org'}" \
-        '{op: remove, path: /spec/listeners/1/hostname}'
+        $option/duration: 48h, $option/names: 'www.example.org,example.org'}"
     await '.* the previous certificate is still in use.* is pending.*' messages
     kubectl delete pods $controller
     kubectl rollout status deployment/hsm-gateway --timeout 5m
@@ -244,7 +246,7 @@ uninstall_with_a_pending_request() {
     await '.*"awspca.cert-manager.io","kind":"AWSPCAClusterIssuer".*' \
         shop get certificaterequests --output 'jsonpath={.items[*].spec.issuerRef}'
     await 'a page' visit --connect-timeout 3 --connect-to ::10.79.0.77:
-    helm uninstall hsm --namespace hsm
+    helm uninstall hsm
     await 'No resources found.*' kubectl get deployments,leases
     expect 'No resources found.*' shop get certificaterequests
     expect 'Programmed Unknown the controller was uninstalled' messages
