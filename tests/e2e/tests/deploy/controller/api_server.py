@@ -80,7 +80,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if parts[0] == "namespaces" and len(parts) > 2:
             namespace, parts = parts[1], parts[2:]
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
-        if self.command == "POST" and len(parts) == 1:
+        if is_creation := self.command == "POST" and len(parts) == 1:
             parts.append(body["metadata"]["name"])
         if self.command == "DELETE":
             verb = "delete"
@@ -118,7 +118,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
             if verb == "get":
                 return self.reply(200, api.objects[key])
             version = api.objects.get(key, {}).get("metadata", {}).get("resourceVersion")
-            is_taken = self.command == "POST" and version
+            is_taken = is_creation and version
             if is_taken or body.get("metadata", {}).get("resourceVersion", version) != version:
                 return self.reply(409, failure(409))
             if "dryRun" not in query:
