@@ -150,7 +150,13 @@ impl<'a, 'b> Handlers<'a, 'b> {
         let mut state = State { rewritten_by: None, if_missing: None, redirects, ..state.clone() };
         if target.starts_with('@') {
             let missing = || Note::refused(source, "its named location was not found");
-            return self.enter(self.root.named(target).ok_or_else(missing)?, state);
+            let named = self.root.named(target).ok_or_else(missing)?;
+            if settings::body_bytes(&named.scope) < settings::body_bytes(&state.scope) {
+                let limit = named.scope.get("client_max_body_size").unwrap_or(source);
+                self.notes
+                    .changed(limit, format!("the lower body limit of {target} does not apply"));
+            }
+            return self.enter(named, state);
         }
         // Unlike `rewrite`, these directives drop the query.
         let target = state.variables.path(source, target)?;

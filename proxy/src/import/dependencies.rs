@@ -35,7 +35,7 @@ const READERS: [&str; 17] = [
 ];
 
 const PATH_VARIABLES: &str = "document_uri request_filename uri";
-const QUERY_VARIABLES: &str = "arg_* args is_args query_string";
+pub(super) const QUERY_VARIABLES: &str = "arg_* args is_args query_string";
 
 /// The definitions of a server's variables.
 #[derive(Clone)]

@@ -416,6 +416,12 @@ impl<'a> Handlers<'a, '_> {
             action.keys.remove(&[key]);
             keys.set_list(key, merged);
         }
+        let validators = |keys: &Keys| -> Vec<String> {
+            keys.list("remove-headers").into_iter().filter(|it| headers::is_validator(it)).collect()
+        };
+        if validators(&keys) != validators(&action.keys) {
+            self.notes.changed(source, "files and the upstream lose the same headers");
+        }
         if let Some(to) = keys.get("to") {
             action.keys.set("fallback", to.clone());
         }

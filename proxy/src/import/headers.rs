@@ -155,6 +155,7 @@ pub(super) fn response(
             }
         }
     }
+    let mut cleared: Vec<&str> = Vec::new();
     for directive in added_headers(scope) {
         let (name, value, condition) = match directive.arguments()[..] {
             [name, value, "always"] => (name, value, ""),
@@ -172,11 +173,12 @@ pub(super) fn response(
         {
             continue;
         }
-        if value.is_empty() && ["etag", "last-modified"].contains(&&*name.to_lowercase()) {
-            removed.push(name);
-            continue;
+        if is_validator(name) {
+            cleared.retain(|it| !it.eq_ignore_ascii_case(name));
+            cleared.extend(value.is_empty().then_some(name));
         }
-        let replaces = ["content-type", "etag", "last-modified"].contains(&&*name.to_lowercase())
+        let replaces = name.eq_ignore_ascii_case("content-type")
+            || is_validator(name)
             || replaced.iter().any(|header| has_name(header, name));
         let list = if replaces { &mut replaced } else { &mut appended };
         let header = response_header(directive, name, value, variables, notes);
@@ -185,7 +187,7 @@ pub(super) fn response(
     let mut keys = Keys::default();
     keys.set_list("add-headers", replaced);
     keys.set_list("append-headers", appended);
-    keys.set_list("remove-headers", removed);
+    keys.set_list("remove-headers", [removed, cleared].concat());
     keys
 }
 
@@ -410,6 +412,10 @@ pub(super) fn has_name(header: &str, name: &str) -> bool {
 pub(super) fn is_essential(header: &str) -> bool {
     let name = name_of(header).to_ascii_lowercase();
     PROTECTIVE.iter().chain(&FUNCTIONAL).any(|part| name.contains(part))
+}
+
+pub(super) fn is_validator(name: &str) -> bool {
+    ["etag", "last-modified"].contains(&&*name.to_ascii_lowercase())
 }
 
 pub(super) fn is_automatic(name: &str) -> bool {

@@ -8,13 +8,16 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::Path;
 
 use super::action::{Action, Case};
 use super::budget::Budget;
+use super::dependencies::QUERY_VARIABLES;
+use super::directives::is_listed;
 use super::explore::{Test, intersect};
-use super::headers;
 use super::notes::Notes;
 use super::route_table::{Entry, Matcher, RouteTable};
+use super::{headers, variables};
 use crate::prefix_map::PrefixMap;
 
 pub(super) fn check(entries: &mut [Entry<'_>], notes: &Notes) {
@@ -275,6 +278,18 @@ impl<'a> Origin<'a, '_, '_> {
             let is_public =
                 self.entry.matches(&example) || targets.table.find("/").is_some_and(has_root);
             found.extend(targets.table.find(&example).filter(|&it| is_public || has_root(it)));
+            // A capture can also name an existing file below the path of another location.
+            if is_public && variables::has_captures(&name) {
+                let root = own.to().trim_start_matches("files:");
+                let others = targets.entries.iter().take_while(|_| targets.budget.step(1));
+                found.extend(others.filter(|it| {
+                    !it.is_pattern()
+                        && it.path.len() > head.len()
+                        && it.path.starts_with(head)
+                        && targets.budget.step(100)
+                        && Path::new(&format!("{root}{}", it.path)).is_dir()
+                }));
+            }
         }
         let indexes = tail.filter(|tail| !tail.is_empty()).map(|tail| targets.ending_in(tail));
         for index in indexes.unwrap_or_default() {
@@ -347,6 +362,15 @@ impl<'a> Origin<'a, '_, '_> {
         let page = self.targets.table.find(path).and_then(|target| {
             if target.cases.iter().flat_map(|case| &case.tests).any(Test::is_for_query) {
                 notes.changed(try_files, format!("the conditions for {path} still see the query"));
+            }
+            let lists = target.cases.iter().flat_map(|case| {
+                ["add-headers", "append-headers"].map(|key| case.action.keys.list(key))
+            });
+            let reads_query = |header: String| {
+                variables::names_in(&header).any(|name| is_listed(&name, QUERY_VARIABLES))
+            };
+            if lists.flatten().any(reads_query) {
+                notes.changed(try_files, format!("the headers of {path} still see the query"));
             }
             let served = match self.is_served_by(target) {
                 true => action,

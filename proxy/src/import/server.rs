@@ -3,11 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use super::action::Keys;
+use super::certificate::read_regular;
 use super::directives::Context;
 use super::listen::Listen;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
+
+/// The largest `ssl_crl` that is examined, in bytes. It is read for each server.
+const MAX_EXAMINED_CRL: usize = 8 * 1024;
 
 pub(super) struct Server<'a> {
     pub(super) directive: &'a Directive,
@@ -85,7 +89,11 @@ impl<'a> Server<'a> {
             file("ssl_client_certificate").or_else(|| file("ssl_trusted_certificate"));
         let missing = || Note::refused(verify, "ssl_client_certificate is missing");
         keys.set("client-ca", authorities.ok_or_else(missing)?);
-        if let Some(list) = file("ssl_crl") {
+        if let Some((directive, list)) = scope.get("ssl_crl").zip(file("ssl_crl")) {
+            let pem = read_regular(list.as_ref(), MAX_EXAMINED_CRL, &notes.budget);
+            if pem.is_some_and(|pem| !String::from_utf8_lossy(&pem).contains("BEGIN X509 CRL")) {
+                notes.needed(directive, "all handshakes fail until the file has a revocation list");
+            }
             keys.set("client-crl", list);
         }
         if let Some(ocsp) = scope.get("ssl_ocsp").filter(|_| scope.is_on("ssl_ocsp")) {
