@@ -85,13 +85,12 @@ impl Call {
         self.attempts().any(|attempt| attempt.engine == engine)
     }
 
-    /// Returns the time halfway between the request to `engine` and the deadline. `None` unless the
-    /// call is unfinished and that is its only request in flight.
-    pub(super) fn halfway_time(&self, engine: usize) -> Option<Instant> {
+    /// Returns when the call was sent to `engine`. `None` unless the call is unfinished and that is
+    /// its only request in flight.
+    pub(super) fn waiting_since(&self, engine: usize) -> Option<Instant> {
         let mut attempts = self.attempts();
         let Attempt { sent, .. } = attempts.next().filter(|attempt| attempt.engine == engine)?;
-        (self.outcome.is_none() && attempts.next().is_none())
-            .then(|| sent + self.deadline.saturating_duration_since(sent) / 2)
+        (self.outcome.is_none() && attempts.next().is_none()).then_some(sent)
     }
 
     pub(super) fn can_be_sent(&self) -> bool {

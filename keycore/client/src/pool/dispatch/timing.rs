@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{Dispatch, Engine};
 use crate::error::Error;
-use crate::pool::call::CallKey;
+use crate::pool::call::{Call, CallKey};
 
 /// The base delay before retrying a call after an engine-specific refusal. It doubles with each
 /// attempt.
@@ -106,36 +106,47 @@ impl Dispatch {
 
     /// Hedges the overdue calls of an engine that has stopped making progress. An engine that is
     /// answering other calls is only busy, and a duplicate would add to the load. Its calls are
-    /// hedged only once half of their time has passed.
+    /// hedged only once half of their time has passed. Unless the engine also ignores pings, a call
+    /// goes only to an engine whose own calls have waited at most half as long.
     fn hedge_engine_calls(&mut self, index: usize, now: Instant) {
         let delay = self.hedge_delay(index);
         while let Some(&(due, key)) = self.engines[index].hedges.front() {
-            let Some(halfway) = self.call(key).and_then(|call| call.halfway_time(index)) else {
+            let times = |call: &mut Call| Some((call.waiting_since(index)?, call.deadline));
+            let Some((sent, deadline)) = self.call(key).and_then(times) else {
                 self.engines[index].hedges.pop_front();
                 continue;
             };
             if now < due {
                 return;
             }
+            let halfway = sent + deadline.saturating_duration_since(sent) / 2;
             let is_urgent = halfway <= now;
+            // The probe was sent after a third of that time.
+            let ignores_pings =
+                self.engines[index].silence(now) >= Some(self.suspect_after(index) / 2);
+            let is_less_busy: Vec<bool> = (0..self.engines.len())
+                .map(|other| ignores_pings || self.longest_wait(other, now) * 2 <= now - sent)
+                .collect();
             let stalls_at = self.engines[index].stalls_at(delay).filter(|at| now < *at);
             let is_faster = |engine: &Engine| {
                 stalls_at.is_none() && engine.stalls_at(delay).is_none_or(|at| now < at)
             };
             let reads_store = self.call(key).is_some_and(|call| call.info.reads_store);
             let freshness = self.engines[index].freshness();
-            let target = self.cheapest_engine(key, |_, engine| {
+            let target = self.cheapest_engine(key, |other, engine| {
                 let is_staler = reads_store && engine.freshness() > freshness;
-                engine.is_healthy() && (is_urgent || is_faster(engine) && !is_staler)
+                engine.is_healthy()
+                    && is_less_busy[other]
+                    && (is_urgent || is_faster(engine) && !is_staler)
             });
-            if target.is_none() && !is_urgent {
-                self.engines[index].hedges[0].0 = stalls_at.unwrap_or(now + delay / 2).min(halfway);
+            let Some(target) = target else {
+                let retry_at = stalls_at.unwrap_or(now + delay / 2);
+                self.engines[index].hedges[0].0 =
+                    if is_urgent { retry_at } else { retry_at.min(halfway) };
                 return;
-            }
+            };
             self.engines[index].hedges.pop_front();
-            if let Some(target) = target
-                && self.budget.as_mut().is_some_and(super::HedgeBudget::try_withdraw)
-            {
+            if self.budget.as_mut().is_some_and(super::HedgeBudget::try_withdraw) {
                 self.counters.hedges += 1;
                 self.send(key, target, now);
                 if let Some(call) = self.call(key) {
@@ -143,6 +154,17 @@ impl Dispatch {
                 }
             }
         }
+    }
+
+    /// Returns how long the oldest call that may still be hedged has waited for an engine.
+    fn longest_wait(&mut self, index: usize, now: Instant) -> Duration {
+        while let Some(&(_, key)) = self.engines[index].hedges.front() {
+            if let Some(sent) = self.call(key).and_then(|call| call.waiting_since(index)) {
+                return now - sent;
+            }
+            self.engines[index].hedges.pop_front();
+        }
+        Duration::ZERO
     }
 
     fn retry(&mut self, now: Instant) {

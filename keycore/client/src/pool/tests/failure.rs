@@ -143,6 +143,52 @@ fn a_long_queue_at_an_engine_that_answers_is_not_hedged() {
     });
 }
 
+/// Starts clients that each ask for 20 signatures in turn, with a deadline of a second.
+fn start_clients(pool: &Pool, clients: usize) -> tokio::task::JoinSet<()> {
+    // Without a nearer timer, the paused clock would skip the time for answering a ping.
+    spawn_local(wait_until("the test ends", || false));
+    let mut tasks = tokio::task::JoinSet::new();
+    for pool in std::iter::repeat_n(pool.clone(), clients) {
+        tasks.spawn_local(async move {
+            for _ in 0..20 {
+                sign(&pool, b"message", Duration::from_secs(1)).await.unwrap();
+            }
+        });
+    }
+    tasks
+}
+
+#[test]
+fn saturated_engines_get_no_duplicates() {
+    for (clients, millis) in [(24, 12), (96, 12), (96, 16), (200, 6), (40, 30)] {
+        run(async {
+            let setup = Setup::new(2).await;
+            for engine in &setup.engines {
+                sign_serially(engine, Duration::from_millis(millis));
+            }
+            start_clients(&setup.pool, clients).join_all().await;
+            let counters = setup.pool.counters();
+            let duplicates = counters.hedges + counters.failovers;
+            assert!(duplicates * 100 < counters.calls, "{clients}, {millis} ms: {counters:?}");
+        });
+    }
+}
+
+#[test]
+fn a_frozen_engine_loses_no_call_while_the_other_is_busy() {
+    run(async {
+        let setup = Setup::new(2).await;
+        for engine in &setup.engines {
+            sign_serially(engine, Duration::from_millis(5));
+        }
+        let clients = start_clients(&setup.pool, 96);
+        sleep(Duration::from_secs(2)).await;
+        setup.engines[0].freeze(true);
+        clients.join_all().await;
+        assert!(setup.pool.counters().hedge_wins > 0);
+    });
+}
+
 #[test]
 fn a_slow_signature_does_not_make_an_engine_suspect() {
     run(async {

@@ -226,6 +226,8 @@ fn hedge_goes_to_another_host() {
         .map(|_| dispatch.begin(info, Vec::new(), start + Duration::from_secs(5), start))
         .collect();
     dispatch.tick(start + Duration::from_millis(21));
+    // The engines are pinged now, and none answers.
+    dispatch.tick(start + Duration::from_millis(40));
     assert_eq!(dispatch.counters().hedges, 0, "no engine is faster than the others");
     dispatch.tick(start + Duration::from_millis(2500));
     assert_eq!(dispatch.counters().hedges, 64);
