@@ -82,6 +82,12 @@ pub(crate) fn detail(kept_before: u64) -> String {
     if kept_before > 1 { format!("{KEPT_BEFORE}{kept_before}") } else { String::new() }
 }
 
+/// Whether a record's body ends with a [`detail`]. This is much cheaper than decoding it.
+pub(crate) fn may_state_kept_before(body: &[u8]) -> bool {
+    let last_letter = body.iter().rposition(|byte| !byte.is_ascii_digit());
+    last_letter.is_some_and(|last| body[..=last].ends_with(KEPT_BEFORE.as_bytes()))
+}
+
 /// Returns the sequence number in a record's [`detail`].
 pub(crate) fn kept_before(entry: &Entry<'_>) -> Option<u64> {
     if ![OPERATION, COPY_OPERATION].contains(&entry.operation) {

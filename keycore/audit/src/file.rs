@@ -11,6 +11,7 @@ mod retention;
 mod segment;
 #[cfg(test)]
 mod tests;
+mod unverified;
 
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -31,6 +32,7 @@ pub(crate) use retention::find_tail_start;
 pub(crate) use segment::{
     HEADER_LEN, Header, HeaderError, list, replica_directories, replica_directory,
 };
+pub use unverified::Unverified;
 
 /// The former name of [`ExpiredSegments`].
 #[deprecated(note = "renamed to `ExpiredSegments`")]
@@ -111,8 +113,29 @@ pub struct TornTail {
 ///
 /// [`OpenError`]; nothing was changed unless it says otherwise.
 pub fn open(dir: &Path, replica: u16) -> Result<(Chain, FileSink, Recovery), OpenError> {
-    open_with(dir, replica, SegmentLimits { rotate_at: ROTATE_AT, max_segment: MAX_SEGMENT_LEN })
+    open_with(dir, replica, LIMITS)
 }
+
+/// Like [`open`], but leaves the older records of a long segment for the caller to verify later.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn reopen(dir: &Path, replica: u16) -> Result<(Opened, Option<Unverified>), OpenError> {
+    let mut unverified = None;
+    let opened = open_by(dir, replica, LIMITS, |path, replica, first| {
+        let Some((scanned, skipped)) = recover::scan_tail(path, replica, first) else {
+            return recover::scan(path, replica, first);
+        };
+        unverified = Some(skipped);
+        Ok(Some(scanned))
+    })?;
+    Ok((opened, unverified))
+}
+
+type Opened = (Chain, FileSink, Recovery);
+
+const LIMITS: SegmentLimits = SegmentLimits { rotate_at: ROTATE_AT, max_segment: MAX_SEGMENT_LEN };
 
 /// Size limits of segments, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -125,10 +148,19 @@ pub(crate) fn open_with(
     dir: &Path,
     replica: u16,
     limits: SegmentLimits,
-) -> Result<(Chain, FileSink, Recovery), OpenError> {
+) -> Result<Opened, OpenError> {
+    open_by(dir, replica, limits, recover::scan)
+}
+
+fn open_by(
+    dir: &Path,
+    replica: u16,
+    limits: SegmentLimits,
+    scan: impl FnMut(&Path, u16, u64) -> Result<Option<recover::ScannedSegment>, OpenError>,
+) -> Result<Opened, OpenError> {
     let directory = replica_directory(dir, replica);
     let lock = lock_directory(&directory)?;
-    let (chain, current, kept_before, recovery) = recover::recover(&directory, replica)?;
+    let (chain, current, kept_before, recovery) = recover::recover(&directory, replica, scan)?;
     let sink =
         FileSink { directory, replica, limits, current, head: chain.head, kept_before, lock };
     Ok((chain, sink, recovery))
@@ -398,7 +430,7 @@ pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Reads a whole segment from a newly opened file.
+/// Reads a segment from the position of the file to its end.
 fn read_segment(file: &File) -> io::Result<Vec<u8>> {
     if regular_size(file)? > MAX_SEGMENT_LEN {
         let message = format!("it is longer than {MAX_SEGMENT_LEN} bytes, the limit of a segment");

@@ -80,9 +80,9 @@ enum Command {
         config: PathBuf,
         #[arg(long, value_name = "N")]
         index: u16,
-        /// Start at a lower priority, because other replicas are already serving.
+        /// Other replicas are already serving: verify the audit log in the background.
         #[arg(long = "give-way")]
-        low_priority: bool,
+        others_serving: bool,
     },
     /// Access the backup directory for a replica, which starts this process.
     #[command(hide = true)]
@@ -119,11 +119,11 @@ pub fn run(cli: &Cli) -> ExitCode {
         }
         Command::ResetAdmin(command) => with_config(&command.config, |loaded| command.run(&loaded)),
         Command::Manual(manual) => return manual.run::<Cli>(),
-        Command::Replica { config, index, low_priority } => with_config(config, |loaded| {
+        Command::Replica { config, index, others_serving } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);
             keycore_service::log::start_queueing();
             UnsealSource::new(&loaded).inspect(|source| source.record_if_new(config));
-            replica::run(&loaded, *index, *low_priority)
+            replica::run(&loaded, *index, *others_serving)
         }),
     };
     let code = match outcome {

@@ -1,9 +1,11 @@
 //! Runs one replica: opens its files and sockets in order, serves, and shuts down cleanly.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use keycore_audit::Log;
+use keycore_audit::file::Unverified;
 use keycore_engine::{CheckpointError, Engine, LifecycleEvent, OpenError, Options, UnsealSecret};
 use keycore_link::replica_number;
 use keycore_store::{Archive, SharedStore, SqliteStore, Store, StoreError};
@@ -31,7 +33,6 @@ use crate::link::startup::{CATCH_UP_TIMEOUT, LINK_TIMEOUT};
 use crate::link::{Replication, StoreLink, number};
 use crate::listener::{self, Listener, Listeners};
 use crate::peer::{self, PeerFilter};
-use crate::priority;
 use crate::sandbox;
 use crate::shutdown::{self, Shutdown};
 use crate::timed_job::{JobOutcome, TimedJob};
@@ -39,18 +40,13 @@ use crate::unseal;
 use crate::unseal_source::UnsealSource;
 use crate::worker_pool::WorkerPool;
 
-/// How often the main thread wakes up during a low-priority startup. Each wake-up lets the kernel
-/// preempt the startup thread. Otherwise that thread keeps a busy CPU until the next scheduler
-/// tick, which delays handshakes by 4 ms at the usual 250 Hz.
-const PREEMPTION_INTERVAL: Duration = Duration::from_micros(750);
-
-/// Serves as replica `index` until a signal or EOF on standard input. With `low_priority`, startup
-/// runs at a lower priority than the replicas that are serving.
+/// Serves as replica `index` until a signal or EOF on standard input. With `others_serving`, this
+/// is a restart, which does not wait until the audit log is verified.
 ///
 /// # Errors
 ///
 /// If something that the configuration names can't be used, or the kernel's event queue fails.
-pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(), StartError> {
+pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(), StartError> {
     if index >= config.replicas {
         return Err(StartError::NoSuchReplica { index, replicas: config.replicas });
     }
@@ -75,12 +71,17 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
 
     let _lock = Lock::acquire(&config.lock_path(index), &format!("replica {index}"))?;
     // Other replicas are serving from the deleted store. A new, empty one would hide that.
-    if low_priority && !config.store_path().exists() {
+    if others_serving && !config.store_path().exists() {
         return Err(StartError::StoreDeleted { path: config.store_path() });
     }
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
-    let open = || open_engine(config, index, link.as_ref(), backups.as_ref(), clock);
-    let open = || if low_priority { at_low_priority(open) } else { open() };
+    let unverified = Cell::new(None);
+    let open_log = |number| {
+        let (log, skipped) = open_audit(&config.audit_path(), number, others_serving)?;
+        unverified.set(skipped);
+        Ok(log)
+    };
+    let open = || open_engine(config, index, link.as_ref(), backups.as_ref(), open_log, clock);
     let opened = match &link {
         Some(link) => open_with_updates(open, &link.link, clock),
         None => open(),
@@ -130,6 +131,10 @@ pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(),
     let clients = event_loop.client_certificates();
     warnings::start(Arc::downgrade(&engine), clients, files, needed, UnsealSource::new(config))
         .map_err(StartError::system("can't start a thread"))?;
+    if let Some(records) = unverified.take() {
+        warnings::verify_audit_log(Arc::downgrade(&engine), records)
+            .map_err(StartError::system("can't start a thread"))?;
+    }
     let pid_file = PidFile::write(config.pid_path(index))
         .inspect_err(|error| tracing::warn!("this engine has no pid file: {error}"));
     sandbox::confine_system_calls(config)?;
@@ -183,26 +188,6 @@ fn explain_audit_error(config: &Config, error: StartError) -> StartError {
         audit_check::problems(config, Some(&mut open_local_store(config)?), secret.as_ref())
     });
     problems.ok().and_then(|mut problems| problems.pop()).unwrap_or(error)
-}
-
-/// Runs `work` on a temporary thread with a lower priority, because a thread can't raise its
-/// priority again. The work is the expensive part of startup: the self-tests, seeding the random
-/// generator and reading the end of the audit log. Meanwhile the other replicas need the CPU,
-/// because they carry this one's load.
-fn at_low_priority<T: Send>(
-    work: impl FnOnce() -> Result<T, StartError> + Send,
-) -> Result<T, StartError> {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("start".into()).spawn_scoped(scope, || {
-            priority::lower();
-            work()
-        });
-        let thread = thread.map_err(StartError::system("can't start a thread"))?;
-        while !thread.is_finished() {
-            std::thread::sleep(PREEMPTION_INTERVAL);
-        }
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
 }
 
 /// Protects this process before it reads the first secret.
@@ -285,6 +270,7 @@ fn open_engine(
     index: u16,
     link: Option<&Replication>,
     backups: Option<&BackupDirectory>,
+    open_log: impl FnOnce(u16) -> Result<Log, StartError>,
     clock: Clock,
 ) -> Result<Engine, StartError> {
     let unseal = unseal::read(config)?;
@@ -295,7 +281,7 @@ fn open_engine(
     // Audit logs and their anchors use a replica number that is unique across all machines.
     let standalone_number = || replica_number(number::load(&config.state_dir), index);
     let number = link.map_or_else(standalone_number, |link| link.number);
-    let log = open_audit(&config.audit_path(), number)?;
+    let log = open_log(number)?;
     let defaults = Options::new(number, std::process::id());
     let options = Options {
         zone: config.zone.clone(),
@@ -333,8 +319,16 @@ fn open_engine(
     Ok(engine)
 }
 
-fn open_audit(dir: &Path, index: u16) -> Result<keycore_audit::Log, StartError> {
-    let (chain, sink, recovery) = keycore_audit::file::open(dir, index)?;
+fn open_audit(
+    dir: &Path,
+    index: u16,
+    is_restart: bool,
+) -> Result<(Log, Option<Unverified>), StartError> {
+    let ((chain, sink, recovery), unverified) = if is_restart {
+        keycore_audit::file::reopen(dir, index)?
+    } else {
+        (keycore_audit::file::open(dir, index)?, None)
+    };
     if let Some(torn_tail) = recovery.cut {
         tracing::warn!(
             segment = %torn_tail.segment.display(),
@@ -343,7 +337,7 @@ fn open_audit(dir: &Path, index: u16) -> Result<keycore_audit::Log, StartError> 
             "removed an incomplete record from the end of the audit log, as after a crash"
         );
     }
-    Ok(keycore_audit::Log::new(chain, Box::new(sink)))
+    Ok((Log::new(chain, Box::new(sink)), unverified))
 }
 
 fn start_workers(
@@ -369,19 +363,4 @@ fn start_workers(
     let pool = WorkerPool::start(config.worker_threads, config.max_queue, run, notify)
         .map_err(StartError::system(context))?;
     Ok((pool, devices))
-}
-
-#[cfg(test)]
-mod tests {
-    use rustix::process::getpriority_process;
-
-    use super::*;
-
-    #[test]
-    fn only_the_startup_work_runs_at_a_lower_priority() {
-        let initial_priority = getpriority_process(None).unwrap();
-        let lowered = at_low_priority(|| Ok(getpriority_process(None).unwrap())).unwrap();
-        assert_eq!(lowered, (initial_priority + priority::NICE).min(19));
-        assert_eq!(getpriority_process(None), Ok(initial_priority));
-    }
 }

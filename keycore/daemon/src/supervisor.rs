@@ -126,7 +126,6 @@ enum State {
 
 impl Replica {
     /// Whether the replica has reported readiness and has not exited. A frozen replica counts too.
-    /// At worst, that makes another replica start at a needlessly low priority.
     fn is_serving(&self) -> bool {
         matches!(&self.state, State::Running(process) if process.uptime().is_some())
     }

@@ -1,7 +1,7 @@
 //! Crash recovery: finds the end of a log, whose last record may be incomplete.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::Instant;
 
@@ -9,14 +9,17 @@ use crate::chain::{self, Chain, ChainError, Head};
 use crate::checkpoint;
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::file::{
-    OpenError, OpenSegment, Recovery, TornTail, io_error, private_file_options, read_segment,
+    OpenError, OpenSegment, Recovery, TornTail, Unverified, io_error, private_file_options,
+    read_segment,
 };
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
-/// Also returns how far management records were copied, by that segment's checkpoints.
+/// Also returns how far management records were copied, by that segment's checkpoints. `scan` is
+/// [`scan`], or uses [`scan_tail`].
 pub(super) fn recover(
     directory: &Path,
     replica: u16,
+    mut scan: impl FnMut(&Path, u16, u64) -> Result<Option<ScannedSegment>, OpenError>,
 ) -> Result<(Chain, Option<OpenSegment>, u64, Recovery), OpenError> {
     let mut recovery = Recovery::default();
     let mut segments = segment::list(directory).map_err(io_error(directory))?;
@@ -76,26 +79,49 @@ pub(super) fn scan(
         let detail = format!("segment of replica {}, from record {}", header.replica, header.first);
         return damaged(10, detail);
     }
-    let mut chain = header.chain();
-    let mut end = HEADER_LEN as usize;
-    let mut heads = Vec::new();
-    let mut kept_before = 0;
-    while end < bytes.len() {
-        match chain.verify_next(&bytes[end..]) {
-            Ok((entry, length)) => {
-                kept_before = checkpoint::kept_before(&entry).unwrap_or(kept_before);
-                heads.push(chain.head);
-                end += length;
-            }
-            Err(error) if is_torn(error, &bytes[end..]) => break,
-            Err(error) => return damaged(end as u64, format!("record {}: {error}", chain.next)),
+    let mut scanned = ScannedSegment {
+        file,
+        chain: header.chain(),
+        end: HEADER_LEN as usize,
+        torn: Vec::new(),
+        heads: RecoveredHeads { first, heads: Vec::new() },
+        kept_before: 0,
+    };
+    if let Err(error) = scanned.extend(&bytes[HEADER_LEN as usize..]) {
+        let rest = &bytes[scanned.end..];
+        if !is_torn(error, rest) {
+            return damaged(scanned.end as u64, format!("record {}: {error}", scanned.chain.next));
         }
+        scanned.torn = rest.to_vec();
     }
-    let heads = RecoveredHeads { first, heads };
-    Ok(Some(ScannedSegment { file, chain, end, torn: bytes[end..].to_vec(), heads, kept_before }))
+    Ok(Some(scanned))
 }
 
-/// A segment whose records were verified.
+/// Like [`scan`], but verifies only the last records. Returns `None` unless the segment is long and
+/// ends cleanly, so that only a full scan decides what is torn or damaged.
+pub(super) fn scan_tail(
+    path: &Path,
+    replica: u16,
+    first: u64,
+) -> Option<(ScannedSegment, Unverified)> {
+    let skipped = Unverified::skip(path)
+        .filter(|skipped| (skipped.header.replica, skipped.header.first) == (replica, first))?;
+    let mut file = private_file_options().open(path).ok()?;
+    file.seek(SeekFrom::Start(skipped.end)).ok()?;
+    let tail = read_segment(&file).ok().filter(|tail| !tail.is_empty())?;
+    let mut scanned = ScannedSegment {
+        file,
+        chain: skipped.chain,
+        end: usize::try_from(skipped.end).ok()?,
+        torn: Vec::new(),
+        heads: RecoveredHeads { first, heads: skipped.heads.clone() },
+        kept_before: skipped.kept_before,
+    };
+    scanned.extend(&tail).ok()?;
+    Some((scanned, skipped))
+}
+
+/// A segment whose end was found.
 pub(super) struct ScannedSegment {
     file: File,
     /// The chain after the last complete record, which ends at offset `end`.
@@ -107,7 +133,21 @@ pub(super) struct ScannedSegment {
     kept_before: u64,
 }
 
-/// The head after each record that recovery has verified. A starting engine compares one of them
+impl ScannedSegment {
+    /// Verifies the `bytes` that follow `end`, and advances to the first invalid record.
+    fn extend(&mut self, mut bytes: &[u8]) -> Result<(), ChainError> {
+        while !bytes.is_empty() {
+            let (entry, length) = self.chain.verify_next(bytes)?;
+            self.kept_before = checkpoint::kept_before(&entry).unwrap_or(self.kept_before);
+            self.heads.heads.push(self.chain.head);
+            self.end += length;
+            bytes = &bytes[length..];
+        }
+        Ok(())
+    }
+}
+
+/// The head after each record that recovery has read. A starting engine compares one of them
 /// with its anchor, and would otherwise verify the segment a second time.
 pub(super) struct RecoveredHeads {
     /// Sequence number of the first record.

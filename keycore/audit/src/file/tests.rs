@@ -239,3 +239,39 @@ fn a_fifo_a_device_or_a_huge_file_in_place_of_a_segment_is_an_error() {
     let error = open(dir.path(), 0).err().unwrap().to_string();
     assert!(error.contains("longer than 268435456 bytes"), "{error}");
 }
+
+#[test]
+fn a_quick_recovery_finds_the_same_end_and_the_same_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let (chain, sink, _) = open(dir.path(), 0).unwrap();
+    let mut log = Log::new(chain, Box::new(sink));
+    let kept = crate::checkpoint::detail(77);
+    log.append(&Entry { operation: crate::checkpoint::COPY_OPERATION, ..entry(&kept) }).unwrap();
+    for n in 0..500 {
+        log.append(&entry(&"x".repeat(n))).unwrap();
+    }
+    log.sync().unwrap();
+    drop(log);
+    let path = &segments(dir.path())[0];
+    let intact = fs::read(path).unwrap();
+    let state = |(chain, mut sink, recovery): Opened| {
+        (chain, sink.kept_before, sink.head_at(9).ok(), recovery)
+    };
+    let mut deferred = 0;
+    let offsets = (0..150).step_by(3).chain((150..intact.len()).step_by(3001));
+    for offset in offsets.map(Some).chain([None]) {
+        let mut bytes = intact.clone();
+        if let Some(offset) = offset {
+            bytes[offset] ^= 1;
+        }
+        fs::write(path, &bytes).unwrap();
+        let full = open(dir.path(), 0).map(state).map_err(|error| error.to_string());
+        fs::write(path, &bytes).unwrap();
+        let quick = reopen(dir.path(), 0).and_then(|(opened, unverified)| {
+            deferred += usize::from(unverified.is_some());
+            unverified.map_or(Ok(()), Unverified::verify).map(|()| state(opened))
+        });
+        assert_eq!(quick.map_err(|error| error.to_string()), full, "at {offset:?}");
+    }
+    assert!(deferred > 30, "{deferred}");
+}

@@ -316,10 +316,7 @@ fn scan(
     let Some((mut window, before)) = open_segment(path, first)? else { return Ok(None) };
     let mut chain = before;
     loop {
-        if window.rest().len() < Window::MAX_RECORD_LEN {
-            window.fill()?;
-        }
-        if window.rest().is_empty() {
+        if window.next_record()?.is_empty() {
             return Ok(Some((before, chain)));
         }
         let Ok((entry, length)) = chain.verify_next(window.rest()) else { return Ok(None) };

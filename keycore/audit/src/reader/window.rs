@@ -30,6 +30,14 @@ impl Window {
         &self.buffer[self.position..]
     }
 
+    /// Returns the unconsumed bytes, after a refill if they may lack part of the next record.
+    pub(crate) fn next_record(&mut self) -> io::Result<&[u8]> {
+        if self.rest().len() < Self::MAX_RECORD_LEN {
+            self.fill()?;
+        }
+        Ok(self.rest())
+    }
+
     /// Returns the file offset of the unconsumed bytes.
     pub(crate) fn offset(&self) -> u64 {
         self.offset

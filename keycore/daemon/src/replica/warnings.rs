@@ -1,4 +1,4 @@
-//! Warns of expiring certificates and missing files, and logs the changes of all warnings.
+//! Warns of expiring certificates and of missing or damaged files, and logs all warnings.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use keycore_audit::file::{OpenError, Unverified};
 use keycore_engine::Engine;
 use keycore_service::expiry::{self, Expiry};
 use keycore_wire::ClusterState;
@@ -67,6 +68,30 @@ pub(super) fn start(
             std::thread::sleep(INTERVAL);
         }
     })?;
+    Ok(())
+}
+
+/// Verifies the records that a restart has skipped, on a thread of low priority.
+pub(super) fn verify_audit_log(engine: Weak<Engine>, records: Unverified) -> io::Result<()> {
+    let (lowered_tx, lowered_rx) = std::sync::mpsc::channel::<()>();
+    std::thread::Builder::new().name("audit-verify".into()).spawn(move || {
+        crate::priority::lower();
+        drop(lowered_tx);
+        let problem = match records.verify() {
+            Ok(()) => return,
+            // The error's own advice is for an engine that has stopped.
+            Err(OpenError::Damaged { path, offset, .. }) => {
+                format!("the audit log {} is damaged at byte {offset}", path.display())
+            }
+            Err(error) => error.to_string(),
+        };
+        if let Some(engine) = engine.upgrade() {
+            let advice = "run `hsm audit verify`, and `hsm-engine check` before any restart";
+            engine.set_warning("audit log", Some(format!("{problem}; {advice}")));
+        }
+    })?;
+    // The sandbox forbids a later change of priority.
+    let _closed = lowered_rx.recv();
     Ok(())
 }
 

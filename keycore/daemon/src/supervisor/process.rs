@@ -31,7 +31,7 @@ impl ReplicaProcess {
     /// Starts `program` as replica `index`.
     ///
     /// The replica gets its own process group, so that Ctrl-C at a terminal reaches only the
-    /// supervisor. If `others_serving`, it starts at a lower priority.
+    /// supervisor. If `others_serving`, it verifies its audit log in the background.
     pub(super) fn start(
         program: &Program,
         config: &Snapshot,

@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 
 use keycore_audit::{AuditKey, Trust};
 use keycore_wire::{
-    ActivateCluster, AuditAnchors, ClusterInfo, EngineReport, InitializeCluster, Login, Secret,
+    ActivateCluster, AuditAnchors, ClusterInfo, EngineReport, InitializeCluster, Login, Random,
+    Secret,
 };
 use rustix::process::Signal;
 
@@ -110,6 +112,24 @@ fn a_deleted_audit_directory_is_restored_and_reported() {
     let operations = operations(daemon.env());
     assert!(operations.iter().any(|operation| operation == "ActivateCluster"), "{operations:?}");
     assert_eq!(operations.iter().filter(|operation| *operation == "AuditLoss").count(), 2);
+}
+
+#[test]
+fn a_restarted_engine_serves_before_it_reports_a_changed_record() {
+    let daemon = start_anchored("");
+    let mut admin = log_in(&daemon);
+    let segment = fs::File::options().write(true).open(first_segment(daemon.env())).unwrap();
+    while segment.metadata().unwrap().len() < 100_000 {
+        admin.call(&Random { length: 1 }).unwrap();
+    }
+    let bytes = fs::read(first_segment(daemon.env())).unwrap();
+    let offset = bytes.windows(6).position(|name| name == b"Random").unwrap();
+    segment.write_all_at(b"T", offset as u64).unwrap();
+    let pid = daemon.replica_pid(0).unwrap();
+    send_signal(pid, Signal::TERM);
+    daemon.await_replica(0, Some(pid));
+    await_warning(&daemon, "is damaged at byte");
+    assert!(daemon.env().run(&["check"]).1.contains("is damaged at byte"));
 }
 
 #[test]

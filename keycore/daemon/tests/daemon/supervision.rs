@@ -95,8 +95,8 @@ fn a_killed_replica_comes_back_while_the_other_serves() {
 }
 
 #[test]
-fn a_restarted_replica_has_a_low_priority_only_during_startup() {
-    let has_low_priority_start = |pid: u32| {
+fn a_restarted_replica_knows_of_the_others_and_has_their_priority() {
+    let is_restart = |pid: u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap();
         line.split(|&byte| byte == 0).any(|argument| argument == b"--give-way")
     };
@@ -108,12 +108,12 @@ fn a_restarted_replica_has_a_low_priority_only_during_startup() {
     let daemon = Daemon::start("");
     let [first, other] = replicas(&daemon);
     assert!(
-        !has_low_priority_start(first) && !has_low_priority_start(other),
-        "the first replicas start at normal priority"
+        !is_restart(first) && !is_restart(other),
+        "the first replicas verify their logs before they serve"
     );
     send_signal(first, Signal::KILL);
     let next = daemon.await_replica(0, Some(first));
-    assert!(has_low_priority_start(next));
+    assert!(is_restart(next));
     assert_eq!(priority(next), priority(other), "the event loop has normal priority");
 }
 

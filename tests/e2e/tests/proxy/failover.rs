@@ -16,7 +16,7 @@ fn drill(stack: &Stack, arguments: &[&str]) {
         .args(["drill", "--connect", &stack.address().to_string(), "--concurrency", "64"])
         .arg("--state-dir")
         .arg(stack.state_dir())
-        // Other tests may starve the new engine, which starts at a low priority.
+        // Other tests may starve the new engine.
         .args(["--max-restart", "30s"])
         .args(arguments));
     println!("{}{}", report.stdout, report.stderr);
