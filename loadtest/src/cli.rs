@@ -77,7 +77,9 @@ fn drill(state_dir: &Path, args: &DrillArgs) -> Result<bool, Error> {
     replica.process().map_err(DrillError::from)?;
     let drill = args.to_drill(replica, &state_dir.join("ca.pem"), &[])?;
     let json = args.load.json.as_deref();
-    let report = runtime()?.block_on(drill.run(|round| print_text(json, &format!("{round}\n"))))?;
+    let rounds =
+        drill.run_with(args.latency_limit(), |round| print_text(json, &format!("{round}\n")));
+    let report = runtime()?.block_on(rounds)?;
     if let Some(baseline) = &report.baseline {
         print_text(
             json,

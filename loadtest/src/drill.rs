@@ -43,6 +43,17 @@ pub struct Drill {
     pub max_restart: Duration,
 }
 
+/// The meaning of [`Drill::max_latency`].
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+pub enum LatencyLimit {
+    /// It limits the latency of each handshake.
+    Total,
+    /// It limits what the fault adds to the worst latency before it. That latency may always
+    /// double, because the remaining engine has twice the load.
+    Added,
+}
+
 /// The fault that is injected into an engine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Fault {
@@ -92,6 +103,8 @@ pub enum DrillError {
 struct FaultRecord {
     /// The time of the fault, relative to the start of the load.
     injected_at: Option<Duration>,
+    /// Latency of the slowest handshake before the fault.
+    latency_before: Duration,
     pid: Option<i32>,
     frozen: Option<Duration>,
     /// The PID of the new process, and how long the restart took.
@@ -105,8 +118,18 @@ impl Drill {
     /// # Errors
     ///
     /// Fails if the drill can't run.
-    pub async fn run(
+    pub async fn run(&self, on_round: impl FnMut(&RoundReport)) -> Result<DrillReport, DrillError> {
+        self.run_with(LatencyLimit::Total, on_round).await
+    }
+
+    /// Like [`Self::run`], with a choice of what `max_latency` limits.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the drill can't run.
+    pub async fn run_with(
         &self,
+        limit: LatencyLimit,
         mut on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
         let mut shutdown = ShutdownSignal::install()?;
@@ -119,12 +142,21 @@ impl Drill {
             max_latency =
                 max_latency.max(Duration::from_secs_f64(report.latency_ms.p99 * 10.0 / 1e3));
         }
+        let mut highest_limit = max_latency;
+        let mut limit_after = |before: Duration| {
+            let limit = match limit {
+                LatencyLimit::Total => max_latency,
+                LatencyLimit::Added => max_latency.max(before + before.max(self.max_latency)),
+            };
+            highest_limit = highest_limit.max(limit);
+            limit
+        };
         let mut rounds = Vec::new();
         for number in 1..=self.rounds {
             if number > 1 {
                 tokio::time::sleep(self.pause).await;
             }
-            let (round, interrupted) = self.round(number, max_latency, &mut shutdown).await?;
+            let (round, interrupted) = self.round(number, &mut limit_after, &mut shutdown).await?;
             on_round(&round);
             rounds.push(round);
             if interrupted {
@@ -137,7 +169,7 @@ impl Drill {
                 Fault::Stop(_) => "stop",
             },
             replica: self.number,
-            max_latency_ms: millis(max_latency),
+            max_latency_ms: millis(highest_limit),
             baseline,
             passed: rounds.iter().all(|round| round.problems.is_empty()),
             rounds,
@@ -161,7 +193,7 @@ impl Drill {
     async fn round(
         &self,
         round: u32,
-        max_latency: Duration,
+        limit_after: impl FnOnce(Duration) -> Duration,
         shutdown: &mut ShutdownSignal,
     ) -> Result<(RoundReport, bool), DrillError> {
         let mut running = self.load.clone().start()?;
@@ -181,6 +213,7 @@ impl Drill {
             other => other?,
         };
         let report = self.report(elapsed, &running);
+        let max_latency = limit_after(record.latency_before);
         let report = RoundReport {
             round,
             disturbed_at_ms: record.injected_at.map(millis),
@@ -213,6 +246,7 @@ impl Drill {
         let fault_start = Instant::now();
         let mut record = FaultRecord {
             injected_at: Some(load.started().elapsed()),
+            latency_before: load.max_latency(),
             pid: Some(pid),
             ..FaultRecord::default()
         };

@@ -24,8 +24,8 @@ mod trust;
 
 pub use cli::{Cli, DrillArgs, LoadArgs, run};
 pub use drill::{
-    Drill, DrillError, DrillReport, EngineProcess, Fault, Replica, ReplicaError, RoundReport,
-    Trigger,
+    Drill, DrillError, DrillReport, EngineProcess, Fault, LatencyLimit, Replica, ReplicaError,
+    RoundReport, Trigger,
 };
 pub use failure::Failure;
 pub use load::{Load, LoadError, Running};

@@ -50,6 +50,7 @@ struct Shared {
     timeout: Duration,
     handshakes: AtomicU64,
     failed: AtomicU64,
+    max_latency_micros: AtomicU64,
     abandoned: watch::Sender<bool>,
 }
 
@@ -80,6 +81,7 @@ impl Load {
             timeout: self.timeout,
             handshakes: AtomicU64::new(0),
             failed: AtomicU64::new(0),
+            max_latency_micros: AtomicU64::new(0),
             abandoned: watch::Sender::new(false),
         });
         let (sender, tallies) = mpsc::unbounded_channel();
@@ -153,6 +155,11 @@ impl LoadHandle {
         (self.shared.handshakes.load(Ordering::Relaxed), self.shared.failed.load(Ordering::Relaxed))
     }
 
+    /// Latency of the slowest successful handshake so far.
+    pub(crate) fn max_latency(&self) -> Duration {
+        Duration::from_micros(self.shared.max_latency_micros.load(Ordering::Relaxed))
+    }
+
     pub(crate) fn abandon(&self) {
         self.shared.schedule.stop();
         self.shared.abandoned.send_replace(true);
@@ -190,6 +197,8 @@ async fn run_client(shared: &Shared, tally: &RefCell<Tally>) {
         match result {
             Ok(latency) => {
                 tally.succeeded(latency, now);
+                let micros = latency.as_micros().try_into().unwrap_or(u64::MAX);
+                shared.max_latency_micros.fetch_max(micros, Ordering::Relaxed);
                 shared.handshakes.fetch_add(1, Ordering::Relaxed);
             }
             Err(failure) => {

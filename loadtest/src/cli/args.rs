@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::drill::{Drill, Fault, Replica, Trigger};
+use crate::drill::{Drill, Fault, LatencyLimit, Replica, Trigger};
 use crate::load::Load;
 use crate::schedule::LoadLimit;
 use crate::target::names::Numbers;
@@ -15,6 +15,7 @@ use crate::time::parse_duration;
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 const DEFAULT_CONCURRENCY: u16 = 64;
+const DEFAULT_ADDED_LATENCY: Duration = Duration::from_millis(250);
 const DEFAULT_MAX_RESTART: Duration = Duration::from_secs(2);
 
 /// Runs thousands of full TLS handshakes, and can kill engines during the load.
@@ -99,9 +100,10 @@ pub struct DrillArgs {
     /// Pause between two rounds.
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
     pub pause: Duration,
-    /// Maximum allowed handshake latency.
-    #[arg(long, value_name = "TIME", default_value = "250ms", value_parser = parse_duration)]
-    max_latency: Duration,
+    /// Maximum allowed handshake latency [default: 250ms more than the worst before the fault, or
+    /// twice that latency]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub max_latency: Option<Duration>,
     /// Run a baseline round first. The latency limit becomes ten times its p99, if that exceeds
     /// --max-latency.
     #[arg(long)]
@@ -127,6 +129,11 @@ impl DrillArgs {
     /// The number of the engine to kill or freeze.
     pub fn engine(&self) -> u16 {
         self.kill.or(self.freeze).unwrap_or(0)
+    }
+
+    /// Returns how to judge latency: only an explicit limit ignores how busy the machine is.
+    pub fn latency_limit(&self) -> LatencyLimit {
+        if self.max_latency.is_some() { LatencyLimit::Total } else { LatencyLimit::Added }
     }
 
     /// Returns the duration of a load that continues for `rest` after the fault.
@@ -174,7 +181,7 @@ impl DrillArgs {
             load,
             rounds: self.rounds,
             pause: self.pause,
-            max_latency: self.max_latency,
+            max_latency: self.max_latency.unwrap_or(DEFAULT_ADDED_LATENCY),
             baseline: self.baseline,
             max_restart: self.max_restart.unwrap_or(DEFAULT_MAX_RESTART),
         })

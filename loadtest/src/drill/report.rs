@@ -15,7 +15,7 @@ pub struct DrillReport {
     pub action: &'static str,
     /// The engine that was killed or frozen.
     pub replica: u16,
-    /// The effective latency limit.
+    /// The effective latency limit; the highest, if the rounds have different ones.
     pub max_latency_ms: f64,
     /// The baseline round that set the limit, if there was one.
     pub baseline: Option<Report>,

@@ -195,3 +195,15 @@ async fn a_load_that_ends_before_the_fault_is_an_error() {
     };
     assert!(matches!(drill.run(|_| {}).await, Err(DrillError::EndedEarly(_))));
 }
+
+#[tokio::test]
+async fn latency_before_the_fault_raises_only_a_relative_limit() {
+    let server = TestServer::start(Behaviour::Normal(200));
+    let engine = FakeEngine::start();
+    let drill = drill(engine.replica(), server.load(LoadLimit::Count(200)), Fault::Kill);
+    let limit = millis(drill.max_latency);
+    assert!(drill.run(|_| {}).await.unwrap().max_latency_ms <= limit);
+    let report = drill.run_with(LatencyLimit::Added, |_| {}).await.unwrap();
+    let added = report.max_latency_ms - limit;
+    assert!(added > 0.0 && added < report.rounds[0].load.latency_ms.max + 1.0, "{added}");
+}

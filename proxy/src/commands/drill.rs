@@ -44,7 +44,10 @@ const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
     mut_arg("concurrency", |arg| arg.help(
         "Maximum number of concurrent handshakes [default: twice --rate]"
     )),
-    mut_arg("max_latency", |arg| arg.default_value("1s")),
+    mut_arg("max_latency", |arg| arg.help(
+        "Maximum allowed handshake latency [default: 1s more than the worst before the fault, or \
+         twice that latency]"
+    )),
     mut_arg("max_restart", |arg| arg.help(
         "Maximum time for a killed engine to serve again [default: 10s, or --for if that is longer]"
     )),
@@ -125,7 +128,8 @@ impl Error {
 pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<DrillReport, Error> {
     let engine = ChosenEngine::find(options.engine(), &config.hsm)?;
     let site = site(options.load.server_name.as_deref(), &config.sites)?;
-    let drill = Drill { rounds: 1, ..plan(options.clone(), &engine, config, site)? };
+    let max_latency = options.max_latency.unwrap_or(Duration::from_secs(1));
+    let drill = Drill { rounds: 1, max_latency, ..plan(options.clone(), &engine, config, site)? };
     let address = drill.load.target.address();
     let around = LoadLimit::Duration(options.around.unwrap_or_default());
     let load = Load { extent: around, ..drill.load.clone() };
@@ -153,7 +157,7 @@ pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<Dr
             });
         }
         let after_baseline = SignatureCounts::fetch(admin);
-        let mut outcome = drill.run(|_| ()).await?;
+        let mut outcome = drill.run_with(options.latency_limit(), |_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
         let after_drill = SignatureCounts::fetch(admin);
         let after = run_load(&load, "after:   ").await?;
