@@ -27,6 +27,7 @@ mod report;
 mod retention;
 mod space;
 mod verify;
+mod window;
 
 pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;

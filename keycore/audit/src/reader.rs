@@ -1,7 +1,5 @@
 //! Reads the log of one replica record by record and verifies the chain, in constant memory.
 
-pub(crate) mod window;
-
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +12,7 @@ use crate::file::{self, HEADER_LEN, Header, HeaderError};
 use crate::pairing::Changes;
 use crate::record::Record;
 use crate::report::{ReplicaReport, VerifyError, Violation};
-use window::Window;
+use crate::window::Window;
 
 /// Trusted data from outside the logs, to verify them against.
 #[derive(Debug, Clone, Copy, Default)]

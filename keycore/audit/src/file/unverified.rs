@@ -6,7 +6,7 @@ use crate::chain::{self, Chain, Head};
 use crate::checkpoint;
 use crate::file::segment::{HEADER_LEN, Header};
 use crate::file::{MAX_SEGMENT_LEN, OpenError, io_error, open_regular};
-use crate::reader::window::Window;
+use crate::window::Window;
 
 /// Number of bytes at the end of a segment that recovery always verifies.
 const TAIL_LEN: u64 = 64 << 10;

@@ -13,9 +13,9 @@ use crate::checkpoint::AuditKey;
 use crate::file::{self, HEADER_LEN, Header};
 use crate::log::{AuditError, Damage, Log};
 use crate::reader::parse_checkpoint;
-use crate::reader::window::Window;
 use crate::report::VerifyError;
 use crate::retention::Retention;
+use crate::window::Window;
 
 /// Maximum number of segments per update, so that a long backlog does not delay checkpoints.
 const MAX_SEGMENTS: usize = 4;
