@@ -55,8 +55,9 @@ impl CaaAccount {
         let tag = if has_own_tag { "issuewild" } else { "issue" };
         let grants = records.iter().filter(|record| record.tag == tag);
         let grants: Vec<_> = grants.map(|record| Grant(&record.value)).collect();
+        let no_issue_record = || Verdict::Open("there is no issue record".to_owned());
         if grants.is_empty() {
-            return Verdict::Open("there is no issue record".to_owned());
+            return no_issue_record();
         }
         if !grants.iter().any(|grant| grant.allows(self)) {
             return Verdict::Excluded(format!("no {tag} record allows it"));
@@ -64,13 +65,20 @@ impl CaaAccount {
         if !grants.iter().any(|grant| grant.allows(self) && grant.allows_method(challenge)) {
             return Verdict::Excluded(format!("validationmethods lacks {}", challenge.name()));
         }
-        let is_exclusive = |grant: &&Grant<'_>| {
+        let is_exclusive = |grant: &Grant<'_>| {
             grant.issuer().is_empty()
                 || (grant.allows(self) && grant.values("accounturi").len() == 1)
         };
-        match grants.iter().find(|grant| !is_exclusive(grant)) {
-            Some(Grant(text)) => Verdict::Open(format!("there is {tag} \"{}\"", sanitize(text))),
-            None => Verdict::Restricted,
+        // Both tags count: a visitor accepts a certificate for the name or for its wildcard.
+        let is_open = |record: &&CaaRecord| {
+            matches!(&*record.tag, "issue" | "issuewild") && !is_exclusive(&Grant(&record.value))
+        };
+        match records.iter().find(is_open) {
+            Some(CaaRecord { tag, value, .. }) => {
+                Verdict::Open(format!("there is {tag} \"{}\"", sanitize(value)))
+            }
+            None if records.iter().any(|record| record.tag == "issue") => Verdict::Restricted,
+            None => no_issue_record(),
         }
     }
 }

@@ -24,8 +24,9 @@ pub(super) enum AcmeError {
     #[error(transparent)]
     Encoding(#[from] hsm_certs::Error),
     #[error(
-        "the key labelled {0} has the wrong type: delete it or configure another label; if it is \
-         only disabled, enable it"
+        "the key labelled {0} is disabled or has the wrong type: run hsm key enable {0}, or else \
+         configure another label. Another account key means another account, which CAA records \
+         must allow"
     )]
     WrongKey(String),
     #[error(

@@ -23,6 +23,9 @@ use crate::signing::SharedObjects;
 use crate::signing::keys::KeySource;
 pub(crate) use inspection::inspect;
 
+/// A reason for revocation (RFC 5280, 5.3.1).
+const KEY_COMPROMISE: u8 = 1;
+
 /// A command of `hsm-proxy acme`.
 pub(crate) enum AccountCommand {
     /// Describes the account. `accept` also accepts one that replaces the remembered account.
@@ -39,7 +42,7 @@ pub(crate) enum AccountCommand {
 /// The failure of an [`AccountCommand`].
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub(crate) struct AccountError(AcmeError);
+pub(crate) struct AccountError(Box<AcmeError>);
 
 impl AccountCommand {
     /// Runs the command, and returns the lines to print. Blocks.
@@ -53,7 +56,7 @@ impl AccountCommand {
             Self::Restrict => operator.restrict().await,
             Self::Revoke { certificate, reason } => operator.revoke(certificate, reason).await,
         });
-        lines.map_err(AccountError)
+        lines.map_err(|error| AccountError(Box::new(error)))
     }
 }
 
@@ -134,7 +137,15 @@ impl Operator<'_> {
             Err(failure) if failure.is("alreadyRevoked") => "was already revoked",
             outcome => outcome.map(|()| "is revoked")?,
         };
-        Ok(vec![format!("the certificate {outcome}; if a site uses it, run hsm-proxy renew HOST")])
+        // A renewal keeps the key.
+        let first = if reason == Some(KEY_COMPROMISE) {
+            "hsm key rotate for its key, and then "
+        } else {
+            ""
+        };
+        Ok(vec![format!(
+            "the certificate {outcome}; if a site uses it, run {first}hsm-proxy renew HOST"
+        )])
     }
 
     async fn describe(&self, account: &Account) -> Result<Vec<String>, AcmeError> {

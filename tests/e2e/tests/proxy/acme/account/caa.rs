@@ -27,6 +27,9 @@ two CAA 0 issue "ca.test; OURS"
 two CAA 0 issue "other.test; OURS"
 wild CAA 0 issue "ca.test; OURS"
 wild CAA 0 issuewild ";"
+only-wild CAA 0 issuewild "ca.test; OURS"
+open-wild CAA 0 issue "ca.test; OURS"
+open-wild CAA 0 issuewild "other.test"
 *.bound CAA 0 issue ";"
 theirs CAA 0 issue "ca.test; OURS0"
 twice CAA 0 issue "ca.test; OURS; OURS"
@@ -50,6 +53,8 @@ below.test: open to other accounts: there is no issue record;
 report.bound.test: open to other accounts: there is no issue record at report.bound.test
 any.test: open to other accounts: there is issue "ca.test" at
 two.test: open to other accounts: there is issue "other.test;
+*.only-wild.test: open to other accounts: there is no issue record
+www.open-wild.test: open to other accounts: there is issuewild "other.test"
 many.test: open to other accounts
 loop.test: the lookup failed
 no-zone.invalid: the lookup failed
