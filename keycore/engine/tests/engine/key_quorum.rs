@@ -877,7 +877,7 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
     }
     assert_eq!(
         web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(),
-        12
+        13
     );
 }
 
