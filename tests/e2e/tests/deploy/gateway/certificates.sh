@@ -128,6 +128,9 @@ check_acme() {
     await_served www www.pem
     await 'Programmed True .*' listener www
     await '.* the ACME order failed.*' listener a-name-that-the-ca-can-neither-resolve-nor-validate
+    # The only account key is the restricted one.
+    expect 1 count_keys hsm-proxy-acme-account
+    expect 1 count_keys hsm-proxy-acme-account-restricted
 }
 
 check_secrets() {
