@@ -31,6 +31,9 @@ const SETTINGS: &str = "restart-wait = '1s'\nprobe-interval = '1s'\n";
 
 const OPERATIONS_PER_FAULT: usize = 3;
 
+/// The longest time for which a generated rule hides a new key.
+const MAX_LATENESS: Duration = Duration::from_secs(2);
+
 /// The pause between a client's handshakes.
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -69,6 +72,8 @@ fn check(device: &dyn Device, random: Rng) {
         fs::create_dir(cluster.engines.path(&format!("{user}.session"))).unwrap();
         hsm(&cluster, user, &format!("--user {user} --password-file {user} login")).success();
     }
+    // A `late` rule hides keys by their age, so it would also hide the sites' new keys.
+    thread::sleep(MAX_LATENESS);
     let clients = Clients::default();
     let mut model = Model {
         device,
