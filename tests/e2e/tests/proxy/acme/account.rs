@@ -141,8 +141,9 @@ fn a_rollover_survives_a_kill_before_and_after_each_request() {
     fixture.start_proxy();
     let mut moved = Vec::new();
     for step in 0.. {
+        // The relay would count the requests of a running proxy as steps.
+        fixture.proxy.program = None;
         let account = fixture.use_unrestricted_key(&format!("account-{step}"));
-        fixture.proxy.command(&["reload"]).success();
         let text = fs::read_to_string(fixture.path("proxy.toml")).unwrap();
         let config = fixture.path("killed.toml");
         fs::write(&config, text.replace(engine.to_str().unwrap(), relayed.to_str().unwrap()))
@@ -153,6 +154,7 @@ fn a_rollover_survives_a_kill_before_and_after_each_request() {
             assert_eq!(code, 0);
             break;
         }
+        fixture.start_proxy();
         fixture.renew();
         let state = fixture.proxy.command(&["acme", "account"]).success();
         moved.push(state.contains("(restricted)"));
