@@ -48,6 +48,8 @@ tests:
       - {series: 'hsm_kms_request_seconds_count{outcome="ok"}', values: 0+9x180}
       - {series: 'up{job="hsm-gateway"}', values: 1x180}
       - {series: hsm_gateway_ready, values: 1x180}
+      - {series: 'hsm_gateway_leader{pod="a"}', values: 1x180}
+      - {series: 'hsm_gateway_leader{pod="b"}', values: 0x180}
       - {series: hsm_gateway_watch_age_seconds, values: 60x180}
       - {series: hsm_gateway_failing_status_writes, values: 0x180}
       - {series: hsm_gateway_failing_provisions, values: 0x180}
@@ -106,6 +108,7 @@ tests:
       - {series: 'hsm_kms_request_seconds_count{outcome="failed"}', values: 0+1x180}
       - {series: 'up{job="hsm-gateway"}', values: 0x180}
       - {series: hsm_gateway_ready, values: 0x180}
+      - {series: hsm_gateway_leader, values: 0x180}
       - {series: hsm_gateway_watch_age_seconds, values: 60x180}
       - {series: hsm_gateway_failing_status_writes, values: 0x180}
       - {series: hsm_gateway_failing_provisions, values: 1x180}
@@ -120,4 +123,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 44}]
+        exp_samples: [{value: 45}]
