@@ -119,11 +119,15 @@ fn a_restarted_engine_serves_before_it_reports_a_changed_record() {
     let daemon = start_anchored("");
     let mut admin = log_in(&daemon);
     let segment = fs::File::options().write(true).open(first_segment(daemon.env())).unwrap();
-    while segment.metadata().unwrap().len() < 100_000 {
+    let offset = await_some("a record to change", || {
+        admin.call(&Random { length: 1 }).unwrap();
+        let bytes = fs::read(first_segment(daemon.env())).unwrap();
+        bytes.windows(6).position(|name| name == b"Random")
+    });
+    // The end of the segment is verified before the engine serves.
+    while segment.metadata().unwrap().len() < offset as u64 + 100_000 {
         admin.call(&Random { length: 1 }).unwrap();
     }
-    let bytes = fs::read(first_segment(daemon.env())).unwrap();
-    let offset = bytes.windows(6).position(|name| name == b"Random").unwrap();
     segment.write_all_at(b"T", offset as u64).unwrap();
     let pid = daemon.replica_pid(0).unwrap();
     send_signal(pid, Signal::TERM);
