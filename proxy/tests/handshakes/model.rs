@@ -1,4 +1,4 @@
-//! Compares the proxy with a model of docs/routes.md, on generated sites and requests.
+//! Compares the proxy with a model of docs/routes-reference.md, on generated sites and requests.
 //!
 //! * `HSM_TEST_SEED` selects other sites, and `HSM_TEST_SITES` their number.
 //! * With `HSM_TEST_LOGS`, a running proxy's answers are written to `answers` in that directory, so

@@ -1,4 +1,4 @@
-//! The rules of docs/routes.md, written from the manual and without the proxy's code.
+//! The rules of docs/routes-reference.md, written from the manual and without the proxy's code.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -281,7 +281,7 @@ impl<'a> Model<'a> {
         self.rivals.extend(rivals);
     }
 
-    /// docs/static-files.md: answers the request for `path`, which is rewritten to `target`.
+    /// docs/static-files-reference.md: answers the request for `path`, rewritten to `target`.
     fn serve(&mut self, route: &'a Table, path: &str, target: &str) -> Answer {
         let fallback = self.setting(route, "fallback");
         let missing = match fallback {
