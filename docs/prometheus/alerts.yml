@@ -1,5 +1,5 @@
 # Alerting rules for Prometheus. Scrape the proxies as the job hsm-proxy, the KMS gateways as
-# hsm-kms, and the Kubernetes controller as hsm-gateway. See metrics.md.
+# hsm-kms, and the Kubernetes controller as hsm-gateway. See monitoring.md.
 groups:
   - name: hsm-proxy
     rules:
