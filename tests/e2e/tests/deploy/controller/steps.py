@@ -322,9 +322,14 @@ def report_a_stalled_rollout(controller):
 
 def leave_the_size_to_an_autoscaler(_):
     [deployment] = api.keys("deployments")
-    api.put(deployment, spec={"replicas": 7})
-    until(lambda: "template" in api.objects[deployment]["spec"])
-    assert api.objects[deployment]["spec"]["replicas"] == 7
+
+    def keeps_the_size():
+        api.put(deployment, spec={"replicas": 7})
+        until(lambda: "template" in api.objects[deployment]["spec"])
+        return api.objects[deployment]["spec"].get("replicas") == 7
+
+    # The controller's first write may be in flight, and the mock replaces the whole spec with it.
+    until(keeps_the_size)
 
 
 def keep_the_proxies_of_what_cannot_be_read(controller):
