@@ -29,6 +29,8 @@ mod header_name;
 mod http;
 mod import;
 mod labels;
+#[cfg(test)]
+mod log_capture;
 mod metrics;
 mod next_poll;
 mod observe;

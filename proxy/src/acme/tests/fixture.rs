@@ -1,7 +1,6 @@
 //! The fixture for tests of a complete ACME attempt.
 
-use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use keycore_wire::{Attributes, KeyAlgorithm, KeyTemplate};
@@ -37,20 +36,6 @@ pub(super) struct Fixture {
     pub(super) files: tempfile::TempDir,
     pub(super) progress: Progress,
     pub(super) schedule: Schedule,
-}
-
-/// The lines that this thread logs.
-#[derive(Clone, Default)]
-struct Lines(Arc<Mutex<Vec<u8>>>);
-
-impl io::Write for Lines {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 impl Fixture {
@@ -145,19 +130,10 @@ impl Fixture {
 
     /// Makes an attempt, and returns the lines that it logs.
     pub(super) async fn attempt(&mut self) -> Vec<String> {
-        let lines = Lines::default();
-        let writer = lines.clone();
-        let subscriber = tracing_subscriber::fmt()
-            .with_max_level(tracing::Level::INFO)
-            .with_ansi(false)
-            .with_writer(move || writer.clone())
-            .finish();
-        let guard = tracing::subscriber::set_default(subscriber);
+        let log = crate::log_capture::LogCapture::start();
         let attempt = self.client.attempt(&self.site, &mut self.progress, &mut self.schedule);
         timeout(TEST_TIMEOUT, attempt).await.expect("the attempt timed out");
-        drop(guard);
-        let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
-        text.lines().map(str::to_owned).collect()
+        log.text().lines().map(str::to_owned).collect()
     }
 
     /// Asserts that two attempts fail for this reason, without side effects.

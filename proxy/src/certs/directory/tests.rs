@@ -236,13 +236,7 @@ async fn unknown_names_are_rate_limited_and_evict_no_certificate() {
 #[tokio::test]
 async fn errors_about_broken_files_are_throttled() {
     let fixture = Fixture::new();
-    let log = fixture.files.path().join("log");
-    let lines = tracing_subscriber::fmt()
-        .with_writer(Arc::new(std::fs::File::create(&log).unwrap()))
-        .finish();
-    // With a single subscriber, tracing lets a test on another thread disable the log statement.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let _this_thread_only = tracing::subscriber::set_default(lines);
+    let log = crate::log_capture::LogCapture::start();
     let hosts: Vec<_> = (0..40).map(|number| format!("s{number}.example")).collect();
     for host in &hosts {
         fixture.write(&format!("{host}.pem"), host);
@@ -256,8 +250,7 @@ async fn errors_about_broken_files_are_throttled() {
     for host in &hosts {
         assert!(fixture.find(host).await.unwrap().is_some(), "the previous certificate is served");
     }
-    let logged =
-        std::fs::read_to_string(&log).unwrap().matches("keeping the previous certificate").count();
+    let logged = log.text().matches("keeping the previous certificate").count();
     // On a slow machine, the throttle admits a few more lines.
     assert!((16..40).contains(&logged), "{logged} lines");
 }

@@ -249,7 +249,7 @@ mod tests {
         let _unix = UnixListener::bind(&socket).unwrap();
         let listening = TcpListener::bind("127.0.0.1:0").unwrap();
         let good = listening.local_addr().unwrap();
-        let dead = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let [dead] = hsm_hosts::address::free();
         let config = format!(
             "[[upstream]]\nname = \"app\"\nservers = \
              [\"http://{good}\", \"http://{dead}\", \"unix:{}\", \"unix:/nonexistent.sock\"]\n\
@@ -258,13 +258,9 @@ mod tests {
             socket.display(),
             good.port()
         );
-        let log = directory.path().join("log");
-        let lines =
-            tracing_subscriber::fmt().with_writer(Arc::new(fs::File::create(&log).unwrap()));
-        let guard = tracing::subscriber::set_default(lines.finish());
+        let log = crate::log_capture::LogCapture::start();
         let warnings = unreachable_upstreams(&Config::parse(&config).unwrap(), |_| None);
-        drop(guard);
-        let logged = fs::read_to_string(&log).unwrap();
+        let logged = log.text();
         assert!(
             [good, dead].iter().all(|server| logged.contains(&format!("http://{server}"))),
             "{logged}"

@@ -7,13 +7,9 @@ use super::*;
 
 /// Sends a request that must get 502, and checks that one line names `upstream` and `reason`.
 async fn assert_logged(proxy: &Proxy, request: &str, upstream: SocketAddr, reason: &str) {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let lines = tracing_subscriber::fmt().with_writer(Arc::new(file.reopen().unwrap())).finish();
-    // With a single subscriber, tracing lets a test on another thread disable the log statement.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let _this_thread_only = tracing::subscriber::set_default(lines);
+    let log = crate::log_capture::LogCapture::start();
     assert_eq!(status(&send(proxy, request).await), 502);
-    let log = std::fs::read_to_string(file.path()).unwrap();
+    let log = log.text();
     let upstream = upstream.to_string();
     assert!(log.lines().any(|line| line.contains(&upstream) && line.contains(reason)), "{log}");
 }
