@@ -24,7 +24,7 @@ const KEPT_PREFIX: &str = "kept+";
 
 /// The CAs of the certificates in `acme.state-dir`. Clients may not trust one that is no longer
 /// configured, such as a staging CA.
-pub(crate) struct Origins(HashMap<PathBuf, bool>);
+pub(crate) struct Origins(HashMap<PathBuf, Origin>);
 
 impl Origins {
     /// Blocks. If the directory can't be read, no origin is known.
@@ -32,7 +32,14 @@ impl Origins {
         let ca = settings.directory.to_string();
         let origin = move |certificate| {
             let files = SiteFiles { certificate };
-            is_from(&files.read(), &ca).map(|is_configured| (files.certificate, is_configured))
+            let progress = files.read();
+            let is_current = progress.order_params.split(' ').next() == Some(ca.as_str());
+            let origin = match is_from(&progress, &ca) {
+                Some(is_configured) => Origin::Ca { is_configured },
+                None if is_current && is_kept(&files.certificate) => Origin::Kept,
+                None => return None,
+            };
+            Some((files.certificate, origin))
         };
         let read = |path: &Path| Ok(pem_files(path)?.into_iter().filter_map(origin).collect());
         Self(file_io::call(&settings.state_dir, read).unwrap_or_default())
@@ -40,8 +47,24 @@ impl Origins {
 
     /// Whether the configured CA has issued the certificate in a file. `None` if that is unknown.
     pub(crate) fn is_configured_ca(&self, certificate: &Path) -> Option<bool> {
-        self.0.get(certificate).copied()
+        match self.0.get(certificate)? {
+            Origin::Ca { is_configured } => Some(*is_configured),
+            Origin::Kept => None,
+        }
     }
+
+    /// Returns the certificates that sites had when they changed to the configured CA.
+    pub(crate) fn kept(&self) -> impl Iterator<Item = &PathBuf> {
+        self.0.iter().filter(|(_, origin)| matches!(origin, Origin::Kept)).map(|(path, _)| path)
+    }
+}
+
+enum Origin {
+    Ca {
+        is_configured: bool,
+    },
+    /// The operator has provided it, and it was in use while the current CA was configured.
+    Kept,
 }
 
 fn is_from(progress: &Progress, ca: &str) -> Option<bool> {
@@ -62,7 +85,9 @@ pub(super) fn adopt(
         interim.iter().partition(|it| it.path.parent() == files.certificate.parent());
     // The configuration no longer names these files, so a restart would not find them.
     for chain in foreign.into_iter().filter_map(RetainedChain::certificates) {
-        kept(files, &chain[0]).install(&to_pem(&chain))?;
+        let kept = kept(files, &chain[0]);
+        kept.write(&kept.read().for_other_site(order_params))?;
+        kept.install(&to_pem(&chain))?;
     }
     let suitable = |files: &SiteFiles| {
         let chain = load_valid(files).filter(|_| is_from(&files.read(), ca) != Some(false));
@@ -138,7 +163,7 @@ fn replace_superseded(
         if is_kept(&other.certificate) {
             if is_copy || is_superseded || chain.is_none() {
                 fs::remove_file(&other.certificate).map_err(failed)?;
-                // A certificate from a configured file has none.
+                // Earlier releases stored none for a certificate from a configured file.
                 let _ = fs::remove_file(other.progress());
             }
         } else if (is_copy || is_superseded)

@@ -49,6 +49,7 @@ impl CertificateIndex {
                 path: path.to_owned(),
                 certificate: Arc::clone(certificate),
                 is_from_configured_ca,
+                is_kept: false,
             });
         }
     }
@@ -57,6 +58,11 @@ impl CertificateIndex {
     pub(crate) fn set_previous(&mut self, hosts: &[HostPattern], served: &Arc<LoadedCertificate>) {
         let entries = hosts.iter().map(|host| (host.certified_name().into(), Arc::clone(served)));
         self.previous.extend(entries);
+    }
+
+    /// Marks the certificate from `path` as one that a site had when it changed to ACME.
+    pub(crate) fn set_kept(&mut self, path: &Path) {
+        self.certificates.iter_mut().for_each(|it| it.is_kept |= it.path == path);
     }
 
     /// Returns the names of its certificates that a wildcard matches, but for that wildcard itself.
@@ -113,6 +119,7 @@ struct Entry {
     path: PathBuf,
     certificate: Arc<LoadedCertificate>,
     is_from_configured_ca: bool,
+    is_kept: bool,
 }
 
 impl Entry {
@@ -129,6 +136,8 @@ impl Entry {
             Preference::ConfiguredCa
         } else if self.is(previous) {
             Preference::Previous
+        } else if self.is_kept {
+            Preference::Kept
         } else if self.is(own) {
             Preference::Own
         } else {
@@ -143,6 +152,8 @@ enum Preference {
     Other,
     /// It is in the file of the host's site.
     Own,
+    /// A site was served with it when it changed to `acme.directory`. This survives a restart.
+    Kept,
     /// The host was served with it before the reload.
     Previous,
     /// It was ordered from `acme.directory`.

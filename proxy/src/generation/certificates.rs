@@ -328,6 +328,11 @@ impl<'a> CertificateLoader<'a> {
                 add(&mut index, &path, &certificate, is_configured);
             }
         }
+        self.origins
+            .get()
+            .into_iter()
+            .flat_map(acme::Origins::kept)
+            .for_each(|it| index.set_kept(it));
         index
     }
 

@@ -184,8 +184,25 @@ fn no_edit_brings_back_a_certificate_of_the_staging_ca() {
         fixture.load(&sites, step);
         assert_eq!([a, b, c, e].map(|name| fixture.serves(name)), [true; 4], "reload {step}");
     }
+    fixture.await_idle(&sites[2]);
     fixture.restart();
-    assert_eq!([a, b, c].map(|name| fixture.serves(name)), [true; 3]);
+    assert_eq!([a, b, c, e].map(|name| fixture.serves(name)), [true; 4]);
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn a_change_of_the_ca_does_not_bring_back_the_file_that_acme_has_replaced() {
+    let home = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(ProxyProcess::new(home.path()));
+    let sites = [acme(&NAMES[1..2])];
+    fixture.serve(&[Site { source: Source::File, ..sites[0].clone() }]);
+    fixture.serve(&sites);
+    let first_root = fs::read(fixture.authority.root()).unwrap();
+    fixture.switch_authority();
+    fixture.authority.stop();
+    fs::write(&fixture.roots, first_root).unwrap();
+    fixture.load(&sites, 0);
+    assert!(fixture.serves(NAMES[1]));
 }
 
 #[test]
@@ -348,8 +365,9 @@ impl Fixture {
     /// Returns the names of each certificate of the CA in the state directory.
     fn ordered_certificates(&self) -> Vec<BTreeSet<String>> {
         let files = fs::read_dir(self.proxy.directory.join("acme")).into_iter().flatten();
+        let provided = fs::read(self.proxy.directory.join("file.pem")).ok();
         let files = files.map(|entry| entry.unwrap().path()).filter(|path| {
-            path.extension().is_some_and(|it| it == "pem") && path.with_extension("json").exists()
+            path.extension().is_some_and(|it| it == "pem") && fs::read(path).ok() != provided
         });
         files.map(|path| names_of(&path)).collect()
     }
