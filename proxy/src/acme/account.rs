@@ -1,5 +1,6 @@
 //! An ACME account, and the requests signed with its key.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -32,6 +33,8 @@ pub(super) struct Account {
     signer: RequestSigner,
     /// The account URL, which is the `kid` of its requests.
     pub(super) url: AcmeText,
+    /// The contacts, if the CA has listed any or the account is new. Let's Encrypt lists none.
+    pub(super) contacts: Option<BTreeSet<String>>,
 }
 
 impl Account {
@@ -113,7 +116,10 @@ impl Registrar<'_> {
         let contacts =
             settings.contact.iter().map(|it| field(it.as_str())).collect::<Result<_, _>>()?;
         let terms_agreed = settings.terms_agreed;
-        self.new_account(key, &AcmePayload::NewAccount { terms_agreed, contacts, binding }).await
+        let payload = AcmePayload::NewAccount { terms_agreed, contacts, binding };
+        let mut account = self.new_account(key, &payload).await?;
+        account.contacts.get_or_insert_with(|| configured_contacts(settings));
+        Ok(account)
     }
 
     /// Asks the CA at `url` to move an account from an unrestricted key to `new`.
@@ -140,7 +146,11 @@ impl Registrar<'_> {
     ) -> Result<Account, AcmeError> {
         let signer = self.signer(key);
         let reply = signer.send(&self.directory.new_account, None, payload).await?;
-        Ok(Account { signer, url: field(&location(&reply)?.to_string())? })
+        let body: serde_json::Value = reply.json().unwrap_or_default();
+        let listed = body["contact"].as_array().filter(|it| !it.is_empty());
+        let contacts =
+            listed.map(|it| it.iter().filter_map(|it| Some(it.as_str()?.to_lowercase())).collect());
+        Ok(Account { signer, url: field(&location(&reply)?.to_string())?, contacts })
     }
 
     fn signer(&self, key: AccountKey) -> RequestSigner {
@@ -232,6 +242,11 @@ impl RequestSigner {
         })
         .await
     }
+}
+
+/// Returns `acme.contact` in the form of [`Account::contacts`]. CAs may change the case and order.
+pub(super) fn configured_contacts(settings: &AcmeSettings) -> BTreeSet<String> {
+    settings.contact.iter().map(|it| it.as_str().to_lowercase()).collect()
 }
 
 /// Converts a string for use in a request.

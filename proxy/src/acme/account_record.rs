@@ -1,13 +1,14 @@
 //! Remembers the account in an object in the engines, so that all proxies notice when it is
 //! replaced or gets another key.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use keycore_wire::{AcmeText, GivenId, GivenLabel, ObjectClass, ObjectContent};
 use serde::{Deserialize, Serialize};
 
-use super::account::Account;
-use super::error::AcmeError;
+use super::account::{Account, configured_contacts};
+use super::error::{AcmeError, sanitize};
 use super::{fingerprint, on_blocking_thread};
 use crate::config::AcmeSettings;
 use crate::signing::SharedObjects;
@@ -19,15 +20,19 @@ pub(super) struct AccountRecord {
     /// The first account, or the one that the operator has accepted since. CAA records may name it.
     pub(super) accepted_url: AcmeText,
     pub(super) is_restricted: bool,
+    /// `None` if they are unknown.
+    contacts: Option<BTreeSet<String>>,
 }
 
 impl AccountRecord {
     /// Describes `account` as the successor of the `previous` record.
     pub(super) fn new(account: &Account, previous: Option<&Self>) -> Self {
+        let known = || previous.filter(|it| it.url == account.url)?.contacts.clone();
         Self {
             url: account.url.clone(),
             accepted_url: previous.map_or(&account.url, |record| &record.accepted_url).clone(),
             is_restricted: account.key().is_restricted,
+            contacts: account.contacts.clone().or_else(known),
         }
     }
 
@@ -60,6 +65,17 @@ impl AccountRecord {
         };
         let objects = Arc::clone(objects);
         on_blocking_thread(move || Ok(objects.put(&content).map(drop)?)).await
+    }
+
+    /// Returns a warning if `acme.contact` differs from the account's contacts.
+    pub(super) fn contact_warning(&self, settings: &AcmeSettings) -> Option<String> {
+        let contacts = self.contacts.as_ref().filter(|it| **it != configured_contacts(settings))?;
+        Some(format!(
+            "acme.contact is not applied: the account was registered with {}, which the proxy \
+             can't change. Set that value, or register a new account with another account-key and \
+             update the CAA records",
+            sanitize(&serde_json::json!(contacts).to_string())
+        ))
     }
 
     /// Returns a warning if the account was replaced, until the operator accepts the new one.

@@ -174,7 +174,11 @@ impl Operator<'_> {
 
     async fn warnings(&self, account: &Account) -> Result<Vec<String>, AcmeError> {
         let record = AccountRecord::new(account, self.record().await?.as_ref());
-        let warnings = [record.replacement_warning(), account.key().unrestricted_warning()];
+        let warnings = [
+            record.replacement_warning(),
+            record.contact_warning(&self.config.acme),
+            account.key().unrestricted_warning(),
+        ];
         Ok(warnings.into_iter().flatten().collect())
     }
 

@@ -37,7 +37,7 @@ impl AcmeClient {
         if let Some(objects) = &self.objects {
             let stored = AccountRecord::read(objects, settings).await?;
             let record = AccountRecord::new(&account, stored.as_ref());
-            self.report_replacement(Some(&record)).await;
+            self.report_changes(Some(&record)).await;
             // A renewal matters more, and the next order tries again.
             if let Err(error) = record.write(objects, settings, stored.as_ref()).await {
                 tracing::warn!(%error, "can't store the ACME account's URL in the engines");
@@ -72,7 +72,7 @@ impl AcmeClient {
         }
         let record = current.1.as_ref();
         if seen.is_none_or(|(_, known)| known.as_ref() != record) {
-            self.report_replacement(record).await;
+            self.report_changes(record).await;
             let keys = Arc::clone(&self.keys);
             let label = self.settings.account_key.clone();
             let is_restricted = record.is_none_or(|record| record.is_restricted);
@@ -93,10 +93,11 @@ impl AcmeClient {
         }
     }
 
-    async fn report_replacement(&self, record: Option<&AccountRecord>) {
+    async fn report_changes(&self, record: Option<&AccountRecord>) {
         let warning = record.and_then(AccountRecord::replacement_warning);
         self.metrics.set_account_replaced(warning.is_some());
-        if let Some(warning) = warning {
+        let contact = record.and_then(|it| it.contact_warning(&self.settings));
+        for warning in [warning, contact].into_iter().flatten() {
             self.warn_once(warning).await;
         }
     }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use hsm_e2e::front::replace;
 use hsm_e2e::{
     Authority, AuthorityOptions, AuthorityTools, Stack, binary, run, sample_or_full, wait,
 };
@@ -128,6 +129,28 @@ fn a_new_account_is_restricted_revokes_and_is_not_replaced_silently() {
     await_metric(1);
     assert_ne!(fixture.acme("account --accept", "(restricted)"), first);
     await_metric(0);
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn a_changed_or_added_contact_is_reported() {
+    const CONTACT: &str = r#"["mailto:ops@a.example"]"#;
+    let mut fixture = Fixture::new();
+    fixture.start_proxy();
+    let file = fixture.path("proxy.toml");
+    let first = fs::read_to_string(&file).unwrap();
+    // Pebble lists no contacts for the second account, like Let's Encrypt for all.
+    for (key, registered) in [("'account'", CONTACT), ("'second'", "[]")] {
+        let set = |to| replace(&file, first.replace("'account'", key).replace(CONTACT, to));
+        let check = || fixture.proxy.command(&["check"]).success();
+        set(registered);
+        fixture.acme("account", "(restricted)");
+        assert!(!check().contains("is not applied"));
+        set("['mailto:new@a.example']");
+        let warning = format!("is not applied: the account was registered with {registered}");
+        assert!(check().contains(&warning));
+        wait::eventually(&warning, || fixture.proxy.log().contains(&warning));
+    }
 }
 
 #[test]
