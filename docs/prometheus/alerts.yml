@@ -114,6 +114,18 @@ groups:
         expr: hsm_proxy_engine_warning == 1
         labels: {severity: warning}
         annotations: {summary: An engine needs attention. /readyz has the reason.}
+      # For the Helm chart; needs kube-state-metrics. Running pods keep their copy of a Secret.
+      - alert: SecretDeleted
+        expr: >-
+          label_replace(
+            max by (namespace, secret) (max_over_time(
+              kube_secret_info{secret=~".+-(unseal|passwords|kmsproxy|tls|gateway|etcd)"}[15d]))
+            unless on (namespace, secret) kube_secret_info,
+            "statefulset", "$1-engine", "secret", "(.+)-[a-z]+")
+          and on (namespace, statefulset) kube_statefulset_created
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: Restore the Secret before any pod restarts. See failures.md.}
       - alert: BackupOverdue
         expr: >-
           time() - hsm_proxy_engine_last_backup_timestamp_seconds

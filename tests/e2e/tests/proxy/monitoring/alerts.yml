@@ -36,6 +36,12 @@ tests:
       - {series: 'hsm_proxy_spans_total{result="exported"}', values: 0+9x180}
       - {series: hsm_proxy_engine_up, values: 1x180}
       - {series: hsm_proxy_engine_warning, values: 0x180}
+      # kube-state-metrics has moved, and the other Secrets belong to no installed release.
+      - {series: 'kube_statefulset_created{namespace="a",statefulset="h-m-engine"}', values: 1x180}
+      - {series: 'kube_secret_info{namespace="a",secret="h-m-unseal",instance="1"}', values: 1x9}
+      - {series: 'kube_secret_info{namespace="a",secret="h-m-unseal",instance="2"}', values: 1x180}
+      - {series: 'kube_secret_info{namespace="a",secret="shop-tls"}', values: 1x9}
+      - {series: 'kube_secret_info{namespace="b",secret="h-m-unseal"}', values: 1x9}
       - {series: hsm_proxy_engine_last_backup_timestamp_seconds, values: 1x180}
       - {series: hsm_proxy_engine_backup_interval_seconds, values: 86400x180}
       - {series: hsm_proxy_engine_store_up, values: 1x180}
@@ -96,6 +102,8 @@ tests:
       - {series: 'hsm_proxy_spans_total{result="failed"}', values: 0+1x180}
       - {series: hsm_proxy_engine_up, values: 0x180}
       - {series: hsm_proxy_engine_warning, values: 1x180}
+      - {series: 'kube_statefulset_created{namespace="a",statefulset="h-m-engine"}', values: 1x180}
+      - {series: 'kube_secret_info{namespace="a",secret="h-m-unseal"}', values: 1x9}
       - {series: hsm_proxy_engine_last_backup_timestamp_seconds, values: 0x180}
       - {series: hsm_proxy_engine_backup_interval_seconds, values: 60x180}
       - {series: hsm_proxy_engine_store_up, values: 0x180}
@@ -123,4 +131,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 45}]
+        exp_samples: [{value: 46}]
