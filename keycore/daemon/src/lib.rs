@@ -49,6 +49,7 @@ mod link;
 mod link_stream;
 mod listener;
 mod logging;
+mod mounts;
 mod peer;
 mod priority;
 mod replica;

@@ -56,6 +56,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     let overflow_uid = peer::overflow_uid();
     // This reads the cgroup's CPU quota, which the sandbox hides.
     let has_one_cpu = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1);
+    let mounts = crate::mounts::open();
     sandbox::confine_files(config, index)?;
     keycore_service::log::start_writer();
     let clock = Clock;
@@ -129,7 +130,8 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     needed.extend([config.socket_dir.clone(), config.socket_path(index)]);
     needed.extend(config.unseal_file.clone());
     let clients = event_loop.client_certificates();
-    warnings::start(Arc::downgrade(&engine), clients, files, needed, UnsealSource::new(config))
+    let unseal_source = UnsealSource::new(config);
+    warnings::start(Arc::downgrade(&engine), clients, files, needed, unseal_source, mounts)
         .map_err(StartError::system("can't start a thread"))?;
     if let Some(records) = unverified.take() {
         warnings::verify_audit_log(Arc::downgrade(&engine), records)

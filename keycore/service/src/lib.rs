@@ -6,6 +6,7 @@
 //! * [`notify`]: messages to the service manager
 //! * [`remove_stale_socket`]: clean-up before binding a Unix socket
 //! * [`expiry`]: warnings before certificates expire
+//! * [`BindMounts`]: a warning if a container's mounted file is gone from the host
 //! * [`metrics`]: the Prometheus text format
 //! * [`manual`]: man pages, shell completions and `--version`
 //! * [`proxy_output`]: the messages of the proxy that `hsm setup` reads
@@ -15,6 +16,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bind_mounts;
 pub mod expiry;
 pub mod lockdown;
 pub mod log;
@@ -25,5 +27,6 @@ pub mod proxy_output;
 mod stale_socket;
 mod throttle;
 
+pub use bind_mounts::BindMounts;
 pub use stale_socket::{StaleSocketError, remove_stale_socket};
 pub use throttle::Throttle;

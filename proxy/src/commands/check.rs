@@ -140,6 +140,7 @@ pub(crate) fn check_with_notes(
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
+        .chain(keycore_service::BindMounts::open().and_then(|mut mounts| mounts.warning()))
         .chain(engines.into_iter().flat_map(EngineKeys::query_warnings))
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config, |path| load_client_cert(path, keys)))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use keycore_audit::file::{OpenError, Unverified};
 use keycore_engine::Engine;
+use keycore_service::BindMounts;
 use keycore_service::expiry::{self, Expiry};
 use keycore_wire::ClusterState;
 use rustix::fs::Access;
@@ -30,6 +31,7 @@ pub(super) fn start(
     store: StoreFiles,
     needed: Vec<PathBuf>,
     unseal_source: Option<UnsealSource>,
+    mut mounts: Option<BindMounts>,
 ) -> io::Result<()> {
     let weak = Weak::clone(&engine);
     // A file system can hang, so this thread is separate, and doesn't hold the engine meanwhile.
@@ -61,6 +63,7 @@ pub(super) fn start(
             let warning = clients.as_ref().and_then(|clients| client_warning(clients, now));
             engine.set_warning("client certificates", warning);
             engine.set_warning("log", keycore_service::log::warning().map(str::to_owned));
+            engine.set_warning("mounts", mounts.as_mut().and_then(BindMounts::warning));
             let current = engine.warnings();
             log_changes(&logged, &current);
             logged = current;

@@ -41,6 +41,7 @@ impl ReplicaProcess {
     ) -> io::Result<Self> {
         let mut command = program.command();
         config.pass_to(command.args(["replica", "--index", &index.to_string()]));
+        crate::mounts::pass_to(&mut command);
         let mut child = command
             .args(others_serving.then_some("--give-way"))
             .stdin(Stdio::piped())

@@ -13,6 +13,7 @@ use keycore_client::{
     CredentialFiles, Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine,
     PoolOptions, sockets_in,
 };
+use keycore_service::BindMounts;
 use keycore_wire::{
     DeviceStatus, MonitoringReport, Operation, RefusalCode, Signature, SpkiSha256, StoreStatus,
     TlsSign, TlsSignTimed,
@@ -174,8 +175,7 @@ impl Engines {
         let mut stores = self.stores.lock().unwrap_or_else(PoisonError::into_inner).clone();
         for problem in self.files.iter().flat_map(|files| files.problems()) {
             for (_, status) in &mut stores {
-                let others = status.warning.take().map(|text| text + "; ").unwrap_or_default();
-                status.warning = Some(format!("{others}the proxy's [hsm]: {problem}"));
+                add_own_warning(status, &format!("[hsm]: {problem}"));
             }
         }
         stores
@@ -226,9 +226,19 @@ impl Engines {
     /// Collects the reports on stores and devices. Only one worker at a time does this.
     async fn watch_stores(self: Arc<Self>) {
         let _guard = self.store_watcher.lock().await;
+        let mut mounts = BindMounts::open();
+        let mut logged = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let reports = worker().map(|worker| worker.pool.store_statuses()).unwrap_or_default();
+            let mut reports = worker().map(|it| it.pool.store_statuses()).unwrap_or_default();
+            let stale = mounts.as_mut().and_then(BindMounts::warning);
+            if let Some(warning) = &stale {
+                if stale != logged {
+                    tracing::warn!("{warning}");
+                }
+                reports.iter_mut().for_each(|(_, status)| add_own_warning(status, warning));
+            }
+            logged = stale;
             *self.stores.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
             let reports = worker().map(|worker| worker.pool.device_statuses()).unwrap_or_default();
@@ -497,6 +507,12 @@ async fn keep_session_alive() {
         sleep(KEEP_ALIVE_INTERVAL).await;
         drop(worker().map(|worker| worker.pool.store_statuses()));
     }
+}
+
+/// Adds a problem of the proxy to an engine's report, so that the same alert covers it.
+fn add_own_warning(status: &mut StoreStatus, problem: &str) {
+    let others = status.warning.take().map(|text| text + "; ").unwrap_or_default();
+    status.warning = Some(format!("{others}the proxy's {problem}"));
 }
 
 fn worker() -> Option<WorkerPool> {

@@ -77,6 +77,15 @@ fn up_serves_a_site_that_survives_restarts() {
     };
     await_progress();
     let engine = "docker compose exec engine";
+    // The containers keep their mounted files, so only the next start would miss these.
+    const STALE: &str = ".toml: the mount's source was replaced, moved or deleted";
+    let warnings = |line: &str| docker.try_run(line).stdout.matches(STALE).count();
+    let [engine_log, proxy_log] = ["engine", "proxy"].map(|it| format!("docker compose logs {it}"));
+    assert_eq!(warnings("docker compose logs"), 0);
+    docker.run("mv engine.toml moved; cp -p proxy.toml new; mv new proxy.toml");
+    wait::eventually("all warn", || {
+        warnings(&engine_log) == 2 && docker.run(&proxy_log).contains(&format!("proxy{STALE}"))
+    });
     let pid = format!("{engine} cat /run/hsm-engine/engine-0.pid");
     let killed = docker.run(&pid);
     docker.run(&format!("{engine} sh -c 'kill -9 {}'", killed.trim()));
@@ -85,6 +94,15 @@ fn up_serves_a_site_that_survives_restarts() {
         output.code == Some(0) && output.stdout != killed
     });
     await_progress();
+    wait::eventually("the new engine warns too", || warnings(&engine_log) == 3);
+    let check = "docker compose exec proxy hsm-proxy check --config /etc/hsm/site/proxy.toml";
+    let report = docker.run(check);
+    assert!(
+        ["engine", "proxy"].iter().all(|it| report.contains(&format!("{it}{STALE}"))),
+        "{report}"
+    );
+    docker.run("mv moved engine.toml");
+    wait::eventually("only the proxy warns", || warnings(check) == 1);
     docker.run("docker compose restart engine");
     await_progress();
     let state = docker.run(STATE);
