@@ -15,6 +15,10 @@ use crate::api::ParentRef;
 /// limit on a configuration.
 const MAX_GATEWAY_BYTES: usize = 16 * 1024 * 1024;
 
+/// The size limit of the TLS upstreams and CA bundles of one Gateway. It is separate, so that they
+/// displace no route without TLS.
+const MAX_GATEWAY_TLS_BYTES: usize = 16 * 1024 * 1024;
+
 /// The most regular expressions in the routes of one Gateway, counted for each listener and
 /// backend. Each can fill a cache of its own in every worker of the proxy.
 const MAX_GATEWAY_REGEXES: usize = 500;
@@ -50,7 +54,8 @@ pub(super) fn attach<'a>(
         withdraw_invalid(&mut attachments, gateway);
     }
     limit(&mut attachments, |it, _| it.regexes(), MAX_GATEWAY_REGEXES, "regular expressions");
-    limit(&mut attachments, Attachment::size, MAX_GATEWAY_BYTES, "bytes of configuration");
+    limit(&mut attachments, Attachment::tls_size, MAX_GATEWAY_TLS_BYTES, "bytes of CA bundles");
+    limit(&mut attachments, |it, _| it.size(), MAX_GATEWAY_BYTES, "bytes of configuration");
     attachments
 }
 
@@ -119,12 +124,14 @@ impl<'a> Attachment<'a> {
         self.listeners.len() * self.route.tables.iter().map(Table::regexes).sum::<usize>()
     }
 
-    /// Returns the size without the upstreams and files in `counted`.
-    fn size(&self, counted: &HashSet<&str>) -> usize {
+    fn size(&self) -> usize {
         let tables = self.route.tables.len();
-        let own = self.listeners.values().map(|it| self.route.size + tables * it.keys.size());
-        let shared = self.shared().filter(|(name, _)| !counted.contains(name));
-        own.chain(shared.map(|(_, size)| size)).sum()
+        self.listeners.values().map(|it| self.route.size + tables * it.keys.size()).sum()
+    }
+
+    /// Returns the size of its TLS upstreams and their files, without those in `counted`.
+    fn tls_size(&self, counted: &HashSet<&str>) -> usize {
+        self.shared().filter(|(name, _)| !counted.contains(name)).map(|(_, size)| size).sum()
     }
 
     fn shared(&self) -> impl Iterator<Item = (&'a str, usize)> {
@@ -189,20 +196,34 @@ fn limit<'a>(
     total: usize,
     unit: &str,
 ) {
-    // For each namespace, the sum and the shared parts that it includes.
-    let mut usages = HashMap::<&str, (usize, HashSet<&str>)>::new();
+    // A tally is a sum, and the shared parts that it includes.
+    let add = |(used, counted): &mut (usize, HashSet<&'a str>), it: &Attachment<'a>, max| {
+        let sum = *used + usage(it, counted);
+        if sum <= max {
+            *used = sum;
+            counted.extend(it.shared().map(|(name, _)| name));
+        }
+        sum <= max
+    };
+    let mut demands = HashMap::new();
     for attachment in attachments.iter() {
-        let (used, counted) = usages.entry(&attachment.route.name.namespace).or_default();
-        *used += usage(attachment, counted);
-        counted.extend(attachment.shared().map(|(name, _)| name));
+        add(demands.entry(&attachment.route.name.namespace).or_default(), attachment, usize::MAX);
     }
-    let share = fair_share(usages.drain().map(|(_, (used, _))| used), total);
+    let share = fair_share(demands.values().map(|(used, _)| *used), total);
+    let mut namespaces = HashMap::new();
+    let mut gateway = (0, HashSet::new());
+    let mut excess = Vec::new();
     for attachment in attachments {
-        let (used, counted) = usages.entry(&attachment.route.name.namespace).or_default();
-        let needed = usage(attachment, counted);
-        if *used + needed <= share {
-            *used += needed;
-            counted.extend(attachment.shared().map(|(name, _)| name));
+        if add(namespaces.entry(&attachment.route.name.namespace).or_default(), attachment, share) {
+            add(&mut gateway, attachment, total);
+        } else {
+            excess.push(attachment);
+        }
+    }
+    // Space remains if namespaces use the same bundle, or if a route is larger than a share.
+    excess.sort_by_key(|attachment| demands[&attachment.route.name.namespace].0);
+    for attachment in excess {
+        if add(&mut gateway, attachment, total) {
             continue;
         }
         attachment.listeners.clear();

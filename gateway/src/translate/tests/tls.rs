@@ -1,5 +1,6 @@
 //! BackendTLSPolicies, client certificates, and the options for certificates.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_wire::KeyAlgorithm;
@@ -135,6 +136,28 @@ fn a_namespace_is_limited_in_the_number_and_size_of_its_cas() {
     assert!(cluster.reconcile().files.values().map(String::len).sum::<usize>() < 16 << 20);
     assert_eq!(condition(cluster.parent("greedy/s7"), "Accepted"), "False UnsupportedValue");
     assert_eq!(condition(cluster.parent("app/r"), "Accepted"), "True Accepted");
+}
+
+#[test]
+fn bundles_count_once_and_displace_only_the_largest_that_do_not_fit() {
+    for (is_shared, expected) in [(true, 12), (false, 8)] {
+        let mut cluster = Cluster::with_backend();
+        let pem = cluster.ca("app/ca");
+        let large = Arc::new(CaBundle::from_pem(&pem.repeat(250_000 / pem.len())).unwrap());
+        let references = "{name: large}, ".repeat(7) + if is_shared { "" } else { "{name: ca}" };
+        let validation = format!("hostname: a.example, caCertificateRefs: [{references}]");
+        for tenant in 0..12 {
+            cluster.objects.ca_bundles.insert(name(&format!("t{tenant}/large")), Ok(large.clone()));
+            cluster.ca(&format!("t{tenant}/ca"));
+            let id = format!("t{tenant}/a");
+            cluster.apply("Service", &id, "ports: [{port: 80}]");
+            cluster.policy(&id, "name: a", &validation);
+            cluster.route("HTTPRoute", &id, "rules: [{backendRefs: [{name: a, port: 80}]}]");
+        }
+        cluster.policy("app/p", "name: a", CA);
+        assert_eq!(cluster.reconcile().backends.len(), expected + 1);
+        assert_eq!(condition(cluster.parent("app/r"), "Accepted"), "True Accepted");
+    }
 }
 
 #[test]
