@@ -150,10 +150,10 @@ async fn handle_request(
     let path = request.uri().path();
     let is_probe = matches!(path, "/healthz" | "/readyz");
     // A controller's route can lead here through any address, also from another replica.
-    let may_be_routed =
-        sources.generation.borrow().has_document.is_some() && loops::count(request.headers()) > 0;
+    let may_be_routed = sources.generation.borrow().has_document.is_some()
+        && loops::has_controlled_pass(request.headers());
     if !is_probe && may_be_routed {
-        let text = "with [control], this port can't be used through hsm-proxy; connect directly\n";
+        let text = "this port can't be used through a controller's site; connect directly\n";
         return respond(StatusCode::FORBIDDEN, TEXT, text.to_owned());
     }
     if !is_probe && !is_trusted_host(request, &sources.generation.borrow().admin_hosts) {

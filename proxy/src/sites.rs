@@ -107,6 +107,10 @@ pub struct Site {
     pub(crate) matches_certificate_headers: bool,
     pub(crate) drops_underscore_headers: bool,
     pub(crate) refuses_invalid_paths: bool,
+    /// Whether the site is from a controller's document.
+    pub(crate) is_controlled: bool,
+    /// The certificates that the document's upstreams present, in DER.
+    pub(crate) own_certificates: Arc<[Vec<u8>]>,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
     /// The site's own `rate-limits`. `None` if its routes have none either.
@@ -159,6 +163,8 @@ impl Site {
             matches_certificate_headers: false,
             drops_underscore_headers: false,
             refuses_invalid_paths: false,
+            is_controlled: false,
+            own_certificates: Arc::default(),
             max_requests: None,
             rate_limits: None,
             body_bytes: u64::MAX,

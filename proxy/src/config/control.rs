@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use keycore_files::{Kind, pem_of_kind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +39,9 @@ pub struct ControlSettings {
     /// The document that this configuration includes.
     #[serde(skip)]
     document: Option<Arc<Document>>,
+    /// The certificates that the document's upstreams present, in DER.
+    #[serde(skip)]
+    pub(crate) client_certificates: Arc<[Vec<u8>]>,
 }
 
 fn default_state_dir() -> PathBuf {
@@ -85,6 +89,16 @@ impl Document {
     /// Returns the PEM text of the file that a table of this document has at `path`.
     pub(crate) fn certificate(&self, path: &Path) -> Option<&str> {
         self.files.get(path.to_str()?.strip_prefix(FILE_PREFIX)?).map(String::as_str)
+    }
+
+    /// Returns the leaf of each `client-cert` in `part`, which was parsed from this document.
+    fn client_certificates(&self, part: &Config) -> Arc<[Vec<u8>]> {
+        let paths: HashSet<_> = part.upstreams.iter().flat_map(|it| &it.client_cert).collect();
+        let leaf = |path: &PathBuf| {
+            let chain = pem_of_kind(self.certificate(path)?.as_bytes(), Kind::Certificate).ok()?;
+            Some(chain.first()?.to_vec())
+        };
+        paths.into_iter().filter_map(leaf).collect()
     }
 
     /// Parses `source`, which is this document's text, and rejects all access to local files.
@@ -245,6 +259,10 @@ pub(super) fn merge(
     let mut part = document.parse(&source)?;
     if let Some(defaults) = defaults {
         defaults.apply(&mut part.sites, &source.text);
+    }
+    control.client_certificates = document.client_certificates(&part);
+    for site in &mut part.sites {
+        site.is_controlled = true;
     }
     for (own, added) in [
         (&mut config.proxy.listen, &mut part.proxy.listen),

@@ -79,6 +79,9 @@ pub struct SiteSettings {
     /// Whether this site is the `tls.default-site`.
     #[serde(skip)]
     pub is_default: bool,
+    /// Whether this site is from a controller's document.
+    #[serde(skip)]
+    pub is_controlled: bool,
     /// The name in logs and metrics, if another site has the same first host.
     #[serde(skip)]
     pub unique_name: Option<Box<str>>,

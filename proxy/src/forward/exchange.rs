@@ -157,6 +157,12 @@ async fn forward(
     let authority = authority.to_str().unwrap_or_default();
     let mut info = RequestInfo::new(&client.connection, authority, site.name());
     info.identity = client.identity(site);
+    // An endpoint can lead back here through any address, and would lend its clients this identity.
+    if let Some(leaf) = info.identity.and_then(|identity| identity.chain().first())
+        && site.own_certificates.iter().any(|own| own[..] == leaf[..])
+    {
+        return Err(ForwardError::Loop);
+    }
     site.prepare(&info, &mut parts);
     if let Some(identity) = &site.identity_headers {
         body = body.without_trailers(identity);

@@ -69,6 +69,10 @@ impl SiteBuilder<'_> {
         });
         site.drops_underscore_headers = settings.drop_underscore_headers;
         site.refuses_invalid_paths = settings.refuse_invalid_paths;
+        site.is_controlled = settings.is_controlled;
+        if let Some(control) = &self.config.control {
+            site.own_certificates = Arc::clone(&control.client_certificates);
+        }
         site.access = self.access(settings);
         site.identity_headers = self.identity_headers(settings);
         site.has_tls = settings.has_tls();

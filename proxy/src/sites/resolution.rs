@@ -64,6 +64,9 @@ impl Site {
     /// Gives a request what its routes may see of the client, and removes what they must not see.
     #[inline]
     pub(crate) fn prepare(&self, info: &RequestInfo<'_>, request: &mut RequestHead) {
+        if self.is_controlled {
+            request.mark_controlled();
+        }
         if self.drops_underscore_headers {
             request.remove_identity(&IdentityHeaders::Unusual, &[]);
         }

@@ -13,6 +13,9 @@ pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 
 const IDENTIFIER: &str = "hsm-proxy";
 
+/// The parameter that marks a pass through a controller's site.
+const CONTROLLED: &str = "; site=control";
+
 /// The header that [`add_first_pass`] adds, in HTTP/1.
 pub(crate) const FIRST_PASS_LINE: &[u8] = b"cdn-loop: hsm-proxy\r\n";
 
@@ -22,7 +25,11 @@ const MAX_PASSES: usize = 8;
 /// The number of passes that a request had made when it arrived. It is kept apart from the headers,
 /// so that no header rule can reset it.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Passes(usize);
+pub(super) struct Passes {
+    count: usize,
+    /// Whether this pass is through a controller's site.
+    pub(super) is_controlled: bool,
+}
 
 impl Passes {
     /// Reads the number from a client's headers.
@@ -31,8 +38,8 @@ impl Passes {
     ///
     /// [`ForwardError::Loop`] if the request may not pass again.
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, ForwardError> {
-        let passes = count(headers);
-        if passes < MAX_PASSES { Ok(Self(passes)) } else { Err(ForwardError::Loop) }
+        let passes = Self { count: count(headers), is_controlled: false };
+        if passes.count < MAX_PASSES { Ok(passes) } else { Err(ForwardError::Loop) }
     }
 
     /// Adds this pass to the final headers of a request, and any earlier ones that they lack.
@@ -41,7 +48,7 @@ impl Passes {
     /// it without growing the map.
     #[inline]
     pub(super) fn write(self, headers: &mut HeaderMap) {
-        if self.0 > 0 || headers.keys().any(|name| name == CDN_LOOP) {
+        if self.count > 0 || self.is_controlled || headers.keys().any(|name| name == CDN_LOOP) {
             self.extend(headers);
         }
     }
@@ -49,11 +56,14 @@ impl Passes {
     #[cold]
     fn extend(self, headers: &mut HeaderMap) {
         let mut list = joined(headers, &CDN_LOOP);
-        for _ in count(headers)..=self.0 {
+        for _ in count(headers)..=self.count {
             if !list.is_empty() {
                 list.extend_from_slice(b", ");
             }
             list.extend_from_slice(IDENTIFIER.as_bytes());
+        }
+        if self.is_controlled {
+            list.extend_from_slice(CONTROLLED.as_bytes());
         }
         // This can't fail: the parts were valid header values.
         if let Ok(list) = HeaderValue::try_from(list) {
@@ -67,8 +77,13 @@ pub(crate) fn add_first_pass(headers: &mut HeaderMap) {
     headers.entry(CDN_LOOP).or_insert(HeaderValue::from_static(IDENTIFIER));
 }
 
+/// Whether a controller's site has forwarded the request, in this proxy or another instance.
+pub(crate) fn has_controlled_pass(headers: &HeaderMap) -> bool {
+    memchr::memmem::find(&joined(headers, &CDN_LOOP), CONTROLLED.as_bytes()).is_some()
+}
+
 /// Counts the identifier without parsing the list, so that a malformed element can't hide it.
-pub(crate) fn count(headers: &HeaderMap) -> usize {
+fn count(headers: &HeaderMap) -> usize {
     let values = headers.get_all(CDN_LOOP).iter();
     let found = values.flat_map(|value| memchr::memmem::find_iter(value.as_bytes(), IDENTIFIER));
     found.take(MAX_PASSES).count()

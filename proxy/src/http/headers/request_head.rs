@@ -43,6 +43,11 @@ impl RequestHead {
         variables::replace_uri(&mut self.0, uri);
     }
 
+    /// Makes `CDN-Loop` show that a controller's site forwards the request.
+    pub(crate) fn mark_controlled(&mut self) {
+        self.1.is_controlled = true;
+    }
+
     /// Attaches a value that is not part of the message.
     pub(crate) fn insert_extension<T: Clone + Send + Sync + 'static>(&mut self, value: T) {
         self.0.extensions.insert(value);

@@ -396,9 +396,30 @@ fn a_document_reaches_neither_the_proxys_own_tables_nor_its_ports() {
     proxy.await_log("this proxy's own address");
 
     let replica = Proxy::serving();
-    let tables = route("/", "web") + "remove-request-headers = ['CDN-Loop']";
-    proxy.publish(&tables, &[("web", &[replica.admin])]);
-    assert_eq!(["/metrics", "/status.json"].map(|path| proxy.get(path).0), [403; 2]);
+    for rule in [
+        "",
+        "remove-request-headers = ['CDN-Loop']",
+        "add-request-headers = ['CDN-Loop: hsm-proxy']",
+    ] {
+        proxy.publish(&(route("/", "web") + rule), &[("web", &[replica.admin])]);
+        assert_eq!(["/metrics", "/status.json"].map(|path| proxy.get(path).0), [403; 2], "{rule}");
+    }
+}
+
+#[test]
+fn a_site_of_the_proxys_own_file_can_publish_the_admin_port() {
+    let mut proxy = Proxy::new();
+    let Proxy { admin, plain, .. } = proxy;
+    proxy.start();
+    let text = proxy.text("").replace("localhost", "a.test");
+    proxy.controller.publish(&json!({ "config": { "text": text } }));
+    let path = proxy.path("proxy.toml");
+    let own = fs::read_to_string(&path).unwrap();
+    let own = own.replace("[hsm]", &format!("plain-listen = ['{plain}']\n[hsm]"));
+    let site = format!("[[site]]\nhost = 'localhost'\nplain = 'serve'\nto = 'http://{admin}'");
+    front::replace(&path, own + &site);
+    proxy.signal(Signal::HUP);
+    wait::eventually("the site serves metrics", || proxy.get("/metrics").0 == 200);
 }
 
 #[test]

@@ -223,6 +223,28 @@ fn upstream_connections_follow_the_names_cas_and_client_certificate() {
 }
 
 #[test]
+fn a_route_back_to_the_proxy_does_not_lend_its_client_certificate() {
+    let mut fixture = Fixture::new();
+    fixture.issue("one", "URI:spiffe://test/gateway", "client");
+    fixture.proxy.start();
+    let [strict] = address::free();
+    let plain = fixture.proxy.plain;
+    let keys = "cert = 'site'; to = 'respond:202'; client-auth = 'require'; client-ca = 'ca'";
+    let text = [
+        format!("[proxy]; listen = ['{strict}']; plain-listen = ['{plain}']; "),
+        site("*", strict, keys),
+        site("*", plain, "plain = 'serve'; to = 'back'; host-header = 'a.test'"),
+        // Like the address of a Service, a URL is not compared with the proxy's listeners.
+        upstream("back", "tls-name = 'a.test'; client-cert = 'one'")
+            .replace("web.endpoints.invalid", &strict.to_string()),
+    ];
+    fixture.publish(&text.concat(), &["ca.crt"]);
+    assert_eq!(fixture.proxy.get("/").0, 508);
+    let mut known = connect(&fixture.known_client(&["ca.crt"]), strict, "a.test");
+    assert!(get(&mut known, "a.test", "/").starts_with("202"));
+}
+
+#[test]
 fn a_port_with_a_client_ca_admits_only_its_clients() {
     let mut fixture = Fixture::new();
     fixture.start_backend(|_, head| head);
