@@ -38,7 +38,10 @@ const MAX_FIELD_LEN: usize = 512;
 
 /// Time limit for a handshake, for a request's headers, and for its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_TIMEOUT: Duration = Duration::from_secs(25);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The seconds after which a proxy should give up its next poll, and so leave a replica that hangs.
+const ANNOUNCED_TIMEOUT: u64 = 2 * POLL_TIMEOUT.as_secs();
 
 /// A follower ends a poll after this time. Each poll has a new connection, so a proxy soon reaches
 /// the leader, which needs its report for the Gateway's status.
@@ -126,8 +129,11 @@ impl Server {
             None => Box::new(stream),
         };
         let service = service_fn(|request: Request<Incoming>| async move {
-            let response =
-                if is_control { self.control(request).await } else { self.admin(&request) };
+            if !is_control {
+                return Ok(self.admin(&request));
+            }
+            let mut response = self.control(request).await;
+            response.headers_mut().insert("poll-timeout", ANNOUNCED_TIMEOUT.into());
             Ok::<_, Infallible>(response)
         });
         let mut http = http1::Builder::new();

@@ -108,7 +108,7 @@ spec:
           readinessProbe:
             httpGet: {path: /healthz, port: admin}
             periodSeconds: 2
-            timeoutSeconds: 5
+            timeoutSeconds: 2
           # Polls keep arriving until every node has seen that the pod is terminating.
           lifecycle: {preStop: {sleep: {seconds: 3}}}
           resources: {{ toJson $values.resources }}

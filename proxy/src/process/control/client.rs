@@ -1,6 +1,7 @@
 //! Requests to the controller, each over a new connection with mutual TLS.
 
 use std::io;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,6 +106,8 @@ pub(crate) struct Client {
     tls: Option<Arc<ClientConfig>>,
     /// Whether to read the files before the next request. A failure may be due to their renewal.
     needs_files: bool,
+    /// The timeout for the next poll, which the last reply may have shortened.
+    poll_timeout: Duration,
 }
 
 #[derive(Clone)]
@@ -123,13 +126,23 @@ impl Client {
             key: hsm.tls_key.clone().unwrap_or_default(),
             server_name: settings.tls_name.clone(),
         };
-        Self { url: settings.url.clone(), credentials, tls: None, needs_files: true }
+        Self {
+            url: settings.url.clone(),
+            credentials,
+            tls: None,
+            needs_files: true,
+            poll_timeout: POLL_TIMEOUT,
+        }
     }
 
     /// Reports `status`, and waits for updates.
     pub(super) async fn poll(&mut self, status: &Status) -> Result<Reply, ControlError> {
         let response =
-            self.request(Method::POST, serde_json::to_vec(status)?, POLL_TIMEOUT).await?;
+            self.request(Method::POST, serde_json::to_vec(status)?, self.poll_timeout).await;
+        // A failure restores the default, in case a large reply needs it.
+        self.poll_timeout =
+            response.as_ref().ok().and_then(announced_timeout).unwrap_or(POLL_TIMEOUT);
+        let response = response?;
         let reply: Reply = match response.status() {
             StatusCode::OK => serde_json::from_slice(response.body())?,
             StatusCode::NO_CONTENT => Reply::default(),
@@ -232,6 +245,12 @@ impl Credentials {
             certified_key.map_err(|source| ControlError::Key { path: self.key.clone(), source })?;
         Ok(verifier.client_config(Some(Arc::new(certified_key))).map_err(TrustError::Tls)?)
     }
+}
+
+fn announced_timeout(response: &Response<Bytes>) -> Option<Duration> {
+    let seconds: NonZeroU64 =
+        response.headers().get("poll-timeout")?.to_str().ok()?.parse().ok()?;
+    Some(Duration::from_secs(seconds.get()).min(POLL_TIMEOUT))
 }
 
 async fn within<T>(limit: Duration, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {

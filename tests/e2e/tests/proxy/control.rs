@@ -535,13 +535,14 @@ fn the_proxy_serves_and_restarts_while_the_controller_fails() {
 #[ignore = "slow"]
 fn a_poll_that_hangs_times_out() {
     let proxy = Proxy::serving();
-    proxy.controller.set_mode(Mode::Hanging);
+    proxy.controller.set_mode(Mode::Announcing);
     let series = "hsm_proxy_control_problem{problem=\"poll\"}";
     wait::until("the poll times out", wait::DEFAULT_TIMEOUT, || {
         thread::sleep(Duration::from_secs(1));
         assert_eq!(proxy.get("/web").0, 200);
         (proxy.metric(series) == 1).then_some(())
     });
+    proxy.await_log("no answer within 1s");
     proxy.await_log("no answer within 35s");
 }
 

@@ -75,6 +75,7 @@ class Controller:
             response = connection.getresponse()
         except OSError:
             return None
+        assert response.headers["Poll-Timeout"] == "6"
         return json.load(response) if response.status == 200 else response.status
 
     def acknowledge(self):
@@ -183,8 +184,9 @@ def refuse_bad_polls(controller):
 def translate_only_for_new_specs(controller):
     known = {name: document["version"] for name, document in controller.poll().items()}
     translations = controller.metric("translations_total")
+    replies = (controller.poll(serving=known["config"], **known) for _ in range(10))
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        waiting = pool.submit(controller.poll, serving=known["config"], **known)
+        waiting = pool.submit(next, (reply for reply in replies if reply != 204))
         api.put(("httproutes", "shop", "first"), status={"parents": []})
         until(lambda: api.objects["httproutes", "shop", "first"]["status"]["parents"])
         put_slice("shop", "app", "192.0.2.3")

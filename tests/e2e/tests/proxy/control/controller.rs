@@ -24,6 +24,8 @@ pub(super) enum Mode {
     Silent,
     /// Reads polls, but does not answer them.
     Hanging,
+    /// Answers one poll with a `Poll-Timeout` of a second, and then hangs.
+    Announcing,
 }
 
 #[derive(Default)]
@@ -130,6 +132,10 @@ impl Controller {
             Mode::Normal if updates.is_empty() => respond(reader.get_mut(), 204, ""),
             Mode::Normal => respond(reader.get_mut(), 200, &json!(updates).to_string()),
             Mode::Fixed(status, body) => respond(reader.get_mut(), status, body),
+            Mode::Announcing => {
+                self.set_mode(Mode::Hanging);
+                reader.get_mut().write_all(b"HTTP/1.1 204 \r\npoll-timeout: 1\r\n\r\n")
+            }
             Mode::Silent => Ok(()),
             Mode::Hanging => io::copy(&mut reader, &mut io::sink()).map(drop),
         }
