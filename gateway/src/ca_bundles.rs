@@ -36,22 +36,33 @@ pub(crate) async fn follow(
 ) {
     let client = &client;
     let mut bundles = CaBundles::new();
+    let mut versions = BTreeMap::<Name, String>::new();
     let mut polled = 0;
     loop {
         let previous = bundles.clone();
         let mut names = needs.borrow_and_update().clone();
         bundles.retain(|name, _| names.contains(name));
+        versions.retain(|name, _| names.contains(name));
+        let known = &versions.clone();
         let (period, _) = period_and_rest();
         let is_due = std::mem::replace(&mut polled, period) != period;
         names.retain(|name| is_due || !bundles.contains_key(name));
         let mut reads = stream::iter(names)
-            .map(|name| async move { (read(client, &name).await, name) })
+            .map(|name| async move { (read(client, &name, known.get(&name)).await, name) })
             .buffer_unordered(MAX_CONCURRENT_READS);
         let mut failure = None;
         while let Some((result, name)) = reads.next().await {
             match result {
-                Ok(bundle) if bundles.get(&name) == Some(&bundle) => {}
-                Ok(bundle) => drop(bundles.insert(name, bundle)),
+                Ok(None) => {}
+                Ok(Some(Content { metadata, data })) => {
+                    let bundle = CaBundle::from_pem(data.get("ca.crt").map_or("", String::as_str));
+                    versions.insert(name.clone(), metadata.resource_version);
+                    bundles.insert(name, bundle.map(Arc::new));
+                }
+                Err(error) if error.code() == Some(404) => {
+                    versions.remove(&name);
+                    bundles.insert(name, Err(CaError::NotFound));
+                }
                 Err(error) => {
                     failure = Some(format!("can't get the ConfigMap {name}: {error}"));
                     // After a restart, the proxies may have the bundle, so wait for the next poll.
@@ -81,26 +92,35 @@ fn period_and_rest() -> (u64, Duration) {
     (period, Duration::from_secs((period + 1) * POLL_SECONDS) - now)
 }
 
+/// Skips most of the metadata, in which the owner can store values that `ConfigMap` rejects.
+#[derive(Deserialize)]
+struct Content {
+    metadata: Version,
+    #[serde(default)]
+    data: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Version {
+    resource_version: String,
+}
+
+/// Returns `None` if the ConfigMap still has the version `known`, without downloading its data.
 async fn read(
     client: &kube::Client,
     name: &Name,
-) -> Result<Result<Arc<CaBundle>, CaError>, ApiError> {
-    /// Skips the metadata, in which the owner can store values that `ConfigMap` rejects.
-    #[derive(Deserialize)]
-    struct Content {
-        #[serde(default)]
-        data: BTreeMap<String, String>,
-    }
-
-    let path = ConfigMap::url_path(&(), Some(&name.namespace));
-    let request = Request::new(path).get(&name.name, &GetParams::default());
-    match api_server::send::<Content>(client, request).await {
-        Ok(Content { data }) => {
-            Ok(CaBundle::from_pem(data.get("ca.crt").map_or("", String::as_str)).map(Arc::new))
+    known: Option<&String>,
+) -> Result<Option<Content>, ApiError> {
+    let collection = Request::new(ConfigMap::url_path(&(), Some(&name.namespace)));
+    let params = GetParams::default();
+    if let Some(known) = known {
+        let request = collection.get_metadata(&name.name, &params);
+        if api_server::send::<Content>(client, request).await?.metadata.resource_version == *known {
+            return Ok(None);
         }
-        Err(error) if error.code() == Some(404) => Ok(Err(CaError::NotFound)),
-        Err(error) => Err(error),
     }
+    api_server::send::<Content>(client, collection.get(&name.name, &params)).await.map(Some)
 }
 
 fn record(health: &SharedHealth, error: Option<String>) {
