@@ -49,8 +49,8 @@ fn install_certificates_of_a_public_ca(machine: &Machine) {
          -passout pass:test -out www.pfx && rm www.crt";
     machine.run(pfx).success();
     let pfx_route = [
-        ("hsm key generate", "# skipped"),
-        ("hsm cert csr", "# skipped"),
+        ("hsm --user web key generate", "# skipped"),
+        ("hsm --user web cert csr", "# skipped"),
         ("(openssl x509", "# skipped"),
         ("-in www.pfx", "-in www.pfx -passin pass:test"),
         ("--label www", "--label renewed"),
