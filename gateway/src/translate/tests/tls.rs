@@ -147,7 +147,10 @@ fn bundles_count_once_and_displace_only_the_largest_that_do_not_fit() {
         let references = "{name: large}, ".repeat(7) + if is_shared { "" } else { "{name: ca}" };
         let validation = format!("hostname: a.example, caCertificateRefs: [{references}]");
         for tenant in 0..12 {
-            cluster.objects.ca_bundles.insert(name(&format!("t{tenant}/large")), Ok(large.clone()));
+            cluster
+                .objects
+                .ca_bundles
+                .insert(name(&format!("t{tenant}/large")), Ok(Arc::clone(&large)));
             cluster.ca(&format!("t{tenant}/ca"));
             let id = format!("t{tenant}/a");
             cluster.apply("Service", &id, "ports: [{port: 80}]");
