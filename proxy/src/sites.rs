@@ -122,6 +122,8 @@ pub struct Site {
     pub(crate) challenges: Option<Arc<Challenges>>,
     /// Whether it orders the names that are stored in the cluster, instead of its hosts.
     pub(crate) is_ordered_in_cluster: bool,
+    /// Whether a controller provides a certificate, which another ACME client may have to order.
+    pub(crate) is_provided: bool,
     /// The configured addresses of the listeners that serve the site; empty if all do.
     pub(crate) listen: Vec<SocketAddr>,
     /// Set if this is a stream, whose connections are relayed to `upstream` without HTTP.
@@ -170,6 +172,7 @@ impl Site {
             body_bytes: u64::MAX,
             challenges: None,
             is_ordered_in_cluster: false,
+            is_provided: false,
             listen: Vec::new(),
             stream: None,
             requests: Arc::default(),
@@ -239,7 +242,7 @@ impl Sites {
     /// one; the configuration has refused duplicates before.
     pub fn add(&mut self, site: Site) {
         let site = Arc::new(site);
-        if site.challenges.is_some() {
+        if site.challenges.is_some() || site.is_provided {
             self.ordering.get_or_insert_default().insert(&site);
         }
         if site.listen.is_empty() {

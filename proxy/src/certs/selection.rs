@@ -91,7 +91,12 @@ impl Certificates {
 
     /// A separate certificate for each name, found by `lookup`.
     pub(crate) fn from_lookup(lookup: Arc<dyn CertificateLookup>) -> Self {
-        Self { lookup: Some(lookup), ..Self::pending() }
+        Self::pending().with_lookup(lookup)
+    }
+
+    /// Prefers the certificates that `lookup` finds to these.
+    pub(crate) fn with_lookup(self, lookup: Arc<dyn CertificateLookup>) -> Self {
+        Self { lookup: Some(lookup), ..self }
     }
 
     /// Returns the per-name lookup; `None` if all names share the same certificates.

@@ -25,8 +25,8 @@ pub enum CertificateSource {
     /// The key is absent, and the site serves only plain HTTP.
     #[default]
     None,
-    /// PEM files that are served while the certificates in the cluster are ordered. Written as an
-    /// array that starts with "cluster".
+    /// The engines' store, and PEM files for the names that have no valid certificate there.
+    /// Written as an array that starts with "cluster".
     Handover(Vec<PathBuf>),
 }
 

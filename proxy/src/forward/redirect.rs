@@ -22,7 +22,10 @@ pub(super) fn challenged_site(client: &Client, host: &str, request: &Parts) -> O
     if !request.uri.path().starts_with(HTTP_01_PATH) {
         return None;
     }
-    client.settings.upgrade()?.sites.ordering_site(host).cloned()
+    let settings = client.settings.upgrade()?;
+    let is_foreign = settings.sites.shares_challenges(host)
+        && client.site_for(host).is_ok_and(|site| site.has_solver(request));
+    settings.sites.ordering_site(host).filter(|_| !is_foreign).cloned()
 }
 
 /// Answers the HTTP-01 challenge for a name that `site` orders.

@@ -106,8 +106,11 @@ impl ReloadTracker {
         let sites = sites.on(connection.listener);
         let sni = sites.handshake_host(connection.sni.as_deref(), connection.local.ip());
         let has_lost_site = sni.map_or(self.was_listed, |name| {
+            // A catch-all site with listed routes has routes for the name, like a site of its own.
+            let catch_all = || sites.find(name).filter(|site| site.routes.are_listed());
+            let site = sites.find_listed(name).or_else(catch_all);
             sites.find_passthrough(name).is_some()
-                || (self.was_listed && !sites.find_listed(name).is_some_and(|site| site.has_tls))
+                || (self.was_listed && !site.is_some_and(|site| site.has_tls))
         });
         let Some(site) = sites.for_sni(sni).filter(|_| !has_lost_site) else { return REVOKED };
         if site.policy.min_version == MinTls::Tls13 && connection.handshake.version != "TLSv1.3" {

@@ -129,7 +129,23 @@ impl<'a> CertificateLoader<'a> {
             }
             return Ok(certificates);
         }
-        let files = config.certificate_files(settings);
+        let certificates = self.load_files(config, settings)?;
+        if !settings.cert.is_ordered_in_cluster() {
+            return Ok(certificates);
+        }
+        let directory = self.directory(None, settings)?;
+        self.directories.push((settings.name().into(), Arc::clone(&directory)));
+        Ok(certificates.with_lookup(directory))
+    }
+
+    fn load_files(
+        &mut self,
+        config: &Config,
+        settings: &SiteSettings,
+    ) -> Result<Certificates, StartError> {
+        let mut files = config.certificate_files(settings);
+        // A controller sends an empty file while it has no certificate.
+        files.retain(|path| self.document.and_then(|it| it.certificate(path)) != Some(""));
         let purpose = Purpose {
             side: Side::Server,
             name: settings.name(),
@@ -139,6 +155,9 @@ impl<'a> CertificateLoader<'a> {
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
+        if files.is_empty() && !settings.cert.is_ordered_in_cluster() {
+            site.pending = Some(Problem::Pending("the controller has provided none".into()));
+        }
         let mut errors = Vec::new();
         for (index, path) in files.iter().enumerate() {
             let old = old.and_then(|old| old.previous_for(index, &files));

@@ -308,6 +308,7 @@ impl SharedResources {
         site.requests = self.metrics.requests.for_site(name);
         site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
         site.is_ordered_in_cluster = settings.cert.is_ordered_in_cluster();
+        site.is_provided = settings.cert.files().iter().any(|path| config.is_in_document(path));
         site.stream = settings.stream.as_deref().cloned().map(|options| {
             Arc::new(SiteStream::new(options, self.metrics.streams.for_stream(name)))
         });

@@ -46,9 +46,9 @@ use reject::reject_client;
 use super::{Tls, TransportKind, streams};
 use crate::boxed;
 use crate::capacity::Capacity;
-use crate::certs::cnsa2;
 use crate::certs::directory::LookupError;
 use crate::certs::selection::KeyKinds;
+use crate::certs::{chain, cnsa2};
 use crate::challenges::{is_acme_validation, validated_address};
 use crate::metrics::Metrics;
 use crate::next_poll::next_poll;
@@ -339,10 +339,13 @@ impl<'a> Selection<'a> {
         }
         let certificate = match (site.certificates.lookup(), sni) {
             (Some(lookup), Some(name)) => match lookup.find(name).await {
-                Ok(Some(certificate)) => Some(certificate),
-                _ if let Some(interim) = site.certificates.interim_for(sni) => {
-                    Some(Arc::clone(interim))
+                found
+                    if let Some(fallback) = site.certificates.for_client(hello)
+                        && !matches!(&found, Ok(Some(it)) if is_valid_now(it)) =>
+                {
+                    Some(Arc::clone(fallback))
                 }
+                Ok(Some(certificate)) => Some(certificate),
                 Ok(None) => return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName)),
                 Err(error) => return Err((INTERNAL_ERROR, HandshakeError::Lookup(error))),
             },
@@ -429,4 +432,9 @@ fn signing_error(error: io::Error, progress: &InProgress, site: &Site) -> Handsh
         return HandshakeError::SigningBudget;
     }
     HandshakeError::NoSignature(error)
+}
+
+fn is_valid_now(certificate: &CertifiedKey) -> bool {
+    let leaf = certificate.cert.first().and_then(|leaf| chain::parse(leaf).ok());
+    leaf.is_some_and(|leaf| leaf.validity().is_valid())
 }

@@ -144,7 +144,7 @@ impl Routes {
     }
 
     /// Whether the site has `route-order = "listed"`.
-    pub(in crate::sites) fn are_listed(&self) -> bool {
+    pub(crate) fn are_listed(&self) -> bool {
         self.listed.is_some()
     }
 }

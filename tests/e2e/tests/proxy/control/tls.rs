@@ -292,6 +292,26 @@ fn a_port_with_a_client_ca_admits_only_its_clients() {
 }
 
 #[test]
+fn a_site_waits_for_its_certificate_and_keeps_its_connections_as_a_catch_all() {
+    let mut fixture = Fixture::new();
+    fixture.proxy.start();
+    let [tls] = address::free();
+    let publish = |host: &str, cert: &str| {
+        let site = site(host, tls, &format!("cert = '{cert}'; to = 'respond:200'"));
+        fixture.publish(&format!("[proxy]; listen = ['{tls}']; {site}"), &[]);
+    };
+    publish("a.test", "empty");
+    fixture.proxy.await_log("no certificate yet");
+    wait::eventually("the proxy is ready", || fixture.proxy.readyz() == 200);
+    publish("a.test", "site");
+    let mut stream = connect(&fixture.known_client(&["ca.crt"]), tls, "a.test");
+    for host in ["a.test", "*", "a.test", "b.test"] {
+        publish(host, "site");
+        assert_eq!(get(&mut stream, "a.test", "/").starts_with("200"), host != "b.test", "{host}");
+    }
+}
+
+#[test]
 #[ignore = "needs pebble"]
 fn only_ordered_names_are_answered_and_no_handover_fails_a_handshake() {
     for challenge in ["http-01", "tls-alpn-01"] {
@@ -313,11 +333,14 @@ fn only_ordered_names_are_answered_and_no_handover_fails_a_handshake() {
         let root = authority.root();
         let root = root.to_str().unwrap();
         let keys = "to = 'respond:200'; client-auth = 'require'; client-ca = 'ca'";
+        let solver = format!("/.well-known/acme-challenge/{}", "s".repeat(43));
         let publish = |host: &str, cert: &str| {
             let text = [
                 format!("[proxy]; listen = ['{tls}']; plain-listen = ['{plain}']; "),
                 site(host, tls, &format!("cert = {cert}; {keys}")),
                 site("*", plain, "plain = 'serve'; to = 'respond:404'"),
+                format!("[[route]]; site = '*'; listen = '{plain}'; path = '{solver}'; "),
+                "match = 'exact'; to = 'respond:201'; ".to_owned(),
                 format!(
                     "[[route]]; site = '*'; listen = '{plain}'; path = '/'; to = 'respond:202'"
                 ),
@@ -335,6 +358,17 @@ fn only_ordered_names_are_answered_and_no_handover_fails_a_handshake() {
         fixture.hsm("site add c.test --acme");
         wait::eventually("the site has a certificate", || is_served("c.test", &[root]));
         assert_eq!(["C.test.", "a.test"].map(challenge_status), ["200", "202"]);
+        // Only the solver for a certificate of the controller shares the challenges of a name.
+        for host in ["*", "c.test"] {
+            for (cert, status) in [("'cluster'", "200"), ("['cluster', 'empty']", "201")] {
+                publish(host, cert);
+                assert!(is_served("c.test", &[root]));
+                assert_eq!(&get(&mut Connection::open(plain).0, "c.test", &solver)[..3], status);
+                assert_eq!(challenge_status("c.test"), "200");
+            }
+        }
+        publish("*", "['cluster', 'site']");
+        assert!(is_served("c.test", &[root]) && is_served("a.test", &["ca.crt"]));
         publish("a.test", "'cluster'");
         assert_eq!(["c.test", "a.test"].map(challenge_status), ["202", "202"]);
 
