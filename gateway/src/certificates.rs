@@ -15,6 +15,7 @@ mod private_key;
 mod records;
 mod reports;
 mod secret;
+mod sites;
 mod supervisor;
 mod task;
 
@@ -28,7 +29,7 @@ use crate::cluster::Cluster;
 use crate::fleet::Fleet;
 use crate::health::SharedHealth;
 use crate::lease::Role;
-use crate::translate::Needs;
+use crate::translate::{CertificateStates, Needs};
 use crate::watcher::Source;
 use context::Context;
 pub(crate) use context::SecretAccess;
@@ -36,7 +37,7 @@ pub(crate) use engines::EngineSettings;
 use engines::Engines;
 pub(crate) use error::CertificateError;
 use records::Records;
-use reports::{Reports, States};
+use reports::Reports;
 use supervisor::Supervisor;
 
 /// The part of the controller's settings that concerns certificates.
@@ -60,6 +61,7 @@ impl Certificates {
         client: kube::Client,
     ) -> Result<Self, CertificateError> {
         Ok(Self(Arc::new(Context {
+            controller_name: settings.controller_name.clone(),
             engines: Engines::new(&settings.hsm)?,
             records: Records::new(client.clone(), &settings.namespace, &settings.controller_name),
             reports: Reports::default(),
@@ -94,8 +96,8 @@ impl Certificates {
         self.0.records.source()
     }
 
-    /// Returns the state of each certificate. One that has not been checked yet is absent.
-    pub(crate) fn states(&self) -> watch::Receiver<States> {
+    /// Returns the state of each certificate.
+    pub(crate) fn states(&self) -> watch::Receiver<CertificateStates> {
         self.0.states.subscribe()
     }
 

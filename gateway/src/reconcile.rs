@@ -16,20 +16,18 @@ use crate::fleet::{Document, Documents, Fleet};
 use crate::health::SharedHealth;
 use crate::manifests::{Manifests, short_hash};
 use crate::translate::{
-    self, Backend, CertificateNeed, CertificateState, GatewayConfig, Needs, Objects, Translation,
+    self, Backend, CertificateStates, GatewayConfig, Needs, Objects, Translation,
 };
 
 /// How long a new reference to a CA may delay the configurations. Until the CA has been read, its
 /// backends and listeners fail.
 const CA_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Certificates = BTreeMap<CertificateNeed, CertificateState>;
-
 pub(crate) struct Reconciler {
     pub(crate) controller_name: String,
     pub(crate) cluster: watch::Sender<Cluster>,
     pub(crate) needs: watch::Sender<Needs>,
-    pub(crate) certificates: watch::Receiver<Certificates>,
+    pub(crate) certificates: watch::Receiver<CertificateStates>,
     pub(crate) manifests: Rc<Manifests>,
     pub(crate) fleet: Rc<Fleet>,
     pub(crate) health: SharedHealth,
@@ -47,7 +45,7 @@ impl Reconciler {
         }
         let mut cache = translate::Cache::default();
         let mut translation: Option<Arc<Translation>> = None;
-        let mut certificates = Arc::new(Certificates::new());
+        let mut certificates = Arc::new(CertificateStates::default());
         let mut has_sent_needs = false;
         let mut held = BTreeSet::new();
         // The backends of the configuration that each Gateway's proxies were last sent.
@@ -78,7 +76,14 @@ impl Reconciler {
             let must_translate = match translation {
                 Some(_) => changes.inputs,
                 // After a restart, the proxies have certificates that must not disappear.
-                None => self.needs.borrow().keys().all(|need| certificates.contains_key(need)),
+                None => {
+                    certificates.is_loaded
+                        && self
+                            .needs
+                            .borrow()
+                            .keys()
+                            .all(|need| certificates.needs.contains_key(need))
+                }
             };
             if must_translate {
                 let started = Instant::now();
@@ -136,8 +141,12 @@ impl Reconciler {
 
     /// Returns the Gateways with a certificate that has not been looked up yet. They keep their
     /// documents for that moment, or a new `certificateRef` would interrupt the listener.
-    fn awaiting_certificates(&self, objects: &Objects, known: &Certificates) -> BTreeSet<Name> {
-        let are_known = |needs: &Needs| needs.keys().all(|need| known.contains_key(need));
+    fn awaiting_certificates(
+        &self,
+        objects: &Objects,
+        known: &CertificateStates,
+    ) -> BTreeSet<Name> {
+        let are_known = |needs: &Needs| needs.keys().all(|need| known.needs.contains_key(need));
         if are_known(&self.needs.borrow()) {
             return BTreeSet::new();
         }

@@ -36,6 +36,7 @@ use serde_json::Value;
 use crate::api::{
     BackendTlsPolicy, GROUP, Gateway, GatewayClass, GrpcRoute, HttpRoute, Name, ReferenceGrant,
 };
+pub(crate) use certificate::shared_name;
 use condition::Problem;
 pub(crate) use endpoint_slices::endpoints;
 use listeners::CheckedGateway;
@@ -51,7 +52,7 @@ pub(crate) use validation::Cache;
 pub(crate) fn translate(
     objects: &Objects,
     controller_name: &str,
-    certificates: &BTreeMap<CertificateNeed, CertificateState>,
+    certificates: &CertificateStates,
     cache: &mut Cache,
 ) -> Translation {
     let gateways = CheckedGateway::all(objects, controller_name, certificates);
@@ -82,7 +83,9 @@ pub(crate) fn translate(
 /// Returns the certificates that Gateways refer to and are permitted to use.
 pub(crate) fn certificate_needs(objects: &Objects, controller_name: &str) -> Needs {
     let mut needs = Needs::new();
-    for (name, gateway) in CheckedGateway::all(objects, controller_name, &BTreeMap::new()) {
+    for (name, gateway) in
+        CheckedGateway::all(objects, controller_name, &CertificateStates::default())
+    {
         for listener in gateway.listeners.into_iter().filter(|it| it.accepted.is_ok()) {
             for need in listener.certificate.needs {
                 needs.entry(need).or_default().insert(format!("{name}/{}", listener.source.name));
@@ -98,7 +101,9 @@ pub(crate) fn certificate_needs(objects: &Objects, controller_name: &str) -> Nee
 /// Returns the ConfigMaps that policies and Gateways refer to and are permitted to use.
 pub(crate) fn ca_needs(objects: &Objects, controller_name: &str) -> BTreeSet<Name> {
     let mut needs: BTreeSet<_> = Policies::new(objects).needs().cloned().collect();
-    for gateway in CheckedGateway::all(objects, controller_name, &BTreeMap::new()).into_values() {
+    for gateway in
+        CheckedGateway::all(objects, controller_name, &CertificateStates::default()).into_values()
+    {
         let lists = gateway.listeners.into_iter().filter_map(|listener| listener.client_cas);
         needs.extend(lists.flat_map(|trust| trust.needs));
     }
@@ -159,6 +164,12 @@ impl Objects {
             gateway.error.is_some() || class.is_some_and(|class| class.error.is_some())
         });
         gateways.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Whether a Gateway may use a certificate from `secret`, or from no Secret.
+    pub(crate) fn permits_secret(&self, gateway: &Name, secret: Option<&Name>) -> bool {
+        let grant = |it| self.require_grant(Kind::Gateway, &gateway.namespace, "Secret", it);
+        secret.is_none_or(|secret| grant(secret).is_ok())
     }
 
     /// Checks that objects of `kind` in `namespace` may refer to `target`, in the core group.
@@ -239,6 +250,8 @@ pub(crate) enum CertificateNeed {
     Issuer { gateway: Name, hosts: Vec<String>, issuer: Issuer },
     /// An ACME site in the cluster, for a Gateway in `namespace`.
     Acme { namespace: String, host: String },
+    /// The sites that an operator stores in the cluster. The host `*` stands for all names.
+    Cluster { gateway: Name, host: String },
     /// The certificate and key in a Secret, to present to backends.
     ClientSecret(Name),
     /// A certificate from a cert-manager issuer, which identifies the Gateway to backends.
@@ -257,22 +270,32 @@ pub(crate) struct Issuer {
     pub(crate) duration: Option<Duration>,
 }
 
+/// The certificates that the controller has obtained.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct CertificateStates {
+    /// A need that has not been checked yet is absent.
+    pub(crate) needs: BTreeMap<CertificateNeed, CertificateState>,
+    /// The last valid certificates of each user in [`Needs`], the most recently used first.
+    pub(crate) last_valid: BTreeMap<String, Vec<LastValid>>,
+    /// Whether the stored certificates have been read.
+    pub(crate) is_loaded: bool,
+}
+
+/// A certificate that its user keeps until another source has one.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct LastValid {
+    /// `None` if the proxies find it in the cluster.
+    pub(crate) chain_pem: Option<String>,
+    /// `*` stands for all names.
+    pub(crate) names: Vec<String>,
+    /// The Secret that it is from, which must still be permitted.
+    pub(crate) secret: Option<Name>,
+}
+
 /// The progress of a [`CertificateNeed`]. All text but the chain appears in a listener's status.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum CertificateState {
-    Ready {
-        chain_pem: String,
-        note: Option<String>,
-    },
-    /// There is no chain yet, so its users keep their previous one.
-    Interim {
-        chain_pem: String,
-        note: String,
-        /// The Secret that the chain is from. It must still be permitted.
-        secret: Option<Name>,
-        /// Whether the state would otherwise be `Failed`.
-        is_invalid: bool,
-    },
+    Ready { chain_pem: String, note: Option<String> },
     Pending(String),
     Failed(String),
 }

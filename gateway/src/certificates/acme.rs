@@ -11,6 +11,7 @@ use super::context::{Context, Progress};
 use super::engines::{delete_key, find_key};
 use super::error::CertificateError;
 use super::records::{Asset, RecordHandle, fingerprint};
+use super::sites::await_proxies;
 
 /// Adds the site if it is missing, and returns its state.
 pub(super) async fn poll(
@@ -46,6 +47,9 @@ pub(super) async fn poll(
     };
     let chain = (!site.chain.is_empty()).then(|| Chain::from_der(&site.chain)).transpose()?;
     let key = chain.as_ref().map(Chain::key);
+    if chain.is_some() && chain != handle.record.chain {
+        await_proxies(context, &handle.record, now).await;
+    }
     handle.record.chain = chain;
     if let Some(failure) = site.renewal.and_then(|renewal| renewal.failure) {
         return Err(CertificateError::Order(failure));

@@ -19,7 +19,8 @@ pub(super) struct Chain {
     /// The leaf's validity, in Unix time.
     pub(super) not_before: i64,
     pub(super) not_after: i64,
-    leaf: Vec<u8>,
+    /// The leaf's DNS names.
+    pub(super) names: Vec<String>,
 }
 
 impl Chain {
@@ -42,7 +43,7 @@ impl Chain {
             spki: parsed.public_key().raw.to_vec(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
-            leaf: leaf.to_vec(),
+            names: dns_names(leaf).iter().map(ToString::to_string).collect(),
         })
     }
 
@@ -54,13 +55,7 @@ impl Chain {
     }
 
     pub(super) fn covers(&self, host: &str) -> bool {
-        dns_names(&self.leaf).iter().any(|name| name_covers(name.as_str(), host))
-    }
-
-    /// Whether the leaf covers `host` or, if that is a wildcard, a name below it.
-    pub(super) fn overlaps(&self, host: &str) -> bool {
-        let has_suffix = |it| dns_names(&self.leaf).iter().any(|name| name.as_str().ends_with(it));
-        self.covers(host) || host.strip_prefix('*').is_some_and(has_suffix)
+        self.names.iter().any(|name| name_covers(name, host))
     }
 }
 

@@ -5,15 +5,17 @@ use tokio::sync::watch;
 
 use super::engines::Engines;
 use super::records::Records;
-use super::reports::{Reports, States};
+use super::reports::Reports;
+use crate::translate::CertificateStates;
 
 pub(super) struct Context {
+    pub(super) controller_name: String,
     pub(super) client: kube::Client,
     pub(super) engines: Engines,
     pub(super) records: Records,
     pub(super) reports: Reports,
     /// The states for the translation, including handovers.
-    pub(super) states: watch::Sender<States>,
+    pub(super) states: watch::Sender<CertificateStates>,
     pub(super) secrets: SecretAccess,
 }
 

@@ -106,6 +106,13 @@ impl Records {
         self.lock().clone()
     }
 
+    /// Returns the names of the valid chains that `users` have from Secrets and issuers.
+    pub(super) fn provided_names(&self, users: &BTreeSet<String>, now: i64) -> BTreeSet<String> {
+        let records = self.lock();
+        let used = records.values().filter(|it| !it.is_acme() && !it.users.is_disjoint(users));
+        used.filter_map(|it| it.valid_chain(now)).flat_map(|chain| chain.names.clone()).collect()
+    }
+
     /// Whether a record other than `id` lists the asset.
     pub(super) fn is_shared(&self, id: &str, asset: &Asset) -> bool {
         self.lock().iter().any(|(other, record)| other != id && record.holds(asset))
@@ -195,6 +202,7 @@ impl Record {
             CertificateNeed::Secret(name)
             | CertificateNeed::ClientSecret(name)
             | CertificateNeed::Issuer { gateway: name, .. }
+            | CertificateNeed::Cluster { gateway: name, .. }
             | CertificateNeed::ClientIssuer { gateway: name, .. } => &name.namespace,
             CertificateNeed::Acme { namespace, .. } => namespace,
         };
@@ -207,11 +215,23 @@ impl Record {
         name.split_once('/').map(|(namespace, name)| Name::new(namespace, name))
     }
 
+    pub(super) fn is_acme(&self) -> bool {
+        self.certificate.starts_with("acme ")
+    }
+
+    /// Whether the record only lists the listeners that use an operator's sites.
+    pub(super) fn is_cluster(&self) -> bool {
+        self.certificate.starts_with("cluster ")
+    }
+
     pub(super) fn valid_chain(&self, now: i64) -> Option<&Chain> {
         self.chain.as_ref().filter(|chain| now <= chain.not_after)
     }
 
     pub(super) fn is_empty(&self) -> bool {
+        if self.is_cluster() {
+            return self.users.is_empty();
+        }
         self.chain.is_none() && self.assets.is_empty() && self.issuance.request.is_none()
     }
 
@@ -273,6 +293,7 @@ pub(super) fn describe(need: &CertificateNeed) -> String {
     match need {
         CertificateNeed::Secret(name) => format!("Secret {name}"),
         CertificateNeed::Acme { namespace, host } => format!("acme {namespace} {host}"),
+        CertificateNeed::Cluster { gateway, host } => format!("cluster {gateway} {host}"),
         CertificateNeed::Issuer { gateway, hosts, issuer } => {
             let hosts = match hosts.as_slice() {
                 [first, _, ..] => format!("{first},{}", fingerprint(hosts.join(",").as_bytes())),

@@ -39,9 +39,7 @@ impl Reports {
         let certificate = describe(need);
         let detail = match &state {
             CertificateState::Ready { note, .. } => note.as_deref(),
-            CertificateState::Interim { note: text, .. }
-            | CertificateState::Pending(text)
-            | CertificateState::Failed(text) => Some(text.as_str()),
+            CertificateState::Pending(text) | CertificateState::Failed(text) => Some(text.as_str()),
         };
         match health {
             Health::Failing => tracing::warn!(certificate, detail, "a certificate is failing"),
@@ -114,6 +112,10 @@ impl Report {
         }
         let state = match chain {
             Some(chain) => CertificateState::Ready { chain_pem: chain.pem.clone(), note: message },
+            // The sites of a `cluster` listener have no single chain.
+            None if health == Health::Ready => {
+                CertificateState::Ready { chain_pem: String::new(), note: message }
+            }
             None if is_invalid => CertificateState::Failed(message.unwrap_or_default()),
             None => CertificateState::Pending(message.unwrap_or_default()),
         };

@@ -1,7 +1,7 @@
 //! Publishes the certificates' states. The leader runs a task for each certificate, and a follower
 //! reads the records that those tasks write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::context::Context;
-use super::handover::{gateway_of, interim_state, requests_certificate};
+use super::handover::{Handover, gateway_of};
 use super::records::Record;
 use super::reports::States;
 use super::task::{Assignment, Task, now};
@@ -80,8 +80,8 @@ impl Supervisor {
         loop {
             let needs = self.needs.borrow_and_update().clone();
             let mut records = self.context.records.all();
-            let waiting = self.publish(&needs, reports.borrow_and_update().clone(), &records);
-            let mut assignments = self.assign(&needs, &waiting, &records);
+            let handover = self.publish(&needs, reports.borrow_and_update().clone(), &records);
+            let mut assignments = self.assign(&needs, &handover, &records);
             while running.try_join_next().is_some() {}
             tasks.retain(|_, task| !task.is_closed());
             for (id, task) in &tasks {
@@ -100,56 +100,39 @@ impl Supervisor {
         }
     }
 
-    /// Publishes `own` with the handovers. Returns the users that wait for a certificate.
+    /// Publishes `own` with the handovers.
     fn publish<'a>(
         &self,
         needs: &'a Needs,
-        mut own: States,
+        own: States,
         records: &BTreeMap<String, Record>,
-    ) -> BTreeSet<&'a String> {
-        let published = &self.context.states;
-        let mut states = States::new();
-        let mut waiting = BTreeSet::new();
-        for (need, users) in needs {
-            let mut state = own.remove(need);
-            let record = records.get(&self.context.records.id(need));
-            if !matches!(state, Some(CertificateState::Ready { .. }))
-                || record.and_then(|record| record.valid_chain(now())).is_none()
-            {
-                waiting.extend(users);
-                state =
-                    state.map(|it| interim_state(need, users, &it, records, now()).unwrap_or(it));
-            }
+    ) -> Handover<'a> {
+        let (handover, mut states) = Handover::new(needs, own, records, now());
+        self.context.states.send_if_modified(|old| {
             // A new leader continues with its states as a follower, until its tasks report.
-            let state = state.or_else(|| published.borrow().get(need).cloned());
-            states.extend(state.map(|state| (need.clone(), state)));
-        }
-        published.send_if_modified(|old| std::mem::replace(old, states) != *old);
-        waiting
+            for (need, state) in old.needs.iter().filter(|(need, _)| needs.contains_key(need)) {
+                states.needs.entry(need.clone()).or_insert_with(|| state.clone());
+            }
+            std::mem::replace(old, states) != *old
+        });
+        handover
     }
 
     fn assign(
         &self,
         needs: &Needs,
-        waiting: &BTreeSet<&String>,
+        handover: &Handover<'_>,
         records: &BTreeMap<String, Record>,
     ) -> BTreeMap<String, Assignment> {
         let objects = Arc::clone(&self.cluster.borrow().objects);
-        let accepted: BTreeSet<_> = needs.values().flatten().collect();
-        // After a typo in its options is corrected, a listener gets its previous chain back.
-        let is_waiting = |user: &String| {
-            waiting.contains(&user)
-                || (!accepted.contains(&user) && requests_certificate(user, &objects))
-        };
+        let controller = &self.context.controller_name;
         let unreadable = objects.unreadable_gateways();
         let is_unreadable = |user: &String| unreadable.contains(&gateway_of(user));
         let mut assignments = BTreeMap::new();
         for (id, record) in records {
-            let is_valid = record.valid_chain(now()).is_some();
-            let users = record
-                .users
-                .iter()
-                .filter(|user| is_unreadable(user) || (is_valid && is_waiting(user)));
+            let users = record.users.iter().filter(|user| {
+                is_unreadable(user) || handover.keeps(user, record, &objects, controller)
+            });
             // The records of older releases list no users.
             let is_frozen = record.users.iter().any(is_unreadable)
                 || unreadable.iter().any(|gateway| gateway.namespace == record.namespace);

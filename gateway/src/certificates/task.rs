@@ -18,7 +18,7 @@ use super::issuer::Profile;
 use super::records::{Asset, Record, RecordHandle};
 use super::reports::{Health, Report};
 use super::secret::SecretSource;
-use super::{acme, issuer};
+use super::{acme, issuer, sites};
 use crate::translate::CertificateNeed;
 
 /// The bounds of the poll interval, which grows with the time since the last change.
@@ -129,6 +129,9 @@ impl Task {
         let progress = match need {
             CertificateNeed::Acme { host, .. } => {
                 acme::poll(context, handle, host, has_proxies, now()).await
+            }
+            CertificateNeed::Cluster { host, .. } => {
+                sites::poll(context, &handle.record, host, now()).await
             }
             CertificateNeed::Issuer { hosts, issuer, .. } => {
                 issuer::poll(context, handle, Profile::server(hosts)?, issuer, now()).await

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hsm_certs::name_covers;
 use keycore_wire::KeyAlgorithm;
 
 use super::condition::Problem;
 use super::duration::milliseconds;
 use super::host::Host;
-use super::{CertificateNeed, CertificateState, Issuer, Kind, Objects};
+use super::{
+    CertificateNeed, CertificateState, CertificateStates, Issuer, Kind, LastValid, Objects,
+};
 use crate::api::{Listener, Name, Reference, is_object_name};
 
 /// The TLS option that selects a certificate whose key is generated in the engines.
@@ -33,6 +36,9 @@ const MIN_DURATION: Duration = Duration::from_hours(1);
 
 const CERT_MANAGER: &str = "cert-manager.io";
 
+const INVALID_REF: &str = "InvalidCertificateRef";
+const STILL_IN_USE: &str = "the previous certificate is still in use";
+
 /// A certificate and its progress. The default is for a listener or Gateway that wants none.
 #[derive(Default)]
 pub(super) struct Certificate<'a> {
@@ -40,28 +46,71 @@ pub(super) struct Certificate<'a> {
     pub(super) needs: Vec<CertificateNeed>,
     /// Whether the proxies use the sites that are stored in the cluster.
     pub(super) is_in_cluster: bool,
-    /// The chain to send to the proxies. They prefer it to those in the cluster.
+    /// The chain to send to the proxies. They prefer those in the cluster.
     pub(super) chain: Option<&'a str>,
-    pub(super) note: Option<&'a str>,
+    pub(super) note: Option<String>,
     pub(super) pending: Option<Problem>,
     pub(super) unresolved: Option<Problem>,
+    /// Why the TLS options are invalid.
+    pub(super) rejected: Option<Problem>,
+}
+
+impl<'a> Certificate<'a> {
+    pub(super) fn exists(&self) -> bool {
+        self.is_in_cluster || self.chain.is_some()
+    }
+
+    /// Serves the last valid certificates of `hosts`, whose source has none. Returns the status
+    /// message if there are any.
+    fn keep(&mut self, last: &[&'a LastValid], hosts: &[String], reason: &str) -> Option<String> {
+        let is_useful = |it: &&LastValid| {
+            let covers = |host| it.names.iter().any(|name| shared_name(name, host).is_some());
+            hosts.is_empty() || hosts.iter().map(String::as_str).any(covers)
+        };
+        let mut useful = last.iter().copied().filter(is_useful).peekable();
+        useful.peek()?;
+        for LastValid { chain_pem, .. } in useful {
+            self.is_in_cluster |= chain_pem.is_none();
+            self.chain = self.chain.or(chain_pem.as_deref());
+        }
+        self.note = Some(format!("{STILL_IN_USE}; {reason}"));
+        self.note.clone()
+    }
 }
 
 /// Resolves the certificates of one Gateway.
 pub(super) struct Resolver<'a> {
     pub(super) gateway: &'a Name,
     pub(super) objects: &'a Objects,
-    pub(super) states: &'a BTreeMap<CertificateNeed, CertificateState>,
+    pub(super) states: &'a CertificateStates,
 }
 
 impl<'a> Resolver<'a> {
     /// Returns an error if the listener can't be accepted.
     pub(super) fn listener(&self, listener: &Listener) -> Result<Certificate<'a>, Problem> {
-        const INVALID: &str = "InvalidCertificateRef";
-        let tls = &listener.tls;
-        if tls.mode.as_deref().is_some_and(|mode| mode != "Terminate") {
+        if listener.tls.mode.as_deref().is_some_and(|mode| mode != "Terminate") {
             return Err(Problem::unsupported("tls.mode must be Terminate"));
         }
+        let last = self.last_valid(&format!("{}/{}", self.gateway, listener.name));
+        let hosts = listener.hostname.as_slice();
+        let mut it = Certificate::default();
+        match self.needs(listener) {
+            Ok(Ok(needs)) => it = self.progress(needs, &last, INVALID_REF),
+            Ok(Err(problem)) => {
+                let note = it.keep(&last, hosts, &problem.message);
+                it.unresolved = Some(Problem::new(problem.reason, note.unwrap_or(problem.message)));
+            }
+            Err(problem) => match it.keep(&last, hosts, &problem.message) {
+                Some(note) => it.rejected = Some(Problem::new(problem.reason, note)),
+                None => return Err(problem),
+            },
+        }
+        Ok(it)
+    }
+
+    /// The outer error is for invalid options, and the inner one for an invalid reference.
+    fn needs(&self, listener: &Listener) -> Result<Result<Vec<CertificateNeed>, Problem>, Problem> {
+        let tls = &listener.tls;
         let source = tls.options.get(CERTIFICATE).map(String::as_str);
         let allowed: &[&str] = match source {
             None | Some("cluster") => &[CERTIFICATE],
@@ -75,7 +124,10 @@ impl<'a> Resolver<'a> {
             )));
         }
         let needs = match (source, &tls.certificate_refs[..]) {
-            (Some("cluster"), []) => Ok(Vec::new()),
+            (Some("cluster"), []) => Ok(vec![CertificateNeed::Cluster {
+                gateway: self.gateway.clone(),
+                host: listener.hostname.as_deref().unwrap_or("*").to_owned(),
+            }]),
             (Some("acme"), []) => {
                 let namespace = &self.gateway.namespace;
                 let need = |host| CertificateNeed::Acme { namespace: namespace.clone(), host };
@@ -88,7 +140,7 @@ impl<'a> Resolver<'a> {
             }]),
             (None, [reference]) => {
                 self.secret(reference, CertificateNeed::Secret).unwrap_or_else(|| {
-                    Err(Problem::new(INVALID, "certificateRefs must refer to a Secret"))
+                    Err(Problem::new(INVALID_REF, "certificateRefs must refer to a Secret"))
                 })
             }
             _ => {
@@ -97,7 +149,7 @@ impl<'a> Resolver<'a> {
                 )));
             }
         };
-        Ok(self.progress(needs, matches!(source, Some("cluster" | "acme")), INVALID))
+        Ok(needs)
     }
 
     /// Resolves `tls.backend.clientCertificateRef`.
@@ -114,7 +166,10 @@ impl<'a> Resolver<'a> {
             let issuer = issuer.ok_or_else(|| Problem::new(INVALID, message))?;
             Ok(vec![CertificateNeed::ClientIssuer { gateway: self.gateway.clone(), issuer }])
         });
-        self.progress(needs, false, INVALID)
+        match needs {
+            Ok(needs) => self.progress(needs, &self.last_valid(&self.gateway.to_string()), INVALID),
+            Err(problem) => Certificate { unresolved: Some(problem), ..Certificate::default() },
+        }
     }
 
     /// Returns `None` if the reference is to another kind.
@@ -124,53 +179,64 @@ impl<'a> Resolver<'a> {
         need: fn(Name) -> CertificateNeed,
     ) -> Option<Result<Vec<CertificateNeed>, Problem>> {
         let secret = reference.in_core_group("Secret", &self.gateway.namespace)?;
-        Some(self.require_grant(&secret).map(|()| vec![need(secret)]))
+        let namespace = &self.gateway.namespace;
+        let grant = self.objects.require_grant(Kind::Gateway, namespace, "Secret", &secret);
+        Some(grant.map(|()| vec![need(secret)]))
     }
 
-    fn require_grant(&self, secret: &Name) -> Result<(), Problem> {
-        self.objects.require_grant(Kind::Gateway, &self.gateway.namespace, "Secret", secret)
+    fn last_valid(&self, user: &str) -> Vec<&'a LastValid> {
+        let all = self.states.last_valid.get(user).into_iter().flatten();
+        all.filter(|it| self.objects.permits_secret(self.gateway, it.secret.as_ref())).collect()
     }
 
     /// Combines the states of `needs`. `invalid` is the reason to report for a failed one.
     fn progress(
         &self,
-        needs: Result<Vec<CertificateNeed>, Problem>,
-        is_in_cluster: bool,
+        needs: Vec<CertificateNeed>,
+        last: &[&'a LastValid],
         invalid: &'static str,
     ) -> Certificate<'a> {
-        let mut it = Certificate { is_in_cluster, ..Certificate::default() };
-        match needs {
-            Ok(needs) => it.needs = needs,
-            Err(problem) => it.unresolved = Some(problem),
-        }
-        for need in &it.needs {
-            match self.states.get(need) {
+        let mut it = Certificate::default();
+        for need in &needs {
+            let (hosts, is_in_cluster) = match need {
+                CertificateNeed::Acme { host, .. } | CertificateNeed::Cluster { host, .. } => {
+                    (std::slice::from_ref(host), true)
+                }
+                CertificateNeed::Issuer { hosts, .. } => (hosts.as_slice(), false),
+                _ => (&[][..], false),
+            };
+            it.is_in_cluster |= is_in_cluster;
+            let (reason, has_failed) = match self.states.needs.get(need) {
                 Some(CertificateState::Ready { chain_pem, note }) => {
                     it.chain = it.chain.or((!is_in_cluster).then_some(chain_pem.as_str()));
-                    it.note = it.note.or(note.as_deref());
+                    it.note = it.note.or_else(|| note.clone());
+                    continue;
                 }
-                Some(CertificateState::Interim { chain_pem, note, secret, is_invalid })
-                    if secret.as_ref().is_none_or(|secret| self.require_grant(secret).is_ok()) =>
-                {
-                    it.chain = Some(chain_pem);
-                    it.note = Some(note);
-                    if *is_invalid {
-                        it.unresolved = Some(Problem::new(invalid, note));
-                    }
-                }
-                Some(CertificateState::Failed(error)) => {
-                    it.unresolved = Some(Problem::new(invalid, error));
-                }
-                Some(CertificateState::Pending(text)) => {
-                    it.pending = Some(Problem::new("Pending", text));
-                }
-                Some(CertificateState::Interim { .. }) | None => {
-                    it.pending = Some(Problem::new("Pending", "waiting for the certificate"));
-                }
+                Some(CertificateState::Failed(error)) => (error.as_str(), true),
+                Some(CertificateState::Pending(text)) => (text.as_str(), false),
+                None => ("waiting for the certificate", false),
+            };
+            let note = it.keep(last, hosts, reason);
+            if has_failed {
+                it.unresolved = Some(Problem::new(invalid, note.as_deref().unwrap_or(reason)));
+            } else if note.is_none() && !matches!(need, CertificateNeed::Cluster { .. }) {
+                it.pending = Some(Problem::new("Pending", reason));
+            }
+            if it.is_in_cluster && !is_in_cluster {
+                // The empty file lets the challenges of the new source reach its solver.
+                it.chain.get_or_insert("");
             }
         }
-        it
+        Certificate { needs, ..it }
     }
+}
+
+/// Returns the part of a certificate's `name` that is within a listener's `host`.
+pub(crate) fn shared_name<'a>(name: &'a str, host: &'a str) -> Option<&'a str> {
+    if name == "*" || name_covers(name, host) {
+        return Some(host);
+    }
+    host.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix)).then_some(name)
 }
 
 /// Returns the names to request a certificate for.

@@ -49,8 +49,7 @@ pub(super) fn write(gateway: &CheckedGateway<'_>, attachments: &[Attachment<'_>]
         }
         let tls = (scheme == Scheme::Https).then(|| tls_keys(listener, &mut config.files));
         write_site(host, port, tls.as_ref(), &mut config.text);
-        let has_chain = listener.certificate.is_in_cluster || listener.certificate.chain.is_some();
-        if listener.rejected().is_some() || (tls.is_some() && !has_chain) {
+        if listener.disabled().is_some() || (tls.is_some() && !listener.certificate.exists()) {
             // A site without routes keeps its names from the routes of a wildcard listener.
             continue;
         }

@@ -10,7 +10,7 @@ use super::condition::Problem;
 use super::filters::Scheme;
 use super::host::Host;
 use super::trust::Trust;
-use super::{CertificateNeed, CertificateState, Kind, Objects};
+use super::{CertificateStates, Kind, Objects};
 use crate::api::{GROUP, Gateway, GatewayClass, Listener, Name, Reference, RouteNamespaces};
 
 /// The port of the proxies' `admin-listen` in the chart.
@@ -35,7 +35,7 @@ impl<'a> CheckedGateway<'a> {
     pub(super) fn all(
         objects: &'a Objects,
         controller_name: &str,
-        states: &'a BTreeMap<CertificateNeed, CertificateState>,
+        states: &'a CertificateStates,
     ) -> BTreeMap<&'a Name, Self> {
         let gateways = objects.gateways.iter().filter_map(|(name, source)| {
             let class = Name::new("", source.spec.gateway_class_name.as_str());
@@ -131,8 +131,14 @@ impl<'a> CheckedListener<'a> {
     }
 
     /// Returns the reason why the listener's status is not `Accepted`. Without a usable client CA,
-    /// it still keeps its port, its names and its certificate.
+    /// it still keeps its port, its names and its certificate. With invalid TLS options, it
+    /// keeps serving its last valid certificate.
     pub(super) fn rejected(&self) -> Option<Problem> {
+        self.disabled().or_else(|| self.certificate.rejected.clone())
+    }
+
+    /// Returns the reason why the listener serves no routes, even if it has a certificate.
+    pub(super) fn disabled(&self) -> Option<Problem> {
         self.accepted.clone().err().or_else(|| self.client_cas.as_ref()?.problem())
     }
 

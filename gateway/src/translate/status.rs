@@ -463,7 +463,7 @@ impl ParentReport {
 
 /// Returns the `ResolvedRefs` condition of a listener or Gateway, which may have another problem.
 fn resolved_refs(certificate: &Certificate<'_>, other: Option<&Problem>) -> Condition {
-    let resolved = Problem::new("ResolvedRefs", certificate.note.unwrap_or_default());
+    let resolved = Problem::new("ResolvedRefs", certificate.note.as_deref().unwrap_or_default());
     match (certificate.unresolved.as_ref().or(other), &certificate.pending) {
         (Some(problem), _) => Condition::new("ResolvedRefs", Some(problem)),
         (None, Some(pending)) => Condition::with_status("ResolvedRefs", "Unknown", pending),

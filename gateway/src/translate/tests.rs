@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::condition::items;
 use super::{
-    Backend, CaBundle, Cache, CertificateNeed, CertificateState, GatewayConfig, Kind, Objects,
-    Proxies, StatusUpdate, Translation, endpoints, translate,
+    Backend, CaBundle, Cache, CertificateStates, GatewayConfig, Kind, Objects, Proxies,
+    StatusUpdate, Translation, endpoints, translate,
 };
 use crate::api::Name;
 
@@ -27,7 +27,7 @@ struct Cluster {
     objects: Objects,
     /// The objects as JSON, with their statuses.
     stored: BTreeMap<(String, Name), Value>,
-    certificates: BTreeMap<CertificateNeed, CertificateState>,
+    certificates: CertificateStates,
     proxies: BTreeMap<Name, Proxies>,
     cache: Cache,
 }
@@ -37,7 +37,7 @@ impl Cluster {
         let mut cluster = Self {
             objects: Objects::default(),
             stored: BTreeMap::new(),
-            certificates: BTreeMap::new(),
+            certificates: CertificateStates::default(),
             proxies: BTreeMap::new(),
             cache: Cache::default(),
         };

@@ -145,14 +145,14 @@ to: [{group: '', kind: Secret, name: s}]";
     );
     assert!(cluster.tables().is_empty());
     assert_eq!(condition(cluster.listener(0), "ResolvedRefs"), "Unknown Pending");
-    cluster.certificates.insert(need.clone(), CertificateState::Failed("no key".into()));
+    cluster.certificates.needs.insert(need.clone(), CertificateState::Failed("no key".into()));
     assert!(cluster.tables().is_empty());
     assert_eq!(condition(cluster.listener(0), "ResolvedRefs"), "False InvalidCertificateRef");
     assert_eq!(cluster.listener(0)["attachedRoutes"], 1);
 
     let versions = ["first", "renewed"].map(|chain| {
         let state = CertificateState::Ready { chain_pem: chain.into(), note: Some("note".into()) };
-        cluster.certificates.insert(need.clone(), state);
+        cluster.certificates.needs.insert(need.clone(), state);
         let config = cluster.reconcile();
         assert_eq!(config.files[tables(&config, "site")[0]["cert"].as_str().unwrap()], chain);
         assert_eq!(column(&tables(&config, "route"), "listen"), json!(["0.0.0.0:443"]));
@@ -175,7 +175,7 @@ fn the_tls_option_selects_the_source_of_the_certificate() {
         ("acme", Some(CertificateNeed::Acme { namespace: "app".into(), host: host() }), true),
         ("Issuer/i", issuer("Issuer"), true),
         ("ClusterIssuer/i", issuer("ClusterIssuer"), true),
-        ("cluster", None, true),
+        ("cluster", Some(CertificateNeed::Cluster { gateway: name("app/gw"), host: host() }), true),
         ("Issuer/../i", None, false),
         ("/etc/passwd", None, false),
     ] {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{CONTROLLER, Cluster, column, condition, items, name, tables, yaml};
 use crate::translate::{
-    CaBundle, CaError, CertificateNeed, CertificateState, ca_needs, certificate_needs,
+    CaBundle, CaError, CertificateNeed, CertificateState, LastValid, ca_needs, certificate_needs,
 };
 
 const CA: &str = "hostname: a.example, caCertificateRefs: [{name: ca}]";
@@ -226,7 +226,7 @@ fn the_client_certificate_comes_from_a_permitted_secret_or_an_issuer() {
         cluster.edit("Gateway", "app/gw", |gateway| gateway["spec"]["tls"] = tls);
         for need in cluster.needs() {
             let state = CertificateState::Ready { chain_pem: "chain".into(), note: None };
-            cluster.certificates.insert(need, state);
+            cluster.certificates.needs.insert(need, state);
         }
         let config = cluster.reconcile();
         assert_eq!(condition(cluster.gateway(), "ResolvedRefs"), resolved);
@@ -266,25 +266,20 @@ fn options_select_an_external_issuer_and_the_names_key_and_duration() {
 }
 
 #[test]
-fn a_listener_keeps_a_permitted_previous_chain_until_all_its_names_have_one() {
+fn the_status_reports_a_previous_certificate_only_for_its_names() {
     let mut cluster = Cluster::with_backend();
-    cluster.tls_options("certificate: acme, names: 'a.example,b.example'");
-    let [first, second] = <[_; 2]>::try_from(cluster.needs()).unwrap();
-    let ready = CertificateState::Ready { chain_pem: "new".into(), note: None };
-    cluster.certificates.insert(second, ready.clone());
-    let interim = |secret| CertificateState::Interim {
-        chain_pem: "old".into(),
-        note: String::new(),
-        secret: Some(name(secret)),
-        is_invalid: false,
-    };
-    for (state, expected) in
-        [(interim("app/s"), Some("old")), (interim("far/s"), None), (ready, None)]
-    {
-        cluster.certificates.insert(first.clone(), state);
-        let config = cluster.reconcile();
-        let site = &tables(&config, "site")[0];
-        assert_eq!(site["cert"][1].as_str().map(|file| config.files[file].as_str()), expected);
-        assert_eq!(tables(&config, "route").len(), 1);
+    let names = vec!["www.a.example".to_owned()];
+    let last = LastValid { chain_pem: Some("old".into()), names, secret: None };
+    cluster.certificates.last_valid.insert("app/gw/a".into(), vec![last]);
+    for (options, kind, expected, is_kept) in [
+        ("Issuer/i, names: www.a.example", "ResolvedRefs", "True ResolvedRefs", true),
+        ("Issuer/i, names: '*.example'", "ResolvedRefs", "True ResolvedRefs", true),
+        ("Issuer/i, names: b.example", "ResolvedRefs", "Unknown Pending", false),
+        ("Isuer/i", "Accepted", "False UnsupportedValue", true),
+    ] {
+        cluster.tls_options(&format!("certificate: {options}"));
+        assert_eq!(cluster.tables().len(), usize::from(is_kept), "{options}");
+        assert_eq!(condition(cluster.listener(0), kind), expected);
+        assert_eq!(cluster.listener(0).to_string().contains("is still in use"), is_kept);
     }
 }

@@ -1,5 +1,5 @@
 //! A Gateway with real cert-manager, and under load from clients that never retry.
-//! `gateway/adoption.sh` has the steps.
+//! `gateway/adoption.sh` and `gateway/moves.sh` have the steps.
 //!
 //! No package has the programs, so these variables name them:
 //!
@@ -11,7 +11,8 @@ use crate::gateway::fixture::install_crds;
 use crate::kubernetes::with_node;
 use crate::workstation::{TESTS, page_commands};
 
-const SCRIPTS: &str = ". \"$TESTS/gateway/steps.sh\"; . \"$TESTS/gateway/adoption.sh\"";
+const SCRIPTS: &str = ". \"$TESTS/gateway/steps.sh\"; . \"$TESTS/gateway/adoption.sh\"; \
+                       . \"$TESTS/gateway/moves.sh\"";
 
 #[test]
 #[ignore = "manual: see the module's variables; \
@@ -46,6 +47,7 @@ fn cert_manager_issues_by_http_01_and_no_move_or_rollout_fails_a_request() {
             "move_to_a_keyless_certificate",
             "move_to_an_issuer_that_is_late",
             "move_to_the_proxies_own_acme",
+            "move_between_all_sources",
         ] {
             operator.assert_no_downtime(name, || run(name));
         }

@@ -84,14 +84,12 @@ issue_into_a_secret() {
     await_gateway shop www >/dev/null
     shop get secret www --output 'jsonpath={.data.tls\.crt}' | base64 -d | openssl x509 >first.pem
     leaf | cmp - first.pem
-    # The options give the names from now on. This change closes the listener's connections.
-    shop patch gateway/www --type json --patch '[{op: remove, path: /spec/listeners/1/hostname}]'
-    await_gateway shop www >/dev/null
     leaf -noout -issuer
 }
 
 move_to_a_keyless_certificate() {
     set_options "{$option/certificate: Issuer/acme, $option/names: www.example.org}"
+    shop patch gateway/www --type json --patch '[{op: remove, path: /spec/listeners/1/hostname}]'
     await_new_leaf first.pem
     shop delete secret www
     expect 2 grep -c 'set VALID by completed challenge' acme.log
@@ -241,6 +239,7 @@ request_an_address() {
 uninstall_with_a_pending_request() {
     set_options "{$option/certificate: Isuer}"
     await 'Accepted False .*certificate must be.*' messages
+    expect 'a page' visit --connect-to ::10.79.0.77:
     set_options "{$option/certificate: AWSPCAClusterIssuer.awspca.cert-manager.io/absent,
         $option/names: www.example.org}"
     await '.*"awspca.cert-manager.io","kind":"AWSPCAClusterIssuer".*' \
