@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::Bench;
 use super::cores::{Cores, version_of};
 use super::peers::{Peer, Settings, Testbed};
-use super::scenario::Site;
+use super::scenario::{HYBRID_GROUP, Site};
 use xtask::error::Error;
 use xtask::process::output_of;
 use xtask::tools;
@@ -39,14 +39,19 @@ struct Operation<'a> {
 }
 
 enum Load<'a> {
-    Handshakes { site: Site, resume: bool },
+    Handshakes { site: Site, group: &'static str, resume: bool },
     Requests { options: &'static [&'static str], path: &'a str },
 }
 
 /// The options of h2load for HTTP/1.1.
 const HTTP1: &[&str] = &["--h1", "-c", "1"];
 
-const OPERATIONS: [Operation<'static>; 5] = [
+const OPERATIONS: [Operation<'static>; 6] = [
+    Operation {
+        name: "full handshake, P-256, X25519MLKEM768",
+        load: Load::Handshakes { site: Site::P256, group: HYBRID_GROUP, resume: false },
+        lengths: [100, 400],
+    },
     Operation::handshakes("full handshake, P-256", Site::P256, false, [100, 400]),
     Operation::handshakes("full handshake, RSA-2048", Site::Rsa2048, false, [20, 80]),
     Operation::handshakes("resumed handshake", Site::P256, true, [100, 400]),
@@ -56,11 +61,11 @@ const OPERATIONS: [Operation<'static>; 5] = [
 
 impl<'a> Operation<'a> {
     const fn handshakes(name: &'static str, site: Site, resume: bool, lengths: [u32; 2]) -> Self {
-        Self { name, load: Load::Handshakes { site, resume }, lengths }
+        Self { name, load: Load::Handshakes { site, group: "x25519", resume }, lengths }
     }
 
     const fn requests(name: &'static str, options: &'static [&'static str], path: &'a str) -> Self {
-        Self { name, load: Load::Requests { options, path }, lengths: [200, 1200] }
+        Self { name, load: Load::Requests { options, path }, lengths: [200, 4200] }
     }
 }
 
@@ -164,12 +169,12 @@ impl<'a> Instrumented<'a> {
         let count = count.to_string();
         let address = self.peer.address();
         let command = match operation.load {
-            Load::Handshakes { site, resume } => {
+            Load::Handshakes { site, group, resume } => {
                 let mut command = Command::new(self.programs.join("hsm-loadtest"));
                 command.args([
                     "handshakes",
                     "--key-exchange",
-                    "x25519",
+                    group,
                     "--tls",
                     "1.3",
                     "--concurrency",
