@@ -1,13 +1,15 @@
 //! SHA-256 and HKDF for `TLS13_AES_128_GCM_SHA256`, the most common cipher suite.
 //!
-//! A handshake computes about thirty single-block HMACs. For each, AWS-LC initializes, copies and
-//! zeroizes a context of more than a kilobyte, which takes longer than the hashing. The states of
-//! `hmac` are a fraction of that size, and are also zeroized. Without SHA instructions, AWS-LC's
-//! vectorized assembly hashes faster than `sha2`, so rustls's own suite is used there.
+//! rustls's HKDF for AWS-LC repeats the extraction, and hashes the key again, for each secret that
+//! it derives. This one keeps the keyed state.
+//!
+//! For each HMAC, AWS-LC copies and zeroizes a context of more than a kilobyte, which takes longer
+//! than hashing with SHA instructions. The states of `hmac` are a fraction of that size, and are
+//! also zeroized. Without such instructions, AWS-LC's vectorized assembly is faster than `sha2`.
 
 use std::sync::OnceLock;
 
-use hmac::digest::CtOutput;
+use aws_lc_rs::hmac as aws_lc;
 use hmac::{Hmac, KeyInit, Mac};
 use rustls::crypto::CipherSuiteCommon;
 use rustls::crypto::aws_lc_rs::cipher_suite;
@@ -17,27 +19,20 @@ use rustls::crypto::tls13::{Hkdf, HkdfExpander, OkmBlock, OutputLengthError};
 use rustls::{SupportedCipherSuite, Tls13CipherSuite};
 use sha2::{Digest, Sha256};
 
+use crate::boxed;
+
 const HASH_LEN: usize = 32;
 
-/// rustls's `TLS13_AES_128_GCM_SHA256`, with [`Provider`] for hashes and HKDF.
-static SUITE: Tls13CipherSuite = {
-    let SupportedCipherSuite::Tls13(base) = cipher_suite::TLS13_AES_128_GCM_SHA256 else {
-        panic!("it is a suite of TLS 1.3");
-    };
-    Tls13CipherSuite {
-        common: CipherSuiteCommon {
-            suite: base.common.suite,
-            hash_provider: &Provider,
-            confidentiality_limit: base.common.confidentiality_limit,
-        },
-        hkdf_provider: &Provider,
-        aead_alg: base.aead_alg,
-        quic: base.quic,
-    }
+static BASE: &Tls13CipherSuite = match cipher_suite::TLS13_AES_128_GCM_SHA256 {
+    SupportedCipherSuite::Tls13(suite) => suite,
+    SupportedCipherSuite::Tls12(_) => panic!("it is a suite of TLS 1.3"),
 };
 
-/// The early secret of a handshake without a pre-shared key, which is a public constant.
-static EARLY_SECRET: OnceLock<HmacKey> = OnceLock::new();
+static SHA2_HKDF: KeyedHkdf<Sha2Key> = KeyedHkdf { early_secret: OnceLock::new() };
+static SHA2_SUITE: Tls13CipherSuite = suite(&Provider, &SHA2_HKDF);
+
+static AWS_LC_HKDF: KeyedHkdf<aws_lc::Key> = KeyedHkdf { early_secret: OnceLock::new() };
+static AWS_LC_SUITE: Tls13CipherSuite = suite(BASE.common.hash_provider, &AWS_LC_HKDF);
 
 /// Returns the implementation of `TLS13_AES_128_GCM_SHA256` that is faster on this processor.
 ///
@@ -50,90 +45,124 @@ pub(super) fn fastest_suite() -> SupportedCipherSuite {
     let has_sha_instructions = std::arch::is_aarch64_feature_detected!("sha2");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let has_sha_instructions = false;
-    if has_sha_instructions {
-        SupportedCipherSuite::Tls13(&SUITE)
-    } else {
-        cipher_suite::TLS13_AES_128_GCM_SHA256
-    }
+    SupportedCipherSuite::Tls13(if has_sha_instructions { &SHA2_SUITE } else { &AWS_LC_SUITE })
 }
 
-/// An HMAC-SHA256 tag, zeroized on drop.
-pub(super) type HmacTag = CtOutput<Hmac<Sha256>>;
+const fn suite(
+    hash_provider: &'static dyn hash::Hash,
+    hkdf_provider: &'static dyn Hkdf,
+) -> Tls13CipherSuite {
+    let common = CipherSuiteCommon { hash_provider, ..BASE.common };
+    Tls13CipherSuite { common, hkdf_provider, ..*BASE }
+}
 
-/// HMAC-SHA256 with a key.
-#[derive(Clone)]
-pub(super) struct HmacKey(Hmac<Sha256>);
-
-impl HmacKey {
-    pub(super) fn new(key: &[u8]) -> Self {
-        Self(Hmac::new_from_slice(key).expect("HMAC takes keys of any length"))
-    }
-
-    /// HKDF-Extract.
-    fn extract(salt: Option<&[u8]>, secret: &[u8]) -> Self {
-        Self::new(Self::new(salt.unwrap_or(&[0; HASH_LEN])).sign_once([secret]).as_bytes())
-    }
+/// HMAC-SHA256 with a key. Keys and tags are zeroized on drop.
+pub(super) trait HmacKey: Clone + Send + Sync + 'static {
+    fn with_key(key: &[u8]) -> Self;
 
     /// Computes the HMAC of the concatenated parts.
-    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
-        self.clone().sign_once(parts)
-    }
+    fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock;
 
-    /// Like [`Self::sign`], without a second state to copy and zeroize.
-    fn sign_once<'a>(mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> HmacTag {
-        parts.into_iter().for_each(|part| self.0.update(part));
-        self.0.finalize()
+    /// Computes the HMAC with a key that is used only once.
+    fn sign_once(key: &[u8], message: &[u8]) -> OkmBlock {
+        Self::with_key(key).sign([message])
     }
 }
 
-struct Provider;
+pub(super) type Sha2Key = Hmac<Sha256>;
+
+impl HmacKey for Sha2Key {
+    fn with_key(key: &[u8]) -> Self {
+        Self::new_from_slice(key).expect("HMAC takes keys of any length")
+    }
+
+    fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock {
+        let mut state = self.clone();
+        parts.into_iter().for_each(|part| state.update(part));
+        OkmBlock::new(state.finalize().as_bytes())
+    }
+
+    // This needs no second state to copy and zeroize.
+    fn sign_once(key: &[u8], message: &[u8]) -> OkmBlock {
+        let mut state = Self::with_key(key);
+        state.update(message);
+        OkmBlock::new(state.finalize().as_bytes())
+    }
+}
+
+impl HmacKey for aws_lc::Key {
+    fn with_key(key: &[u8]) -> Self {
+        Self::new(aws_lc::HMAC_SHA256, key)
+    }
+
+    fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock {
+        let mut state = aws_lc::Context::with_key(self);
+        parts.into_iter().for_each(|part| state.update(part));
+        OkmBlock::new(state.sign().as_ref())
+    }
+}
 
 /// RFC 5869.
-impl Hkdf for Provider {
+struct KeyedHkdf<K> {
+    /// The early secret of a handshake without a pre-shared key, which is a public constant.
+    early_secret: OnceLock<Expander<K>>,
+}
+
+impl<K: HmacKey> Hkdf for KeyedHkdf<K> {
     fn extract_from_zero_ikm(&self, salt: Option<&[u8]>) -> Box<dyn HkdfExpander> {
-        let extract = || HmacKey::extract(salt, &[0; HASH_LEN]);
-        Box::new(match salt {
+        let extract = || Expander::extract(salt, &[0; HASH_LEN]);
+        boxed::new_with(|| match salt {
             Some(_) => extract(),
-            None => EARLY_SECRET.get_or_init(extract).clone(),
+            None => self.early_secret.get_or_init(extract).clone(),
         })
     }
 
     fn extract_from_secret(&self, salt: Option<&[u8]>, secret: &[u8]) -> Box<dyn HkdfExpander> {
-        Box::new(HmacKey::extract(salt, secret))
+        boxed::new_with(|| Expander::<K>::extract(salt, secret))
     }
 
     fn expander_for_okm(&self, okm: &OkmBlock) -> Box<dyn HkdfExpander> {
-        Box::new(HmacKey::new(okm.as_ref()))
+        boxed::new_with(|| Expander(K::with_key(okm.as_ref())))
     }
 
     fn hmac_sign(&self, key: &OkmBlock, message: &[u8]) -> Tag {
-        Tag::new(HmacKey::new(key.as_ref()).sign_once([message]).as_bytes())
+        Tag::new(K::sign_once(key.as_ref(), message).as_ref())
     }
 }
 
-impl HkdfExpander for HmacKey {
+#[derive(Clone)]
+struct Expander<K>(K);
+
+impl<K: HmacKey> Expander<K> {
+    fn extract(salt: Option<&[u8]>, secret: &[u8]) -> Self {
+        Self(K::with_key(K::sign_once(salt.unwrap_or(&[0; HASH_LEN]), secret).as_ref()))
+    }
+}
+
+impl<K: HmacKey> HkdfExpander for Expander<K> {
     fn expand_slice(&self, info: &[&[u8]], output: &mut [u8]) -> Result<(), OutputLengthError> {
         let blocks =
             u8::try_from(output.len().div_ceil(HASH_LEN)).map_err(|_| OutputLengthError)?;
         let mut previous: &[u8] = &[];
         for (number, block) in (1..=blocks).zip(output.chunks_mut(HASH_LEN)) {
             let number = [number];
-            let tag =
-                self.sign([previous].into_iter().chain(info.iter().copied()).chain([&number[..]]));
-            block.copy_from_slice(&tag.as_bytes()[..block.len()]);
+            let parts = [previous].into_iter().chain(info.iter().copied()).chain([&number[..]]);
+            block.copy_from_slice(&self.0.sign(parts).as_ref()[..block.len()]);
             previous = block;
         }
         Ok(())
     }
 
     fn expand_block(&self, info: &[&[u8]]) -> OkmBlock {
-        OkmBlock::new(self.sign(info.iter().copied().chain([&[1][..]])).as_bytes())
+        self.0.sign(info.iter().copied().chain([&[1][..]]))
     }
 
     fn hash_len(&self) -> usize {
         HASH_LEN
     }
 }
+
+struct Provider;
 
 impl hash::Hash for Provider {
     fn start(&self) -> Box<dyn hash::Context> {
@@ -180,12 +209,11 @@ mod tests {
 
     #[test]
     fn results_match_aws_lc() {
-        let reference = cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().unwrap();
-        let suites = [&SUITE, reference];
+        let suites = [&SHA2_SUITE, &AWS_LC_SUITE, BASE];
         for length in (0..200).chain([255 * HASH_LEN, 255 * HASH_LEN + 1]) {
             let bytes: Vec<u8> = (0..length).map(|index| (index * 7 + length) as u8).collect();
             let short = &bytes[..length.min(64)];
-            let [actual, expected] = suites.map(|suite| {
+            let [sha2, aws_lc, expected] = suites.map(|suite| {
                 let hkdf = suite.hkdf_provider;
                 let hash = suite.common.hash_provider;
                 let okm = OkmBlock::new(short);
@@ -210,7 +238,8 @@ mod tests {
                 outputs.extend(hashes.map(|hash| hash.as_ref().to_vec()));
                 outputs
             });
-            assert_eq!(actual, expected, "{length}");
+            assert_eq!(sha2, expected, "{length}");
+            assert_eq!(aws_lc, expected, "{length}");
         }
     }
 }

@@ -35,7 +35,7 @@ impl HmacKey for ResetKey {
         };
         let content = [&address.octets()[..], &self.address.port().to_be_bytes(), id].concat();
         match self.ring.current() {
-            Some(key) => token.copy_from_slice(key.derive(&HOST_CONTEXT, &content).as_bytes()),
+            Some(key) => token.copy_from_slice(key.derive(&HOST_CONTEXT, &content).as_ref()),
             // A random token can't be guessed, though it can't be reproduced either.
             None => drop(aws_lc_rs::rand::fill(token)),
         }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::crypto::tls13::OkmBlock;
 
 use super::TicketSecret;
-use crate::tls::sha256::{HmacKey, HmacTag};
+use crate::tls::sha256::{HmacKey, Sha2Key};
 
 /// The keys for decrypting existing tickets and encrypting new ones.
 #[derive(Clone, Default)]
@@ -31,7 +32,7 @@ pub(super) struct TicketKey {
     origin: Origin,
     pub(super) name: [u8; Self::NAME_LEN],
     /// HMAC-SHA256; wiped when dropped.
-    secret: HmacKey,
+    secret: Sha2Key,
 }
 
 impl TicketKey {
@@ -39,14 +40,14 @@ impl TicketKey {
     pub(super) const NAME_LEN: usize = 16;
 
     fn new(period: u64, origin: Origin, secret: &TicketSecret) -> Self {
-        let secret = HmacKey::new(&secret[..]);
+        let secret = Sha2Key::with_key(&secret[..]);
         let mut name = [0; Self::NAME_LEN];
-        name.copy_from_slice(&secret.sign([&b"name"[..]]).as_bytes()[..Self::NAME_LEN]);
+        name.copy_from_slice(&secret.sign([&b"name"[..]]).as_ref()[..Self::NAME_LEN]);
         Self { period, origin, name, secret }
     }
 
     /// The AES-256 key of one ticket.
-    pub(super) fn derive(&self, context: &[u8; 32], salt: &[u8]) -> HmacTag {
+    pub(super) fn derive(&self, context: &[u8; 32], salt: &[u8]) -> OkmBlock {
         self.secret.sign([b"ticket", &context[..], salt])
     }
 }

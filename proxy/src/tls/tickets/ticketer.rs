@@ -34,7 +34,7 @@ impl Ticketer {
 
     fn cipher(&self, key: &TicketKey, salt: &[u8]) -> Option<LessSafeKey> {
         let derived = key.derive(&self.context, salt);
-        Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, derived.as_bytes()).ok()?))
+        Some(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, derived.as_ref()).ok()?))
     }
 
     pub(super) fn seal(&self, ring: &Ring, session: &[u8]) -> Option<Vec<u8>> {
