@@ -2,13 +2,12 @@
 
 use std::process::ExitCode;
 
-use handshake_fiber::WipingAllocator;
-use mimalloc::MiMalloc;
+use handshake_fiber::{Mimalloc, WipingAllocator};
 
 /// mimalloc suits the many differently sized buffers and handshake states that each connection
 /// allocates.
 #[global_allocator]
-static ALLOCATOR: WipingAllocator<MiMalloc> = WipingAllocator::new(MiMalloc);
+static ALLOCATOR: WipingAllocator<Mimalloc> = WipingAllocator::new(Mimalloc::new());
 
 fn main() -> ExitCode {
     hsm_proxy::cli::main_with_version(keycore_version::version!())

@@ -24,11 +24,13 @@
 #![allow(unsafe_code)] // switching stacks requires it; see the SAFETY comments
 
 mod fiber;
+mod mimalloc;
 mod stack;
 mod wait;
 mod wipe;
 
 pub use fiber::Fiber;
+pub use mimalloc::Mimalloc;
 pub use stack::StackPool;
 pub use wait::{NotInFiber, in_fiber, wait};
 pub use wipe::WipingAllocator;

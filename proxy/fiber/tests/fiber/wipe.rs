@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::slice;
 
-use handshake_fiber::{Fiber, StackPool, WipingAllocator, wait};
+use handshake_fiber::{Fiber, Mimalloc, StackPool, WipingAllocator, wait};
 
 use super::poll_once;
 
@@ -98,5 +98,22 @@ fn allocations_are_wiped_when_they_are_moved_or_freed() {
             allocator.dealloc(new, layout(new_size));
         }
         assert_eq!(*freed.borrow(), [vec![0; old_size], vec![0; new_size]]);
+    }
+}
+
+#[test]
+fn mimalloc_aligns_blocks_of_every_size() {
+    let allocator = WipingAllocator::new(Mimalloc::new());
+    for size in (1..=2048).chain([5000, 70_001, 1 << 20]) {
+        for align in [1, 2, 4, 8, 16, 32, 128, 4096] {
+            let layout = Layout::from_size_align(size, align).unwrap();
+            // SAFETY: the layout is not empty, and each block is freed with it.
+            unsafe {
+                for block in [(); 3].map(|()| allocator.alloc(layout)) {
+                    assert!(!block.is_null() && block.addr().is_multiple_of(align), "{layout:?}");
+                    allocator.dealloc(block, layout);
+                }
+            }
+        }
     }
 }

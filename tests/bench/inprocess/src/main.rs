@@ -5,9 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser;
-use handshake_fiber::WipingAllocator;
+use handshake_fiber::{Mimalloc, WipingAllocator};
 use hsm_proxy::{Config, KeyError, KeySource, Proxy};
-use mimalloc::MiMalloc;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer};
@@ -15,7 +14,7 @@ use rustls::sign::SigningKey;
 
 /// The same allocator as in the product.
 #[global_allocator]
-static ALLOCATOR: WipingAllocator<MiMalloc> = WipingAllocator::new(MiMalloc);
+static ALLOCATOR: WipingAllocator<Mimalloc> = WipingAllocator::new(Mimalloc::new());
 
 /// Serves the sites of a configuration with one private key from a file.
 #[derive(Debug, Parser)]
