@@ -214,6 +214,10 @@ impl Drill {
         };
         let report = self.report(elapsed, &running);
         let max_latency = limit_after(record.latency_before);
+        let mut problems = self.problems(&report, &record, interrupted, max_latency);
+        if round == self.rounds && record.restart.is_some() && problems.is_empty() {
+            problems.extend(self.check_failover().await?);
+        }
         let report = RoundReport {
             round,
             disturbed_at_ms: record.injected_at.map(millis),
@@ -221,7 +225,7 @@ impl Drill {
             frozen_ms: record.frozen.map(millis),
             back_pid: record.restart.map(|(pid, _)| pid),
             back_after_ms: record.restart.map(|(_, after)| millis(after)),
-            problems: self.problems(&report, &record, interrupted, max_latency),
+            problems,
             load: report,
         };
         Ok((report, interrupted))
@@ -273,6 +277,23 @@ impl Drill {
             }
         }
         Ok(record)
+    }
+
+    /// Freezes the engine for one handshake, and returns the problem if that fails. An engine
+    /// restarts so quickly that a proxy that only waits for it would survive the kill too.
+    async fn check_failover(&self) -> Result<Option<String>, DrillError> {
+        let load = Load { extent: LoadLimit::Count(1), concurrency: 1, ..self.load.clone() };
+        let _frozen = self.replica.process()?.freeze()?;
+        let mut running = load.start()?;
+        running.finished().await?;
+        let (_, failed) = running.handle().counts();
+        Ok((failed > 0).then(|| {
+            format!(
+                "there is no failover: a handshake failed while engine {} was frozen; check that \
+                 the proxy is connected to a second engine",
+                self.number
+            )
+        }))
     }
 
     fn problems(

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hsm_e2e::{Program, Stack, Upstream, address, binary, run, tool, wait};
+use hsm_e2e::{Program, ProxyProcess, Stack, Upstream, address, binary, run, tool, wait};
 use rustix::process::Signal;
 
 fn drill(stack: &Stack, arguments: &[&str]) {
@@ -29,6 +29,27 @@ fn killing_an_engine_loses_no_handshake() {
     for victim in ["0", "1", "0"] {
         drill(&stack, &["--kill", victim, "--at", "50%", "--count", "2000", "--max-latency", "5s"]);
     }
+}
+
+#[test]
+fn a_proxy_without_failover_fails_the_drill() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let second_engine = format!(", {:?}", stack.engine_socket(1));
+    let proxy =
+        ProxyProcess::start_with(&stack, directory.path(), "http://127.0.0.1:1", |text, _| {
+            text.replace(&second_engine, "")
+        });
+    // The kill comes between the two handshakes, so neither of them notices it.
+    let report = run(Command::new(binary("hsm-loadtest"))
+        .args(["drill", "--connect", &proxy.address.to_string(), "--kill", "0", "--at", "50%"])
+        .args(["--count", "2", "--rate", "0.5", "--max-latency", "30s", "--max-restart", "30s"])
+        .arg("--state-dir")
+        .arg(stack.state_dir()));
+    let output = report.stdout + &report.stderr;
+    assert_eq!(report.code, Some(1), "{output}");
+    // On a starved machine, the second handshake already fails.
+    assert!(output.contains("no failover") || output.contains("1 handshakes failed"), "{output}");
 }
 
 #[test]
