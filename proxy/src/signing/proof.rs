@@ -107,8 +107,8 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
         keycore_client::Error::Login(refusal) => Some(match refusal.code {
             RefusalCode::BadCredentials => {
                 "see `user` and `password-file` in [hsm]; a user without a password needs the uid \
-                 of \
-                 the proxy's user (`hsm user set-peer-uid`)"
+                 of the proxy's user (`hsm user set-peer-uid`), so root must run `hsm-proxy check` \
+                 with `--as` and that user's name"
             }
             RefusalCode::AccountLocked => {
                 "correct `password-file` in [hsm] as well, or the user will be locked again"
