@@ -361,7 +361,8 @@ impl NewConnection {
                     if let Some(upgrade) = request.extensions().get::<OnUpgrade>() {
                         last_upgrade.set(Some(upgrade.clone()));
                     }
-                    exchange::exchange(Rc::clone(&client), request.map(ClientBody::from_http1))
+                    let (head, body) = exchange::split(request);
+                    exchange::exchange(Rc::clone(&client), (head, ClientBody::from_http1(body)))
                 }
             });
             let refused = |refusal: &Refusal| client.with_latest_settings().refused(refusal);
@@ -442,7 +443,7 @@ impl Client {
     /// Records a request that hyper refused.
     fn refused(&self, refusal: &Refusal) {
         let Refusal { status, reason, request } = refusal;
-        let mut record = self.recorder.begin(&self.connection, request);
+        let mut record = self.recorder.begin(&self.connection, &request.clone().into_parts().0);
         record.set_status(status.as_u16());
         record.add_sent(refusal.answer().1);
         self.report_refusal(*status, reason);

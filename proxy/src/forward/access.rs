@@ -198,7 +198,9 @@ async fn read_body(mut source: Source, limit: Duration) -> Result<Bytes, Forward
         Ok(Bytes::from(body))
     };
     let result = timeout(limit, read).await.unwrap_or(Err(ForwardError::ResponseTimeout(limit)));
-    if let (Err(failure), Source::Upstream { lease: Some(lease), .. }) = (&result, &source) {
+    if let (Err(failure), Source::Upstream(body)) = (&result, &source)
+        && let Some(lease) = &body.lease
+    {
         lease.log_failure(failure);
     }
     result

@@ -50,18 +50,17 @@ use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse};
 /// Answers one request.
 pub(super) async fn exchange(
     client: Rc<Client>,
-    mut request: Request<ClientBody>,
+    (mut head, body): (Box<Parts>, ClientBody),
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let has_body = !request.body().is_end_stream();
-    let (client, in_flight, mut record) = begin(client, &mut request, has_body);
-    let version = request.version();
-    let is_grpc = has_body && version >= Version::HTTP_2 && headers::is_grpc(request.headers());
+    let has_body = !body.is_end_stream();
+    let (client, in_flight, mut record) = begin(client, &mut head, has_body);
+    let version = head.version;
+    let is_grpc = has_body && version >= Version::HTTP_2 && headers::is_grpc(&head.headers);
     let mut stall = client.forwarder.timeouts.stall;
-    let result = forward(&client, split(request), &mut record, &mut stall).await;
-    let mut response = result.unwrap_or_else(|failure| {
-        let failure = log_failure(&client, failure);
-        failure.response(version).map(Source::local)
-    });
+    let mut response = match forward(&client, (head, body), &mut record, &mut stall).await {
+        Ok(response) => response,
+        Err(failure) => log_failure(&client, failure).response(version).map(Source::local),
+    };
     no_content::enforce(&mut response);
     client.announce_close(&mut response);
     if is_hyper_error_status(response.status()) && response.body().is_end() {
@@ -71,40 +70,41 @@ pub(super) async fn exchange(
     if is_grpc {
         grpc::translate_refusal(&mut response);
     }
-    let (head, source) = response.into_parts();
-    let mut body = ResponseBody::new(source, stall, in_flight, record);
-    if has_body && version == Version::HTTP_2 && head.status.as_u16() >= 400 {
+    let is_error = response.status().as_u16() >= 400;
+    let response = response.map(|source| ResponseBody::new(source, stall, in_flight, record));
+    if has_body && version == Version::HTTP_2 && is_error {
         // Clients such as curl stop sending when they see the head of an error response, even if
         // they declared a longer body. h2 then resets the stream, and the rest of the response is
         // lost. So send the first chunk of the body together with the head.
-        body = body.prefetch().await;
+        let (head, body) = response.into_parts();
+        return Ok(Response::from_parts(head, body.prefetch().await));
     }
-    Ok(Response::from_parts(head, body))
+    Ok(response)
 }
 
 /// Boxes the head, because each future that it passes through would otherwise hold copies of it.
-fn split(request: Request<ClientBody>) -> (Box<Parts>, ClientBody) {
+pub(super) fn split<B>(request: Request<B>) -> (Box<Parts>, B) {
     let (head, body) = request.into_parts();
     (Box::new(head), body)
 }
 
 /// Records a request that the client cancelled before it was processed.
-pub(super) fn cancelled<B>(client: Rc<Client>, mut request: Request<B>) {
-    begin(client, &mut request, false);
+pub(super) fn cancelled(client: Rc<Client>, request: &mut Parts) {
+    begin(client, request, false);
 }
 
 /// Identifies the client, marks the request as in flight, and starts its record.
-fn begin<B>(
+fn begin(
     client: Rc<Client>,
-    request: &mut Request<B>,
+    request: &mut Parts,
     has_body: bool,
 ) -> (Rc<Client>, InFlight, RequestRecord) {
-    let client = client.for_request(request.headers());
+    let client = client.for_request(&request.headers);
     let in_flight = InFlight::begin(&client.activity, has_body);
-    if let Some(uri) = client.activity.original_uri(request.uri()) {
-        *request.uri_mut() = uri;
+    if let Some(uri) = client.activity.original_uri(&request.uri) {
+        request.uri = uri;
     }
-    if request.version() == Version::HTTP_10 {
+    if request.version == Version::HTTP_10 {
         add_missing_host(&client, request);
     }
     let record = client.recorder.begin(&client.connection, request);
@@ -121,8 +121,7 @@ async fn forward(
     stall: &mut Duration,
 ) -> Result<Response<Source>, ForwardError> {
     let (mut parts, mut body) = request;
-    headers::check_framing(&parts.headers)?;
-    headers::check_connection(&parts.headers)?;
+    headers::check_request(&parts.headers)?;
     if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
         return Err(ForwardError::TooManyHeaders);
     }
@@ -177,8 +176,8 @@ async fn forward(
     };
     let route = permit.route();
     let policy = site.policy_of(route);
-    if parts.headers.contains_key(UPGRADE)
-        && !body.is_end_stream()
+    if !body.is_end_stream()
+        && parts.headers.contains_key(UPGRADE)
         && listed_upgrade(policy, &parts).is_none()
         && !offers_h2c(client, &parts)
     {

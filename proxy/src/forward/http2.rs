@@ -30,10 +30,10 @@ use h2::{Ping, PingPong, Reason};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::Client;
 use super::client_stream::ClientStream;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
+use super::{Client, exchange};
 use crate::config::Limits;
 use crate::http::http2_frames as frames;
 use request::NewStream;
@@ -157,6 +157,7 @@ impl<IO: ClientStream + 'static> Future for Http2<IO> {
                     }
                     while let Some(accepted) = ready!(connection.poll_accept(cx)) {
                         let (request, reply) = accepted?;
+                        let request = exchange::split(request);
                         let client = Rc::clone(&this.client);
                         this.client.forwarder.streams.spawn(NewStream { client, request, reply });
                     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use http::header::{REFERER, USER_AGENT};
-use http::{HeaderValue, Method, Request, Uri, Version};
+use http::request::Parts;
+use http::{HeaderValue, Method, Uri, Version};
 use time::OffsetDateTime;
 
 use crate::http::body::AbortReason;
@@ -112,24 +113,24 @@ impl Recorder {
     }
 
     /// Begins the record of a request whose head has arrived.
-    pub(crate) fn begin<B>(
+    pub(crate) fn begin(
         &self,
         connection: &Rc<ClientConnection>,
-        request: &Request<B>,
+        request: &Parts,
     ) -> RequestRecord {
-        let trace = self.tracer.as_ref().map(|tracer| tracer.request(request.headers()));
+        let trace = self.tracer.as_ref().map(|tracer| tracer.request(&request.headers));
         let is_sampled = trace.as_ref().is_some_and(|trace| trace.is_sampled());
         let log_data = (is_sampled || self.access_log.is_some()).then(|| {
-            let field = |name| request.headers().get(name).cloned();
+            let field = |name| request.headers.get(name).cloned();
             Box::new(LogData {
                 access_log: self.access_log.clone(),
                 connection: Rc::clone(connection),
                 site: None,
                 user: OnceCell::new(),
                 received: OffsetDateTime::now_utc(),
-                method: request.method().clone(),
-                uri: request.uri().clone(),
-                version: request.version(),
+                method: request.method.clone(),
+                uri: request.uri.clone(),
+                version: request.version,
                 referer: field(REFERER),
                 user_agent: field(USER_AGENT),
             })

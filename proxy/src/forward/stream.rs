@@ -6,8 +6,8 @@ use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, DATE, Entry};
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::header::{CONTENT_LENGTH, DATE};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::oneshot;
 
@@ -118,14 +118,19 @@ pub(super) fn split(
 ) -> (Response<()>, Option<ResponseBody>) {
     let (mut head, body) = response.into_parts();
     headers::remove_connection_headers(&mut head.headers);
-    if let Entry::Vacant(date) = head.headers.entry(DATE)
-        && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
+    // Servers send these among their first headers, so a search costs less than a lookup.
+    let lacks = |name: HeaderName| head.headers.keys().all(|other| *other != name);
+    let (lacks_date, lacks_length) = (lacks(DATE), lacks(CONTENT_LENGTH));
+    if lacks_date && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
     {
-        date.insert(now);
+        head.headers.insert(DATE, now);
     }
     let is_empty = body.is_end_stream();
-    if !is_empty && let Some(length) = body.size_hint().exact() {
-        head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+    if lacks_length
+        && !is_empty
+        && let Some(length) = body.size_hint().exact()
+    {
+        head.headers.insert(CONTENT_LENGTH, length.into());
     }
     (Response::from_parts(head, ()), if is_empty || is_head { None } else { Some(body) })
 }

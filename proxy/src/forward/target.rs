@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use http::header::HOST;
 use http::request::Parts;
 use http::uri::{PathAndQuery, Uri};
-use http::{HeaderValue, Method, Request, Version};
+use http::{HeaderValue, Method, Version};
 
 use super::Client;
 use crate::http::respond::ForwardError;
@@ -70,8 +70,8 @@ impl<'a> Target<'a> {
 /// the host of the handshake, or else a name of the default site. Without either, the request is
 /// left unchanged.
 #[cold]
-pub(super) fn add_missing_host<B>(client: &Client, request: &mut Request<B>) {
-    if request.headers().contains_key(HOST) || request.uri().authority().is_some() {
+pub(super) fn add_missing_host(client: &Client, request: &mut Parts) {
+    if request.headers.contains_key(HOST) || request.uri.authority().is_some() {
         return;
     }
     let Some(settings) = client.settings.upgrade() else { return };
@@ -92,7 +92,7 @@ pub(super) fn add_missing_host<B>(client: &Client, request: &mut Request<B>) {
         })
     });
     if let Some(host) = host.and_then(|host| HeaderValue::try_from(host).ok()) {
-        request.headers_mut().insert(HOST, host);
+        request.headers.insert(HOST, host);
     }
 }
 
@@ -141,14 +141,9 @@ fn host_of(authority: &str) -> Option<&str> {
             (&authority[..end + 2], &authority[end + 2..])
         }
         None => {
-            let end = authority.find(':').unwrap_or(authority.len());
-            let host = &authority[..end];
             let allowed =
-                |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-            if !host.bytes().all(allowed) {
-                return None;
-            }
-            (host, &authority[end..])
+                |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+            authority.split_at(authority.bytes().take_while(allowed).count())
         }
     };
     let port_is_valid = match port.strip_prefix(':') {
@@ -161,6 +156,8 @@ fn host_of(authority: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use http::Request;
+
     use super::*;
 
     fn parts(version: Version, method: &str, uri: &str, hosts: &[&str]) -> Parts {

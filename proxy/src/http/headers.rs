@@ -130,12 +130,25 @@ impl ForwardedHeaders {
     }
 }
 
+/// Applies [`check_framing`] and [`check_connection`]. Most HTTP/2 requests have none of their
+/// headers, and one scan costs less than three lookups.
+pub(crate) fn check_request(headers: &HeaderMap) -> Result<(), ForwardError> {
+    let is_checked = |name: &HeaderName| {
+        name == CONNECTION || name == CONTENT_LENGTH || name == TRANSFER_ENCODING
+    };
+    if headers.keys().any(is_checked) {
+        check_framing(headers)?;
+        check_connection(headers)?;
+    }
+    Ok(())
+}
+
 /// Rejects requests whose framing another server could interpret differently (RFC 9112, section
 /// 6.3; RFC 9113, section 8.2.2).
 ///
 /// For HTTP/1, hyper and the connection's inspector reject such requests earlier; this check is
 /// defence in depth.
-pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
+fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let length = lengths.next();
     if lengths.next().is_some() {
@@ -156,7 +169,7 @@ pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
 }
 
 /// Rejects a `Connection` header so long that removing the headers it lists would be costly.
-pub(crate) fn check_connection(headers: &HeaderMap) -> Result<(), ForwardError> {
+fn check_connection(headers: &HeaderMap) -> Result<(), ForwardError> {
     if headers.get_all(CONNECTION).iter().map(HeaderValue::len).sum::<usize>() > MAX_CONNECTION_LEN
     {
         return Err(ForwardError::BadRequest("Connection is longer than 512 bytes"));
@@ -434,7 +447,8 @@ fn is_reserved(name: FoldedName<'_>) -> bool {
 /// Joins the cookies, which HTTP/2 may split over several headers, to the single header of HTTP/1.1
 /// (RFC 9113, section 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    if headers.get_all(COOKIE).iter().nth(1).is_none() {
+    let has_repeated_names = headers.len() > headers.keys_len();
+    if !has_repeated_names || headers.get_all(COOKIE).iter().nth(1).is_none() {
         return;
     }
     let mut joined = Vec::new();

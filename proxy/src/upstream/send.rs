@@ -348,8 +348,7 @@ fn apply_head(response: &Response<UpstreamBody>, lease: &mut Lease, is_reused: b
         };
     }
     // Servers repeat this header in each response, so only the first one is read.
-    if let Some(limit) = headers.get("keep-alive").filter(|_| !is_reused).and_then(parse_idle_limit)
-    {
+    if !is_reused && let Some(limit) = headers.get("keep-alive").and_then(parse_idle_limit) {
         lease.connection().set_idle_limit(limit);
     }
 }

@@ -57,7 +57,7 @@ impl<'a> Report<'a> {
         if self.settings.client_auth == Some(ClientAuth::Require) && !is_plain {
             self.add("check", "client-auth of the site: the handshake needs a certificate");
         }
-        if let Err(error) = headers::check_framing(&head.headers) {
+        if let Err(error) = headers::check_request(&head.headers) {
             self.refuse(&error);
         }
         if head.method == Method::CONNECT || head.method == Method::TRACE {

@@ -43,16 +43,17 @@ fn connection(
         let connection = Rc::new(connection_from("192.0.2.7:4711", Protocol::Http1));
         let held = Rc::new(RefCell::new(Vec::new()));
         move |request: http::Request<Incoming>| {
-            let in_flight = InFlight::begin(&activity, !request.body().is_end_stream());
-            let record = recorder.begin(&connection, &request);
+            let (head, incoming) = request.into_parts();
+            let in_flight = InFlight::begin(&activity, !incoming.is_end_stream());
+            let record = recorder.begin(&connection, &head);
             let body = ResponseBody::new(
                 Source::local("hi".into()),
                 Duration::from_secs(60),
                 in_flight,
                 record,
             );
-            if request.headers().contains_key("x-hold") {
-                held.borrow_mut().push(request.into_body());
+            if head.headers.contains_key("x-hold") {
+                held.borrow_mut().push(incoming);
             }
             async {
                 // An upstream needs some time, too. Meanwhile hyper checks whether the client is

@@ -75,7 +75,9 @@ async fn empty_backlog<T: Start>(backlog: Rc<Backlog<T>>, unpolled: Rc<Cell<usiz
 fn spawn(request: impl Start, unpolled: &Rc<Cell<usize>>) {
     unpolled.update(|count| count + 1);
     let unpolled = Rc::clone(unpolled);
-    // The future is large, and spawning would copy it several times.
+    // The future is large, and spawning would copy it several times. The compiler constructs it in
+    // place only if it captures nothing larger than a pointer.
+    let request = Box::new(request);
     spawn_local(boxed::pin_with(|| async move {
         unpolled.update(|count| count - 1);
         if let Err(reason) = request.run().await {

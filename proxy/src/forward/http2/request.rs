@@ -9,7 +9,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
-use http::{Method, Request};
+use http::Method;
+use http::request::Parts;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::pacer::Start;
@@ -23,7 +24,7 @@ use crate::http::headers;
 /// A stream that h2 has accepted.
 pub(in crate::forward) struct NewStream {
     pub(super) client: Rc<Client>,
-    pub(super) request: Request<RecvStream>,
+    pub(super) request: (Box<Parts>, RecvStream),
     pub(super) reply: SendResponse<Bytes>,
 }
 
@@ -35,18 +36,17 @@ impl Start for NewStream {
 
 async fn serve(
     client: Rc<Client>,
-    request: Request<RecvStream>,
+    (mut head, data): (Box<Parts>, RecvStream),
     mut reply: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
     // A request and its reset often arrive together, and a closing connection still yields the
     // requests that it has read. Don't forward those.
     if let Poll::Ready(reset) = poll_fn(|cx| Poll::Ready(reply.poll_reset(cx))).await {
-        exchange::cancelled(client, request);
+        exchange::cancelled(client, &mut head);
         return Err(reset?.into());
     }
     let mut stall = StallTimer::new(client.forwarder.stream_stall);
-    let is_head = request.method() == Method::HEAD;
-    let (mut head, data) = request.into_parts();
+    let is_head = head.method == Method::HEAD;
     headers::trim_values(&mut head.headers);
     let (body, mut send_continue) = if data.is_end_stream() {
         (ClientBody::default(), Continue::default())
@@ -59,7 +59,7 @@ async fn serve(
         Continue::wrap(body, &head.headers, client.forwarder.limits.headers)
     };
     let response = {
-        let mut exchange = pin!(exchange::exchange(client, Request::from_parts(head, body)));
+        let mut exchange = pin!(exchange::exchange(client, (head, body)));
         let mut is_first = true;
         poll_fn(|cx| {
             if let Poll::Ready(Ok(response)) = exchange.as_mut().poll(cx) {

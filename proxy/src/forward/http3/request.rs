@@ -139,11 +139,11 @@ async fn answer(
     let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
     // A request and its cancellation often arrive together. Don't forward those.
     if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(writer.stream.poll_end(cx))).await {
-        exchange::cancelled(client, request);
+        exchange::cancelled(client, &mut request.into_parts().0);
         return Err(error.into());
     }
     let is_head = request.method() == Method::HEAD;
-    let mut answer = pin!(exchange::exchange(client, request));
+    let mut answer = pin!(exchange::exchange(client, exchange::split(request)));
     loop {
         let interim = poll_fn(|cx| {
             if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {

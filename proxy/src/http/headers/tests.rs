@@ -171,7 +171,7 @@ fn ambiguous_framing_headers_are_refused() {
         &[("transfer-encoding", "chunked")],
         &[("transfer-encoding", "Chunked")],
     ] {
-        assert!(check_framing(&map(good)).is_ok(), "{good:?}");
+        assert!(check_request(&map(good)).is_ok(), "{good:?}");
     }
     for bad in [
         &[("content-length", "5"), ("content-length", "5")][..],
@@ -188,7 +188,7 @@ fn ambiguous_framing_headers_are_refused() {
         &[("transfer-encoding", "xchunked")],
         &[("transfer-encoding", "")],
     ] {
-        assert!(check_framing(&map(bad)).is_err(), "{bad:?}");
+        assert!(check_request(&map(bad)).is_err(), "{bad:?}");
     }
 }
 

@@ -90,7 +90,16 @@ impl<T: Display> Field for Displayed<T> {
 
 /// Whether a byte stands for itself in all formats.
 fn is_plain(byte: &u8) -> bool {
-    matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\')
+    static IS_PLAIN: [bool; 256] = {
+        let mut table = [false; 256];
+        let mut byte = b' ';
+        while byte <= b'~' {
+            table[byte as usize] = !matches!(byte, b'"' | b'\\');
+            byte += 1;
+        }
+        table
+    };
+    IS_PLAIN[usize::from(*byte)]
 }
 
 /// A JSON string (RFC 8259, section 7). Bytes that are not UTF-8 become U+FFFD.
