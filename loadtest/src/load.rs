@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
-use tokio::task::LocalSet;
+use tokio::task::{LocalSet, spawn_local};
 
 use crate::failure::Failure;
 use crate::handshake::handshake;
@@ -168,26 +168,43 @@ impl LoadHandle {
 
 async fn run_tasks(shared: &Arc<Shared>, tasks: u16) -> Tally {
     let tally = Rc::new(RefCell::new(Tally::new(shared.schedule.started())));
-    let local = LocalSet::new();
-    for _ in 0..tasks {
-        let shared = Arc::clone(shared);
-        let tally = Rc::clone(&tally);
-        local.spawn_local(async move {
-            let mut abandoned = shared.abandoned.subscribe();
-            tokio::select! {
-                () = run_client(&shared, &tally) => {}
-                _ = abandoned.wait_for(|abandoned| *abandoned) => {}
-            }
-        });
+    let run = async {
+        let local = LocalSet::new();
+        local.run_until(spawn_clients(shared, &tally, tasks)).await;
+        local.await;
+    };
+    let mut abandoned = shared.abandoned.subscribe();
+    tokio::select! {
+        () = run => {}
+        _ = abandoned.wait_for(|abandoned| *abandoned) => {}
     }
-    local.await;
     tally.replace(Tally::new(shared.schedule.started()))
 }
 
-async fn run_client(shared: &Shared, tally: &RefCell<Tally>) {
+/// In an open loop, spawns each client only when a handshake is due. Creating thousands in advance
+/// would delay the first handshakes, and count as the server's latency.
+async fn spawn_clients(shared: &Arc<Shared>, tally: &Rc<RefCell<Tally>>, count: u16) {
+    for _ in 0..count {
+        let mut due = None;
+        if shared.schedule.is_open_loop() {
+            let Some(started) = shared.schedule.next().await else { return };
+            due = Some(started);
+        }
+        let shared = Arc::clone(shared);
+        let tally = Rc::clone(tally);
+        spawn_local(async move { run_client(&shared, &tally, due).await });
+    }
+}
+
+/// `due` is the time of the first handshake, if that was already taken from the schedule.
+async fn run_client(shared: &Shared, tally: &RefCell<Tally>, mut due: Option<Instant>) {
     let client = shared.target.for_new_client();
     let mut first = true;
-    while let Some(started) = shared.schedule.next().await {
+    loop {
+        if due.is_none() {
+            due = shared.schedule.next().await;
+        }
+        let Some(started) = due.take() else { return };
         tally.borrow_mut().in_flight += 1;
         let result = run_handshake(&client, shared.timeout, first, started, tally).await;
         first &= result.is_err();

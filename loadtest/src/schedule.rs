@@ -35,6 +35,10 @@ impl Schedule {
         self.started
     }
 
+    pub(crate) fn is_open_loop(&self) -> bool {
+        self.rate.is_some()
+    }
+
     /// Prevents further handshakes from starting.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
