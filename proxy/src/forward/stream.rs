@@ -120,7 +120,8 @@ pub(super) fn split(
     headers::remove_connection_headers(&mut head.headers);
     // Servers send these among their first headers, so a search costs less than a lookup.
     let lacks = |name: HeaderName| head.headers.keys().all(|other| *other != name);
-    let (lacks_date, lacks_length) = (lacks(DATE), lacks(CONTENT_LENGTH));
+    let lacks_date = lacks(DATE);
+    let lacks_length = lacks(CONTENT_LENGTH);
     if lacks_date && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
     {
         head.headers.insert(DATE, now);
