@@ -66,6 +66,9 @@ fn command_line_tools_sign_and_issue_certificates() {
         let line = keys.lines().find(|line| line.starts_with(&format!("{label} ")));
         assert!(line.is_some_and(|line| line.contains("engine")), "{label}: {keys}");
     }
+
+    let output = machine.follow_doc_section(&DOC_PAGES, "### With a PIN", &[]);
+    assert!(output.contains("Verified OK"), "{output}");
 }
 
 /// Signs with `req`, `x509` and `cms`. An openssl without the library verifies each result.
