@@ -9,6 +9,7 @@
 
 use std::sync::OnceLock;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac as aws_lc;
 use hmac::{Hmac, KeyInit, Mac};
 use rustls::crypto::CipherSuiteCommon;
@@ -28,16 +29,19 @@ static BASE: &Tls13CipherSuite = match cipher_suite::TLS13_AES_128_GCM_SHA256 {
     SupportedCipherSuite::Tls12(_) => panic!("it is a suite of TLS 1.3"),
 };
 
-static SHA2_HKDF: KeyedHkdf<Sha2Key> = KeyedHkdf { early_secret: OnceLock::new() };
-static SHA2_SUITE: Tls13CipherSuite = suite(&Provider, &SHA2_HKDF);
-
-static AWS_LC_HKDF: KeyedHkdf<aws_lc::Key> = KeyedHkdf { early_secret: OnceLock::new() };
-static AWS_LC_SUITE: Tls13CipherSuite = suite(BASE.common.hash_provider, &AWS_LC_HKDF);
+static SHA2_SUITE: Tls13CipherSuite = suite(&Provider, &Library::Sha2);
+static AWS_LC_SUITE: Tls13CipherSuite = suite(BASE.common.hash_provider, &Library::AwsLc);
 
 /// Returns the implementation of `TLS13_AES_128_GCM_SHA256` that is faster on this processor.
-///
-/// If `OPENSSL_ia32cap` is set, returns AWS-LC's: `sha2` would use features that it disables.
 pub(super) fn fastest_suite() -> SupportedCipherSuite {
+    SupportedCipherSuite::Tls13(match fastest_library() {
+        Library::Sha2 => &SHA2_SUITE,
+        Library::AwsLc => &AWS_LC_SUITE,
+    })
+}
+
+/// If `OPENSSL_ia32cap` is set, returns AWS-LC: `sha2` would use features that it disables.
+fn fastest_library() -> Library {
     #[cfg(target_arch = "x86_64")]
     let has_sha_instructions =
         is_x86_feature_detected!("sha") && std::env::var_os("OPENSSL_ia32cap").is_none();
@@ -45,7 +49,7 @@ pub(super) fn fastest_suite() -> SupportedCipherSuite {
     let has_sha_instructions = std::arch::is_aarch64_feature_detected!("sha2");
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let has_sha_instructions = false;
-    SupportedCipherSuite::Tls13(if has_sha_instructions { &SHA2_SUITE } else { &AWS_LC_SUITE })
+    if has_sha_instructions { Library::Sha2 } else { Library::AwsLc }
 }
 
 const fn suite(
@@ -57,89 +61,113 @@ const fn suite(
 }
 
 /// HMAC-SHA256 with a key. Keys and tags are zeroized on drop.
-pub(super) trait HmacKey: Clone + Send + Sync + 'static {
-    fn with_key(key: &[u8]) -> Self;
+pub(super) enum HmacKey {
+    Sha2(Hmac<Sha256>),
+    AwsLc(Box<aws_lc::Key>),
+}
+
+impl HmacKey {
+    pub(super) fn new(key: &[u8]) -> Self {
+        fastest_library().key(key)
+    }
 
     /// Computes the HMAC of the concatenated parts.
-    fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock;
-
-    /// Computes the HMAC with a key that is used only once.
-    fn sign_once(key: &[u8], message: &[u8]) -> OkmBlock {
-        Self::with_key(key).sign([message])
+    pub(super) fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock {
+        match self {
+            Self::Sha2(key) => {
+                let mut state = key.clone();
+                parts.into_iter().for_each(|part| state.update(part));
+                OkmBlock::new(state.finalize().as_bytes())
+            }
+            Self::AwsLc(key) => {
+                let mut state = aws_lc::Context::with_key(key);
+                parts.into_iter().for_each(|part| state.update(part));
+                OkmBlock::new(state.sign().as_ref())
+            }
+        }
     }
 }
 
-pub(super) type Sha2Key = Hmac<Sha256>;
-
-impl HmacKey for Sha2Key {
-    fn with_key(key: &[u8]) -> Self {
-        Self::new_from_slice(key).expect("HMAC takes keys of any length")
-    }
-
-    fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock {
-        let mut state = self.clone();
-        parts.into_iter().for_each(|part| state.update(part));
-        OkmBlock::new(state.finalize().as_bytes())
-    }
-
-    // This needs no second state to copy and zeroize.
-    fn sign_once(key: &[u8], message: &[u8]) -> OkmBlock {
-        let mut state = Self::with_key(key);
-        state.update(message);
-        OkmBlock::new(state.finalize().as_bytes())
-    }
+#[derive(Clone, Copy)]
+enum Library {
+    Sha2,
+    AwsLc,
 }
 
-impl HmacKey for aws_lc::Key {
-    fn with_key(key: &[u8]) -> Self {
-        Self::new(aws_lc::HMAC_SHA256, key)
+impl Library {
+    fn key(self, key: &[u8]) -> HmacKey {
+        match self {
+            Self::Sha2 => HmacKey::Sha2(Hmac::new_from_slice(key).expect("any length is valid")),
+            Self::AwsLc => {
+                HmacKey::AwsLc(boxed::new_with(|| aws_lc::Key::new(aws_lc::HMAC_SHA256, key)))
+            }
+        }
     }
 
-    fn sign<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) -> OkmBlock {
-        let mut state = aws_lc::Context::with_key(self);
-        parts.into_iter().for_each(|part| state.update(part));
-        OkmBlock::new(state.sign().as_ref())
+    fn early_secret(self) -> &'static EarlySecret {
+        static SECRETS: [OnceLock<EarlySecret>; 2] = [const { OnceLock::new() }; 2];
+        SECRETS[self as usize].get_or_init(|| {
+            let zeros = &[0; HASH_LEN][..];
+            let key = self.key(self.key(zeros).sign([zeros]).as_ref());
+            let label = [&b"\x00\x20\x0dtls13 derived\x20"[..], &Sha256::digest(b"")[..]].concat();
+            let derived = key.expand_block(&[&label]);
+            EarlySecret { key, label, derived_key: self.key(derived.as_ref()), derived }
+        })
     }
 }
 
 /// RFC 5869.
-struct KeyedHkdf<K> {
-    /// The early secret of a handshake without a pre-shared key, which is a public constant.
-    early_secret: OnceLock<Expander<K>>,
-}
-
-impl<K: HmacKey> Hkdf for KeyedHkdf<K> {
+impl Hkdf for Library {
     fn extract_from_zero_ikm(&self, salt: Option<&[u8]>) -> Box<dyn HkdfExpander> {
-        let extract = || Expander::extract(salt, &[0; HASH_LEN]);
-        boxed::new_with(|| match salt {
-            Some(_) => extract(),
-            None => self.early_secret.get_or_init(extract).clone(),
-        })
+        match salt {
+            Some(_) => self.extract_from_secret(salt, &[0; HASH_LEN]),
+            None => Box::new(self.early_secret()),
+        }
     }
 
     fn extract_from_secret(&self, salt: Option<&[u8]>, secret: &[u8]) -> Box<dyn HkdfExpander> {
-        boxed::new_with(|| Expander::<K>::extract(salt, secret))
+        let salt = salt.unwrap_or(&[0; HASH_LEN]);
+        let early = self.early_secret();
+        // Other salts are secret, so the comparison takes constant time.
+        self.expander_for_okm(&match verify_slices_are_equal(salt, early.derived.as_ref()) {
+            Ok(()) => early.derived_key.sign([secret]),
+            Err(_) => self.key(salt).sign([secret]),
+        })
     }
 
     fn expander_for_okm(&self, okm: &OkmBlock) -> Box<dyn HkdfExpander> {
-        boxed::new_with(|| Expander(K::with_key(okm.as_ref())))
+        Box::new(self.key(okm.as_ref()))
     }
 
     fn hmac_sign(&self, key: &OkmBlock, message: &[u8]) -> Tag {
-        Tag::new(K::sign_once(key.as_ref(), message).as_ref())
+        Tag::new(self.key(key.as_ref()).sign([message]).as_ref())
     }
 }
 
-#[derive(Clone)]
-struct Expander<K>(K);
+/// The early secret of a handshake without a pre-shared key, and the salt that is derived from it
+/// (RFC 8446, section 7.1). Both are public constants.
+struct EarlySecret {
+    key: HmacKey,
+    label: Vec<u8>,
+    derived: OkmBlock,
+    derived_key: HmacKey,
+}
 
-impl<K: HmacKey> Expander<K> {
-    fn extract(salt: Option<&[u8]>, secret: &[u8]) -> Self {
-        Self(K::with_key(K::sign_once(salt.unwrap_or(&[0; HASH_LEN]), secret).as_ref()))
+impl HkdfExpander for &EarlySecret {
+    fn expand_slice(&self, info: &[&[u8]], output: &mut [u8]) -> Result<(), OutputLengthError> {
+        self.key.expand_slice(info, output)
+    }
+
+    fn expand_block(&self, info: &[&[u8]]) -> OkmBlock {
+        if info.concat() == self.label { self.derived.clone() } else { self.key.expand_block(info) }
+    }
+
+    fn hash_len(&self) -> usize {
+        HASH_LEN
     }
 }
 
-impl<K: HmacKey> HkdfExpander for Expander<K> {
+impl HkdfExpander for HmacKey {
     fn expand_slice(&self, info: &[&[u8]], output: &mut [u8]) -> Result<(), OutputLengthError> {
         let blocks =
             u8::try_from(output.len().div_ceil(HASH_LEN)).map_err(|_| OutputLengthError)?;
@@ -147,14 +175,14 @@ impl<K: HmacKey> HkdfExpander for Expander<K> {
         for (number, block) in (1..=blocks).zip(output.chunks_mut(HASH_LEN)) {
             let number = [number];
             let parts = [previous].into_iter().chain(info.iter().copied()).chain([&number[..]]);
-            block.copy_from_slice(&self.0.sign(parts).as_ref()[..block.len()]);
+            block.copy_from_slice(&self.sign(parts).as_ref()[..block.len()]);
             previous = block;
         }
         Ok(())
     }
 
     fn expand_block(&self, info: &[&[u8]]) -> OkmBlock {
-        self.0.sign(info.iter().copied().chain([&[1][..]]))
+        self.sign(info.iter().copied().chain([&[1][..]]))
     }
 
     fn hash_len(&self) -> usize {
@@ -218,7 +246,11 @@ mod tests {
                 let hash = suite.common.hash_provider;
                 let okm = OkmBlock::new(short);
                 let mut outputs = Vec::new();
+                let label = &Library::Sha2.early_secret().label;
+                let derived = hkdf.extract_from_zero_ikm(None).expand_block(&[label]);
                 for expander in [
+                    hkdf.extract_from_secret(Some(derived.as_ref()), &bytes),
+                    hkdf.extract_from_secret(None, &bytes),
                     hkdf.extract_from_zero_ikm(None),
                     hkdf.extract_from_zero_ikm(Some(short)),
                     hkdf.extract_from_secret(Some(short), &bytes),

@@ -6,7 +6,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::tls13::OkmBlock;
 
 use super::TicketSecret;
-use crate::tls::sha256::{HmacKey, Sha2Key};
+use crate::tls::sha256::HmacKey;
 
 /// The keys for decrypting existing tickets and encrypting new ones.
 #[derive(Clone, Default)]
@@ -32,7 +32,7 @@ pub(super) struct TicketKey {
     origin: Origin,
     pub(super) name: [u8; Self::NAME_LEN],
     /// HMAC-SHA256; wiped when dropped.
-    secret: Sha2Key,
+    secret: HmacKey,
 }
 
 impl TicketKey {
@@ -40,7 +40,7 @@ impl TicketKey {
     pub(super) const NAME_LEN: usize = 16;
 
     fn new(period: u64, origin: Origin, secret: &TicketSecret) -> Self {
-        let secret = Sha2Key::with_key(&secret[..]);
+        let secret = HmacKey::new(&secret[..]);
         let mut name = [0; Self::NAME_LEN];
         name.copy_from_slice(&secret.sign([&b"name"[..]]).as_ref()[..Self::NAME_LEN]);
         Self { period, origin, name, secret }
