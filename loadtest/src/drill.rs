@@ -215,7 +215,7 @@ impl Drill {
         let report = self.report(elapsed, &running);
         let max_latency = limit_after(record.latency_before);
         let mut problems = self.problems(&report, &record, interrupted, max_latency);
-        if round == self.rounds && record.restart.is_some() && problems.is_empty() {
+        if round == self.rounds && problems.is_empty() {
             problems.extend(self.check_failover().await?);
         }
         let report = RoundReport {
