@@ -1,7 +1,6 @@
 //! The PKCS#11 back end: loads a vendor's library, selects a token and logs in.
 
 use std::collections::HashMap;
-use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -24,6 +23,7 @@ mod objects;
 mod raw;
 mod signing;
 mod slots;
+mod tpm_store;
 mod wrapping;
 
 use error::device_fault;
@@ -49,7 +49,7 @@ pub(crate) struct Token {
 impl Token {
     pub(crate) fn open(uri: &TokenUri, settings: &Settings) -> Result<Self, Fault> {
         let path = slots::library_path(&uri.module)?;
-        let library = Library::load(&path, uri.init_args.as_deref())?;
+        let library = Library::load(&path, uri)?;
         let login = Login::new(settings)?;
         if settings.creates_token {
             slots::create_token(&library.context, &path, &uri.token, &login)?;
@@ -116,7 +116,7 @@ struct Library {
 }
 
 impl Library {
-    fn load(path: &Path, init_args: Option<&CStr>) -> Result<Self, Fault> {
+    fn load(path: &Path, uri: &TokenUri) -> Result<Self, Fault> {
         let context = Pkcs11::new(path).map_err(|error| {
             let reason = match error {
                 Error::LibraryLoading(error) => error.to_string(),
@@ -124,7 +124,10 @@ impl Library {
             };
             Fault::Device(format!("can't load the PKCS#11 library {}: {reason}", path.display()))
         })?;
-        let initialize = |flags| raw::initialize(&context, flags, init_args);
+        if uri.module.is_tpm() {
+            tpm_store::protect(path);
+        }
+        let initialize = |flags| raw::initialize(&context, flags, uri.init_args.as_deref());
         let is_thread_safe = match initialize(CInitializeFlags::OS_LOCKING_OK) {
             Err(Error::Pkcs11(RvError::CantLock, _)) => {
                 initialize(CInitializeFlags::empty()).map(|()| false)

@@ -185,7 +185,7 @@ impl Dispatcher {
             Err(Fault::KeyNotVisible(reason)) => {
                 self.key_not_visible(id, &run.call, printable(&reason), now);
             }
-            Err(Fault::Device(reason) | Fault::Login(reason)) => {
+            Err(Fault::Device(reason) | Fault::Login(reason) | Fault::TokenNotVisible(reason)) => {
                 self.device_fault(id, &run.call, printable(&reason), now);
             }
         }

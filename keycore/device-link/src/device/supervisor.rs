@@ -322,7 +322,11 @@ impl Supervisor<'_> {
         let needs_operator = matches!(fault, Fault::Login(_));
         self.shared
             .update(|dispatcher, now| dispatcher.start_failed(reason.clone(), needs_operator, now));
-        self.shared.set_start_result(Err(Failure::Unavailable(reason.clone())));
+        // Commands exit with this result. No PIN has been sent, so they can try a few more times.
+        if !matches!(fault, Fault::TokenNotVisible(_)) || self.backoff >= MAX_BACKOFF_WHILE_WAITING
+        {
+            self.shared.set_start_result(Err(Failure::Unavailable(reason.clone())));
+        }
         if self.last_failure.as_ref() != Some(&reason) {
             tracing::error!("can't open the device: {reason}");
         }

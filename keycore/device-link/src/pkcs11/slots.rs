@@ -72,12 +72,13 @@ pub(super) fn select(
         initialized.partition(|token| filter.matches(&token.attributes));
     let uris =
         |tokens: &[Candidate]| tokens.iter().map(Candidate::uri).collect::<Vec<_>>().join(", ");
-    Err(Fault::Device(match matching.len() {
+    let problem = match matching.len() {
         1 => return Ok(matching.remove(0)),
         0 if others.is_empty() => "the library finds no initialized token".to_owned(),
         0 => format!("no token matches the URI; the library has {}", uris(&others)),
         _ => format!("several tokens match the URI; choose one of {}", uris(&matching)),
-    }))
+    };
+    Err(if matching.is_empty() { Fault::TokenNotVisible(problem) } else { Fault::Device(problem) })
 }
 
 /// Initializes an unused slot with the filter's label and the PIN, unless a token has that label.

@@ -10,11 +10,11 @@ use keycore_wire::{EcdsaEncoding, Hash, SignMechanism};
 
 use crate::fixture::{Key, Setup, await_calls, ck, reference, refusal};
 
-fn tool(device: &TestDevice, arguments: &str) -> String {
+pub(crate) fn tool(device: &TestDevice, arguments: &str) -> String {
     device.tool(&arguments.split(' ').collect::<Vec<_>>()).success()
 }
 
-fn generate_with_tool(device: &TestDevice, arguments: &str) {
+pub(crate) fn generate_with_tool(device: &TestDevice, arguments: &str) {
     tool(device, &format!("--keypairgen --key-type EC:prime256v1 {arguments}"));
 }
 

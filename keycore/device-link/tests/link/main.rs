@@ -12,4 +12,5 @@ mod opening;
 mod pins;
 mod recovery;
 mod sessions;
+mod sharing;
 mod wrapping;
