@@ -257,7 +257,8 @@ pub(crate) fn prepare_response(
     }
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     if lengths.next().is_some_and(|first| !is_number(first) || lengths.next().is_some()) {
-        match length {
+        // The body's own length would be wrong in a response to HEAD, and in a 304.
+        match length.and(repeated_length(headers)) {
             Some(length) => drop(headers.insert(CONTENT_LENGTH, HeaderValue::from(length))),
             None => drop(headers.remove(CONTENT_LENGTH)),
         }
@@ -276,6 +277,15 @@ pub(crate) fn prepare_response(
         headers.insert(UPGRADE, protocols);
     }
     Ok(identity_length)
+}
+
+/// Returns the value of a `Content-Length` list with equal members (RFC 9110, section 8.6).
+fn repeated_length(headers: &HeaderMap) -> Option<u64> {
+    let values = headers.get_all(CONTENT_LENGTH).iter();
+    let members = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let mut lengths = members.map(|member| member.trim().parse().ok());
+    let first = lengths.next()?;
+    first.filter(|_| lengths.all(|length| length == first))
 }
 
 /// Removes the headers that only HTTP/1 may have (RFC 9113, section 8.2.2).

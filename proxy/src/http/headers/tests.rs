@@ -134,6 +134,14 @@ fn hop_by_hop_response_headers_are_removed() {
         (&[("transfer-encoding", "Chunked"), ("content-length", "5")], None, &[]),
         (&[("content-length", "5, 5")], Some(5), &[("content-length", "5")]),
         (&[("content-length", "5"), ("content-length", "5")], Some(5), &[("content-length", "5")]),
+        // A response to HEAD has no body, and hyper does not check its length.
+        (
+            &[("content-length", "5, 5"), ("content-length", "5")],
+            Some(0),
+            &[("content-length", "5")],
+        ),
+        (&[("content-length", "5"), ("content-length", "6")], Some(0), &[]),
+        (&[("content-length", "x")], Some(0), &[]),
         (&[("upgrade", "h2")], None, &[]),
         (
             &[("set-cookie", "a"), ("set-cookie", "b")],
