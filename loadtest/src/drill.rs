@@ -216,7 +216,7 @@ impl Drill {
         let max_latency = limit_after(record.latency_before);
         let mut problems = self.problems(&report, &record, interrupted, max_latency);
         if round == self.rounds && problems.is_empty() {
-            problems.extend(self.check_failover().await?);
+            problems.extend(self.check_failover(shutdown).await?);
         }
         let report = RoundReport {
             round,
@@ -281,11 +281,17 @@ impl Drill {
 
     /// Freezes the engine for one handshake, and returns the problem if that fails. An engine
     /// restarts so quickly that a proxy that only waits for it would survive the kill too.
-    async fn check_failover(&self) -> Result<Option<String>, DrillError> {
+    async fn check_failover(
+        &self,
+        shutdown: &mut ShutdownSignal,
+    ) -> Result<Option<String>, DrillError> {
         let load = Load { extent: LoadLimit::Count(1), concurrency: 1, ..self.load.clone() };
         let _frozen = self.replica.process()?.freeze()?;
         let mut running = load.start()?;
-        running.finished().await?;
+        tokio::select! {
+            result = running.finished() => result?,
+            () = shutdown.recv() => return Ok(Some("aborted".to_owned())),
+        }
         let (_, failed) = running.handle().counts();
         Ok((failed > 0).then(|| {
             format!(

@@ -206,7 +206,13 @@ async fn run_client(shared: &Shared, tally: &RefCell<Tally>, mut due: Option<Ins
         }
         let Some(started) = due.take() else { return };
         tally.borrow_mut().in_flight += 1;
-        let result = run_handshake(&client, shared.timeout, first, started, tally).await;
+        // The backlog of a stalled server would otherwise take a timeout for each handshake.
+        let result = if shared.schedule.is_overdue(shared.timeout) {
+            tokio::task::coop::consume_budget().await;
+            Err(Failure::Timeout)
+        } else {
+            run_handshake(&client, shared.timeout, first, started, tally).await
+        };
         first &= result.is_err();
         let now = Instant::now();
         let mut tally = tally.borrow_mut();

@@ -76,6 +76,11 @@ impl Schedule {
         Some(Instant::now().min(scheduled + TIMER_SLACK))
     }
 
+    /// Returns whether the duration ended at least `grace` ago.
+    pub(crate) fn is_overdue(&self, grace: Duration) -> bool {
+        Instant::now().checked_sub(grace).is_some_and(|time| self.is_expired(time))
+    }
+
     fn is_expired(&self, time: Instant) -> bool {
         let elapsed = time.duration_since(self.started);
         matches!(self.limit, LoadLimit::Duration(duration) if elapsed >= duration)

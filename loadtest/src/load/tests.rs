@@ -95,6 +95,20 @@ fn an_open_loop_follows_its_schedule() {
 }
 
 #[test]
+fn the_backlog_of_a_stalled_server_counts_as_timeouts() {
+    let stalled = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let connect = stalled.local_addr().unwrap().to_string();
+    let server = TestServer::start(Behaviour::Silent);
+    let options = crate::TargetOptions { connect, ..server.options() };
+    let timeout = Duration::from_millis(100);
+    let load = load(&options, LoadLimit::Duration(timeout));
+    let tally = run(Load { rate: Some(200.0), concurrency: 1, timeout, ..load });
+    assert_eq!(categories(&tally), [("timeout", 20)]);
+    stalled.set_nonblocking(true).unwrap();
+    assert!(stalled.incoming().take_while(Result::is_ok).count() <= 2);
+}
+
+#[test]
 fn failures_are_categorized() {
     let good = TestServer::start(Behaviour::Normal(200));
     let other_server = TestServer::start(Behaviour::Normal(200));
