@@ -277,4 +277,22 @@ mod tests {
             assert!(text.contains(expected), "{url} from {peer}: {text}");
         }
     }
+
+    #[test]
+    fn a_rate_limit_counts_neither_an_empty_key_nor_an_exempt_client() {
+        let explainer = Explainer::parse(
+            "[[site]]\nhost = 'a'\ncert = '/c'\nto = 'respond:200'\n\
+             rate-limits = [{ rate = '1/h', key = '$arg_user', exempt = ['192.0.2.2'] }]",
+        )
+        .unwrap();
+        for (url, peer, expected) in [
+            ("https://a/?user=b", "192.0.2.1", ": counted"),
+            ("https://a/?user=b", "192.0.2.2", ": not counted"),
+            ("https://a/", "192.0.2.1", ": not counted"),
+        ] {
+            let request = Request::get(url).body(()).unwrap();
+            let text = explainer.explain(request, peer.parse().unwrap());
+            assert!(text.contains(expected), "{url} from {peer}: {text}");
+        }
+    }
 }

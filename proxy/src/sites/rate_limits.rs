@@ -52,6 +52,11 @@ impl RateLimiter {
         }
     }
 
+    /// Returns false if the client is exempt, or the request's key is empty.
+    pub(crate) fn counts(&self, info: &RequestInfo<'_>, request: &Parts) -> bool {
+        !self.keys(info, request).is_empty()
+    }
+
     /// Returns the keys of a request: one for each way in which servers could read it, and none if
     /// it is not limited.
     fn keys(&self, info: &RequestInfo<'_>, request: &Parts) -> Vec<KeyHash> {

@@ -123,7 +123,9 @@ impl<'a> Report<'a> {
         for limiter in resolution.rate_limits() {
             if !names.contains(&&limiter.name) {
                 names.push(&limiter.name);
-                self.add("check", format_args!("{}: counted", limiter.name));
+                let verdict =
+                    if limiter.counts(self.info, head) { "counted" } else { "not counted" };
+                self.add("check", format_args!("{}: {verdict}", limiter.name));
             }
         }
         for route in resolution.limiting_routes() {
