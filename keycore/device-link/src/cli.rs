@@ -193,6 +193,10 @@ fn wrap_unseal(file: &ConfigFile, cluster: ClusterId, key: Option<&str>) -> Resu
     let mut config = file.load()?;
     // The running link may already have most of the device's sessions.
     config.child.sessions = 1;
+    // Two runs at once would each generate the unseal key, and then neither could be found. The
+    // lock comes first, because some libraries list keys only when they start.
+    let is_token = matches!(config.uri, DeviceUri::Pkcs11(_));
+    let _lock = is_token.then(|| config.child.pin_records.lock_wrapping());
     let device = Device::start(&config);
     let text = unseal::wrap(&KeySource::new(&config, device.clone()), cluster, key, io::stdin());
     device.stop();

@@ -79,6 +79,16 @@ impl PinRecords {
         }
     }
 
+    /// Keeps other processes from logging in until the file is dropped.
+    pub(crate) fn lock_logins(&self) -> io::Result<File> {
+        open_locked(&self.token)
+    }
+
+    /// Keeps other processes from wrapping an unseal secret until the file is dropped.
+    pub(crate) fn lock_wrapping(&self) -> io::Result<File> {
+        open_locked(&self.token.with_extension("lock"))
+    }
+
     /// Allows one more attempt with every PIN. Returns whether any attempt had failed.
     pub(crate) fn reset(&self) -> Result<bool, PinError> {
         let mut had_failed = false;

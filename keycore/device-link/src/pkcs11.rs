@@ -49,11 +49,15 @@ pub(crate) struct Token {
 impl Token {
     pub(crate) fn open(uri: &TokenUri, settings: &Settings) -> Result<Self, Fault> {
         let path = slots::library_path(&uri.module)?;
+        // A token that another process is creating or logging in to would look absent, and be
+        // created twice. If the record can't be locked, the login reports that.
+        let lock = settings.creates_token.then(|| settings.pin_records.lock_logins());
         let library = Library::load(&path, uri)?;
         let login = Login::new(settings)?;
         if settings.creates_token {
             slots::create_token(&library.context, &path, &uri.token, &login)?;
         }
+        drop(lock);
         let token = slots::select(&library.context, &path, &uri.token)?;
         let session = open_session(&library.context, &token)?;
         login.log_in(&session, &token.info)?;

@@ -12,12 +12,13 @@ use libloading::Library;
 
 /// Without a timeout, a write fails while another process reads, and a read finds no token while
 /// another process writes.
-const SETTINGS: &CStr = c"PRAGMA busy_timeout = 5000; PRAGMA temp_store = MEMORY";
-
+///
 /// The library reads its objects once and deletes them by row id, which SQLite reuses. Destroying a
-/// key that another process has removed would therefore delete a newer key. This refuses the
-/// deletion instead, and the parent repeats it in a new child. Nothing of it is stored in the file.
-const DELETION_GUARD: &CStr = c"
+/// key that another process has removed would therefore delete a newer key. A trigger refuses the
+/// deletion instead, and the parent repeats it in a new child. The store's schema is not changed.
+const SETUP: &CStr = c"
+    PRAGMA busy_timeout = 5000;
+    PRAGMA temp_store = MEMORY;
     CREATE TEMP TABLE known AS SELECT id, attrs FROM tobjects;
     CREATE TEMP TRIGGER remember AFTER INSERT ON main.tobjects BEGIN
         INSERT INTO known VALUES (new.id, new.attrs);
@@ -54,15 +55,15 @@ pub(super) fn protect(path: &Path) -> Option<()> {
 }
 
 /// SQLite calls this with each new connection, which fails to open if this fails.
-unsafe extern "C" fn configure(connection: Pointer, _error: Pointer, _api: Pointer) -> c_int {
+unsafe extern "C" fn configure(connection: Pointer, error: Pointer, _api: Pointer) -> c_int {
     let Some((exec, _)) = SQLITE.get() else { return SQLITE_ERROR };
-    let run = |sql: &CStr| {
-        // SAFETY: the connection is open, and the last three arguments are optional.
-        unsafe { exec(connection, sql.as_ptr(), null_mut(), null_mut(), null_mut()) }
+    let run = |sql: &CStr, error| {
+        // SAFETY: the connection is open, the callback is optional, and SQLite frees the error.
+        unsafe { exec(connection, sql.as_ptr(), null_mut(), null_mut(), error) }
     };
-    match (run(SETTINGS), run(DELETION_GUARD)) {
+    match run(SETUP, error) {
         // A new store has no tables yet. The empty statement clears that error.
-        (SQLITE_OK, SQLITE_ERROR) => run(c""),
-        (SQLITE_OK, code) | (code, _) => code,
+        SQLITE_ERROR => run(c"", null_mut()),
+        code => code,
     }
 }

@@ -1,6 +1,6 @@
 //! Tokens whose files another process uses at the same time.
 
-use std::fs;
+use std::fs::{self, File};
 use std::process::Command;
 
 use hsm_hosts::device::{DeviceLink, TestDevice};
@@ -8,7 +8,7 @@ use hsm_hosts::{Program, tool, wait};
 use keycore_link::device::{Failure, Request};
 use keycore_wire::KeyAlgorithm::P256;
 
-use crate::fixture::{Setup, await_calls, reference};
+use crate::fixture::{Setup, await_calls, check, reference};
 use crate::keys::{generate_with_tool, tool as run_tool};
 
 /// Keeps a read transaction open until shortly after a writer has created its journal.
@@ -78,4 +78,38 @@ fn a_command_finds_a_token_that_was_hidden_at_its_start() {
     fs::rename(device.path("hidden"), device.path("tokens")).unwrap();
     device.faults("");
     assert_eq!(check.wait(wait::DEFAULT_TIMEOUT), Some(0));
+}
+
+#[test]
+#[ignore = "needs softhsm, swtpm, opensc"]
+fn concurrent_commands_create_one_token_and_one_unseal_key() {
+    let softhsm = TestDevice::softhsm();
+    fs::remove_dir_all(softhsm.path("tokens")).unwrap();
+    fs::create_dir(softhsm.path("tokens")).unwrap();
+    for device in [softhsm, TestDevice::blank_tpm()] {
+        let directory = device.path("");
+        let config = DeviceLink::configure(&directory, "main", &directory, &device.settings());
+        fs::write(device.path("secret"), "00\n").unwrap();
+        let cluster = format!("--cluster={}", "ab".repeat(16));
+        for (name, option) in [("init-token", None), ("wrap-unseal", Some(&cluster))] {
+            let programs = [(); 2].map(|()| {
+                let secret = File::open(device.path("secret")).unwrap();
+                Program::start(DeviceLink::command(name, &config).args(option).stdin(secret))
+            });
+            let codes = programs.map(|mut program| program.wait(wait::DEFAULT_TIMEOUT));
+            assert_eq!(codes, [Some(0); 2], "{name}");
+        }
+        assert_eq!(run_tool(&device, "--list-objects").matches("Private Key Object").count(), 1);
+    }
+}
+
+#[test]
+#[ignore = "needs swtpm"]
+fn a_damaged_tpm_store_is_reported() {
+    let device = TestDevice::blank_tpm();
+    let directory = device.path("");
+    let config = DeviceLink::configure(&directory, "main", &directory, &device.settings());
+    fs::write(device.path("store/tpm2_pkcs11.sqlite3"), [1; 4096]).unwrap();
+    let output = check(&config, &[]);
+    assert!(output.code == Some(70) && output.stderr.contains("not a database"), "{output:?}");
 }
