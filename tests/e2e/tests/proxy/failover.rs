@@ -36,20 +36,26 @@ fn a_proxy_without_failover_fails_the_drill() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let second_engine = format!(", {:?}", stack.engine_socket(1));
-    let proxy =
-        ProxyProcess::start_with(&stack, directory.path(), "http://127.0.0.1:1", |text, _| {
-            text.replace(&second_engine, "")
-        });
-    // The kill comes between the two handshakes, so neither of them notices it.
-    let report = run(Command::new(binary("hsm-loadtest"))
-        .args(["drill", "--connect", &proxy.address.to_string(), "--kill", "0", "--at", "50%"])
-        .args(["--count", "2", "--rate", "0.5", "--max-latency", "30s", "--max-restart", "30s"])
-        .arg("--state-dir")
-        .arg(stack.state_dir()));
-    let output = report.stdout + &report.stderr;
-    assert_eq!(report.code, Some(1), "{output}");
-    // On a starved machine, the second handshake already fails.
-    assert!(output.contains("no failover") || output.contains("1 handshakes failed"), "{output}");
+    let proxy = ProxyProcess::start_with(&stack, directory.path(), "respond:200", |text, _| {
+        text.replace(&second_engine, "")
+    });
+    let mut curl = stack.curl(&tool::require("curl"));
+    curl.arg(format!("https://localhost:{}/", proxy.address.port()));
+    for fault in [&["--freeze", "0", "--for", "100ms"][..], &["--kill", "0"]] {
+        wait::eventually("the proxy signs", || run(&mut curl).code == Some(0));
+        // The fault comes between the two handshakes, so neither of them notices it.
+        let report = run(Command::new(binary("hsm-loadtest"))
+            .args(["drill", "--connect", &proxy.address.to_string(), "--at", "50%"])
+            .args(["--count", "2", "--rate", "0.5", "--max-latency", "30s", "--max-restart", "30s"])
+            .args(fault)
+            .arg("--state-dir")
+            .arg(stack.state_dir()));
+        let output = report.stdout + &report.stderr;
+        assert_eq!(report.code, Some(1), "{output}");
+        // On a starved machine, the second handshake already fails.
+        let reasons = ["no failover", "1 handshakes failed"];
+        assert!(reasons.iter().any(|reason| output.contains(reason)), "{output}");
+    }
 }
 
 #[test]

@@ -378,9 +378,8 @@ fn only_ordered_names_are_answered_and_no_handover_fails_a_handshake() {
             || {
                 publish("a.test", "['cluster', 'site']");
                 fixture.hsm("site add a.test --acme");
-                wait::eventually("the order is complete", || {
-                    fixture.hsm("site show a.test").split_whitespace().any(|word| word == "valid")
-                });
+                // The proxy polls for changed sites, so a controller waits before it withdraws.
+                wait::eventually("the proxy has the new chain", || is_served("a.test", &[root]));
                 publish("a.test", "'cluster'");
                 assert!(is_served("a.test", &[root]));
                 publish("a.test", "'site'");
