@@ -16,7 +16,7 @@ pub(crate) enum Fault {
     /// may find it.
     #[error("{0}")]
     KeyNotVisible(String),
-    /// The library sees no such token. SoftHSM hides its token while another process logs in.
+    /// The token is missing or incomplete. It looks so in SoftHSM while another process logs in.
     #[error("{0}")]
     TokenNotVisible(String),
     /// The library or the device is in an unknown state. A new child may work.

@@ -322,7 +322,7 @@ impl Supervisor<'_> {
         let needs_operator = matches!(fault, Fault::Login(_));
         self.shared
             .update(|dispatcher, now| dispatcher.start_failed(reason.clone(), needs_operator, now));
-        // Commands exit with this result. No PIN has been sent, so they can try a few more times.
+        // Commands exit with this result. No PIN was checked, so they can try a few more times.
         if !matches!(fault, Fault::TokenNotVisible(_)) || self.backoff >= MAX_BACKOFF_WHILE_WAITING
         {
             self.shared.set_start_result(Err(Failure::Unavailable(reason.clone())));

@@ -84,7 +84,8 @@ impl Login {
             Ok(()) | Err(Error::Pkcs11(RvError::UserAlreadyLoggedIn, _)) => Ok(()),
             Err(Error::Pkcs11(RvError::PinLocked, _)) => Err(Fault::Login(LOCKED.into())),
             Err(Error::Pkcs11(RvError::UserPinNotInitialized, _)) => {
-                Err(Fault::Login(NO_USER_PIN.into()))
+                // SoftHSM also reports this if another process was rewriting its files.
+                Err(Fault::TokenNotVisible(NO_USER_PIN.into()))
             }
             Err(error) if is_rejection(&error) => {
                 let rejection = self.pin.as_ref().map(|pin| pin.rejection().to_string());

@@ -8,7 +8,7 @@ use hsm_hosts::{Program, tool, wait};
 use keycore_link::device::{Failure, Request};
 use keycore_wire::KeyAlgorithm::P256;
 
-use crate::fixture::{Setup, await_calls, check, reference};
+use crate::fixture::{Setup, await_calls, check, ck, reference};
 use crate::keys::{generate_with_tool, tool as run_tool};
 
 /// Keeps a read transaction open until shortly after a writer has created its journal.
@@ -76,7 +76,8 @@ fn a_command_finds_a_token_that_was_hidden_at_its_start() {
     let mut check = Program::start(DeviceLink::command("check", &config).args(["--seconds", "0"]));
     await_calls(&device, "C_GetSlotList", 1);
     fs::rename(device.path("hidden"), device.path("tokens")).unwrap();
-    device.faults("");
+    // The next attempt sees only a part of the token's file.
+    device.faults(&format!("C_Login fail {} once", ck::CKR_USER_PIN_NOT_INITIALIZED));
     assert_eq!(check.wait(wait::DEFAULT_TIMEOUT), Some(0));
 }
 
