@@ -53,7 +53,7 @@ fn a_library_in_a_broken_state_is_replaced_without_losing_the_request() {
         assert_eq!(setup.restarts(), earlier + 1, "{fault}");
     }
     setup.engine.await_status(|status| status.restarts == 5);
-    assert!(setup.link.log().contains("C_SignInit returned CKR_OPERATION_ACTIVE"));
+    setup.link.await_log("C_SignInit returned CKR_OPERATION_ACTIVE");
 }
 
 #[test]

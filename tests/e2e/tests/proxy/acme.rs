@@ -221,8 +221,10 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     });
     run(&mut proxy.curl("localhost", &stack.ca())).success();
     assert_ne!(run(&mut proxy.curl(HOST, &stack.ca())).code, Some(0));
-    assert!(proxy.log().contains("category=\"no-certificate\""), "{}", proxy.log());
-    assert!(proxy.metrics().contains("hsm_proxy_handshakes_total{result=\"no-certificate\"} 1\n"));
+    wait::eventually("the refusal is logged and counted", || {
+        proxy.log().contains("category=\"no-certificate\"")
+            && proxy.metrics().contains("hsm_proxy_handshakes_total{result=\"no-certificate\"} 1\n")
+    });
 
     // The authority starts, but one of the names has another server's address.
     authority.set_address(&format!("www.{HOST}."), Some("127.0.0.2"));

@@ -118,7 +118,7 @@ fn a_new_account_is_restricted_revokes_and_is_not_replaced_silently() {
     fixture.proxy.start();
     fixture.renew();
     let replaced = format!("the account {first} was replaced by https://");
-    assert!(fixture.proxy.log().contains(&replaced));
+    wait::eventually(&replaced, || fixture.proxy.log().contains(&replaced));
     assert!(fixture.proxy.command(&["check"]).success().contains(&replaced));
     fixture.proxy.program = None;
     fixture.proxy.start();

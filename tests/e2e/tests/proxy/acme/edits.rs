@@ -218,7 +218,9 @@ fn a_certificate_keeps_its_origin_in_the_files_of_earlier_sites() {
     fixture.serve(&[acme(&[b, a])]);
     fixture.proxy.program = None;
     fixture.serve(&[acme(&[b, a])]);
-    assert_eq!(fixture.log().matches("new certificate site=").count(), 3);
+    wait::eventually("three orders are logged", || {
+        fixture.log().matches("new certificate site=").count() == 3
+    });
 }
 
 fn acme(hosts: &[&'static str]) -> Site {

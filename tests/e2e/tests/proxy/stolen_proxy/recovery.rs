@@ -374,7 +374,7 @@ fn undeletable_ticket_keys_are_reported_and_renamed_site_keys_survive() {
     wait::until("the proxy has checked all three periods", TIMEOUT, || {
         (fixture.keys().len() == 3).then_some(())
     });
-    assert!(fixture.log().contains("and can't be deleted"), "{}", fixture.log());
+    wait::eventually("the problem is logged", || fixture.log().contains("and can't be deleted"));
     assert!(issued_ticket(second_proxy.address).is_some_and(|name| name != planted));
 
     let report = fixture.recover("table", &fixture.next_second());
