@@ -45,8 +45,9 @@ fn a_crash_leaves_no_core_dump() {
     let before = fs::read_dir(std::env::current_dir().unwrap()).unwrap().count();
     send_signal(pid, Signal::ABORT);
     daemon.await_replica(0, Some(pid));
+    daemon.await_log("signal 6 (SIGABRT)");
     let log = daemon.env().log();
-    assert!(log.contains("signal 6 (SIGABRT)") && !log.contains("core dumped"), "{log}");
+    assert!(!log.contains("core dumped"), "{log}");
     assert_eq!(fs::read_dir(std::env::current_dir().unwrap()).unwrap().count(), before);
     let has_core_file = [daemon.env().path("state"), daemon.env().path("")].map(|directory| {
         fs::read_dir(directory)

@@ -46,6 +46,12 @@ impl Setup {
         self.device
     }
 
+    /// Waits for exactly `count` restarts, since the link logs in the background.
+    #[track_caller]
+    pub(crate) fn await_restarts(&self, count: usize) {
+        wait::eventually(&format!("{count} restarts"), || self.restarts() == count);
+    }
+
     /// Returns how often the link has replaced its child.
     pub(crate) fn restarts(&self) -> usize {
         self.link.log().matches("restarting the library").count()

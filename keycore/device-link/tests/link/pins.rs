@@ -174,7 +174,7 @@ fn a_token_may_fail_the_login_that_its_key_asks_for() {
     // A crash during a signature must not count as a wrong PIN.
     setup.device.faults(&format!("{faults}\nC_Sign crash once"));
     setup.engine.sign(&key).unwrap();
-    assert_eq!(setup.restarts(), 1);
+    setup.await_restarts(1);
 }
 
 #[test]

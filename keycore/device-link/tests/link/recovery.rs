@@ -50,7 +50,7 @@ fn a_library_in_a_broken_state_is_replaced_without_losing_the_request() {
     for (earlier, fault) in faults.iter().enumerate() {
         setup.device.faults(fault);
         setup.engine.sign(&key).unwrap();
-        assert_eq!(setup.restarts(), earlier + 1, "{fault}");
+        setup.await_restarts(earlier + 1);
     }
     setup.engine.await_status(|status| status.restarts == 5);
     setup.link.await_log("C_SignInit returned CKR_OPERATION_ACTIVE");
@@ -105,7 +105,7 @@ fn requests_survive_a_restart(device: TestDevice) {
     setup.link.await_log("can't open the device");
     setup.device.start();
     assert!(key.verifies("while down", &setup.engine.answer(id).unwrap()));
-    assert_eq!(setup.restarts(), 2);
+    setup.await_restarts(2);
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn sessions_that_a_crash_leaked_are_regained_when_they_expire() {
     setup.engine.await_status(|status| status.sessions == 1);
     leaked.for_each(|session| fs::remove_file(session.path()).unwrap());
     setup.engine.await_status(|status| status.sessions == 8);
-    assert_eq!(setup.restarts(), 2);
+    setup.await_restarts(2);
 }
 
 #[test]
