@@ -27,7 +27,6 @@ cp -a "$registry/cache" "$registry/index" rust/root/.cargo/registry
 cat >rust/root/.cargo/config.toml <<EOT
 net.offline = true
 build.jobs = ${CARGO_BUILD_JOBS:-$(nproc)}
-env.AWS_LC_SYS_NO_JITTER_ENTROPY = "1"
 [profile.release]
 opt-level = 0
 lto = "off"
