@@ -274,7 +274,7 @@ pub(crate) fn send_backup(
 
 /// Uploads a backup in chunks. Returns whether its manifest lists keys in devices.
 pub(crate) fn send_chunks(client: &mut Client, path: &Path) -> Result<bool, CliError> {
-    /// The record kind of a key in a device (docs/store-format.md).
+    /// The record kind of a key in a device (docs/internals/store-format.md).
     const DEVICE_KEY_KIND: u8 = 60;
     // The file may be a pipe, so its start is kept rather than read again.
     let mut start = Vec::new();

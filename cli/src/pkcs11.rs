@@ -182,7 +182,8 @@ impl Check {
     }
 }
 
-const SETTINGS_ADVICE: &str = "see the library's log above; docs/pkcs11.md has its settings";
+const SETTINGS_ADVICE: &str =
+    "see the library's log above; docs/pkcs11-reference.md has its settings";
 const LOG_ADVICE: &str = "see the library's log above";
 
 /// Re-executes this command with the library's log on standard error. Only returns on failure.

@@ -3,7 +3,7 @@
 //! A store holds opaque bytes. It can neither read nor forge a record, because the engine seals
 //! each one together with its kind, id and version. The store's job is to order changes: every
 //! commit is an atomic compare-and-swap on the revision, is durable when it returns, and is visible
-//! to every process that uses the store. `docs/store-format.md` describes the files.
+//! to every process that uses the store. `docs/internals/store-format.md` describes the files.
 //!
 //! * [`Store`]: the trait; [`Change`], [`Record`] and [`Changes`] are its values
 //! * [`Archive`]: export and import, for backups and restores

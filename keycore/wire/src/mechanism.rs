@@ -452,7 +452,7 @@ mod tests {
 
     use super::*;
 
-    const PROTOCOL: &str = include_str!("../../../docs/wire-protocol.md");
+    const PROTOCOL: &str = include_str!("../../../docs/internals/wire-protocol.md");
 
     #[test]
     fn mechanism_names_round_trip() {
@@ -485,7 +485,10 @@ mod tests {
             let row = PROTOCOL.lines().find_map(|line| line.strip_prefix(&start)).unwrap();
             for code in known {
                 let is_documented = format!(", {row}").contains(&format!(", {code} "));
-                assert!(is_documented, "docs/wire-protocol.md, row {name}, lacks the code {code}");
+                assert!(
+                    is_documented,
+                    "docs/internals/wire-protocol.md, row {name}, lacks the code {code}"
+                );
             }
         }
         fn decodes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> bool {

@@ -407,8 +407,10 @@ fn retries(target: &Target<'_>, scope: &Scope<'_>, notes: &Notes) -> Keys {
         if arguments.contains(&"off") {
             keys.set("retries", 0);
         } else if arguments.iter().any(|it| it.starts_with("http_") || *it == "non_idempotent") {
-            notes
-                .changed(directive, "see docs/load-balancing.md for the requests that are retried");
+            notes.changed(
+                directive,
+                "see docs/load-balancing-reference.md for the requests that are retried",
+            );
         }
     }
     if let Some(directive) = get("_timeout").filter(|timeout| timeout.value() != "0") {

@@ -1,5 +1,5 @@
 //! Test vectors of Project Wycheproof and NIST, through the socket of a real engine:
-//! `docs/test-vectors.md` has the table.
+//! `docs/internals/test-vectors.md` has the table.
 //!
 //! `cargo xtask test --no-capture daemon::vectors` prints the table. When vectors or
 //! mechanisms change, paste it into the document.
@@ -13,7 +13,7 @@ mod wycheproof;
 use engine::Engine;
 use table::Table;
 
-const DOCUMENT: &str = include_str!("../../../../docs/test-vectors.md");
+const DOCUMENT: &str = include_str!("../../../../docs/internals/test-vectors.md");
 
 #[test]
 #[ignore = "slow"]
@@ -25,5 +25,8 @@ fn an_engine_gives_the_right_answer_to_every_applicable_vector() {
     let printed = table.to_string();
     println!("{printed}");
     assert_eq!(table.failures(), Vec::<String>::new());
-    assert!(DOCUMENT.contains(&printed), "docs/test-vectors.md does not contain the table above");
+    assert!(
+        DOCUMENT.contains(&printed),
+        "docs/internals/test-vectors.md does not contain the table above"
+    );
 }

@@ -103,7 +103,7 @@ pub(crate) enum EnvironmentError {
          read, and set {0}"
     )]
     Secret(&'static str),
-    #[error("{0} is not supported: remove it; docs/device-aws-kms.md lists the variables")]
+    #[error("{0} is not supported: remove it; docs/device-reference.md lists the variables")]
     Unsupported(String),
     #[error("{0} must be {1}")]
     Value(String, &'static str),

@@ -1,5 +1,5 @@
 //! Consistency checks for the documentation: the tests, files and headings that it mentions exist,
-//! `docs/README.md` links to every page, and the tables of `docs/security-claims.md` are complete.
+//! `docs/README.md` links to every page, and the tables of `docs/internals/security-claims.md` are complete.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ fn read(path: &str) -> String {
 /// Returns the paths of the Markdown files in the repository.
 fn pages() -> Vec<String> {
     let mut pages = Vec::new();
-    for directory in ["", "docs/", "fuzz/", "loadtest/", "frontends/cng/"] {
+    for directory in ["", "docs/", "docs/internals/", "fuzz/", "loadtest/", "frontends/cng/"] {
         for entry in fs::read_dir(root().join(directory)).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
             if name.ends_with(".md") {
@@ -60,8 +60,8 @@ fn cells(line: &str) -> Vec<&str> {
 fn tests_and_files_named_in_documents_exist() {
     for document in pages() {
         let min_tests = match &*document {
-            "docs/past-cves.md" => 15,
-            "docs/security-claims.md" => 60,
+            "docs/internals/past-cves.md" => 15,
+            "docs/internals/security-claims.md" => 60,
             _ => 0,
         };
         let mut mentions = 0;
@@ -118,7 +118,7 @@ fn the_index_links_to_every_page() {
 
 #[test]
 fn the_security_claims_cover_every_actor_and_asset() {
-    let document = read("docs/security-claims.md");
+    let document = read("docs/internals/security-claims.md");
     let (by_actor, _) = document.split_once("\n## Bounded search").unwrap();
     let mut sections = by_actor.split("\n## ");
     let overview = sections.next().unwrap();

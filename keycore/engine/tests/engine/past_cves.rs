@@ -1,4 +1,4 @@
-//! Vulnerabilities of other products that no other test covers. See `docs/past-cves.md`.
+//! Vulnerabilities of other products that no other test covers. See `docs/internals/past-cves.md`.
 
 use data_encoding::HEXLOWER;
 use keycore_wire::{

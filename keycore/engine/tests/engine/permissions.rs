@@ -13,7 +13,7 @@ use keycore_wire::{
 use crate::harness::{Client, PASSWORD, World, name, secret};
 
 const TABLE: &str = include_str!("../../../../docs/permissions.md");
-const SAMPLES: &str = include_str!("../../../../docs/wire-samples.md");
+const SAMPLES: &str = include_str!("../../../../docs/internals/wire-samples.md");
 
 /// The roles, in the order of [`allowed_roles`].
 const ROLES: [&str; 5] = ["anonymous", "pre-officer", "admin", "crypto user", "appliance user"];
@@ -39,7 +39,7 @@ fn documented() -> BTreeMap<String, [bool; 5]> {
     documented
 }
 
-/// Returns the body of an operation's request from `docs/wire-samples.md`.
+/// Returns the body of an operation's request from `docs/internals/wire-samples.md`.
 fn sample(operation: &str) -> Vec<u8> {
     let head = format!("```hex {operation} request\n");
     let (_, rest) = SAMPLES.split_once(&head).unwrap_or_else(|| panic!("no sample of {operation}"));

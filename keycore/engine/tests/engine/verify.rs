@@ -1,5 +1,5 @@
 //! A bounded search for sequences of operations that reveal a key, make a TLS key sign something
-//! else, avoid a quorum, or certify an outside key by ACME. `docs/security-claims.md` describes it,
+//! else, avoid a quorum, or certify an outside key by ACME. `docs/internals/security-claims.md` describes it,
 //! and `docs/threat-model.md` lists the exceptions.
 //!
 //! Each [scenario](scenarios) sets up a real engine. A [`Search`] then sends the [`moves`], which

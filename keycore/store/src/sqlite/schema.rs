@@ -12,7 +12,7 @@ use crate::sqlite::open::BUSY_TIMEOUT;
 /// `PRAGMA application_id` of a store: "HSMK".
 pub(super) const APPLICATION_ID: i32 = i32::from_be_bytes(*b"HSMK");
 
-/// `PRAGMA user_version` of a local store. `docs/store-format.md` describes the formats.
+/// `PRAGMA user_version` of a local store. `docs/internals/store-format.md` describes the formats.
 pub(super) const FORMAT: u32 = 1;
 
 /// The format of a store that is shared with other machines.

@@ -1,5 +1,5 @@
-//! Checks that this crate writes and reads the frames in `docs/wire-samples.md`, and that
-//! `docs/wire-protocol.md` describes every operation and refusal.
+//! Checks that this crate writes and reads the frames in `docs/internals/wire-samples.md`, and that
+//! `docs/internals/wire-protocol.md` describes every operation and refusal.
 //!
 //! When the protocol grows, add a sample here. `UPDATE_EXPECT=1 cargo xtask test golden` writes
 //! it into the document.
@@ -14,7 +14,7 @@ mod documented;
 
 use documented::{Frames, documented};
 
-const PROTOCOL: &str = include_str!("../../../../docs/wire-protocol.md");
+const PROTOCOL: &str = include_str!("../../../../docs/internals/wire-protocol.md");
 
 /// The request id of every frame in the document.
 const ID: u32 = 7;
@@ -626,7 +626,7 @@ fn format_samples(frames: &Frames) -> String {
 
 #[test]
 fn the_document_matches_the_samples() {
-    let page = expect_test::expect_file!["../../../../docs/wire-samples.md"];
+    let page = expect_test::expect_file!["../../../../docs/internals/wire-samples.md"];
     let text = page.data();
     let introduction = text.split_inclusive('\n').take_while(|line| !line.starts_with("## "));
     let introduction: String = introduction.collect();

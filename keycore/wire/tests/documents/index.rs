@@ -1,8 +1,8 @@
-//! Checks that the index of operations in `docs/wire-protocol.md` matches the table of operations.
+//! Checks that the index of operations in `docs/internals/wire-protocol.md` matches the table of operations.
 
 use keycore_wire::{Recorded, Repeat, Request, Row};
 
-const PROTOCOL: &str = include_str!("../../../../docs/wire-protocol.md");
+const PROTOCOL: &str = include_str!("../../../../docs/internals/wire-protocol.md");
 
 fn repeat(row: &Row) -> &'static str {
     match row.repeat {
@@ -38,7 +38,7 @@ fn index_matches_the_table_of_operations() {
         let description = line.strip_prefix(&*before).and_then(|rest| rest.strip_suffix(&*after));
         assert!(
             description.is_some_and(|description| !description.is_empty()),
-            "the index in docs/wire-protocol.md should have\n\
+            "the index in docs/internals/wire-protocol.md should have\n\
              {before}WHAT IT DOES{after}\nnot\n{line}"
         );
     }

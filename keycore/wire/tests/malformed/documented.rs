@@ -1,11 +1,11 @@
-//! The frames in `docs/wire-samples.md`. `documents/golden.rs` checks that there is one request and
+//! The frames in `docs/internals/wire-samples.md`. `documents/golden.rs` checks that there is one request and
 //! one reply for every operation.
 
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
 
-const SAMPLES: &str = include_str!("../../../../docs/wire-samples.md");
+const SAMPLES: &str = include_str!("../../../../docs/internals/wire-samples.md");
 
 /// Frames by name: `Hello request`, `Hello reply`.
 pub(crate) type Frames = BTreeMap<String, Vec<u8>>;

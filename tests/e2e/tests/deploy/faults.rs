@@ -1,5 +1,5 @@
 //! The fault matrix: everything that a server uses fails in every way, and the rules of
-//! docs/fault-matrix.md must hold. `faults/rows.toml` has the rows.
+//! docs/internals/fault-matrix.md must hold. `faults/rows.toml` has the rows.
 //!
 //! Each cell has its own mount, PID and network namespaces, with a copy of one installation.
 //!

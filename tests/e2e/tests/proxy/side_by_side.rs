@@ -1,7 +1,7 @@
 //! Sends the same requests, ordinary and hostile, to this proxy, nginx and HAProxy. Each has an
 //! upstream of its own that records the requests it gets.
 //!
-//! `docs/http-comparison.md` has the table of the results. The test fails if this proxy behaves
+//! `docs/internals/http-comparison.md` has the table of the results. The test fails if this proxy behaves
 //! differently from the table. The manual test `write_the_table` tests all three and updates it.
 
 mod cases;
@@ -65,7 +65,7 @@ fn the_documented_table_matches_the_observed_behaviour() {
 }
 
 #[test]
-#[ignore = "manual: rewrites docs/http-comparison.md; needs nginx, haproxy"]
+#[ignore = "manual: rewrites docs/internals/http-comparison.md; needs nginx, haproxy"]
 fn write_the_table() {
     let cases = cases();
     let recorder = Recorder::start();

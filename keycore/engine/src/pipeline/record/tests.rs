@@ -11,9 +11,9 @@ use keycore_wire::{
 
 use super::*;
 
-const SAMPLES: &str = include_str!("../../../../../docs/wire-samples.md");
+const SAMPLES: &str = include_str!("../../../../../docs/internals/wire-samples.md");
 
-/// Returns the request of an operation from docs/wire-samples.md.
+/// Returns the request of an operation from docs/internals/wire-samples.md.
 fn sample(operation: &str) -> Vec<u8> {
     let head = format!("```hex {operation} request\n");
     let (_, rest) = SAMPLES.split_once(&head).unwrap_or_else(|| panic!("no sample of {operation}"));

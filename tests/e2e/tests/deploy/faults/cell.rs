@@ -26,7 +26,7 @@ const MIN_OBSERVATION: Duration = Duration::from_secs(5);
 /// The shortest interval of backups, and the time for which spans are retried.
 const JOB_DELAY: Duration = Duration::from_secs(60);
 
-/// Violated rules, by their names in docs/fault-matrix.md, with the evidence.
+/// Violated rules, by their names in docs/internals/fault-matrix.md, with the evidence.
 type Violations = BTreeMap<&'static str, String>;
 
 /// `limit` is the time that monitoring and reloads may take.

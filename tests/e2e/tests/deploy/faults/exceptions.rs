@@ -1,10 +1,10 @@
-//! The table of exceptions in docs/fault-matrix.md.
+//! The table of exceptions in docs/internals/fault-matrix.md.
 
 use std::sync::LazyLock;
 
 use super::rows::{Cell, read};
 
-static PAGE: LazyLock<String> = LazyLock::new(|| read("docs/fault-matrix.md"));
+static PAGE: LazyLock<String> = LazyLock::new(|| read("docs/internals/fault-matrix.md"));
 
 /// One row of the table.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! Reads and writes the table in docs/http-comparison.md.
+//! Reads and writes the table in docs/internals/http-comparison.md.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -9,7 +9,7 @@ use super::cases::Case;
 const MARKER: &str = "<!-- The rest is written by cargo xtask test --manual write_the_table. -->\n";
 
 fn file() -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/http-comparison.md"))
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/http-comparison.md"))
 }
 
 /// Returns this proxy's documented outcome for the name of each case.
