@@ -43,9 +43,10 @@ fn wait_for(proxy: &TestProxy, field: &str, count: u64) -> Value {
 /// Returns the names of the fields in the manual's tables.
 fn documented() -> BTreeSet<String> {
     let manual =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/status-page.md"))
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/monitoring.md"))
             .unwrap();
-    let names = manual
+    let (_, section) = manual.split_once("## /status.json").unwrap();
+    let names = section
         .lines()
         .filter(|line| line.starts_with("| `"))
         .filter_map(|line| line.split('|').nth(1));

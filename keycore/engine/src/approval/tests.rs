@@ -1,4 +1,4 @@
-//! Checks approval texts and `docs/quorum-reference.md` against the table of operations.
+//! Checks approval texts and `docs/permissions.md` against the table of operations.
 
 use data_encoding::HEXLOWER;
 use keycore_wire::{Action, Request, Role, UserId, frame};
@@ -10,7 +10,7 @@ use crate::quorum::key_proposals::keys_of;
 use crate::session::Principal;
 
 const SAMPLES: &str = include_str!("../../../../docs/internals/wire-samples.md");
-const MANUAL: &str = include_str!("../../../../docs/quorum-reference.md");
+const MANUAL: &str = include_str!("../../../../docs/permissions.md");
 
 /// Returns the request of an operation from `docs/internals/wire-samples.md`.
 fn sample(operation: &str) -> Vec<u8> {
@@ -67,7 +67,7 @@ fn the_documentation_lists_the_operations_of_each_service() {
         assert_eq!(
             manual_line.map(|row| row.split_inclusive('|').take(2).collect::<String>()),
             expected,
-            "docs/quorum-reference.md, {operation}"
+            "docs/permissions.md, {operation}"
         );
     }
 }

@@ -24,7 +24,7 @@ use crate::key_versions::{GCM, aes, decrypt, encrypt, rotate_and_keep};
 use crate::migration::add_version;
 use crate::quorum::{PersonalKey, propose, register};
 
-const QUORUM_DOCS: &str = include_str!("../../../../docs/quorum-reference.md");
+const QUORUM_DOCS: &str = include_str!("../../../../docs/permissions.md");
 const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
 
 /// A cluster whose crypto users web, ann and ben share keys; ann and ben have registered keys.
@@ -99,7 +99,7 @@ pub(crate) fn body<T: Operation>(operation: &T) -> Vec<u8> {
     body
 }
 
-/// Returns the table in docs/quorum-reference.md: each key operation and its quorums.
+/// Returns the table in docs/permissions.md: each key operation and its quorums.
 fn documented() -> Vec<(String, &'static [QuorumService])> {
     let (_, table) = QUORUM_DOCS.split_once("| quorum | operations |\n|---|---|\n").unwrap();
     table

@@ -281,7 +281,7 @@ impl<'a> Model<'a> {
         self.rivals.extend(rivals);
     }
 
-    /// docs/static-files-reference.md: answers the request for `path`, rewritten to `target`.
+    /// docs/static-files.md: answers the request for `path`, rewritten to `target`.
     fn serve(&mut self, route: &'a Table, path: &str, target: &str) -> Answer {
         let fallback = self.setting(route, "fallback");
         let missing = match fallback {

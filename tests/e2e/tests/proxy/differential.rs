@@ -3,7 +3,7 @@
 //! nginx runs each configuration in `differential/corpus`, and the proxy runs what `hsm-proxy
 //! import nginx` makes of it. Both get the same requests and have the same upstreams. Each
 //! difference in what the client or an upstream sees needs a rule in `differential/rules.toml`, and
-//! each rule needs a row in `docs/nginx-differences.md`.
+//! each rule needs a row in `docs/from-nginx-reference.md`.
 //!
 //! To explore, set `HSM_TEST_SEED` to a number, or `HSM_TEST_CORPUS` to the name of one file.
 
@@ -120,7 +120,8 @@ fn imported_configurations_close_idle_websockets_like_nginx() {
 #[test]
 fn the_documented_differences_are_those_of_the_rules() {
     let rules: Rules = read_toml("differential/rules.toml");
-    let page = read_page("nginx-differences.md");
+    let page = read_page("from-nginx-reference.md");
+    let (_, page) = page.split_once("## Differences from nginx").unwrap();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| **")?.split_once("** |"));
     let documented: BTreeSet<_> = rows.map(|(name, _)| name).collect();
     let generated: Rules = read_toml("differential/generated/rules.toml");

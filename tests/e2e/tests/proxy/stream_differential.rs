@@ -2,7 +2,7 @@
 //!
 //! Both proxies get the same generated scripts: writes, pauses and ends, from the client and from
 //! the server. Each side must receive the same bytes and see the same end from both, with these
-//! exceptions that docs/streams-reference.md states:
+//! exceptions that docs/streams.md states:
 //!
 //! * After a reset, the proxy resets the other side, and a missing `close_notify` stays missing.
 //!   HAProxy often closes cleanly, which hides the truncation.
@@ -62,7 +62,7 @@ fn streams_carry_the_same_bytes_and_ends_as_in_haproxy() {
     assert!(findings.is_empty(), "seed {seed}:\n{}", findings.join("\n"));
     assert!(
         exceptions.contains_key(&(Outcome::Truncated, Some(End::Clean))),
-        "HAProxy no longer hides broken streams: update docs/streams-reference.md"
+        "HAProxy no longer hides broken streams: update docs/streams.md"
     );
 }
 
