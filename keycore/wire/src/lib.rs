@@ -1,8 +1,9 @@
 //! The protocol between clients and HSM engines: its types, and how they are encoded.
 //!
 //! Every message between a client and an engine is a type of this crate. The engine's rules use the
-//! same types. The crate does no I/O and no cryptography. `docs/internals/wire-protocol.md` describes the
-//! bytes, and this crate's tests decode the samples in `docs/internals/wire-samples.md`.
+//! same types. The crate does no I/O and no cryptography. `docs/internals/wire-protocol.md`
+//! describes the bytes, and this crate's tests decode the samples in
+//! `docs/internals/wire-samples.md`.
 //!
 //! * [`der`]: public and private keys in messages
 //! * [`frame`]: length-prefixed frames, bounded before anything is allocated

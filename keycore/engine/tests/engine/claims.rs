@@ -1,5 +1,6 @@
 //! Consistency checks for the documentation: the tests, files and headings that it mentions exist,
-//! `docs/README.md` links to every page, and the tables of `docs/internals/security-claims.md` are complete.
+//! `docs/README.md` links to every page, and the tables of `docs/internals/security-claims.md` are
+//! complete.
 
 use std::fs;
 use std::path::{Path, PathBuf};

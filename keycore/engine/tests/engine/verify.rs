@@ -1,6 +1,6 @@
 //! A bounded search for sequences of operations that reveal a key, make a TLS key sign something
-//! else, avoid a quorum, or certify an outside key by ACME. `docs/internals/security-claims.md` describes it,
-//! and `docs/threat-model.md` lists the exceptions.
+//! else, avoid a quorum, or certify an outside key by ACME. `docs/internals/security-claims.md`
+//! describes it, and `docs/threat-model.md` lists the exceptions.
 //!
 //! Each [scenario](scenarios) sets up a real engine. A [`Search`] then sends the [`moves`], which
 //! encode no attack: they offer every key and byte string that the searcher has to every operation.

@@ -1,4 +1,5 @@
-//! Checks that the index of operations in `docs/internals/wire-protocol.md` matches the table of operations.
+//! Checks that the index of operations in `docs/internals/wire-protocol.md` matches the table of
+//! operations.
 
 use keycore_wire::{Recorded, Repeat, Request, Row};
 

@@ -1,5 +1,5 @@
-//! The frames in `docs/internals/wire-samples.md`. `documents/golden.rs` checks that there is one request and
-//! one reply for every operation.
+//! The frames in `docs/internals/wire-samples.md`. `documents/golden.rs` checks that there is one
+//! request and one reply for every operation.
 
 use std::collections::BTreeMap;
 

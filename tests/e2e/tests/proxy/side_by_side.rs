@@ -1,8 +1,9 @@
 //! Sends the same requests, ordinary and hostile, to this proxy, nginx and HAProxy. Each has an
 //! upstream of its own that records the requests it gets.
 //!
-//! `docs/internals/http-comparison.md` has the table of the results. The test fails if this proxy behaves
-//! differently from the table. The manual test `write_the_table` tests all three and updates it.
+//! `docs/internals/http-comparison.md` has the table of the results. The test fails if this proxy
+//! behaves differently from the table. The manual test `write_the_table` tests all three and
+//! updates it.
 
 mod cases;
 mod client;
