@@ -222,9 +222,11 @@ cert = "$cert"
 to = "$UPSTREAM"
 END
     # The proxy retries a failed order, and the new configuration may be its fix.
-    local report
     report=$(hsm-proxy check --as hsm-proxy --config /etc/hsm-proxy/next.toml) ||
-        [[ $report == *'the last order failed'* ]] || { echo "$report" >&2; return 1; }
+        case $report in
+        *'the last order failed'*) ;;
+        *) echo "$report" >&2; return 1 ;;
+        esac
     echo "$report"
     mv /etc/hsm-proxy/next.toml /etc/hsm-proxy/hsm-proxy.toml
     systemctl --quiet enable hsm-proxy
