@@ -26,6 +26,17 @@ jobs:
         run: echo HSM_TEST_FULL=1 >> "$GITHUB_ENV"
       - run: .ci/run
 
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    container:
+      image: rust:1.95-bookworm
+      options: --init --cap-add SYS_PTRACE --shm-size 2g
+    timeout-minutes: 75
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: cargo test --workspace --locked --no-fail-fast
+
   windows:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm

@@ -21,6 +21,23 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask test
 
+  # The first tier omits the Gateway controller, the importer, PKCS#11, KMS and the links.
+  workspace:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    container:
+      image: rust:1.95-bookworm
+      options: --init --cap-add SYS_PTRACE --shm-size 2g
+    timeout-minutes: 75
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --workspace --locked --no-fail-fast
+
   lints:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm

@@ -13,17 +13,20 @@ jobs:
       image: rust:1.95-bookworm
       # Profiling for the optimized proxy runs engines.
       options: --init
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
-      - run: cargo xtask dist
+      - run: cargo xtask dist --arm64
+      # For the C library of the arm64 images.
+      - run: dpkg --add-architecture arm64 && apt-get update
+      - run: cargo xtask images --architecture arm64 && mv target/images target/images-arm64
       - run: cargo xtask images
       - uses: actions/upload-artifact@v6
         with:
           name: hsm-proxy-${{ github.ref_name }}
           path: |
             target/dist
-            target/images/*.tar
-            target/images/base
+            target/images*/*.tar
+            target/images*/base
           if-no-files-found: error

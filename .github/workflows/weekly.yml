@@ -38,6 +38,18 @@ jobs:
           name: findings
           path: fuzz/artifacts
 
+  soak:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # An init process reaps orphaned engines. Reading their entries in /proc needs SYS_PTRACE.
+      options: --init --cap-add SYS_PTRACE --shm-size 2g
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: cargo xtask soak --for 1h
+
   calibration:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm
