@@ -1,0 +1,39 @@
+# Publishes the manual. In the repository's settings, the source of Pages must be GitHub Actions.
+name: Book
+on:
+  push:
+    branches: [main]
+permissions:
+  contents: read
+concurrency: book
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          init-shell: none
+          generate-run-shell: false
+      - run: .ci/book
+        env:
+          BOOK_SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.sha }}
+      - uses: actions/upload-pages-artifact@v4
+        with:
+          path: target/book
+
+  publish:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      id-token: write
+      pages: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - id: deploy
+        uses: actions/deploy-pages@v4
