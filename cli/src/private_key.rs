@@ -7,7 +7,7 @@ use keycore_wire::{MAX_PKCS8, Secret};
 use p256::pkcs8::der::asn1::{AnyRef, ContextSpecific, OctetStringRef};
 use p256::pkcs8::der::{Reader, SliceReader, Tag, TagNumber, Tagged};
 use p256::pkcs8::spki::AlgorithmIdentifierRef;
-use p256::pkcs8::{ObjectIdentifier, PrivateKeyInfo, SecretDocument, der};
+use p256::pkcs8::{ObjectIdentifier, PrivateKeyInfoRef, SecretDocument, der};
 use zeroize::Zeroizing;
 
 use crate::error::CliError;
@@ -153,10 +153,10 @@ fn encrypted() -> KeyFileError {
 fn second_field(der: &[u8]) -> der::Result<Tag> {
     SliceReader::new(der)?.sequence(|reader| {
         let _version: u8 = reader.decode()?;
-        let tag = reader.peek_byte().ok_or(der::ErrorKind::Failed)?;
+        let tag = Tag::peek(reader)?;
         let rest = reader.remaining_len();
         reader.read_slice(rest)?;
-        Tag::try_from(tag)
+        Ok(tag)
     })
 }
 
@@ -167,14 +167,15 @@ fn wrap(
     key: &[u8],
 ) -> der::Result<Zeroizing<Vec<u8>>> {
     let algorithm = AlgorithmIdentifierRef { oid: algorithm, parameters };
-    let document = SecretDocument::try_from(PrivateKeyInfo::new(algorithm, key))
-        .map_err(|_| der::ErrorKind::Failed)?;
+    let document =
+        SecretDocument::try_from(PrivateKeyInfoRef::new(algorithm, OctetStringRef::new(key)?))
+            .map_err(|_| der::ErrorKind::Failed)?;
     Ok(Zeroizing::new(document.as_bytes().to_vec()))
 }
 
 /// Whether a key in PKCS#8 or SEC 1 has a `specifiedCurve`, which RFC 5480, section 2.1.1, forbids.
 fn has_explicit_curve(der: &[u8]) -> bool {
-    let parameters = match PrivateKeyInfo::try_from(der) {
+    let parameters = match PrivateKeyInfoRef::try_from(der) {
         Ok(key) => key.algorithm.parameters.filter(|_| key.algorithm.oid == EC),
         Err(_) => curve_parameters(der).ok().flatten(),
     };
@@ -190,8 +191,8 @@ fn named_curve(sec1: &[u8]) -> der::Result<Option<ObjectIdentifier>> {
 fn curve_parameters(sec1: &[u8]) -> der::Result<Option<AnyRef<'_>>> {
     SliceReader::new(sec1)?.sequence(|reader| {
         let _version: u8 = reader.decode()?;
-        let _scalar: OctetStringRef<'_> = reader.decode()?;
-        let curve = ContextSpecific::<AnyRef<'_>>::decode_explicit(reader, TagNumber::N0)?;
+        let _scalar: &OctetStringRef = reader.decode()?;
+        let curve = ContextSpecific::<AnyRef<'_>>::decode_explicit(reader, TagNumber(0))?;
         // The public key may follow; the engine checks it.
         let rest = reader.remaining_len();
         reader.read_slice(rest)?;

@@ -247,8 +247,12 @@ fn provider(group: Option<&'static dyn SupportedKxGroup>) -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
     match group {
         Some(group) => provider.kx_groups = vec![group],
-        // For servers with the algorithms of CNSA 2.0 only.
-        None => provider.kx_groups.push(aws_lc_rs::kx_group::MLKEM1024),
+        None => {
+            // As in browsers, the second key share is X25519, and not rustls's default of P-384.
+            provider.kx_groups.sort_by_key(|group| group.name() == rustls::NamedGroup::secp384r1);
+            // For servers with the algorithms of CNSA 2.0 only.
+            provider.kx_groups.push(aws_lc_rs::kx_group::MLKEM1024);
+        }
     }
     provider
 }

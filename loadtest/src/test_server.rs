@@ -145,7 +145,11 @@ fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
     let key = KeyPair::generate().unwrap();
     let leaf =
         CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
-    let builder = ServerConfig::builder().with_no_client_auth();
+    let builder =
+        ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
     if behaviour == Behaviour::FatalAlert {
         return builder.with_cert_resolver(Arc::new(NoCertificate));
     }

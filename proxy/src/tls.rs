@@ -12,13 +12,16 @@ use std::sync::Arc;
 
 use ::aws_lc_rs::digest::{SHA256, digest};
 use quinn_proto::crypto::rustls::QuicServerConfig;
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::{self, cipher_suite, kx_group};
+use rustls::crypto::aws_lc_rs::kx_group::{
+    MLKEM1024, SECP256R1, SECP384R1, X25519, X25519MLKEM768,
+};
+use rustls::crypto::aws_lc_rs::{self, cipher_suite};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup};
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert, WebPkiClientVerifier,
 };
 use rustls::sign::CertifiedKey;
-use rustls::{ServerConfig, SupportedCipherSuite};
+use rustls::{NamedGroup, ServerConfig, SupportedCipherSuite};
 
 pub(crate) use tickets::TicketKeys;
 
@@ -52,8 +55,28 @@ enum TransportKind {
     Quic,
 }
 
+/// The cipher suites and groups of a configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Algorithms {
+    All,
+    Cnsa2,
+    /// rustls requires AES-128 in a configuration for QUIC. It is never negotiated: the server's
+    /// order applies, and clients without AES-256 are refused before they get a configuration.
+    Cnsa2Quic,
+}
+
 /// The configurations for sites with the same policy.
+///
+/// rustls picks P-384 whenever both sides support it. Most clients without ML-KEM list it, but send
+/// a key share for X25519, so each would get a HelloRetryRequest and a slower key exchange.
 struct Configs {
+    without_p384: BySuiteOrder,
+    /// For clients that prefer P-384 to the other curves.
+    with_p384: BySuiteOrder,
+}
+
+/// The configurations with the same policy and key exchange groups.
+struct BySuiteOrder {
     /// Picks the cipher suite by the server's order.
     server_order: Arc<ServerConfig>,
     /// The same configuration, but picks the cipher suite by the client's order.
@@ -115,19 +138,27 @@ impl Tls {
                     SniResolver::Site(Arc::clone(site))
                 };
                 let ticketer = ticketer_for(streams::ticket_context(site), kinds);
-                let mut configs = Configs::new(&site.policy, is_cnsa2, resolver, ticketer)?;
+                let resolver = Arc::new(resolver);
+                let new = |algorithms| Configs::new(&site.policy, algorithms, &resolver, &ticketer);
+                let mut configs = new(if is_cnsa2 { Algorithms::Cnsa2 } else { Algorithms::All })?;
                 if let Some(stream) = &site.stream {
                     configs = configs.with_alpn(&stream.options.alpn);
                 }
-                let quic = configs.for_quic();
+                let quic = if is_cnsa2 {
+                    new(Algorithms::Cnsa2Quic)?.for_quic()
+                } else {
+                    configs.for_quic()
+                };
                 all[kinds as usize] = Some([configs, quic]);
             }
         }
         let policy = TlsPolicy::default();
-        let resolver = SniResolver::Sites(Arc::default());
+        let resolver = Arc::new(SniResolver::Sites(Arc::default()));
         // Initial packets use AES-128-GCM under any preset (RFC 9001, section 5.2).
         let fallback =
-            Configs::new(&policy, false, resolver, tickets.ticketer(&policy))?.server_order;
+            Configs::new(&policy, Algorithms::All, &resolver, &tickets.ticketer(&policy))?
+                .with_p384
+                .server_order;
         let quic_initial = QuicServerConfig::try_from(fallback)
             .map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(Self {
@@ -159,19 +190,63 @@ impl Tls {
 impl Configs {
     fn new(
         policy: &TlsPolicy,
-        is_cnsa2: bool,
-        resolver: SniResolver,
+        algorithms: Algorithms,
+        resolver: &Arc<SniResolver>,
+        ticketer: &Arc<dyn ProducesTickets>,
+    ) -> Result<Self, rustls::Error> {
+        let with_curves = |curves: &[&'static dyn SupportedKxGroup]| {
+            let aes_256 = cipher_suite::TLS13_AES_256_GCM_SHA384;
+            let (cipher_suites, kx_groups) = match algorithms {
+                Algorithms::All => (
+                    [&[sha256::fastest_suite()], &OTHER_SUITES[..]].concat(),
+                    [&[X25519MLKEM768], curves, &[MLKEM1024]].concat(),
+                ),
+                Algorithms::Cnsa2 => (vec![aes_256], vec![MLKEM1024]),
+                Algorithms::Cnsa2Quic => (vec![aes_256, sha256::fastest_suite()], vec![MLKEM1024]),
+            };
+            let provider =
+                CryptoProvider { cipher_suites, kx_groups, ..aws_lc_rs::default_provider() };
+            let mut configs =
+                BySuiteOrder::new(policy, provider, Arc::clone(resolver), Arc::clone(ticketer))?;
+            if algorithms == Algorithms::Cnsa2Quic {
+                configs.client_order = Arc::clone(&configs.server_order);
+            }
+            Ok::<_, rustls::Error>(configs)
+        };
+        Ok(Self {
+            without_p384: with_curves(&[X25519, SECP256R1])?,
+            with_p384: with_curves(&[X25519, SECP256R1, SECP384R1])?,
+        })
+    }
+
+    fn for_quic(&self) -> Self {
+        self.with_alpn(&["h3"])
+    }
+
+    fn with_alpn(&self, protocols: &[impl AsRef<[u8]>]) -> Self {
+        Self {
+            without_p384: self.without_p384.with_alpn(protocols),
+            with_p384: self.with_p384.with_alpn(protocols),
+        }
+    }
+
+    fn for_client(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let by_curve = hello.named_groups().into_iter().flatten().find_map(|group| match group {
+            NamedGroup::X25519 | NamedGroup::secp256r1 => Some(&self.without_p384),
+            NamedGroup::secp384r1 => Some(&self.with_p384),
+            _ => None,
+        });
+        by_curve.unwrap_or(&self.without_p384).for_client(hello)
+    }
+}
+
+impl BySuiteOrder {
+    fn new(
+        policy: &TlsPolicy,
+        provider: CryptoProvider,
+        resolver: Arc<SniResolver>,
         ticketer: Arc<dyn ProducesTickets>,
     ) -> Result<Self, rustls::Error> {
-        let (cipher_suites, mut kx_groups) = if is_cnsa2 {
-            (vec![cipher_suite::TLS13_AES_256_GCM_SHA384], Vec::new())
-        } else {
-            // The groups begin with X25519MLKEM768 (feature `prefer-post-quantum`).
-            let suites = [&[sha256::fastest_suite()], &OTHER_SUITES[..]].concat();
-            (suites, aws_lc_rs::default_provider().kx_groups)
-        };
-        kx_groups.push(kx_group::MLKEM1024);
-        let provider = CryptoProvider { cipher_suites, kx_groups, ..aws_lc_rs::default_provider() };
         let verifier = policy
             .client_certificates
             .as_ref()
@@ -181,7 +256,7 @@ impl Configs {
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(policy.versions())?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(resolver));
+            .with_cert_resolver(resolver);
         // `http/1.0` is for clients that offer only the version of their request, such as curl 7.88
         // to 8.4 with `--http1.0`.
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
@@ -197,10 +272,6 @@ impl Configs {
         let client_order = Arc::new(config.clone());
         config.ignore_client_order = true;
         Ok(Self { server_order: Arc::new(config), client_order })
-    }
-
-    fn for_quic(&self) -> Self {
-        self.with_alpn(&["h3"])
     }
 
     fn with_alpn(&self, protocols: &[impl AsRef<[u8]>]) -> Self {

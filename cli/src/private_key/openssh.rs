@@ -6,7 +6,7 @@
 
 use p256::pkcs8::der::asn1::AnyRef;
 use p256::pkcs8::{EncodePrivateKey, ObjectIdentifier};
-use rsa::{BigUint, RsaPrivateKey};
+use rsa::{BoxedUint, PrivateKey};
 use zeroize::Zeroizing;
 
 use super::{EC, KeyFileError, wrap};
@@ -75,8 +75,8 @@ fn ecdsa(mut fields: SshReader<'_>, (curve, length): (&str, usize)) -> Option<Ze
 }
 
 fn rsa(mut fields: SshReader<'_>) -> Option<Zeroizing<Vec<u8>>> {
-    let [n, e, d, _coefficient, p, q] = fields.strings()?.map(BigUint::from_bytes_be);
-    let key = RsaPrivateKey::from_components(n, e, d, vec![p, q]).ok()?;
+    let [n, e, d, _coefficient, p, q] = fields.strings()?.map(BoxedUint::from_be_slice_vartime);
+    let key = PrivateKey::from_components_with_wide_primes(n, e, d, vec![p, q]).ok()?;
     Some(key.to_pkcs8_der().ok()?.to_bytes())
 }
 

@@ -1,11 +1,11 @@
 //! Tests of private key parsing and conversion.
 
+use p256::elliptic_curve::Generate;
+use p256::elliptic_curve::common::getrandom::SysRng;
 use p256::pkcs8::{DecodePrivateKey, EncodePrivateKey, LineEnding};
 use p256::{NistP256, elliptic_curve::SecretKey};
 use p384::NistP384;
-use rsa::RsaPrivateKey;
 use rsa::pkcs1::EncodeRsaPrivateKey;
-use rsa::rand_core::OsRng;
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 }
 
 fn p256() -> SecretKey<NistP256> {
-    SecretKey::random(&mut OsRng)
+    SecretKey::generate()
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn pkcs8_is_passed_through() {
 fn sec1_keys_are_converted_to_pkcs8() {
     // openssl writes the OID of the curve into such files; the p256 and p384 crates omit it.
     let p256_key = p256();
-    let p384_key = SecretKey::<NistP384>::random(&mut OsRng);
+    let p384_key = SecretKey::<NistP384>::generate();
     let p256_sec1 = sec1(&p256_key.to_bytes(), "1.2.840.10045.3.1.7");
     let p384_sec1 = sec1(&p384_key.to_bytes(), "1.3.132.0.34");
     let parameters = pem("EC PARAMETERS", &[6, 1, 0]);
@@ -73,11 +73,11 @@ fn explicit_curve_parameters_are_named_and_the_advice_works() {
 #[test]
 fn pkcs1_keys_are_converted_to_pkcs8() {
     // A small key is quick to generate. The engine would refuse it.
-    let key = RsaPrivateKey::new(&mut OsRng, 1024).unwrap();
+    let key = rsa::PrivateKey::new(&mut SysRng, 1024).unwrap();
     let file = key.to_pkcs1_pem(LineEnding::LF).unwrap();
     let read = convert(file.as_bytes()).unwrap();
     assert_eq!(read.expose(), key.to_pkcs8_der().unwrap().as_bytes());
-    assert_eq!(RsaPrivateKey::from_pkcs8_der(read.expose()).unwrap(), key);
+    assert_eq!(rsa::PrivateKey::from_pkcs8_der(read.expose()).unwrap(), key);
 }
 
 #[test]

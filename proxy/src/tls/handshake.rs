@@ -22,9 +22,9 @@ use std::task::Poll;
 use std::time::Instant;
 
 use handshake_fiber::{Fiber, StackPool};
-use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello};
 use rustls::sign::CertifiedKey;
+use rustls::{CipherSuite, PeerIncompatible, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
@@ -36,8 +36,8 @@ pub use quic::fuzz::QUIC_PADDING;
 pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{
-    ACCESS_DENIED, INTERNAL_ERROR, MISSING_EXTENSION, NO_APPLICATION_PROTOCOL, UNRECOGNIZED_NAME,
-    refuse,
+    ACCESS_DENIED, HANDSHAKE_FAILURE, INTERNAL_ERROR, MISSING_EXTENSION, NO_APPLICATION_PROTOCOL,
+    UNRECOGNIZED_NAME, refuse,
 };
 use established::{Established, establish};
 use offered_tickets::{lacks_tls13, offered_tickets, session_matches_name};
@@ -358,6 +358,14 @@ impl<'a> Selection<'a> {
         {
             let error = LookupError::Unusable(error.to_string().into());
             return Err((INTERNAL_ERROR, HandshakeError::Lookup(error)));
+        }
+        // See `Algorithms::Cnsa2Quic`.
+        if tls.sites.is_cnsa2
+            && transport == TransportKind::Quic
+            && !hello.cipher_suites().contains(&CipherSuite::TLS13_AES_256_GCM_SHA384)
+        {
+            let error = PeerIncompatible::NoCipherSuitesInCommon.into();
+            return Err((HANDSHAKE_FAILURE, HandshakeError::Tls(error)));
         }
         if site.certificates.is_pending_for(sni) {
             return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));

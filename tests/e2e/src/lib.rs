@@ -37,6 +37,7 @@ pub mod runtime;
 mod site;
 mod stack;
 mod standalone_proxy;
+pub mod tls;
 mod token;
 mod upstream;
 pub mod writers;

@@ -44,8 +44,7 @@ impl Load {
     ) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).expect("a certificate")).expect("a CA");
-        let mut config =
-            ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut config = crate::tls::client().with_root_certificates(roots).with_no_client_auth();
         config.resumption = resumption;
         let config = Arc::new(config);
         let stopped = Arc::new(AtomicBool::new(false));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rustls::client::Resumption;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 
 use crate::{CommandOutput, Program, address, binary, run, wait};
 
@@ -99,8 +99,7 @@ impl StandaloneProxy {
     pub fn connect(&self, host: &str, ca: &Path) -> io::Result<SiteConnection> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).expect("a certificate")).expect("a CA");
-        let mut config =
-            ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut config = crate::tls::client().with_root_certificates(roots).with_no_client_auth();
         config.resumption = Resumption::disabled();
         let name = host.to_owned().try_into().map_err(io::Error::other)?;
         let tls = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;

@@ -170,10 +170,10 @@ impl Connection {
 /// Parses the values of `HTTPS_PROXY` and `NO_PROXY`. Returns `None` unless `url` is an HTTP proxy.
 pub(super) fn proxies(url: &str, exceptions: &str) -> Option<Matcher> {
     // The matcher silently drops an invalid URL.
-    let matcher = Matcher::builder().https(url).build();
+    let matcher = Matcher::builder().https(url).build_lossy();
     let proxy = matcher.intercept(&Uri::from_static("https://kms.invalid"))?;
     let is_http = proxy.uri().scheme_str() == Some("http");
-    is_http.then(|| Matcher::builder().https(url).no(exceptions).build())
+    is_http.then(|| Matcher::builder().https(url).no(exceptions).build_lossy())
 }
 
 pub(super) fn runtime() -> Result<Runtime, Fault> {
@@ -244,7 +244,12 @@ fn tls_connector(ca: Option<&str>) -> Result<TlsConnector, Fault> {
                       AWS_CA_BUNDLE in [env]";
         return Err(Fault::Device(reason.into()));
     }
-    let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Fault::Device(format!("TLS: {error}")))?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     Ok(Arc::new(config).into())
 }
 

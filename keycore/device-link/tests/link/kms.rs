@@ -210,7 +210,11 @@ fn an_https_endpoint_is_verified_directly_and_through_a_proxy() {
     let certificate = CertificateDer::from_pem_file(directory.join("server.crt")).unwrap();
     let key = PrivateKeyDer::from_pem_file(directory.join("server.key")).unwrap();
     let tls =
-        ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate], key);
+        ServerConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key);
     let server = Server::start(Some(Arc::new(tls.unwrap())), |_| (200, "{}"));
     let check = |ca: &str, env: &[(&str, &str)]| {
         let ca = directory.join(ca);

@@ -2,7 +2,8 @@
 
 #[cfg(not(feature = "fips"))]
 use ::rsa::{
-    Pss,
+    Pss, PublicKey,
+    sha2::digest::{Digest as HashFunction, FixedOutputReset},
     sha2::{Sha256, Sha384, Sha512},
 };
 use aws_lc_rs::digest;
@@ -31,7 +32,19 @@ pub(crate) struct Algorithms {
     pub(crate) verify_pss: Option<&'static dyn VerificationAlgorithm>,
     /// Verifies signatures whose salt is not as long as the hash.
     #[cfg(not(feature = "fips"))]
-    pub(crate) verify_pss_with_salt: Option<fn(usize) -> Pss>,
+    pub(crate) verify_pss_with_salt: Option<VerifyPss>,
+}
+
+#[cfg(not(feature = "fips"))]
+type VerifyPss = fn(key: &PublicKey, digest: &[u8], signature: &[u8]) -> bool;
+
+#[cfg(not(feature = "fips"))]
+fn verify_any_salt<H: HashFunction + FixedOutputReset>(
+    key: &PublicKey,
+    digest: &[u8],
+    signature: &[u8],
+) -> bool {
+    key.verify(Pss { salt_len: None, ..Pss::<H>::new() }, digest, signature).is_ok()
 }
 
 static SHA1: Algorithms = Algorithms {
@@ -76,7 +89,7 @@ static SHA256: Algorithms = Algorithms {
     sign_pss: Some(&signature::RSA_PSS_SHA256),
     verify_pss: Some(&signature::RSA_PSS_2048_8192_SHA256),
     #[cfg(not(feature = "fips"))]
-    verify_pss_with_salt: Some(Pss::new_with_salt::<Sha256>),
+    verify_pss_with_salt: Some(verify_any_salt::<Sha256>),
 };
 
 static SHA384: Algorithms = Algorithms {
@@ -91,7 +104,7 @@ static SHA384: Algorithms = Algorithms {
     sign_pss: Some(&signature::RSA_PSS_SHA384),
     verify_pss: Some(&signature::RSA_PSS_2048_8192_SHA384),
     #[cfg(not(feature = "fips"))]
-    verify_pss_with_salt: Some(Pss::new_with_salt::<Sha384>),
+    verify_pss_with_salt: Some(verify_any_salt::<Sha384>),
 };
 
 static SHA512: Algorithms = Algorithms {
@@ -106,7 +119,7 @@ static SHA512: Algorithms = Algorithms {
     sign_pss: Some(&signature::RSA_PSS_SHA512),
     verify_pss: Some(&signature::RSA_PSS_2048_8192_SHA512),
     #[cfg(not(feature = "fips"))]
-    verify_pss_with_salt: Some(Pss::new_with_salt::<Sha512>),
+    verify_pss_with_salt: Some(verify_any_salt::<Sha512>),
 };
 
 /// Returns the row of a hash.

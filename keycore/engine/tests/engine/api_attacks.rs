@@ -12,6 +12,7 @@ use keycore_wire::{
     Refusal, RefusalCode, RotateKey, Secret, SetAttribute, SignData, SignMechanism, UnwrapKey,
     WrapKey, WrapMechanism,
 };
+use p256::elliptic_curve::common::getrandom::SysRng;
 
 use crate::harness::{Client, Replica, World, generate, random_key};
 
@@ -169,7 +170,7 @@ fn wrap_with_a_key_that_is_known_outside() {
     assert_eq!(code(wrap(&mut web, known, target)), RefusalCode::KeyNotSuitable);
     // An RSA key whose private half the attacker has is refused, too.
     let pkcs8 = rsa::pkcs8::EncodePrivateKey::to_pkcs8_der(
-        &rsa::RsaPrivateKey::new(&mut rsa::rand_core::OsRng, 2048).unwrap(),
+        &rsa::PrivateKey::new(&mut SysRng, 2048).unwrap(),
     );
     let request = ImportKey {
         idempotency_key: random_key(),

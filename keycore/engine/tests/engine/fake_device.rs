@@ -10,6 +10,7 @@ use aws_lc_rs::signature::{self, EcdsaKeyPair, KeyPair, RsaKeyPair};
 use keycore_engine::Devices;
 use keycore_link::device::{Answer, Failure, KeyReference, Request};
 use keycore_wire::{DeviceName, DeviceStatus, Hash, KeyAlgorithm, SignMechanism};
+use p256::elliptic_curve::common::getrandom::SysRng;
 use rsa::pkcs8::DecodePrivateKey;
 
 use crate::harness::Replica;
@@ -172,9 +173,9 @@ impl Key {
                 bytes = pair.sign_digest(&digest).unwrap().as_ref().to_vec();
             }
             (Self::Rsa(pair), SignMechanism::RsaPss(_)) if fault == Some(Fault::LongSalt) => {
-                let key = rsa::RsaPrivateKey::from_pkcs8_der(pair.as_der().unwrap().as_ref());
-                let padding = rsa::Pss::new_with_salt::<sha2::Sha256>(222);
-                let random = &mut rsa::rand_core::OsRng;
+                let key = rsa::PrivateKey::from_pkcs8_der(pair.as_der().unwrap().as_ref());
+                let padding = rsa::Pss::<sha2::Sha256>::new_with_salt(222);
+                let random = &mut SysRng;
                 bytes = key.unwrap().sign_with_rng(random, padding, digest.as_ref()).unwrap();
             }
             (Self::Rsa(pair), SignMechanism::RsaPss(Hash::Sha256)) => {

@@ -5,6 +5,8 @@ use keycore_wire::{
     KeyTemplate, ListKeys, PlainKey, PublicKey, RefusalCode, Role, Secret, Sign, SignatureScheme,
     TlsSign,
 };
+use p256::elliptic_curve::Generate;
+use p256::elliptic_curve::common::getrandom::SysRng;
 use p256::pkcs8::EncodePrivateKey;
 use rsa::traits::PublicKeyParts;
 
@@ -122,10 +124,10 @@ fn key_lists_are_paginated() {
 fn imports_keys_from_other_implementations() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let p256 = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();
-    let p384 = p384::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();
-    let rsa = rsa::RsaPrivateKey::new(&mut rsa::rand_core::OsRng, 2048).unwrap();
-    assert_eq!(rsa.n().bits(), 2048);
+    let p256 = p256::SecretKey::generate().to_pkcs8_der().unwrap();
+    let p384 = p384::SecretKey::generate().to_pkcs8_der().unwrap();
+    let rsa = rsa::PrivateKey::new(&mut SysRng, 2048).unwrap();
+    assert_eq!(rsa.n().bit_width(), 2048);
     let rsa = rsa.to_pkcs8_der().unwrap();
     for (pkcs8, algorithm) in [
         (p256.as_bytes(), KeyAlgorithm::P256),
@@ -148,17 +150,16 @@ fn imports_keys_from_other_implementations() {
 fn invalid_and_unsupported_keys_are_not_imported() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let good = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();
+    let good = p256::SecretKey::generate().to_pkcs8_der().unwrap();
     let good = good.as_bytes();
     // This key has the public key of another key pair.
-    let other = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();
+    let other = p256::SecretKey::generate().to_pkcs8_der().unwrap();
     let mut mixed = good.to_vec();
     let half = mixed.len() - 65;
     mixed[half..].copy_from_slice(&other.as_bytes()[half..]);
-    let small =
-        rsa::RsaPrivateKey::new(&mut rsa::rand_core::OsRng, 1024).unwrap().to_pkcs8_der().unwrap();
-    let three = rsa::BigUint::from(3u8);
-    let weak = rsa::RsaPrivateKey::new_with_exp(&mut rsa::rand_core::OsRng, 2048, &three).unwrap();
+    let small = rsa::PrivateKey::new(&mut SysRng, 1024).unwrap().to_pkcs8_der().unwrap();
+    let three = rsa::BoxedUint::from(3u8);
+    let weak = rsa::PrivateKey::new_with_exp(&mut SysRng, 2048, three).unwrap();
     let weak = weak.to_pkcs8_der().unwrap();
     for bad in [
         &[][..],

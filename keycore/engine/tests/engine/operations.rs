@@ -9,8 +9,9 @@ use keycore_wire::{
     VerifyData, WrapKey, WrapMechanism,
 };
 use p256::ecdsa::signature::hazmat::PrehashVerifier;
+use p256::elliptic_curve::common::getrandom::SysRng;
 use p256::pkcs8::DecodePublicKey;
-use rsa::{Pkcs1v15Sign, Pss, RsaPublicKey};
+use rsa::{Pkcs1v15Sign, Pss};
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
 
 use crate::harness::{Client, World, random_key};
@@ -76,7 +77,7 @@ fn sign_and_verify(
 fn rsa_pss_signatures_verify_whatever_the_length_of_their_salt() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let private = rsa::RsaPrivateKey::new(&mut rsa::rand_core::OsRng, 2048).unwrap();
+    let private = rsa::PrivateKey::new(&mut SysRng, 2048).unwrap();
     let public = rsa::pkcs8::EncodePublicKey::to_public_key_der(&private.to_public_key()).unwrap();
     let hashed = digest(Hash::Sha256, MESSAGE);
     // Lengths of the salt: none, Java's default, that of the hash, and the longest that fits, which
@@ -85,9 +86,8 @@ fn rsa_pss_signatures_verify_whatever_the_length_of_their_salt() {
         if cfg!(feature = "fips") && salt != 32 {
             continue;
         }
-        let padding = Pss::new_with_salt::<Sha256>(salt);
-        let mut signature =
-            private.sign_with_rng(&mut rsa::rand_core::OsRng, padding, &hashed).unwrap();
+        let padding = Pss::<Sha256>::new_with_salt(salt);
+        let mut signature = private.sign_with_rng(&mut SysRng, padding, &hashed).unwrap();
         let verify = |data: &'static [u8], signature: &[u8], web: &mut Client| {
             let signer = Signer::PublicKey(public.as_bytes());
             let mechanism = SignMechanism::RsaPss(Hash::Sha256);
@@ -128,14 +128,19 @@ fn decrypting_with_a_successor_key_hints_at_the_old_key() {
 
 #[test]
 fn rsa_signatures_are_accepted_by_another_implementation() {
+    type VerifyPss = fn(&rsa::PublicKey, &[u8], &[u8]) -> rsa::Result<()>;
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::SIGN, "rsa");
-    let public = RsaPublicKey::from_public_key_der(&spki(&mut web, key)).unwrap();
+    let public = rsa::PublicKey::from_public_key_der(&spki(&mut web, key)).unwrap();
     for (hash, pkcs1, pss) in [
-        (Hash::Sha256, Pkcs1v15Sign::new::<Sha256>(), Pss::new::<Sha256>()),
-        (Hash::Sha384, Pkcs1v15Sign::new::<Sha384>(), Pss::new::<Sha384>()),
-        (Hash::Sha512, Pkcs1v15Sign::new::<Sha512>(), Pss::new::<Sha512>()),
+        (
+            Hash::Sha256,
+            Pkcs1v15Sign::new::<Sha256>(),
+            rsa::PublicKey::pss_verify_prehash::<Sha256> as VerifyPss,
+        ),
+        (Hash::Sha384, Pkcs1v15Sign::new::<Sha384>(), rsa::PublicKey::pss_verify_prehash::<Sha384>),
+        (Hash::Sha512, Pkcs1v15Sign::new::<Sha512>(), rsa::PublicKey::pss_verify_prehash::<Sha512>),
     ] {
         let hashed = digest(hash, MESSAGE);
         let mut info = pkcs1.prefix.to_vec();
@@ -143,7 +148,6 @@ fn rsa_signatures_are_accepted_by_another_implementation() {
         sign_and_verify(&mut web, key, SignMechanism::RsaPkcs1(hash), Some(hash), &|signature| {
             public.verify(pkcs1.clone(), &hashed, signature).unwrap();
         });
-        let pss = std::cell::Cell::new(Some(pss));
         let signature = web
             .call(&SignData {
                 key,
@@ -152,7 +156,7 @@ fn rsa_signatures_are_accepted_by_another_implementation() {
                 data: MESSAGE,
             })
             .unwrap();
-        public.verify(pss.take().unwrap(), &hashed, &signature.bytes).unwrap();
+        pss(&public, &hashed, &signature.bytes).unwrap();
         sign_and_verify(&mut web, key, SignMechanism::RsaPss(hash), Some(hash), &|_| {});
 
         let mechanism = SignMechanism::RsaPkcs1DigestInfo;

@@ -11,13 +11,13 @@ use keycore_wire::{
 };
 use p256::ecdsa::signature::Verifier;
 use p256::pkcs8::DecodePublicKey;
-use rsa::{RsaPublicKey, pkcs1v15, pss};
+use rsa::{pkcs1v15, pss};
 use sha2::{Sha256, Sha384, Sha512};
 
 use crate::harness::{World, handshake};
 
 fn verify(scheme: Scheme, spki: &[u8], message: &[u8], signature: &[u8]) {
-    let rsa = || RsaPublicKey::from_public_key_der(spki).unwrap();
+    let rsa = || rsa::PublicKey::from_public_key_der(spki).unwrap();
     let v15 = || pkcs1v15::Signature::try_from(signature).unwrap();
     let pss = || pss::Signature::try_from(signature).unwrap();
     // All public keys except those of RSA, P-256 and P-384 are the last bytes of their

@@ -64,7 +64,12 @@ async fn respond(
         while let Some(data) = request.body_mut().data().await {
             request.body_mut().flow_control().release_capacity(data.ok()?.len()).ok()?;
         }
-        response.send_response(head, false).ok()?.send_data("ok".into(), true).ok()?;
+        let mut body = response.send_response(head, false).ok()?;
+        if request.uri().path() == "/empty-frame" {
+            body.send_data(vec![0; 300].into(), false).ok()?;
+            body.send_data(Bytes::new(), false).ok()?;
+        }
+        body.send_data("ok".into(), true).ok()?;
         return None;
     }
     let mut body = response.send_response(head, false).ok()?;
@@ -146,6 +151,24 @@ fn a_connection_serves_one_client_at_a_time() {
         }
         let open = [one.get("/open").await, other.get("/open").await, one.get("/open").await];
         assert_eq!(open.map(|answer| answer.connection), [0, 1, 0]);
+    });
+}
+
+/// Google Cloud's load balancers send such frames. h2 limits them for each connection.
+#[test]
+fn an_empty_data_frame_in_each_response_cuts_none() {
+    on_worker(async {
+        let proxy = proxy(&Server::new(|_| {}).await.url, "");
+        let client = Client::new(&proxy).await;
+        for _ in 0..250 {
+            let mut answer = client.get("/empty-frame").await;
+            let mut length = 0;
+            while let Some(data) = answer.body.data().await {
+                length += data.unwrap().len();
+            }
+            assert_eq!((answer.connection, length), (0, 302));
+            answer.body.flow_control().release_capacity(length).unwrap();
+        }
     });
 }
 

@@ -8,6 +8,7 @@ use super::error::HandshakeError;
 /// because each is sent as the server's first message.
 pub(super) const MISSING_EXTENSION: [u8; 7] = alert(109);
 pub(super) const UNRECOGNIZED_NAME: [u8; 7] = alert(112);
+pub(super) const HANDSHAKE_FAILURE: [u8; 7] = alert(40);
 pub(super) const ACCESS_DENIED: [u8; 7] = alert(49);
 pub(super) const NO_APPLICATION_PROTOCOL: [u8; 7] = alert(120);
 pub(super) const INTERNAL_ERROR: [u8; 7] = alert(80);

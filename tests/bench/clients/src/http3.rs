@@ -11,6 +11,7 @@ use bytes::{Buf, Bytes};
 use http::{Request, Response};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, RootCertStore, Tls13CipherSuite};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -34,7 +35,13 @@ pub fn tls_config_with_ca(ca: &Path) -> Result<ClientConfig, Error> {
     for certificate in CertificateDer::pem_file_iter(ca)? {
         roots.add(certificate?)?;
     }
-    let mut tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let provider = CryptoProvider::get_default()
+        .cloned()
+        .unwrap_or_else(|| aws_lc_rs::default_provider().into());
+    let mut tls = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
     tls.resumption = rustls::client::Resumption::disabled();
     Ok(tls)
 }

@@ -125,9 +125,8 @@ impl Drop for Thaw {
 type TlsStream = rustls::StreamOwned<rustls::ClientConnection, TcpStream>;
 
 fn keep_alive(stack: &Stack) -> TlsStream {
-    let client = rustls::ClientConfig::builder()
-        .with_root_certificates(roots(&stack.ca()))
-        .with_no_client_auth();
+    let client =
+        hsm_e2e::tls::client().with_root_certificates(roots(&stack.ca())).with_no_client_auth();
     let name = "localhost".try_into().unwrap();
     let connection = rustls::ClientConnection::new(Arc::new(client), name).unwrap();
     let socket = TcpStream::connect(stack.address()).unwrap();

@@ -46,6 +46,26 @@ fn openssl_accepts_both_versions_and_every_group_that_it_knows() {
 }
 
 #[test]
+fn the_clients_first_curve_is_used_without_a_hello_retry_request() {
+    let openssl = tool::require("openssl");
+    let stack = Stack::start();
+    for (groups, key) in [
+        ("X25519:P-256:P-384", "X25519"),
+        ("P-256:P-384", "ECDH, prime256v1"),
+        ("P-384:X25519:P-256", "ECDH, secp384r1"),
+    ] {
+        for version in ["-tls1_2", "-tls1_3"] {
+            let output = run(Command::new(&openssl)
+                .args(["s_client", "-connect", &stack.address().to_string(), "-msg", version])
+                .args(["-servername", "localhost", "-groups", groups]))
+            .success();
+            assert_eq!(output.matches(", ClientHello").count(), 1, "{output}");
+            assert!(output.contains(&format!("Temp Key: {key}")), "{output}");
+        }
+    }
+}
+
+#[test]
 fn an_unknown_name_is_refused_by_its_alert() {
     let openssl = tool::require("openssl");
     let stack = Stack::start();

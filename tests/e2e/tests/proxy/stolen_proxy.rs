@@ -238,8 +238,7 @@ fn plant(
     use std::io::{Read, Write};
     let mut roots = rustls::RootCertStore::empty();
     roots.add(rustls_pki_types::CertificateDer::from_pem_file(&key.certificate).unwrap()).unwrap();
-    let client =
-        rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let client = hsm_e2e::tls::client().with_root_certificates(roots).with_no_client_auth();
     let connection =
         rustls::ClientConnection::new(std::sync::Arc::new(client), "localhost".try_into().unwrap())
             .unwrap();

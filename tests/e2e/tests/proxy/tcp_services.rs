@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use hsm_e2e::{Program, ProxyProcess, address, binary, run, tool, wait};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use rustls::{ClientConnection, RootCertStore};
 use toml::Table;
 
 use crate::testbed::{Testbed, read_page};
@@ -74,7 +74,7 @@ fn clients_without_close_notify_do_not_get_an_openssl_server_ejected() {
          tls-name = 'example.org'\n"
     );
     let _proxy = start_proxy(&testbed, directory.path(), &tables);
-    let config = ClientConfig::builder().with_root_certificates(roots(&testbed));
+    let config = hsm_e2e::tls::client().with_root_certificates(roots(&testbed));
     let name = "example.org".try_into().unwrap();
     let mut tls = ClientConnection::new(config.with_no_client_auth().into(), name).unwrap();
     tls.complete_io(&mut TcpStream::connect(front).unwrap()).unwrap();

@@ -106,6 +106,28 @@ fn sessions_with_per_process_ticket_keys_resume_nowhere_else() {
     assert!(!resumes(&openssl, &second, &session_file));
 }
 
+/// OpenSSL withdraws a ticket if the HelloRetryRequest selects a cipher suite with another hash.
+#[test]
+fn a_client_with_a_foreign_ticket_is_served_after_a_hello_retry_request() {
+    let openssl = tool::require("openssl");
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let other = start(&stack, directory.path(), "other", "ticket-keys = \"process\"");
+    let request = directory.path().join("request");
+    fs::write(&request, "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
+    let get = |address: &str, options: &str| {
+        let mut command = Command::new(&openssl);
+        command.args(["s_client", "-connect", address, "-servername", "localhost", "-ign_eof"]);
+        command.args(options.split(' ')).arg(directory.path().join("session"));
+        let output = command.stdin(fs::File::open(&request).unwrap()).output().unwrap();
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    };
+    get(&other.address, "-ciphersuites TLS_AES_256_GCM_SHA384 -sess_out");
+    let output = get(&stack.address().to_string(), "-groups X448:X25519 -msg -sess_in");
+    assert_eq!(output.matches(", ClientHello").count(), 2, "{output}");
+    assert!(output.contains("New, TLSv1.3") && output.contains("HTTP/1.1 200"), "{output}");
+}
+
 #[test]
 fn sessions_resume_while_no_engine_answers() {
     let openssl = tool::require("openssl");

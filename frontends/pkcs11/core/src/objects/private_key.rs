@@ -15,7 +15,7 @@ use keycore_wire::der::{
 use keycore_wire::{PlainKey, Secret};
 use rsa::pkcs8::EncodePrivateKey;
 use rsa::traits::PrivateKeyParts;
-use rsa::{BigUint, RsaPrivateKey};
+use rsa::{BoxedUint, PrivateKey};
 use zeroize::Zeroizing;
 
 use crate::ec_point::strip_octet_string;
@@ -82,19 +82,19 @@ pub(crate) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainK
 
 /// Encodes an RSA key. Recovers the primes and CRT values if they are missing.
 fn rsa(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
-    let number = |kind| template.required(kind).map(BigUint::from_bytes_be);
+    let number = |kind| template.required(kind).map(BoxedUint::from_be_slice_vartime);
     let exponent = template.bytes(CKA_PUBLIC_EXPONENT).filter(|exponent| !exponent.is_empty());
-    let exponent = BigUint::from_bytes_be(exponent.unwrap_or(&[1, 0, 1]));
+    let exponent = BoxedUint::from_be_slice_vartime(exponent.unwrap_or(&[1, 0, 1]));
     let primes = [CKA_PRIME_1, CKA_PRIME_2].into_iter().filter_map(|kind| template.bytes(kind));
     let mut primes: Vec<_> =
-        primes.filter(|prime| !prime.is_empty()).map(BigUint::from_bytes_be).collect();
+        primes.filter(|prime| !prime.is_empty()).map(BoxedUint::from_be_slice_vartime).collect();
     let has_primes = primes.len() == 2;
     if !has_primes {
         primes.clear();
     }
     let modulus = number(CKA_MODULUS)?;
-    let key =
-        RsaPrivateKey::from_components(modulus, exponent, number(CKA_PRIVATE_EXPONENT)?, primes);
+    let private = number(CKA_PRIVATE_EXPONENT)?;
+    let key = PrivateKey::from_components_with_wide_primes(modulus, exponent, private, primes);
     // The CRT values are recomputed. They depend on the order of the primes, if those are given.
     if let (Ok(key), true) = (&key, has_primes) {
         let coefficient = key.crt_coefficient().map(Zeroizing::new);
@@ -106,7 +106,7 @@ fn rsa(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
         for (kind, computed) in computed {
             let given = template.bytes(kind).filter(|given| !given.is_empty());
             if given.is_some_and(|given| {
-                Some(&*Zeroizing::new(BigUint::from_bytes_be(given))) != computed
+                Some(&*Zeroizing::new(BoxedUint::from_be_slice_vartime(given))) != computed
             }) {
                 return Err(rules::mismatch(kind));
             }
@@ -164,11 +164,14 @@ fn invalid(reason: &'static str) -> Fault {
 
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::encoding::AsDer;
+    use aws_lc_rs::rsa::KeySize;
     use aws_lc_rs::signature::{
         ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P521_SHA512_ASN1_SIGNING, EcdsaKeyPair,
         Ed25519KeyPair, KeyPair, RsaKeyPair,
     };
     use cryptoki_sys::CKA_ID;
+    use rsa::pkcs8::DecodePrivateKey;
     use rsa::traits::PublicKeyParts;
 
     use super::*;
@@ -183,8 +186,9 @@ mod tests {
 
     #[test]
     fn missing_rsa_components_are_recovered() {
-        let key = RsaPrivateKey::new(&mut rsa::rand_core::OsRng, 2048).unwrap();
-        let number = |number: &BigUint| number.to_bytes_be();
+        let pair = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
+        let key = PrivateKey::from_pkcs8_der(pair.as_der().unwrap().as_ref()).unwrap();
+        let number = |number: &BoxedUint| number.to_be_bytes().into_vec();
         let minimal = Template::default()
             .with(CKA_MODULUS, number(key.n()))
             .with(CKA_PRIVATE_EXPONENT, number(key.d()));
@@ -198,8 +202,21 @@ mod tests {
             let pair = RsaKeyPair::from_pkcs8(bytes(&imported)).unwrap();
             assert_eq!(pair.public_modulus_len(), 256);
         }
-        let wrong = all.replacing(CKA_PRIME_1, vec![7]);
-        assert_eq!(pkcs8(CKK_RSA, &wrong).unwrap_err().code, CKR_ATTRIBUTE_VALUE_INVALID);
+        // Java pads numbers with a zero.
+        let padded = [vec![0], number(key.dp().unwrap())].concat();
+        pkcs8(CKK_RSA, &all.clone().with(CKA_EXPONENT_1, padded)).unwrap();
+        for (template, kind) in [
+            (&all, CKA_PRIME_1),
+            (&all, CKA_PUBLIC_EXPONENT),
+            (&all, CKA_PRIVATE_EXPONENT),
+            (&minimal, CKA_PRIVATE_EXPONENT),
+            (&minimal, CKA_MODULUS),
+        ] {
+            for value in [vec![0], vec![1], vec![7], vec![0xff; 300]] {
+                let wrong = template.clone().replacing(kind, value);
+                assert_eq!(pkcs8(CKK_RSA, &wrong).unwrap_err().code, CKR_ATTRIBUTE_VALUE_INVALID);
+            }
+        }
     }
 
     #[test]

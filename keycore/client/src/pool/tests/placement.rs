@@ -182,9 +182,12 @@ fn adding_and_removing_engines_loses_no_call() {
 
 /// Four engines at TCP ports of two machines, without sockets.
 fn two_machines(now: Instant) -> Dispatch {
-    let config = ClientConfig::builder()
-        .with_root_certificates(RootCertStore::empty())
-        .with_no_client_auth();
+    let config =
+        ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
     let tls = ClientTls::new(config);
     let endpoint = |(host, port): (&str, u16)| {
         let host = rustls::pki_types::ServerName::try_from(host).unwrap().to_owned();

@@ -10,7 +10,7 @@ use quinn_proto::crypto::{
 use quinn_proto::transport_parameters::TransportParameters;
 use quinn_proto::{ConnectionId, Side, TransportError, TransportErrorCode};
 use rustls::pki_types::CertificateDer;
-use rustls::quic::{KeyChange, Secrets, ServerConnection, Version};
+use rustls::quic::{KeyChange, Secrets, ServerConnection, Space, Version};
 use rustls::server::{Accepted, Acceptor};
 use rustls::{AlertDescription, InvalidMessage, ServerConfig};
 use tokio::sync::oneshot;
@@ -180,7 +180,13 @@ impl crypto::Session for Session {
                 (self.tls.insert(tls), &hello[..])
             }
         };
-        tls.read_hs(bytes).map(|()| false).map_err(|error| {
+        // quinn-proto passes on data only from the space that the handshake has reached.
+        let space = match (tls.is_handshaking(), &self.next_secrets) {
+            (true, None) => Space::Initial,
+            (true, Some(_)) => Space::Handshake,
+            (false, _) => Space::ApplicationData,
+        };
+        tls.read_hs_in_space(bytes, space).map(|()| false).map_err(|error| {
             self.factory.fail(error, tls.alert().unwrap_or(AlertDescription::InternalError))
         })
     }

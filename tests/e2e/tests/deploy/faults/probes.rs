@@ -9,7 +9,7 @@ use std::time::Duration;
 use hsm_e2e::run;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
 
 use super::world::command;
@@ -37,7 +37,7 @@ pub(super) fn request(host: &str, has_credentials: bool, body: &[u8]) -> Respons
     let mut roots = RootCertStore::empty();
     let files = ["ca/root.pem", "client/acme.pem"].map(CertificateDer::from_pem_file);
     roots.add_parsable_certificates(files.into_iter().flatten());
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = hsm_e2e::tls::client().with_root_certificates(roots);
     let (config, header) = if has_credentials {
         let chain = vec![CertificateDer::from_pem_file("ca/client.pem").unwrap()];
         let key = PrivateKeyDer::from_pem_file("ca/client.key").unwrap();

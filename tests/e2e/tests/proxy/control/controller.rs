@@ -53,9 +53,12 @@ impl Controller {
         let certificate = |name| CertificateDer::from_pem_file(directory.join(name)).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(certificate("ca.crt")).unwrap();
-        let clients = WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), hsm_e2e::tls::provider())
+                .build()
+                .unwrap();
         let key = PrivateKeyDer::from_pem_file(directory.join("controller.key")).unwrap();
-        let tls = ServerConfig::builder().with_client_cert_verifier(clients);
+        let tls = hsm_e2e::tls::server().with_client_cert_verifier(clients);
         let tls = Arc::new(tls.with_single_cert(vec![certificate("controller.crt")], key).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let controller = Self { address: listener.local_addr().unwrap(), shared: Arc::default() };

@@ -15,8 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{
-    ClientConfig, ClientConnection, HandshakeKind, RootCertStore, ServerConfig, ServerConnection,
-    StreamOwned,
+    ClientConfig, ClientConnection, HandshakeKind, RootCertStore, ServerConnection, StreamOwned,
 };
 use serde_json::json;
 
@@ -93,7 +92,7 @@ impl Fixture {
 
     /// Returns the settings of a client with a certificate, which resumes no sessions.
     fn known_client(&self, roots: &[&str]) -> Arc<ClientConfig> {
-        let builder = ClientConfig::builder().with_root_certificates(self.roots(roots));
+        let builder = hsm_e2e::tls::client().with_root_certificates(self.roots(roots));
         let mut config =
             builder.with_client_auth_cert(self.chain("proxy.crt"), self.key("proxy.key")).unwrap();
         config.resumption = Resumption::disabled();
@@ -105,9 +104,12 @@ impl Fixture {
         &mut self,
         describe: impl Fn(&ServerConnection, String) -> String + Clone + Send + 'static,
     ) {
-        let clients =
-            WebPkiClientVerifier::builder(self.roots(&["ca.crt"])).allow_unauthenticated();
-        let builder = ServerConfig::builder().with_client_cert_verifier(clients.build().unwrap());
+        let clients = WebPkiClientVerifier::builder_with_provider(
+            self.roots(&["ca.crt"]),
+            hsm_e2e::tls::provider(),
+        )
+        .allow_unauthenticated();
+        let builder = hsm_e2e::tls::server().with_client_cert_verifier(clients.build().unwrap());
         let config = Arc::new(
             builder.with_single_cert(self.chain("site.crt"), self.key("site.key")).unwrap(),
         );
@@ -266,7 +268,7 @@ fn a_port_with_a_client_ca_admits_only_its_clients() {
     .concat();
     fixture.publish(&text, &["ca.crt"]);
     assert!(get(&mut Connection::open(plain).0, "a.test", "/").starts_with("202"));
-    let anonymous = ClientConfig::builder().with_root_certificates(fixture.roots(&["ca.crt"]));
+    let anonymous = hsm_e2e::tls::client().with_root_certificates(fixture.roots(&["ca.crt"]));
     let anonymous = Arc::new(anonymous.with_no_client_auth());
     for name in ["a.test", "b.test"] {
         wait::eventually("the client has tickets of the open port", || {

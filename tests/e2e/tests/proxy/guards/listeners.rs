@@ -65,7 +65,9 @@ fn no_name_or_ticket_reaches_a_guarded_stream_or_a_site_of_another_listener() {
     for alpn in [None, Some("http/1.1"), Some("imap")] {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(certificate).unwrap()).unwrap();
-        let mut tls = ClientConfig::builder_with_protocol_versions(&[&rustls::version::TLS12])
+        let mut tls = ClientConfig::builder_with_provider(hsm_e2e::tls::provider())
+            .with_protocol_versions(&[&rustls::version::TLS12])
+            .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
         tls.alpn_protocols = alpn.iter().map(|id| id.as_bytes().to_vec()).collect();

@@ -51,11 +51,15 @@ fn start() -> Fixture {
 fn served(fixture: &Fixture, site: &str, offer: Offer) -> &'static str {
     let roots = Arc::new(fixture.roots(&["pq-root", "ec-root"]));
     let verifier = Verifier {
-        webpki: WebPkiServerVerifier::builder(roots).build().unwrap(),
+        webpki: WebPkiServerVerifier::builder_with_provider(roots, hsm_e2e::tls::provider())
+            .build()
+            .unwrap(),
         schemes: offer.schemes,
         authorities: fixture.roots(offer.authorities).subjects(),
     };
-    let config = ClientConfig::builder_with_protocol_versions(&[offer.version])
+    let config = ClientConfig::builder_with_provider(hsm_e2e::tls::provider())
+        .with_protocol_versions(&[offer.version])
+        .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
@@ -73,7 +77,7 @@ fn a_ticket_does_not_outlive_the_classical_certificate() {
     let mut fixture = start();
     let roots = fixture.roots(&["pq-root", "ec-root"]);
     let config =
-        Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        Arc::new(hsm_e2e::tls::client().with_root_certificates(roots).with_no_client_auth());
     for (chains, resumes) in [(&["pq", "ec"][..], false), (&["ec", "pq"], true), (&["pq"], false)] {
         fixture.serve(&fixture.site("both", chains, ""));
         let name = "both.example.org".try_into().unwrap();

@@ -186,7 +186,7 @@ fn http_3_carries_the_largest_chains_and_tickets() {
     let long = [chain.clone(), vec![fixture.chain("root").remove(0); 3]].concat();
     for (site, chain) in [("short", chain), ("long", long)] {
         let key = PrivateKeyDer::from_pem_file(fixture.engines.path("client.key")).unwrap();
-        let tls = ClientConfig::builder().with_root_certificates(fixture.roots(&["root"]));
+        let tls = hsm_e2e::tls::client().with_root_certificates(fixture.roots(&["root"]));
         let tls = tls.with_client_auth_cert(chain, key).unwrap();
         let host = format!("{site}.example.org");
         let fetch = async |address, tls: &ClientConfig, path: &str| {
@@ -222,7 +222,7 @@ fn a_client_hello_with_an_ml_dsa_87_ticket_is_passed_through() {
     fixture.serve(&(fixture.site("www", &["site"], "") + &passthrough));
 
     let roots = fixture.roots(&["root"]);
-    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut config = hsm_e2e::tls::client().with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![vec![b'x'; 255]; 64];
     let name = "other.example.org".try_into().unwrap();
     let mut client = ClientConnection::new(Arc::new(config), name).unwrap();

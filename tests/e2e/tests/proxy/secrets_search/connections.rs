@@ -15,9 +15,7 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::tls13::OkmBlock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{
-    ClientConfig, HandshakeKind, KeyLog, RootCertStore, ServerConfig, SupportedCipherSuite,
-};
+use rustls::{ClientConfig, HandshakeKind, KeyLog, RootCertStore, SupportedCipherSuite};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Builder;
@@ -140,7 +138,7 @@ async fn burst(clients: &[Client], proxy: SocketAddr, kind: HandshakeKind, secre
 /// Starts a TLS 1.3 upstream that closes each connection after one response. Returns its port.
 async fn start_upstream(key: &Path, certificate: &Path, log: Arc<Log>) -> u16 {
     let chain = vec![CertificateDer::from_pem_file(certificate).unwrap()];
-    let mut config = ServerConfig::builder()
+    let mut config = hsm_e2e::tls::server()
         .with_no_client_auth()
         .with_single_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap())
         .unwrap();

@@ -25,8 +25,7 @@ impl Client {
     pub(crate) fn new(address: SocketAddr, ca: &Path) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-        let config =
-            rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let config = hsm_e2e::tls::client().with_root_certificates(roots).with_no_client_auth();
         Self { address, config: Arc::new(config) }
     }
 

@@ -10,7 +10,7 @@ use hsm_e2e::{
     PostgresServer, Program, ProxyProcess, address, binary, run, self_signed, tool, wait,
 };
 use rustix::process::Signal;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::{ClientConnection, StreamOwned};
 
 use super::{accept, listen, recipe, roots, start_proxy};
 use crate::testbed::Testbed;
@@ -128,7 +128,7 @@ fn each_kind_of_first_packet_gets_its_answer() {
 
     // Without SNI, only the PostgreSQL stream can be meant.
     let mut config =
-        ClientConfig::builder().with_root_certificates(roots(&testbed)).with_no_client_auth();
+        hsm_e2e::tls::client().with_root_certificates(roots(&testbed)).with_no_client_auth();
     config.enable_sni = false;
     let mut tls = ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap();
     let mut client = negotiate(&[ssl]);
@@ -229,7 +229,7 @@ fn handshake(
     alpn: Option<&str>,
 ) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
     let mut config =
-        ClientConfig::builder().with_root_certificates(roots(testbed)).with_no_client_auth();
+        hsm_e2e::tls::client().with_root_certificates(roots(testbed)).with_no_client_auth();
     config.alpn_protocols.extend(alpn.map(Vec::from));
     let name = if name == "localhost" { name.to_owned() } else { format!("{name}.example.org") };
     let mut tls = ClientConnection::new(Arc::new(config), name.try_into().unwrap()).unwrap();

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use hsm_e2e::front::replace;
 use hsm_e2e::wait;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
-use rustls::ClientConfig;
 use rustls::client::Resumption;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -30,7 +29,7 @@ fn no_client_fails_during_a_reload_or_while_an_engine_is_killed() {
     let testbed = Testbed::start();
     let directory = tempfile::tempdir().unwrap();
     let mut config =
-        ClientConfig::builder().with_root_certificates(roots(&testbed)).with_no_client_auth();
+        hsm_e2e::tls::client().with_root_certificates(roots(&testbed)).with_no_client_auth();
     // Every connection needs a signature.
     config.resumption = Resumption::disabled();
     let connector = TlsConnector::from(Arc::new(config));

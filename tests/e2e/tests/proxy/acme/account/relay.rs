@@ -13,9 +13,7 @@ use hsm_e2e::Program;
 use rustix::process::{Pid, Signal, kill_process};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{
-    ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,
-};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
 pub(super) struct Relay {
@@ -34,8 +32,8 @@ impl Relay {
         let mut roots = RootCertStore::empty();
         roots.add(certificate.clone()).unwrap();
         let client =
-            Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
-        let server = ServerConfig::builder().with_no_client_auth();
+            Arc::new(hsm_e2e::tls::client().with_root_certificates(roots).with_no_client_auth());
+        let server = hsm_e2e::tls::server().with_no_client_auth();
         let server = Arc::new(server.with_single_cert(vec![certificate], key).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();

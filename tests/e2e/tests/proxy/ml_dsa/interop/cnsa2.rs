@@ -78,16 +78,20 @@ fn cnsa2_admits_only_its_algorithms() {
         let is_served = expected.starts_with("page") || expected == "looked up";
         assert_eq!(output.contains("200 OK"), is_served, "{output}");
     }
-    let quic = format!(
-        "s_client -quic -alpn h3 -groups MLKEM1024 -CAfile root.pem -servername open.example.org \
-         -connect {}",
-        fixture.address()
-    );
-    let output = openssl(&fixture, &quic).stdin(Stdio::null()).output().unwrap();
+    let quic = |suites: &str| {
+        let command = format!(
+            "s_client -quic -alpn h3 -groups MLKEM1024 -CAfile root.pem -ciphersuites {suites} \
+             -servername open.example.org -connect {}",
+            fixture.address()
+        );
+        let output = openssl(&fixture, &command).stdin(Stdio::null()).output().unwrap();
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
     assert_contains(
-        &String::from_utf8_lossy(&output.stdout),
+        &quic("TLS_CHACHA20_POLY1305_SHA256:TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384"),
         &["mldsa87", "TLS_AES_256_GCM_SHA384", "Verification: OK"],
     );
+    assert_contains(&quic("TLS_AES_128_GCM_SHA256"), &["no peer certificate available"]);
 
     let weak_ca = client_auth(&fixture).replace("root.pem", "weak-root.pem");
     let sites = [
