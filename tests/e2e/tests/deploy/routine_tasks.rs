@@ -16,7 +16,7 @@ const PAGES: [&str; 5] = [
     include_str!("../../../../docs/operations.md"),
     include_str!("../../../../docs/install.md"),
 ];
-const PUBLIC_CA: &str = "## Use a public CA";
+const PUBLIC_CA: &str = "## Use a public CA with a CSR";
 const SITE: &str = "www.example.org:443";
 
 /// Creates a root and an intermediate, and `./issue`, which turns `www.csr` into `www.crt`.
