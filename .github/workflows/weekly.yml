@@ -16,6 +16,18 @@ jobs:
       - uses: ./.github/actions/tools
       - run: cargo deny check advisories
 
+  pinned:
+    runs-on: ubuntu-24.04
+    container: rust:1.95-bookworm
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - name: Fail if a pinned crate has a newer version
+        run: |
+          cargo update --dry-run --verbose --color never 2>updates || { cat updates; exit 1; }
+          pinned=$(sed -nE 's/^([a-z0-9_-]+) = .*"=[0-9].*/\1/p' Cargo.toml | paste -sd'|')
+          ! grep -E "Unchanged ($pinned) v" updates
+
   fips:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm
