@@ -1,6 +1,7 @@
 //! Keys that live in the engines.
 
 pub(crate) mod algorithm;
+mod blocking_pool;
 mod certificate_keys;
 mod engines;
 mod members;
@@ -40,9 +41,10 @@ use crate::signing::{CertificateKeys, ProofError, SharedObjects, Side, in_progre
 
 /// The keys of one crypto user, in the engines.
 ///
-/// Inside a worker's fiber, a signature is requested through the worker's
-/// [`Pool`](keycore_client::Pool), and the worker serves other connections meanwhile. Anywhere else
-/// (`hsm-proxy check`, a test) the call blocks, with the same time limit.
+/// Inside a fiber of a worker that runs with these keys, a signature is requested through the
+/// worker's [`Pool`](keycore_client::Pool), and the worker serves other connections meanwhile.
+/// Anywhere else the call blocks its thread, with the same time limit, and concurrent callers each
+/// get their own connection. `docs/rust.md` shows how to use it with tokio.
 pub struct EngineKeys {
     engines: Arc<Engines>,
 }
@@ -106,19 +108,19 @@ impl KeySource for EngineKeys {
     }
 
     fn stop_worker(&self) {
-        Engines::stop_worker();
+        self.engines.stop_worker();
     }
 
     fn ticket_secret(&self, period: u64, create: bool) -> TicketFuture<'_, Option<TicketSecret>> {
-        Box::pin(async move { tickets::secret(&Engines::pool()?, period, create).await })
+        Box::pin(async move { tickets::secret(&self.engines.pool()?, period, create).await })
     }
 
     fn forget_ticket_secret(&self, period: u64) -> TicketFuture<'_, ()> {
-        Box::pin(async move { tickets::forget(&Engines::pool()?, period).await })
+        Box::pin(async move { tickets::forget(&self.engines.pool()?, period).await })
     }
 
     fn login_state(&self) -> LoginState {
-        Engines::pool().map(|pool| tickets::login_state(&pool)).unwrap_or_default()
+        self.engines.pool().map(|pool| tickets::login_state(&pool)).unwrap_or_default()
     }
 
     fn certificate_keys(&self) -> Option<Arc<dyn CertificateKeys>> {
@@ -159,7 +161,7 @@ impl KeySource for EngineKeys {
     }
 
     fn counts(&self) -> SigningCounts {
-        Engines::counts()
+        self.engines.counts()
     }
 
     fn stores(&self) -> Vec<(String, StoreStatus)> {

@@ -24,7 +24,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Manages ACME keys with the same user and engines as the sites' keys.
 pub(super) struct EngineCertificateKeys {
-    engines: Arc<Engines>,
+    pub(super) engines: Arc<Engines>,
     /// Connected on first use.
     client: Mutex<Option<BlockingClient>>,
 }

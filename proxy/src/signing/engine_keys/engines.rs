@@ -1,6 +1,7 @@
 //! The engines that sign, and each worker's connections to them.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -21,6 +22,7 @@ use keycore_wire::{
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
+use super::blocking_pool::BlockingPool;
 use super::members::Membership;
 use super::probes::LastSignature;
 use super::settings;
@@ -39,12 +41,16 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const TIMING_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 thread_local! {
-    /// This worker's connections to the engines; none while there are no engines.
-    static WORKER: RefCell<Option<WorkerPool>> = const { RefCell::new(None) };
+    /// This worker's connections, by [`Engines::id`], because each pool is logged in as one user.
+    /// There is no entry while there are no engines.
+    static POOLS: RefCell<BTreeMap<u64, WorkerPool>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// All engines of one cluster, for one crypto user.
 pub(super) struct Engines {
+    /// Unique in the process. An address would be reused.
+    id: u64,
+    has_workers: AtomicBool,
     location: Location,
     /// `None` if the proxy has no certificate for other machines.
     membership: Option<Arc<Membership>>,
@@ -55,7 +61,9 @@ pub(super) struct Engines {
     timeout: Duration,
     /// How long a call waits while no engine is connected; `None` for the pool's default.
     restart_wait: Option<Duration>,
-    /// The client for blocking callers, connected on first use.
+    /// The connections for signatures outside of a worker.
+    blocking_pool: BlockingPool,
+    /// The client that checks keys, connected on first use.
     blocking: Mutex<Option<BlockingClient>>,
     log_throttle: Throttle,
     refusals: AtomicU64,
@@ -99,13 +107,17 @@ struct WorkerPool {
 
 impl Engines {
     pub(super) fn new(location: Location, identity: Arc<Identity>, timeout: Duration) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         Self {
+            id: NEXT_ID.fetch_add(1, Relaxed),
+            has_workers: AtomicBool::new(false),
             location,
             membership: None,
             identity,
             files: None,
             timeout,
             restart_wait: None,
+            blocking_pool: BlockingPool::default(),
             blocking: Mutex::new(None),
             log_throttle: Throttle::new(),
             refusals: AtomicU64::new(0),
@@ -135,6 +147,7 @@ impl Engines {
 
     /// Connects the calling worker. If the set of engines can change, starts a task that tracks it.
     pub(super) fn start_worker(self: &Arc<Self>) {
+        self.has_workers.store(true, Relaxed);
         let configured = self.location.endpoints();
         let active = self.with_members(&configured);
         self.use_engines(&active);
@@ -143,27 +156,41 @@ impl Engines {
         }
         spawn_local(Arc::clone(self).watch_stores());
         if let Some(membership) = &self.membership {
-            spawn_local(keep_session_alive());
-            spawn_local(Arc::clone(membership).run_discovery(|| Self::pool().ok()));
+            spawn_local(Arc::clone(self).keep_session_alive());
+            let engines = Arc::clone(self);
+            spawn_local(Arc::clone(membership).run_discovery(move || engines.pool().ok()));
         }
         if self.membership.is_some() || matches!(self.location, Location::Directory(_)) {
             spawn_local(Arc::clone(self).watch_endpoints(configured, active));
         }
     }
 
-    pub(super) fn stop_worker() {
-        drop(WORKER.take());
+    pub(super) fn stop_worker(&self) {
+        drop(POOLS.with_borrow_mut(|pools| pools.remove(&self.id)));
+    }
+
+    fn worker(&self) -> Option<WorkerPool> {
+        POOLS.with_borrow(|pools| pools.get(&self.id).cloned())
+    }
+
+    /// Keeps the calling worker's connections from reaching `session-idle`. They could not log in
+    /// again during an outage of the shared store.
+    async fn keep_session_alive(self: Arc<Self>) {
+        loop {
+            sleep(KEEP_ALIVE_INTERVAL).await;
+            drop(self.worker().map(|worker| worker.pool.store_statuses()));
+        }
     }
 
     /// The calling worker's connections.
-    pub(super) fn pool() -> Result<Pool, TicketSecretError> {
+    pub(super) fn pool(&self) -> Result<Pool, TicketSecretError> {
         let no_engine = || TicketSecretError::Unreachable("there is no engine yet".to_owned());
-        worker().map(|worker| worker.pool).ok_or_else(no_engine)
+        self.worker().map(|worker| worker.pool).ok_or_else(no_engine)
     }
 
     /// Returns the state of each engine, as the calling worker sees it.
     pub(super) fn status(&self) -> Vec<SignerStatus> {
-        match worker() {
+        match self.worker() {
             Some(worker) => worker.pool.status().into_iter().map(settings::signer_status).collect(),
             None => self.location.missing().map(settings::missing_signer).into_iter().collect(),
         }
@@ -219,7 +246,7 @@ impl Engines {
     pub(super) async fn call<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
         let no_engine =
             || Error::NoEngine { engines: self.location.missing().into_iter().collect() };
-        let pool = worker().ok_or_else(no_engine)?.pool;
+        let pool = self.worker().ok_or_else(no_engine)?.pool;
         pool.call(request, Instant::now() + self.timeout).await
     }
 
@@ -230,7 +257,7 @@ impl Engines {
         let mut logged = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let mut reports = worker().map(|it| it.pool.store_statuses()).unwrap_or_default();
+            let mut reports = self.worker().map(|it| it.pool.store_statuses()).unwrap_or_default();
             let stale = mounts.as_mut().and_then(BindMounts::warning);
             if let Some(warning) = &stale {
                 if stale != logged {
@@ -241,18 +268,19 @@ impl Engines {
             logged = stale;
             *self.stores.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
-            let reports = worker().map(|worker| worker.pool.device_statuses()).unwrap_or_default();
+            let reports =
+                self.worker().map(|worker| worker.pool.device_statuses()).unwrap_or_default();
             *self.devices.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, status)| (engine.to_string(), status)).collect();
-            let reports = worker().map(|worker| worker.pool.reports()).unwrap_or_default();
+            let reports = self.worker().map(|worker| worker.pool.reports()).unwrap_or_default();
             *self.reports.lock().unwrap_or_else(PoisonError::into_inner) =
                 reports.into_iter().map(|(engine, report)| (engine.to_string(), report)).collect();
         }
     }
 
     /// Counts the results of the calling worker's signatures, since its connections were made.
-    pub(super) fn counts() -> SigningCounts {
-        let Some(worker) = worker() else { return SigningCounts::default() };
+    pub(super) fn counts(&self) -> SigningCounts {
+        let Some(worker) = self.worker() else { return SigningCounts::default() };
         let counters = worker.pool.counters();
         SigningCounts {
             calls: counters.calls,
@@ -269,8 +297,8 @@ impl Engines {
         &self,
         request: &T,
     ) -> Result<Vec<u8>, Error> {
-        let Some(WorkerPool { pool, .. }) = worker() else {
-            if handshake_fiber::in_fiber() {
+        let Some(WorkerPool { pool, .. }) = self.worker() else {
+            if handshake_fiber::in_fiber() && self.has_workers.load(Relaxed) {
                 return Err(Error::NoEngine {
                     engines: self.location.missing().into_iter().collect(),
                 });
@@ -289,7 +317,7 @@ impl Engines {
     /// Like [`Engines::sign`], but also records the engine's own timing in the current handshake,
     /// if the engine reports it.
     pub(super) fn sign_handshake(&self, request: &TlsSign<'_>) -> Result<Vec<u8>, Error> {
-        let (Some(worker), Some(handshake)) = (worker(), in_progress::current()) else {
+        let (Some(worker), Some(handshake)) = (self.worker(), in_progress::current()) else {
             return self.sign(request);
         };
         let reply =
@@ -304,7 +332,11 @@ impl Engines {
         &self,
         request: &T,
     ) -> Result<Vec<u8>, Error> {
-        self.call_blocking(request).map(|signature| signature.bytes)
+        let engines = self.with_members(&self.location.endpoints());
+        if engines.is_empty() {
+            return Err(Error::NoEngine { engines: self.location.missing().into_iter().collect() });
+        }
+        Ok(self.blocking_pool.call(engines, &self.identity, request, self.timeout)?.bytes)
     }
 
     /// Sends any request, and blocks until the reply.
@@ -375,7 +407,7 @@ impl Engines {
     pub(super) fn report_failure(&self, site: &str, key: SpkiSha256, error: &Error) {
         if let Error::Refused(_) = error {
             self.count_refusal();
-            if let Some(worker) = worker() {
+            if let Some(worker) = self.worker() {
                 worker.refused.update(|count| count + 1);
             }
         }
@@ -411,11 +443,11 @@ impl Engines {
     /// Sets the calling worker's engines. Connections to engines that remain in the list stay open.
     fn use_engines(&self, engines: &[PoolEngine]) {
         if engines.is_empty() {
-            return Self::stop_worker();
+            return self.stop_worker();
         }
-        let connected = worker().unwrap_or_else(|| self.connect(Vec::new()));
+        let connected = self.worker().unwrap_or_else(|| self.connect(Vec::new()));
         connected.pool.set_engines(engines);
-        WORKER.set(Some(connected));
+        POOLS.with_borrow_mut(|pools| pools.insert(self.id, connected));
     }
 
     /// Tracks the sockets and the cluster's machines. Never returns. A socket that disappears stays
@@ -500,23 +532,10 @@ fn no_socket_reason(error: Option<&io::Error>) -> &'static str {
     }
 }
 
-/// Keeps the calling worker's connections from reaching `session-idle`. They could not log in again
-/// during an outage of the shared store.
-async fn keep_session_alive() {
-    loop {
-        sleep(KEEP_ALIVE_INTERVAL).await;
-        drop(worker().map(|worker| worker.pool.store_statuses()));
-    }
-}
-
 /// Adds a problem of the proxy to an engine's report, so that the same alert covers it.
 fn add_own_warning(status: &mut StoreStatus, problem: &str) {
     let others = status.warning.take().map(|text| text + "; ").unwrap_or_default();
     status.warning = Some(format!("{others}the proxy's {problem}"));
-}
-
-fn worker() -> Option<WorkerPool> {
-    WORKER.with_borrow(Clone::clone)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The user's objects in the engines.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hsm_certs::{ObjectStore, with_label};
@@ -12,7 +13,6 @@ use keycore_wire::{
 use tokio::time::Instant;
 
 use super::certificate_keys::EngineCertificateKeys;
-use super::engines::Engines;
 use crate::signing::SharedObjects;
 
 /// How long a handshake waits for its certificate.
@@ -45,13 +45,14 @@ impl SharedObjects for EngineCertificateKeys {
         &self,
         label: GivenLabel,
     ) -> Pin<Box<dyn Future<Output = Result<ObjectPage, Error>>>> {
+        let engines = Arc::clone(&self.engines);
         Box::pin(async move {
-            let pool = Engines::pool().map_err(|_| Error::NoEngine { engines: Vec::new() })?;
+            let pool = engines.pool().map_err(|_| Error::NoEngine { engines: Vec::new() })?;
             pool.call(&with_label(label), Instant::now() + LOOKUP_TIMEOUT).await
         })
     }
 
     fn may_lag(&self) -> bool {
-        Engines::pool().is_ok_and(|pool| pool.spans_machines())
+        self.engines.pool().is_ok_and(|pool| pool.spans_machines())
     }
 }

@@ -1,5 +1,10 @@
 //! Tests of the connections to the engines.
 
+use std::io::{Read, Write};
+use std::path::Path;
+use std::sync::Barrier;
+use std::thread;
+
 use handshake_fiber::{Fiber, StackPool};
 use hsm_hosts::fake_engine::{hello, next_request};
 use keycore_wire::{
@@ -54,12 +59,13 @@ async fn engines_started_after_the_proxy_are_found() {
                 timeout(Duration::from_secs(30), found).await.unwrap();
             }
             assert_eq!(engines.status().len(), 2);
-            Engines::stop_worker();
+            engines.stop_worker();
         })
         .await;
 }
 
 /// An engine with or without support for `TlsSignTimed`. Its signature is the message itself.
+#[derive(Default)]
 struct FakeEngine {
     supports_timing: Cell<bool>,
     timed: Cell<usize>,
@@ -103,7 +109,7 @@ impl FakeEngine {
                 count(&self.untimed);
                 Ok(Reply::Signature(Signature { bytes: sign.message.to_vec() }))
             }
-            Request::Login(_) => Ok(Reply::SessionGrant(SessionGrant {
+            Request::Login(_) | Request::Resume(_) => Ok(Reply::SessionGrant(SessionGrant {
                 user: UserId([1; 16]),
                 role: Role::CryptoUser,
                 token: SessionToken(Secret::new(vec![1; 89])),
@@ -165,6 +171,90 @@ async fn falls_back_to_untimed_signing_until_the_retry_interval_passes() {
             };
             assert_eq!(request_signature().await, (Some(time), 2, 3));
             assert_eq!(request_signature().await, (Some(time), 3, 3));
+        })
+        .await;
+}
+
+const REQUEST: TlsSign<'static> = TlsSign {
+    key: SpkiSha256([1; 32]),
+    scheme: SignatureScheme::EcdsaP256Sha256,
+    site: "",
+    message: &[7; 32],
+};
+
+/// Starts an engine that accepts only this many connections, and signs once `batch` requests wait.
+/// Its signature is the name of the user whose password the connection has sent.
+fn start_threaded_engine(path: &Path, connections: usize, batch: usize) {
+    let listener = std::os::unix::net::UnixListener::bind(path).unwrap();
+    let barrier = Arc::new(Barrier::new(batch));
+    let serve = move |mut stream: std::os::unix::net::UnixStream| {
+        let mut user = String::new();
+        let mut received = Vec::new();
+        let mut chunk = [0; 4096];
+        while let Ok(count @ 1..) = stream.read(&mut chunk) {
+            received.extend_from_slice(&chunk[..count]);
+            while let Some(frame) = next_request(&mut received) {
+                let request = frame.decode();
+                let mut reply = FakeEngine::default().answer(&request);
+                if let Request::Login(login) = request {
+                    user = login.user.to_string();
+                } else if let Ok(Reply::Signature(signature)) = &mut reply {
+                    barrier.wait();
+                    signature.bytes = user.clone().into();
+                }
+                let _may_be_closed = stream.write_all(&frame.reply(&reply));
+            }
+        }
+    };
+    thread::spawn(move || {
+        for stream in listener.incoming().take(connections) {
+            let serve = serve.clone();
+            thread::spawn(move || serve(stream.unwrap()));
+        }
+    });
+}
+
+fn engines_of(user: &str, path: &Path) -> Arc<Engines> {
+    let identity = Identity::with_password(user.parse().unwrap(), Secret::new(b"secret".to_vec()));
+    let location = Location::Endpoints(vec![path.to_owned().into()]);
+    Arc::new(Engines::new(location, identity, Duration::from_secs(20)))
+}
+
+#[test]
+fn blocking_callers_sign_concurrently_and_reuse_their_connections() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("engine-0.sock");
+    start_threaded_engine(&path, 4, 4);
+    let engines = engines_of("web", &path);
+    for _ in 0..2 {
+        thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| engines.sign(&REQUEST).unwrap());
+            }
+        });
+    }
+}
+
+#[tokio::test]
+async fn two_users_on_one_worker_each_sign_as_themselves() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("engine-0.sock");
+    start_threaded_engine(&path, 16, 1);
+    let [ann, bob, eve] = ["ann", "bob", "eve"].map(|user| engines_of(user, &path));
+    let signer_of = async |engines: &Arc<Engines>| {
+        let engines = Arc::clone(engines);
+        let fiber = Fiber::new(&StackPool::new(1), async move { engines.sign(&REQUEST) });
+        String::from_utf8(fiber.unwrap().await.unwrap()).unwrap()
+    };
+    LocalSet::new()
+        .run_until(async {
+            ann.start_worker();
+            bob.start_worker();
+            assert_eq!(signer_of(&bob).await, "bob");
+            assert_eq!(signer_of(&eve).await, "eve", "keys without a worker block");
+            bob.stop_worker();
+            assert_eq!(signer_of(&ann).await, "ann");
+            ann.stop_worker();
         })
         .await;
 }
