@@ -30,6 +30,10 @@ use crate::user::UserCommand;
 /// never taken from the command line.
 #[derive(Parser)]
 #[command(name = "hsm", version = keycore_version::version!(), max_term_width = 100)]
+#[command(after_help = "Example:
+  hsm cluster info
+
+The manual is in docs/ of the sources, or in /usr/share/doc/hsm-tools/docs.")]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) connection: Connection,
@@ -37,6 +41,7 @@ pub(crate) struct Cli {
     /// table is human-readable; json is machine-readable: {"error_code":0,"data":…} on standard
     /// output, also for errors
     #[arg(long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(help_heading = "Output")]
     pub(crate) output: Format,
 
     #[command(subcommand)]
@@ -47,11 +52,16 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Set up the first site on this machine: engines, users, key, certificate and proxy; requires
     /// root
+    #[command(after_help = "Examples:
+  hsm setup
+  hsm setup --answers /etc/first-site.toml")]
     Setup(Setup),
     /// Set up the cluster, or show the state of its engines
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Log in and keep the session for the next commands
+    #[command(after_help = "Example:
+  hsm login --user admin")]
     Login(LogIn),
     /// End the session that `hsm login` keeps
     Logout,

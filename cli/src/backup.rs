@@ -33,6 +33,8 @@ use keygen::Keygen;
 #[derive(Subcommand)]
 pub(crate) enum BackupCommand {
     /// Create a backup now, in the directory set in the engine's configuration; admins only
+    #[command(after_help = "Example:
+  hsm --user admin backup create")]
     Create,
     /// List the backups that the engine has; admins only
     List,

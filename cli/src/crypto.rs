@@ -21,6 +21,8 @@ use derive::Derivation;
 #[derive(Subcommand)]
 pub(crate) enum CryptoCommand {
     /// Sign a file of at most 64 KiB; for larger files sign the digest, see --prehashed
+    #[command(after_help = "Example:
+  hsm --user alice crypto sign --key release --data-file report.txt --out report.sig")]
     Sign {
         /// Label, id or hash of the public key; its usage must be sign
         #[arg(long)]

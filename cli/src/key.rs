@@ -46,11 +46,15 @@ use wrap::{Recipient, Wrapped, unwrap, wrap};
 pub(crate) enum KeyCommand {
     /// Generate a key pair inside the engine
     #[command(subcommand)]
+    #[command(after_help = "Example:
+  hsm --user web key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server")]
     GenerateAsymmetricPair(Pair),
     /// Generate a secret key inside the engine
     #[command(subcommand)]
     GenerateSymmetric(SecretKey),
     /// Import a key from an unencrypted file
+    #[command(after_help = "Example:
+  hsm --user web key import --label www --usage tls-server --file privkey.pem")]
     Import {
         #[command(flatten)]
         new: NewKey,

@@ -21,6 +21,8 @@ use crate::wait::{Wait, Waiter};
 #[derive(Subcommand)]
 pub(crate) enum UserCommand {
     /// Create a user (admins only)
+    #[command(after_help = "Example:
+  hsm --user admin user create alice --role crypto-user")]
     Create {
         /// The name: 1 to 31 letters, digits, '-', '_', '.' or '@'
         name: UserName,

@@ -83,6 +83,8 @@ pub(crate) enum Source {
     /// nginx, with 2 if directives were ignored or changed, with 3 if a location or server is
     /// refused, and with 64, printing no configuration, if the input is unreadable, invalid or too
     /// large.
+    #[command(after_help = "Example:
+  hsm-proxy import nginx /etc/nginx/nginx.conf")]
     Nginx(Options),
 }
 

@@ -18,6 +18,8 @@ use super::trust_anchor::TrustAnchor;
 #[derive(Subcommand)]
 pub(crate) enum CertCommand {
     /// Create a certificate signing request, for an external CA or for another user's CA
+    #[command(after_help = "Example:
+  hsm --user web cert csr --key www --dns www.example.org --dns example.org --out www.csr")]
     Csr {
         /// Key of the server, or of a client (usage tls-client)
         #[arg(long)]

@@ -25,6 +25,10 @@ const EX_USAGE: u8 = 64;
 /// Terminates TLS with keys that only the HSM engines hold.
 #[derive(Debug, Parser)]
 #[command(name = "hsm-proxy", version, arg_required_else_help = true)]
+#[command(after_help = "Example:
+  hsm-proxy dev
+
+The manual is in docs/ of the sources, or in /usr/share/doc/hsm-tools/docs.")]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -32,10 +36,20 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Run a local demo, with engines, cluster, users, keys, certificates and proxy in one
+    /// directory.
+    ///
+    /// The first run creates them and later runs reuse them. Everything stops when this process
+    /// exits.
+    #[command(after_help = "Example:
+  hsm-proxy dev --to http://127.0.0.1:3000")]
+    Dev(Dev),
     /// Serve until SIGTERM or SIGINT.
     ///
     /// Exits with 64, before binding any port, if the configuration is invalid, and with 1 if
     /// serving fails.
+    #[command(after_help = "Example:
+  hsm-proxy run --config hsm-proxy.toml")]
     Run(Run),
     /// Check the configuration, and verify each site's key against its certificate with a test
     /// signature.
@@ -44,6 +58,9 @@ enum Command {
     /// certificates that expire soon, and files that other users can modify. Exits with 64 if the
     /// configuration is invalid, with 1 if a site would not work or the proxy would not start, and
     /// with 0 if there are only warnings.
+    #[command(after_help = "Examples:
+  hsm-proxy check
+  hsm-proxy check --syntax-only --config new.toml")]
     Check(Check),
     /// Have the running proxy load its configuration now, and wait for the outcome.
     ///
@@ -59,6 +76,8 @@ enum Command {
     /// Reads the configuration and the files that it names, and opens no connection. Assumes that
     /// the request passes rate limits and forward-auth. Exits with 64 if the configuration is
     /// invalid, and with 0 whatever the answer is.
+    #[command(after_help = "Example:
+  hsm-proxy explain https://www.example.org/admin/users --client 192.0.2.7")]
     Explain(explain::Options),
     /// Have the running proxy order a new ACME certificate now, and wait for the outcome.
     ///
@@ -84,12 +103,6 @@ enum Command {
     /// as the engine's user. Exits with 64 on a usage error, and with 1 if clients were affected or
     /// the drill could not run.
     Drill(Box<drill::Options>),
-    /// Run a local demo, with engines, cluster, users, keys, certificates and proxy in one
-    /// directory.
-    ///
-    /// The first run creates them and later runs reuse them. Everything stops when this process
-    /// exits.
-    Dev(Dev),
     #[command(flatten)]
     Manual(keycore_service::manual::Manual),
 }
