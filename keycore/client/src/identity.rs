@@ -44,7 +44,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 ///
 /// All connections and threads of a process share one identity. The first login sends the password,
 /// which the engine has to hash; later logins use the returned session token. When the token is
-/// about to expire or is rejected, one connection sends the password again while the others wait.
+/// due for renewal, one connection sends the password again while the others keep using the token.
 ///
 /// Engines lock an account after a few wrong passwords. A rejected password is therefore retried
 /// with exponential backoff, starting at one minute, or as soon as its file changes.
@@ -92,8 +92,10 @@ struct State {
     /// Whether this process created the session.
     is_own: bool,
     next_serial: u64,
-    /// Whether a [`LoginPermit`] exists.
+    /// Whether a [`LoginPermit`] exists that is not overdue.
     is_permit_held: bool,
+    /// The engines that have not answered a login in time. They get no second one meanwhile.
+    overdue: Vec<Endpoint>,
     /// Whether a remote connection is waiting for the token of a local login by uid.
     is_token_wanted: bool,
     refused: Option<LoginBackoff>,
@@ -102,9 +104,17 @@ struct State {
 struct Token {
     secret: Secret,
     serial: u64,
+    /// The serial number of the session's first token. Resuming may yield another token.
+    first_serial: u64,
+    /// When a pool renews the session, in the background.
+    renew_at: Option<Instant>,
+    /// From when a new connection logs in instead of resuming.
     refresh_at: Option<Instant>,
     expires_at: Option<Instant>,
 }
+
+/// Selects the time from which a login replaces a token.
+type DueTime = fn(&Token) -> Option<Instant>;
 
 struct LoginBackoff {
     refusal: Refusal,
@@ -133,10 +143,12 @@ pub(crate) enum FreshLogin {
     Peer(PeerLogin),
 }
 
-/// Permission to log in without a token. At most one exists at a time; dropping it releases it.
+/// Permission to log in without a token. At most one exists at a time, apart from overdue ones.
+/// Dropping it releases it.
 pub(crate) struct LoginPermit {
     identity: Arc<Identity>,
     is_fallback: bool,
+    overdue_at: Option<Endpoint>,
 }
 
 /// The state that a connection keeps about its login.
@@ -219,7 +231,7 @@ impl Identity {
     /// Creates an identity from the token of an earlier login. It can't log in again once the token
     /// expires.
     pub fn with_token(token: SessionToken) -> Arc<Self> {
-        let token = Token { secret: token.0, serial: 0, refresh_at: None, expires_at: None };
+        let token = Token::adopted(token);
         Self::new(None, None, State { token: Some(token), ..State::new() })
     }
 
@@ -239,8 +251,7 @@ impl Identity {
     pub fn resume(&self, token: SessionToken) {
         let mut state = self.state();
         state.is_own = false;
-        state.token =
-            Some(Token { secret: token.0, serial: 0, refresh_at: None, expires_at: None });
+        state.token = Some(Token::adopted(token));
     }
 
     /// Returns whether this process created the session, rather than adopting its token. The
@@ -280,16 +291,37 @@ impl Identity {
         engine: &Endpoint,
         now: Instant,
     ) -> Option<Credential> {
+        self.credential_due(engine, now, |token| token.refresh_at)
+    }
+
+    /// Like [`Self::credential_for`], for a connection that keeps working while it logs in.
+    pub(crate) fn renewal_for(
+        self: &Arc<Self>,
+        engine: &Endpoint,
+        now: Instant,
+    ) -> Option<Credential> {
+        self.credential_due(engine, now, |token| token.renew_at)
+    }
+
+    fn credential_due(
+        self: &Arc<Self>,
+        engine: &Endpoint,
+        now: Instant,
+        due: DueTime,
+    ) -> Option<Credential> {
         let mut state = self.state();
-        if !(state.logs_in_by_uid
-            && matches!(engine, Endpoint::Tcp(remote) if remote.has_local_engines))
+        if state.logs_in_by_uid
+            && matches!(engine, Endpoint::Tcp(remote) if remote.has_local_engines)
         {
-            drop(state);
-            return Some(self.credential(now));
+            let resume = state.live_token(now).map(Token::credential);
+            state.is_token_wanted = resume.is_none();
+            return resume;
         }
-        let resume = state.live_token(now).map(Token::credential);
-        state.is_token_wanted = resume.is_none();
-        resume
+        if state.overdue.contains(engine) {
+            return Some(state.live_token(now).map_or(Credential::Wait, Token::credential));
+        }
+        drop(state);
+        Some(self.token_or_login(now, due))
     }
 
     /// Returns the last token, even if it has expired: the engine may have extended its session.
@@ -315,7 +347,8 @@ impl Identity {
         if core::mem::replace(&mut state.is_permit_held, true) {
             return Some(Credential::Wait);
         }
-        let permit = LoginPermit { identity: Arc::clone(self), is_fallback: true };
+        let permit =
+            LoginPermit { identity: Arc::clone(self), is_fallback: true, overdue_at: None };
         Some(Credential::Login { login: FreshLogin::Peer(PeerLogin { user }), permit })
     }
 
@@ -332,11 +365,11 @@ impl Identity {
     }
 
     /// Returns the credential to log in with at `now`.
-    pub(crate) fn credential(self: &Arc<Self>, now: Instant) -> Credential {
+    fn token_or_login(self: &Arc<Self>, now: Instant, due: DueTime) -> Credential {
         let mut state = self.state();
         let resume = state
             .live_token(now)
-            .map(|token| (token.credential(), token.refresh_at.is_some_and(|time| time <= now)));
+            .map(|token| (token.credential(), due(token).is_some_and(|time| time <= now)));
         let fallback = match resume {
             Some((resume, false)) => return resume,
             Some((resume, true)) => Some(resume),
@@ -355,7 +388,8 @@ impl Identity {
         {
             return fallback.unwrap_or(Credential::Refused(refused.refusal.clone()));
         }
-        let permit = || LoginPermit { identity: Arc::clone(self), is_fallback: false };
+        let permit =
+            || LoginPermit { identity: Arc::clone(self), is_fallback: false, overdue_at: None };
         match (&self.user, if state.uses_accepted { &state.accepted } else { &state.password }) {
             (Some(user), Some(password)) => {
                 let login = Login { user: user.clone(), password: password.duplicate() };
@@ -377,23 +411,46 @@ impl Identity {
         }
     }
 
-    /// Records a successful login.
-    pub(crate) fn on_login(&self, grant: SessionGrant, now: Instant) -> TokenLease {
+    /// Records a successful login. `resumed` is the serial number of its token, if it used one.
+    pub(crate) fn on_login(
+        &self,
+        grant: SessionGrant,
+        resumed: Option<u64>,
+        now: Instant,
+    ) -> TokenLease {
         let mut state = self.state();
         state.is_token_wanted = false;
-        if let Some(token) = &state.token
-            && token.refresh_at.is_some()
-            && bool::from(token.secret.expose().ct_eq(grant.token.0.expose()))
-        {
-            return TokenLease { serial: token.serial, refresh_at: token.refresh_at };
-        }
         let lifetime = Duration::from_secs(u64::from(grant.lifetime_secs));
         let serial = state.next_serial;
+        let mut first_serial = serial;
+        // Even the shortest session, of a minute, then outlasts a frozen replica's store lock.
+        let mut renew_at = now.checked_add(lifetime / 3);
+        if let Some(token) = state.token.as_ref().filter(|token| token.renew_at.is_some()) {
+            if bool::from(token.secret.expose().ct_eq(grant.token.0.expose())) {
+                return TokenLease { serial: token.serial, refresh_at: token.renew_at };
+            }
+            match resumed {
+                // Another connection has renewed the session meanwhile.
+                Some(serial) if serial < token.first_serial => {
+                    return TokenLease { serial, refresh_at: Some(now) };
+                }
+                Some(_) => {
+                    first_serial = token.first_serial;
+                    renew_at = renew_at.min(token.renew_at);
+                }
+                None => {}
+            }
+        }
         state.next_serial += 1;
-        let refresh_at = now.checked_add(lifetime * 9 / 10);
-        let expires_at = now.checked_add(lifetime);
-        state.token = Some(Token { secret: grant.token.0, serial, refresh_at, expires_at });
-        TokenLease { serial, refresh_at }
+        state.token = Some(Token {
+            secret: grant.token.0,
+            serial,
+            first_serial,
+            renew_at,
+            refresh_at: now.checked_add(lifetime * 9 / 10),
+            expires_at: now.checked_add(lifetime),
+        });
+        TokenLease { serial, refresh_at: renew_at }
     }
 
     /// Whether there is a token that has not expired.
@@ -495,6 +552,17 @@ impl fmt::Debug for Identity {
 }
 
 impl Token {
+    fn adopted(SessionToken(secret): SessionToken) -> Self {
+        Self {
+            secret,
+            serial: 0,
+            first_serial: 0,
+            renew_at: None,
+            refresh_at: None,
+            expires_at: None,
+        }
+    }
+
     fn credential(&self) -> Credential {
         let resume = Resume { token: SessionToken(self.secret.duplicate()) };
         Credential::Resume { resume, serial: self.serial }
@@ -508,7 +576,7 @@ impl State {
         self.file_stamp = Some(file_stamp);
         self.refused = None;
         self.uses_accepted = false;
-        self.is_login_outdated = self.is_permit_held;
+        self.is_login_outdated = self.is_permit_held || !self.overdue.is_empty();
     }
 
     fn live_token(&self, now: Instant) -> Option<&Token> {
@@ -547,6 +615,7 @@ impl State {
             is_own: false,
             next_serial: 1,
             is_permit_held: false,
+            overdue: Vec::new(),
             is_token_wanted: false,
             refused: None,
         }
@@ -557,6 +626,15 @@ impl LoginPermit {
     /// Returns whether the login uses the uid in place of a password.
     pub(crate) fn is_fallback(&self) -> bool {
         self.is_fallback
+    }
+
+    /// Allows a login at another engine, while this one stays in flight at `engine`.
+    pub(crate) fn mark_overdue(&mut self, engine: &Endpoint) {
+        if self.overdue_at.replace(engine.clone()).is_none() {
+            let mut state = self.identity.state();
+            state.is_permit_held = false;
+            state.overdue.push(engine.clone());
+        }
     }
 
     /// Records that the engine has accepted the login. Only this ends a backoff: if a resumed
@@ -578,7 +656,10 @@ impl LoginPermit {
 impl Drop for LoginPermit {
     fn drop(&mut self) {
         let mut state = self.identity.state();
-        state.is_permit_held = false;
+        match &self.overdue_at {
+            Some(engine) => state.overdue.retain(|other| other != engine),
+            None => state.is_permit_held = false,
+        }
         state.is_login_outdated = false;
     }
 }

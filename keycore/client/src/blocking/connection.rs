@@ -129,7 +129,9 @@ impl Connection {
             sent.map_err(|_| ConnectionError::NoCapacity)?;
             match self.wait_for_login(deadline, started)? {
                 Ok(grant) => {
-                    self.token_serial = Some(identity.on_login(grant, Instant::now()).serial);
+                    let resumed = self.token_serial.filter(|_| permit.is_none());
+                    self.token_serial =
+                        Some(identity.on_login(grant, resumed, Instant::now()).serial);
                     if let Some(permit) = permit {
                         permit.on_accepted();
                         // A password login created a new session, which this process must log out.

@@ -145,8 +145,11 @@ fn session_is_used_until_expiry_if_renewal_fails() {
                     expires_at: UnixMillis(0),
                     lifetime_secs: 100,
                 };
-                second
-                    .on_login(grant, Instant::now().checked_sub(Duration::from_secs(age)).unwrap());
+                second.on_login(
+                    grant,
+                    None,
+                    Instant::now().checked_sub(Duration::from_secs(age)).unwrap(),
+                );
                 let mut client = Client::connect(&endpoints, Duration::from_secs(5)).unwrap();
                 assert_eq!(client.login(&second).is_ok(), is_valid, "{age}");
             }

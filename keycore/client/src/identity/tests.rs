@@ -10,7 +10,7 @@ use keycore_wire::{
     Refusal, RefusalCode, Role, Secret, SessionGrant, SessionToken, UnixMillis, UserId,
 };
 
-use super::{Credential, FreshLogin, Identity, IdentityError};
+use super::{Credential, Endpoint, FreshLogin, Identity, IdentityError};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -49,6 +49,12 @@ fn token(credential: &Credential) -> &[u8] {
     resume.token.0.expose()
 }
 
+impl Identity {
+    fn credential(self: &Arc<Self>, now: Instant) -> Credential {
+        self.credential_for(&Endpoint::Unix("engine.sock".into()), now).unwrap()
+    }
+}
+
 #[test]
 fn peer_login_is_repeated_when_the_token_is_lost() {
     let identity = Identity::with_process_uid("web".parse().unwrap());
@@ -60,7 +66,7 @@ fn peer_login_is_repeated_when_the_token_is_lost() {
         };
         assert_eq!(login.user.as_str(), "web");
         assert!(matches!(identity.credential(now), Credential::Wait));
-        let serial = identity.on_login(grant(token, 3600), now).serial;
+        let serial = identity.on_login(grant(token, 3600), None, now).serial;
         drop(permit);
         assert!(matches!(identity.credential(now), Credential::Resume { .. }));
         identity.on_token_refused(serial, &Refusal::new(RefusalCode::SessionEnded, ""), now);
@@ -121,7 +127,7 @@ fn one_connection_uses_the_password_while_others_wait_for_its_token() {
     let first = identity.credential(now);
     assert_eq!(password(&first), b"password");
     assert!(matches!(identity.credential(now), Credential::Wait));
-    identity.on_login(grant(b"token", 100), now);
+    identity.on_login(grant(b"token", 100), None, now);
     drop(first);
     assert_eq!(token(&identity.credential(now)), b"token");
     let late = now + Duration::from_secs(95);
@@ -143,11 +149,11 @@ fn dropping_the_permit_allows_another_login() {
 fn late_refusal_of_an_old_token_keeps_the_new_one() {
     let now = Instant::now();
     let identity = with_password();
-    let old = identity.on_login(grant(b"old", 100), now).serial;
+    let old = identity.on_login(grant(b"old", 100), None, now).serial;
     let refusal = Refusal::new(RefusalCode::SessionEnded, "");
     identity.on_token_refused(old, &refusal, now);
     assert!(identity.token().is_none());
-    identity.on_login(grant(b"new", 100), now);
+    identity.on_login(grant(b"new", 100), None, now);
     identity.on_token_refused(old, &refusal, now);
     assert_eq!(identity.token().unwrap().0.expose(), b"new");
 }
@@ -235,10 +241,10 @@ fn refused_uid_is_retried_promptly() {
 fn resuming_a_session_does_not_end_the_password_backoff() {
     let identity = with_password();
     let start = Instant::now();
-    identity.on_login(grant(b"token", 1000), start);
+    identity.on_login(grant(b"token", 1000), None, start);
     let now = start + Duration::from_secs(900);
     identity.on_password_refused(&Refusal::new(RefusalCode::BadCredentials, ""), now);
-    identity.on_login(grant(b"token", 100), now);
+    identity.on_login(grant(b"token", 100), None, now);
     assert_eq!(token(&identity.credential(now)), b"token");
 }
 
@@ -298,4 +304,18 @@ fn result_of_an_earlier_login_does_not_count_for_a_new_password() {
             finish(credential, false);
         }
     }
+}
+
+#[test]
+fn resuming_neither_postpones_nor_undoes_a_renewal() {
+    let identity = with_password();
+    let start = Instant::now();
+    let first = identity.on_login(grant(b"first", 360), None, start);
+    // With an idle timeout, each resumption yields another token.
+    let resumed = identity.on_login(grant(b"used", 300), Some(first.serial), start + MINUTE);
+    assert_eq!(resumed.refresh_at, Some(start + 2 * MINUTE));
+    let now = start + 2 * MINUTE;
+    identity.on_login(grant(b"second", 360), None, now);
+    identity.on_login(grant(b"used again", 240), Some(resumed.serial), now);
+    assert_eq!(token(&identity.credential(now)), b"second");
 }

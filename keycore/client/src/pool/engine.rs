@@ -607,10 +607,7 @@ impl Engine {
                 });
             }
             (Phase::Open, Login::InFlight { until, .. }) if *until <= now => {
-                self.close_with(ConnectionError::Timeout {
-                    waiting_for: "the login",
-                    after: options.login_timeout,
-                });
+                self.on_login_timeout(options, now);
             }
             (Phase::Open, Login::Due(due) | Login::Idle { refresh_at: Some(due) })
                 if *due <= now =>

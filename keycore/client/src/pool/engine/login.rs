@@ -47,10 +47,12 @@ impl Engine {
         now: Instant,
     ) {
         let Some(identity) = &options.identity else { return };
+        let mut resumed = self.token_serial;
         if let Login::InFlight { permit: Some(permit), .. } = &self.login {
             permit.on_accepted();
+            resumed = None;
         }
-        let TokenLease { serial, refresh_at } = identity.on_login(grant, now.into_std());
+        let TokenLease { serial, refresh_at } = identity.on_login(grant, resumed, now.into_std());
         if refresh_at.is_none_or(|time| now.into_std() < time) {
             self.logged_refusal = None;
         }
@@ -110,6 +112,21 @@ impl Engine {
         }
     }
 
+    /// Handles a login that is not answered in time. A connection with a session keeps using it.
+    pub(super) fn on_login_timeout(&mut self, options: &PoolOptions, now: Instant) {
+        let after = options.login_timeout;
+        match &mut self.login {
+            Login::InFlight { until, permit } if self.ready => {
+                warn!(engine = %self.endpoint, "the login is slow; the previous session stays in use");
+                *until = now + after;
+                if let Some(permit) = permit {
+                    permit.mark_overdue(&self.endpoint);
+                }
+            }
+            _ => self.close_with(ConnectionError::Timeout { waiting_for: "the login", after }),
+        }
+    }
+
     /// Handles the end of this connection's session.
     pub(in crate::pool) fn on_session_ended(
         &mut self,
@@ -124,7 +141,11 @@ impl Engine {
             identity.on_token_refused(serial, refusal, now.into_std());
         }
         let earliest = self.logged_in_at.map_or(now, |time| time + MIN_LOGIN_INTERVAL);
-        if matches!(self.login, Login::InFlight { .. }) {
+        if let Login::InFlight { until, permit } = &mut self.login {
+            // Another connection has renewed the session, so reconnecting is quicker than waiting.
+            if permit.is_some() && identity.has_session(now.into_std()) {
+                *until = now;
+            }
         } else if earliest <= now {
             self.log_in(identity, options, now);
         } else {
@@ -157,7 +178,7 @@ impl Engine {
         }
         // A connection without a session must not wait for a password check, which can hang.
         let token = if self.ready { None } else { identity.last_token() };
-        let credential = token.or_else(|| identity.credential_for(&self.endpoint, now.into_std()));
+        let credential = token.or_else(|| identity.renewal_for(&self.endpoint, now.into_std()));
         let Some(credential) = credential else {
             self.login = Login::Due(now + TOKEN_POLL_INTERVAL);
             self.last_error = Some(ConnectionError::NoLocalSession.to_string());

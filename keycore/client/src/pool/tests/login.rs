@@ -50,7 +50,7 @@ fn a_session_is_renewed_before_it_expires() {
             (0..2).map(|n| FakeEngine::start(dir.path(), &format!("{n}.sock"), &cluster)).collect();
         let pool = Pool::start(options(&engines, |_| {}));
         assert!(pool.ready(Instant::now() + Duration::from_secs(1)).await);
-        sleep(Duration::from_secs(530)).await;
+        sleep(Duration::from_secs(190)).await;
         assert_eq!(cluster.passwords_tried.get(), 1);
         sleep(Duration::from_secs(60)).await;
         assert_eq!(cluster.passwords_tried.get(), 2);
@@ -143,4 +143,41 @@ fn an_expired_token_is_used_while_passwords_cannot_be_checked() {
         setup.engines[0].restart();
         sign(&setup.pool, b"in an outage", Duration::from_secs(5)).await.unwrap();
     });
+}
+
+#[test]
+fn signing_never_waits_for_a_renewal() {
+    let replies: [fn() -> Action; 5] = [
+        || Action::Reply,
+        || Action::Ignore,
+        || Action::Delay(Duration::from_secs(25)),
+        || Action::Refuse(RefusalCode::StoreUnavailable),
+        || Action::Refuse(RefusalCode::Overloaded),
+    ];
+    for case in 0..replies.len().pow(2) {
+        let kinds = [case / replies.len(), case % replies.len()];
+        run(async {
+            let dir = tempfile::tempdir().unwrap();
+            let cluster = Cluster::new();
+            cluster.token_lifetime.set(90);
+            let engines = ["0", "1"].map(|name| FakeEngine::start(dir.path(), name, &cluster));
+            let shared = identity(PASSWORD);
+            let pool = Pool::start(options(&engines, |it| it.identity = Some(Arc::clone(&shared))));
+            sleep(Duration::from_secs(1)).await;
+            let first = shared.session_serial();
+            for (engine, kind) in engines.iter().zip(kinds) {
+                engine.script(move |request| match request {
+                    Request::Login(_) => replies[kind](),
+                    _ => Action::Reply,
+                });
+            }
+            for _ in 0..80 {
+                sign(&pool, b"renewing", Duration::from_secs(1)).await.unwrap();
+                sleep(Duration::from_secs(1)).await;
+            }
+            assert!(pool.status().iter().all(|engine| engine.counters.losses == 0), "{kinds:?}");
+            let can_renew = kinds.contains(&0) || kinds.contains(&2);
+            assert_eq!(shared.session_serial() != first, can_renew, "{kinds:?}");
+        });
+    }
 }
