@@ -12,6 +12,7 @@ use std::process::{Command, ExitCode};
 use keycore_engine::UnsealSecret;
 use keycore_service::StaleSocketError;
 use keycore_store::{SqliteStore, Store};
+use keycore_wire::Ping;
 use rustix::fs::Access;
 
 use crate::config::{Config, Unseal};
@@ -19,7 +20,7 @@ use crate::directory::Lock;
 use crate::exit::StartError;
 use crate::unseal::CredentialSource;
 use crate::unseal_source::UnsealSource;
-use crate::{audit_check, backups, directory, peer, replica, sandbox, unseal};
+use crate::{audit_check, backups, directory, peer, probe, replica, sandbox, unseal};
 
 /// The directories in which systemd creates those of a service.
 const MANAGED_PARENTS: [&str; 3] = ["/run", "/var/run", "/var/lib"];
@@ -37,6 +38,10 @@ pub(crate) fn check(
     // The unseal secret is read below, so this process is locked down first. Protections that can't
     // be applied are ignored here, because each replica logs them.
     let _gaps = keycore_secmem::lockdown::lock_down_process();
+    std::thread::Builder::new()
+        .spawn(|| ())
+        .map(|thread| drop(thread.join()))
+        .map_err(StartError::system("can't start a thread"))?;
     let mut problems = Vec::new();
     let mut notes = notes(config);
     notes.extend(backups::check(config));
@@ -88,6 +93,19 @@ pub(crate) fn check(
     }
     problems.extend(sandbox::check(config).err().map(StartError::from));
     if problems.is_empty() { Ok(notes) } else { Err(StartError::CheckFailed(problems)) }
+}
+
+/// Returns a warning for each running replica that does not answer.
+pub(crate) fn silent_replicas(config: &Config) -> impl Iterator<Item = String> {
+    (0..config.replicas).filter_map(|index| {
+        let socket = config.socket_path(index);
+        probe::ask(&socket, &Ping).err().filter(|error| error.kind() == ErrorKind::WouldBlock)?;
+        Some(format!(
+            "replica {index} does not answer at {}; if that lasts for a minute, the engines' log \
+             says why it is not replaced",
+            socket.display()
+        ))
+    })
 }
 
 /// Reads the secret that the engine would get, or adds a note on why it can't.

@@ -157,6 +157,10 @@ fn run_check(path: &Path, credential_on_stdin: bool) -> Result<(), StartError> {
     } else {
         CredentialSource::open(path)
     };
+    // The supervisor knows already, and must not wait.
+    if !Snapshot::is_inherited() {
+        check::silent_replicas(&config).for_each(|warning| println!("warning: {warning}"));
+    }
     for note in check::check(&config, credential)? {
         println!("note: {note}");
     }

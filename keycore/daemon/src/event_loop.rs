@@ -16,6 +16,7 @@ use keycore_audit::Peer;
 use keycore_engine::Engine;
 use keycore_wire::Refusal;
 use mio::event::Event;
+use mio::net::UnixStream;
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
@@ -25,6 +26,7 @@ use crate::clock::Clock;
 use crate::connection::{CloseReason, Connection, Executors, Stream, TurnContext, TurnOutcome};
 use crate::connection_id::ConnectionId;
 use crate::devices::DeviceWorkers;
+use crate::heartbeat;
 use crate::inline_queue::InlineQueue;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
@@ -49,6 +51,8 @@ const SHUTDOWN: Token = Token(usize::MAX);
 const LISTENER: Token = Token(usize::MAX - 1);
 /// Results of the worker pool. The replica creates the waker, because the pool is started first.
 pub(crate) const RESULTS: Token = Token(usize::MAX - 2);
+/// The supervisor's pings.
+const PINGS: Token = Token(usize::MAX - 4);
 
 /// Limits of one replica.
 #[derive(Debug, Clone)]
@@ -164,7 +168,8 @@ impl EventLoop {
     /// # Errors
     ///
     /// If the kernel's event queue fails. An error on a peer's socket only closes that connection.
-    pub(crate) fn run(mut self) -> io::Result<()> {
+    pub(crate) fn run(mut self, mut pings: UnixStream) -> io::Result<()> {
+        self.poll.registry().register(&mut pings, PINGS, Interest::READABLE)?;
         let mut events = Events::with_capacity(Self::MAX_EVENTS);
         loop {
             match self.poll.poll(&mut events, self.timeout()) {
@@ -173,7 +178,7 @@ impl EventLoop {
             }
             self.woken_at = self.clock.mono();
             for event in &events {
-                self.on_event(event);
+                self.on_event(event, &mut pings);
             }
             events.clear();
             self.accept();
@@ -208,8 +213,12 @@ impl EventLoop {
         Some(next.saturating_sub(self.clock.mono()))
     }
 
-    fn on_event(&mut self, event: &Event) {
+    fn on_event(&mut self, event: &Event, pings: &mut UnixStream) {
         match event.token() {
+            PINGS => {
+                shutdown::drain(pings);
+                heartbeat::send(&[heartbeat::PONG]);
+            }
             SHUTDOWN => {
                 shutdown::drain(self.shutdown.source());
                 self.begin_drain();

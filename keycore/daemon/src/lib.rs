@@ -16,7 +16,7 @@
 //! * [`Config`], [`ConfigError`]: the configuration file
 //! * `check`: whether an engine would start with a configuration; `audit_check` covers the logs
 //! * `admin_reset`: sets a forgotten password, through a replica (`admin_reset_files`)
-//! * `supervisor`: starts the replicas and restarts those that die
+//! * `supervisor`: starts the replicas and replaces those that die or stay silent
 //! * `replica`: startup and shutdown of one replica
 //! * `sandbox`: restricts a replica's files and system calls
 //! * `event_loop`, `connection`: the sockets; nothing in them waits for a disk or a slow key
@@ -44,6 +44,7 @@ mod devices;
 mod directory;
 mod event_loop;
 mod exit;
+mod heartbeat;
 mod inline_queue;
 mod link;
 mod link_stream;
@@ -52,6 +53,7 @@ mod logging;
 mod mounts;
 mod peer;
 mod priority;
+mod probe;
 mod replica;
 mod sandbox;
 mod shutdown;

@@ -9,7 +9,7 @@ use keycore_audit::file::Unverified;
 use keycore_engine::{CheckpointError, Engine, LifecycleEvent, OpenError, Options, UnsealSecret};
 use keycore_link::replica_number;
 use keycore_store::{Archive, SharedStore, SqliteStore, Store, StoreError};
-use mio::net::TcpListener;
+use mio::net::{TcpListener, UnixStream};
 use mio::{Poll, Waker};
 use rustix::process::Signal;
 
@@ -61,7 +61,8 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     keycore_service::log::start_writer();
     let clock = Clock;
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
-    shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;
+    let (pings, stdin) = UnixStream::pair().map_err(StartError::system("can't create a pipe"))?;
+    shutdown.exit_on_stdin_eof(stdin).map_err(StartError::system("can't start a thread"))?;
     shutdown::ignore_sighup("see supervisor.pid for the process that reloads")
         .map_err(StartError::system("can't start a thread"))?;
     // A replica that was stopped (SIGSTOP) when its supervisor died must wake up to see the end of
@@ -143,7 +144,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     readiness::report(config, &engine, &devices)
         .map_err(StartError::system("can't start a thread"))?;
 
-    let served = event_loop.run().map_err(StartError::system("the event queue failed"));
+    let served = event_loop.run(pings).map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
     if let Err(error) = periodic_tasks::repair_audit(&engine, clock) {
         tracing::error!("the end of the audit log could not be written: {error}");

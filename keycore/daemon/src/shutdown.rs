@@ -28,19 +28,22 @@ impl Shutdown {
         Ok(())
     }
 
-    /// Makes EOF on standard input request a shutdown, too.
-    pub(crate) fn exit_on_stdin_eof(&self) -> io::Result<()> {
+    /// Makes EOF on standard input request a shutdown, too. Input before that goes to `input`.
+    pub(crate) fn exit_on_stdin_eof(
+        &self,
+        mut input: impl Write + Send + 'static,
+    ) -> io::Result<()> {
         let mut sender = self.sender.try_clone()?;
         // This needs a thread, because standard input may be a file, which epoll refuses, or a
         // terminal, where O_NONBLOCK would affect other programs.
         std::thread::Builder::new().name("lifeline".into()).spawn(move || {
-            let mut ignored = [0; 256];
+            let mut buffer = [0; 256];
             let mut stdin = io::stdin().lock();
             loop {
-                match stdin.read(&mut ignored) {
+                match stdin.read(&mut buffer) {
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                     Ok(0) | Err(_) => break,
-                    Ok(_) => {}
+                    Ok(count) => drop(input.write(&buffer[..count])),
                 }
             }
             let _already_requested = sender.write(&[0]);

@@ -1,5 +1,5 @@
-//! Starts the replicas, restarts those that die, and stops them at shutdown. Holds no key and opens
-//! no store.
+//! Starts the replicas, replaces those that die or stay silent, and stops them at shutdown. Holds
+//! no key and opens no store.
 
 use std::io::{self, ErrorKind, IsTerminal};
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ use signal_hook::consts::{SIGCHLD, SIGHUP, SIGSYS, SIGUSR2};
 
 mod backoff;
 mod control;
+mod liveness;
 mod process;
 mod program;
 mod reload;
@@ -60,7 +61,9 @@ pub(crate) fn run(snapshot: Snapshot, exit_with_stdin: bool) -> Result<(), Start
     UnsealSource::new(config).inspect(|source| source.record(&snapshot.path));
     let shutdown = Shutdown::install().map_err(StartError::system("can't catch signals"))?;
     if exit_with_stdin {
-        shutdown.exit_on_stdin_eof().map_err(StartError::system("can't start a thread"))?;
+        shutdown
+            .exit_on_stdin_eof(io::sink())
+            .map_err(StartError::system("can't start a thread"))?;
     }
     // In a terminal, SIGHUP means that the terminal was closed. Otherwise it requests a reload.
     let hangups = if io::stdin().is_terminal() {
@@ -101,6 +104,10 @@ struct Supervisor {
     kill_at: Option<Instant>,
     /// When to check the sockets and the files beside them.
     watch_at: Instant,
+    /// When to ping the replicas.
+    ping_at: Instant,
+    /// Whether the replicas were pinged for the next step of the rolling restart.
+    has_pinged: bool,
     /// The process that lacked a socket at the last check.
     suspect: Option<u32>,
     /// The logged reason why the sockets or files can't be restored.
@@ -128,6 +135,16 @@ impl Replica {
     /// Whether the replica has reported readiness and has not exited. A frozen replica counts too.
     fn is_serving(&self) -> bool {
         matches!(&self.state, State::Running(process) if process.uptime().is_some())
+    }
+
+    /// Whether the last poll has found the replica silent.
+    fn was_silent(&self) -> bool {
+        matches!(&self.state, State::Running(process) if process.silence.has_begun())
+    }
+
+    /// Whether the replica is serving, and answered at the last poll.
+    fn is_answering(&self) -> bool {
+        self.is_serving() && !self.was_silent()
     }
 
     /// Whether the replica is serving, but still waits for a device.
@@ -185,6 +202,8 @@ impl Supervisor {
             ever_ready: false,
             kill_at: None,
             watch_at: now,
+            ping_at: now,
+            has_pinged: false,
             suspect: None,
             restore_failure: None,
             files,
@@ -215,16 +234,16 @@ impl Supervisor {
                 self.hangups.as_mut().map(shutdown::drain);
                 self.reload(None);
             }
-            if events.iter().any(|event| event.token() == CONTROL) {
-                for request in self.files.accept() {
-                    self.reload(Some(request));
-                }
+            // Also without an event, which does not recur if `accept` has lacked a descriptor.
+            for request in self.files.accept() {
+                self.reload(Some(request));
             }
             if events.iter().any(|event| event.token() == UPGRADE) {
                 shutdown::drain(&mut self.upgrades);
                 self.upgrade();
             }
             self.reap();
+            self.watch_liveness();
             self.restart_next();
             if self.kill_at.is_none()
                 && !self.ever_ready
@@ -253,7 +272,7 @@ impl Supervisor {
             State::Waiting(start_at) => Some(start_at),
             State::Running(_) | State::Stopped => None,
         });
-        let own = self.kill_at.unwrap_or(self.watch_at);
+        let own = self.kill_at.unwrap_or(self.watch_at.min(self.ping_at));
         let next = starts.chain([own]).chain(self.rolling_restart.kill_at()).min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
@@ -471,7 +490,9 @@ impl Supervisor {
     /// running if it might not come back. The error is the reason for that.
     fn restart_for_lost_socket(&mut self) -> Result<(), String> {
         let suspect = self.suspect.take();
-        if !self.rolling_restart.is_finished() || self.replicas.iter().any(Replica::is_waiting) {
+        if !self.rolling_restart.is_finished()
+            || self.replicas.iter().any(|replica| replica.is_waiting() || replica.was_silent())
+        {
             return Ok(());
         }
         let config = &self.accepted.config;
@@ -495,14 +516,23 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Stops the next replica of a rolling restart, once all replicas are serving and none
-    /// waits for a device.
+    /// Stops the next replica of a rolling restart, once all replicas have answered a new ping
+    /// and none waits for a device.
     fn restart_next(&mut self) {
         if self.kill_at.is_some() {
             return;
         }
-        let all_serving =
-            self.replicas.iter().all(|replica| replica.is_serving() && !replica.is_waiting());
+        let is_due = self.rolling_restart.has_next()
+            && self.replicas.iter().all(|replica| replica.is_serving() && !replica.is_waiting());
+        let mut all_serving = is_due;
+        for replica in self.replicas.iter_mut().filter(|_| is_due) {
+            let State::Running(process) = &mut replica.state else { continue };
+            if !self.has_pinged {
+                process.ping();
+            }
+            all_serving &= !process.is_silent();
+        }
+        self.has_pinged = is_due && !all_serving;
         match self.rolling_restart.next(Instant::now(), all_serving) {
             Some(Step::Stop(index)) => {
                 if let State::Running(process) = &mut self.replicas[usize::from(index)].state {

@@ -38,6 +38,11 @@ impl Snapshot {
         }
     }
 
+    /// Whether the supervisor has passed a configuration to this process.
+    pub(crate) fn is_inherited() -> bool {
+        std::env::var_os(VARIABLE).is_some()
+    }
+
     /// Returns the configuration that the supervisor has passed, or else reads the file.
     pub(crate) fn inherited(path: &Path) -> Result<Config, LoadError> {
         let Ok(text) = std::env::var(VARIABLE) else { return Config::load(path) };

@@ -1,6 +1,6 @@
 //! Tells the supervisor when a replica serves, and when it can replace another one.
 
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use keycore_wire::ClusterState;
 
 use crate::config::Config;
 use crate::devices::DeviceSet;
+use crate::heartbeat::{self, PONG};
 
 /// How long a rolling restart waits for the devices' links, which may be down.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,11 +23,12 @@ pub(super) fn report(
     engine: &Arc<Engine>,
     devices: &Arc<DeviceSet>,
 ) -> io::Result<()> {
+    let announce = |line: &[u8]| heartbeat::send(&[&[PONG], line].concat());
     if config.devices.is_empty() {
-        write_line(b"ready\n");
+        announce(b"ready\n");
         return Ok(());
     }
-    write_line(b"waiting\n");
+    announce(b"waiting\n");
     let engine = Arc::clone(engine);
     let devices = Arc::clone(devices);
     let device_unseals = config.device_unseals;
@@ -37,12 +39,7 @@ pub(super) fn report(
         {
             std::thread::sleep(POLL_INTERVAL);
         }
-        write_line(b"ready\n");
+        heartbeat::send(b"ready\n");
     })?;
     Ok(())
-}
-
-fn write_line(line: &[u8]) {
-    // Standard output may be closed if the replica was not started by the supervisor.
-    let _ignored = io::stdout().write_all(line).and_then(|()| io::stdout().flush());
 }

@@ -107,18 +107,17 @@ fn file_warning(path: &Path) -> Option<String> {
 fn cluster_warning(engine: &Engine, now: i64) -> Option<String> {
     let identity = engine.cluster_identity()?;
     let chain = identity.certificate_chain().iter();
-    let warnings: Vec<_> = chain
+    let certificates = chain
         .filter_map(|der| Expiry::from_certificate("the cluster's certificate", der))
-        .chain(Expiry::from_certificate("the cluster's CA", identity.trust_anchor()))
-        .filter_map(|expiry| expiry.warning(now))
+        .map(|expiry| (expiry, "with `hsm cluster csr` and `hsm cluster set-certificate`"));
+    let ca = Expiry::from_certificate("the cluster's CA", identity.trust_anchor())
+        .map(|expiry| (expiry, "with the same key and name (\"Renew the CA\" in docs/cluster.md)"));
+    let warnings: Vec<_> = certificates
+        .chain(ca)
+        .filter_map(|(expiry, how)| Some(format!("{}: renew it {how}", expiry.warning(now)?)))
         .collect();
-    (!warnings.is_empty()).then(|| {
-        format!(
-            "{}: renew it with `hsm cluster csr` and `hsm cluster set-certificate`, or clients on \
-             other machines can't connect",
-            warnings.join(", ")
-        )
-    })
+    (!warnings.is_empty())
+        .then(|| format!("{}, or clients on other machines can't connect", warnings.join("; ")))
 }
 
 fn client_warning(clients: &ClientCertificates, now: i64) -> Option<String> {

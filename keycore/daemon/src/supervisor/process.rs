@@ -1,15 +1,18 @@
 //! A replica as a child process of the supervisor.
 
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use mio::unix::pipe::Receiver;
 use mio::{Interest, Registry, Token};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
+use super::liveness::Silence;
 use super::program::Program;
 use crate::config::Snapshot;
+use crate::heartbeat::{PING, PONG};
 
 /// A running replica.
 ///
@@ -25,6 +28,16 @@ pub(super) struct ReplicaProcess {
     started: Instant,
     ready: Option<Instant>,
     is_waiting: bool,
+    heartbeat: Heartbeat,
+    pub(super) silence: Silence,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Heartbeat {
+    /// The replica is still starting, or is of an earlier release.
+    Unsupported,
+    Answered,
+    Outstanding,
 }
 
 impl ReplicaProcess {
@@ -58,6 +71,8 @@ impl ReplicaProcess {
             started: Instant::now(),
             ready: None,
             is_waiting: false,
+            heartbeat: Heartbeat::Unsupported,
+            silence: Silence::default(),
         };
         if let Some(stdout) = stdout {
             let mut ready_pipe = Receiver::from(stdout);
@@ -72,14 +87,39 @@ impl ReplicaProcess {
         self.child.id()
     }
 
-    /// Returns the startup time if the replica has become ready since the last call.
+    /// Reads the replica's output. Returns its startup time if it has become ready.
     pub(super) fn take_startup_time(&mut self) -> Option<Duration> {
+        let mut buffer = [0; 64];
+        let count = self.ready_pipe.as_mut()?.read(&mut buffer).ok().filter(|&count| count > 0)?;
+        let output = &buffer[..count];
+        if output.contains(&PONG) {
+            self.heartbeat = Heartbeat::Answered;
+        }
+        if let Some(lines) = output.rsplit(|&byte| byte == PONG).find(|lines| !lines.is_empty()) {
+            self.is_waiting = lines.ends_with(b"waiting\n");
+        }
         let is_starting = self.ready.is_none();
-        let ready_pipe = self.ready_pipe.as_mut().filter(|_| is_starting || self.is_waiting)?;
-        let mut lines = [0; 64];
-        let count = ready_pipe.read(&mut lines).ok().filter(|&count| count > 0)?;
-        self.is_waiting = lines[..count].ends_with(b"waiting\n");
         is_starting.then(|| self.ready.insert(Instant::now()).duration_since(self.started))
+    }
+
+    /// Sends a ping, unless one is outstanding.
+    pub(super) fn ping(&mut self) {
+        if let (Heartbeat::Answered, Some(stdin)) = (self.heartbeat, &mut self.stdin) {
+            let _has_exited = stdin.write(&[PING]);
+            self.heartbeat = Heartbeat::Outstanding;
+        }
+    }
+
+    /// Whether the last ping is unanswered, or a signal has stopped the replica.
+    pub(super) fn is_silent(&self) -> bool {
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        self.heartbeat == Heartbeat::Outstanding
+            || matches!(waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped), Ok(Some(_)))
+    }
+
+    /// Sends a signal. The process is not reaped yet, so its id can't have been reused.
+    pub(super) fn signal(&self, signal: Signal) {
+        let _has_exited = kill_process(Pid::from_child(&self.child), signal);
     }
 
     /// Whether the replica still waits for a device to unseal it, or for a device's link.

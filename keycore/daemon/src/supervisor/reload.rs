@@ -99,6 +99,11 @@ impl RollingRestart {
         self.waiting = (0..replicas).filter(was_restarted).collect();
     }
 
+    /// Whether another replica is to be stopped as soon as all are serving.
+    pub(super) fn has_next(&self) -> bool {
+        !self.waiting.is_empty() && self.current.is_none()
+    }
+
     pub(super) fn is_finished(&self) -> bool {
         self.waiting.is_empty() && self.current.is_none()
     }

@@ -4,6 +4,8 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use hsm_hosts::engines::{EngineDirectory, Unseal};
+use hsm_hosts::wait;
 use keycore_wire::ClusterInfo;
 use rustix::process::Signal;
 
@@ -92,6 +94,41 @@ fn a_killed_replica_comes_back_while_the_other_serves() {
     daemon.await_log("signal 9 (SIGKILL)");
     daemon.connect(0).greet().ping();
     other.ping();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_silent_replica_is_replaced_only_if_that_helps() {
+    let [frozen, paused, without_secret, mut custodians] = [(); 4].map(|()| Daemon::start(""));
+    custodians.close_stdin();
+    custodians.await_exit();
+    let directory = EngineDirectory::new(&custodians.env().path(""));
+    directory.configure(Unseal::Custodians, "").unwrap();
+    custodians.restart();
+    std::fs::remove_file(without_secret.env().path("unseal")).unwrap();
+    let machine = [paused.pid(), replicas(&paused)[0], replicas(&paused)[1]];
+    machine.iter().for_each(|&pid| send_signal(pid, Signal::STOP));
+    let [replaced, kept @ ..] = [&frozen, &without_secret, &custodians].map(|daemon| {
+        let pid = daemon.await_replica(1, None);
+        send_signal(pid, Signal::STOP);
+        pid
+    });
+    let healthy = replicas(&frozen)[0];
+    send_signal(frozen.pid(), Signal::HUP);
+    wait::eventually("the reload continues", || frozen.replica_pid(0) != Some(healthy));
+    assert_ne!(frozen.replica_pid(1), Some(replaced), "the last working replica was stopped");
+    frozen.await_log("has not answered for 30 s");
+
+    // The supervisor wakes up first.
+    send_signal(machine[0], Signal::CONT);
+    paused.await_log("engine does not answer");
+    machine.iter().for_each(|&pid| send_signal(pid, Signal::CONT));
+    for (daemon, pid) in [(&without_secret, kept[0]), (&custodians, kept[1]), (&paused, machine[2])]
+    {
+        daemon.await_log("over: engine does not answer");
+        daemon.connect(1).greet().ping();
+        assert_eq!(daemon.replica_pid(1), Some(pid));
+    }
 }
 
 #[test]

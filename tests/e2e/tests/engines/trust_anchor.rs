@@ -108,6 +108,21 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
     openssl(&verify).success();
 }
 
+#[test]
+fn a_renewed_ca_is_interchangeable_with_the_old_one() {
+    let installation =
+        Installation::start(InstallationOptions { ports: true, ..InstallationOptions::default() });
+    issue_cluster_certificates(&installation);
+    let renew = "cert ca-init --key trust-anchor --path-length 0 --out new-ca.crt --cn";
+    let renew: Vec<_> = renew.split(' ').chain(["HSM CA"]).collect();
+    installation.as_user("ca", &renew).success();
+    let set = "cluster set-certificate --signed-certificate cluster.crt --trust-anchor new-ca.crt";
+    installation.as_user("alice", set).success();
+    run_remote(&installation, &["key", "list"]).success();
+    fs::rename(installation.path("new-ca.crt"), installation.path("ca.crt")).unwrap();
+    run_remote(&installation, &["key", "list"]).success();
+}
+
 /// Creates a site's key, issues its certificate from another CA, and configures a proxy with the
 /// TCP addresses of the engines.
 fn configure_proxy(installation: &Installation, upstream: &Upstream, address: SocketAddr) {
