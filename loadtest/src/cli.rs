@@ -33,7 +33,8 @@ pub fn run(cli: &Cli) -> ExitCode {
         Ok(false) => ExitCode::from(1),
         Err(error) => {
             eprintln!("hsm-loadtest: {error}");
-            ExitCode::from(2)
+            let has_failed = matches!(error, Error::Drill(DrillError::EngineUnused(_)));
+            ExitCode::from(if has_failed { 1 } else { 2 })
         }
     }
 }
@@ -77,8 +78,7 @@ fn drill(state_dir: &Path, args: &DrillArgs) -> Result<bool, Error> {
     replica.process().map_err(DrillError::from)?;
     let drill = args.to_drill(replica, &state_dir.join("ca.pem"), &[])?;
     let json = args.load.json.as_deref();
-    let rounds =
-        drill.run_with(args.latency_limit(), |round| print_text(json, &format!("{round}\n")));
+    let rounds = args.run(&drill, |round| print_text(json, &format!("{round}\n")));
     let report = runtime()?.block_on(rounds)?;
     if let Some(baseline) = &report.baseline {
         print_text(

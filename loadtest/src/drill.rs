@@ -1,5 +1,6 @@
 //! Kills or freezes an engine during a load, and checks that clients don't notice it.
 
+mod proof;
 mod replica;
 mod report;
 
@@ -16,6 +17,9 @@ use crate::time::{format_duration, millis};
 
 pub use replica::{EngineProcess, Replica, ReplicaError};
 pub use report::{DrillReport, RoundReport};
+
+/// How many of the slowest handshakes a restart may take in addition, on a busy machine.
+const RESTART_LATENCIES: u32 = 20;
 
 /// A failover drill: the target engine, the fault, the load, and the pass criteria.
 #[derive(Clone)]
@@ -90,8 +94,18 @@ pub enum DrillError {
     /// The baseline round failed, so there is nothing to compare with.
     #[error("{0} handshakes failed in the undisturbed round, {1}; fix that first")]
     Baseline(u64, String),
-    /// Ctrl-C was pressed during the baseline round.
-    #[error("interrupted before the first round")]
+    /// The server does not use the engine, so disturbing it would prove nothing.
+    #[error(
+        "engine {0} signed none of {probes} handshakes, so it is left alone: check that it is one \
+         of the engines of the server under test",
+        probes = proof::MAX_PROBES
+    )]
+    EngineUnused(u16),
+    /// The engine does not say whether it has signed a handshake.
+    #[error("can't ask engine {0} what it has signed, which needs version 0.4.0 or later: {1}")]
+    Lookup(u16, Box<keycore_client::Error>),
+    /// Ctrl-C was pressed before a round, for example during the baseline.
+    #[error("interrupted before the round began")]
     Interrupted,
     /// The signal handlers can't be installed.
     #[error("can't install signal handlers: {0}")]
@@ -105,6 +119,7 @@ struct FaultRecord {
     injected_at: Option<Duration>,
     /// Latency of the slowest handshake before the fault.
     latency_before: Duration,
+    max_restart: Duration,
     pid: Option<i32>,
     frozen: Option<Duration>,
     /// The PID of the new process, and how long the restart took.
@@ -130,6 +145,16 @@ impl Drill {
     pub async fn run_with(
         &self,
         limit: LatencyLimit,
+        on_round: impl FnMut(&RoundReport),
+    ) -> Result<DrillReport, DrillError> {
+        self.run_with_limits(limit, LatencyLimit::Total, on_round).await
+    }
+
+    /// Like [`Self::run_with`], with the same choice for `max_restart`.
+    pub(crate) async fn run_with_limits(
+        &self,
+        limit: LatencyLimit,
+        restart_limit: LatencyLimit,
         mut on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
         let mut shutdown = ShutdownSignal::install()?;
@@ -156,10 +181,12 @@ impl Drill {
             if number > 1 {
                 tokio::time::sleep(self.pause).await;
             }
-            let (round, interrupted) = self.round(number, &mut limit_after, &mut shutdown).await?;
+            let (round, interrupted) =
+                self.round(number, &mut limit_after, restart_limit, &mut shutdown).await?;
             on_round(&round);
+            let is_gone = self.disturbance == Fault::Kill && round.back_pid.is_none();
             rounds.push(round);
-            if interrupted {
+            if interrupted || is_gone {
                 break;
             }
         }
@@ -194,8 +221,10 @@ impl Drill {
         &self,
         round: u32,
         limit_after: impl FnOnce(Duration) -> Duration,
+        restart_limit: LatencyLimit,
         shutdown: &mut ShutdownSignal,
     ) -> Result<(RoundReport, bool), DrillError> {
+        let earlier_problem = self.check_engine_is_used(shutdown).await?;
         let mut running = self.load.clone().start()?;
         let load = running.handle();
         let (finished_tx, mut finished_rx) = watch::channel(false);
@@ -205,8 +234,10 @@ impl Drill {
             finished_tx.send_replace(true);
             interrupted.map(|interrupted| (interrupted, load.started().elapsed()))
         };
-        let (outcome, record) =
-            tokio::join!(run_load, self.inject_fault(&title, &load, &mut finished_rx));
+        let (outcome, record) = tokio::join!(
+            run_load,
+            self.inject_fault(&title, &load, restart_limit, &mut finished_rx)
+        );
         let (interrupted, elapsed) = outcome?;
         let record = match record {
             Err(DrillError::EndedEarly(_)) if interrupted => FaultRecord::default(),
@@ -215,6 +246,7 @@ impl Drill {
         let report = self.report(elapsed, &running);
         let max_latency = limit_after(record.latency_before);
         let mut problems = self.problems(&report, &record, interrupted, max_latency);
+        problems.extend(earlier_problem);
         if round == self.rounds && problems.is_empty() {
             problems.extend(self.check_failover(shutdown).await?);
         }
@@ -236,6 +268,7 @@ impl Drill {
         &self,
         title: &str,
         load: &LoadHandle,
+        restart_limit: LatencyLimit,
         finished_rx: &mut watch::Receiver<bool>,
     ) -> Result<FaultRecord, DrillError> {
         tokio::select! {
@@ -251,6 +284,10 @@ impl Drill {
         let mut record = FaultRecord {
             injected_at: Some(load.started().elapsed()),
             latency_before: load.max_latency(),
+            max_restart: match restart_limit {
+                LatencyLimit::Total => self.max_restart,
+                LatencyLimit::Added => self.max_restart + load.max_latency() * RESTART_LATENCIES,
+            },
             pid: Some(pid),
             ..FaultRecord::default()
         };
@@ -261,7 +298,7 @@ impl Drill {
                 process.kill()?;
                 mark("is killed");
                 let restart =
-                    self.replica.wait_for_restart(pid, fault_start + self.max_restart).await;
+                    self.replica.wait_for_restart(pid, fault_start + record.max_restart).await;
                 record.restart = restart.map(|pid| (pid, fault_start.elapsed()));
                 mark(if restart.is_some() { "is back" } else { "is not back in time" });
             }
@@ -277,29 +314,6 @@ impl Drill {
             }
         }
         Ok(record)
-    }
-
-    /// Freezes the engine for one handshake, and returns the problem if that fails. An engine
-    /// restarts so quickly that a proxy that only waits for it would survive the kill too.
-    async fn check_failover(
-        &self,
-        shutdown: &mut ShutdownSignal,
-    ) -> Result<Option<String>, DrillError> {
-        let load = Load { extent: LoadLimit::Count(1), concurrency: 1, ..self.load.clone() };
-        let _frozen = self.replica.process()?.freeze()?;
-        let mut running = load.start()?;
-        tokio::select! {
-            result = running.finished() => result?,
-            () = shutdown.recv() => return Ok(Some("aborted".to_owned())),
-        }
-        let (_, failed) = running.handle().counts();
-        Ok((failed > 0).then(|| {
-            format!(
-                "there is no failover: a handshake failed while engine {} was frozen; check that \
-                 the proxy is connected to a second engine",
-                self.number
-            )
-        }))
     }
 
     fn problems(
@@ -333,7 +347,7 @@ impl Drill {
         if killed && record.restart.is_none() {
             problems.push(format!(
                 "the engine was not back within {}",
-                format_duration(self.max_restart)
+                format_duration(record.max_restart)
             ));
         }
         problems

@@ -34,6 +34,7 @@ pub struct Target {
     next_address: Arc<AtomicUsize>,
     pub(crate) server_names: ServerNames,
     pub(crate) connector: TlsConnector,
+    pub(crate) verifier: Arc<Verifier>,
     /// Whether every handshake but a client's first must resume a session.
     pub(crate) resume: bool,
     /// Whether to make an HTTP request on each connection.
@@ -137,14 +138,16 @@ impl Target {
             ServerNames::new(&options.server_name, options.numbers.as_ref(), options.skip)?;
         let provider = Arc::new(provider(group));
         let verifier = load_verifier(&options.ca, other_cas, &provider, options.verify_one_in)?;
-        let config =
-            client_config(provider, verifier, options.version).map_err(TargetError::Tls)?;
+        let verifier = Arc::new(verifier);
+        let config = client_config(provider, Arc::clone(&verifier), options.version)
+            .map_err(TargetError::Tls)?;
         Ok(Self {
             address: resolve(&options.connect)?,
             fallbacks: Arc::new([]),
             next_address: Arc::default(),
             server_names,
             connector: TlsConnector::from(Arc::new(config)),
+            verifier,
             resume: options.resume,
             request: options.request,
             verify_one_in: options.verify_one_in.get(),
@@ -192,8 +195,8 @@ impl Target {
         target
     }
 
-    /// Seeds the random number generator before the measurement starts. Its first use takes 30 ms
-    /// to collect CPU jitter, which must not count as server latency.
+    /// Seeds the random number generator before the measurement starts. In a build that collects
+    /// CPU jitter, that takes 30 ms, which must not count as server latency.
     pub(crate) fn warm_up(&self) {
         let random = self.connector.config().crypto_provider().secure_random;
         // If this fails, the handshakes will report the error.
@@ -259,7 +262,7 @@ fn provider(group: Option<&'static dyn SupportedKxGroup>) -> CryptoProvider {
 
 fn client_config(
     provider: Arc<CryptoProvider>,
-    verifier: Verifier,
+    verifier: Arc<Verifier>,
     version: Option<TlsVersion>,
 ) -> Result<ClientConfig, rustls::Error> {
     let versions: &[&SupportedProtocolVersion] = match version {
@@ -270,7 +273,7 @@ fn client_config(
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(config)

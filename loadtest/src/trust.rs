@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use keycore_wire::FindSignature;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
@@ -26,6 +27,7 @@ pub(crate) struct Verifier {
     last_verified: Mutex<Option<VerifiedChain>>,
     verify_one_in: NonZeroU32,
     handshakes: AtomicU32,
+    last_signature: Mutex<Option<FindSignature>>,
 }
 
 /// The last chain that was verified, and the server name that it was verified for.
@@ -68,7 +70,20 @@ impl Verifier {
             last_verified: Mutex::new(None),
             verify_one_in,
             handshakes: AtomicU32::new(0),
+            last_signature: Mutex::new(None),
         })
+    }
+
+    /// Returns the request that asks an engine about the last handshake's signature.
+    pub(crate) fn take_last_signature(&self) -> Option<FindSignature> {
+        self.last_signature.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    fn remember(&self, signature: &DigitallySignedStruct) {
+        // Only a single client needs the result, so concurrent ones don't wait.
+        if let Ok(mut last) = self.last_signature.try_lock() {
+            *last = FindSignature::new(signature.signature());
+        }
     }
 
     /// Whether to skip verifying this handshake's signature.
@@ -136,6 +151,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        self.remember(signature);
         if self.skips_verification() {
             return Ok(HandshakeSignatureValid::assertion());
         }
@@ -148,6 +164,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        self.remember(signature);
         if self.skips_verification() {
             return Ok(HandshakeSignatureValid::assertion());
         }

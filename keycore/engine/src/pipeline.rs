@@ -130,6 +130,9 @@ fn serve_untimed(
             audit.idle_session.map_or(SessionChange::Keep, SessionChange::IdleExpired),
         ),
     };
+    if let Ok(Reply::Signature(signature)) = &result {
+        engine.recent_signatures.insert(&signature.bytes);
+    }
     PipelineOutcome::Finished(Finished { result, session })
 }
 
@@ -262,6 +265,7 @@ fn execute(
         Request::EngineReport(report) => {
             audit.reply(report, Ok(health::report(engine, permission)))
         }
+        Request::FindSignature(find) => audit.reply(find, Ok(engine.recent_signatures.find(*find))),
         Request::SelfTest(test) => {
             let tests = &engine.self_tests;
             audit.reply(

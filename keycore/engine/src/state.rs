@@ -10,6 +10,7 @@ pub(crate) mod identity;
 pub(crate) mod left_behind;
 pub(crate) mod messages;
 pub(crate) mod preflight;
+mod recent_signatures;
 mod session_limits;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
@@ -44,6 +45,7 @@ use crate::state::contact::Freshness;
 use crate::state::follow::{StoreWatcher, check_not_rolled_back};
 use crate::state::identity::ClusterIdentity;
 use crate::state::messages::UploadedMessages;
+use crate::state::recent_signatures::RecentSignatures;
 use crate::state::unsealing::Unsealing;
 use crate::store::clock::WallClock;
 use crate::store::handles::{Handle, Handles};
@@ -90,6 +92,7 @@ pub struct Engine {
     pub(crate) snapshot: RwLock<Snapshot>,
     pub(crate) key_cache: Mutex<KeyCache>,
     pub(crate) nonces: Mutex<GcmNonces>,
+    pub(crate) recent_signatures: RecentSignatures,
     pub(crate) messages: UploadedMessages,
     pub(crate) audit: AuditWriter,
     /// Set when the cluster was destroyed. The engine then refuses everything.
@@ -179,6 +182,7 @@ impl Engine {
             snapshot: RwLock::default(),
             key_cache: Mutex::new(KeyCache::new(options.key_cache)),
             nonces: Mutex::new(GcmNonces::new()),
+            recent_signatures: RecentSignatures::new(),
             messages: UploadedMessages::default(),
             audit: AuditWriter::new(log, &options.accepted_audit_losses),
             zeroized: AtomicBool::new(false),

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::drill::{Drill, Fault, LatencyLimit, Replica, Trigger};
+use crate::drill::{
+    Drill, DrillError, DrillReport, Fault, LatencyLimit, Replica, RoundReport, Trigger,
+};
 use crate::load::Load;
 use crate::schedule::LoadLimit;
 use crate::target::names::Numbers;
@@ -108,7 +110,8 @@ pub struct DrillArgs {
     /// --max-latency.
     #[arg(long)]
     baseline: bool,
-    /// Maximum time for a killed engine to serve again [default: 2s]
+    /// Maximum time for a killed engine to serve again [default: 2s, plus 20 times the worst latency
+    /// before the kill]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub max_restart: Option<Duration>,
     /// Do not ask for confirmation. Only `hsm-proxy drill` asks.
@@ -134,6 +137,20 @@ impl DrillArgs {
     /// Returns how to judge latency: only an explicit limit ignores how busy the machine is.
     pub fn latency_limit(&self) -> LatencyLimit {
         if self.max_latency.is_some() { LatencyLimit::Total } else { LatencyLimit::Added }
+    }
+
+    /// Runs a drill, whose limits adapt to the machine's load unless these options set them.
+    ///
+    /// # Errors
+    ///
+    /// As [`Drill::run`].
+    pub async fn run(
+        &self,
+        drill: &Drill,
+        on_round: impl FnMut(&RoundReport),
+    ) -> Result<DrillReport, DrillError> {
+        let restart = self.max_restart.map_or(LatencyLimit::Added, |_| LatencyLimit::Total);
+        drill.run_with_limits(self.latency_limit(), restart, on_round).await
     }
 
     /// Returns the duration of a load that continues for `rest` after the fault.

@@ -1,11 +1,14 @@
 //! Finds an engine's process by PID file or socket, and signals it through a pidfd, which is safe
 //! from PID reuse.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use keycore_client::Endpoint;
+use keycore_client::blocking::Client;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -39,11 +42,17 @@ enum PidSource {
 pub struct EngineProcess {
     pid: Pid,
     handle: OwnedFd,
+    pid_file: PathBuf,
 }
 
 /// A stopped engine, resumed on drop.
 #[derive(Debug)]
-pub(crate) struct FreezeGuard(EngineProcess);
+pub(crate) struct FreezeGuard {
+    process: EngineProcess,
+    /// While the PID file is locked, the supervisor does not replace the engine. The kernel
+    /// releases the lock if the drill is killed.
+    _lock: Option<File>,
+}
 
 impl Replica {
     /// Refers to engine `number` in the state directory of `hsm-proxy dev`.
@@ -78,7 +87,8 @@ impl Replica {
         let handle = pidfd_open(pid, PidfdFlags::empty()).map_err(|_| not_running())?;
         let name = program_name(pid).ok_or_else(not_running)?;
         if name == PROGRAM {
-            return Ok(EngineProcess { pid, handle });
+            let socket = self.socket.canonicalize().unwrap_or_else(|_| self.socket.clone());
+            return Ok(EngineProcess { pid, handle, pid_file: socket.with_extension("pid") });
         }
         Err(match &self.pid_source {
             PidSource::PidFile(path) => {
@@ -90,6 +100,11 @@ impl Replica {
                 socket: self.socket.clone(),
             },
         })
+    }
+
+    /// Connects to the engine, without a login.
+    pub(super) fn connect(&self, timeout: Duration) -> Result<Client, keycore_client::Error> {
+        Client::connect(&[Endpoint::Unix(self.socket.clone())], timeout)
     }
 
     /// Returns the PID of the socket's listener. This works for a stopped process too, because the
@@ -141,8 +156,10 @@ impl EngineProcess {
     }
 
     pub(crate) fn freeze(self) -> Result<FreezeGuard, ReplicaError> {
+        let file = keycore_files::open_regular(&self.pid_file, File::options().read(true));
+        let lock = file.ok().filter(|file| file.try_lock().is_ok());
         self.signal(Signal::STOP)?;
-        Ok(FreezeGuard(self))
+        Ok(FreezeGuard { process: self, _lock: lock })
     }
 
     fn signal(&self, signal: Signal) -> Result<(), ReplicaError> {
@@ -154,7 +171,7 @@ impl EngineProcess {
 impl Drop for FreezeGuard {
     fn drop(&mut self) {
         // Ignore the error if the engine has died in the meantime.
-        let _ = self.0.signal(Signal::CONT);
+        let _ = self.process.signal(Signal::CONT);
     }
 }
 

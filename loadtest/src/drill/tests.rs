@@ -1,12 +1,15 @@
 //! Tests of drills against a fake engine.
 
-use std::os::unix::net::UnixListener;
+use std::io::{Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
+use hsm_hosts::fake_engine;
+use keycore_wire::{ClusterState, Limits, Reply, Request, SignatureLookup};
 use tempfile::TempDir;
 
 use super::*;
@@ -34,7 +37,6 @@ pub(super) struct FakeEngine {
     directory: TempDir,
     stop: Arc<AtomicBool>,
     supervisor: Option<JoinHandle<()>>,
-    _socket: UnixListener,
 }
 
 impl FakeEngine {
@@ -42,6 +44,7 @@ impl FakeEngine {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("run")).unwrap();
         let socket = UnixListener::bind(directory.path().join("run/engine-0.sock")).unwrap();
+        std::thread::spawn(move || socket.incoming().flatten().for_each(claim_all_signatures));
         let stop = Arc::new(AtomicBool::new(false));
         let mut child = spawn_with_pid_file(directory.path());
         let path = directory.path().to_owned();
@@ -56,7 +59,7 @@ impl FakeEngine {
             child.kill().unwrap();
             child.wait().unwrap();
         });
-        Self { directory, stop, supervisor: Some(supervisor), _socket: socket }
+        Self { directory, stop, supervisor: Some(supervisor) }
     }
 
     pub(super) fn replica(&self) -> Replica {
@@ -72,6 +75,24 @@ impl Drop for FakeEngine {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         self.supervisor.take().unwrap().join().unwrap();
+    }
+}
+
+fn claim_all_signatures(mut stream: UnixStream) {
+    let mut received = Vec::new();
+    let mut buffer = [0; 256];
+    let mut lookup = SignatureLookup::default();
+    lookup.is_found = true;
+    while let Ok(count @ 1..) = stream.read(&mut buffer) {
+        received.extend(&buffer[..count]);
+        while let Some(frame) = fake_engine::next_request(&mut received) {
+            let limits = Limits { max_frame: 4096, max_in_flight: 8 };
+            let reply = match frame.decode() {
+                Request::Hello(_) => fake_engine::hello(ClusterState::Active, limits),
+                _ => Reply::SignatureLookup(lookup),
+            };
+            stream.write_all(&frame.reply(&Ok(reply))).unwrap();
+        }
     }
 }
 
@@ -154,8 +175,8 @@ async fn slow_handshakes_and_restarts_are_reported() {
     let server = TestServer::start(Behaviour::Normal(200));
     let engine = FakeEngine::start();
     let load = server.load(LoadLimit::Count(50));
-    // The replica never accepts connections again.
-    std::fs::remove_file(engine.socket()).unwrap();
+    // No supervisor watches this process.
+    let mut unsupervised = spawn_with_pid_file(engine.directory.path());
     let drill = Drill {
         max_latency: Duration::from_nanos(1),
         max_restart: Duration::from_millis(50),
@@ -166,6 +187,13 @@ async fn slow_handshakes_and_restarts_are_reported() {
     let problems = report.rounds[0].problems.join("\n");
     assert!(problems.contains("not back within 50.0 ms"), "{problems}");
     assert!(problems.contains("the worst handshake took"), "{problems}");
+    unsupervised.wait().unwrap();
+
+    let mut unsupervised = spawn_with_pid_file(engine.directory.path());
+    let report = drill.run_with_limits(LatencyLimit::Total, LatencyLimit::Added, |_| {}).await;
+    let problems = report.unwrap().rounds[0].problems.join("\n");
+    assert!(problems.contains("not back") && !problems.contains("within 50.0 ms"), "{problems}");
+    unsupervised.wait().unwrap();
 }
 
 #[tokio::test]

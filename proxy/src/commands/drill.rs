@@ -10,7 +10,7 @@ mod report;
 mod signature_counts;
 
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use hsm_loadtest::{
     format_duration,
 };
 
+use super::admin_client::reachable;
 use crate::config::{Config, HostPattern, SiteSettings};
 use engines::ChosenEngine;
 pub(crate) use report::DrillReport;
@@ -49,7 +50,8 @@ const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
          twice that latency]"
     )),
     mut_arg("max_restart", |arg| arg.help(
-        "Maximum time for a killed engine to serve again [default: 10s, or --for if that is longer]"
+        "Maximum time for a killed engine to serve again [default: 10s, or --for if that is longer, \
+         plus 20 times the worst latency before the kill]"
     )),
     mut_arg("server_name", |arg| arg.help(
         "Server name to request [default: the first configured host that is not a wildcard]"
@@ -124,7 +126,7 @@ impl Error {
 /// # Errors
 ///
 /// Returns an [`Error`] if the drill can't run. A frozen engine is always resumed, unless this
-/// process is killed with SIGKILL.
+/// process is killed with SIGKILL. Then its supervisor replaces it.
 pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<DrillReport, Error> {
     let engine = ChosenEngine::find(options.engine(), &config.hsm)?;
     let site = site(options.load.server_name.as_deref(), &config.sites)?;
@@ -139,7 +141,7 @@ pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<Dr
     } else if !options.yes {
         confirm(&engine, process, options, address)?;
     }
-    let admin = config.proxy.admin_listen.map(reachable);
+    let admin = config.proxy.admin_listen;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -157,7 +159,7 @@ pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<Dr
             });
         }
         let after_baseline = SignatureCounts::fetch(admin);
-        let mut outcome = drill.run_with(options.latency_limit(), |_| ()).await?;
+        let mut outcome = options.run(&drill, |_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
         let after_drill = SignatureCounts::fetch(admin);
         let after = run_load(&load, "after:   ").await?;
@@ -194,15 +196,6 @@ fn address_of(listen: &[SocketAddr]) -> Result<SocketAddr, Error> {
         .find(|address| address.port() != 0)
         .map(reachable)
         .ok_or(Error::NoAddress)
-}
-
-fn reachable(address: SocketAddr) -> SocketAddr {
-    let ip = match address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    SocketAddr::new(ip, address.port())
 }
 
 fn host(site: &SiteSettings) -> Option<&str> {

@@ -1,6 +1,6 @@
 //! Health tests of the random generator (NIST SP 800-90B, section 4.4), applied to its output.
 //!
-//! aws-lc tests its noise source, CPU jitter, itself. These tests check the output of the
+//! The noise source belongs to the kernel or the FIPS module. These tests check the output of the
 //! generator, which keys are made of. They find errors that have happened in practice: a generator
 //! that is stuck, or that was never seeded and repeats itself. The output should have 8 bits of
 //! entropy per byte. For noise sources the standard proposes a probability of false alarms from

@@ -93,6 +93,7 @@ operations! {
     0x46 Decrypt<'a>           safe   secret quick use     soon   -      now    - - - C - use;
     0x47 Digest<'a>            safe   -      quick use     soon   -      now    - - - C - -;
     0x48 TlsSignTimed<'a>      safe   -      quick use     soon   -      now    - - - C - use;
+    0x49 FindSignature         safe   -      quick read    -      -      now    N P A C U -;
 
     0x50 CreateObject          safe   -      -     change  twice  -      change - - - C - -;
     0x51 ReplaceObject         unsafe -      -     change  twice  -      change - - - C - -;

@@ -6,6 +6,7 @@ use crate::message::ops::cluster::MonitoringReport;
 use crate::message::ops::device::{
     DestroyedKeys, DeviceBindingPage, DeviceInspection, DeviceKeyPage, DeviceList, Pruned,
 };
+use crate::message::ops::find_signature::SignatureLookup;
 use crate::message::ops::unseal::UnsealIdentity;
 use crate::message::request::{Done, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
@@ -69,6 +70,7 @@ replies! {
     ClusterStatus(ClusterStatus);
     EngineTroubles(EngineProblems);
     MonitoringReport(MonitoringReport);
+    SignatureLookup(SignatureLookup);
     NewUnseal(NewUnseal);
     PreparedCustodians(PreparedCustodians);
     CertificationRequest(CertificationRequest);

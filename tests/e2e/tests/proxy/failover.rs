@@ -59,6 +59,39 @@ fn a_proxy_without_failover_fails_the_drill() {
 }
 
 #[test]
+fn an_engine_that_the_proxy_does_not_use_fails_the_drill() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let first_engine = format!("{:?}, ", stack.engine_socket(0));
+    let proxy = ProxyProcess::start_with(&stack, directory.path(), "respond:200", |text, _| {
+        text.replace(&first_engine, "")
+    });
+    let load = |address: std::net::SocketAddr, arguments: &[&str]| {
+        let mut command = Command::new(binary("hsm-loadtest"));
+        command.args(arguments).args(["--connect", &address.to_string(), "--ca"]).arg(stack.ca());
+        command
+    };
+    // Meanwhile, the engine signs with the same key for another proxy.
+    let others = ["handshakes", "--rate", "20", "--duration", "5min"];
+    let _others = Program::start(&mut load(stack.address(), &others));
+    let engine = stack.engine_pid(0);
+    let report = run(load(proxy.address, &["drill", "--kill", "0"])
+        .arg("--state-dir")
+        .arg(stack.state_dir()));
+    assert_eq!(report.code, Some(1), "{report:?}");
+    assert!(report.stderr.contains("engine 0 signed none"), "{report:?}");
+    assert_eq!(stack.engine_pid(0), engine);
+}
+
+#[test]
+fn dev_exits_if_its_supervisor_is_killed() {
+    let mut stack = Stack::start();
+    let pid = std::fs::read_to_string(stack.state_dir().join("run/supervisor.pid")).unwrap();
+    drop(hsm_e2e::Orphan(pid.trim().parse().unwrap()));
+    assert!(stack.proxy().wait(wait::DEFAULT_TIMEOUT) > Some(0));
+}
+
+#[test]
 fn freezing_an_engine_loses_no_handshake() {
     let stack = Stack::start();
     // The latency limit is high because this may be a debug build on a busy machine. Without

@@ -139,6 +139,28 @@ fn an_interrupted_drill_resumes_the_frozen_engine() {
 }
 
 #[test]
+fn a_drill_protects_its_frozen_engine_until_it_is_killed() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let file = configuration(&stack, directory.path());
+    let engine = stack.engine_pid(0);
+    let program = Program::start(&mut drill(&file, &["--yes", "--freeze", "0", "--for", "10min"]));
+    wait::eventually("the engine is stopped", || state_of(engine) == 'T');
+    let engines = stack.state_dir().join("engine.toml");
+    for (name, config) in [("hsm-proxy", &file), ("hsm-engine", &engines)] {
+        let report = run(Command::new(binary(name)).args(["check", "--config"]).arg(config)).stdout;
+        let silent: Vec<_> = report.lines().filter(|it| it.contains("does not answer")).collect();
+        assert!(matches!(silent[..], [line] if line.contains("engine-0.sock")), "{report}");
+    }
+    // This engine freezes later, so the drill's would be replaced first.
+    let other = stack.signal_engine(1, Signal::STOP);
+    wait::eventually("the other engine is replaced", || stack.engine_pid(1) != other);
+    assert_eq!(stack.engine_pid(0), engine);
+    drop(program);
+    wait::eventually("the drill's engine is replaced", || stack.engine_pid(0) != engine);
+}
+
+#[test]
 fn a_drill_needs_confirmation_and_valid_arguments() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();

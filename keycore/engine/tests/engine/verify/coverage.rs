@@ -33,7 +33,7 @@ const NOT_MOVES: &[(&str, &str)] = &[
         "reports the state of the cluster, and neither uses nor changes a user's key",
         "Hello Ping ClusterInfo EngineHealth EngineReport SelfTest ListMachines StoreHealth UserList
          SessionList QuorumList QuorumListOwn QuorumPolicy BackupList AuditAnchors ListAnchors
-         IdentifyUnseal",
+         IdentifyUnseal FindSignature",
     ),
     (
         "starts or ends sessions; the searcher is logged in with all credentials that it has",
