@@ -39,6 +39,7 @@ mod peers;
 mod prefix_map;
 mod process;
 mod quic;
+mod runtime;
 mod script_name;
 mod shutdown;
 mod signing;

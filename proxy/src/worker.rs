@@ -20,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use handshake_fiber::StackPool;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
@@ -99,8 +100,8 @@ pub(crate) enum WorkerCommand {
     ListenUdp(Arc<Port>, usize),
     /// Gracefully close the QUIC connections at this address, and then close its sockets.
     CloseUdp(SocketAddr),
-    /// Send copies of all listening sockets.
-    Share(mpsc::UnboundedSender<StdListener>),
+    /// Send all listening sockets.
+    Share(mpsc::UnboundedSender<Arc<TcpListener>>),
 }
 
 /// The startup parameters of a worker.
@@ -137,9 +138,13 @@ impl LogThrottles {
 ///
 /// # Errors
 ///
-/// If the runtime can't be created, or the sockets can't be watched.
-pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+/// If the sockets can't be watched.
+pub(crate) fn run(
+    runtime: Runtime,
+    shared: Arc<Shared>,
+    setup: WorkerSetup,
+    shutdown: Shutdown,
+) -> io::Result<()> {
     let local = LocalSet::new();
     // After the drain, remaining handshakes end when `local` is dropped. Their stacks are unwound
     // here, on their own thread.
@@ -194,8 +199,8 @@ async fn follow_health_checks(mut generations: watch::Receiver<Arc<Generation>>)
 
 /// A socket on which the worker accepts connections.
 struct ListenerHandle {
-    /// A duplicate of the socket, for handover to another process.
-    copy: StdListener,
+    /// The socket, for handover to another process. A duplicate would need a free descriptor.
+    copy: Arc<TcpListener>,
     kind: ListenerKind,
     handle: ShutdownHandle,
     /// Held by the accepting task until the socket is closed.
@@ -211,7 +216,7 @@ impl ListenerHandle {
     }
 }
 
-fn has_address(listener: &StdListener, address: SocketAddr) -> bool {
+fn has_address(listener: &TcpListener, address: SocketAddr) -> bool {
     listener.local_addr().is_ok_and(|local| local == address)
 }
 
@@ -393,13 +398,12 @@ impl Worker {
             match command {
                 WorkerCommand::Listen(listener, kind) => {
                     let address = listener.local_addr()?;
-                    let copy = listener.try_clone()?;
-                    let listener = TcpListener::from_std(listener)?;
+                    let copy = Arc::new(TcpListener::from_std(listener)?);
                     let (handle, stop) = Shutdown::new();
                     let closed = Rc::new(Cell::new(None));
                     accepting.spawn_local(Rc::clone(&self).accept_all(
                         Rc::clone(&closed),
-                        listener,
+                        Arc::clone(&copy),
                         kind,
                         stop,
                         drain_guard.clone(),
@@ -437,7 +441,7 @@ impl Worker {
                     let copies = listening.values().flatten().map(|listening| &listening.copy);
                     for copy in copies.chain(admin.as_ref().map(|(copy, _)| copy)) {
                         // The receiver may have given up waiting.
-                        let _ = sender.send(copy.try_clone()?);
+                        let _ = sender.send(Arc::clone(copy));
                     }
                 }
             }
@@ -461,7 +465,7 @@ impl Worker {
         // Wait for the remaining connections.
         let drain = self.serving().generation.timeouts.drain;
         let has_finished = if has_rounds {
-            self.drain_in_rounds(&kept, all_closed, drain).await?
+            self.drain_in_rounds(&kept, all_closed, drain).await
         } else {
             timeout(drain, all_closed.recv()).await.is_ok()
         };
@@ -472,8 +476,8 @@ impl Worker {
     }
 
     /// Starts to serve admin requests. Returns a copy of the socket.
-    fn serve_admin(&self, listener: StdListener) -> io::Result<(StdListener, JoinHandle<()>)> {
-        let copy = listener.try_clone()?;
+    fn serve_admin(&self, listener: StdListener) -> io::Result<(Arc<TcpListener>, JoinHandle<()>)> {
+        let copy = Arc::new(TcpListener::from_std(listener.try_clone()?)?);
         let sources = admin::Sources {
             generation: self.shared.generation.clone(),
             metrics: Arc::clone(&self.shared.metrics),
@@ -490,7 +494,7 @@ impl Worker {
         self: Rc<Self>,
         // Parameters are dropped in reverse order, so this is dropped after the listener.
         _closed: Rc<Cell<Option<CloseSignal>>>,
-        listener: TcpListener,
+        listener: Arc<TcpListener>,
         kind: ListenerKind,
         mut stop: Shutdown,
         drain_guard: mpsc::Sender<Infallible>,
@@ -502,7 +506,7 @@ impl Worker {
             let accepted = tokio::select! {
                 biased;
                 () = stop.requested() => {
-                    return self.accept_queued(listener, &listener_info, &drain_guard);
+                    return self.accept_queued(&listener, &listener_info, &drain_guard);
                 }
                 accepted = listener::accept(&listener) => accepted,
             };
@@ -533,18 +537,12 @@ impl Worker {
     /// these clients would be disconnected without a reason.
     fn accept_queued(
         self: &Rc<Self>,
-        listener: TcpListener,
+        listener: &TcpListener,
         listener_info: &ListenerInfo,
         drain_guard: &mpsc::Sender<Infallible>,
     ) {
-        // This bypasses the runtime, which may not know of these connections yet.
-        let Ok(listener) = listener.into_std() else { return };
         for _ in 0..listener::BACKLOG {
-            let accepted = listener.accept().and_then(|(stream, remote)| {
-                stream.set_nonblocking(true)?;
-                Ok((TcpStream::from_std(stream)?, remote))
-            });
-            match accepted {
+            match listener::try_accept(listener) {
                 Ok((stream, remote)) => {
                     let Ok(permit) = self.shared.connections.try_acquire() else { return };
                     self.spawn(stream, remote, listener_info, permit, drain_guard);

@@ -2,6 +2,7 @@
 //! because an engine's sandbox forbids it to create sockets.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
@@ -44,11 +45,15 @@ pub(crate) fn serve(config: &Config, device: &Device) {
     loop {
         connections.retain(|_, thread| !thread.is_finished());
         for path in link.sockets() {
-            connections.entry(path).or_insert_with_key(|path| {
-                let link = Arc::clone(&link);
-                let path = path.clone();
-                thread::spawn(move || link.connect(&path))
-            });
+            let Entry::Vacant(entry) = connections.entry(path.clone()) else { continue };
+            let shared = Arc::clone(&link);
+            match thread::Builder::new().spawn(move || shared.connect(&path)) {
+                Ok(thread) => _ = entry.insert(thread),
+                Err(error) if link.warnings.admit().is_some() => {
+                    tracing::warn!(%error, "can't start a thread for an engine; trying again");
+                }
+                Err(_) => {}
+            }
         }
         thread::sleep(POLL_INTERVAL);
     }

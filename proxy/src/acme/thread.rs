@@ -5,7 +5,7 @@ use std::io;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -57,7 +57,9 @@ impl Thread {
                     _ = stopped => {}
                 }
                 let deadline = Instant::now() + CLEANUP_TIMEOUT;
-                while runtime.metrics().num_alive_tasks() > 0 && Instant::now() < deadline {
+                while runtime.metrics().num_alive_tasks() > crate::runtime::OWN_TASKS
+                    && Instant::now() < deadline
+                {
                     sleep(CLEANUP_POLL_INTERVAL).await;
                 }
             });
@@ -65,7 +67,7 @@ impl Thread {
             drop(runtime);
             drop(exit);
         })?;
-        let runtime = Builder::new_current_thread().enable_all().thread_name("acme").build()?;
+        let runtime = crate::runtime::new("acme")?;
         // The thread is waiting for it, so this can't fail.
         let _ = hand_over.send(runtime);
         Ok(Self { _stop: stop, exited: Some(exited) })

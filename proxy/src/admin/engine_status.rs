@@ -90,7 +90,9 @@ impl StatusCollector {
             })
             .collect();
         let deadline = Instant::now() + REPLY_TIMEOUT;
-        let mut all = EngineStatus { ready: true, ..EngineStatus::default() };
+        // A worker that has exited serves nobody.
+        let ready = pending.len() == self.workers.len();
+        let mut all = EngineStatus { ready, ..EngineStatus::default() };
         for reply in pending {
             match timeout_at(deadline, reply).await {
                 Ok(Ok(WorkerReply { signers, counts, stores, devices, reports })) => {
@@ -100,7 +102,7 @@ impl StatusCollector {
                     all.add(signers);
                     all.counts += counts;
                 }
-                Ok(Err(_exited)) => {}
+                Ok(Err(_exited)) => all.ready = false,
                 Err(_elapsed) => {
                     all.unresponsive_workers += 1;
                     all.ready = false;

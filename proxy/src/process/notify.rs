@@ -1,7 +1,6 @@
 //! Notifications to the service manager.
 
 use std::io;
-use std::net::TcpListener;
 use std::os::fd::AsFd;
 
 use keycore_service::notify::{NOTIFY_SOCKET, Notifier};
@@ -23,7 +22,7 @@ pub(crate) fn has_descriptor_store() -> bool {
 
 /// Leaves listening sockets with the service manager. It passes them to the next process, or closes
 /// them if the service is stopped.
-pub(crate) fn store_listeners(listeners: &[TcpListener]) -> io::Result<()> {
+pub(crate) fn store_listeners(listeners: &[impl AsFd]) -> io::Result<()> {
     let notifier = Notifier::from_env()?;
     listeners.iter().try_for_each(|listener| {
         notifier.send_with_descriptor("FDSTORE=1\nFDNAME=listener", listener.as_fd())

@@ -211,8 +211,8 @@ impl Reloader {
         self.inner.state().ports.clone()
     }
 
-    /// Returns duplicates of all TCP listeners, including the admin listener.
-    pub(crate) async fn sockets(&self) -> Vec<TcpListener> {
+    /// Returns all TCP listeners, including the admin listener.
+    pub(crate) async fn sockets(&self) -> Vec<Arc<tokio::net::TcpListener>> {
         let (to, mut copies) = mpsc::unbounded_channel();
         (0..self.inner.workers.len())
             .for_each(|worker| self.inner.command(worker, WorkerCommand::Share(to.clone())));

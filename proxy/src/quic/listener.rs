@@ -100,7 +100,7 @@ impl Listener {
         let mut secret = Zeroizing::new([0; 32]);
         aws_lc_rs::rand::fill(&mut *secret).map_err(|_| io::Error::other("no random bytes"))?;
         Ok(Self {
-            readiness: UdpSocket::from_std(port.socket(slot).0.try_clone()?)?,
+            readiness: UdpSocket::from_std(port.duplicate(slot)?)?,
             socket: Socket::new(port, slot, metrics),
             token_key: Arc::new(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &*secret)),
             resets: Throttle::with_burst(RESET_RATE.0, RESET_RATE.1),

@@ -7,6 +7,7 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Mutex, PoisonError};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use quinn_udp::UdpSocketState;
@@ -28,6 +29,9 @@ pub(crate) struct Port {
     socket_set: u8,
     /// quinn's state for each socket of the set.
     states: Vec<UdpSocketState>,
+    /// A duplicate of each socket of the set, for its worker's runtime. They are made in advance,
+    /// so that a lack of descriptors fails the reload instead of the worker.
+    duplicates: Vec<Mutex<Option<UdpSocket>>>,
 }
 
 impl Port {
@@ -77,9 +81,11 @@ impl Port {
         sockets: Vec<UdpSocket>,
         socket_set: u8,
     ) -> io::Result<Self> {
-        let mut port = Self { address, sockets, socket_set, states: Vec::new() };
+        let mut port =
+            Self { address, sockets, socket_set, states: Vec::new(), duplicates: Vec::new() };
         for slot in 0..port.slots() {
             let socket = &port.sockets[usize::from(port.socket_index(slot))];
+            port.duplicates.push(Mutex::new(Some(socket.try_clone()?)));
             port.states.push(UdpSocketState::new(socket.into())?);
             SockRef::from(socket).set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
             SockRef::from(socket).set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
@@ -113,6 +119,12 @@ impl Port {
     /// The kernel's index of a socket of this set.
     pub(super) fn socket_index(&self, slot: usize) -> u16 {
         (usize::from(self.socket_set) * self.slots() + slot) as u16
+    }
+
+    /// Returns a duplicate of a socket of this set. The first call for a slot can't fail.
+    pub(super) fn duplicate(&self, slot: usize) -> io::Result<UdpSocket> {
+        let prepared = self.duplicates[slot].lock().unwrap_or_else(PoisonError::into_inner).take();
+        prepared.map_or_else(|| self.socket(slot).0.try_clone(), Ok)
     }
 
     pub(super) fn socket(&self, slot: usize) -> (&UdpSocket, &UdpSocketState) {

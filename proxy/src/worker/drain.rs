@@ -6,9 +6,8 @@
 //! Otherwise they accept again until those connections have closed, and then drain the new ones.
 
 use std::convert::Infallible;
-use std::io;
-use std::net::TcpListener as StdListener;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -58,10 +57,10 @@ impl Worker {
     /// have closed. Returns whether all connections did.
     pub(super) async fn drain_in_rounds(
         self: &Rc<Self>,
-        sockets: &[(StdListener, ListenerKind)],
+        sockets: &[(Arc<TcpListener>, ListenerKind)],
         mut all_closed: mpsc::Receiver<Infallible>,
         limit: Duration,
-    ) -> io::Result<bool> {
+    ) -> bool {
         let DrainRounds { last_busy, barrier, .. } = &self.shared.drain_rounds;
         let deadline = Instant::now() + limit;
         let mut has_timed_out = false;
@@ -76,14 +75,14 @@ impl Worker {
                 || timeout_at(deadline, barrier.wait()).await.is_err()
                 || last_busy.load(SeqCst) < round
             {
-                return Ok(is_idle && !has_timed_out);
+                return is_idle && !has_timed_out;
             }
             let (guard, next_closed) = mpsc::channel(1);
             let (round_end, shutdown) = Shutdown::new();
             self.drain_signal.replace(shutdown.clone());
             let mut accepting = JoinSet::new();
             for (socket, kind) in sockets {
-                let listener = TcpListener::from_std(socket.try_clone()?)?;
+                let listener = Arc::clone(socket);
                 let stop = shutdown.clone();
                 let worker = Rc::clone(self);
                 accepting.spawn_local(worker.accept_all(

@@ -132,6 +132,15 @@ pub(super) async fn accept(
     Ok((stream, remote))
 }
 
+/// Accepts a connection that is already waiting, even if the runtime does not know of it yet.
+pub(super) fn try_accept(
+    listener: &tokio::net::TcpListener,
+) -> io::Result<(TcpStream, SocketAddr)> {
+    let (socket, remote) = SockRef::from(listener).accept()?;
+    socket.set_nonblocking(true)?;
+    Ok((TcpStream::from_std(socket.into())?, remote.as_socket().ok_or(io::ErrorKind::InvalidData)?))
+}
+
 fn socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {

@@ -79,7 +79,7 @@ impl Process {
         if status.is_none() {
             let _ = self.child.kill();
             if self.wait_until(Instant::now() + KILL_TIMEOUT, &meanwhile).is_none() {
-                thread::spawn(move || self.child.wait());
+                let _stays_a_zombie = thread::Builder::new().spawn(move || self.child.wait());
             }
         }
         status

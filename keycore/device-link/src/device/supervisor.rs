@@ -290,9 +290,13 @@ impl Supervisor<'_> {
     fn retire(&mut self, process: Process) {
         process.sender.close();
         let deadline = Instant::now() + self.config.child.exit_timeout;
-        self.exiting.push(thread::spawn(move || {
-            process.reap(deadline, || {});
-        }));
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let reap = move |process: Process| _ = process.reap(deadline, || {});
+        self.exiting.extend(thread::Builder::new().spawn(move || receiver.iter().for_each(reap)));
+        // Without a free thread, this one has to wait.
+        if let Err(unsent) = sender.send(process) {
+            reap(unsent.0);
+        }
     }
 
     /// Handles all messages of one read, so that a reply that has arrived never counts as late.

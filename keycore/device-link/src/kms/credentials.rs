@@ -71,7 +71,7 @@ impl CredentialSource {
             *refresh_at = next_refresh(credentials);
             let loader = Arc::clone(&self.loader);
             let current = Arc::clone(&self.current);
-            std::thread::spawn(move || {
+            let _retried_later = std::thread::Builder::new().spawn(move || {
                 if let Ok(loaded) = loader.load() {
                     *lock(&current) = Some(loaded);
                 }

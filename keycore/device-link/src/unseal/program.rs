@@ -73,13 +73,14 @@ impl UnwrapProgram {
         let timed_out = || self.error(format!("did not finish within {:?}", self.timeout));
         let (sender, receiver) = mpsc::channel();
         let stdout = child.stdout.take();
-        std::thread::spawn(move || {
+        let reader = std::thread::Builder::new().spawn(move || {
             // Allocate once, because reallocation would leave copies in memory.
             let mut output = Zeroizing::new(Vec::with_capacity(MAX_OUTPUT_LEN + 2));
             let read =
                 stdout.map(|pipe| pipe.take(MAX_OUTPUT_LEN as u64 + 1).read_to_end(&mut output));
             let _ = sender.send(read.transpose().map(|_| output));
         });
+        reader.map_err(|error| self.error(format!("can't be read: {error}")))?;
         let output = receiver.recv_timeout(self.timeout).map_err(|_| timed_out())?;
         let output = output.map_err(|error| self.error(format!("can't be read: {error}")))?;
         if output.len() > MAX_OUTPUT_LEN {

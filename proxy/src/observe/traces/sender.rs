@@ -116,7 +116,7 @@ impl Sender {
         self,
         spans: mpsc::Receiver<Vec<Span>>,
     ) -> io::Result<std::sync::mpsc::Receiver<Infallible>> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = crate::runtime::new("traces")?;
         let (exit_guard, exited) = std::sync::mpsc::channel();
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             let _exit_guard = exit_guard;

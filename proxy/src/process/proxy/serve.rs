@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval for looking for a password file that was missing at the start.
 const PASSWORD_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for the workers to return duplicates of their listeners.
+/// Timeout for the workers to return their listeners.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Proxy {
@@ -59,10 +59,7 @@ impl Proxy {
     pub fn run(mut self, on_serving: impl FnOnce()) -> Result<(), RunError> {
         process::raise_file_limit(self.shared.generation.borrow().limits.connections);
         let (handle, shutdown) = Shutdown::new();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(RunError::Start)?;
+        let runtime = crate::runtime::new("blocking").map_err(RunError::Start)?;
         let (signals, background) = {
             // Registering signal handlers needs a runtime context.
             let _guard = runtime.enter();
@@ -105,11 +102,13 @@ impl Proxy {
             let shared = Arc::clone(&self.shared);
             let shutdown = shutdown.clone();
             let exit_sender = exit_sender.clone();
+            // A failure here ends an upgrade before the previous process drains.
+            let runtime = crate::runtime::new("blocking").map_err(RunError::Start)?;
             let thread =
                 thread::Builder::new().name(format!("worker-{}", setup.number)).spawn(move || {
                     // The guard is dropped even if the thread panics.
                     let _exit_guard = ExitGuard(exit_sender);
-                    worker::run(shared, setup, shutdown)
+                    worker::run(runtime, shared, setup, shutdown)
                 });
             workers.threads.push(thread.map_err(RunError::Start)?);
         }
@@ -204,6 +203,8 @@ impl MainThread {
         if let Some(predecessor) = predecessor {
             let listen = || self.reloader.listen(listeners);
             let result = tokio::select! {
+                biased;
+                _ = exited.recv() => Err(RunError::TakeOver("a worker has exited".to_owned())),
                 result = take_over(predecessor, &self.shared, &workers, listen) => result,
                 () = self.signals.next() => {
                     Err(RunError::TakeOver("received a termination signal".to_owned()))

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -24,8 +25,13 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
 /// Timeout for writing the answer, and the pause after `accept` has failed.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The socket on which the proxy receives requests. `None` if it could not be bound.
-pub(super) struct Requests(Option<UnixListener>);
+/// The socket on which the proxy receives requests.
+pub(super) struct Requests {
+    /// `None` if it could not be bound.
+    listener: Option<UnixListener>,
+    /// Closed if no descriptor is free, so that the client still gets an answer.
+    spare: Option<OwnedFd>,
+}
 
 impl Requests {
     pub(super) fn bind(config: &Path) -> Self {
@@ -33,16 +39,18 @@ impl Requests {
         let listener = UnixListener::bind(name).inspect_err(|error| {
             tracing::warn!(%error, "`hsm-proxy reload` can't reach this process: send SIGHUP");
         });
-        Self(listener.ok())
+        Self { listener: listener.ok(), spare: None }
     }
 
     /// Waits for the next request. Cancel safe.
-    pub(super) async fn next(&self) -> Request {
-        let Some(listener) = &self.0 else { return std::future::pending().await };
+    pub(super) async fn next(&mut self) -> Request {
+        let Some(listener) = &self.listener else { return std::future::pending().await };
+        self.spare = self.spare.take().or_else(|| listener.as_fd().try_clone_to_owned().ok());
         loop {
             match listener.accept().await {
                 Ok((stream, _)) if is_own_user(&stream) => return Request(stream),
                 Ok(_) => {}
+                Err(_) if self.spare.take().is_some() => {}
                 Err(_) => sleep(IO_TIMEOUT).await,
             }
         }

@@ -40,7 +40,7 @@ async fn follow_triggers(
     reloader: Reloader,
     mut watched: WatchedConfig,
     mut hangup: Signal,
-    requests: Requests,
+    mut requests: Requests,
 ) -> Infallible {
     let mut backoff: Option<Backoff> = None;
     loop {

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::io::{self, IoSlice, Read};
 use std::mem::MaybeUninit;
-use std::net::TcpListener;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -65,7 +64,7 @@ impl Program {
     /// Returns an [`UpgradeError`], after killing and reaping the new process.
     pub(crate) fn spawn_successor(
         &self,
-        listeners: &[TcpListener],
+        listeners: &[impl AsFd],
         ports: &[Arc<Port>],
         certificates: &[RetainedChain],
         servers: &SavedServers,
@@ -102,7 +101,7 @@ impl Program {
 
 fn send_all(
     socket: &UnixStream,
-    listeners: &[TcpListener],
+    listeners: &[impl AsFd],
     ports: &[Arc<Port>],
     certificates: &[RetainedChain],
     servers: &SavedServers,
