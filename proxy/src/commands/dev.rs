@@ -80,9 +80,11 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
         engines: &engines,
         certificate: &certificate,
     };
-    let result = proxy.run(|| banner.print()).map_err(DevError::proxy);
-    engines.stop();
-    result
+    let result = proxy.run(|| {
+        engines.drain_on_exit();
+        banner.print();
+    });
+    result.map_err(DevError::proxy).and(engines.stop())
 }
 
 /// Checks that the address can be bound, before any engine is started or cluster created. This

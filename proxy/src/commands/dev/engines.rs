@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, waitid};
 
 use super::error::DevError;
 use super::state::StateDir;
@@ -22,6 +22,7 @@ pub(super) struct Engines {
     /// The supervisor exits when this pipe is closed, which also happens if this process is killed.
     stdin: Option<ChildStdin>,
     sockets: Vec<PathBuf>,
+    log: PathBuf,
 }
 
 impl Engines {
@@ -53,7 +54,7 @@ impl Engines {
         let stdin = supervisor.stdin.take();
         let sockets =
             (0..replicas).map(|n| state.run_dir().join(format!("engine-{n}.sock"))).collect();
-        let mut engines = Self { supervisor, stdin, sockets };
+        let mut engines = Self { supervisor, stdin, sockets, log: log.clone() };
         engines.wait_until_up(&log)?;
         Ok(engines)
     }
@@ -63,9 +64,29 @@ impl Engines {
         &self.sockets
     }
 
-    /// Stops the engines and waits for them to exit.
-    pub(super) fn stop(mut self) {
-        self.shut_down();
+    /// Drains this process when the supervisor exits. Its signal handlers must be installed.
+    pub(super) fn drain_on_exit(&self) {
+        let pid = Pid::from_child(&self.supervisor);
+        let watcher = std::thread::Builder::new().name("engines".to_owned()).spawn(move || {
+            let exited = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            if rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), exited)).is_ok() {
+                let _own_process = kill_process(getpid(), Signal::TERM);
+            }
+        });
+        if let Err(error) = watcher {
+            tracing::warn!(%error, "can't watch the engines' supervisor");
+        }
+    }
+
+    /// Stops the engines and waits for them to exit. Fails if their supervisor has died before.
+    pub(super) fn stop(mut self) -> Result<(), DevError> {
+        match self.supervisor.try_wait() {
+            Ok(Some(status)) if !status.success() => Err(DevError::EnginesNotUp {
+                reason: format!("hsm-engine exited with {status}"),
+                log: self.log.clone(),
+            }),
+            _ => Ok(()),
+        }
     }
 
     fn wait_until_up(&mut self, log: &Path) -> Result<(), DevError> {

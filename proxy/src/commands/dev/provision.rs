@@ -143,10 +143,11 @@ fn ensure_certificates(
     Ok(())
 }
 
-/// Whether the first certificate in the file matches `key` and is not due for renewal.
+/// Whether the first certificate in the file matches `key`, is valid, and is not due for renewal.
 fn is_current(path: &Path, key: &KeyInfo, now: OffsetDateTime) -> bool {
     let Ok(certificate) = crate::certs::chain::Chain::load(path) else { return false };
     Some(certificate.spki_sha256()) == key.spki_sha256
+        && certificate.not_before() <= now
         && certificate.not_after() > now + RENEW_BEFORE
 }
 
