@@ -47,6 +47,11 @@ pub trait KeySource: Send + Sync {
         Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))
     }
 
+    /// Returns the periods that have a secret. Called like [`KeySource::ticket_secret`].
+    fn ticket_periods(&self) -> TicketFuture<'_, Vec<u64>> {
+        Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))
+    }
+
     /// Destroys the secret of a period for all proxies. Called like [`KeySource::ticket_secret`].
     fn forget_ticket_secret(&self, _period: u64) -> TicketFuture<'_, ()> {
         Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))

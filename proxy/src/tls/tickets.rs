@@ -31,8 +31,8 @@ use ticketer::Ticketer;
 /// How long a key encrypts new tickets, in seconds. It decrypts them for one more period, so a
 /// ticket is valid for one to two periods.
 ///
-/// Period numbers depend on this length. If it changes, the proxies no longer find the old keys
-/// (`hsm-proxy-tickets-N`), which stay in the engines until they are deleted by hand.
+/// Period numbers depend on this length. If it changes, proxies of different versions delete each
+/// other's keys (`hsm-proxy-tickets-N`).
 pub(crate) const PERIOD: u64 = TICKET_PERIOD;
 
 /// The delay before retrying a key that could not be fetched.
@@ -44,7 +44,7 @@ const MAX_SLEEP: Duration = Duration::from_secs(60);
 /// How often the state of the login is polled.
 const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many old periods are searched for keys that no proxy has deleted: ten days.
+/// How many old periods are searched if the key source can't list its keys: ten days.
 const CLEANUP_PERIODS: u64 = 40;
 
 /// The ticket keys of this process. They survive reloads.
@@ -96,7 +96,7 @@ impl TicketKeys {
         source: impl Fn() -> TicketKeySource,
         keys: Arc<dyn KeySource>,
     ) {
-        let mut last_cleanup = 0;
+        let mut last_cleanup = None;
         let mut login = keys.login_state();
         loop {
             let now = period_now();
@@ -110,17 +110,8 @@ impl TicketKeys {
                     true
                 }
             };
-            if complete && source == TicketKeySource::Engines && last_cleanup < now {
-                let first = if last_cleanup == 0 {
-                    now.saturating_sub(CLEANUP_PERIODS)
-                } else {
-                    last_cleanup.saturating_sub(2)
-                };
-                for period in first..now.saturating_sub(1) {
-                    // A failure is ignored: another proxy deletes the key, or has done so.
-                    let _ = keys.forget_ticket_secret(period).await;
-                }
-                last_cleanup = now;
+            if complete && source == TicketKeySource::Engines && last_cleanup != Some(now) {
+                last_cleanup = delete_unused(&*keys, now).await.ok().map(|()| now);
             }
             let delay = if complete { MAX_SLEEP.min(until_next_period()) } else { RETRY_INTERVAL };
             login = self.watch_login(&*keys, login, delay).await;
@@ -241,6 +232,24 @@ impl fmt::Debug for TicketKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TicketKeys(…)")
     }
+}
+
+/// Deletes the keys whose tickets have expired, and those that a wrong clock has left behind.
+async fn delete_unused(keys: &dyn KeySource, now: u64) -> Result<(), TicketSecretError> {
+    let periods = match keys.ticket_periods().await {
+        Err(TicketSecretError::NotOffered | TicketSecretError::Refused(_)) => {
+            (now.saturating_sub(CLEANUP_PERIODS)..now).collect()
+        }
+        listed => listed?,
+    };
+    for period in periods.into_iter().filter(|period| !ring::is_in_use(*period, now)) {
+        match keys.forget_ticket_secret(period).await {
+            // Another attempt would fail too.
+            Err(TicketSecretError::NotOffered | TicketSecretError::Refused(_)) => {}
+            deleted => deleted?,
+        }
+    }
+    Ok(())
 }
 
 fn period_now() -> u64 {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use keycore_client::{EngineStatus, Error, FailureKind, Pool};
 use keycore_wire::{
     Attribute, Attributes, Blame, DeleteKey, FindKey, GenerateKey, Hash, IdempotencyKey,
-    KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyTemplate, RefusalCode, SignData,
-    SignMechanism,
+    KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyTemplate, ListKeys, RefusalCode,
+    SignData, SignMechanism,
 };
 use rustls::crypto::aws_lc_rs::default_provider;
 use tokio::time::Instant;
@@ -23,6 +23,8 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ticket secret is the HMAC of this text, so the key itself never leaves the engines.
 const DERIVATION_INPUT: &[u8] = b"hsm-proxy session tickets, version 1";
+
+const LABEL_PREFIX: &str = "hsm-proxy-tickets-";
 
 const ALGORITHM: KeyAlgorithm = KeyAlgorithm::GenericSecret(32);
 
@@ -50,6 +52,21 @@ pub(super) async fn secret(
         Ok(secret) => Ok(Some(TicketSecret::new(secret))),
         Err(_) => {
             Err(TicketSecretError::Refused("the engine's MAC is not 32 bytes long".to_owned()))
+        }
+    }
+}
+
+/// Returns the periods that have a key.
+pub(super) async fn periods(pool: &Pool) -> Result<Vec<u64>, TicketSecretError> {
+    let period = |key: &KeyInfo| key.label.as_str().strip_prefix(LABEL_PREFIX)?.parse::<u64>().ok();
+    let mut periods = Vec::new();
+    let mut after = None;
+    loop {
+        let page = pool.call(&ListKeys { after, limit: u16::MAX }, deadline()).await?;
+        periods.extend(page.keys.iter().filter_map(period));
+        after = page.keys.last().filter(|_| page.more).map(|key| key.id);
+        if after.is_none() {
+            return Ok(periods);
         }
     }
 }
@@ -175,7 +192,7 @@ async fn generate(pool: &Pool, period: u64) -> Result<Option<KeyId>, TicketSecre
 }
 
 fn label(period: u64) -> Result<KeyLabel, TicketSecretError> {
-    let label = format!("hsm-proxy-tickets-{period}").parse();
+    let label = format!("{LABEL_PREFIX}{period}").parse();
     label.map_err(|error: keycore_wire::InvalidName| TicketSecretError::Refused(error.to_string()))
 }
 

@@ -106,7 +106,7 @@ impl Ring {
             .max_by_key(|key| (key.period, key.origin));
         self.current = newest.cloned();
         let current = self.current.as_ref().map_or(now, |current| current.period);
-        self.keys.retain(|key| key.period.saturating_add(1) >= now || key.period == current);
+        self.keys.retain(|key| is_in_use(key.period, now) || key.period == current);
     }
 
     /// Returns the key for new tickets.
@@ -118,4 +118,10 @@ impl Ring {
     pub(super) fn find(&self, name: &[u8]) -> Option<&TicketKey> {
         self.keys.iter().find(|key| key.name == name).map(|key| &**key)
     }
+}
+
+/// Whether any proxy may need this period's key. One whose clock is slightly ahead may already have
+/// prepared the period after the next.
+pub(super) fn is_in_use(period: u64, now: u64) -> bool {
+    (now.saturating_sub(1)..=now.saturating_add(2)).contains(&period)
 }

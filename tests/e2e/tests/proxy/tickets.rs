@@ -93,6 +93,23 @@ fn a_session_resumes_on_another_proxy_and_after_a_restart() {
 }
 
 #[test]
+fn the_keys_of_a_wrong_clock_are_deleted() {
+    let stack = Stack::start();
+    for period in [1, 9_999_999] {
+        let generate = ["key", "generate-symmetric", "generic-secret", "--label"];
+        run(stack.hsm_as("web").args(generate).arg(format!("hsm-proxy-tickets-{period}")))
+            .success();
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let _proxy = start(&stack, directory.path(), "proxy", "");
+    wait::eventually("both keys are deleted", || {
+        let keys = run(stack.hsm_as("web").args(["--output", "json", "key", "list"])).success();
+        !keys.contains("tickets-1\"") && !keys.contains("tickets-9999999")
+    });
+    assert!(ticket_keys(&stack) >= 2);
+}
+
+#[test]
 fn sessions_with_per_process_ticket_keys_resume_nowhere_else() {
     let openssl = tool::require("openssl");
     let stack = Stack::start();
