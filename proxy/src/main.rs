@@ -10,5 +10,7 @@ use handshake_fiber::{Mimalloc, WipingAllocator};
 static ALLOCATOR: WipingAllocator<Mimalloc> = WipingAllocator::new(Mimalloc::new());
 
 fn main() -> ExitCode {
+    // A huge page stays resident as a whole, so memory would grow with each thread and reload.
+    let _unsupported = rustix::thread::disable_transparent_huge_pages(true);
     hsm_proxy::cli::main_with_version(keycore_version::version!())
 }

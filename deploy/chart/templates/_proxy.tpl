@@ -74,10 +74,6 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 - name: proxy
   {{- include "hsm.container" (list .root "hsm-proxy" 990) | nindent 2 }}
   command: [hsm-proxy, run, --config, /etc/hsm/proxy.toml]
-  {{- if $controlled }}
-  # With huge pages, frequent reloads double the resident memory.
-  env: [{name: MIMALLOC_ALLOW_THP, value: "0"}]
-  {{- end }}
   ports:
     {{- if not $controlled }}
     - {name: https, containerPort: 8443}
