@@ -15,6 +15,7 @@ mod layers;
 pub mod process;
 pub mod release;
 mod scan;
+mod soak;
 mod test;
 pub mod tools;
 mod windows;
@@ -42,6 +43,9 @@ enum Command {
     /// Checks all sets of key attributes, and runs a bounded search for operations that reveal or
     /// misuse a key.
     Verify,
+    /// Serves paced traffic while engines are killed and frozen, and servers reload and upgrade.
+    /// Fails if a request is lost, or a server keeps growing.
+    Soak(soak::Soak),
     /// Builds the programs as they are shipped, with profile-guided optimization of hsm-proxy.
     Release(release::Release),
     /// Builds .deb and .rpm packages and a tarball; checks, signs or reproduces them.
@@ -68,6 +72,7 @@ pub fn run() -> ExitCode {
         Command::Dev(dev) => dev.run(),
         Command::Test(test) => test.run(),
         Command::Verify => test::Test::verification().run(),
+        Command::Soak(soak) => soak.run(),
         Command::Release(release) => release.run(),
         Command::Dist(dist) => dist.run(),
         Command::Images(images) => images.run(),
