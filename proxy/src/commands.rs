@@ -1,6 +1,7 @@
 //! The subcommands of `hsm-proxy`.
 
 mod acme;
+mod admin_client;
 mod certificates;
 pub(crate) mod check;
 pub mod cli;

@@ -11,7 +11,9 @@ use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
 use crate::commands::service::Service;
-use crate::commands::{DEFAULT_CONFIG, acme, certificates, check, drill, explain, renew};
+use crate::commands::{
+    DEFAULT_CONFIG, acme, admin_client, certificates, check, drill, explain, renew,
+};
 use crate::config::{Config, UpstreamUrl};
 use crate::import::{self, ImportError};
 use crate::process::proxy::Proxy;
@@ -67,6 +69,10 @@ enum Command {
     /// Exits with 1 if no proxy runs, the configuration is rejected, a changed setting needs a
     /// restart, or a site's files can't be used. A pending ACME order is no error.
     Reload(Service),
+    /// Request /readyz from the running proxy, as the health check of a container without curl.
+    ///
+    /// Needs proxy.admin-listen. Exits with 1 unless the proxy is ready.
+    Ready(Service),
     /// List each site's certificate, with its issuer, its expiry and its next renewal.
     ///
     /// Exits with 64 if the configuration is invalid, and with 1 if a certificate can't be read.
@@ -201,9 +207,11 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     };
     start_logging(match arguments.command {
         Command::Check(_) | Command::Dev(_) | Command::Drill(_) | Command::Renew(_) => "warn",
-        Command::Acme(_) | Command::Explain(_) | Command::Reload(_) | Command::Certificates(_) => {
-            "error"
-        }
+        Command::Acme(_)
+        | Command::Ready(_)
+        | Command::Explain(_)
+        | Command::Reload(_)
+        | Command::Certificates(_) => "error",
         Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
@@ -215,6 +223,7 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         }
         Command::Check(check) => check.run(),
         Command::Reload(service) => run_reload(&service),
+        Command::Ready(service) => run_ready(&service).unwrap_or_else(|error| fail(&*error, 1)),
         Command::Certificates(service) => {
             certificates::run(&service).unwrap_or_else(|error| fail(&*error, EX_USAGE))
         }
@@ -366,6 +375,18 @@ fn run_reload(service: &Service) -> ExitCode {
         Ok(Err(error)) => fail(&error, 1),
         Err(error) => fail(&error, EX_USAGE),
     }
+}
+
+fn run_ready(service: &Service) -> Result<ExitCode, Box<dyn std::error::Error>> {
+    let file = service.enter()?;
+    let admin = Config::load(file)?.proxy.admin_listen.ok_or_else(|| {
+        format!("set proxy.admin-listen in {}, and restart the proxy", file.display())
+    })?;
+    admin_client::get(admin, "/readyz")
+        .map_err(|error| format!("the proxy at {admin} is not ready: {error}"))?;
+    // If the write fails, the exit code still gives the result.
+    let _ = writeln!(std::io::stdout(), "the proxy is ready");
+    Ok(ExitCode::SUCCESS)
 }
 
 fn load(file: &Path) -> Result<(Config, EngineKeys), ExitCode> {

@@ -1,17 +1,11 @@
 //! Counts each engine's signatures during a drill, using the proxy's status report.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::net::SocketAddr;
 
 use serde::Deserialize;
 
-/// Timeout for requests to the admin listener.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum response size, far above that of any real report.
-const MAX_RESPONSE_LEN: u64 = 16 * 1024 * 1024;
+use crate::commands::admin_client;
 
 /// Signatures per engine since the proxy started. `None` if the status report was unavailable.
 pub(super) struct SignatureCounts(Option<BTreeMap<String, u64>>);
@@ -48,19 +42,9 @@ impl SignatureCounts {
     }
 }
 
-/// Fetches the status report. With HTTP/1.0, the response ends when the connection closes.
 fn report(admin: SocketAddr) -> Option<StatusReport> {
-    let mut stream = TcpStream::connect_timeout(&admin, ADMIN_TIMEOUT).ok()?;
-    stream.set_read_timeout(Some(ADMIN_TIMEOUT)).ok()?;
-    stream.set_write_timeout(Some(ADMIN_TIMEOUT)).ok()?;
-    write!(stream, "GET /status.json?since={} HTTP/1.0\r\nHost: {admin}\r\n\r\n", u64::MAX).ok()?;
-    let mut response = Vec::new();
-    stream.take(MAX_RESPONSE_LEN).read_to_end(&mut response).ok()?;
-    let (head, body) = std::str::from_utf8(&response).ok()?.split_once("\r\n\r\n")?;
-    if head.split(' ').nth(1) != Some("200") {
-        return None;
-    }
-    serde_json::from_str(body).ok()
+    let body = admin_client::get(admin, &format!("/status.json?since={}", u64::MAX)).ok()?;
+    serde_json::from_str(&body).ok()
 }
 
 #[cfg(test)]
