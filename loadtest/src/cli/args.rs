@@ -35,9 +35,13 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Runs handshakes, full ones by default, and reports their rate, latencies and failures.
+    #[command(after_help = "Example:
+  hsm-loadtest handshakes --connect 127.0.0.1:8443 --ca .hsm-dev/ca.pem --duration 10s")]
     Handshakes(HandshakesArgs),
     /// Kills or freezes an engine of `hsm-proxy dev` during a load, and fails if a client notices
     /// it.
+    #[command(after_help = "Example:
+  hsm-loadtest drill --kill 0 --at 3s --rate 100")]
     Drill {
         /// State directory of the running `hsm-proxy dev`.
         #[arg(long, value_name = "DIR", default_value = ".hsm-dev")]

@@ -1,5 +1,5 @@
 //! Consistency checks for the documentation: the tests, files and headings that it mentions exist,
-//! `docs/README.md` links to every page, and the tables of `docs/internals/security-claims.md` are
+//! `docs/SUMMARY.md` links to every page, and the tables of `docs/internals/security-claims.md` are
 //! complete.
 
 use std::fs;
@@ -18,7 +18,9 @@ fn read(path: &str) -> String {
 /// Returns the paths of the Markdown files in the repository.
 fn pages() -> Vec<String> {
     let mut pages = Vec::new();
-    for directory in ["", "docs/", "docs/internals/", "fuzz/", "loadtest/", "frontends/cng/"] {
+    for directory in
+        ["", "docs/", "docs/internals/", "docs/releases/", "fuzz/", "loadtest/", "frontends/cng/"]
+    {
         for entry in fs::read_dir(root().join(directory)).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
             if name.ends_with(".md") {
@@ -108,13 +110,13 @@ fn every_link_leads_to_a_file_and_a_heading() {
 
 #[test]
 fn the_index_links_to_every_page() {
-    let index = links(&read("docs/README.md"));
+    let index = links(&read("docs/SUMMARY.md"));
     let missing: Vec<_> = pages()
         .into_iter()
         .filter_map(|page| Some(page.strip_prefix("docs/")?.to_owned()))
-        .filter(|page| page != "README.md" && !index.contains(page))
+        .filter(|page| page != "SUMMARY.md" && !index.contains(page))
         .collect();
-    assert!(missing.is_empty(), "docs/README.md does not link to {missing:?}");
+    assert!(missing.is_empty(), "docs/SUMMARY.md does not link to {missing:?}");
 }
 
 #[test]

@@ -143,6 +143,42 @@ fn handshakes_recover_after_both_engines_are_killed() {
     });
 }
 
+#[test]
+#[ignore = "slow"]
+fn the_example_server_survives_a_frozen_and_a_killed_engine() {
+    let curl = tool::require("curl");
+    let stack = Stack::start();
+    let [address] = address::free();
+    let _server = Program::start(
+        Command::new(binary("hyper-server"))
+            .arg(address.to_string())
+            .args(["localhost.pem", "run"].map(|name| stack.state_dir().join(name)))
+            .arg("web")
+            .arg(stack.password_file("web")),
+    );
+    address::await_port("the example", address);
+    let get = || run(stack.curl(&curl).arg(format!("https://localhost:{}/", address.port())));
+    let assert_serves = || {
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| assert_eq!(get().success(), "Hello\n"));
+            }
+        });
+    };
+    assert_serves();
+    // Each fault moves the connections to the other engine, which is the next victim.
+    for replica in [0, 1] {
+        let _thaw = Thaw([stack.signal_engine(replica, Signal::STOP); 2]);
+        assert_serves();
+    }
+    let killed = stack.signal_engine(0, Signal::KILL);
+    assert_serves();
+
+    wait::eventually("the engine restarts", || stack.engine_pid(0) != killed);
+    let _thaw = Thaw([0, 1].map(|replica| stack.signal_engine(replica, Signal::STOP)));
+    assert_ne!(get().code, Some(0), "a handshake must fail without an engine");
+}
+
 struct Thaw([i32; 2]);
 
 impl Drop for Thaw {
