@@ -54,7 +54,10 @@ pub(super) fn find(name: &str) -> Result<PathBuf, CliError> {
         (None, None) => Err(CliError::setup(
             CliError::READ,
             format!("{name} was not found next to hsm or in $PATH"),
-            "install it: see docs/install.md",
+            format!(
+                "install it (docs/install.md). In a clone of this version: cargo build --release \
+                 --locked --bin {name} && sudo install -t /usr/local/bin target/release/{name}"
+            ),
         )),
     }
 }
