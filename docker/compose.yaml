@@ -5,11 +5,19 @@
 # The first run builds the images and creates the cluster. See docs/deploy.md for the variables
 # below, for rootless Docker, and for creating the cluster by hand.
 
+# All clones on a machine share this project and its keys, unless they set COMPOSE_PROJECT_NAME.
+name: hsm-proxy
+
 x-site: &site
   HSM_SITE: ${HSM_SITE:-localhost}
   HSM_UPSTREAM: ${HSM_UPSTREAM:-http://backend:80}
   HSM_ACME: ${HSM_ACME:-false}
   HSM_SERIAL: ${HSM_SERIAL:-1}
+
+x-health: &health
+  interval: 5s
+  timeout: 10s
+  start_period: 1m
 
 x-build: &build
   context: ..
@@ -39,9 +47,12 @@ services:
     command: [sh, /repository/docker/scripts/files.sh]
     user: "0:990"
     cap_add: [DAC_OVERRIDE]     # to read a clone that was made with umask 077
+    environment: { PROJECT: "${COMPOSE_PROJECT_NAME:-hsm-proxy}" }
     volumes:
       - ..:/repository:ro
       - files:/files
+      - state:/var/lib/hsm-engine:ro
+      - former-sockets:/former-sockets:ro
 
   secret:                       # provides the unseal secret, and exits
     <<: *engine
@@ -59,13 +70,10 @@ services:
   engine:
     <<: *engine
     build: *build
-    command:                    # prefers the original, so that a reload sees edits
-      - sh
-      - -c
-      - |
-        config=/etc/hsm/engine.toml
-        [ -r $$config ] || config=/files/engine.toml
-        exec hsm-engine run --config $$config
+    command: [sh, /files/engine.sh, run]
+    healthcheck:
+      <<: *health
+      test: [CMD, hsm, cluster, info]
     ulimits:
       core: 0
       # Keeps the engines out of swap. Where the limit can't be raised, the container won't start.
@@ -83,17 +91,23 @@ services:
       - sockets:/run/hsm-engine
     environment: { XDG_RUNTIME_DIR: /tmp }
 
-  setup:                        # creates the cluster and the site, and exits
+  setup:                        # creates the cluster and the site, checks edits, and exits
     <<: *engine
     command: [sh, /files/setup.sh]
+    user: "0:990"               # to check each file as the user that will read it
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER, SETGID, SETUID]
     environment: *site
     depends_on:
       files: { condition: service_completed_successfully }
       engine: { condition: service_started }
-    volumes:
+    volumes:                    # also list here what you add to `engine` or `proxy`
       - files:/files:ro
+      - ..:/repository:ro       # for ../unseal, which may not exist
+      - ./certs:/etc/hsm/certs:ro
       - secrets:/run/secrets
+      - state:/var/lib/hsm-engine
       - site:/etc/hsm/site
+      - proxy-state:/var/lib/hsm-proxy
       - sockets:/run/hsm-engine
 
   proxy:
@@ -101,13 +115,18 @@ services:
     image: localhost/hsm-proxy:0.4.0
     build: *build
     command: [hsm-proxy, run, --config, /etc/hsm/site/proxy.toml]
-    environment: *site          # so that a change restarts the proxy
+    healthcheck:
+      <<: *health
+      test: [CMD, hsm-proxy, ready, --config, /etc/hsm/site/proxy.toml]
+    extra_hosts: ["host.docker.internal:host-gateway"]
     user: "990:990"
     ports: ["443:8443", "80:8080"]
     stop_grace_period: 45s      # longer than timeouts.drain
     restart: unless-stopped
     depends_on:
-      setup: { condition: service_completed_successfully }
+      # After a rejected edit, the proxy starts with the last valid configuration.
+      setup: { condition: service_completed_successfully, required: false }
+      engine: { condition: service_started }
       backend: { condition: service_started }
     volumes:
       - ./proxy.toml:/etc/hsm/proxy.toml:ro
@@ -120,6 +139,11 @@ services:
     image: docker.io/library/nginx:stable
     logging: *logging
     restart: unless-stopped
+    healthcheck:                # a TCP port is open; this works in any image that has grep
+      <<: *health
+      test: [CMD, grep, -qsE, ": 0+:.{4} 0+:0000 0A", /proc/net/tcp, /proc/net/tcp6]
+    depends_on:
+      files: { condition: service_completed_successfully }
 
 volumes:
   files:
@@ -128,3 +152,6 @@ volumes:
   site:
   proxy-state:
   sockets:
+  # Reveals an installation from before this project had a name. It holds no data, which matters
+  # because `down --volumes` may delete every volume in this list.
+  former-sockets: { name: docker_sockets }

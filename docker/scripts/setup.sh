@@ -1,6 +1,7 @@
 #!/bin/sh
 # Creates the cluster, its users and the site's certificate, and writes the proxy's configuration
-# to the volume `site`. It resumes after an interruption, and repeats no step that has succeeded.
+# to the volume `site` if it is valid. It resumes after an interruption, and repeats no step that
+# has succeeded.
 set -eu
 export SECRETS=/run/secrets
 # shellcheck source=deploy/chart/scripts/steps.sh
@@ -9,6 +10,8 @@ cd /etc/hsm/site
 
 # The script logs in as the admin only while this file exists, since operators change the password.
 unfinished=$SECRETS/founding
+# The images of `cargo xtask images` have chown only within BusyBox.
+busybox=$(command -v busybox || :)
 
 refuse() {
     echo "$*"
@@ -25,9 +28,15 @@ create_cluster() {
         if echo "$info" | grep -o '"state":"[a-z]*"' | grep -qv uninitialized; then
             wait_for "all engines to open the store"
         fi
+        if [ ! -e $unfinished ] && { [ -e proxy.toml ] || [ -L proxy.toml ]; }; then
+            echo "The engines have no keys, but the volume 'site' belongs to an existing cluster."
+            echo "Restore a backup (docs/deploy.md). No new cluster was created."
+            exit 66
+        fi
         umask 077
         for name in admin ca web; do
             [ -s $SECRETS/$name ] || head -c 18 /dev/urandom | base64 >$SECRETS/$name
+            $busybox chown 991 $SECRETS/$name
         done
         # Certificates of an earlier cluster, whose volume was deleted.
         rm -f ./*.pem
@@ -62,16 +71,42 @@ configuration() {
     fi
 }
 
+# passes FILE OPTION... Sets $report.
+passes() {
+    report=$(hsm-proxy check --as hsm-proxy --config "$@" 2>&1)
+}
+
+# is_valid FILE
+is_valid() {
+    passes "$1" --for-reload || return
+    # Only the full check finds a wrong user or key. It must not block edits for a problem that
+    # exists already, or for a failed order, which the proxy retries.
+    [ -e proxy.toml ] && [ "$(cat "$1")" != "$(cat proxy.toml)" ] || return 0
+    passes "$1" || contains "$report" 'the last order failed' || ! (passes "$PWD/proxy.toml")
+}
+
+# install_configuration COMMAND... The running proxy reloads the file by itself.
+install_configuration() {
+    "$@" >proxy.toml.new
+    if ! is_valid "$PWD/proxy.toml.new"; then
+        # This container has no network, so it reaches no upstream.
+        echo "$report" | sed -e '/^warning upstream /d' -e "s|$PWD/proxy.toml.new|proxy.toml|g"
+        refuse "The proxy's configuration is unchanged. Fix proxy.toml or .env, and run this again."
+    fi
+    sync proxy.toml.new
+    mv proxy.toml.new proxy.toml
+    sync .
+}
+
 case $HSM_SITE in *[!A-Za-z0-9.-]*) refuse "HSM_SITE must be one DNS name" ;; esac
 case $HSM_UPSTREAM in *[\"\\\|\&]*) refuse 'HSM_UPSTREAM must not contain " \ | or &' ;; esac
 case $HSM_ACME in true | false) ;; *) refuse "HSM_ACME must be true or false" ;; esac
 case $HSM_SERIAL in *[!0-9]*) refuse "HSM_SERIAL must be a number" ;; esac
 
+sh /files/engine.sh check
 repeat create_cluster
 if [ ! -e $SECRETS/web ]; then
-    # A link, so that a reload sees edits. The images of `cargo xtask images` have ln only within
-    # BusyBox.
-    $(command -v busybox) ln -sf /etc/hsm/proxy.toml proxy.toml
+    install_configuration cat /files/proxy.toml
     echo "This cluster was created by hand, so the proxy uses proxy.toml without the variables."
     exit
 fi
@@ -86,8 +121,7 @@ if [ "$HSM_ACME" = false ]; then
         sh /files/sites.sh fetch "$label" "$certificate"
     fi
 fi
-configuration >proxy.toml.new
-mv proxy.toml.new proxy.toml
+install_configuration configuration
 
 echo
 echo "Address:           https://$HSM_SITE/"

@@ -39,6 +39,8 @@ const IMAGES: [Image; 5] = [
             ("hsm-engine", "hsm-store-link"),
             ("hsm-engine", "hsm-device-link"),
             ("hsm-tools", "hsm"),
+            // For the checks of docker/scripts/setup.sh, since the proxy's image has no shell.
+            ("hsm-proxy", "hsm-proxy"),
         ],
         has_shell: true,
         user: "991:991",

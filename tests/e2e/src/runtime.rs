@@ -121,7 +121,7 @@ impl Sandbox {
         let reference = format!("localhost/{name}:{}", env!("CARGO_PKG_VERSION"));
         match name {
             "hsm-engine" => {
-                let programs = [name, "hsm-store-link", "hsm"].map(binary);
+                let programs = [name, "hsm-store-link", "hsm", "hsm-proxy"].map(binary);
                 self.stand_in(&reference, "991:991", name, &programs)
             }
             "hsm-tools" => self.stand_in(&reference, "990:990", "hsm help", &[binary("hsm")]),

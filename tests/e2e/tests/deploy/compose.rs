@@ -14,10 +14,12 @@ const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
 const DIRECTORIES: &str = include_str!("../../../../docker/image/directories");
 
 const UP: &str = "docker compose up --detach";
+const SETUP: &str = "docker compose run --rm setup";
+const READY: &str = "docker compose exec proxy hsm-proxy ready --config /etc/hsm/site/proxy.toml";
 
 /// Prints the long-running containers with their start times, the secrets and the site's files.
 const STATE: &str = "docker inspect --format '{{.Id}} {{.State.StartedAt}}' $(docker compose ps -q)
-    for volume in secrets site; do cat ~/data/volumes/docker_$volume/_data/*; done";
+    for volume in secrets site; do cat ~/data/volumes/hsm-proxy_$volume/_data/*; done";
 
 #[test]
 fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
@@ -48,7 +50,7 @@ fn up_serves_a_site_that_survives_restarts() {
     docker.make_clone_private();
     // The sandbox protects this machine.
     docker.run("for path in /opt /proc/sys/vm/swappiness; do [ ! -w $path ]; done");
-    docker.run(UP);
+    docker.run("docker compose up --wait");
 
     let log = docker.run("docker compose logs --no-log-prefix setup");
     let printed = |name| log.lines().find_map(|line| line.strip_prefix(name)).expect(name).trim();
@@ -108,13 +110,77 @@ fn up_serves_a_site_that_survives_restarts() {
     let state = docker.run(STATE);
     docker.run(UP);
     assert_eq!(docker.run(STATE), state);
+
+    // Invalid edits cost no request. They stay in the files for the rest of the test.
+    assert_ne!(docker.try_run("HSM_UPSTREAM=htp://a docker compose up --wait").code, Some(0));
+    for (file, separator) in [("proxy.toml", ":"), ("engine.toml", ": line ")] {
+        docker.append(&format!("docker/{file}"), "compres = ['gzip']\n");
+        let line = docker.run(&format!("wc -l <{file}"));
+        let report = rejection(&docker);
+        assert!(report.contains(&format!("{file}{separator}{}:", line.trim())), "{report}");
+    }
+    await_progress();
     docker.append("docker/stop", "");
     wait::eventually("the client stops", || docker.path("docker/stopped").exists());
     assert_eq!(responses().unwrap().replace(PAGE, ""), "", "requests failed");
 
+    docker.reboot();
+    assert_eq!(docker.await_page("localhost"), certificate);
+    docker.run("docker compose kill engine");
+    wait::eventually("the health check fails", || {
+        let output = docker.try_run(READY);
+        output.code == Some(1) && output.stderr.contains("status 503")
+    });
     docker.down();
     docker.run(UP);
     assert_eq!(docker.await_page("localhost"), certificate);
+}
+
+#[test]
+#[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn a_backup_moves_the_former_project_to_new_volumes() {
+    let docker = Docker::with_images();
+    docker.append("docker/.env", "COMPOSE_PROJECT_NAME=docker\n");
+    docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
+    let certificate = docker.await_page("localhost");
+    follow_section(&docker, "### Back up the volumes");
+    assert!(!docker.run("tar -tf ~/hsm-backup.tar").contains("unseal"));
+    docker.down();
+
+    docker.run("rm .env");
+    assert_ne!(docker.try_run(UP).code, Some(0));
+    assert!(docker.run("docker compose logs files").contains("COMPOSE_PROJECT_NAME=docker"));
+    assert_eq!(docker.run("docker ps --quiet"), "");
+    docker.run("docker compose down --volumes; test -s ~/data/volumes/docker_state/_data/store.db");
+
+    docker.run("docker volume rm --force docker_sockets");
+    follow_section(&docker, "### Restore the volumes");
+    assert_eq!(docker.await_page("localhost"), certificate);
+    // A renewal needs the passwords and the CA's key.
+    docker.run("HSM_SERIAL=2 docker compose run --rm --no-deps setup");
+    wait::eventually("the proxy reloads", || docker.await_page("localhost") != certificate);
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn setup_rejects_wrong_values_and_a_lost_store() {
+    let docker = Docker::with_images();
+    docker.run(UP);
+    for (file, edit, expected) in [
+        ("proxy.toml", "s/org.pem/pem/", "www.example.pem"),
+        ("proxy.toml", "/^user/s/web/wbe/", "refused the login"),
+        ("engine.toml", "/^state-dir/s/engine/engin/", "2:state-dir"),
+    ] {
+        docker.run(&format!("sed -i.old '{edit}' {file}"));
+        let report = rejection(&docker);
+        assert!(report.contains(expected), "{report}");
+        docker.run(&format!("mv {file}.old {file}"));
+    }
+    docker.down();
+    docker.run("docker volume rm hsm-proxy_state");
+    assert_eq!(docker.try_run(SETUP).code, Some(66));
+    assert!(docker.run("docker compose exec engine hsm cluster info").contains("uninitialized"));
 }
 
 #[test]
@@ -135,22 +201,21 @@ fn variables_select_the_site_and_its_certificate() {
     docker.run(UP);
     let first = docker.await_page("shop.example.org");
     docker.run(&format!("HSM_SERIAL=2 {UP}"));
-    assert_ne!(docker.await_page("shop.example.org"), first);
+    wait::eventually("the proxy reloads", || docker.await_page("shop.example.org") != first);
 
     // The manual's steps after an edit.
     let route = "[[route]]\nsite = 'shop.example.org'\npath = '/new'\n\
                  to = 'respond:200'\nbody = 'edited'\n";
     docker.append("docker/proxy.toml", route);
-    docker.run("docker compose run --rm setup; docker compose restart proxy");
-    docker.await_page("shop.example.org");
+    follow_section(&docker, "### Change the settings");
     assert_eq!(docker.run(&get("shop.example.org").replace("/group", "/new")), "edited");
 
-    // The default CA is only checked for syntax, so that nothing tries to contact it.
+    // Nothing may try to contact the default CA, and the check of a first configuration doesn't.
     docker.append("docker/.env", "HSM_ACME=true\n");
     docker.run(
-        "docker compose stop proxy; docker compose run --rm setup
-         docker compose run --rm --no-deps proxy \
-             hsm-proxy check --syntax-only --config /etc/hsm/site/proxy.toml",
+        "docker compose stop proxy; site=~/data/volumes/hsm-proxy_site/_data
+         mv $site/proxy.toml ~; docker compose run --rm setup; mv ~/proxy.toml $site
+         docker start hsm-proxy-proxy-1",
     );
     // This address is the sandbox's own, on Docker's default bridge.
     let acme = "[acme]\nterms-agreed = true\ndirectory = 'https://172.17.0.1:14000/dir'\n\
@@ -186,7 +251,8 @@ fn volumes_of_the_released_file_keep_working() {
     let certificate = follow(&docker, RELEASED.lines().filter_map(|l| l.strip_prefix("#   ")));
 
     fs::write(&file, current).unwrap();
-    docker.run(UP);
+    assert_ne!(docker.try_run(UP).code, Some(0));
+    follow_section(&docker, "### The former project name");
     assert_eq!(docker.await_page("www.example.org"), certificate);
 
     // A secret that is missing is not replaced.
@@ -216,14 +282,43 @@ fn the_manual_steps_set_up_a_site() {
     });
     follow(&docker, commands);
 
-    // A reload reads the file that the operator edits.
     let route = "[[route]]\nsite = 'www.example.org'\npath = '/group'\n\
                  to = 'respond:200'\nbody = 'new'\n";
     docker.append("docker/proxy.toml", route);
-    docker.run("docker compose kill --signal HUP proxy");
-    wait::eventually("the proxy reloads", || {
+    follow_section(&docker, "### Change the settings");
+    assert_eq!(docker.run(&get("www.example.org")), "new");
+
+    docker.append("docker/proxy.toml", "compres = ['gzip']\n");
+    docker.reboot();
+    wait::eventually("the proxy starts", || {
         docker.try_run(&get("www.example.org")).stdout == "new"
     });
+    assert!(rejection(&docker).contains("compres"));
+}
+
+/// Runs the service `setup`, which must reject the settings, and returns its output.
+#[track_caller]
+fn rejection(docker: &Docker) -> String {
+    let output = docker.try_run(&format!("{SETUP} 2>&1"));
+    assert_eq!(output.code, Some(64), "{}", output.stdout);
+    output.stdout
+}
+
+/// Follows a section of the manual, and fills in its placeholders from the last command's output.
+fn follow_section(docker: &Docker, heading: &str) {
+    let mut output = String::new();
+    for step in page::steps(&[MANUAL], heading) {
+        let Step::Command(command) = step else { panic!("unexpected {step:?}") };
+        let backups = output.split(['\n', '/']).filter(|name| name.contains(".age"));
+        let command = command.replace("hsm-….age", backups.max().unwrap_or_default());
+        output = docker.run(&format!("exec 2>&1; {command}"));
+        if command.contains("backup keygen") {
+            let recipient = output.split([' ', '\n', '"']).find(|word| word.starts_with("age1"));
+            let table = MANUAL.split("```").find_map(|it| it.strip_prefix("toml\n# engine.toml"));
+            let table = table.unwrap().replace("age1…", recipient.unwrap());
+            docker.append("docker/engine.toml", &table);
+        }
+    }
 }
 
 /// Types the commands that create a cluster by hand, and returns the certificate that is served.

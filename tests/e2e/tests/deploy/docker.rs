@@ -89,6 +89,11 @@ impl Docker {
         output[output.find("-----BEGIN").expect("a certificate")..].to_owned()
     }
 
+    /// Stops the containers, and starts them as Docker does at boot: without Compose or any order.
+    pub(crate) fn reboot(&self) {
+        self.run("all=$(docker compose ps --quiet); docker kill $all; docker start $all");
+    }
+
     /// Runs `docker compose down`.
     pub(crate) fn down(&self) {
         // The stand-in for nginx ignores SIGTERM.

@@ -1,0 +1,36 @@
+#!/bin/sh
+# Keeps the last valid engine.toml in the volume `state`, so that the engines start after a typo.
+#
+#   engine.sh check   fails if the file is invalid
+#   engine.sh run     runs the engines with the file, or else with its last valid version
+set -eu
+valid=/var/lib/hsm-engine/last-valid.toml
+# Prefers the original, so that a reload sees edits.
+config=/etc/hsm/engine.toml
+[ -r $config ] || config=/files/engine.toml
+
+is_valid() {
+    if [ -e $valid ]; then
+        [ "$(cat $config)" != "$(cat $valid)" ] || return 0
+        # `hsm-engine check` accepts a new, empty directory.
+        directory='^ *(state|socket)-dir'
+        if grep -nE "$directory" $config | grep -vF "$(grep -E "$directory" $valid)"; then
+            echo "This line of engine.toml must not change, because it names a volume."
+            return 1
+        fi
+    fi
+    hsm-engine check --config $config
+}
+
+if is_valid; then
+    # A full disk must not keep the engines from starting. This runs as two users.
+    new=$valid.$1
+    (umask 027 && cat $config >"$new" && sync "$new" && mv "$new" $valid) || [ "$1" = run ]
+elif [ "$1" = check ]; then
+    echo "engine.toml is rejected. Fix it, and run this again."
+    exit 64
+elif [ -e $valid ]; then
+    echo "engine.toml is rejected, so the engines use its last valid version."
+    config=$valid
+fi
+[ "$1" = check ] || exec hsm-engine run --config $config
