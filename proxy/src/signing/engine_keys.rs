@@ -60,9 +60,21 @@ impl EngineKeys {
 
     /// Asks each engine for its warnings. Blocks.
     pub(crate) fn query_warnings(&self) -> Vec<String> {
-        let reports = self.engines.query_each(&EngineReport).into_iter();
-        let warnings = reports.flat_map(|(engine, report)| {
-            report.warnings.into_iter().map(move |warning| format!("{engine}: {warning}"))
+        let warnings = self.engines.call_each(&EngineReport, false).flat_map(|(engine, reply)| {
+            let warnings = match reply {
+                Ok(report) => report.warnings,
+                // An engine of an earlier release has no report.
+                Err(keycore_client::Error::Refused(_)) => Vec::new(),
+                Err(error) => {
+                    let reason = match &error {
+                        keycore_client::Error::NoEngine { engines } => engines.first(),
+                        _ => None,
+                    };
+                    let reason = reason.map_or_else(|| error.to_string(), |it| it.reason.clone());
+                    vec![format!("the engine does not answer ({reason}); see its log")]
+                }
+            };
+            warnings.into_iter().map(move |warning| format!("{engine}: {warning}"))
         });
         warnings.collect()
     }
@@ -113,6 +125,10 @@ impl KeySource for EngineKeys {
 
     fn ticket_secret(&self, period: u64, create: bool) -> TicketFuture<'_, Option<TicketSecret>> {
         Box::pin(async move { tickets::secret(&self.engines.pool()?, period, create).await })
+    }
+
+    fn ticket_periods(&self) -> TicketFuture<'_, Vec<u64>> {
+        Box::pin(async move { tickets::periods(&self.engines.pool()?).await })
     }
 
     fn forget_ticket_secret(&self, period: u64) -> TicketFuture<'_, ()> {
