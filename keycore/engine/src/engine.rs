@@ -127,10 +127,9 @@ impl Engine {
                 ))
             }
             PipelineOutcome::Deferred(cost) => {
-                // A change may block on the network, so it must not occupy the last worker, which
-                // signatures need.
-                let cost =
-                    if cost == Cost::Change && self.is_shared() { Cost::Heavy } else { cost };
+                // A change may block on the network or on another replica's lock, so it must not
+                // occupy the last worker, which signatures need.
+                let cost = if cost == Cost::Change { Cost::Heavy } else { cost };
                 Step::Job(Job::new(body, caller, cost))
             }
             PipelineOutcome::DeferredToDevice(route) => {

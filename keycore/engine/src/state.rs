@@ -79,8 +79,7 @@ pub struct Engine {
     /// The cluster's keys. Set once the cluster is initialized and this engine is unsealed.
     pub(crate) sealing_keys: OnceLock<SealingKeys>,
     pub(crate) store: Handle,
-    /// A separate handle for commits, which may block on the network. Only set for a shareable
-    /// store.
+    /// A separate handle for commits, which may block. `None` if the store has only one.
     writer: Option<Handle>,
     freshness: Freshness,
     outage: StoreOutage,
@@ -161,7 +160,7 @@ impl Engine {
     ) -> Result<Self, StoreError> {
         let sharing = store.sharing();
         // `another` opens a second handle to the same store.
-        let writer = if sharing.is_some() { store.another()? } else { None };
+        let writer = store.another()?;
         Ok(Self {
             started_at: now.wall,
             unsealing: Unsealing::new(unseal),

@@ -1,7 +1,7 @@
 //! The store handles that a transaction locks.
 //!
-//! A commit to a shared store may block for seconds. It uses a separate handle, so the read handle
-//! stays available for loading keys and applying deletions from other replicas.
+//! A commit may block for seconds, on a shared store or on a frozen replica's lock. It uses a
+//! separate handle, so the read handle stays available for loading keys and applying deletions.
 
 use std::sync::{Mutex, MutexGuard};
 
