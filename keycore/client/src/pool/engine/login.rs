@@ -100,6 +100,10 @@ impl Engine {
         }
         drop(permit);
         if self.ready {
+            if refusal.code.blame() == Blame::Engine {
+                // The connections to the other engines get a turn first.
+                self.login = Login::Due(now + MIN_REFRESH_INTERVAL + REFUSED_RETRY_INTERVAL);
+            }
             return;
         }
         let needs_fallback = with_password && is_store_outage(refusal.code);
