@@ -139,6 +139,7 @@ fn an_interrupted_drill_resumes_the_frozen_engine() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_drill_protects_its_frozen_engine_until_it_is_killed() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();

@@ -2,30 +2,42 @@
 //! Each test raises the limit one step at a time, so that every allocation fails once.
 
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Orphan, ProxyProcess, Stack, address, binary, run, tool, wait};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, prlimit};
+use hsm_e2e::{Orphan, Program, ProxyProcess, Stack, address, binary, run, tool, wait};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 #[test]
 #[ignore = "slow"]
 fn a_shortage_of_descriptors_ends_no_proxy() {
-    sweep(Command::new(binary("hsm-proxy")), Resource::Nofile, "fd");
+    let original = getrlimit(Resource::Nofile);
+    sweep(Command::new(binary("hsm-proxy")), "fd", |pid, limit| {
+        let limit = Rlimit { current: limit.or(original.current), ..original };
+        let _has_exited = prlimit(Some(pid), Resource::Nofile, limit);
+    });
 }
 
 #[test]
 #[ignore = "needs privileged"]
 fn a_shortage_of_threads_ends_no_proxy() {
+    const MAX_THREADS: u64 = 60;
     // The limit counts the threads of the real uid, and does not apply to root's capabilities.
-    let mut command = Command::new("setpriv");
-    command.arg(format!("--ruid={}", 100_000 + std::process::id()));
+    let uid = 100_000 + std::process::id();
+    let mut command = Command::new("prlimit");
+    command.args([&format!("--nproc={MAX_THREADS}"), "setpriv", &format!("--ruid={uid}")]);
     command.arg("--bounding-set=-sys_admin,-sys_resource").arg(binary("hsm-proxy"));
-    sweep(command, Resource::Nproc, "task");
+    let mut others = Vec::new();
+    sweep(command, "task", |_, limit| {
+        let count = limit.map_or(0, |limit| MAX_THREADS - limit) as usize;
+        others
+            .resize_with(count, || Program::start(Command::new("/bin/sleep").arg("300").uid(uid)));
+    });
 }
 
 /// `listing` is the directory in `/proc/PID` with an entry for each unit of the resource.
-fn sweep(mut command: Command, resource: Resource, listing: &str) {
+fn sweep(mut command: Command, listing: &str, mut set_limit: impl FnMut(Pid, Option<u64>)) {
     let curl = tool::require("curl");
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
@@ -42,15 +54,18 @@ fn sweep(mut command: Command, resource: Resource, listing: &str) {
     fs::remove_file(directory.path().join("notify")).unwrap();
     proxy.get(&stack, &curl);
     let pid = proxy.program().pid();
-    let set_limit = |limit| prlimit(Some(pid), resource, limit).map(drop);
-    let original = getrlimit(resource);
     let limits = || {
-        let used = fs::read_dir(format!("/proc/{pid}/{listing}")).unwrap().count() as u64;
-        (used..used + 100).map(|limit| Rlimit { current: Some(limit), ..original })
+        let count = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            fs::read_dir(format!("/proc/{pid}/{listing}")).unwrap().count() as u64
+        };
+        // Some are used only briefly.
+        let used = (0..20).map(count).min().unwrap();
+        used..used + 100
     };
 
     let failures = limits().position(|limit| {
-        set_limit(limit).unwrap();
+        set_limit(pid, Some(limit));
         replace(&proxy.file, text.replacen("listen = [", &format!("listen = ['{second}', "), 1));
         let reload =
             run(Command::new(binary("hsm-proxy")).args(["reload", "--config"]).arg(&proxy.file));
@@ -59,12 +74,12 @@ fn sweep(mut command: Command, resource: Resource, listing: &str) {
         has_reloaded
     });
     assert!(failures > Some(0), "{}", log());
-    set_limit(original).unwrap();
+    set_limit(pid, None);
     proxy.address = second;
     proxy.get(&stack, &curl);
 
     for (attempt, limit) in limits().enumerate() {
-        set_limit(limit).unwrap();
+        set_limit(pid, Some(limit));
         proxy.program().signal(Signal::USR2);
         let successor = wait::until("the upgrade ends", wait::DEFAULT_TIMEOUT, || {
             let is_running = wait::is_running(pid.as_raw_pid());
@@ -75,7 +90,7 @@ fn sweep(mut command: Command, resource: Resource, listing: &str) {
             (successor.is_some() || log.matches("upgrade failed").count() > attempt)
                 .then_some(successor)
         });
-        let _has_exited = set_limit(original);
+        set_limit(pid, None);
         if successor.is_some() {
             assert!(attempt > 0, "the limit has no effect");
             assert_eq!(proxy.program().wait(wait::DEFAULT_TIMEOUT), Some(0), "{}", log());
