@@ -62,7 +62,8 @@ fn the_documentation_lists_the_operations_of_each_service() {
             request => request.action(None),
         };
         let service = policy::authorize(action, admin).ok().and_then(|allowed| allowed.service());
-        let manual_line = MANUAL.lines().find(|line| line.contains(&format!("`{operation}`")));
+        let mut rows = MANUAL.lines().filter(|line| line.starts_with('|'));
+        let manual_line = rows.find(|line| line.contains(&format!("`{operation}`")));
         let expected = service.map(|service| format!("| `{}` |", service.name()));
         assert_eq!(
             manual_line.map(|row| row.split_inclusive('|').take(2).collect::<String>()),
