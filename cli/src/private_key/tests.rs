@@ -28,7 +28,7 @@ fn pkcs8_is_passed_through() {
 
 #[test]
 fn sec1_keys_are_converted_to_pkcs8() {
-    // openssl writes the OID of the curve into such files; the p256 and p384 crates omit it.
+    // openssl writes the OID of the curve into such files.
     let p256_key = p256();
     let p384_key = SecretKey::<NistP384>::generate();
     let p256_sec1 = sec1(&p256_key.to_bytes(), "1.2.840.10045.3.1.7");
@@ -43,8 +43,7 @@ fn sec1_keys_are_converted_to_pkcs8() {
 
 #[test]
 fn an_ec_file_without_its_curve_is_refused() {
-    let bare = p256().to_sec1_der().unwrap();
-    assert_eq!(named_curve(&bare).unwrap(), None, "the p256 crate omits the curve");
+    let bare = [&[0x30, 37, 2, 1, 1, 4, 32], &p256().to_bytes()[..]].concat();
     let error = convert(pem("EC PRIVATE KEY", &bare).as_bytes()).unwrap_err();
     assert!(error.problem.contains("does not name its curve"));
     assert!(error.advice.unwrap().contains("openssl pkcs8"));

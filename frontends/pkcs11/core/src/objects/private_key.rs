@@ -94,6 +94,10 @@ fn rsa(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
     }
     let modulus = number(CKA_MODULUS)?;
     let private = number(CKA_PRIVATE_EXPONENT)?;
+    // Valid exponents are odd. The `rsa` crate panics if it recovers primes with one that is zero.
+    if !exponent.bit_vartime(0) || !private.bit_vartime(0) {
+        return Err(invalid("an exponent of the RSA key is even"));
+    }
     let key = PrivateKey::from_components_with_wide_primes(modulus, exponent, private, primes);
     // The CRT values are recomputed. They depend on the order of the primes, if those are given.
     if let (Ok(key), true) = (&key, has_primes) {
