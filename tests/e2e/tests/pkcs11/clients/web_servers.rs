@@ -24,10 +24,15 @@ fn generate_signing_key(machine: &Machine) {
 /// No handshake may fail while engines are killed.
 #[track_caller]
 fn kill_engines(machine: &Machine) {
-    for engine in 0..2 {
-        let limits = "--max-latency 60s --max-restart 60s";
-        let drill = format!("drill --state-dir drill --kill {engine} --count 150 {limits}");
-        load(machine, &drill);
+    let limits = "--max-latency 60s --max-restart 60s";
+    let drill = |engine| format!("drill --state-dir drill --kill {engine} --count 150 {limits}");
+    // A worker stays with its engine until that fails, so all may be using engine 1.
+    let first = machine.run(&format!("target/shipped/hsm-loadtest {} {LOAD}", drill(0)));
+    let was_unused = first.stderr.contains("signed none");
+    assert!(was_unused || first.code == Some(0), "{first:?}");
+    load(machine, &drill(1));
+    if was_unused {
+        load(machine, &drill(0));
     }
 }
 
