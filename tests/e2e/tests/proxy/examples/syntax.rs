@@ -70,7 +70,7 @@ impl Example {
     fn reader(&self) -> Option<Reader> {
         let directory = self.text.strip_prefix("# /etc/").and_then(|path| path.split_once('/'));
         Some(match (directory.map(|(directory, _)| directory), self.page.as_str()) {
-            (Some("hsm-engine"), _) | (None, "audit-log.md") => Reader::Engine,
+            (Some("hsm-engine"), _) | (None, "audit-log.md" | "deploy.md") => Reader::Engine,
             (Some("hsm-store-link"), _) => Reader::StoreLink,
             (Some("hsm-device-link"), _) => Reader::DeviceLink,
             (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
