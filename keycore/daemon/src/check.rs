@@ -97,9 +97,13 @@ pub(crate) fn check(
 
 /// Returns a warning for each running replica that does not answer.
 pub(crate) fn silent_replicas(config: &Config) -> impl Iterator<Item = String> {
-    (0..config.replicas).filter_map(|index| {
+    // A replica's lock file is kept while the supervisor runs it, or tries to.
+    let is_running = Lock::is_held(&config.supervisor_lock_path());
+    let running = move |index: &u16| is_running && config.lock_path(*index).exists();
+    (0..config.replicas).filter(running).filter_map(|index| {
         let socket = config.socket_path(index);
-        probe::ask(&socket, &Ping).err().filter(|error| error.kind() == ErrorKind::WouldBlock)?;
+        // One that has too many connections answers with a refusal.
+        probe::ask(&socket, &Ping).err().filter(|error| error.kind() != ErrorKind::InvalidData)?;
         Some(format!(
             "replica {index} does not answer at {}; if that lasts for a minute, the engines' log \
              says why it is not replaced",

@@ -18,6 +18,7 @@ mod process;
 mod program;
 mod reload;
 mod socket_dir;
+mod store_lock;
 
 use backoff::Backoff;
 use control::ReloadRequest;
@@ -26,6 +27,7 @@ use process::ReplicaProcess;
 use program::Program;
 use reload::{RollingRestart, Step};
 use socket_dir::SupervisorFiles;
+use store_lock::StoreLock;
 
 use crate::check;
 use crate::config::Snapshot;
@@ -106,6 +108,7 @@ struct Supervisor {
     watch_at: Instant,
     /// When to ping the replicas.
     ping_at: Instant,
+    store_lock: StoreLock,
     /// Whether the replicas were pinged for the next step of the rolling restart.
     has_pinged: bool,
     /// The process that lacked a socket at the last check.
@@ -203,6 +206,7 @@ impl Supervisor {
             kill_at: None,
             watch_at: now,
             ping_at: now,
+            store_lock: StoreLock::default(),
             has_pinged: false,
             suspect: None,
             restore_failure: None,
@@ -523,7 +527,7 @@ impl Supervisor {
             return;
         }
         let is_due = self.rolling_restart.has_next()
-            && self.replicas.iter().all(|replica| replica.is_serving() && !replica.is_waiting());
+            && self.replicas.iter().all(|replica| replica.is_answering() && !replica.is_waiting());
         let mut all_serving = is_due;
         for replica in self.replicas.iter_mut().filter(|_| is_due) {
             let State::Running(process) = &mut replica.state else { continue };

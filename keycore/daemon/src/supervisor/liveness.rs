@@ -10,11 +10,15 @@ use keycore_wire::ListDevices;
 use rustix::fs::{Mode, OFlags};
 use rustix::process::Signal;
 
-use super::{State, Supervisor, reload};
+use super::{ReplicaProcess, State, Supervisor, reload};
 use crate::directory::Lock;
 use crate::probe;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a restart or one transaction may take. A restore, or a full copy of a shared store,
+/// holds the lock while it waits for the network.
+const MAX_WORK_TIME: Duration = Duration::from_mins(10);
 
 /// The number of consecutive polls that have found a replica silent.
 ///
@@ -28,6 +32,8 @@ impl Silence {
     /// The check may take long, so the replica gets one more poll after it.
     const CHECK: u32 = Self::REPLACE - 1;
     const REPLACE: u32 = 30;
+    /// A debugger can keep a killed replica from being reaped.
+    const ABANDON: u32 = Self::REPLACE + 3;
 
     pub(super) fn has_begun(&self) -> bool {
         self.0 > 0
@@ -40,20 +46,34 @@ impl Supervisor {
         if self.kill_at.is_some() || Instant::now() < self.ping_at {
             return;
         }
-        for index in 0..self.accepted.config.replicas {
+        let config = &self.accepted.config;
+        // Logins must work again before the proxies' sessions expire.
+        let limit = (config.session_lifetime / 2).saturating_sub(PING_INTERVAL * Silence::REPLACE);
+        let stuck = self.store_lock.poll(&config.store_path(), limit.min(MAX_WORK_TIME));
+        for index in 0..config.replicas {
             // Checking one replica blocks, and another may answer meanwhile.
             self.poll_ready();
-            self.poll_liveness(index);
+            self.poll_liveness(index, stuck);
         }
         self.ping_at = Instant::now() + PING_INTERVAL;
     }
 
-    fn poll_liveness(&mut self, replica: u16) {
+    /// `stuck` is the process that has held the store's lock for too long.
+    fn poll_liveness(&mut self, replica: u16, stuck: Option<u32>) {
         let State::Running(process) = &self.replicas[usize::from(replica)].state else { return };
         let pid = process.pid();
         let mut polls = process.silence.0.saturating_add(1);
+        let is_silent = process.is_silent()
+            || stuck == Some(pid)
+            || self.ever_ready && process.starting_for() > Some(MAX_WORK_TIME);
         match polls {
-            _ if !process.is_silent() => {
+            Silence::ABANDON => {
+                tracing::error!(replica, pid, "engine did not exit; killed");
+                self.rolling_restart.on_exit(replica);
+                self.replicas[usize::from(replica)].state = State::Waiting(Instant::now());
+            }
+            _ if polls > Silence::REPLACE => {}
+            _ if !is_silent => {
                 if polls > Silence::REPORT {
                     tracing::info!(replica, pid, "over: {}", "engine does not answer");
                 }
@@ -65,7 +85,7 @@ impl Supervisor {
                 polls = polls.min(Silence::REPORT);
             }
             Silence::CHECK => {
-                if let Err(reason) = self.check_replacement() {
+                if let Err(reason) = self.check_replacement(process) {
                     tracing::error!(
                         replica,
                         pid,
@@ -88,12 +108,17 @@ impl Supervisor {
     }
 
     /// Checks that a new replica would serve without anybody's help. The error is why not.
-    fn check_replacement(&self) -> Result<(), String> {
+    fn check_replacement(&self, process: &ReplicaProcess) -> Result<(), String> {
         let config = &self.accepted.config;
+        // Nothing proves that a device would unseal, so that risk is only for a replica that hangs.
+        if config.device_unseals && process.is_stopped() {
+            return Err("its replacement would depend on the device to unseal it".to_owned());
+        }
         reload::check(&self.program, config, &self.accepted)?;
         let has_devices = |index| {
-            probe::ask(&config.socket_path(index), &ListDevices)
-                .is_ok_and(|list| list.devices.iter().all(|device| device.problem.is_none()))
+            probe::ask(&config.socket_path(index), &ListDevices).is_ok_and(|list| {
+                list.devices.iter().all(|it| it.problem.is_none() && it.warnings.is_empty())
+            })
         };
         let mut others = self.replicas.iter().filter(|it| it.is_answering() && !it.is_waiting());
         if config.device_unseals && !others.any(|other| has_devices(other.index)) {

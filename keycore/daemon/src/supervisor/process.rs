@@ -14,6 +14,9 @@ use super::program::Program;
 use crate::config::Snapshot;
 use crate::heartbeat::{PING, PONG};
 
+/// How long to wait for a killed replica. A debugger or a stalled disk can keep it from exiting.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A running replica.
 ///
 /// Its standard input is a pipe whose write end only the supervisor holds. The replica exits when
@@ -112,9 +115,17 @@ impl ReplicaProcess {
 
     /// Whether the last ping is unanswered, or a signal has stopped the replica.
     pub(super) fn is_silent(&self) -> bool {
+        self.heartbeat == Heartbeat::Outstanding || self.is_stopped()
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
         let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        self.heartbeat == Heartbeat::Outstanding
-            || matches!(waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped), Ok(Some(_)))
+        matches!(waitid(WaitId::Pid(Pid::from_child(&self.child)), stopped), Ok(Some(_)))
+    }
+
+    /// Returns how long the replica has been starting, or `None` once it is ready.
+    pub(super) fn starting_for(&self) -> Option<Duration> {
+        self.ready.is_none().then(|| self.started.elapsed())
     }
 
     /// Sends a signal. The process is not reaped yet, so its id can't have been reused.
@@ -145,9 +156,16 @@ impl ReplicaProcess {
 
 impl Drop for ReplicaProcess {
     fn drop(&mut self) {
-        if self.exit_status().is_none() {
-            let _already_exited = self.child.kill();
-            let _reaped = self.child.wait();
+        let _already_exited = self.child.kill();
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while self.exit_status().is_none() {
+            if Instant::now() >= deadline {
+                let pid = Pid::from_child(&self.child);
+                let reap = move || waitid(WaitId::Pid(pid), WaitIdOptions::EXITED).map(drop);
+                let _stays_a_zombie = std::thread::Builder::new().spawn(reap);
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }

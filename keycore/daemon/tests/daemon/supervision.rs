@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use hsm_hosts::engines::{EngineDirectory, Unseal};
 use hsm_hosts::wait;
-use keycore_wire::ClusterInfo;
+use keycore_client::blocking::Client;
+use keycore_wire::{ClusterInfo, InitializeCluster};
 use rustix::process::Signal;
 
 use crate::fixture::{Daemon, await_gone, send_signal};
@@ -129,6 +130,30 @@ fn a_silent_replica_is_replaced_only_if_that_helps() {
         daemon.connect(1).greet().ping();
         assert_eq!(daemon.replica_pid(1), Some(pid));
     }
+}
+
+#[test]
+#[ignore = "needs privileged, strace"]
+fn a_replica_whose_commit_hangs_is_replaced_although_it_answers() {
+    let daemon = Daemon::start("session-lifetime = '60s'");
+    let [pid, other] = replicas(&daemon);
+    let log = daemon.env().path("strace");
+    let mut strace = std::process::Command::new(hsm_hosts::tool::require("strace"));
+    strace.args(["-f", "-p", &pid.to_string(), "--inject=pwrite64:delay_enter=200s", "-P"]);
+    strace.arg(daemon.env().path("state/store.db-wal"));
+    let tracer = hsm_hosts::Program::start(strace.stderr(std::fs::File::create(&log).unwrap()));
+    wait::eventually("strace attaches", || {
+        std::fs::read_to_string(&log).unwrap().contains("attached")
+    });
+    let endpoint = keycore_client::Endpoint::Unix(daemon.socket(0));
+    let mut client = Client::connect(&[endpoint], Duration::from_secs(5)).unwrap();
+    assert!(client.call(&InitializeCluster).is_err());
+    daemon.connect(0).greet().ping();
+    wait::eventually("the replica is killed", || daemon.env().log().contains("replacing it"));
+    drop(tracer);
+    daemon.await_replica(0, Some(pid));
+    daemon.connect(1).greet().call(&InitializeCluster).unwrap();
+    assert_eq!(daemon.replica_pid(1), Some(other));
 }
 
 #[test]
