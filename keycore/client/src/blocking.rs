@@ -141,6 +141,11 @@ impl Client {
                 return Err(error);
             }
             self.connection = None;
+            // Further attempts would only replace the reason by their own timeouts.
+            if Instant::now() >= deadline {
+                self.identity = previous;
+                return Err(Error::NoEngine { engines: retry.engines });
+            }
         }
         self.reconnect(deadline, &mut retry).inspect_err(|_| self.identity = previous)
     }

@@ -155,8 +155,8 @@ impl Engines {
             files.watch(&self.identity);
         }
         spawn_local(Arc::clone(self).watch_stores());
+        spawn_local(Arc::clone(self).keep_session_alive());
         if let Some(membership) = &self.membership {
-            spawn_local(Arc::clone(self).keep_session_alive());
             let engines = Arc::clone(self);
             spawn_local(Arc::clone(membership).run_discovery(move || engines.pool().ok()));
         }
@@ -173,8 +173,8 @@ impl Engines {
         POOLS.with_borrow(|pools| pools.get(&self.id).cloned())
     }
 
-    /// Keeps the calling worker's connections from reaching `session-idle`. They could not log in
-    /// again during an outage of the shared store.
+    /// Keeps the calling worker's connections from reaching `session-idle`. A handshake would wait
+    /// for the next login, which fails during an outage of the store.
     async fn keep_session_alive(self: Arc<Self>) {
         loop {
             sleep(KEEP_ALIVE_INTERVAL).await;
