@@ -48,10 +48,11 @@ pub(super) fn provision(state: &StateDir, engines: &Engines) -> Result<Provision
     let endpoints: Vec<Endpoint> =
         engines.sockets().iter().map(|socket| Endpoint::Unix(socket.clone())).collect();
     let is_new = ensure_cluster(state, &endpoints)?;
-    let ca_key = ensure_key(&log_in(state, &endpoints, CA_USER)?, CA_LABEL, Attributes::SIGN)?;
-    let site_key =
-        ensure_key(&log_in(state, &endpoints, WEB_USER)?, SITE_LABEL, Attributes::TLS_SERVER)?;
-    ensure_certificates(state, &endpoints, &ca_key, &site_key)?;
+    let ca_client = log_in(state, &endpoints, CA_USER)?;
+    let site_client = log_in(state, &endpoints, WEB_USER)?;
+    let ca_key = ensure_key(&ca_client, CA_LABEL, Attributes::SIGN)?;
+    let site_key = ensure_key(&site_client, SITE_LABEL, Attributes::TLS_SERVER)?;
+    ensure_certificates(state, (&ca_client, &ca_key), (&site_client, &site_key))?;
     Ok(Provisioned { is_new, key: site_key })
 }
 
@@ -113,14 +114,12 @@ fn ensure_key(
 /// Issues the certificates that are missing, about to expire, or for other keys.
 fn ensure_certificates(
     state: &StateDir,
-    endpoints: &[Endpoint],
-    ca_key: &KeyInfo,
-    site_key: &KeyInfo,
+    (ca_client, ca_key): (&RefCell<Client>, &KeyInfo),
+    (site_client, site_key): (&RefCell<Client>, &KeyInfo),
 ) -> Result<(), DevError> {
     let now = OffsetDateTime::now_utc();
     let validity = Validity::starting(now, Days::new(VALIDITY_DAYS).map_err(DevError::proxy)?);
-    let ca_client = log_in(state, endpoints, CA_USER)?;
-    let ca_remote = RemoteKey::load(&ca_client, KeySelector::Id(ca_key.id))?;
+    let ca_remote = RemoteKey::load(ca_client, KeySelector::Id(ca_key.id))?;
     let mut renew_site = false;
     if !is_current(&state.ca(), ca_key, now) {
         let name = "hsm-proxy dev CA".parse().map_err(DevError::proxy)?;
@@ -129,8 +128,7 @@ fn ensure_certificates(
         renew_site = true;
     }
     if renew_site || !is_current(&state.certificate(), site_key, now) {
-        let site_client = log_in(state, endpoints, WEB_USER)?;
-        let site_remote = RemoteKey::load(&site_client, KeySelector::Id(site_key.id))?;
+        let site_remote = RemoteKey::load(site_client, KeySelector::Id(site_key.id))?;
         let names = ["localhost", "127.0.0.1", "::1"].map(str::parse);
         let names = names.into_iter().collect::<Result<Vec<_>, _>>().map_err(DevError::proxy)?;
         let profile =
