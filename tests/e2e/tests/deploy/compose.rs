@@ -246,8 +246,9 @@ fn volumes_of_the_released_file_keep_working() {
     let docker = Docker::with_images();
     let file = docker.path("docker/compose.yaml");
     let current = fs::read(&file).unwrap();
+    let released = RELEASED.replace(":0.2.0", concat!(":", env!("CARGO_PKG_VERSION")));
     // The sandbox may be unable to raise this limit.
-    fs::write(&file, RELEASED.replace("memlock: -1, ", "")).unwrap();
+    fs::write(&file, released.replace("memlock: -1, ", "")).unwrap();
     let certificate = follow(&docker, RELEASED.lines().filter_map(|l| l.strip_prefix("#   ")));
 
     fs::write(&file, current).unwrap();
