@@ -64,10 +64,10 @@ impl EngineKeys {
             let warnings = match reply {
                 Ok(report) => report.warnings,
                 // An engine of an earlier release has no report.
-                Err(keycore_client::Error::Refused(_)) => Vec::new(),
+                Err(Error::Refused(_)) => Vec::new(),
                 Err(error) => {
                     let reason = match &error {
-                        keycore_client::Error::NoEngine { engines } => engines.first(),
+                        Error::NoEngine { engines } => engines.first(),
                         _ => None,
                     };
                     let reason = reason.map_or_else(|| error.to_string(), |it| it.reason.clone());
