@@ -3,6 +3,7 @@
 //! A system call can't be cancelled, so it runs on a thread that is abandoned at the timeout.
 //! Further calls for the same path fail at once, until that thread or a later probe has ended.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -40,6 +41,14 @@ pub(crate) fn call<T: Send + 'static>(
     path: &Path,
     operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
+    let output = call_boxed(path, Box::new(|path| Ok(Box::new(operation(path)?))))?;
+    Ok(*output.downcast().expect("the operation returns a T"))
+}
+
+type Operation = dyn FnOnce(&Path) -> io::Result<Box<dyn Any + Send>> + Send;
+
+/// Not generic, because each type of channel and thread is compiled separately.
+fn call_boxed(path: &Path, operation: Box<Operation>) -> io::Result<Box<dyn Any + Send>> {
     refuse_hanging(path)?;
     let (sender, result) = mpsc::channel();
     let owned = path.to_owned();

@@ -272,6 +272,14 @@ impl Engine {
         &self,
         body: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
+        <dyn Transact>::transact(self, body)
+    }
+
+    /// Not generic, because a copy for each caller would be a third of the crate's machine code.
+    fn transact_dyn(
+        &self,
+        body: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
+    ) -> Result<(), Denial> {
         let keys = self.sealing_keys()?;
         let mut handles = Handles::new(&self.store, self.writer.as_ref());
         let store = handles.reader();
@@ -280,7 +288,7 @@ impl Engine {
         check_not_rolled_back(known, current).map_err(|error| Denial::store(&error))?;
         let outcome = transact(&mut handles, keys, body).map_err(|denial| self.with_cause(denial));
         self.record_store_outcome(&outcome);
-        let (output, committed) = outcome?;
+        let ((), committed) = outcome?;
         if let Some(committed) = committed {
             // The changes are committed. If they can't be read back now, [`Engine::follow`] does
             // it.
@@ -290,7 +298,7 @@ impl Engine {
             let _best_effort = self.refresh(handles.reader(), keys, &committed.records);
             self.record_own_commit(committed.revision);
         }
-        Ok(output)
+        Ok(())
     }
 
     /// Runs a transaction that consumes the approvals of `permission`. They are checked last, so
@@ -337,6 +345,6 @@ impl Transact for Engine {
         &self,
         body: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
     ) -> Result<(), Denial> {
-        self.transact(body)
+        self.transact_dyn(body)
     }
 }
