@@ -1,13 +1,18 @@
 //! The fuzz targets of the proxy's parsers; see `fuzz/README.md`. This is not a public API.
 
+use hsm_proxy_config::import::fuzz as nginx;
+
 pub use crate::forward::{HTTP1_REQUEST, HTTP2, HTTP3};
 pub use crate::fuzz_target::Target;
-pub use crate::import::fuzz::NGINX;
 pub use crate::peers::postgres::fuzz::POSTGRES;
 pub use crate::peers::proxy_protocol::fuzz::PROXY_HEADER;
 pub use crate::sites::routes::fuzz::PATH;
 pub use crate::tls::handshake::QUIC_PADDING;
 pub use crate::upstream::{UPSTREAM_FRAMES, UPSTREAM_RESPONSE};
+
+/// The input is a configuration file. It is ignored if it could include other files.
+pub const NGINX: Target =
+    Target { check: |bytes, _| nginx::check(bytes, crate::import::PARSERS), seeds: nginx::SEEDS };
 
 #[cfg(test)]
 mod tests {

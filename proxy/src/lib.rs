@@ -13,9 +13,7 @@ mod capacity;
 mod certs;
 mod challenges;
 mod commands;
-mod config;
 mod disk;
-mod file_io;
 mod file_loader;
 mod files;
 mod forward;
@@ -25,7 +23,6 @@ pub mod fuzz;
 #[cfg(any(test, feature = "fuzzing"))]
 mod fuzz_target;
 mod generation;
-mod header_name;
 mod http;
 mod import;
 mod labels;
@@ -36,11 +33,9 @@ mod next_poll;
 mod observe;
 mod outgoing;
 mod peers;
-mod prefix_map;
 mod process;
 mod quic;
 mod runtime;
-mod script_name;
 mod shutdown;
 mod signing;
 mod sites;
@@ -53,6 +48,8 @@ mod trace_ids;
 mod unix_time;
 mod upstream;
 mod worker;
+
+use hsm_proxy_config::{config, file_io, header_name, prefix_map, script_name};
 
 pub use crate::http::compression::Compression;
 pub use crate::http::policy::{ErrorPageError, HttpPolicy};

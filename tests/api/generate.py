@@ -354,6 +354,12 @@ def release(revision, checked):
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         names = [name for name in tar.getnames() if name.endswith((".rs", "Cargo.toml"))]
         files = {name: tar.extractfile(name).read().decode() for name in names}
+    # hsm-proxy exports its settings from hsm-proxy-config: read them as its own module.
+    if "proxy/config/Cargo.toml" in files:
+        files["proxy/src/lib.rs"] += "mod config;"
+        for name in [name for name in files if name.startswith("proxy/config/src/config")]:
+            source = re.sub(r"#\[doc\(hidden\)\]\s*pub ", "", files[name])
+            files[name.replace("config/", "", 1)] = source
     for directory in tomllib.loads(files["Cargo.toml"])["workspace"]["members"]:
         name = tomllib.loads(files[f"{directory}/Cargo.toml"])["package"]["name"].replace("-", "_")
         if name in checked and f"{directory}/src/lib.rs" in files:

@@ -254,6 +254,7 @@ impl OrderFlow<'_> {
             let Some(pending) = self.pending_challenge(url).await? else { continue };
             let name = &pending.name;
             let digest = pending.digest;
+            #[deny(clippy::wildcard_enum_match_arm)]
             match pending.kind {
                 ChallengeKind::Http01 => self.validate(&pending).await?,
                 ChallengeKind::TlsAlpn01 => {
@@ -272,6 +273,7 @@ impl OrderFlow<'_> {
                             .await?;
                     }
                 }
+                _ => unreachable!("clippy checks that every variant has an arm"),
             }
         }
         if dns_challenges.is_empty() {

@@ -237,7 +237,7 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
             acme::run(command).unwrap_or_else(|error| fail(&*error, EX_USAGE))
         }
         Command::Manual(manual) => manual.run::<Arguments>(),
-        Command::Import(source) => import::run(&source).unwrap_or_else(|error| {
+        Command::Import(source) => import::run(&source, import::PARSERS).unwrap_or_else(|error| {
             fail(&error, if matches!(error, ImportError::Input(_)) { EX_USAGE } else { 1 })
         }),
         Command::Schema => {

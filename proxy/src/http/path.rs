@@ -8,26 +8,11 @@ mod folded;
 
 use std::borrow::Cow;
 
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-
 use crate::script_name::is_script_extension;
 
 pub(crate) use budget::{Budget, TooManyInterpretations};
 pub(crate) use folded::{Folded, fold_non_ascii};
-
-/// The characters that can't appear in a path without percent-encoding (RFC 3986, section 3.3).
-const NOT_IN_PATH: &AsciiSet = &CONTROLS
-    .add(b' ')
-    .add(b'"')
-    .add(b'<')
-    .add(b'>')
-    .add(b'[')
-    .add(b']')
-    .add(b'^')
-    .add(b'`')
-    .add(b'{')
-    .add(b'|')
-    .add(b'}');
+pub(crate) use hsm_proxy_config::url_path::encode;
 
 /// The distinct interpretations of a path. The first one makes none of the optional changes.
 pub(crate) struct Interpretations<'a>(Vec<Cow<'a, [u8]>>);
@@ -279,11 +264,6 @@ pub(crate) fn scripts(path: &[u8]) -> impl Iterator<Item = &[u8]> {
         has_extension |= byte == b'.' && is_script_extension(&path[index + 1..]);
         (byte == b'/' && std::mem::take(&mut has_extension)).then(|| &path[..index])
     })
-}
-
-/// Percent-encodes a configured path.
-pub(crate) fn encode(path: &str) -> Cow<'_, str> {
-    utf8_percent_encode(path, NOT_IN_PATH).into()
 }
 
 /// Removes `prefix`, which is not encoded, from a path that may be.

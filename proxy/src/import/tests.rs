@@ -2,17 +2,18 @@
 
 mod fail_closed;
 mod files;
-mod growth;
 mod requests;
 mod servers;
 mod verdicts;
 
 use std::fs;
 
+use hsm_proxy_config::import::{Options, Severity, exit_code, import};
 use http::header::LOCATION;
 use toml::Table;
 
 use super::*;
+use crate::config::Config;
 use crate::forward::tests::{connection_from, site_of};
 use crate::peers::connection::Protocol;
 use crate::sites::routes::{PathAction, Selection};
@@ -38,13 +39,10 @@ impl Imported {
         }
         let file = directory.path().join(files[0].0);
         let relative = |text: String| text.replace(&format!("{}/", directory.path().display()), "");
-        let document = import(&Options {
-            file,
-            address: None,
-            conf_dir: None,
-            json: false,
-            list_unneeded: false,
-        })
+        let document = import(
+            &Options { file, address: None, conf_dir: None, json: false, list_unneeded: false },
+            PARSERS,
+        )
         .map_err(|error| relative(error.to_string()))?;
         let notes = document.notes.iter().filter(|note| note.severity != Severity::Unneeded);
         Ok(Self {

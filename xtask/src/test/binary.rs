@@ -33,6 +33,7 @@ const SECOND_TIER_PREFIXES: &[&str] = &[
     "hsm-kms",
     "hsm-ksp::",
     "hsm-pkcs11",
+    "hsm-proxy-config::import::",
     "hsm-proxy::acme::tests::hostile::",
     "hsm-proxy::import::",
     "hsm-released-api::",

@@ -1,0 +1,447 @@
+//! The configuration file: TOML, kebab-case keys, two levels. `docs/configuration.md` lists every
+//! key.
+
+mod access;
+mod acme;
+mod certificate;
+mod coding;
+mod control;
+mod cookies;
+mod destination;
+mod dropped_headers;
+mod error;
+mod files;
+mod foreign_directives;
+mod from_str;
+mod headers;
+mod host;
+mod host_header;
+mod hsm;
+mod http_settings;
+mod include;
+mod ipv6;
+mod limits;
+mod log;
+mod media_types;
+mod network;
+mod passthrough;
+mod places;
+mod plain;
+mod proxy;
+mod rate;
+mod rate_limit;
+mod redirect;
+mod route;
+mod site;
+mod site_defaults;
+mod source;
+mod static_files;
+mod stream;
+mod template;
+mod timeouts;
+mod tls;
+mod traces;
+mod units;
+mod upgrade;
+mod upstream;
+mod upstream_url;
+mod validate;
+mod violation;
+mod warnings;
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+pub use access::AddressFilter;
+pub use access::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
+pub use acme::{
+    AcmeKeyAlgorithm, AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl,
+    InvalidNameServer, NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
+};
+pub use certificate::CertificateSource;
+pub use coding::Coding;
+pub use control::ControlSettings;
+pub use control::Document;
+pub use cookies::{CookieAttributes, CookiePath};
+pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
+pub use error::ConfigError;
+pub use headers::{AddedField, Hsts, InvalidField, RemovedField};
+pub use host::{HostPattern, InvalidHost};
+pub use host_header::{HostHeader, HostTemplate};
+pub use hsm::HsmSettings;
+pub use include::Include;
+pub use limits::Limits;
+pub use log::{LogFormat, LogSettings};
+pub use media_types::MediaType;
+pub use network::{InvalidNetwork, Network};
+pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
+pub use places::Places;
+pub use plain::Plain;
+pub use proxy::ListenerKind;
+pub use proxy::{ForwardedAddress, ForwardedHeader, ProxySettings};
+pub use rate::{InvalidRate, Rate};
+pub use rate_limit::RateLimit;
+pub use redirect::Redirect;
+pub use route::{
+    ClientCondition, HeaderCondition, MethodCondition, PairCondition, PathMatch, Pattern, Scheme,
+    ValueCondition,
+};
+pub use route::{InvalidRoutePath, RouteOrder, RoutePath, RouteRule, RouteSettings};
+pub use site::SiteSettings;
+pub use site::{Handling, Restrictions};
+use site_defaults::Defaults;
+pub use site_defaults::SiteDefaults;
+use source::Source;
+pub use static_files::Fallback;
+pub use stream::{StreamOptions, StreamProtocol, StreamSettings};
+pub use template::Template;
+pub use template::{Part, Variable};
+pub use timeouts::Timeouts;
+pub use tls::{ClientAuth, MinTls, TicketKeySource, TlsPreset, TlsSettings};
+pub use traces::{CollectorUrl, InvalidCollectorUrl, Share, TraceSettings};
+pub use upgrade::{InvalidUpgradeProtocol, UpgradeProtocol};
+pub use upstream::{
+    Balance, CookieName, HashBy, HealthCheck, HealthStatus, ProxyProtocol, TlsName,
+    UpstreamSettings,
+};
+pub use upstream_url::UpstreamProtocol;
+pub use upstream_url::{InvalidUpstream, UpstreamAddress, UpstreamScheme, UpstreamUrl};
+use violation::Violation;
+
+/// A complete, validated configuration. The files, sockets and addresses that it refers to have not
+/// been checked.
+#[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
+#[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+pub struct Config {
+    /// Files with more sites, routes, upstreams, passthroughs and streams, like "sites/*.toml".
+    /// The paths are relative to this file.
+    #[serde(deserialize_with = "include::one_or_more")]
+    #[schemars(with = "host::OneOrMore")]
+    pub include: Vec<Include>,
+    /// Sockets and threads.
+    pub proxy: ProxySettings,
+    /// The engines that hold the keys.
+    pub hsm: HsmSettings,
+    /// The controller that provides further sites and listeners.
+    #[schemars(with = "ControlSettings")]
+    pub control: Option<ControlSettings>,
+    /// TLS settings.
+    pub tls: TlsSettings,
+    /// Whether clients are restricted to the algorithms of CNSA 2.0, as by `tls.preset = "cnsa2"`.
+    #[serde(skip)]
+    pub is_cnsa2: bool,
+    /// The CA that certificates are ordered from.
+    pub acme: AcmeSettings,
+    /// Time limits.
+    pub timeouts: Timeouts,
+    /// Connection, rate and size limits.
+    pub limits: Limits,
+    /// The access log.
+    pub log: LogSettings,
+    /// Export of request traces to a collector.
+    pub traces: TraceSettings,
+    /// Defaults for every site, already applied by [`Config::parse`].
+    #[schemars(with = "Defaults")]
+    pub site_defaults: SiteDefaults,
+    /// The keys of access control that `[site-defaults]` sets. They affect only warnings.
+    #[serde(skip)]
+    pub default_access_keys: Vec<&'static str>,
+    /// The sites to serve.
+    #[serde(rename = "site")]
+    pub sites: Vec<SiteSettings>,
+    /// The routes that only send a path prefix elsewhere. [`Config::parse`] moves them here from
+    /// `route_rules`.
+    #[serde(skip)]
+    pub routes: Vec<RouteSettings>,
+    /// Routes within sites.
+    #[serde(rename = "route")]
+    pub route_rules: Vec<RouteRule>,
+    /// Load-balanced groups of upstream servers.
+    #[serde(rename = "upstream")]
+    pub upstreams: Vec<UpstreamSettings>,
+    /// Connections forwarded without TLS termination.
+    #[serde(rename = "passthrough")]
+    pub passthroughs: Vec<PassthroughSettings>,
+    /// TCP services whose TLS the proxy terminates.
+    #[cfg_attr(doc, doc = "[`Config::parse`] moves them to the end of `sites`.")]
+    #[serde(rename = "stream")]
+    pub streams: Vec<StreamSettings>,
+    /// The file that [`Config::load`] read.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
+    /// The included files that were not empty.
+    #[serde(skip)]
+    pub included_files: Vec<PathBuf>,
+}
+
+impl Config {
+    /// Returns the JSON Schema (draft 2020-12) of the file, for editors.
+    /// `docs/hsm-proxy.schema.json` holds a copy.
+    pub fn json_schema() -> String {
+        let schema = schemars::schema_for!(Self);
+        format!("{:#}\n", schema.as_value())
+    }
+
+    /// Parses and validates a configuration. It can't have `include`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ConfigError`] with the line number and a suggested fix.
+    pub fn parse(text: &str) -> Result<Self, ConfigError> {
+        Self::from_sources(Source { path: None, text: text.to_owned().into() }, None)
+    }
+
+    fn from_sources(main: Source, document: Option<&Arc<Document>>) -> Result<Self, ConfigError> {
+        Self::read_sources(main, document).map(|(config, _)| config.optimized())
+    }
+
+    /// Parses and validates a configuration. Also returns its sources, with `main` first.
+    fn read_sources(
+        main: Source,
+        document: Option<&Arc<Document>>,
+    ) -> Result<(Self, Vec<Source>), ConfigError> {
+        let mut config = Self { file: main.path.clone(), ..main.parse()? };
+        config.is_cnsa2 = config.tls.is_cnsa2(&main.text);
+        config.proxy.is_admin_dual_stack = ipv6::is_admin_dual_stack(&config, &main.text);
+        config.acme.normalize();
+        let defaults = Defaults::find(&main.text);
+        if let Some(defaults) = &defaults {
+            defaults.apply(&mut config.sites, &main.text);
+            config.default_access_keys = defaults.access_keys();
+        }
+        let mut sources = include::read(&config.include, &main)?;
+        for source in sources.iter().filter(|source| !source.text.is_empty()) {
+            let mut part = include::parse(source)?;
+            if let Some(defaults) = &defaults {
+                defaults.apply(&mut part.sites, &source.text);
+            }
+            config.sites.append(&mut part.sites);
+            config.route_rules.append(&mut part.route_rules);
+            config.upstreams.append(&mut part.upstreams);
+            config.passthroughs.append(&mut part.passthroughs);
+            config.streams.append(&mut part.streams);
+            config.included_files.extend(source.path.clone());
+        }
+        sources.insert(0, main);
+        control::merge(&mut config, &mut sources, defaults.as_ref(), document)?;
+        for site in &mut config.sites {
+            site.is_default =
+                config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
+        }
+        stream::append_to_sites(&mut config);
+        site::assign_names(&mut config.sites);
+        plain::remove_default_listener(&mut config, &sources[0].text);
+        config.check().map_err(|violation| violation.into_error(&sources))?;
+        stream::postgres::mark_servers(&mut config);
+        Ok((config, sources))
+    }
+
+    /// Converts the routes to the form in which they are kept.
+    fn optimized(mut self) -> Self {
+        route::move_simple_routes(&mut self);
+        route::limit_pattern_caches(&mut self);
+        self
+    }
+
+    /// Loads a configuration file. Relative paths in it, except for those of `include`, are
+    /// relative to the working directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ConfigError`] with the file name, the line number and a suggested fix.
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        Self::from_sources(Source::read(path)?, None)
+    }
+
+    /// Returns the limits with trusted load balancers added to the exempt networks, since their
+    /// connections carry many clients.
+    #[doc(hidden)]
+    pub fn limits_for_clients(&self) -> Limits {
+        let mut limits = self.limits.clone();
+        limits.exempt.extend(&self.proxy.accept_forwarded_from);
+        limits
+    }
+
+    /// Returns warnings about settings that are valid but probably unintended. They are printed by
+    /// `check` and logged at each start and reload.
+    #[doc(hidden)]
+    pub fn warnings(&self) -> Vec<String> {
+        warnings::warnings(self)
+    }
+
+    /// Whether there is no site, no passthrough and no controller.
+    #[doc(hidden)]
+    pub fn serves_nothing(&self) -> bool {
+        self.sites.is_empty() && self.passthroughs.is_empty() && self.control.is_none()
+    }
+
+    /// Returns all client-facing listen addresses with their protocols: those of `[proxy]`, and
+    /// then those that only streams have.
+    #[doc(hidden)]
+    pub fn listeners(&self) -> impl Iterator<Item = (SocketAddr, ListenerKind)> {
+        let mut known: HashSet<_> = self.proxy.listen.iter().collect();
+        let streams = self.sites.iter().filter(|site| site.stream.is_some());
+        let own =
+            streams.flat_map(|site| &site.listen).filter(move |address| known.insert(*address));
+        self.proxy.listeners().chain(own.map(|&address| (address, ListenerKind::Tls)))
+    }
+
+    /// Returns the indexes of the sites that have each host, without streams.
+    fn sites_by_host(&self) -> HashMap<&HostPattern, Vec<usize>> {
+        let mut by_host = HashMap::<_, Vec<_>>::new();
+        for (index, site) in self.sites.iter().enumerate() {
+            for host in site.host.iter().filter(|_| site.stream.is_none()) {
+                by_host.entry(host).or_default().push(index);
+            }
+        }
+        by_host
+    }
+
+    /// Returns each site with all of its routes.
+    #[doc(hidden)]
+    pub fn sites_with_routes(
+        &self,
+    ) -> impl Iterator<Item = (&SiteSettings, Vec<Cow<'_, RouteRule>>)> {
+        let simple = self.routes.iter().map(|route| (Some(&route.site), None));
+        let rules = self.route_rules.iter().map(|rule| (rule.site(), rule.listen));
+        let mut by_site = HashMap::<_, Vec<_>>::new();
+        for (index, site) in simple.chain(rules).enumerate() {
+            by_site.entry(site).or_default().push(index);
+        }
+        let route = move |&index: &usize| match self.routes.get(index) {
+            Some(simple) => Cow::Owned(simple.clone().into()),
+            None => Cow::Borrowed(&self.route_rules[index - self.routes.len()]),
+        };
+        self.sites.iter().map(move |site| {
+            let hosts = site.host.iter().filter(|_| site.stream.is_none());
+            let addresses = || site.listen.iter().copied().map(Some).chain([None]);
+            let keys = hosts.flat_map(|host| addresses().map(move |it| (Some(host), it)));
+            let indexes: BTreeSet<&usize> =
+                keys.filter_map(|key| by_site.get(&key)).flatten().collect();
+            (site, indexes.into_iter().map(route).collect())
+        })
+    }
+
+    /// Returns the files that are watched for changes and read again on reload. May contain
+    /// duplicates.
+    #[doc(hidden)]
+    pub fn files(&self) -> impl Iterator<Item = PathBuf> {
+        let certificates = self.sites.iter().flat_map(|site| self.certificate_files(site));
+        let client_cas = self.sites.iter().filter_map(|site| site.client_ca.as_ref());
+        let upstreams =
+            self.upstreams.iter().flat_map(|it| it.tls_ca.iter().chain(&it.client_cert));
+        let certificates = certificates.chain(client_cas.chain(upstreams).cloned());
+        certificates.filter(|path| !self.is_in_document(path)).chain(self.other_files().cloned())
+    }
+
+    /// Returns those of [`Self::files`] that a controller can't provide.
+    fn other_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let others = self.sites.iter().flat_map(|site| site.ocsp.iter().chain(&site.client_crl));
+        // The connections reload these themselves, but their expiry warnings need a reload.
+        let hsm = self.hsm.tls_ca.iter().chain(&self.hsm.tls_certificate);
+        others.chain(self.password_files()).chain(hsm)
+    }
+
+    /// Returns the `basic-auth` files of all sites and routes. May contain duplicates.
+    #[doc(hidden)]
+    pub fn password_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let sites = self.sites.iter().filter_map(|site| site.basic_auth.as_ref());
+        sites.chain(self.route_rules.iter().filter_map(|rule| rule.basic_auth.as_ref()?.as_ref()))
+    }
+
+    /// Returns the `forward-auth` services of all sites and routes.
+    fn auth_services(&self) -> impl Iterator<Item = &AuthService> {
+        let sites = self.sites.iter().filter_map(|site| site.forward_auth.as_ref());
+        sites.chain(self.route_rules.iter().filter_map(|rule| rule.forward_auth.as_ref()?.as_ref()))
+    }
+
+    /// Returns a site's certificate files. An ACME certificate's file may not exist yet.
+    #[doc(hidden)]
+    pub fn certificate_files(&self, site: &SiteSettings) -> Vec<PathBuf> {
+        match &site.cert {
+            CertificateSource::Files(files) | CertificateSource::Handover(files) => files.clone(),
+            CertificateSource::Acme => vec![self.acme.certificate_file(site)],
+            // These certificates are loaded on demand, so they are not part of a generation.
+            CertificateSource::Directory(_) | CertificateSource::Cluster => Vec::new(),
+            CertificateSource::None => Vec::new(),
+        }
+    }
+
+    /// Returns one site for each certificate with `cert = "acme"`. Sites and streams with the same
+    /// first host share a certificate, which has the hosts of all of them.
+    #[doc(hidden)]
+    pub fn acme_sites(&self) -> Vec<Cow<'_, SiteSettings>> {
+        let mut merged = Vec::<Cow<'_, SiteSettings>>::new();
+        let mut positions = HashMap::new();
+        for site in self.sites.iter().filter(|site| site.cert.is_acme()) {
+            let position = *positions.entry(site.certified_name()).or_insert(merged.len());
+            if position == merged.len() {
+                merged.push(Cow::Borrowed(site));
+                if !site.host.iter().any(HostPattern::is_deep) {
+                    continue;
+                }
+                merged[position].to_mut().host.clear();
+            }
+            let first = &mut merged[position];
+            for host in site.host.iter().map(HostPattern::to_certified) {
+                if !first.host.contains(&host) {
+                    first.to_mut().host.push(host);
+                }
+            }
+        }
+        merged
+    }
+
+    /// Whether this proxy orders certificates for the site.
+    #[doc(hidden)]
+    pub fn may_order(&self, site: &SiteSettings) -> bool {
+        site.cert.is_acme() || (site.cert.is_ordered_in_cluster() && self.acme.terms_agreed)
+    }
+
+    /// Returns the destinations of all sites and routes.
+    #[doc(hidden)]
+    pub fn destinations(&self) -> impl Iterator<Item = &Destination> {
+        let sites = self.sites.iter().map(|site| &site.to);
+        let sites = sites.chain(self.auth_services().map(|service| &service.destination));
+        let rules = self.route_rules.iter().filter_map(|rule| rule.to.as_ref());
+        let fallbacks = self.sites.iter().map(|site| &site.fallback);
+        let fallbacks = fallbacks.chain(self.route_rules.iter().map(|rule| &rule.fallback));
+        let fallbacks = fallbacks.flatten().filter_map(Fallback::upstream);
+        sites.chain(self.routes.iter().map(|route| &route.to)).chain(rules).chain(fallbacks)
+    }
+
+    /// Whether any site or route buffers requests or responses.
+    #[doc(hidden)]
+    pub fn has_buffering(&self) -> bool {
+        let routes = self.route_rules.iter();
+        self.sites.iter().any(|site| site.buffer_requests || site.buffer_responses)
+            || routes
+                .flat_map(|rule| [rule.buffer_requests, rule.buffer_responses])
+                .any(|is_on| is_on == Some(true))
+    }
+
+    /// Checks constraints between keys, which serde can't express.
+    fn check(&self) -> Result<(), Violation> {
+        validate::validate(self)?;
+        route::validate(self)?;
+        plain::validate(self)?;
+        upstream::validate(self)?;
+        stream::validate(self)?;
+        access::validate(self)?;
+        rate_limit::validate(self)?;
+        acme::validate(self)?;
+        limits::validate(self)?;
+        control::validate(self)?;
+        passthrough::validate(self)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,233 @@
+//! The access control keys of sites and routes.
+
+mod service;
+mod warnings;
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use http::HeaderValue;
+use schemars::JsonSchema;
+use serde::de::value::StringDeserializer;
+use serde::{Deserialize, Deserializer};
+
+pub use service::{AuthService, CopiedHeader};
+pub(super) use warnings::{ineffective_defaults, warnings};
+
+use super::network::{self, Network};
+use super::violation::Violation;
+use super::{Config, Destination, SiteSettings};
+
+/// The checks that a request must pass.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct AccessRules {
+    pub addresses: Option<AddressFilter>,
+    pub password_file: Option<PathBuf>,
+    pub service: Option<AuthService>,
+}
+
+/// The `allow` and `deny` lists, combined.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AddressFilter {
+    /// Each network, and whether it is allowed. The first match decides.
+    networks: Vec<(Network, bool)>,
+    allows_others: bool,
+}
+
+/// The name that a password prompt shows (RFC 7617, section 2).
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub struct Realm {
+    /// The value of `WWW-Authenticate`.
+    #[doc(hidden)]
+    pub challenge: HeaderValue,
+}
+
+/// Error parsing the value of an access control key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidAccessSetting(String);
+
+impl AccessRules {
+    pub(super) fn from_settings(settings: &SiteSettings) -> Self {
+        Self {
+            addresses: AddressFilter::new(settings.allow.as_deref(), settings.deny.as_deref()),
+            password_file: settings.basic_auth.clone(),
+            service: settings.forward_auth.clone(),
+        }
+    }
+}
+
+impl AddressFilter {
+    /// Returns `None` if the lists allow every address.
+    fn new(allow: Option<&[Network]>, deny: Option<&[Network]>) -> Option<Self> {
+        let allowed = allow.unwrap_or_default().iter().map(|network| (network.canonical(), true));
+        let denied = deny.unwrap_or_default().iter().map(|network| (network.canonical(), false));
+        let mut networks: Vec<_> = denied.chain(allowed).collect();
+        // The sort is stable, so `deny` wins a tie.
+        networks.sort_by_key(|(network, _)| std::cmp::Reverse(network.prefix_length()));
+        let allows_family = |address: IpAddr| {
+            let covers =
+                |network: &Network| network.prefix_length() == 0 && network.contains(address);
+            allow.is_none_or(|allow| allow.iter().any(|network| covers(&network.canonical())))
+        };
+        let is_open = networks.iter().all(|&(_, is_allowed)| is_allowed)
+            && allows_family([0u8; 4].into())
+            && allows_family([0u8; 16].into());
+        (!is_open).then_some(Self { networks, allows_others: allow.is_none() })
+    }
+
+    pub fn allows(&self, address: IpAddr) -> bool {
+        let most_specific = self.networks.iter().find(|(network, _)| network.contains(address));
+        most_specific.map_or(self.allows_others, |&(_, is_allowed)| is_allowed)
+    }
+}
+
+impl Default for Realm {
+    fn default() -> Self {
+        Self { challenge: HeaderValue::from_static("Basic realm=\"Restricted\"") }
+    }
+}
+
+impl FromStr for Realm {
+    type Err = InvalidAccessSetting;
+
+    fn from_str(text: &str) -> Result<Self, InvalidAccessSetting> {
+        let escaped = text.replace('\\', "\\\\").replace('"', "\\\"");
+        HeaderValue::try_from(format!("Basic realm=\"{escaped}\""))
+            .map(|challenge| Self { challenge })
+            .map_err(|_| InvalidAccessSetting("a realm can't have control characters".to_owned()))
+    }
+}
+
+impl<'de> Deserialize<'de> for Realm {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Checks that the upstreams named in `forward-auth` exist.
+pub(super) fn validate(config: &Config) -> Result<(), Violation> {
+    let names: HashSet<_> = config.upstreams.iter().map(|upstream| &upstream.name).collect();
+    let sites = config.sites.iter().map(|site| site.forward_auth.as_ref());
+    let routes = config.route_rules.iter().map(|rule| rule.forward_auth.as_ref()?.as_ref());
+    let sites = sites.enumerate().map(|service| ("site", service));
+    let routes = routes.enumerate().map(|service| ("route", service));
+    for (table, (index, service)) in sites.chain(routes) {
+        if let Some(AuthService { destination: Destination::Upstream(name), .. }) = service
+            && !names.contains(name)
+        {
+            let message = format!(
+                "forward-auth: there is no [[upstream]] named {name}; write such a name and a \
+                 path, or a URL like http://127.0.0.1:4180/oauth2/auth"
+            );
+            return Err(Violation::at_table(table, index, message));
+        }
+    }
+    Ok(())
+}
+
+/// Deserializes `allow` or `deny`.
+pub(super) fn networks<'de, D: Deserializer<'de>>(
+    source: D,
+) -> Result<Option<Vec<Network>>, D::Error> {
+    network::list(source).map(Some)
+}
+
+/// Deserializes a site's key that may be "off".
+pub(super) fn unless_off<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    source: D,
+) -> Result<Option<T>, D::Error> {
+    let text = String::deserialize(source)?;
+    match &*text {
+        "off" => Ok(None),
+        "" => Err(serde::de::Error::custom("the value is empty; to disable it, write \"off\"")),
+        _ => T::deserialize(StringDeserializer::new(text)).map(Some),
+    }
+}
+
+/// Deserializes a route's key that may be "off".
+#[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
+pub(super) fn override_or_off<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    source: D,
+) -> Result<Option<Option<T>>, D::Error> {
+    unless_off(source).map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(keys: &str) -> Result<Config, String> {
+        Config::parse(&format!(
+            "[[site]]\nhost = 'a.example'\ncert = '/c'\nto = 'http://b'\n{keys}"
+        ))
+        .map_err(|error| error.to_string())
+    }
+
+    fn filter(keys: &str) -> Option<AddressFilter> {
+        AccessRules::from_settings(&parse(keys).unwrap().sites[0]).addresses
+    }
+
+    #[test]
+    fn the_most_specific_network_decides() {
+        let nested = "allow = ['10.0.0.0/8', '10.1.2.3']\ndeny = ['10.1.0.0/16']";
+        for (keys, allowed, denied) in [
+            (nested, &["10.0.0.1", "10.1.2.3"][..], &["10.1.0.1", "11.0.0.1", "::1"][..]),
+            ("deny = ['10.0.0.0/8']", &["11.0.0.1", "::1"], &["10.0.0.1", "::ffff:10.0.0.1"]),
+            ("deny = ['::ffff:10.0.0.0/104']", &["11.0.0.1"], &["10.0.0.1", "::ffff:10.0.0.1"]),
+            ("allow = ['10.0.0.1']\ndeny = ['10.0.0.1']", &[], &["10.0.0.1"]),
+            ("allow = ['::/0']", &["2001:db8::1"], &["10.0.0.1", "::ffff:10.0.0.1"]),
+            ("allow = []", &[], &["10.0.0.1", "::1"]),
+        ] {
+            let filter = filter(keys).unwrap();
+            let allows = |address: &&str| filter.allows(address.parse().unwrap());
+            assert!(allowed.iter().all(allows) && !denied.iter().any(allows), "{keys}");
+        }
+        for open in ["", "deny = []", "allow = ['0.0.0.0/0', '::/0']"] {
+            assert_eq!(filter(open), None, "{open}");
+        }
+    }
+
+    #[test]
+    fn a_realm_is_quoted() {
+        let realm: Realm = r#"a "b" \"#.parse().unwrap();
+        assert_eq!(realm.challenge, r#"Basic realm="a \"b\" \\""#);
+    }
+
+    #[test]
+    fn invalid_settings_are_rejected_with_advice() {
+        let route = "[[route]]\nsite = 'a.example'\npath = '/a'";
+        for (keys, expected) in [
+            ("allow = ['all']", "is not a network"),
+            ("basic-auth = ''", "write \"off\""),
+            ("basic-auth-realm = \"a\\nb\"", "control characters"),
+            ("forward-auth = '/oauth2/auth'", "write it as"),
+            ("forward-auth = '127.0.0.1:4180/auth'", "write it as"),
+            ("forward-auth = 'http://a/auth?rd=$request_uri'", "variables"),
+            ("forward-auth = 'sso/auth'", "no [[upstream]] named sso"),
+            ("forward-auth-headers = ['Content-Length']", "only the proxy"),
+            ("forward-auth-headers = ['X-User>Host']", "only the proxy"),
+            ("auth_basic = 'Staff'", "`basic-auth`"),
+            ("auth_basic_user_file = '/f'", "`basic-auth`"),
+            ("auth_request = '/auth'", "`forward-auth`"),
+            ("copy_headers = []", "`forward-auth-headers`"),
+            ("whitelist = []", "`allow`"),
+        ] {
+            for keys in [keys.to_owned(), format!("{route}\n{keys}")] {
+                let error = parse(&keys).unwrap_err();
+                assert!(error.contains(expected), "{keys}: {error}");
+            }
+        }
+    }
+
+    #[test]
+    fn password_files_are_watched() {
+        let keys =
+            "basic-auth = '/p'\n[[route]]\nsite = 'a.example'\npath = '/a'\nbasic-auth = '/q'";
+        let files: Vec<_> = parse(keys).unwrap().files().collect();
+        assert!(files.contains(&"/p".into()) && files.contains(&"/q".into()), "{files:?}");
+    }
+}

@@ -1,0 +1,166 @@
+//! The `acme` table of a `[[site]]`, which overrides keys of `[acme]`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use keycore_wire::KeyLabel;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::{AcmeSettings, ChallengeKind, NameServer, TsigHash};
+use crate::config::units;
+
+/// The keys of `[acme]` that a site overrides. A key that is not set is inherited.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SiteAcmeSettings {
+    /// The challenge type. Wildcards always use "dns-01".
+    pub challenge: Option<ChallengeKind>,
+    /// The CA's certificate profile, or "" for its default.
+    pub profile: Option<String>,
+    /// The label of the TSIG key in the engines. If set, `dns-tsig-name` and `dns-program` are not
+    /// inherited.
+    #[schemars(with = "Option<String>")]
+    pub dns_tsig_key: Option<KeyLabel>,
+    /// The TSIG key's name on the name server.
+    pub dns_tsig_name: Option<String>,
+    /// The TSIG key's algorithm on the name server.
+    pub dns_tsig_algorithm: Option<TsigHash>,
+    /// The server that receives DNS updates.
+    pub dns_server: Option<NameServer>,
+    /// The program that changes DNS records. If set, the TSIG key and `dns-server` are not
+    /// inherited.
+    pub dns_program: Option<PathBuf>,
+    /// Resolvers for CNAME, zone and name server lookups.
+    pub dns_resolvers: Option<Vec<NameServer>>,
+    /// Name servers that must serve the record before validation is requested.
+    pub dns_name_servers: Option<Vec<NameServer>>,
+    /// Timeout for a record to propagate to the name servers.
+    #[serde(with = "units::optional_duration")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub dns_timeout: Option<Duration>,
+    /// How long to wait after creating a record, before checking it.
+    #[serde(with = "units::optional_duration")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub dns_delay: Option<Duration>,
+    /// Whether to check that the name servers have the record before validation is requested.
+    pub dns_check: Option<bool>,
+    /// Whether to look up the record's name first, to follow a delegation.
+    pub dns_follow_cname: Option<bool>,
+    /// Whether to validate one name at a time.
+    pub dns_sequential: Option<bool>,
+}
+
+impl SiteAcmeSettings {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the site's effective settings, given those of `[acme]`.
+    #[doc(hidden)]
+    pub fn apply(&self, defaults: &AcmeSettings) -> AcmeSettings {
+        let mut base = defaults.clone();
+        if self.dns_program.is_some() {
+            (base.dns_tsig_key, base.dns_tsig_name, base.dns_server) = (None, None, None);
+        }
+        if self.dns_tsig_key.is_some() {
+            (base.dns_tsig_name, base.dns_program) = (None, None);
+        }
+        let own = self.clone();
+        AcmeSettings {
+            challenge: own.challenge.unwrap_or(base.challenge),
+            configured_challenge: own.challenge.or(base.configured_challenge),
+            profile: own.profile.or(base.profile).filter(|profile| !profile.is_empty()),
+            dns_tsig_key: own.dns_tsig_key.or(base.dns_tsig_key),
+            dns_tsig_name: own.dns_tsig_name.or(base.dns_tsig_name),
+            dns_tsig_hash: own.dns_tsig_algorithm.or(base.dns_tsig_hash),
+            dns_server: own.dns_server.or(base.dns_server),
+            dns_program: own.dns_program.or(base.dns_program),
+            dns_resolvers: own.dns_resolvers.unwrap_or(base.dns_resolvers),
+            dns_name_servers: own.dns_name_servers.unwrap_or(base.dns_name_servers),
+            dns_timeout: own.dns_timeout.unwrap_or(base.dns_timeout),
+            dns_delay: own.dns_delay.unwrap_or(base.dns_delay),
+            dns_check: own.dns_check.unwrap_or(base.dns_check),
+            dns_follow_cname: own.dns_follow_cname.unwrap_or(base.dns_follow_cname),
+            dns_sequential: own.dns_sequential.unwrap_or(base.dns_sequential),
+            ..base
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Config, TsigAlgorithm};
+
+    /// Returns the effective settings of a site with the keys `own`.
+    fn effective(defaults: &str, own: &str) -> Result<AcmeSettings, String> {
+        let text = format!(
+            "[acme]\nterms-agreed = true\n{defaults}\n[[site]]\nhost = 'a.example'\n\
+             cert = 'acme'\nto = 'http://127.0.0.1:1'\n[site.acme]\n{own}"
+        );
+        let config = Config::parse(&text).map_err(|error| error.to_string())?;
+        Ok(config.sites[0].acme.apply(&config.acme))
+    }
+
+    #[test]
+    fn every_key_is_inherited_or_overridden() {
+        let keys = "challenge = 'dns-01'\nprofile = 'shortlived'\ndns-tsig-key = 'a'\n\
+                    dns-tsig-name = 'b'\ndns-tsig-algorithm = 'hmac-sha1'\ndns-server = 'c'\n\
+                    dns-resolvers = ['d']\ndns-name-servers = ['e']\ndns-timeout = '1s'\n\
+                    dns-delay = '2s'\ndns-check = false\ndns-follow-cname = false\n\
+                    dns-sequential = true";
+        let expected = Config::parse(&format!("[acme]\nterms-agreed = true\n{keys}")).unwrap().acme;
+        assert_eq!(effective(keys, "").unwrap(), expected);
+        assert_eq!(effective("", keys).unwrap(), expected);
+        assert_eq!(effective(keys, "profile = ''").unwrap().profile, None);
+    }
+
+    #[test]
+    fn a_site_replaces_the_update_method_as_a_whole() {
+        let tsig = "dns-tsig-key = 'a'\ndns-tsig-name = 'b'\ndns-server = 'c'";
+        let program = "dns-program = '/hook'";
+        assert_eq!(effective(tsig, program).unwrap(), effective(program, "").unwrap());
+        assert_eq!(effective(program, tsig).unwrap(), effective(tsig, "").unwrap());
+        let own_key = effective(tsig, "dns-tsig-key = 'own'").unwrap();
+        assert_eq!(own_key.tsig().unwrap().1.as_str(), "own");
+        assert!(own_key.dns_server.is_some());
+    }
+
+    #[test]
+    fn effective_settings_are_validated() {
+        // `[acme]` may be incomplete if every site completes it.
+        effective("challenge = 'dns-01'\ndns-server = 'c'", "dns-tsig-key = 'a'").unwrap();
+        effective("challenge = 'http-01'", "challenge = 'tls-alpn-01'").unwrap();
+        for (own, expected) in [
+            ("challenge = 'dns-01'", ":4:1: \"dns-01\" needs acme.dns-tsig-key"),
+            ("challenge = 'http-01'", "needs proxy.plain-listen"),
+            ("dns-program = '/a'\ndns-tsig-key = 'b'", "not both"),
+            ("dns-program = 'a'", "an absolute path"),
+            ("directory = 'https://a'", "it belongs in [acme]"),
+        ] {
+            let error = effective("", own).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+        let files = "[[site]]\nhost = 'a'\ncert = '/a'\nto = 'http://a'\nacme.profile = 'b'";
+        let error = Config::parse(files).unwrap_err().to_string();
+        assert!(error.contains("need cert = \"acme\" or \"cluster\""), "{error}");
+    }
+
+    #[test]
+    fn tsig_algorithms_are_read_as_name_servers_write_them() {
+        let parse = |name: &str| effective(&format!("dns-tsig-algorithm = '{name}'"), "");
+        for (text, name) in [
+            ("hmac-sha1", "hmac-sha1"),
+            ("hmac-sha224", "hmac-sha224"),
+            ("hmac-sha256.", "hmac-sha256"),
+            ("Hmac-Sha384", "hmac-sha384"),
+            ("HMAC-SHA512", "hmac-sha512"),
+        ] {
+            assert_eq!(parse(text).unwrap().tsig_hash().to_string(), name);
+        }
+        assert_eq!(parse("HMAC-SHA512").unwrap().dns_tsig_algorithm, TsigAlgorithm::HmacSha512);
+        assert!(parse("hmac-md5").unwrap_err().contains("use a key with \"hmac-sha256\""));
+    }
+}

@@ -1,0 +1,190 @@
+//! Configuration errors with positions and suggested fixes.
+
+use std::fmt;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use keycore_files::{NotText, correction, key_on_line, nearest, unknown_key};
+use toml::de::DeTable;
+
+use super::{Config, foreign_directives};
+
+/// An invalid configuration, with the position of the error and a suggested fix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigError {
+    file: Option<PathBuf>,
+    /// Line and column, from 1.
+    position: Option<(usize, usize)>,
+    message: String,
+}
+
+impl ConfigError {
+    pub(super) fn syntax(text: &str, error: &toml::de::Error) -> Self {
+        let message = error.message();
+        let span = error.span();
+        let improved = unknown_key_hint(message)
+            .or_else(|| array_of_tables_hint(text, span.as_ref()?))
+            .or_else(|| {
+                correction(text, span.clone()?, message, |changed| {
+                    let Err(error) = toml::from_str::<Config>(changed) else { return Ok(()) };
+                    let message = error.message();
+                    Err((
+                        error.span().map_or(0, |span| span.start),
+                        advice(message).unwrap_or(message).to_owned(),
+                    ))
+                })
+            });
+        let message = improved.as_deref().unwrap_or(message);
+        let mut message = match advice(message) {
+            Some(advice) => format!("{message}: {advice}"),
+            None => message.to_owned(),
+        };
+        // The message about an unknown key names it already.
+        if unknown_key(error.message()).is_none()
+            && let Some(key) = span.as_ref().and_then(|span| key_on_line(text, span.start))
+        {
+            message += &format!(" (key `{key}`)");
+        }
+        Self::at(text, span, message)
+    }
+
+    pub(super) fn at(text: &str, span: Option<Range<usize>>, message: impl Into<String>) -> Self {
+        let position = span.and_then(|span| text.get(..span.start)).map(|before| {
+            let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
+            (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
+        });
+        Self { file: None, position, message: message.into() }
+    }
+
+    pub(super) fn unreadable(path: &Path, error: &io::Error) -> Self {
+        Self {
+            file: Some(path.to_owned()),
+            position: None,
+            message: format!("can't be read: {error}"),
+        }
+    }
+
+    pub(super) fn encoding(path: &Path, error: &NotText) -> Self {
+        Self { file: Some(path.to_owned()), position: None, message: error.to_string() }
+    }
+
+    pub(super) fn in_file(self, file: Option<PathBuf>) -> Self {
+        Self { file, ..self }
+    }
+
+    /// Returns the file and the line, as in `a.toml:7`.
+    pub(super) fn place(&self) -> Option<String> {
+        Some(format!("{}:{}", self.file.as_ref()?.display(), self.line()?))
+    }
+
+    /// Returns the message without its position.
+    #[doc(hidden)]
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Returns the 1-based line number, if known.
+    pub fn line(&self) -> Option<usize> {
+        self.position.map(|(line, _)| line)
+    }
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.file {
+            Some(file) => write!(f, "{}", file.display())?,
+            None => f.write_str("configuration")?,
+        }
+        if let Some((line, column)) = self.position {
+            write!(f, ":{line}:{column}")?;
+        }
+        write!(f, ": {}", self.message)
+    }
+}
+
+impl std::error::Error for ConfigError {}
+
+/// Returns a message that suggests a replacement for an unknown key.
+fn unknown_key_hint(message: &str) -> Option<String> {
+    let (unknown, known) = unknown_key(message)?;
+    let advice = foreign_directives::advice(unknown, &known)
+        .or_else(|| (unknown == "include").then(|| "it belongs above the first table".to_owned()))
+        .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
+        .or_else(|| nearest(unknown, known).map(|known| format!("did you mean `{known}`?")))
+        .or_else(|| {
+            let suggestion = foreign_directives::equivalent_key(unknown)?;
+            Some(match suggestion {
+                "site" | "route" | "upstream" => format!("did you mean a table [[{suggestion}]]?"),
+                _ => format!("did you mean `{suggestion}` in {}?", table_with(suggestion)?),
+            })
+        })?;
+    Some(format!("unknown key `{unknown}`; {advice}"))
+}
+
+/// Returns the table that accepts `key`.
+fn table_with(key: &str) -> Option<&'static str> {
+    const TABLES: [&str; 14] = [
+        "[proxy]",
+        "[hsm]",
+        "[tls]",
+        "[acme]",
+        "[timeouts]",
+        "[limits]",
+        "[log]",
+        "[traces]",
+        "[[site]]",
+        "[[route]]",
+        "[[upstream]]",
+        "[[passthrough]]",
+        "[[stream]]",
+        "[site-defaults]",
+    ];
+    TABLES.into_iter().find(|table| {
+        // serde lists all keys of a table when it finds an unknown one.
+        let error = toml::from_str::<Config>(&format!("{table}\nno-such-key-at-all = 1")).err();
+        let unknown = error.as_ref().and_then(|error| unknown_key(error.message()));
+        unknown.is_some_and(|(_, known)| known.contains(&key))
+    })
+}
+
+/// Returns a hint if an array of tables (`[[site]]`) was written as a single table or a value.
+fn array_of_tables_hint(text: &str, value: &Range<usize>) -> Option<String> {
+    let line = text.get(..value.start)?.rfind('\n').map_or(0, |newline| newline + 1);
+    let key = text[line..].trim_start_matches(['[', ' ']).split([']', ' ', '=', '.']).next()?;
+    let is_array_of_tables = ["site", "route", "upstream", "passthrough", "stream"].contains(&key);
+    // `site` is also a key of routes, so the error must be in the top-level value.
+    let document = DeTable::parse(text).ok().filter(|_| is_array_of_tables)?;
+    let found = document.get_ref().get(key)?;
+    (found.span() == *value && !found.get_ref().is_array()).then(|| {
+        format!(
+            "each {key} is a table of its own, headed [[{key}]], with its keys on the lines below"
+        )
+    })
+}
+
+/// Returns advice to append to a parser message that gives none.
+fn advice(message: &str) -> Option<&'static str> {
+    const ADVICE: [(&str, &str); 3] = [
+        ("socket address", "write an IP address and a port, as in \"127.0.0.1:8443\""),
+        ("duplicate key", "a table or key may appear only once; merge this one into the first"),
+        (
+            "key with no value",
+            "the file must be TOML, with lines like `host = \"example.org\"`. For a Caddyfile, see \
+             docs/examples.md; `hsm-proxy import nginx` translates an nginx.conf",
+        ),
+    ];
+    ADVICE.iter().find(|(cause, _)| message.contains(cause)).map(|(_, advice)| *advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_table_and_a_caddyfile_get_advice() {
+        let error = |text| Config::parse(text).unwrap_err().to_string();
+        assert!(error("[acme]\n[acme]\n").contains("merge this one into the first"));
+        assert!(error("example.org {\n  reverse_proxy :3000\n}\n").contains("must be TOML"));
+    }
+}

@@ -1,0 +1,180 @@
+//! The `include` key, which adds the tables of other files to a configuration.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::io;
+use std::path::{Component, Path, PathBuf};
+
+use glob::{MatchOptions, Pattern};
+use schemars::JsonSchema;
+use serde::de::{Error, SeqAccess};
+use serde::{Deserialize, Deserializer};
+use toml::de::DeTable;
+
+use super::source::Source;
+use super::violation::Violation;
+use super::{Config, ConfigError};
+use crate::file_io;
+
+/// The most included files.
+const MAX_FILES: usize = 100_000;
+
+/// The tables that an included file may have.
+const TABLES: [&str; 5] = ["site", "route", "upstream", "passthrough", "stream"];
+
+/// A path whose file name may have wildcards.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub struct Include {
+    directory: PathBuf,
+    name: Pattern,
+}
+
+impl Include {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        let (directory, name) = text.split_at(text.rfind('/').map_or(0, |slash| slash + 1));
+        if name.is_empty() {
+            return Err("name files, as in \"sites/*.toml\"");
+        }
+        if has_wildcards(directory) {
+            return Err("only the file name may have wildcards, as in \"sites/*.toml\"");
+        }
+        let name = Pattern::new(name).map_err(|_| "the wildcards are *, ? and [a-z]")?;
+        // Paths that differ in a leading `./` are not equal.
+        let directory = Path::new(directory).components().filter(|part| *part != Component::CurDir);
+        Ok(Self { directory: directory.collect(), name })
+    }
+
+    /// Returns the entries in a configuration file without validating the rest of it, or `None` if
+    /// they can't be read.
+    #[doc(hidden)]
+    pub fn find(file: &Path) -> Option<Vec<Self>> {
+        #[derive(Deserialize)]
+        struct File {
+            #[serde(default, deserialize_with = "one_or_more")]
+            include: Vec<Include>,
+        }
+        let source = Source::read(file).ok()?;
+        // Parsing a large file is slow, and many have `includeSubDomains`.
+        if source.text.split("include").skip(1).all(|rest| rest.starts_with(char::is_alphabetic)) {
+            return Some(Vec::new());
+        }
+        // The error in such a file is reported until the file changes.
+        Some(toml::from_str::<File>(&source.text).map(|file| file.include).unwrap_or_default())
+    }
+
+    /// Returns the directory to search, for the configuration file `main`.
+    #[doc(hidden)]
+    pub fn directory(&self, main: &Path) -> PathBuf {
+        main.with_file_name(&self.directory)
+    }
+
+    /// Returns the matching files other than `main`, sorted by name. As in a shell, wildcards skip
+    /// names that start with a dot. A name without wildcards is returned even if it does not exist.
+    #[doc(hidden)]
+    pub fn files(&self, main: &Path) -> io::Result<Vec<PathBuf>> {
+        let directory = self.directory(main);
+        if !has_wildcards(self.name.as_str()) {
+            return Ok(vec![directory.join(self.name.as_str())]);
+        }
+        let pattern = self.name.clone();
+        let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::new() };
+        let mut names = file_io::call(&directory.join("."), move |directory| {
+            let mut names = Vec::new();
+            for entry in directory.read_dir()? {
+                let name = entry?.file_name();
+                if pattern.matches_with(&name.to_string_lossy(), options) {
+                    names.push(name);
+                }
+                if names.len() > MAX_FILES {
+                    return Err(io::Error::other(format!("more than {MAX_FILES} files match")));
+                }
+            }
+            Ok(names)
+        })?;
+        names.sort_unstable();
+        let files = names.into_iter().map(|name| directory.join(name));
+        Ok(files.filter(|file| file != main).collect())
+    }
+}
+
+/// Reads the files that `main` includes, each of them once.
+pub(super) fn read(includes: &[Include], main: &Source) -> Result<Vec<Source>, ConfigError> {
+    let error = |message: String| {
+        Violation::at_top_level("include", message).into_error(std::slice::from_ref(main))
+    };
+    let mut sources = Vec::new();
+    let mut seen = HashSet::new();
+    let mut size = main.text.len();
+    for include in includes {
+        let path = main.path.as_deref();
+        let path = path.ok_or_else(|| error("include works only in a file".to_owned()))?;
+        let files = include.files(path).map_err(|reason| {
+            let directory = include.directory(path);
+            error(format!("include: can't list the directory {}: {reason}", directory.display()))
+        })?;
+        for file in files.into_iter().filter(|file| seen.insert(file.clone())) {
+            let source = Source::read(&file)?;
+            size += source.text.len();
+            if sources.len() == MAX_FILES || size > keycore_files::MAX_CONFIG_FILE {
+                return Err(error(format!(
+                    "include: a configuration may have at most {MAX_FILES} files and {} MiB; for \
+                     more sites, use a directory of certificates",
+                    keycore_files::MAX_CONFIG_FILE >> 20
+                )));
+            }
+            sources.push(source);
+        }
+    }
+    Ok(sources)
+}
+
+/// Parses an included file, without validating it.
+pub(super) fn parse(source: &Source) -> Result<Config, ConfigError> {
+    let config = source.parse()?;
+    let file = DeTable::parse(&source.text).ok();
+    let mut keys = file.iter().flat_map(|file| file.get_ref().keys());
+    match keys.find(|key| !TABLES.contains(&&**key.get_ref())) {
+        None => Ok(config),
+        Some(key) => Err(source.error(
+            Some(key.span()),
+            format!(
+                "move `{}` to the main file: an included file may have only [[site]], [[route]], \
+                 [[upstream]], [[passthrough]] and [[stream]]",
+                key.get_ref()
+            ),
+        )),
+    }
+}
+
+/// Deserializes a pattern or an array of patterns.
+pub(super) fn one_or_more<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Include>, D::Error> {
+    struct Visitor;
+
+    impl<'de> serde::de::Visitor<'de> for Visitor {
+        type Value = Vec<Include>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a pattern like \"sites/*.toml\", or an array of them")
+        }
+
+        fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
+            let include = Include::parse(text);
+            Ok(vec![include.map_err(|reason| E::custom(format_args!("{text:?}: {reason}")))?])
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
+            let mut includes = Vec::new();
+            while let Some(text) = seq.next_element::<String>()? {
+                includes.extend(Self.visit_str::<A::Error>(&text)?);
+            }
+            Ok(includes)
+        }
+    }
+
+    source.deserialize_any(Visitor)
+}
+
+fn has_wildcards(text: &str) -> bool {
+    text.contains(['*', '?', '['])
+}

@@ -1,0 +1,71 @@
+//! The `media-types` key of a site.
+
+use std::str::FromStr;
+use std::sync::Arc;
+
+use http::HeaderValue;
+use schemars::JsonSchema;
+
+use super::from_str::deserialize_from_str;
+use super::headers::InvalidField;
+
+/// The `Content-Type` of the files with some extensions, written as `html svg: text/plain`.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub struct MediaType {
+    /// Shared, because each route has a copy of its site's list.
+    extensions: Arc<str>,
+    value: HeaderValue,
+}
+
+impl MediaType {
+    /// Returns the type of the last entry that lists `extension`, or else of the last one for `*`.
+    #[doc(hidden)]
+    pub fn find<'a>(entries: &'a [Self], extension: &str) -> Option<&'a HeaderValue> {
+        let last_with = |wanted: &str| {
+            let is_wanted = |it: &str| it.eq_ignore_ascii_case(wanted);
+            entries.iter().rfind(|entry| entry.extensions.split_whitespace().any(is_wanted))
+        };
+        last_with(extension).or_else(|| last_with("*")).map(|entry| &entry.value)
+    }
+}
+
+impl FromStr for MediaType {
+    type Err = InvalidField;
+
+    fn from_str(text: &str) -> Result<Self, InvalidField> {
+        let invalid = || {
+            InvalidField::new(text, "write extensions without dots, like \"html svg: text/plain\"")
+        };
+        let (extensions, value) = text.split_once(':').ok_or_else(invalid)?;
+        let is_extension = |it: &str| it == "*" || !it.contains(['.', '/', '*', ',']);
+        if extensions.trim().is_empty()
+            || !extensions.split_whitespace().all(is_extension)
+            || !value.contains('/')
+        {
+            return Err(invalid());
+        }
+        let value = HeaderValue::from_str(value.trim()).map_err(|_| invalid())?;
+        Ok(Self { extensions: extensions.into(), value })
+    }
+}
+
+deserialize_from_str!(MediaType);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_entry_for_an_extension_wins_over_any_default() {
+        let entries =
+            ["a b: x/1", "*: x/2", "B: x/3; charset=latin1"].map(|it| it.parse().unwrap());
+        for (extension, expected) in [("A", "x/1"), ("b", "x/3; charset=latin1"), ("", "x/2")] {
+            assert_eq!(MediaType::find(&entries, extension).unwrap(), expected);
+        }
+        assert_eq!(MediaType::find(&entries[..1], "c"), None);
+        for text in ["text/plain html", ".html: a/b", "*.html: a/b", "a, b: a/b", ": a/b", "a:"] {
+            assert!(text.parse::<MediaType>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The files and lines of a configuration's sites and routes.
+
+use std::path::Path;
+
+use toml::de::DeTable;
+
+use super::source::Source;
+use super::{Config, ConfigError, RouteRule};
+
+/// The place of each site and route, as in `a.toml:7`.
+#[derive(Default)]
+pub struct Places {
+    sites: Vec<String>,
+    /// [`Config`] changes the order of the routes, so they are found by value.
+    routes: Vec<(RouteRule, String)>,
+}
+
+impl Places {
+    /// `config` has the tables of `sources`, still in their order.
+    pub(super) fn new(config: &Config, sources: &[Source]) -> Self {
+        let mut sites = Vec::new();
+        let mut routes = Vec::new();
+        for source in sources {
+            let Ok(file) = DeTable::parse(&source.text) else { continue };
+            let name = source.path.as_deref().unwrap_or(Path::new("configuration")).display();
+            let line_ends: Vec<_> = memchr::memchr_iter(b'\n', source.text.as_bytes()).collect();
+            for (key, places) in [("site", &mut sites), ("route", &mut routes)] {
+                let tables = file.get_ref().get(key).and_then(|it| it.get_ref().as_array());
+                for table in tables.into_iter().flatten() {
+                    let line = line_ends.partition_point(|&end| end < table.span().start) + 1;
+                    places.push(format!("{name}:{line}"));
+                }
+            }
+        }
+        Self { sites, routes: config.route_rules.iter().cloned().zip(routes).collect() }
+    }
+
+    /// Returns the place of an element of [`Config::sites`].
+    pub fn site(&self, index: usize) -> &str {
+        self.sites.get(index).map_or("", String::as_str)
+    }
+
+    pub fn route(&self, rule: &RouteRule) -> &str {
+        self.routes.iter().find(|(other, _)| other == rule).map_or("", |(_, place)| place)
+    }
+}
+
+impl Config {
+    /// Like [`Self::load`], and also returns the places of the tables.
+    #[doc(hidden)]
+    pub fn load_with_places(path: &Path) -> Result<(Self, Places), ConfigError> {
+        Self::with_places(Source::read(path)?)
+    }
+
+    /// Like [`Self::parse`], and also returns the places of the tables.
+    #[doc(hidden)]
+    pub fn parse_with_places(text: &str) -> Result<(Self, Places), ConfigError> {
+        Self::with_places(Source { path: None, text: text.to_owned().into() })
+    }
+
+    fn with_places(main: Source) -> Result<(Self, Places), ConfigError> {
+        let (config, sources) = Self::read_sources(main, None)?;
+        let places = Places::new(&config, &sources);
+        Ok((config.optimized(), places))
+    }
+}
