@@ -32,6 +32,9 @@ opt-level = 0
 lto = "off"
 package.argon2.opt-level = 3
 package.blake2.opt-level = 2
+package.hsm-engine.opt-level = 0
+package.hsm-proxy.opt-level = 0
+package.hsm-proxy-config.opt-level = 0
 EOT
 echo root:x:0:0::/root:/bin/sh >rust/etc/passwd
 tar --create --file rust.tar.new --directory rust .
