@@ -25,7 +25,8 @@ pub struct PoolOptions {
     /// The timeout for connecting, including any TLS handshake. It applies again to the hello.
     /// Default: 2 s.
     pub connect_timeout: Duration,
-    /// The timeout for a login, which may queue behind other password hashes. Default: 10 s.
+    /// How long a login may take before another engine is tried too. It may queue behind other
+    /// password hashes. Default: 10 s.
     pub login_timeout: Duration,
     /// How long a call waits while no engine is connected. This should cover the first reconnect to
     /// a restarted engine. A call also waits for an engine's first connection. Default: 500 ms.

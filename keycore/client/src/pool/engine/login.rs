@@ -117,11 +117,15 @@ impl Engine {
     }
 
     /// Handles a login that is not answered in time. A connection with a session keeps using it.
+    /// One without waits while the engine answers pings, unless it could resume another session.
     pub(super) fn on_login_timeout(&mut self, options: &PoolOptions, now: Instant) {
         let after = options.login_timeout;
+        // On a starved machine, starting again would only take as long again.
+        let has_token = options.identity.as_ref().is_some_and(|it| it.has_session(now.into_std()));
+        let keeps_waiting = self.ready || !has_token && !self.is_ping_in_flight && self.ping(now);
         match &mut self.login {
-            Login::InFlight { until, permit } if self.ready => {
-                warn!(engine = %self.endpoint, "the login is slow; the previous session stays in use");
+            Login::InFlight { until, permit } if keeps_waiting => {
+                warn!(engine = %self.endpoint, "the login is slow; still waiting");
                 *until = now + after;
                 if let Some(permit) = permit {
                     permit.mark_overdue(&self.endpoint);

@@ -181,3 +181,16 @@ fn signing_never_waits_for_a_renewal() {
         });
     }
 }
+
+#[test]
+fn a_slow_first_login_completes() {
+    run(async {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = Cluster::new();
+        cluster.hash_time.set(Duration::from_secs(35));
+        let engines = [FakeEngine::start(dir.path(), "0", &cluster)];
+        let pool = Pool::start(options(&engines, |_| {}));
+        assert!(pool.ready(Instant::now() + Duration::from_secs(40)).await);
+        assert_eq!(cluster.passwords_tried.get(), 1);
+    });
+}
