@@ -78,7 +78,7 @@ fn drill(state_dir: &Path, args: &DrillArgs) -> Result<bool, Error> {
     replica.process().map_err(DrillError::from)?;
     let drill = args.to_drill(replica, &state_dir.join("ca.pem"), &[])?;
     let json = args.load.json.as_deref();
-    let rounds = args.run(&drill, |round| print_text(json, &format!("{round}\n")));
+    let rounds = args.run(&drill, None, |round| print_text(json, &format!("{round}\n")));
     let report = runtime()?.block_on(rounds)?;
     if let Some(baseline) = &report.baseline {
         print_text(

@@ -58,6 +58,23 @@ pub enum LatencyLimit {
     Added,
 }
 
+/// How the limits of a drill adapt to the machine's load.
+#[derive(Clone, Copy)]
+pub(crate) struct Adaptation {
+    pub(crate) latency: LatencyLimit,
+    pub(crate) restart: LatencyLimit,
+    /// The worst latency of an undisturbed load before the drill.
+    pub(crate) earlier_latency: Duration,
+}
+
+impl Adaptation {
+    const NONE: Self = Self {
+        latency: LatencyLimit::Total,
+        restart: LatencyLimit::Total,
+        earlier_latency: Duration::ZERO,
+    };
+}
+
 /// The fault that is injected into an engine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Fault {
@@ -147,14 +164,12 @@ impl Drill {
         limit: LatencyLimit,
         on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
-        self.run_with_limits(limit, LatencyLimit::Total, on_round).await
+        self.run_adapted(Adaptation { latency: limit, ..Adaptation::NONE }, on_round).await
     }
 
-    /// Like [`Self::run_with`], with the same choice for `max_restart`.
-    pub(crate) async fn run_with_limits(
+    pub(crate) async fn run_adapted(
         &self,
-        limit: LatencyLimit,
-        restart_limit: LatencyLimit,
+        adaptation: Adaptation,
         mut on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
         let mut shutdown = ShutdownSignal::install()?;
@@ -169,7 +184,7 @@ impl Drill {
         }
         let mut highest_limit = max_latency;
         let mut limit_after = |before: Duration| {
-            let limit = match limit {
+            let limit = match adaptation.latency {
                 LatencyLimit::Total => max_latency,
                 LatencyLimit::Added => max_latency.max(before + before.max(self.max_latency)),
             };
@@ -182,7 +197,7 @@ impl Drill {
                 tokio::time::sleep(self.pause).await;
             }
             let (round, interrupted) =
-                self.round(number, &mut limit_after, restart_limit, &mut shutdown).await?;
+                self.round(number, &mut limit_after, adaptation, &mut shutdown).await?;
             on_round(&round);
             let is_gone = self.disturbance == Fault::Kill && round.back_pid.is_none();
             rounds.push(round);
@@ -221,7 +236,7 @@ impl Drill {
         &self,
         round: u32,
         limit_after: impl FnOnce(Duration) -> Duration,
-        restart_limit: LatencyLimit,
+        adaptation: Adaptation,
         shutdown: &mut ShutdownSignal,
     ) -> Result<(RoundReport, bool), DrillError> {
         let earlier_problem = self.check_engine_is_used(shutdown).await?;
@@ -234,10 +249,8 @@ impl Drill {
             finished_tx.send_replace(true);
             interrupted.map(|interrupted| (interrupted, load.started().elapsed()))
         };
-        let (outcome, record) = tokio::join!(
-            run_load,
-            self.inject_fault(&title, &load, restart_limit, &mut finished_rx)
-        );
+        let (outcome, record) =
+            tokio::join!(run_load, self.inject_fault(&title, &load, adaptation, &mut finished_rx));
         let (interrupted, elapsed) = outcome?;
         let record = match record {
             Err(DrillError::EndedEarly(_)) if interrupted => FaultRecord::default(),
@@ -268,7 +281,7 @@ impl Drill {
         &self,
         title: &str,
         load: &LoadHandle,
-        restart_limit: LatencyLimit,
+        adaptation: Adaptation,
         finished_rx: &mut watch::Receiver<bool>,
     ) -> Result<FaultRecord, DrillError> {
         tokio::select! {
@@ -280,13 +293,14 @@ impl Drill {
         }
         let process = self.replica.process()?;
         let pid = process.pid();
+        let latency_before = load.max_latency().max(adaptation.earlier_latency);
         let fault_start = Instant::now();
         let mut record = FaultRecord {
             injected_at: Some(load.started().elapsed()),
-            latency_before: load.max_latency(),
-            max_restart: match restart_limit {
+            latency_before,
+            max_restart: match adaptation.restart {
                 LatencyLimit::Total => self.max_restart,
-                LatencyLimit::Added => self.max_restart + load.max_latency() * RESTART_LATENCIES,
+                LatencyLimit::Added => self.max_restart + latency_before * RESTART_LATENCIES,
             },
             pid: Some(pid),
             ..FaultRecord::default()

@@ -7,9 +7,10 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 use crate::drill::{
-    Drill, DrillError, DrillReport, Fault, LatencyLimit, Replica, RoundReport, Trigger,
+    Adaptation, Drill, DrillError, DrillReport, Fault, LatencyLimit, Replica, RoundReport, Trigger,
 };
 use crate::load::Load;
+use crate::report::Report;
 use crate::schedule::LoadLimit;
 use crate::target::names::Numbers;
 use crate::target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
@@ -144,6 +145,7 @@ impl DrillArgs {
     }
 
     /// Runs a drill, whose limits adapt to the machine's load unless these options set them.
+    /// `before` is the report of an undisturbed load that has just run.
     ///
     /// # Errors
     ///
@@ -151,10 +153,14 @@ impl DrillArgs {
     pub async fn run(
         &self,
         drill: &Drill,
+        before: Option<&Report>,
         on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
         let restart = self.max_restart.map_or(LatencyLimit::Added, |_| LatencyLimit::Total);
-        drill.run_with_limits(self.latency_limit(), restart, on_round).await
+        let earlier_latency =
+            Duration::from_secs_f64(before.map_or(0.0, |report| report.latency_ms.max) / 1e3);
+        let adaptation = Adaptation { latency: self.latency_limit(), restart, earlier_latency };
+        drill.run_adapted(adaptation, on_round).await
     }
 
     /// Returns the duration of a load that continues for `rest` after the fault.

@@ -190,7 +190,8 @@ async fn slow_handshakes_and_restarts_are_reported() {
     unsupervised.wait().unwrap();
 
     let mut unsupervised = spawn_with_pid_file(engine.directory.path());
-    let report = drill.run_with_limits(LatencyLimit::Total, LatencyLimit::Added, |_| {}).await;
+    let adaptation = Adaptation { restart: LatencyLimit::Added, ..Adaptation::NONE };
+    let report = drill.run_adapted(adaptation, |_| {}).await;
     let problems = report.unwrap().rounds[0].problems.join("\n");
     assert!(problems.contains("not back") && !problems.contains("within 50.0 ms"), "{problems}");
     unsupervised.wait().unwrap();

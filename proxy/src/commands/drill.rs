@@ -159,7 +159,7 @@ pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<Dr
             });
         }
         let after_baseline = SignatureCounts::fetch(admin);
-        let mut outcome = options.run(&drill, |_| ()).await?;
+        let mut outcome = options.run(&drill, Some(&before), |_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
         let after_drill = SignatureCounts::fetch(admin);
         let after = run_load(&load, "after:   ").await?;
