@@ -246,8 +246,11 @@ fn abandoned_handshakes_are_neither_successes_nor_failures() {
     let server = TestServer::start(Behaviour::Silent);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let tally = runtime.block_on(async {
-        let mut running = server.load(LoadLimit::Count(1000)).start().unwrap();
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut load = server.load(LoadLimit::Count(1000));
+        load.target.address = listener.local_addr().unwrap();
+        let mut running = load.start().unwrap();
+        let _all_clients: Vec<_> = listener.incoming().take(8).collect();
         running.abandon();
         running.finished().await.unwrap();
         running.tally().clone()
