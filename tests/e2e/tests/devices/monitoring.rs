@@ -103,9 +103,12 @@ fn readiness_follows_the_device_of_all_keys_and_rarely_uses_it() {
         let signatures = signatures(0).as_u64().unwrap() + signatures(1).as_u64().unwrap();
         (status["totals"]["signatures"].as_u64().unwrap(), signatures)
     };
-    let before = counts();
-    wait::eventually("three more probes", || counts().0 >= before.0 + 3);
-    assert!(counts().1 <= before.1 + 1);
+    // Soon after the start, a probe and the check of the certificates each make a signature.
+    wait::eventually("three probes in a row leave the device alone", || {
+        let before = counts();
+        wait::eventually("three more probes", || counts().0 >= before.0 + 3);
+        counts().1 == before.1
+    });
 
     cluster.link = None;
     await_ready(&cluster, false);
