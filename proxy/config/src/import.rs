@@ -1,7 +1,7 @@
 //! `hsm-proxy import nginx`: translates an nginx configuration. See `docs/from-nginx.md`.
 //!
 //! The translation fails closed. Whatever may restrict requests and has no exact equivalent yields
-//! a [`Note`](notes::Note) as an error, which becomes a route that refuses those requests.
+//! a [`Note`] as an error, which becomes a route that refuses those requests.
 
 mod access;
 mod access_log;

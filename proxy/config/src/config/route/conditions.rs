@@ -112,7 +112,7 @@ impl Pattern {
         }
     }
 
-    /// Returns the groups of a match. The pattern must have a [group](Self::group).
+    /// Returns the groups of a match. The pattern must have a group.
     pub fn captures<'t>(&self, text: &'t [u8]) -> Option<Captures<'t>> {
         let Matcher::Regex(regex) = &self.0 else { return None };
         regex.captures(text)

@@ -175,7 +175,8 @@ pub(super) struct Uncovered(pub(super) BTreeSet<String>);
 impl Uncovered {
     /// Reads them from the importer's source.
     pub(super) fn all() -> Self {
-        let read = |name| std::fs::read_to_string(source_path("../../../../proxy/src").join(name));
+        let read =
+            |name| std::fs::read_to_string(source_path("../../../../proxy/config/src").join(name));
         let between = |text: &str, start: &str, end| {
             text.split_once(start).expect(start).1.split_once(end).unwrap().0.to_owned()
         };
