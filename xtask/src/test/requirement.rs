@@ -397,9 +397,9 @@ mod tests {
     use super::*;
 
     /// Programs that every system has, or that this workspace builds.
-    const ASSUMED: [&str; 18] = [
+    const ASSUMED: [&str; 19] = [
         "sh", "bash", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
-        "cargo", "cc", "install", "grep", "mount", "umount", "nice",
+        "cargo", "cc", "install", "grep", "mount", "umount", "nice", "prlimit",
     ];
 
     #[test]

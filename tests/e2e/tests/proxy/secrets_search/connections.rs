@@ -11,6 +11,7 @@ use hsm_bench_clients::http3;
 use hsm_e2e::{Orphan, ProxyProcess, Stack, memory, run, self_signed, tool, wait};
 use rustix::process::Signal;
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::tls13::OkmBlock;
 use rustls::pki_types::pem::PemObject;
@@ -83,7 +84,11 @@ impl Client {
         for anchor in anchors {
             roots.add(CertificateDer::from_pem_file(anchor).unwrap()).unwrap();
         }
-        let provider = CryptoProvider { cipher_suites: vec![suite], ..default_provider() };
+        let mut cipher_suites = vec![suite];
+        if is_quic && suite != TLS13_AES_128_GCM_SHA256 {
+            cipher_suites.push(TLS13_AES_128_GCM_SHA256);
+        }
+        let provider = CryptoProvider { cipher_suites, ..default_provider() };
         let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[suite.version()])
             .unwrap()
@@ -222,6 +227,8 @@ fn secrets_of_closed_connections_are_not_in_the_proxys_memory() {
     let suites = default_provider().cipher_suites.into_iter();
     let mut kinds: Vec<_> = suites.flat_map(|suite| [(suite, false), (suite, true)]).collect();
     kinds.retain(|(suite, is_quic)| !is_quic || suite.tls13().is_some());
+    // rustls always offers AES-128 over QUIC, and the proxy prefers that to AES-256.
+    kinds.retain(|kind| *kind != (TLS13_AES_256_GCM_SHA384, true));
     let clients: Vec<_> = kinds.repeat(CLIENTS).into_iter().map(new_client).collect();
     wait::eventually("the worker can sign", || {
         runtime.block_on(new_client(kinds[0]).connect(address)).is_ok()
