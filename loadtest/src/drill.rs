@@ -54,7 +54,8 @@ pub enum LatencyLimit {
     /// It limits the latency of each handshake.
     Total,
     /// It limits what the fault adds to the worst latency before it. That latency may always
-    /// double, because the remaining engine has twice the load.
+    /// double, because the remaining engine has twice the load. The load generator's own stalls
+    /// count like latency before the fault.
     Added,
 }
 
@@ -257,7 +258,9 @@ impl Drill {
             other => other?,
         };
         let report = self.report(elapsed, &running);
-        let max_latency = limit_after(record.latency_before);
+        // A busy machine also stalls the clients, at any time, and a handshake needs two of their
+        // turns. The server can't cause that.
+        let max_latency = limit_after(record.latency_before.max(load.max_stall() * 2));
         let mut problems = self.problems(&report, &record, interrupted, max_latency);
         problems.extend(earlier_problem);
         if round == self.rounds && problems.is_empty() {

@@ -51,6 +51,7 @@ struct Shared {
     handshakes: AtomicU64,
     failed: AtomicU64,
     max_latency_micros: AtomicU64,
+    max_stall_micros: AtomicU64,
     abandoned: watch::Sender<bool>,
 }
 
@@ -82,6 +83,7 @@ impl Load {
             handshakes: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             max_latency_micros: AtomicU64::new(0),
+            max_stall_micros: AtomicU64::new(0),
             abandoned: watch::Sender::new(false),
         });
         let (sender, tallies) = mpsc::unbounded_channel();
@@ -160,6 +162,11 @@ impl LoadHandle {
         Duration::from_micros(self.shared.max_latency_micros.load(Ordering::Relaxed))
     }
 
+    /// The longest time for which a thread of the load could not handle an event.
+    pub(crate) fn max_stall(&self) -> Duration {
+        Duration::from_micros(self.shared.max_stall_micros.load(Ordering::Relaxed))
+    }
+
     pub(crate) fn abandon(&self) {
         self.shared.schedule.stop();
         self.shared.abandoned.send_replace(true);
@@ -175,10 +182,23 @@ async fn run_tasks(shared: &Arc<Shared>, tasks: u16) -> Tally {
     };
     let mut abandoned = shared.abandoned.subscribe();
     tokio::select! {
+        // Otherwise a stall could end the load before it is recorded.
+        biased;
+        () = measure_stalls(shared) => {}
         () = run => {}
         _ = abandoned.wait_for(|abandoned| *abandoned) => {}
     }
     tally.replace(Tally::new(shared.schedule.started()))
+}
+
+/// Records how late this thread's timers fire. Never returns.
+async fn measure_stalls(shared: &Shared) {
+    const INTERVAL: Duration = Duration::from_millis(20);
+    loop {
+        let due = Instant::now() + INTERVAL;
+        tokio::time::sleep_until(due.into()).await;
+        shared.max_stall_micros.fetch_max(due.elapsed().as_micros() as u64, Ordering::Relaxed);
+    }
 }
 
 /// In an open loop, spawns each client only when a handshake is due. Creating thousands in advance
