@@ -232,7 +232,9 @@ async fn latency_before_the_fault_raises_only_a_relative_limit() {
     let drill = drill(engine.replica(), server.load(LoadLimit::Count(200)), Fault::Kill);
     let limit = millis(drill.max_latency);
     assert!(drill.run(|_| {}).await.unwrap().max_latency_ms <= limit);
+    let started = Instant::now();
     let report = drill.run_with(LatencyLimit::Added, |_| {}).await.unwrap();
     let added = report.max_latency_ms - limit;
-    assert!(added > 0.0 && added < report.rounds[0].load.latency_ms.max + 1.0, "{added}");
+    // A stall of the load counts four times, and no stall or handshake outlasts the drill.
+    assert!(added > 0.0 && added < 4.0 * millis(started.elapsed()), "{added}");
 }
