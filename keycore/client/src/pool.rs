@@ -19,6 +19,7 @@ mod connection;
 mod device_refusals;
 mod dispatch;
 mod engine;
+mod event_log;
 mod hedging;
 mod options;
 mod status;

@@ -42,7 +42,7 @@ pub(crate) struct EngineStatus {
     pub(crate) ready: bool,
     /// The number of workers that did not reply in time.
     pub(crate) unresponsive_workers: usize,
-    /// The engines, with counters summed. An engine is up only if it is up for all workers.
+    /// The engines, with answers summed. An engine is up only if it is up for all workers.
     pub(crate) signers: Vec<SignerStatus>,
     /// The sums of all workers' counters.
     pub(crate) counts: SigningCounts,
@@ -170,9 +170,10 @@ impl EngineStatus {
                 None => self.signers.push(signer),
                 Some(existing) => {
                     existing.answers += signer.answers;
-                    existing.losses += signer.losses;
+                    // Every worker notices the same failure.
+                    existing.losses = existing.losses.max(signer.losses);
                     existing.outages = existing.outages.max(signer.outages);
-                    existing.silences += signer.silences;
+                    existing.silences = existing.silences.max(signer.silences);
                     existing.timed_answers += signer.timed_answers;
                     existing.answer_time += signer.answer_time;
                     if existing.up && !signer.up {
@@ -225,10 +226,10 @@ mod tests {
         assert!(status.ready);
         assert_eq!(
             (status.signers[0].up, status.signers[0].answers, status.signers[0].losses),
-            (true, 6, 2)
+            (true, 6, 1)
         );
         let SignerStatus { silences, timed_answers, answer_time, outages, .. } = status.signers[0];
-        assert_eq!((silences, timed_answers, answer_time), (2, 4, Duration::from_millis(2)));
+        assert_eq!((silences, timed_answers, answer_time), (1, 4, Duration::from_millis(2)));
         assert_eq!(outages, 1, "both workers lost the same engine");
         assert_eq!((status.signers[1].up, status.signers[1].state.as_str()), (false, "false"));
         status.add(vec![engine("0", false), engine("1", false)]);

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::call::CallKey;
+use super::event_log;
 use super::hedging::LatencyHistogram;
 use super::options::{PoolEngine, PoolOptions};
 use super::status::{EngineCounters, EngineState, EngineStatus};
@@ -109,6 +110,8 @@ pub(super) struct Engine {
     freshness: Option<(Freshness, Instant)>,
     phase: Phase,
     login: Login,
+    /// When this connection began to wait for another connection's login.
+    awaits_login_since: Option<Instant>,
     ready: bool,
     /// When this connection became ready for the first time.
     ready_since: Option<Instant>,
@@ -178,6 +181,7 @@ impl Engine {
             freshness: None,
             phase: Phase::Down { since: now },
             login: Login::Idle { refresh_at: None },
+            awaits_login_since: None,
             ready: false,
             ready_since: None,
             suspect: false,
@@ -233,7 +237,9 @@ impl Engine {
     /// Starts removing the engine from the pool. Requests in flight can still complete.
     pub(super) fn start_draining(&mut self) {
         if self.is_member() {
-            info!(engine = %self.endpoint, "the engine was removed from the pool");
+            if self.logs("removed") {
+                info!(engine = %self.endpoint, "the engine was removed from the pool");
+            }
             self.membership = Membership::Draining;
             self.close_if_drained();
         }
@@ -351,7 +357,7 @@ impl Engine {
     /// Avoids the engine after a store error. An engine that is partitioned from the other machines
     /// can't write but still signs, so a refused write only diverts writes.
     pub(super) fn on_store_error(&mut self, is_write: bool, refusal: &Refusal, now: Instant) {
-        if !self.will_refuse(is_write) {
+        if !self.will_refuse(is_write) && self.logs("avoided") {
             warn!(engine = %self.endpoint, %refusal, changes = is_write,
                 "temporarily avoiding the engine");
         }
@@ -465,7 +471,7 @@ impl Engine {
         self.last_received = now;
         self.silent_since = now;
         let recovered = core::mem::take(&mut self.suspect);
-        if recovered {
+        if recovered && self.logs("responding") {
             info!(engine = %self.endpoint, "the engine is responding again");
         }
         recovered
@@ -498,8 +504,10 @@ impl Engine {
         self.suspect = true;
         self.counters.suspicions += 1;
         let silent = now.duration_since(self.silent_since);
-        warn!(engine = %self.endpoint, ?silent, "the engine is not responding; its requests go to \
-                                                 other engines");
+        if self.logs("silent") {
+            warn!(engine = %self.endpoint, ?silent,
+                "the engine is not responding; its requests go to other engines");
+        }
     }
 
     /// Returns how long the engine has been silent with quick requests in flight.
@@ -563,10 +571,15 @@ impl Engine {
         cause: &ConnectionError,
         now: Instant,
     ) -> (Vec<Tag>, bool) {
-        let connected = self.session.is_some();
+        // The socket of an exiting engine may accept one more connection. That is not another loss.
+        let is_unaccepted = matches!(self.phase, Phase::AwaitingHello { .. })
+            && matches!(cause, ConnectionError::Closed | ConnectionError::Io(_))
+            && self.last_error.is_some();
+        let connected = self.session.is_some() && !is_unaccepted;
         let was_stable =
             self.ready_since.take().is_some_and(|since| now.duration_since(since) >= STABLE_AFTER);
         self.logged_in_at = None;
+        self.awaits_login_since = None;
         let text = cause.to_string();
         // One cause can produce several texts: a closed connection is a reset or an EOF.
         let should_log = self.logged_errors.len() < MAX_LOGGED_ERRORS
@@ -574,7 +587,9 @@ impl Engine {
                 *logged != text && now.duration_since(*logged_at) >= WARNING_INTERVAL
             });
         if should_log && self.is_member() {
-            warn!(engine = %self.endpoint, error = text, "no connection to the engine");
+            if self.logs("lost") {
+                warn!(engine = %self.endpoint, error = text, "no connection to the engine");
+            }
             self.logged_errors.push((text.clone(), now));
         }
         self.last_error = Some(text);
@@ -670,9 +685,15 @@ impl Engine {
         self.io_waker = io_waker;
     }
 
+    fn logs(&self, event: &str) -> bool {
+        event_log::claim(&self.name, event)
+    }
+
     fn mark_ready(&mut self, now: Instant) {
         if self.ready_since.is_none() {
-            info!(engine = %self.endpoint, "the engine is ready");
+            if self.logs("ready") {
+                info!(engine = %self.endpoint, "the engine is ready");
+            }
             self.counters.connects += 1;
         }
         self.ready = true;

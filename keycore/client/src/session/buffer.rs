@@ -5,8 +5,11 @@ use core::ops::Range;
 use keycore_wire::frame::{self, FrameError, HEADER};
 use zeroize::Zeroize;
 
-/// The initial buffer size, enough for a few hundred signatures.
-const INITIAL_CAPACITY: usize = 16 * 1024;
+/// The initial buffer size. A proxy has a connection for each pair of worker and engine.
+const INITIAL_CAPACITY: usize = 2 * 1024;
+
+/// The size up to which a read buffer grows whenever it is filled: a few hundred signatures.
+const BATCH_CAPACITY: usize = 16 * 1024;
 
 /// Received bytes that have not been parsed yet.
 pub(super) struct ReadBuffer {
@@ -32,9 +35,10 @@ impl ReadBuffer {
             self.end -= self.start;
             self.start = 0;
             self.bytes[self.end..].fill(0);
-            if self.end == self.bytes.len() {
-                let mut longer = vec![0; (self.end * 2).min(limit).max(self.end)];
-                longer[..self.end].copy_from_slice(&self.bytes);
+            let len = self.bytes.len();
+            if self.end == len || len < BATCH_CAPACITY {
+                let mut longer = vec![0; (len * 2).min(limit).max(len)];
+                longer[..len].copy_from_slice(&self.bytes);
                 core::mem::replace(&mut self.bytes, longer).zeroize();
             }
         }

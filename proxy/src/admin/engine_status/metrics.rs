@@ -156,7 +156,7 @@ impl Collector for EngineStatus {
             ("hsm_proxy_engine_answers_total", "Answers of the engine.", |signer| signer.answers),
             (
                 "hsm_proxy_engine_losses_total",
-                "Connections to the engine that were lost.",
+                "Times that the connection to the engine was lost.",
                 |signer| signer.losses,
             ),
             (

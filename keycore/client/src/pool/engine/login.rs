@@ -16,6 +16,10 @@ use crate::operation::is_store_outage;
 /// How often to check whether another connection's login has finished.
 const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The same interval during a slow login. Hundreds of connections may be waiting, and their polls
+/// would take the CPU from the password hash.
+const MAX_LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// How often a remote connection checks for the token of a local login by uid.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -93,7 +97,9 @@ impl Engine {
         let refusal = if with_password { identity.with_password_hint(refusal) } else { refusal };
         if self.logged_refusal.replace(refusal.code) != Some(refusal.code) {
             let user = identity.user().map_or("", UserName::as_str);
-            warn!(engine = %self.endpoint, user, %refusal, "login refused; retrying later");
+            if self.logs(&format!("{user} {:?}", refusal.code)) {
+                warn!(engine = %self.endpoint, user, %refusal, "login refused; retrying later");
+            }
         }
         if with_password && is_password_refusal(refusal.code) {
             identity.on_password_refused(&refusal, now.into_std());
@@ -125,10 +131,12 @@ impl Engine {
         let keeps_waiting = self.ready || !has_token && !self.is_ping_in_flight && self.ping(now);
         match &mut self.login {
             Login::InFlight { until, permit } if keeps_waiting => {
-                warn!(engine = %self.endpoint, "the login is slow; still waiting");
                 *until = now + after;
                 if let Some(permit) = permit {
                     permit.mark_overdue(&self.endpoint);
+                }
+                if self.logs("slow login") {
+                    warn!(engine = %self.endpoint, "the login is slow; still waiting");
                 }
             }
             _ => self.close_with(ConnectionError::Timeout { waiting_for: "the login", after }),
@@ -164,7 +172,9 @@ impl Engine {
     /// Handles an engine that refuses all work, for example because it is sealed. Only periodic
     /// logins are sent until it recovers.
     pub(in crate::pool) fn on_unavailable(&mut self, refusal: &Refusal, now: Instant) {
-        warn!(engine = %self.endpoint, %refusal, "engine stopped");
+        if self.logs("stopped") {
+            warn!(engine = %self.endpoint, %refusal, "engine stopped");
+        }
         self.ready = false;
         self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
         self.login = Login::Due(now + REFUSED_RETRY_INTERVAL);
@@ -197,6 +207,7 @@ impl Engine {
 
     fn send_login(&mut self, credential: Credential, options: &PoolOptions, now: Instant) {
         let Some(session) = &mut self.session else { return };
+        let waiting_since = self.awaits_login_since.take().unwrap_or(now);
         let (sent, permit) = match credential {
             Credential::Resume { resume, serial } => {
                 self.token_serial = Some(serial);
@@ -204,7 +215,10 @@ impl Engine {
             }
             Credential::Login { login, permit } => (session.login(&login), Some(permit)),
             Credential::Wait => {
-                self.login = Login::Due(now + LOGIN_POLL_INTERVAL);
+                self.awaits_login_since = Some(waiting_since);
+                let delay = (now - waiting_since) / 4;
+                self.login =
+                    Login::Due(now + delay.clamp(LOGIN_POLL_INTERVAL, MAX_LOGIN_POLL_INTERVAL));
                 return;
             }
             Credential::Refused(refusal) => {
