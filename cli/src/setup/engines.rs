@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
+use keycore_files::Resources;
 use keycore_wire::{ClusterState, DeviceName, InitializeBy, InitializeCluster, RefusalCode};
 use serde::Deserialize;
 
@@ -22,6 +23,8 @@ use crate::error::CliError;
 const UNSEAL_FILE: &str = "/etc/hsm-engine/unseal";
 
 const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
+
+const DEFAULT_REPLICAS: u64 = 2;
 
 /// Bounds for each replica's audit log limit in a new configuration, in MiB.
 const MIN_AUDIT_MIB: u64 = 256;
@@ -85,14 +88,9 @@ pub(super) fn start(
     files::ensure(path, files::PUBLIC, report, || {
         let lines = Settings::default().missing_lines(requirements);
         let table = Settings::default().missing_table(requirements);
-        let mib = audit_limit(Path::new(STATE_DIRECTORY));
+        let sizes = size_lines(Resources::of_process(), audit_space(Path::new(STATE_DIRECTORY)));
         let reference = files::reference_comment("engine-settings.md");
-        // A dotted key, because a table would capture the keys that operators append.
-        Ok(format!(
-            "{reference}{lines}\
-             # The oldest records are deleted when a replica's audit log exceeds this size.\n\
-             audit-retention.mib = {mib}\n{table}"
-        ))
+        Ok(format!("{reference}{lines}{sizes}{table}"))
     })?;
     let settings: Settings = files::read_toml(path)?;
     let missing = [
@@ -113,7 +111,7 @@ pub(super) fn start(
         report.warn(format_args!(
             "the audit log has no size limit, and signing stops when the disk is full: add mib = \
              {} to [audit-retention] in {}",
-            audit_limit(state),
+            audit_limit(audit_space(state), settings.replicas.unwrap_or(DEFAULT_REPLICAS)),
             path.display()
         ));
     }
@@ -143,11 +141,32 @@ pub(super) fn start(
     Ok(Engines { client, sockets, settings, links })
 }
 
-/// Returns a limit in MiB at which the logs of two replicas take a quarter of the free space.
-fn audit_limit(state: &Path) -> u64 {
+/// Returns the settings that fit new engines to a machine with `audit_mib` for their logs.
+fn size_lines(resources: Resources, audit_mib: u64) -> String {
+    let advised = resources.advised_replicas() as u64;
+    let replicas = advised.min(audit_mib / MIN_AUDIT_MIB).max(DEFAULT_REPLICAS);
+    let mib = audit_limit(audit_mib, replicas);
+    let replicas = match replicas {
+        DEFAULT_REPLICAS => String::new(),
+        _ => format!("replicas = {replicas}\n"),
+    };
+    // A dotted key, because a table would capture the keys that operators append.
+    format!(
+        "{replicas}\
+         # The oldest records are deleted when a replica's audit log exceeds this size.\n\
+         audit-retention.mib = {mib}\n"
+    )
+}
+
+/// Returns the MiB for the audit logs of all replicas: a quarter of the free space.
+fn audit_space(state: &Path) -> u64 {
     let disk = state.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
-    let free_mib = disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize) >> 20);
-    (free_mib / 8).clamp(MIN_AUDIT_MIB, MAX_AUDIT_MIB)
+    disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize) >> 20) / 4
+}
+
+/// Returns each replica's share of `audit_mib`.
+fn audit_limit(audit_mib: u64, replicas: u64) -> u64 {
+    (audit_mib / replicas.max(1)).clamp(MIN_AUDIT_MIB, MAX_AUDIT_MIB)
 }
 
 /// Connects to the first responding engine in a directory.
@@ -182,6 +201,7 @@ fn has_other_secret(unit: &str) -> bool {
 pub(super) struct Settings {
     state_dir: Option<PathBuf>,
     pub(super) socket_dir: Option<PathBuf>,
+    replicas: Option<u64>,
     socket_access: String,
     allow_uids: Vec<u32>,
     unseal: String,
@@ -388,6 +408,18 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn replicas_and_their_logs_fit_the_machine() {
+        for (cores, space, replicas, mib) in
+            [(1, 12_000, None, 6_000), (64, 12_000, Some(12), 1_000), (192, 1_024, Some(4), 256)]
+        {
+            let lines = size_lines(Resources::with_cores(cores), space);
+            let settings: Settings = toml::from_str(&lines).unwrap();
+            assert_eq!(settings.replicas, replicas);
+            assert_eq!(settings.audit_retention["mib"].as_integer(), Some(mib));
+        }
+    }
 
     #[test]
     fn the_last_source_of_the_secret_in_a_unit_counts() {

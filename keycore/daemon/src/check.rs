@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use keycore_engine::UnsealSecret;
+use keycore_files::Resources;
 use keycore_service::StaleSocketError;
 use keycore_store::{SqliteStore, Store};
 use keycore_wire::Ping;
@@ -93,6 +94,22 @@ pub(crate) fn check(
     }
     problems.extend(sandbox::check(config).err().map(StartError::from));
     if problems.is_empty() { Ok(notes) } else { Err(StartError::CheckFailed(problems)) }
+}
+
+/// Returns warnings about settings that don't fit the machine. They are not errors, because the
+/// service may have other limits than this process.
+pub(crate) fn sizing_warnings(config: &Config) -> Vec<String> {
+    let resources = Resources::of_process();
+    let mut warnings = config.shortages(resources);
+    let advised = resources.advised_replicas();
+    if advised > 2 * usize::from(config.replicas.max(2)) {
+        warnings.push(format!(
+            "replicas = {} can't sign all the handshakes that a proxy on {} cores can make; for \
+             that load, set replicas = {advised} and restart the engines",
+            config.replicas, resources.cores
+        ));
+    }
+    warnings
 }
 
 /// Returns a warning for each running replica that does not answer.

@@ -161,6 +161,9 @@ fn run_check(path: &Path, credential_on_stdin: bool) -> Result<(), StartError> {
     if !Snapshot::is_inherited() {
         check::silent_replicas(&config).for_each(|warning| println!("warning: {warning}"));
     }
+    for warning in check::sizing_warnings(&config) {
+        println!("warning: {warning}");
+    }
     for note in check::check(&config, credential)? {
         println!("note: {note}");
     }

@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use keycore_files::Resources;
 pub use keycore_service::log::LogFormat;
 use keycore_wire::ZoneName;
 use serde::Deserialize;
@@ -15,6 +16,7 @@ mod cluster;
 mod device;
 mod error;
 mod sandbox;
+mod sizing;
 mod snapshot;
 mod value;
 
@@ -66,8 +68,8 @@ pub struct Config {
     /// TLS addresses for clients on other machines. Either empty, or one address per replica, in
     /// replica order.
     pub listen_tcp: Vec<SocketAddr>,
-    /// Threads for slow operations in each replica; 1 to 256. The default is one for each core, but
-    /// at least two, so that a password hash doesn't delay an RSA signature.
+    /// Threads for slow operations in each replica; 1 to 256. By default, all replicas together
+    /// have two for each core, as far as memory and tasks allow. Each has at least two.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 256, _, _>")]
     pub worker_threads: NonZeroUsize,
     /// Slow operations that may wait for a thread; 1 to 65,536. More are refused as `Overloaded`. A
@@ -207,8 +209,6 @@ impl TryFrom<String> for AuditLoss {
     }
 }
 
-const TWO: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1);
-
 impl Default for Config {
     /// All defaults are defined here.
     ///
@@ -226,9 +226,7 @@ impl Default for Config {
             unseal_file: None,
             allow_uids: Vec::new(),
             listen_tcp: Vec::new(),
-            worker_threads: std::thread::available_parallelism()
-                .unwrap_or(NonZeroUsize::MIN)
-                .max(TWO),
+            worker_threads: sizing::worker_threads(2, Resources::of_process()),
             max_queue: NonZeroUsize::MIN.saturating_add(4_095),
             // Together with the engine's other files, this fits the lowest common limit of 4,096.
             max_connections: NonZeroUsize::MIN.saturating_add(3_999),
@@ -284,6 +282,14 @@ impl Config {
         let invalid = |error| ConfigError::new(text, &error);
         let mut config: Self = toml::from_str(text).map_err(invalid)?;
         config.device_unseals = device::unseals(text).map_err(invalid)?;
+        if !toml::de::DeTable::parse(text)
+            .map_err(invalid)?
+            .get_ref()
+            .contains_key("worker-threads")
+        {
+            config.worker_threads =
+                sizing::worker_threads(config.replicas, Resources::of_process());
+        }
         device::check(&config)?;
         let longest = config.socket_path(config.replicas - 1).as_os_str().len();
         if longest > Self::MAX_SOCKET_PATH {

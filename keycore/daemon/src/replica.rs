@@ -50,8 +50,9 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     if index >= config.replicas {
         return Err(StartError::NoSuchReplica { index, replicas: config.replicas });
     }
+    keycore_secmem::limit_retained_memory();
     let backups = BackupDirectory::open(config);
-    lock_down(index, config.max_connections.get());
+    lock_down(index, config);
     directory::all(config).try_for_each(|directory| directory.prepare())?;
     let overflow_uid = peer::overflow_uid();
     // This reads the cgroup's CPU quota, which the sandbox hides.
@@ -194,7 +195,7 @@ fn explain_audit_error(config: &Config, error: StartError) -> StartError {
 }
 
 /// Protects this process before it reads the first secret.
-fn lock_down(index: u16, max_connections: usize) {
+fn lock_down(index: u16, config: &Config) {
     for gap in keycore_secmem::lockdown::lock_down_process().gaps {
         tracing::warn!("lockdown: {gap}");
     }
@@ -203,16 +204,9 @@ fn lock_down(index: u16, max_connections: usize) {
     if let Ok(name) = std::ffi::CString::new(format!("hsm-engine-{index}")) {
         let _best_effort = rustix::thread::set_name(&name);
     }
-    raise_file_limit(max_connections);
-}
-
-/// Raises the limit on open files to one per connection, plus a reserve for the store, the log and
-/// others.
-fn raise_file_limit(max_connections: usize) {
-    const RESERVED_FILES: u64 = 64;
-    let required =
-        u64::try_from(max_connections).unwrap_or(u64::MAX).saturating_add(RESERVED_FILES);
+    let required = config.descriptors() as u64;
     if keycore_files::raise_open_files(required) < required {
+        let max_connections = config.max_connections;
         tracing::warn!(
             "max-connections = {max_connections} needs {required} file descriptors; raise \
              RLIMIT_NOFILE (systemd: LimitNOFILE)"

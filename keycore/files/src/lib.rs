@@ -18,6 +18,8 @@ mod read;
 mod regular;
 #[cfg(unix)]
 mod rename;
+#[cfg(target_os = "linux")]
+mod resources;
 mod secret_file;
 mod settings;
 mod shell;
@@ -38,6 +40,8 @@ pub use read::{
 pub use regular::open_regular;
 #[cfg(unix)]
 pub use rename::rename_to_new;
+#[cfg(target_os = "linux")]
+pub use resources::Resources;
 pub use secret_file::{Readers, SecretFileError, open_secret_file, read_credential_file};
 #[expect(deprecated, reason = "a released name")]
 pub use settings::typed_as;

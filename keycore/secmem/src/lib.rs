@@ -10,9 +10,11 @@
 
 #![allow(unsafe_code)]
 
+mod allocator;
 pub mod lockdown;
 mod pages;
 mod secret;
 
+pub use allocator::limit_retained_memory;
 pub use pages::SecmemError;
 pub use secret::{Key32, SecretBytes};
