@@ -27,6 +27,7 @@ mod redirect;
 pub(crate) mod relay;
 pub(crate) mod reload;
 mod response_body;
+mod site_handle;
 mod stream;
 mod target;
 #[cfg(test)]
@@ -75,6 +76,7 @@ use http2::{Http2, StreamPacer};
 use metered::{Inspection, Metered, RefusalReporter};
 use recorder::Recorder;
 use reload::{ReloadStatus, ReloadTracker, Settings, SettingsSource};
+use site_handle::SiteHandle;
 use tunnel::Tunnel;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use {http1::fuzz::HTTP1_REQUEST, http2::fuzz::HTTP2, http3::fuzz::HTTP3};
@@ -221,16 +223,18 @@ impl Client {
 
     /// Returns the site that answers a request for `host`. Call this before the request first
     /// waits, because a reload may then free the sites.
-    fn site_for(&self, host: &str) -> Result<Arc<Site>, ForwardError> {
+    fn site_for(&self, host: &str) -> Result<Rc<SiteHandle>, ForwardError> {
         let settings =
             self.settings.upgrade().filter(|_| self.reload_status != ReloadStatus::Revoked);
-        let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
+        let Settings { sites, site_handles, .. } =
+            settings.as_deref().ok_or(ForwardError::Misdirected)?;
         let ClientConnection { listener, sni, local, .. } = &*self.connection;
         let site = match self.role {
             Role::Forward => sites.for_tls_request(*listener, sni.as_deref(), local.ip(), host),
             Role::Plain { .. } => sites.for_plain_request(*listener, host),
         };
-        site.cloned().ok_or_else(|| match sites.on(*listener).is_unknown(sni.as_deref(), host) {
+        let handle = site.map(|site| site_handles.get(site));
+        handle.ok_or_else(|| match sites.on(*listener).is_unknown(sni.as_deref(), host) {
             true => ForwardError::UnknownHost,
             false => ForwardError::Misdirected,
         })

@@ -33,6 +33,7 @@ mod next_poll;
 mod observe;
 mod outgoing;
 mod peers;
+mod per_worker;
 mod process;
 mod quic;
 mod runtime;

@@ -43,6 +43,8 @@ use crate::upstream::ServerGroup;
 /// A site with `listen`, and every stream, is found only in the tables of its listeners.
 #[derive(Default)]
 pub struct Sites {
+    /// The number of sites that were added.
+    added: usize,
     /// Exact names, in lower case.
     exact: HashMap<Box<str>, Arc<Site>>,
     /// Wildcard names, by the part after `*.`, in lower case.
@@ -81,6 +83,8 @@ pub struct Sites {
 pub struct Site {
     /// All host names. The first one is the site's name in logs.
     pub hosts: Vec<HostPattern>,
+    /// The position in which it was added to its table.
+    pub(crate) number: usize,
     /// The name in logs, if it is not the first host.
     pub(crate) unique_name: Option<Box<str>>,
     /// The site's certificates, each with a key that an engine signs with.
@@ -152,6 +156,7 @@ impl Site {
     pub fn new(hosts: Vec<HostPattern>, certificates: Certificates, upstream: Upstream) -> Self {
         Self {
             hosts,
+            number: 0,
             unique_name: None,
             certificates,
             policy: TlsPolicy::default(),
@@ -241,7 +246,8 @@ impl Sites {
     /// Adds a site under all its hosts. If a host is already taken, the new site replaces the old
     /// one; the configuration has refused duplicates before.
     pub fn add(&mut self, site: Site) {
-        let site = Arc::new(site);
+        let site = Arc::new(Site { number: self.added, ..site });
+        self.added += 1;
         if site.challenges.is_some() || site.is_provided {
             self.ordering.get_or_insert_default().insert(&site);
         }

@@ -58,7 +58,6 @@ use crate::config::{Limits, Timeouts};
 use crate::http::respond::ForwardError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
-use crate::throttle::Throttle;
 
 pub(crate) use body::UpstreamBody;
 pub(crate) use checks::HealthChecks;
@@ -174,7 +173,6 @@ struct Group {
     servers: Vec<Rc<ServerPools>>,
     balancer: Balancer,
     budget: RetryBudget,
-    log_throttle: Throttle,
 }
 
 impl Group {
@@ -199,9 +197,9 @@ impl Group {
     }
 
     /// Logs that no server could be tried. Other failures are logged with their server.
-    fn log_if_no_server(&self, upstream: &ServerGroup, failure: &ForwardError) {
+    fn log_if_no_server(upstream: &ServerGroup, failure: &ForwardError) {
         if matches!(failure, ForwardError::NoServer)
-            && let Some(suppressed) = self.log_throttle.admit()
+            && let Some(suppressed) = upstream.log_throttle.admit()
         {
             tracing::warn!(
                 upstream = upstream.name(),
@@ -259,8 +257,8 @@ impl Upstreams {
 
     /// Logs that a request got no response within its `exchange-timeout`, and returns the error.
     #[cold]
-    pub(crate) fn overdue(&self, upstream: &Arc<ServerGroup>, timeout: Duration) -> ForwardError {
-        if let Some(suppressed) = self.group(upstream).log_throttle.admit() {
+    pub(crate) fn overdue(upstream: &ServerGroup, timeout: Duration) -> ForwardError {
+        if let Some(suppressed) = upstream.log_throttle.admit() {
             let reason = format!("no response within exchange-timeout ({timeout:?})");
             tracing::warn!(
                 upstream = upstream.name(),
@@ -320,7 +318,7 @@ impl Upstreams {
             }
             let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
             let Some(index) = group.choose(upstream, affinity, &tried) else {
-                group.log_if_no_server(upstream, &last_error);
+                Group::log_if_no_server(upstream, &last_error);
                 return Err(last_error);
             };
             let server = &group.servers[index];
@@ -351,7 +349,7 @@ impl Upstreams {
             let has_other = tried.pools.len() + 1 < addresses;
             let can_fail_over = has_other && failover.may_repeat();
             if let Some(record) = record {
-                record.begin(&pool.server().url);
+                record.begin(&pool.url);
             }
             let trace = record.and_then(UpstreamRecord::trace);
             match send::send(pool, &self.settings, client, outgoing, can_fail_over, trace).await {
@@ -359,7 +357,7 @@ impl Upstreams {
                     if let Some(latency) =
                         record.and_then(|record| record.answered(response.0.status()))
                     {
-                        pool.server().response_times.observe(latency);
+                        pool.response_times.observe(latency);
                     }
                     pool.endpoint().health.succeeded();
                     response.1.path = path;
@@ -459,7 +457,6 @@ impl Upstreams {
             servers: servers.iter().map(pool).collect(),
             balancer: Balancer::new(),
             budget: RetryBudget::new(),
-            log_throttle: Throttle::new(),
         });
         groups.insert(Arc::as_ptr(shared), Rc::clone(&group));
         group

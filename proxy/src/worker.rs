@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use handshake_fiber::StackPool;
+use handshake_fiber::{Mimalloc, StackPool};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, watch};
@@ -59,6 +59,9 @@ pub(crate) const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many stacks a worker keeps for the next burst of handshakes: 64 MiB of address space, of
 /// which about a sixth is in memory.
 const MAX_IDLE_STACKS: usize = 256;
+
+/// How often a worker releases the memory that earlier requests and handshakes have left.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a worker stops accepting connections when there are no file descriptors left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -117,6 +120,7 @@ pub(crate) struct WorkerSetup {
 pub(crate) struct LogThrottles {
     connection_limit: Throttle,
     accept: Throttle,
+    drain: Throttle,
     refused: Throttle,
     passthroughs: Throttle,
     pub(crate) handshakes: FailureLog,
@@ -127,6 +131,7 @@ impl LogThrottles {
         Self {
             connection_limit: Throttle::new(),
             accept: Throttle::new(),
+            drain: Throttle::new(),
             refused: Throttle::new(),
             passthroughs: Throttle::new(),
             handshakes: FailureLog::new(),
@@ -145,6 +150,7 @@ pub(crate) fn run(
     setup: WorkerSetup,
     shutdown: Shutdown,
 ) -> io::Result<()> {
+    crate::per_worker::register(setup.number, shared.engine_status.workers());
     let local = LocalSet::new();
     // After the drain, remaining handshakes end when `local` is dropped. Their stacks are unwound
     // here, on their own thread.
@@ -180,6 +186,15 @@ pub(crate) fn run(
     drop(local);
     runtime.shutdown_timeout(BLOCKING_TIMEOUT);
     served
+}
+
+/// Keeps an idle worker from staying as large as it was at its busiest.
+async fn release_memory(stacks: StackPool) {
+    loop {
+        sleep(RELEASE_INTERVAL).await;
+        stacks.shrink();
+        Mimalloc::release_unused();
+    }
 }
 
 /// Runs the health checks and DNS lookups of the current generation until the worker ends.
@@ -282,6 +297,7 @@ impl WorkerGeneration {
         let settings = Rc::new(Settings {
             forwarder,
             sites: Arc::clone(&generation.sites),
+            site_handles: Box::default(),
             recorder,
             has_controller: generation.has_document.is_some(),
             redirect_port: generation.redirect_port,
@@ -304,6 +320,7 @@ impl Worker {
         let metrics = &shared.metrics;
         let budget = SigningBudget::new(shared.engine_status.workers(), Arc::clone(metrics));
         let stacks = StackPool::new(MAX_IDLE_STACKS);
+        tokio::task::spawn_local(release_memory(stacks.clone()));
         let handshaker =
             Handshaker::new(stacks, shared.fibers.clone(), budget, Arc::clone(metrics));
         let mut generations = shared.generation.clone();
@@ -469,7 +486,7 @@ impl Worker {
         } else {
             timeout(drain, all_closed.recv()).await.is_ok()
         };
-        if !has_finished {
+        if !has_finished && self.shared.log_throttles.drain.admit().is_some() {
             tracing::warn!("closing connections that did not finish within timeouts.drain");
         }
         Ok(())

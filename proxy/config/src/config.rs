@@ -34,6 +34,7 @@ mod redirect;
 mod route;
 mod site;
 mod site_defaults;
+mod sizing;
 mod source;
 mod static_files;
 mod stream;
@@ -55,6 +56,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use keycore_files::Resources;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -240,6 +242,9 @@ impl Config {
         plain::remove_default_listener(&mut config, &sources[0].text);
         config.check().map_err(|violation| violation.into_error(&sources))?;
         stream::postgres::mark_servers(&mut config);
+        if config.file.is_some() {
+            config.fit_limits(&sources[0].text, Resources::of_process());
+        }
         Ok((config, sources))
     }
 
@@ -251,7 +256,7 @@ impl Config {
     }
 
     /// Loads a configuration file. Relative paths in it, except for those of `include`, are
-    /// relative to the working directory.
+    /// relative to the working directory. Limits that it omits are fitted to the machine.
     ///
     /// # Errors
     ///

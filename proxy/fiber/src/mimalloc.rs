@@ -17,6 +17,20 @@ impl Mimalloc {
     pub const fn new() -> Self {
         Self
     }
+
+    /// Gives up the calling thread's empty pages, and returns those to the kernel that have been
+    /// unused for a second. mimalloc itself does that only while the thread allocates.
+    pub fn release_unused() {
+        // The binding in libmimalloc-sys needs another dependency.
+        unsafe extern "C" {
+            fn mi_collect(force: bool);
+        }
+        // An empty page of large blocks is given up only by the fourth collection.
+        for _ in 0..4 {
+            // SAFETY: any thread may call it at any time, and it frees no block that is in use.
+            unsafe { mi_collect(false) }
+        }
+    }
 }
 
 // SAFETY: mimalloc returns null, or a block of at least the requested size and alignment.

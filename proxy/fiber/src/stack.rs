@@ -39,6 +39,12 @@ impl StackPool {
         self.shared.idle.borrow().len()
     }
 
+    /// Unmaps half of the unused stacks, but not the last one.
+    pub fn shrink(&self) {
+        let kept = self.idle().div_ceil(2);
+        self.shared.idle.borrow_mut().truncate(kept);
+    }
+
     /// Returns an unused stack, or a new one.
     pub(crate) fn take(&self) -> io::Result<DefaultStack> {
         let idle = self.shared.idle.borrow_mut().pop();

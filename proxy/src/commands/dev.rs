@@ -19,7 +19,7 @@ use std::time::Duration;
 use keycore_client::EngineAddress;
 
 use crate::config::{
-    Config, Destination, HostPattern, HsmSettings, Limits, ProxySettings, SiteSettings, Timeouts,
+    Config, Destination, HostPattern, HsmSettings, ProxySettings, SiteSettings, Timeouts,
     TlsSettings, UpstreamName, UpstreamSettings, UpstreamUrl,
 };
 use crate::process::proxy::Proxy;
@@ -116,7 +116,7 @@ fn configuration(
         // The page describes the handshake, so a reload should use a new connection.
         timeouts.idle = PAGE_IDLE_TIMEOUT;
     }
-    Ok(Config {
+    let mut config = Config {
         proxy: ProxySettings {
             listen: vec![options.listen],
             pid_file: Some(state.run_dir().join("proxy.pid")),
@@ -134,9 +134,11 @@ fn configuration(
         // The certificate also covers the loopback addresses, for which clients send no SNI.
         tls: TlsSettings { default_site: Some(host), ..TlsSettings::default() },
         timeouts,
-        limits: Limits { connections: MAX_CONNECTIONS, ..Limits::default() },
         ..Config::default()
-    })
+    };
+    config.fit_limits("", keycore_files::Resources::of_process());
+    config.limits.connections = MAX_CONNECTIONS;
+    Ok(config)
 }
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
 use crate::sites::Site;
 use crate::sites::resolution::Answer;
-use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse};
+use crate::sites::routes::RouteEntry;
+use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse, Upstreams};
 
 /// Answers one request.
 pub(super) async fn exchange(
@@ -138,6 +139,7 @@ async fn forward(
     }
     let site = &site?;
     record.set_site(site);
+    let site: &Site = site;
     if let Role::Plain { port } = client.role
         && !site.plain.serves_any()
     {
@@ -196,7 +198,7 @@ async fn forward(
         if let Some(upgrade) = upgrade {
             head.set(UPGRADE, upgrade.protocol.clone());
         }
-        if let Some(prefix) = route.and_then(|route| route.forwarded_prefix.as_ref()) {
+        if let Some(prefix) = route.and_then(RouteEntry::local_prefix) {
             head.set(headers::X_FORWARDED_PREFIX, prefix.clone());
         }
         if let Some(identity) = info.identity {
@@ -463,7 +465,7 @@ async fn to_upstream(
             timeout,
         }
     } else {
-        if let Some(names) = &policy.removed_trailers {
+        if let Some(names) = policy.removed_trailers() {
             body = body.without_trailers(names);
         }
         let continue_gate = expects_continue.then(ContinueGate::default);
@@ -484,7 +486,7 @@ async fn to_upstream(
         let mut sending = pin!(upstreams.send(upstream, &client.connection, outgoing, servers));
         poll_fn(|cx| match (sending.as_mut().poll(cx), &mut deadline) {
             (Poll::Pending, Some(deadline)) => {
-                Poll::Ready(Err(upstreams.overdue(upstream, ready!(deadline.poll(cx)))))
+                Poll::Ready(Err(Upstreams::overdue(upstream, ready!(deadline.poll(cx)))))
             }
             (polled, _) => polled,
         })

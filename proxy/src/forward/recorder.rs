@@ -10,21 +10,22 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Uri, Version};
 use time::OffsetDateTime;
 
+use super::site_handle::SiteHandle;
 use crate::http::body::AbortReason;
-use crate::metrics::{Metrics, SiteRequests};
+use crate::metrics::{Metrics, WorkerRequests};
 use crate::observe::access_log::{Entry, RelayEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::{ClientConnection, Protocol};
-use crate::sites::Site;
 use crate::throttle::Throttle;
 use crate::trace_ids::SpanRef;
 
 /// Records the connections and requests of one worker.
 pub(crate) struct Recorder {
     metrics: Arc<Metrics>,
+    no_site: Rc<WorkerRequests>,
     access_log: Option<Rc<WorkerLog>>,
     tracer: Option<Rc<Tracer>>,
     abuse_throttle: Throttle,
@@ -34,7 +35,7 @@ pub(crate) struct Recorder {
 /// Data about one request, from its head to the end of its response. Dropping the record counts and
 /// logs the request.
 pub(crate) struct RequestRecord {
-    counts: Arc<SiteRequests>,
+    requests: Rc<WorkerRequests>,
     status: Option<u16>,
     bytes: u64,
     /// Why the response was aborted, if it was.
@@ -52,7 +53,7 @@ pub(crate) struct RequestRecord {
 struct LogData {
     access_log: Option<Rc<WorkerLog>>,
     connection: Rc<ClientConnection>,
-    site: Option<Arc<Site>>,
+    site: Option<Rc<SiteHandle>>,
     user: OnceCell<Arc<[u8]>>,
     received: OffsetDateTime,
     method: Method,
@@ -76,7 +77,15 @@ impl Recorder {
         tracer: Option<Rc<Tracer>>,
     ) -> Self {
         let refused_requests = Arc::new(RefusedRequests::new(Arc::clone(&metrics)));
-        Self { metrics, access_log, tracer, abuse_throttle: Throttle::new(), refused_requests }
+        let no_site = Rc::new(WorkerRequests::new(&metrics.requests.no_site));
+        Self {
+            metrics,
+            no_site,
+            access_log,
+            tracer,
+            abuse_throttle: Throttle::new(),
+            refused_requests,
+        }
     }
 
     /// Renders the metrics page.
@@ -137,7 +146,7 @@ impl Recorder {
         });
         let is_timed = log_data.is_some() || self.metrics.is_exported();
         RequestRecord {
-            counts: Arc::clone(&self.metrics.requests.no_site),
+            requests: Rc::clone(&self.no_site),
             status: None,
             bytes: 0,
             abort_reason: None,
@@ -152,10 +161,10 @@ impl Recorder {
 
 impl RequestRecord {
     /// Sets the site of the request.
-    pub(crate) fn set_site(&mut self, site: &Arc<Site>) {
-        self.counts = Arc::clone(&site.requests);
+    pub(crate) fn set_site(&mut self, site: &Rc<SiteHandle>) {
+        self.requests = Rc::clone(&site.requests);
         if let Some(log_data) = &mut self.log_data {
-            log_data.site = Some(Arc::clone(site));
+            log_data.site = Some(Rc::clone(site));
         }
     }
 
@@ -197,10 +206,10 @@ impl RequestRecord {
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {
-        self.counts.count(self.status, self.bytes);
+        self.requests.counts.count(self.status, self.bytes);
         let duration = self.start.map(|start| start.elapsed()).unwrap_or_default();
         if self.start.is_some() {
-            self.counts.times.observe(duration);
+            self.requests.counts.times.observe(duration);
         }
         let Some(log_data) = self.log_data.take() else { return };
         let with_query =
@@ -211,7 +220,7 @@ impl Drop for RequestRecord {
         };
         let handshake = &log_data.connection.handshake;
         let upstream = self.upstream.as_ref().and_then(|upstream| upstream.server());
-        let site = log_data.site.as_deref().map_or("", Site::name);
+        let site = log_data.site.as_deref().map_or("", |site| site.name());
         let host = self
             .trace
             .as_ref()

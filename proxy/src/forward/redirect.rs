@@ -1,6 +1,6 @@
 //! Redirects requests without TLS to the same URL over HTTPS, and answers ACME challenges.
 
-use std::sync::Arc;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION};
@@ -9,6 +9,7 @@ use http::{Response, StatusCode, Uri};
 
 use super::Client;
 use super::response_body::Source;
+use super::site_handle::SiteHandle;
 use super::target::origin_form;
 use crate::challenges::HTTP_01_PATH;
 use crate::config::Redirect;
@@ -18,14 +19,19 @@ use crate::http::variables;
 use crate::sites::Site;
 
 /// Returns the site that may order `host`, if the request is for an HTTP-01 challenge.
-pub(super) fn challenged_site(client: &Client, host: &str, request: &Parts) -> Option<Arc<Site>> {
+pub(super) fn challenged_site(
+    client: &Client,
+    host: &str,
+    request: &Parts,
+) -> Option<Rc<SiteHandle>> {
     if !request.uri.path().starts_with(HTTP_01_PATH) {
         return None;
     }
     let settings = client.settings.upgrade()?;
     let is_foreign = settings.sites.shares_challenges(host)
         && client.site_for(host).is_ok_and(|site| site.has_solver(request));
-    settings.sites.ordering_site(host).filter(|_| !is_foreign).cloned()
+    let site = settings.sites.ordering_site(host).filter(|_| !is_foreign)?;
+    Some(settings.site_handles.get(site))
 }
 
 /// Answers the HTTP-01 challenge for a name that `site` orders.

@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 use tokio::task::yield_now;
 
 use super::recorder::Recorder;
+use super::site_handle::SiteHandles;
 use super::{Client, Forwarder, Role};
 use crate::config::MinTls;
 use crate::peers::client_identity::ClientIdentity;
@@ -28,6 +29,7 @@ pub(crate) struct Settings {
     /// Reused by reloads that change neither `[limits]` nor `[timeouts]`.
     pub(crate) forwarder: Rc<Forwarder>,
     pub(crate) sites: Arc<Sites>,
+    pub(crate) site_handles: Box<SiteHandles>,
     pub(crate) recorder: Rc<Recorder>,
     /// The HTTPS port to which clients of plain HTTP are redirected.
     pub(crate) redirect_port: u16,

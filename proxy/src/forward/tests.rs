@@ -234,6 +234,7 @@ impl Proxy {
 
     pub(super) fn new_connection(&self, protocol: Protocol) -> NewConnection {
         let settings = Rc::new(Settings {
+            site_handles: Box::default(),
             forwarder: Rc::clone(&self.forwarder),
             sites: Arc::clone(&self.sites),
             recorder: Rc::clone(&self.recorder),

@@ -17,7 +17,7 @@ use crate::certs::ocsp::Staple;
 use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
-use crate::config::{Config, LogSettings, RouteRule, SiteSettings};
+use crate::config::{Config, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
@@ -157,7 +157,7 @@ impl SharedResources {
             redirect_port: config.proxy.redirect_port,
             load_balancers: config.proxy.accept_proxy_protocol_from.clone(),
             admin_hosts: config.proxy.admin_hosts.clone(),
-            access_log: self.access_log(&config.log, previous)?,
+            access_log: self.access_log(config, previous)?,
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
             acme: AcmePlan::from_config(config)
                 .map(|plan| Arc::new(plan.with_interim(config, &site_certificates))),
@@ -318,14 +318,16 @@ impl SharedResources {
     /// Opens the access log, or reuses that of `previous` if the settings are unchanged.
     fn access_log(
         &self,
-        settings: &LogSettings,
+        config: &Config,
         previous: Option<&Generation>,
     ) -> Result<Option<Arc<AccessLog>>, StartError> {
+        let settings = &config.log;
         let old = previous.and_then(|previous| previous.access_log.as_ref());
         if let Some(same) = old.filter(|old| old.has_settings(settings)) {
             return Ok(Some(Arc::clone(same)));
         }
-        AccessLog::open(settings, &self.metrics.access_log).map_err(|source| {
+        let workers = config.workers(keycore_files::Resources::of_process());
+        AccessLog::open(settings, workers, &self.metrics.access_log).map_err(|source| {
             StartError::AccessLog { path: settings.access.clone().unwrap_or_default(), source }
         })
     }

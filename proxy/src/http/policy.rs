@@ -36,8 +36,6 @@ const MAX_PAGE_SIZE: usize = 256 * 1024;
 #[derive(Default)]
 pub struct HttpPolicy {
     request: HeaderRules,
-    /// The headers that `request` removes or replaces. A client could also send them as trailers.
-    pub(crate) removed_trailers: Option<IdentityHeaders>,
     response: HeaderRules,
     /// The added headers that don't apply to errors and refusals: those with `on-success`, and
     /// those that let caches store a response.
@@ -134,7 +132,6 @@ impl HttpPolicy {
             request.append(header, &mut templates);
         }
         Self {
-            removed_trailers: IdentityHeaders::new(request.removed.iter().cloned()),
             request,
             response,
             success,
@@ -160,6 +157,13 @@ impl HttpPolicy {
             buffers_responses: site.buffer_responses,
             upgrades: site.upgrades.clone(),
         }
+    }
+
+    /// Returns the request headers that are removed or replaced. A client could also send them as
+    /// trailers.
+    #[inline]
+    pub(crate) fn removed_trailers(&self) -> Option<&IdentityHeaders> {
+        self.request.removed_names()
     }
 
     /// Expands the variables in added headers. Call it before the request is changed.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use super::by_site::BySite;
 use super::histogram::RequestTimes;
 use super::{Collector, Page};
+use crate::per_worker::PerWorker;
 
 /// The `site` label for requests that match no site.
 const NO_SITE: &str = "";
@@ -15,13 +16,24 @@ const NO_SITE: &str = "";
 pub(crate) struct Requests {
     by_site: BySite<SiteRequests>,
     /// The requests of removed sites. They are not exported, but keep the totals from falling.
-    removed: SiteRequests,
+    removed: RequestCounts,
     pub(crate) no_site: Arc<SiteRequests>,
 }
 
 /// Requests of one site.
 #[derive(Default)]
-pub(crate) struct SiteRequests {
+pub(crate) struct SiteRequests(PerWorker<RequestCounts>);
+
+/// One worker's handle to its counters for a site.
+pub(crate) struct WorkerRequests {
+    pub(crate) counts: Arc<RequestCounts>,
+    /// Keeps the site's series from being pruned.
+    _site: Arc<SiteRequests>,
+}
+
+/// The counters of one worker, or their sums.
+#[derive(Default)]
+pub(crate) struct RequestCounts {
     by_class: [AtomicU64; CLASSES.len()],
     /// Response body bytes.
     bytes: AtomicU64,
@@ -40,11 +52,7 @@ impl Requests {
     }
 
     pub(super) fn prune(&self) {
-        self.by_site.prune(|site| {
-            for (total, count) in self.removed.by_class.iter().zip(&site.by_class) {
-                total.fetch_add(count.load(Relaxed), Relaxed);
-            }
-        });
+        self.by_site.prune(|site| self.removed.merge(&site.sum()));
     }
 
     /// Returns the total number of requests and of 5xx responses, including requests that match no
@@ -54,9 +62,10 @@ impl Requests {
         let sites = by_site
             .values()
             .map(Arc::as_ref)
-            .chain([&*self.no_site, &self.removed])
+            .chain([&*self.no_site])
             .map(|counts| (counts.all(), counts.in_class(5)));
-        sites.fold((0, 0), |(all, errors), (more, more_errors)| (all + more, errors + more_errors))
+        let removed = (self.removed.all(), self.removed.in_class(5));
+        sites.fold(removed, |(all, errors), (more, more_errors)| (all + more, errors + more_errors))
     }
 }
 
@@ -66,8 +75,8 @@ impl Collector for Requests {
         let by_site = self.by_site.lock();
         let sites: Vec<_> = by_site
             .iter()
-            .map(|(site, counts)| (&**site, counts))
-            .chain([(NO_SITE, &self.no_site)])
+            .map(|(site, counts)| (&**site, counts.sum()))
+            .chain([(NO_SITE, self.no_site.sum())])
             .collect();
         let mut requests =
             page.counter("hsm_proxy_requests_total", "Requests by site and class of the status.");
@@ -79,7 +88,7 @@ impl Collector for Requests {
                 }
             }
         }
-        let mut by_site = |name, help, value: fn(&SiteRequests) -> &AtomicU64| {
+        let mut by_site = |name, help, value: fn(&RequestCounts) -> &AtomicU64| {
             let mut family = page.counter(name, help);
             for (site, counts) in &sites {
                 let count = value(counts).load(Relaxed);
@@ -109,19 +118,60 @@ impl Collector for Requests {
 }
 
 impl SiteRequests {
+    /// Returns the calling worker's counters.
+    pub(crate) fn local(&self) -> &Arc<RequestCounts> {
+        self.0.local(&RequestCounts::default)
+    }
+
     /// Returns the number of all requests.
     pub(crate) fn all(&self) -> u64 {
-        self.by_class.iter().map(|count| count.load(Relaxed)).sum()
+        self.0.iter().map(|counts| counts.all()).sum()
     }
 
     /// Returns the number of requests with a status of this class, 1 to 5.
     pub(crate) fn in_class(&self, class: usize) -> u64 {
-        self.by_class[class - 1].load(Relaxed)
+        self.0.iter().map(|counts| counts.in_class(class)).sum()
     }
 
     /// Counts a handshake refused because the signature queue was full.
     pub(crate) fn handshake_refused(&self) {
-        self.refused_handshakes.fetch_add(1, Relaxed);
+        self.local().refused_handshakes.fetch_add(1, Relaxed);
+    }
+
+    /// Like [`RequestCounts::count`], for a caller without a handle.
+    pub(crate) fn count(&self, status: Option<u16>, bytes: u64) {
+        self.local().count(status, bytes);
+    }
+
+    fn sum(&self) -> RequestCounts {
+        let sum = RequestCounts::default();
+        self.0.iter().for_each(|counts| sum.merge(counts));
+        sum
+    }
+}
+
+impl WorkerRequests {
+    pub(crate) fn new(site: &Arc<SiteRequests>) -> Self {
+        Self { counts: Arc::clone(site.local()), _site: Arc::clone(site) }
+    }
+}
+
+impl RequestCounts {
+    fn all(&self) -> u64 {
+        self.by_class.iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    fn in_class(&self, class: usize) -> u64 {
+        self.by_class[class - 1].load(Relaxed)
+    }
+
+    fn merge(&self, other: &Self) {
+        for (total, count) in self.by_class.iter().zip(&other.by_class) {
+            total.fetch_add(count.load(Relaxed), Relaxed);
+        }
+        self.bytes.fetch_add(other.bytes.load(Relaxed), Relaxed);
+        self.refused_handshakes.fetch_add(other.refused_handshakes.load(Relaxed), Relaxed);
+        self.times.merge(&other.times);
     }
 
     /// Counts a finished request. `status` is `None` if the client disconnected before the
@@ -169,7 +219,7 @@ mod tests {
         requests.for_site("a.example").count(Some(204), 10);
         requests.for_site("a.example").count(Some(599), 0);
         requests.for_site("a.example").count(None, 0);
-        requests.for_site("a.example").times.observe(Duration::from_millis(1_203));
+        requests.for_site("a.example").local().times.observe(Duration::from_millis(1_203));
         requests.no_site.count(Some(421), 5);
         for site in 0..2 * MAX_SITES {
             sites.push(requests.for_site(&format!("{site}.example")));

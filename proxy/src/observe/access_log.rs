@@ -32,9 +32,8 @@ const BATCH_SIZE: usize = 32 * 1024;
 /// Maximum time that a line stays in a worker's buffer.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);
 
-/// Capacity of the writer's queue in batches (about 8 MiB). Further batches are dropped and
-/// counted.
-const QUEUE_CAPACITY: usize = 256;
+/// The least capacity of the writer's queue. Batches that don't fit are dropped and counted.
+const MIN_QUEUE_MIB: usize = 8;
 
 /// How long shutdown waits for pending lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,6 +70,7 @@ impl AccessLog {
     /// Fails if the time zone is unknown or the thread can't be started.
     pub(crate) fn open(
         settings: &LogSettings,
+        workers: usize,
         counts: &Arc<LogLines>,
     ) -> io::Result<Option<Arc<Self>>> {
         let Some(path) = &settings.access else { return Ok(None) };
@@ -80,7 +80,8 @@ impl AccessLog {
             _ => Destination::File { path: path.clone(), file: None },
         };
         let zone = zone(settings)?;
-        let (to_writer, messages) = mpsc::channel(QUEUE_CAPACITY);
+        let queue_mib = workers.max(MIN_QUEUE_MIB);
+        let (to_writer, messages) = mpsc::channel((queue_mib << 20) / BATCH_SIZE);
         Writer::new(destination, Arc::clone(counts)).start(messages)?;
         let log = Self { settings: settings.clone(), zone, to_writer, counts: Arc::clone(counts) };
         // The file normally exists by the time that the proxy reports readiness.

@@ -10,8 +10,8 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
 
+use keycore_files::Resources;
 use tokio::sync::{mpsc, watch};
 
 use crate::admin::engine_status::{StatusCollector, StatusQueries};
@@ -164,10 +164,7 @@ impl ProxyBuilder {
         let generation = resources.generation(config, None, required)?;
         generation.upstreams.restore(&inherited.servers);
         generation.upstreams.set_endpoints(&controlled.endpoints);
-        let count = match config.proxy.workers {
-            0 => thread::available_parallelism().map_or(1, usize::from),
-            count => count,
-        };
+        let count = worker_count(config);
         let Sockets { listening, listeners, admin, ports } =
             Sockets::open(config, count, &mut inherited)?;
         let admin_address = admin.as_ref().and_then(|listener| listener.local_addr().ok());
@@ -227,6 +224,24 @@ impl ProxyBuilder {
             control: follower.zip(store),
         })
     }
+}
+
+/// Returns the number of workers, and raises the open file limit for their sockets.
+fn worker_count(config: &Config) -> usize {
+    keycore_files::raise_open_files(u64::MAX);
+    let resources = Resources::of_process();
+    for shortage in config.shortages(resources) {
+        tracing::error!("{shortage}");
+    }
+    let workers = config.workers(resources);
+    if config.proxy.workers == 0 && workers < resources.cores {
+        tracing::warn!(
+            "using {workers} workers on {} cores, to fit the limits on memory, file descriptors \
+             and tasks; raise them, or set proxy.workers",
+            resources.cores
+        );
+    }
+    workers
 }
 
 /// Returns the stored documents, and their combination with `local` if there are any.

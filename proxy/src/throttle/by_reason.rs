@@ -1,7 +1,7 @@
 //! A rate limit for log lines that does not let a frequent reason hide a rare one.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use keycore_service::Throttle;
@@ -12,7 +12,7 @@ const MAX_REASONS: usize = 20;
 /// Allows one line per second for each reason.
 pub(crate) struct ReasonThrottle {
     /// The most recent reason is at the back.
-    reasons: RefCell<VecDeque<(String, Throttle)>>,
+    reasons: Mutex<VecDeque<(String, Throttle)>>,
     /// Limits a peer that never repeats a reason.
     total: Throttle,
 }
@@ -21,13 +21,13 @@ impl ReasonThrottle {
     pub(crate) fn new() -> Self {
         let period = Duration::from_secs(1) / MAX_REASONS as u32;
         let total = Throttle::with_burst(MAX_REASONS as u64, period);
-        Self { reasons: RefCell::default(), total }
+        Self { reasons: Mutex::default(), total }
     }
 
     /// Like [`Throttle::admit`]. Reasons that differ only in their numbers count as one.
     pub(crate) fn admit(&self, reason: &str) -> Option<u64> {
         let key = reason.replace(|character: char| character.is_ascii_digit(), "");
-        let mut reasons = self.reasons.borrow_mut();
+        let mut reasons = self.reasons.lock().unwrap_or_else(PoisonError::into_inner);
         let position = reasons.iter().position(|(known, _)| *known == key);
         let known = position.and_then(|position| reasons.remove(position));
         let entry = known.unwrap_or_else(|| (key, Throttle::new()));

@@ -20,6 +20,9 @@ const MIN_KEYS: usize = 1 << 10;
 /// The largest share of a zone.
 const MAX_KEYS: usize = 1 << 17;
 
+/// The number of separately locked parts of a zone. Each has an equal part of the zone's share.
+const SHARDS: usize = 16;
+
 /// The zones that are in use. Outlives reloads, so that they don't grant a fresh burst.
 #[derive(Default)]
 pub(crate) struct Zones {
@@ -37,10 +40,14 @@ pub(crate) struct Zone {
     period: Duration,
     start: Instant,
     hasher: RandomState,
-    buckets: Mutex<LruCache<KeyHash, Bucket>>,
+    shards: [Shard; SHARDS],
     count: Arc<()>,
     evictions: Arc<Evictions>,
 }
+
+/// Aligned so that two locks never share a cache line.
+#[repr(align(64))]
+struct Shard(Mutex<LruCache<KeyHash, Bucket>>);
 
 /// A key of any length. The hash has a secret seed, so clients can't aim at another key's bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,7 +70,7 @@ impl Zones {
                 period,
                 start: Instant::now(),
                 hasher: RandomState::new(),
-                buckets: Mutex::new(LruCache::unbounded()),
+                shards: std::array::from_fn(|_| Shard(Mutex::new(LruCache::unbounded()))),
                 count: Arc::clone(&self.count),
                 evictions: Arc::clone(&self.evictions),
             });
@@ -81,13 +88,13 @@ impl Zone {
     /// Counts one event, of which `allowance` worth may come at once. If the rate is exceeded,
     /// returns the time until the next event is allowed.
     ///
-    /// A new key is never refused: a full zone forgets the key that it saw least recently.
+    /// A new key is never refused: a full shard forgets the key that it saw least recently.
     pub(crate) fn take(&self, key: KeyHash, allowance: Duration) -> Result<(), Duration> {
-        let mut buckets = lock(&self.buckets);
+        let mut buckets = self.buckets(key);
         let now = self.start.elapsed();
         if !buckets.contains(&key) {
             let zones = Arc::strong_count(&self.count) - 1;
-            let capacity = (TOTAL_KEYS / zones.max(1)).clamp(MIN_KEYS, MAX_KEYS);
+            let capacity = (TOTAL_KEYS / zones.max(1)).clamp(MIN_KEYS, MAX_KEYS) / SHARDS;
             // Removing two for each new key lets the table shrink.
             for _ in 0..2 {
                 let is_idle = buckets.peek_lru().is_some_and(|(_, old)| old.arrival_time <= now);
@@ -104,11 +111,15 @@ impl Zone {
 
     /// Like [`Self::take`], but counts nothing.
     pub(crate) fn peek(&self, key: KeyHash, allowance: Duration) -> Result<(), Duration> {
-        let Some(arrival_time) = lock(&self.buckets).get(&key).map(|bucket| bucket.arrival_time)
+        let Some(arrival_time) = self.buckets(key).get(&key).map(|bucket| bucket.arrival_time)
         else {
             return Ok(());
         };
         Bucket { arrival_time }.take_within(self.period, allowance, self.start.elapsed())
+    }
+
+    fn buckets(&self, key: KeyHash) -> MutexGuard<'_, LruCache<KeyHash, Bucket>> {
+        lock(&self.shards[key.0 as usize % SHARDS].0)
     }
 }
 
@@ -131,7 +142,7 @@ mod tests {
             assert!(take(0, key), "a new key is admitted");
             assert!(!take(0, 0), "a key that is in use stays");
         }
-        assert_eq!(lock(&all[0].buckets).len(), MIN_KEYS);
+        assert_eq!(all[0].shards.iter().map(|it| lock(&it.0).len()).sum::<usize>(), MIN_KEYS);
         assert_eq!(zones.evictions.get(), 2 * MIN_KEYS as u64);
         assert!(!take(1, 0));
     }

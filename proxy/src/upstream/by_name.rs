@@ -11,6 +11,8 @@ use rustls::pki_types::ServerName;
 
 use super::group::{Member, Server, ServerGroup};
 use crate::http::authority::{host_and_port, without_brackets};
+use crate::per_worker::PerWorker;
+use crate::throttle::Throttle;
 
 /// The number of names whose connections are kept. With a wildcard site, clients choose the names.
 const MAX_NAMES: NonZeroUsize = NonZeroUsize::new(256).unwrap();
@@ -45,6 +47,8 @@ fn copy(group: &ServerGroup, name: &ServerName<'static>) -> ServerGroup {
         hash_by: group.hash_by.clone(),
         sticky_cookie: group.sticky_cookie.clone(),
         by_name: None,
+        host_copies: PerWorker::default(),
+        log_throttle: Throttle::new(),
         ..*group
     }
 }

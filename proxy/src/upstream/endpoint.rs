@@ -7,6 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
 use super::health::{Health, HealthPolicy, SavedHealth};
+use crate::throttle::ReasonThrottle;
 
 /// An address of a server, with its own health. All workers share it.
 pub(super) struct Endpoint {
@@ -15,6 +16,8 @@ pub(super) struct Endpoint {
     /// Identifies the address in hashes and cookies. It is the same in every process.
     pub(super) hash: u64,
     pub(super) health: Health,
+    /// Rate-limits log messages about failed requests.
+    pub(super) log_throttle: ReasonThrottle,
     is_reachable: AtomicBool,
     is_standby: AtomicBool,
     is_gone: AtomicBool,
@@ -43,6 +46,7 @@ impl Endpoint {
             address,
             hash,
             health: Health::new(policy),
+            log_throttle: ReasonThrottle::new(),
             is_reachable: AtomicBool::new(false),
             is_standby: AtomicBool::new(false),
             is_gone: AtomicBool::new(false),

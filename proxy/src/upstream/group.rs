@@ -23,6 +23,8 @@ use crate::config::{
 use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
 use crate::outgoing::trust::TrustError;
+use crate::per_worker::{PerWorker, copy_value};
+use crate::throttle::Throttle;
 
 /// How many addresses of one server can go down before a stream's task has looked at them.
 const MAX_UNSEEN_ADDRESSES: usize = 64;
@@ -41,6 +43,9 @@ pub struct ServerGroup {
     pub(super) has_roles: bool,
     /// Only with `tls-name = "$host"`.
     pub(super) by_name: Option<ByName>,
+    pub(super) host_copies: PerWorker<HostHeader>,
+    /// Rate-limits log messages about failures that belong to no server.
+    pub(super) log_throttle: Throttle,
 }
 
 /// A server, and its properties in this group.
@@ -64,7 +69,9 @@ pub(super) struct Server {
     /// Counts incomplete responses. Survives a reload as long as the URL stays the same.
     pub(super) aborted: Arc<AbortedResponses>,
     /// The server's response times. Survives reloads like `aborted`.
-    pub(super) response_times: Arc<RequestTimes>,
+    pub(super) response_times: Arc<PerWorker<RequestTimes>>,
+    /// Rate-limits log messages about failed lookups.
+    pub(super) log_throttle: Arc<Throttle>,
     /// Only for `https://`.
     pub(super) tls: Option<Arc<ClientTls>>,
     /// With `close-streams-when-down`, announces each address that its health check marks as down.
@@ -249,12 +256,15 @@ impl ServerGroup {
             retries: settings.retries,
             has_roles: !settings.backup.is_empty() || settings.health_port.is_some(),
             by_name: settings.tls_name_follows_host().then(ByName::new),
+            host_copies: PerWorker::default(),
+            log_throttle: Throttle::new(),
         }
     }
 
     /// The `Host` header that the servers get instead of the client's.
     pub(crate) fn host(&self) -> Option<&HostHeader> {
-        self.members.first()?.server.options.host.as_ref()
+        let host = self.members.first()?.server.options.host.as_ref()?;
+        Some(self.host_copies.local(&|| HostHeader(copy_value(&host.0))))
     }
 
     #[cfg(test)]
@@ -340,6 +350,7 @@ impl Server {
             options,
             aborted: Arc::default(),
             response_times: Arc::default(),
+            log_throttle: Arc::default(),
             tls,
         }
     }

@@ -206,7 +206,10 @@ mod tests {
         };
         while endpoint("b.example").health.failed().is_none() {}
         endpoint("c.example").health.mark_down();
-        server("c.example").response_times.observe(Duration::from_millis(1_200));
+        server("c.example")
+            .response_times
+            .local(&Default::default)
+            .observe(Duration::from_millis(1_200));
         let mut page = Page::default();
         groups.write(&mut page);
         let page = page.into_text();

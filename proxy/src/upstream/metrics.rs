@@ -3,7 +3,7 @@
 use super::groups::ServerGroups;
 use super::health::ServerState;
 use crate::http::body::AbortReason;
-use crate::metrics::{Collector, Counters, Page};
+use crate::metrics::{Collector, Counters, Page, RequestTimes};
 
 /// Counts the responses that a server did not finish.
 pub(super) type AbortedResponses = Counters<AbortReason, { AbortReason::ALL.len() }>;
@@ -82,10 +82,10 @@ impl Collector for ServerGroups {
             "Time from sending a request to a server to receiving the head of its response.",
         );
         for (upstream, url, server) in &servers {
-            if !server.response_times.is_empty() {
-                server
-                    .response_times
-                    .write(&[("upstream", upstream), ("server", url)], &mut response_times);
+            let sum = RequestTimes::default();
+            server.response_times.iter().for_each(|times| sum.merge(times));
+            if !sum.is_empty() {
+                sum.write(&[("upstream", upstream), ("server", url)], &mut response_times);
             }
         }
     }

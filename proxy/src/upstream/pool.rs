@@ -21,11 +21,11 @@ use super::endpoint::Endpoint;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
 use super::sharing::{Demand, MAX_SAFE_HEADER_LIST, Scope};
-use crate::config::UpstreamProtocol;
+use crate::config::{UpstreamProtocol, UpstreamUrl};
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
+use crate::metrics::RequestTimes;
 use crate::peers::connection::{ClientConnection, Protocol};
-use crate::throttle::ReasonThrottle;
 
 pub(super) use open::Counted;
 use queue::Queue;
@@ -77,8 +77,10 @@ pub(super) struct Pool {
     max_idle: usize,
     max_age: Duration,
     sweeping: Cell<bool>,
-    /// Rate-limits log messages about failed requests.
-    log_throttle: ReasonThrottle,
+    /// This worker's copy of the server's URL, for the records of requests.
+    pub(super) url: Arc<UpstreamUrl>,
+    /// This worker's part of the server's response times.
+    pub(super) response_times: Arc<RequestTimes>,
 }
 
 struct Idle {
@@ -108,6 +110,8 @@ impl Pool {
             wants_http1: Cell::new(false),
             logins: Logins::default(),
             has_bound_connections: Rc::clone(has_bound_connections),
+            url: Arc::new(UpstreamUrl::clone(&server.url)),
+            response_times: Arc::clone(server.response_times.local(&RequestTimes::default)),
             server,
             in_flight: Cell::new(0),
             waiting: Cell::new(0),
@@ -119,7 +123,6 @@ impl Pool {
             max_idle: settings.idle_connections,
             max_age: settings.idle,
             sweeping: Cell::new(false),
-            log_throttle: ReasonThrottle::new(),
         }
     }
 
@@ -353,7 +356,7 @@ impl Pool {
 
     /// Logs that a request for this path failed, at most once a second for each reason.
     pub(super) fn log_failure(&self, failure: &ForwardError, path: &str) {
-        if let Some(suppressed) = self.log_throttle.admit(&failure.to_string()) {
+        if let Some(suppressed) = self.endpoint.log_throttle.admit(&failure.to_string()) {
             let path = truncate_path(path);
             warn!(
                 upstream = %self.server.url,
@@ -367,7 +370,7 @@ impl Pool {
 
     /// Logs that a stream could not connect, at most once a second for each reason.
     pub(super) fn log_stream_failure(&self, failure: &ForwardError) {
-        if let Some(suppressed) = self.log_throttle.admit(&failure.to_string()) {
+        if let Some(suppressed) = self.endpoint.log_throttle.admit(&failure.to_string()) {
             let upstream = &self.server.url;
             warn!(%upstream, reason = %failure, more_before = suppressed, "stream failed");
         }
@@ -376,7 +379,7 @@ impl Pool {
     /// Counts and logs a response that the server did not finish.
     pub(super) fn record_abort(&self, abort_reason: AbortReason, reason: &str, path: &str) {
         self.server.aborted.count(abort_reason);
-        if let Some(suppressed) = self.log_throttle.admit(reason) {
+        if let Some(suppressed) = self.endpoint.log_throttle.admit(reason) {
             let path = truncate_path(path);
             warn!(
                 upstream = %self.server.url,

@@ -18,7 +18,7 @@ use super::budget::Failover;
 use super::connect::connect;
 use super::pool::{InFlight, Pool};
 use super::stream::is_refusal;
-use super::{ServerGroup, Stream, Tried, Upstreams, update_health};
+use super::{Group, ServerGroup, Stream, Tried, Upstreams, update_health};
 use crate::config::UpstreamUrl;
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
@@ -185,7 +185,7 @@ impl Upstreams {
             }
             let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
             let Some(index) = group.choose(upstream, affinity, &tried) else {
-                group.log_if_no_server(upstream, &last_error);
+                Group::log_if_no_server(upstream, &last_error);
                 return Err(last_error);
             };
             let server = &group.servers[index];

@@ -20,7 +20,6 @@ use super::restart::RestartQueue;
 use crate::config::Balance;
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
-use crate::throttle::Throttle;
 
 /// A pool for each address of a server. It is a copy of the shared set, so requests take no lock.
 pub(super) struct ServerPools {
@@ -35,7 +34,6 @@ pub(super) struct ServerPools {
     /// The task that closes the idle connections of removed addresses if no request does. A
     /// controller may have thousands of names, so theirs are left to `timeouts.upstream-idle`.
     follower: Option<AbortHandle>,
-    log_throttle: Throttle,
     pub(super) restart_queue: RestartQueue,
 }
 
@@ -67,7 +65,6 @@ impl ServerPools {
             follower: server.addresses.dns_name().map(|_| {
                 spawn_local(follow(Weak::clone(this), server.addresses.subscribe())).abort_handle()
             }),
-            log_throttle: Throttle::new(),
             restart_queue: RestartQueue::default(),
         })
     }
@@ -125,7 +122,7 @@ impl ServerPools {
             Err(ForwardError::NoAddress(std::io::Error::other(reason)))
         });
         if let Err(reason) = &resolved
-            && let Some(suppressed) = self.log_throttle.admit()
+            && let Some(suppressed) = self.server.log_throttle.admit()
         {
             warn!(upstream = %self.server.url, %reason, more_before = suppressed, "request failed");
         }

@@ -35,6 +35,15 @@ impl<B: Buckets<N>, const N: usize> Histogram<B, N> {
         self.sum_micros.fetch_add(micros, Relaxed);
     }
 
+    /// Adds the durations that `other` has recorded.
+    pub fn merge(&self, other: &Self) {
+        for (total, count) in self.counts.iter().zip(&other.counts) {
+            total.fetch_add(count.load(Relaxed), Relaxed);
+        }
+        self.overflow.fetch_add(other.overflow.load(Relaxed), Relaxed);
+        self.sum_micros.fetch_add(other.sum_micros.load(Relaxed), Relaxed);
+    }
+
     /// Returns whether nothing has been recorded.
     pub fn is_empty(&self) -> bool {
         self.counts.iter().chain([&self.overflow]).all(|count| count.load(Relaxed) == 0)

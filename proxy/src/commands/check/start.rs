@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use keycore_files::Resources;
 use keycore_service::proxy_output::ADDRESS_IN_USE;
 use rustix::fs::{Access, OFlags, access};
 use rustix::process::geteuid;
@@ -71,6 +72,15 @@ pub(super) fn check(config: &Config, file: &Path, errors: &mut Vec<String>) -> V
         } else {
             errors.push(error.to_string());
         }
+    }
+    let resources = Resources::of_process();
+    errors.extend(config.shortages(resources));
+    if config.limits.connections > resources.descriptors {
+        warnings.push(format!(
+            "limits.connections = {} can't be reached with the {} file descriptors that are \
+             allowed here: lower it, or raise RLIMIT_NOFILE (systemd: LimitNOFILE)",
+            config.limits.connections, resources.descriptors
+        ));
     }
     warnings.extend(password_warnings(config));
     addresses(config, Occasion::Start, errors, &mut warnings);

@@ -4,13 +4,21 @@ use http::header::{HeaderMap, HeaderName, HeaderValue, SET_COOKIE};
 use http::request::Parts;
 
 use crate::config::{AddedField, RemovedField, Template};
-use crate::http::headers::{RequestHead, remove_all_spellings};
+use crate::http::headers::{IdentityHeaders, RequestHead, remove_all_spellings};
 use crate::http::variables::RequestInfo;
+use crate::per_worker::{PerWorker, copy_value};
 
 /// Headers to remove, followed by headers to add.
 #[derive(Default)]
 pub(super) struct HeaderRules {
-    pub(super) removed: Vec<HeaderName>,
+    removed: Vec<HeaderName>,
+    added: Vec<(HeaderName, Value)>,
+    copies: PerWorker<LocalRules>,
+}
+
+/// A worker's copy of the names and values that requests clone.
+struct LocalRules {
+    removed: Option<IdentityHeaders>,
     added: Vec<(HeaderName, Value)>,
 }
 
@@ -94,11 +102,32 @@ impl HeaderRules {
     }
 
     #[inline]
+    pub(super) fn removed_names(&self) -> Option<&IdentityHeaders> {
+        if self.removed.is_empty() { None } else { self.local().removed.as_ref() }
+    }
+
+    #[inline]
+    fn local(&self) -> &LocalRules {
+        self.copies.local(&|| {
+            let copy = |(name, value): &(HeaderName, Value)| {
+                let name = HeaderName::from_bytes(name.as_ref()).unwrap_or_else(|_| name.clone());
+                match value {
+                    Value::Fixed(value) => (name, Value::Fixed(copy_value(value))),
+                    Value::Expanded(index) => (name, Value::Expanded(*index)),
+                }
+            };
+            let removed = IdentityHeaders::new(self.removed.iter().cloned());
+            LocalRules { removed, added: self.added.iter().map(copy).collect() }
+        })
+    }
+
+    #[inline]
     fn added<'a>(
         &'a self,
         expanded: &'a ExpandedValues,
     ) -> impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)> {
-        self.added.iter().filter_map(|(name, value)| match value {
+        let added = if self.added.is_empty() { &[][..] } else { &self.local().added };
+        added.iter().filter_map(|(name, value)| match value {
             Value::Fixed(value) => Some((name, value)),
             Value::Expanded(index) => Some((name, expanded.0.get(*index)?.as_ref()?)),
         })

@@ -131,7 +131,7 @@ fn open(directory: &tempfile::TempDir) -> (Arc<AccessLog>, Arc<LogLines>) {
         format: LogFormat::Common,
         ..LogSettings::default()
     };
-    (AccessLog::open(&settings, &counts).unwrap().unwrap(), counts)
+    (AccessLog::open(&settings, 64, &counts).unwrap().unwrap(), counts)
 }
 
 #[tokio::test]
@@ -205,4 +205,16 @@ async fn lines_are_dropped_while_the_directory_is_missing() {
     assert_eq!(write(), [1, 1]);
     std::fs::remove_dir_all(&directory).unwrap();
     assert_eq!(write(), [1, 2], "the open file is deleted");
+}
+
+#[test]
+fn a_burst_of_many_workers_is_written_in_order() {
+    let directory = tempfile::tempdir().unwrap();
+    let (log, counts) = open(&directory);
+    let lines: Vec<_> = (0..2000).map(|number| format!("{number}\n")).collect();
+    lines.iter().for_each(|line| log.enqueue(Batch { text: line.clone().into(), lines: 1 }));
+    log.finish();
+    assert_eq!(counts.all(), [2000, 0]);
+    let written = std::fs::read_to_string(directory.path().join("access.log")).unwrap();
+    assert_eq!(written, lines.concat());
 }

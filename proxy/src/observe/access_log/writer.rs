@@ -1,7 +1,7 @@
 //! The thread that writes the access log.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, IoSlice, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +12,9 @@ use tokio::sync::mpsc;
 use super::Batch;
 use crate::metrics::{LogLine, LogLines};
 use crate::throttle::Throttle;
+
+/// The most batches that one system call writes.
+const MAX_BATCHES: usize = 32;
 
 /// A message to the writer.
 pub(super) enum Message {
@@ -54,16 +57,17 @@ impl Destination {
         on_disk.map_or(true, |on_disk| (on_disk.dev(), on_disk.ino()) != (open.dev(), open.ino()))
     }
 
-    fn write(&mut self, text: &[u8]) -> io::Result<()> {
+    /// Writes the texts. After an error, `texts` has those that were not written completely.
+    fn write(&mut self, texts: &mut &mut [IoSlice<'_>]) -> io::Result<()> {
         match self {
             Self::Stdout => {
                 let mut stdout = io::stdout().lock();
-                stdout.write_all(text)?;
+                write_all(&mut stdout, texts)?;
                 stdout.flush()
             }
-            Self::Stderr => io::stderr().lock().write_all(text),
+            Self::Stderr => write_all(&mut io::stderr().lock(), texts),
             // Lines in a deleted file are lost.
-            Self::File { file: Some(file), .. } if !is_deleted(file) => file.write_all(text),
+            Self::File { file: Some(file), .. } if !is_deleted(file) => write_all(file, texts),
             Self::File { .. } => Err(io::ErrorKind::NotFound.into()),
         }
     }
@@ -84,32 +88,52 @@ impl Writer {
     pub(super) fn start(mut self, mut messages: mpsc::Receiver<Message>) -> io::Result<()> {
         thread::Builder::new().name("access-log".to_owned()).spawn(move || {
             self.reopen();
+            let mut batches = Vec::new();
             while let Some(message) = messages.blocking_recv() {
                 match message {
-                    Message::Lines(batch) => self.write(&batch),
-                    Message::Reopen => self.reopen(),
-                    // The receiver may have stopped waiting.
-                    Message::Finish(done) => drop(done.send(())),
+                    Message::Lines(batch) => {
+                        batches.push(batch);
+                        if batches.len() == MAX_BATCHES || messages.is_empty() {
+                            self.write(&mut batches);
+                        }
+                    }
+                    Message::Reopen => {
+                        self.write(&mut batches);
+                        self.reopen();
+                    }
+                    Message::Finish(done) => {
+                        self.write(&mut batches);
+                        let _has_stopped_waiting = done.send(());
+                    }
                 }
             }
+            self.write(&mut batches);
         })?;
         Ok(())
     }
 
-    fn write(&mut self, batch: &Batch) {
-        // Checking once per batch lets logs be rotated without a signal.
+    /// Writes and removes the batches.
+    fn write(&mut self, batches: &mut Vec<Batch>) {
+        if batches.is_empty() {
+            return;
+        }
+        // Checking before each write lets logs be rotated without a signal.
         if self.destination.needs_reopening() {
             self.reopen();
         }
-        match self.destination.write(&batch.text) {
-            Ok(()) => self.counts.add(LogLine::Written, batch.lines),
-            Err(error) => {
-                if let Some(suppressed) = self.log_throttle.admit() {
-                    tracing::error!(%error, held_back = suppressed, "can't write the access log");
-                }
-                self.counts.add(LogLine::Dropped, batch.lines);
-            }
-        };
+        let mut texts: Vec<_> = batches.iter().map(|batch| IoSlice::new(&batch.text)).collect();
+        let mut unwritten = &mut texts[..];
+        if let Err(error) = self.destination.write(&mut unwritten)
+            && let Some(suppressed) = self.log_throttle.admit()
+        {
+            tracing::error!(%error, held_back = suppressed, "can't write the access log");
+        }
+        let written = batches.len() - unwritten.len();
+        for (index, batch) in batches.iter().enumerate() {
+            let result = if index < written { LogLine::Written } else { LogLine::Dropped };
+            self.counts.add(result, batch.lines);
+        }
+        batches.clear();
     }
 
     fn reopen(&mut self) {
@@ -122,6 +146,18 @@ impl Writer {
             );
         }
     }
+}
+
+fn write_all(output: &mut dyn Write, texts: &mut &mut [IoSlice<'_>]) -> io::Result<()> {
+    while !texts.is_empty() {
+        match output.write_vectored(texts) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => IoSlice::advance_slices(texts, written),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 fn is_deleted(file: &File) -> bool {

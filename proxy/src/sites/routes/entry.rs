@@ -12,6 +12,7 @@ use crate::access::AccessControl;
 use crate::config::{Handling, PathMatch, Pattern, Restrictions, RouteRule, Template};
 use crate::http::path::{self, Budget, Interpretations};
 use crate::http::policy::HttpPolicy;
+use crate::per_worker::{PerWorker, copy_value};
 use crate::sites::Upstream;
 use crate::sites::rate_limits::RateLimiter;
 use crate::throttle::SharedBucket;
@@ -56,6 +57,7 @@ pub(crate) struct RouteEntry {
     pub(in crate::sites) lowers_body_limit: bool,
     /// The value of `X-Forwarded-Prefix`, if the route strips its prefix.
     pub(crate) forwarded_prefix: Option<HeaderValue>,
+    prefix_copies: PerWorker<HeaderValue>,
 }
 
 /// The conditions of a route, apart from its path.
@@ -106,6 +108,7 @@ impl RouteEntry {
             && !prefix.is_empty();
         Self {
             forwarded_prefix: HeaderValue::from_str(&prefix).ok().filter(|_| is_stripped),
+            prefix_copies: PerWorker::default(),
             route,
             selector,
             rewrite_uri: None,
@@ -222,6 +225,13 @@ impl RouteEntry {
         let requested =
             Some(requested).filter(|it| self.keeps_slashes && path::has_only_extra_slashes(it))?;
         path::strip_prefix(requested, self.route.path.trim_end_matches('/'))
+    }
+
+    /// Returns the calling worker's copy of `forwarded_prefix`.
+    #[inline]
+    pub(crate) fn local_prefix(&self) -> Option<&HeaderValue> {
+        let prefix = self.forwarded_prefix.as_ref()?;
+        Some(self.prefix_copies.local(&|| copy_value(prefix)))
     }
 }
 
