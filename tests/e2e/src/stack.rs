@@ -50,6 +50,15 @@ impl Stack {
     ///
     /// If it isn't ready within 60 s.
     pub fn start_with(options: StackOptions) -> Self {
+        Self::start_with_command(Command::new(binary("hsm-proxy")), options)
+    }
+
+    /// Like [`Self::start_with`], with a custom command to which the arguments are appended.
+    ///
+    /// # Panics
+    ///
+    /// If it isn't ready within 60 s.
+    pub fn start_with_command(mut command: Command, options: StackOptions) -> Self {
         let (state_dir, temporary) = match options.state_dir {
             Some(directory) => (directory, None),
             None => {
@@ -57,7 +66,6 @@ impl Stack {
                 (temporary.path().join("state"), Some(temporary))
             }
         };
-        let mut command = Command::new(binary("hsm-proxy"));
         command.args(["dev", "--listen", "127.0.0.1:0", "--state-dir"]).arg(&state_dir);
         if let Some(to) = &options.to {
             command.args(["--to", to]);

@@ -18,6 +18,7 @@ mod guards;
 mod http2_upstreams;
 mod http3;
 mod listed_routes;
+mod machine_size;
 mod main_job;
 mod ml_dsa;
 mod monitoring;
