@@ -10,7 +10,8 @@ pub(crate) mod interim;
 pub(crate) mod metrics;
 mod ml_dsa;
 pub(crate) mod ocsp;
-pub(crate) mod pinned;
+#[cfg(test)]
+pub(crate) mod pinned_tests;
 pub(crate) mod retained;
 pub(crate) mod selection;
 pub(crate) mod served;

@@ -22,5 +22,4 @@ pub use objects::SharedObjects;
 pub(crate) use objects::{Change, ChangeTracker};
 #[cfg(test)]
 pub(crate) use proof::verify;
-pub(crate) use proof::verify_by_key;
 pub use proof::{ProofError, Side};

@@ -22,7 +22,7 @@ pub(super) fn client(config: &kube::Config) -> Result<Option<kube::Client>, kube
         let mut roots = roots.iter().filter_map(|root| ParsedCertificate::try_from(root).ok());
         config.proxy_url.is_none() && roots.any(|root| verify_server_name(&root, name).is_ok())
     });
-    let Some((name, verifier)) = name.zip(hsm_proxy::server_verifier(&roots)) else {
+    let Some((name, verifier)) = name.zip(hsm_proxy_config::trust::server_verifier(&roots)) else {
         return Ok(None);
     };
 

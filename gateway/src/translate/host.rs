@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use hsm_proxy::HostPattern;
+use hsm_proxy_config::config::HostPattern;
 
 use super::condition::Problem;
 

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::mem;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use hsm_proxy::Config;
+use hsm_proxy_config::config::Config;
 
 use super::condition::Problem;
 

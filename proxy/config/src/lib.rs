@@ -11,4 +11,5 @@ pub mod header_name;
 pub mod import;
 pub mod prefix_map;
 pub mod script_name;
+pub mod trust;
 pub mod url_path;

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+pub(crate) use hsm_proxy_config::trust::{abbreviate_names, pinned::parse};
 use keycore_files::{
     FileFormat, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
 };
@@ -12,7 +13,7 @@ use keycore_wire::SpkiSha256;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::X509Certificate;
 
 use crate::certs::health::{Dependency, Validity};
 use crate::config::HostPattern;
@@ -262,28 +263,6 @@ pub(crate) fn missing_intermediates(leaf: &X509Certificate<'_>) -> Option<String
              clients trust it directly"
         )
     })
-}
-
-/// Formats the first few names of a certificate for a message. Some certificates have hundreds.
-pub(crate) fn abbreviate_names(names: &[Box<str>]) -> String {
-    const MAX_SHOWN: usize = 5;
-    let shown = names.iter().take(MAX_SHOWN).map(|name| &**name).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(MAX_SHOWN) {
-        0 if shown.is_empty() => "none".to_owned(),
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
-}
-
-/// Parses a certificate. The error is a one-line description.
-pub(crate) fn parse<'a>(
-    certificate: &'a CertificateDer<'_>,
-) -> Result<X509Certificate<'a>, String> {
-    match X509Certificate::from_der(certificate) {
-        Ok(([], parsed)) => Ok(parsed),
-        Ok((rest, _)) => Err(format!("{} trailing bytes after the DER data", rest.len())),
-        Err(error) => Err(error.to_string()),
-    }
 }
 
 fn names(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {

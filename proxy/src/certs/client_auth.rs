@@ -24,9 +24,9 @@ use zeroize::Zeroizing;
 use crate::certs::chain::parse;
 use crate::certs::cnsa2;
 use crate::certs::health::{Dependency, Problem};
-use crate::certs::pinned::PinnedCertificates;
 use crate::config::ClientAuth;
 use crate::file_loader::FileLoader;
+use hsm_proxy_config::trust::pinned::PinnedCertificates;
 use verifier::Verifier;
 
 /// The digest of [`ClientCertificates::refuse_all`].

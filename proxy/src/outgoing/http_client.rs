@@ -21,7 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 use crate::http::authority::without_brackets;
-use crate::outgoing::trust::{ServerVerifier, TrustError, with_advice};
+use crate::outgoing::trust::{TrustError, verifier, with_advice};
 
 /// The proxy's name in `User-Agent`.
 pub(crate) const AGENT: HeaderValue =
@@ -37,7 +37,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 ///
 /// Fails if there are no trust anchors.
 pub(crate) fn tls_config(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
-    let mut config = ServerVerifier::from_ca_file(ca)?.client_config(None)?;
+    let mut config = verifier(ca)?.client_config(None)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use aws_lc_rs::rand;
+use hsm_proxy_config::trust::pinned::verify_by_key;
 use keycore_client::FailureKind;
 use keycore_wire::{RefusalCode, SignatureScheme};
-use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs as provider};
+use rustls::crypto::aws_lc_rs as provider;
 use rustls::pki_types::SubjectPublicKeyInfoDer;
-use webpki::RawPublicKeyEntity;
 
 use crate::signing::engine_keys::SOCKET_ACCESS_HINT;
 
@@ -165,30 +165,6 @@ pub(crate) fn verify(
     let algorithms = provider::default_provider().signature_verification_algorithms;
     verify_by_key(spki, scheme, message, signature, &algorithms)
         .map_err(|error| ProofError::WrongSignature(error.to_string().into()))
-}
-
-/// Verifies a signature with a raw public key.
-///
-/// # Errors
-///
-/// Returns webpki's error.
-pub(crate) fn verify_by_key(
-    spki: &SubjectPublicKeyInfoDer<'_>,
-    scheme: rustls::SignatureScheme,
-    message: &[u8],
-    signature: &[u8],
-    algorithms: &WebPkiSupportedAlgorithms,
-) -> Result<(), webpki::Error> {
-    let key = RawPublicKeyEntity::try_from(spki)?;
-    let matching = algorithms.mapping.iter().filter(|(known, _)| *known == scheme);
-    let mut outcome = Err(webpki::Error::InvalidSignatureForPublicKey);
-    for &algorithm in matching.flat_map(|(_, all)| *all) {
-        outcome = key.verify_signature(algorithm, message, signature);
-        if outcome.is_ok() {
-            break;
-        }
-    }
-    outcome
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use time::OffsetDateTime;
 
 use super::{ClientAuth, ClientCertificates};
-use crate::certs::pinned::tests::{self_signed_ca, version_1};
+use crate::certs::pinned_tests::{self_signed_ca, version_1};
 use crate::file_loader::FileLoader;
 
 fn pem(label: &str, der: &[u8]) -> String {

@@ -13,7 +13,7 @@ use rustls::{
 use x509_parser::extensions::GeneralName;
 
 use crate::certs::chain::parse;
-use crate::certs::pinned::{self, PinnedCertificates};
+use hsm_proxy_config::trust::pinned::{self, PinnedCertificates};
 
 /// Verifies client certificates against trust anchors. Also accepts a certificate that is itself an
 /// anchor.

@@ -1,7 +1,8 @@
 //! Tests of server verification with pinned certificates.
 
 use rcgen::KeyPair;
-use rustls::pki_types::PrivateKeyDer;
+use rustls::crypto::aws_lc_rs as provider;
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{
@@ -9,7 +10,7 @@ use rustls::{
 };
 
 use super::*;
-use crate::certs::pinned::tests::{self_signed_ca, version_1};
+use crate::certs::pinned_tests::{self_signed_ca, version_1};
 
 /// Performs a handshake with a server that presents `certificate` and signs with `key`. The client
 /// trusts `anchor`.

@@ -1,12 +1,15 @@
 //! Tests of pinned certificates.
 
+use std::time::Duration;
+
+use hsm_proxy_config::trust::pinned::{PinnedCertificates, verify_name, verify_purpose};
 use keycore_wire::der::element;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     PublicKeyData,
 };
-
-use super::*;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, Error, ExtendedKeyPurpose};
 
 /// Creates a self-signed CA certificate with this common name and these alternative names.
 pub(crate) fn self_signed_ca(

@@ -20,17 +20,16 @@ use rustls::crypto::{
 use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, ExtendedKeyPurpose};
-
-use crate::certs::chain::parse;
-use crate::signing::verify_by_key;
+use webpki::RawPublicKeyEntity;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// The SHA-256 of each trust anchor, for matching against a peer's certificate.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PinnedCertificates(HashSet<[u8; 32]>);
+pub struct PinnedCertificates(HashSet<[u8; 32]>);
 
 impl PinnedCertificates {
     /// Pins these anchors.
-    pub(crate) fn new<'a>(anchors: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Self {
+    pub fn new<'a>(anchors: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Self {
         Self(anchors.into_iter().map(|anchor| sha256(anchor)).collect())
     }
 
@@ -41,7 +40,7 @@ impl PinnedCertificates {
     /// # Errors
     ///
     /// Returns `tls_error`, or an error if the certificate is not valid at `now`.
-    pub(crate) fn accept(
+    pub fn accept(
         &self,
         certificate: &CertificateDer<'_>,
         now: UnixTime,
@@ -74,7 +73,7 @@ impl PinnedCertificates {
 /// # Errors
 ///
 /// [`CertificateError::InvalidPurposeContext`].
-pub(crate) fn verify_purpose(
+pub fn verify_purpose(
     certificate: &CertificateDer<'_>,
     required: ExtendedKeyPurpose,
 ) -> Result<(), Error> {
@@ -99,10 +98,7 @@ pub(crate) fn verify_purpose(
 /// # Errors
 ///
 /// [`CertificateError::NotValidForNameContext`].
-pub(crate) fn verify_name(
-    certificate: &CertificateDer<'_>,
-    name: &ServerName<'_>,
-) -> Result<(), Error> {
+pub fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
     let name_mismatch = || {
         let expected = name.to_owned();
         let presented = common_names(certificate);
@@ -133,7 +129,7 @@ pub(crate) fn verify_name(
 /// # Errors
 ///
 /// Returns rustls's error.
-pub(crate) fn verify_tls12_signature(
+pub fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     dss: &DigitallySignedStruct,
@@ -154,7 +150,7 @@ pub(crate) fn verify_tls12_signature(
 /// # Errors
 ///
 /// Returns rustls's error.
-pub(crate) fn verify_tls13_signature(
+pub fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     dss: &DigitallySignedStruct,
@@ -170,7 +166,7 @@ pub(crate) fn verify_tls13_signature(
 }
 
 /// Returns advice for a certificate that was rejected for its form; `None` for other errors.
-pub(crate) fn advice(tls_error: &Error) -> Option<&'static str> {
+pub fn advice(tls_error: &Error) -> Option<&'static str> {
     match webpki_reason(tls_error)? {
         webpki::Error::CaUsedAsEndEntity => Some(
             "the certificate is a CA certificate (basicConstraints CA:TRUE): add this exact \
@@ -226,5 +222,35 @@ fn sha256(certificate: &[u8]) -> [u8; 32] {
     hash
 }
 
-#[cfg(test)]
-pub(crate) mod tests;
+/// Verifies a signature with a raw public key.
+///
+/// # Errors
+///
+/// Returns webpki's error.
+pub fn verify_by_key(
+    spki: &SubjectPublicKeyInfoDer<'_>,
+    scheme: rustls::SignatureScheme,
+    message: &[u8],
+    signature: &[u8],
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> Result<(), webpki::Error> {
+    let key = RawPublicKeyEntity::try_from(spki)?;
+    let matching = algorithms.mapping.iter().filter(|(known, _)| *known == scheme);
+    let mut outcome = Err(webpki::Error::InvalidSignatureForPublicKey);
+    for &algorithm in matching.flat_map(|(_, all)| *all) {
+        outcome = key.verify_signature(algorithm, message, signature);
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    outcome
+}
+
+/// Parses a certificate. The error is a one-line description.
+pub fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
+    match X509Certificate::from_der(certificate) {
+        Ok(([], parsed)) => Ok(parsed),
+        Ok((rest, _)) => Err(format!("{} trailing bytes after the DER data", rest.len())),
+        Err(error) => Err(error.to_string()),
+    }
+}
