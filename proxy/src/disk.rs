@@ -40,11 +40,12 @@ impl FileReader {
         self.offset
     }
 
-    /// Returns the next chunk before `end`, or `None` at `end`. Fails if the file is shorter.
+    /// Returns up to `limit` bytes before `end`, or `None` at `end`. Fails if the file is shorter.
     pub(crate) fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
         end: u64,
+        limit: usize,
     ) -> Poll<io::Result<Option<Bytes>>> {
         if self.offset >= end {
             return Poll::Ready(Ok(None));
@@ -56,7 +57,7 @@ impl FileReader {
                 break result??;
             }
             let offset = self.offset;
-            let mut buffer = vec![0; (end - offset).min(CHUNK_SIZE as u64) as usize];
+            let mut buffer = vec![0; (end - offset).min(limit.min(CHUNK_SIZE) as u64) as usize];
             if let Some(length) = read_cached(&self.file, &mut buffer, offset) {
                 buffer.truncate(length);
                 break buffer;
@@ -105,12 +106,14 @@ mod tests {
         fadvise(&file, 0, None, Advice::DontNeed).unwrap();
         let mut reader = FileReader::new(Arc::new(file), 7);
         let mut read = Vec::new();
-        while let Some(chunk) = poll_fn(|cx| reader.poll_chunk(cx, 300_000)).await.unwrap() {
+        while let Some(chunk) =
+            poll_fn(|cx| reader.poll_chunk(cx, 300_000, usize::MAX)).await.unwrap()
+        {
             assert!(chunk.len() <= CHUNK_SIZE);
             read.extend(chunk);
         }
         assert!(read == content[7..]);
-        let error = poll_fn(|cx| reader.poll_chunk(cx, 300_001)).await.unwrap_err();
+        let error = poll_fn(|cx| reader.poll_chunk(cx, 300_001, 1)).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod body;
 pub(crate) mod captures;
 pub(crate) mod compression;
 pub(crate) mod headers;
+pub(crate) mod http2;
 pub(crate) mod http2_frames;
 pub(crate) mod path;
 pub(crate) mod policy;

@@ -32,6 +32,7 @@ mod metrics;
 mod next_poll;
 mod observe;
 mod outgoing;
+mod pace;
 mod peers;
 mod per_worker;
 mod process;
@@ -79,10 +80,10 @@ pub use config::{ControlSettings, ForwardedAddress, HostTemplate, Include, RateL
 pub use config::{CookieAttributes, CookiePath, MediaType};
 pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
+#[doc(hidden)]
+pub use hsm_proxy_config::trust::server_verifier;
 pub use observe::traces::TracesError;
 pub use outgoing::trust::TrustError;
-#[doc(hidden)]
-pub use outgoing::trust::server_verifier;
 pub use peers::client_identity::ClientIdentity;
 pub use peers::connection::{ClientConnection, Handshake, Protocol};
 pub use process::proxy::{Proxy, ProxyBuilder, RunError};

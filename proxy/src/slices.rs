@@ -2,7 +2,7 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::AsyncWrite;
 
@@ -32,13 +32,15 @@ pub(crate) fn poll_write_slices<IO: AsyncWrite>(
 /// On AMD Zen 3, `rep movsb` is slower than the encryption if the destination's page offset is a
 /// few bytes ahead of the source's.
 pub(crate) fn poll_write_plaintext<IO: AsyncWrite>(
-    io: Pin<&mut IO>,
+    mut io: Pin<&mut IO>,
     cx: &mut Context<'_>,
     slices: &[IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
     if slices.iter().all(|slice| slice.len() <= MAX_PIECE_LEN) {
         return poll_write_slices(io, cx, slices);
     }
+    // rustls would encrypt up to 64 KiB more for a receiver that is not reading.
+    ready!(io.as_mut().poll_flush(cx))?;
     let mut pieces = [IoSlice::new(&[]); MAX_PIECES];
     let mut count = 0;
     for piece in slices.iter().flat_map(|slice| slice.chunks(MAX_PIECE_LEN)).take(MAX_PIECES) {

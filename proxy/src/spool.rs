@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, spawn_blocking};
 use tracing::warn;
 
 pub(crate) use quota::SpoolUsage;
@@ -29,10 +30,14 @@ use quota::{Quota, Reservation};
 use crate::config::{Config, Limits};
 use crate::disk::FileReader;
 use crate::file_io;
+use crate::pace::MIN_CHUNK;
 use crate::throttle::Throttle;
 
 /// The maximum number of bytes that one spool keeps in memory.
 const MAX_MEMORY: usize = 128 * 1024;
+
+/// The most concurrent writes of a worker for requests, and for responses. Each takes a thread.
+const MAX_WRITES: usize = 4;
 
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
@@ -41,6 +46,7 @@ pub(crate) struct SpoolStorage {
     memory: Quota,
     disk: Quota,
     directory: Arc<Path>,
+    writes: Arc<Semaphore>,
     log: Throttle,
 }
 
@@ -52,9 +58,11 @@ pub(crate) struct Spool {
     /// The length of the file, without a write that is in progress.
     file_len: u64,
     disk: Reservation,
-    write: Option<JoinHandle<Write>>,
+    write: Option<PendingWrite>,
     tail: Memory,
 }
+
+type PendingWrite = Pin<Box<dyn Future<Output = Result<Write, JoinError>>>>;
 
 /// A limit is reached, or the file can't be written.
 #[derive(Debug)]
@@ -80,6 +88,7 @@ impl SpoolStorage {
             memory: usage.memory(limits.buffer_memory as u64),
             disk: usage.disk(limits.buffer_disk as u64),
             directory: directory(limits).into(),
+            writes: Arc::new(Semaphore::new(MAX_WRITES)),
             log: Throttle::with_burst(1, LOG_PERIOD),
         }
     }
@@ -91,6 +100,7 @@ impl SpoolStorage {
             memory: self.memory.half(),
             disk: self.disk.half(),
             directory: Arc::clone(&self.directory),
+            writes: Arc::new(Semaphore::new(MAX_WRITES)),
             log: Throttle::with_burst(1, LOG_PERIOD),
         }
     }
@@ -126,6 +136,20 @@ impl Spool {
         if self.tail.try_extend(data) {
             return Ok(());
         }
+        self.push_to_file(data)
+    }
+
+    /// Like [`Self::push`], for a body that has at least `remaining` more bytes. If it needs a file
+    /// anyway, only small pieces are collected in memory.
+    pub(crate) fn push_part(&mut self, data: &Bytes, remaining: u64) -> Result<(), SpoolFull> {
+        let needs_file = self.reader.is_some() || remaining > MAX_MEMORY as u64;
+        if needs_file && self.tail.bytes.len() + data.len() >= MIN_CHUNK {
+            return self.push_to_file(data);
+        }
+        self.push(data)
+    }
+
+    fn push_to_file(&mut self, data: &Bytes) -> Result<(), SpoolFull> {
         let offset = self.file_len;
         let end = offset + (self.tail.bytes.len() + data.len()) as u64;
         if end > self.max_file_len {
@@ -142,7 +166,8 @@ impl Spool {
         let directory = Arc::clone(&self.storage.directory);
         let tail = mem::replace(&mut self.tail, Memory::new(&self.storage));
         let last = data.clone();
-        self.write = Some(spawn_blocking(move || {
+        let permit = Arc::clone(&self.storage.writes).acquire_owned();
+        let write = move |_permit| {
             let file = file.map_or_else(|| create_file(&directory).map(Arc::new), Ok);
             let result = file.and_then(|file| {
                 file.write_all_at(&tail.bytes, offset)?;
@@ -150,6 +175,10 @@ impl Spool {
                 Ok(file)
             });
             Write { result, tail, last }
+        };
+        self.write = Some(Box::pin(async {
+            let permit = permit.await;
+            spawn_blocking(|| write(permit)).await
         }));
         Ok(())
     }
@@ -182,11 +211,17 @@ impl Spool {
     }
 
     /// Removes the oldest bytes. Returns `None` if there are none, apart from unflushed ones.
-    pub(crate) fn poll_pop(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+    /// At most `limit` bytes are read from the file.
+    pub(crate) fn poll_pop(
+        &mut self,
+        cx: &mut Context<'_>,
+        limit: usize,
+    ) -> Poll<io::Result<Option<Bytes>>> {
         if let Some(reader) = &mut self.reader {
-            let chunk = ready!(reader.poll_chunk(cx, self.file_len)).inspect_err(|error| {
-                self.storage.warn(format_args!("can't read from limits.buffer-dir: {error}"));
-            })?;
+            let chunk =
+                ready!(reader.poll_chunk(cx, self.file_len, limit)).inspect_err(|error| {
+                    self.storage.warn(format_args!("can't read from limits.buffer-dir: {error}"));
+                })?;
             if chunk.is_some() {
                 return Poll::Ready(Ok(chunk));
             }

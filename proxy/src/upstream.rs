@@ -13,6 +13,7 @@ mod by_name;
 mod checks;
 mod connect;
 mod endpoint;
+#[cfg(test)]
 mod executor;
 mod first_check;
 mod frames;
@@ -22,6 +23,7 @@ mod groups;
 mod head;
 mod health;
 mod http1;
+mod http2;
 mod lease;
 mod login;
 mod lookup;
@@ -50,8 +52,6 @@ use http::Response;
 use http::header::HOST;
 use http::uri::PathAndQuery;
 use hyper::client::conn::http1::Builder as Http1Builder;
-use hyper::client::conn::http2;
-use hyper_util::rt::TokioTimer;
 use tokio::time::Instant;
 
 use crate::config::{Limits, Timeouts};
@@ -61,6 +61,7 @@ use crate::peers::connection::ClientConnection;
 
 pub(crate) use body::UpstreamBody;
 pub(crate) use checks::HealthChecks;
+#[cfg(test)]
 pub(crate) use executor::Executor;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use frames::fuzz::UPSTREAM_FRAMES;
@@ -90,25 +91,6 @@ const BUFFER_SIZE: usize = 128 * 1024;
 /// clients, so this is high.
 const MAX_HEADERS: usize = 256;
 
-/// The maximum size of the headers in an HTTP/2 response, in bytes.
-const MAX_HEADER_BYTES: u32 = 256 * 1024;
-
-/// How many response bytes an HTTP/2 upstream may send before the client has consumed them. For
-/// HTTP/1.1 the limit is [`BUFFER_SIZE`].
-const STREAM_WINDOW: u32 = 512 * 1024;
-
-/// The same limit for all responses of one connection together. Stalled streams can't use it up,
-/// so they don't hold up the others.
-const CONNECTION_WINDOW: u32 = (sharing::MAX_STREAMS + 1) * STREAM_WINDOW;
-
-/// The ping interval of an HTTP/2 connection with active requests. gRPC servers close connections
-/// that are pinged more than once in five minutes (`too_many_pings`). TCP keepalive detects a dead
-/// host sooner.
-const PING_INTERVAL: Duration = Duration::from_secs(5 * 60 + 10);
-
-/// How long the response to a ping may take.
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// How often a request returns to a name's addresses because one that it has tried accepts
 /// connections after all.
 const MAX_EXTRA_ROUNDS: u8 = 3;
@@ -130,7 +112,6 @@ struct Settings {
     /// For servers that need header names in their original case. Names from HTTP/2, which are all
     /// lower-case, are written in title case, like `Content-Type`.
     http1_preserving_case: Rc<Http1Builder>,
-    http2: http2::Builder<Executor>,
     connect: Duration,
     response: Duration,
     idle: Duration,
@@ -144,19 +125,9 @@ impl Settings {
         http1.max_headers(MAX_HEADERS).max_buf_size(BUFFER_SIZE);
         let mut http1_preserving_case = http1.clone();
         http1_preserving_case.preserve_header_case(true).title_case_headers(true);
-        let mut http2 = http2::Builder::new(Executor);
-        http2
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .max_send_buf_size(BUFFER_SIZE)
-            .max_header_list_size(MAX_HEADER_BYTES)
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT);
         Self {
             http1: Rc::new(http1),
             http1_preserving_case: Rc::new(http1_preserving_case),
-            http2,
             connect: timeouts.upstream_connect,
             response: timeouts.upstream_response,
             idle: timeouts.upstream_idle,

@@ -42,8 +42,9 @@ impl FileStream {
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
+        limit: usize,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let chunk = ready!(self.reader.poll_chunk(cx, self.end)).map_err(|error| {
+        let chunk = ready!(self.reader.poll_chunk(cx, self.end, limit)).map_err(|error| {
             if let Some(suppressed) = ERROR_LOG.admit() {
                 warn!(path = ?self.path, %error, suppressed, "a file was truncated or became \
                     unreadable while it was sent; replace files by renaming");

@@ -187,7 +187,7 @@ async fn read_body(mut source: Source, limit: Duration) -> Result<Bytes, Forward
     let mut stall = StallTimer::new(limit);
     let read = async {
         let mut body = Vec::new();
-        while let Some(frame) = poll_fn(|cx| source.poll(cx, &mut stall)).await {
+        while let Some(frame) = poll_fn(|cx| source.poll(cx, &mut stall, MAX_BODY_SIZE)).await {
             let frame =
                 frame.map_err(|_| ForwardError::UpstreamProtocol("its response is incomplete"))?;
             body.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));

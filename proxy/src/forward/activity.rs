@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::http2::raw_paths::RawPaths;
 
+use crate::http::body::SendBuffer;
 use crate::peers::abuse::Abuse;
 
 /// Tracks what a client connection is doing, and since when. Timeouts are computed from this, so
@@ -57,6 +58,10 @@ pub(super) struct Activity {
     violation: OnceLock<&'static str>,
     /// Allocated lazily, because few HTTP/2 connections need it.
     raw_paths: OnceLock<Box<RawPaths>>,
+    /// Allocated for the first large response.
+    send_buffer: OnceLock<SendBuffer>,
+    /// The number of chunks that were passed to h2 since the client last sent anything.
+    chunks: AtomicU32,
 }
 
 /// The event that a connection is waiting for, and since when.
@@ -96,6 +101,8 @@ impl Activity {
             ambiguous_response: AtomicBool::new(false),
             violation: OnceLock::new(),
             raw_paths: OnceLock::new(),
+            send_buffer: OnceLock::new(),
+            chunks: AtomicU32::new(0),
         }
     }
 
@@ -230,6 +237,24 @@ impl Activity {
         self.raw_paths.get_or_init(Box::default)
     }
 
+    /// The number of responses that have bytes waiting for the client.
+    pub(super) fn unsent_bodies(&self) -> usize {
+        self.send_buffer.get().map_or(0, SendBuffer::bodies)
+    }
+
+    /// The unsent bytes of responses, if there has been a large one.
+    pub(super) fn send_buffer(&self) -> Option<&SendBuffer> {
+        self.send_buffer.get()
+    }
+
+    pub(super) fn count_chunk(&self) {
+        self.chunks.store(self.chunks.load(Relaxed).saturating_add(1), Relaxed);
+    }
+
+    pub(super) fn take_chunks(&self) -> u32 {
+        self.chunks.swap(0, Relaxed)
+    }
+
     /// Returns the original URI of an HTTP/2 request whose path was replaced by a placeholder.
     pub(super) fn original_uri(&self, uri: &Uri) -> Option<Uri> {
         self.raw_paths.get()?.restore(uri)
@@ -287,6 +312,14 @@ impl InFlight {
         activity.in_flight.fetch_add(1, Relaxed);
         activity.head_since.store(0, Relaxed);
         Self(Arc::clone(activity))
+    }
+
+    pub(super) fn activity(&self) -> &Activity {
+        &self.0
+    }
+
+    pub(super) fn send_buffer(&self) -> SendBuffer {
+        self.0.send_buffer.get_or_init(SendBuffer::default).clone()
     }
 }
 

@@ -380,7 +380,7 @@ fn compressed(
         status,
         response.headers_mut(),
         length,
-        &client.forwarder.compressors,
+        client.forwarder.compressors.for_connection(client.activity.unsent_bodies()),
     ) {
         Some((encoder, slot)) => response.map(|source| source.compressed(encoder, slot)),
         None => response,

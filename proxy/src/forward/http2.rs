@@ -22,19 +22,18 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
+use h2::Reason;
 use h2::server::{Builder, Connection, Handshake};
-use h2::{Ping, PingPong, Reason};
 use tokio::io::AsyncWrite;
-use tokio::time::{Instant, Sleep, sleep};
 
 use super::client_stream::ClientStream;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::{Client, exchange};
 use crate::config::Limits;
+use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive, MIN_STREAM_WINDOW};
 use crate::http::http2_frames as frames;
 use request::NewStream;
 use shared_io::SharedIo;
@@ -42,13 +41,13 @@ use shared_io::SharedIo;
 /// Starts the streams of all connections of a worker.
 pub(super) type StreamPacer = pacer::Pacer<NewStream>;
 
-/// How many request body bytes a client may send before the upstream has consumed them.
-const STREAM_WINDOW: u32 = 1 << 20;
+/// The most request body bytes that a client may send before the upstream has consumed them.
+const MAX_STREAM_WINDOW: u32 = 1 << 20;
 
-/// The same limit for all requests of one connection together.
+/// The same limit for all requests of one connection together, unless uploads are waiting.
 const CONNECTION_WINDOW: u32 = 2 << 20;
 
-/// How many bytes are buffered per stream for a slow client.
+/// How many bytes are buffered per stream at most, for a fast client.
 const MAX_SEND_BUFFER: usize = 128 * 1024;
 
 /// How many streams a client may open and reset before the proxy has accepted them (CVE-2023-44487,
@@ -65,7 +64,8 @@ pub(super) fn builder(limits: &Limits) -> Builder {
     builder
         .max_concurrent_streams(limits.http2_streams)
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
-        .initial_window_size(STREAM_WINDOW)
+        .initial_window_size(MIN_STREAM_WINDOW)
+        .data_frame_budget(DATA_FRAME_BUDGET)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(frames::MAX_FRAME_SIZE)
         .max_send_buffer_size(MAX_SEND_BUFFER)
@@ -131,7 +131,8 @@ impl<IO: ClientStream + 'static> Http2<IO> {
             connection.graceful_shutdown();
         }
         let interval = self.client.forwarder.timeouts.idle / 2;
-        let keep_alive = connection.ping_pong().map(|pings| KeepAlive::new(pings, interval));
+        let keep_alive =
+            connection.ping_pong().map(|pings| KeepAlive::new(pings, interval, interval));
         self.state = State::Serving(Box::new(Serving { connection, keep_alive }));
     }
 }
@@ -150,18 +151,29 @@ impl<IO: ClientStream + 'static> Future for Http2<IO> {
                 State::Serving(serving) => {
                     let Serving { connection, keep_alive } = &mut **serving;
                     if let Some(pinging) = keep_alive
-                        && pinging.poll_dead(cx, &this.io).is_ready()
+                        && pinging.poll_dead(cx, || this.io.take_activity()).is_ready()
                     {
                         *keep_alive = None;
                         connection.abrupt_shutdown(Reason::NO_ERROR);
                     }
-                    while let Some(accepted) = ready!(connection.poll_accept(cx)) {
+                    let receiver = this.io.receiver();
+                    while let Poll::Ready(accepted) = connection.poll_accept(cx) {
+                        let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                         let (request, reply) = accepted?;
-                        let request = exchange::split(request);
+                        let (head, data) = exchange::split(request);
+                        let body =
+                            (!data.is_end_stream()).then(|| receiver.body(data, &head.headers));
                         let client = Rc::clone(&this.client);
-                        this.client.forwarder.streams.spawn(NewStream { client, request, reply });
+                        this.client.forwarder.streams.spawn(NewStream {
+                            client,
+                            request: (head, body),
+                            reply,
+                        });
                     }
-                    return Poll::Ready(Ok(()));
+                    ready!(receiver.poll_update(|total, stream| {
+                        connection.set_target_window_size(total);
+                        stream.is_some_and(|size| connection.set_initial_window_size(size).is_ok())
+                    }));
                 }
                 State::Hibernating => {
                     if !this.closing {
@@ -181,37 +193,6 @@ impl<IO: ClientStream + 'static> Future for Http2<IO> {
                         .map_err(ServeError::from);
                 }
             }
-        }
-    }
-}
-
-/// Uses pings to detect a dead client while its requests are in flight.
-struct KeepAlive {
-    pings: PingPong,
-    interval: Duration,
-    timer: Pin<Box<Sleep>>,
-    awaiting_pong: bool,
-}
-
-impl KeepAlive {
-    fn new(pings: PingPong, interval: Duration) -> Self {
-        Self { pings, interval, timer: Box::pin(sleep(interval)), awaiting_pong: false }
-    }
-
-    /// Ready when the client has sent nothing for an interval after a ping.
-    fn poll_dead<IO>(&mut self, cx: &mut Context<'_>, io: &SharedIo<IO>) -> Poll<()> {
-        loop {
-            if self.awaiting_pong && self.pings.poll_pong(cx).is_ready() {
-                self.awaiting_pong = false;
-            }
-            ready!(self.timer.as_mut().poll(cx));
-            if !io.take_activity() {
-                if self.awaiting_pong {
-                    return Poll::Ready(());
-                }
-                self.awaiting_pong = self.pings.send_ping(Ping::opaque()).is_ok();
-            }
-            self.timer.as_mut().reset(Instant::now() + self.interval);
         }
     }
 }

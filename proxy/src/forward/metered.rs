@@ -24,6 +24,7 @@ use super::http2::inspect::{Http2Inspector, Received, Refused};
 use super::raw_target::percent_encode;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
+use crate::pace::Pace;
 use crate::peers::transport::{RecordPosition, Transport};
 use crate::slices::{poll_write_plaintext, poll_write_slices};
 
@@ -60,6 +61,8 @@ pub(super) struct Metered<IO> {
     /// Whether the kernel may delay ACKs, as it does after a write.
     delays_acks: bool,
     closing: Closing,
+    /// The speed of HTTP/1 uploads.
+    pace: Pace,
 }
 
 /// The protocol-specific inspector of a connection.
@@ -100,6 +103,7 @@ impl<IO> Metered<IO> {
             half_closed: false,
             delays_acks: true,
             closing: Closing::No,
+            pace: Pace::default(),
         }
     }
 
@@ -144,6 +148,7 @@ impl<IO> Metered<IO> {
         match &mut self.inspection {
             Inspection::Nothing => {}
             Inspection::Http2(inspection, _) => {
+                inspection.guard_mut().earn_for_chunks(self.activity.take_chunks());
                 match inspection.received(read, self.activity.last_transfer_millis(), || {
                     self.activity.raw_paths()
                 }) {
@@ -350,7 +355,12 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
         }
         let before = buffer.filled().len();
         loop {
-            let read = Pin::new(&mut self.io).poll_read(cx, buffer);
+            let read = match &mut *self {
+                Self { inspection: Inspection::Http1(_), io, pace, .. } => {
+                    pace.poll_read(io, cx, buffer)
+                }
+                Self { io, .. } => Pin::new(io).poll_read(cx, buffer),
+            };
             if buffer.filled().len() > before {
                 self.activity.record_transfer(true);
                 self.inspect(buffer, before)?;
@@ -423,6 +433,12 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_write_released(cx))?;
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
+        if let (Some(buffer), Inspection::Http1(_)) =
+            (self.activity.send_buffer(), &self.inspection)
+            && buffer.set_blocked(flushed.is_pending())
+        {
+            cx.waker().wake_by_ref();
+        }
         if matches!(flushed, Poll::Ready(Ok(()))) {
             self.activity.mark_flushed();
             if self.half_closed && !self.activity.has_pending_response() {

@@ -20,20 +20,18 @@ use socket2::SockRef;
 use tokio::io::{AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
+use crate::pace::{LARGE_CHUNK, MIN_CHUNK, Pace};
 use crate::peers::transport::{Transport, received_alert};
 
 pub(crate) use delivery::{close_after_delivery, close_one};
 use ending::Party;
 pub(crate) use ending::{Cause, Ending};
 
-/// The most that is read at once, and so the most that a direction holds for a slow receiver.
-const BUFFER_SIZE: usize = 128 * 1024;
-
 /// The age from which a connection counts as long-lived.
 const LONG_LIVED: Duration = Duration::from_secs(30);
 
 thread_local! {
-    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; BUFFER_SIZE].into());
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; LARGE_CHUNK].into());
 }
 
 /// How many bytes were sent in each direction.
@@ -242,6 +240,7 @@ struct Direction {
     /// The bytes that were read and not yet written are `backlog[written..]`.
     backlog: Vec<u8>,
     written: usize,
+    pace: Pace,
     /// An error that follows the plaintext in rustls's buffer.
     tls_error: Option<io::Error>,
 }
@@ -265,7 +264,7 @@ impl Direction {
         } else {
             (State::Writing, backlog)
         };
-        Self { sender, state, backlog, written: 0, tls_error: None }
+        Self { sender, state, backlog, written: 0, pace: Pace::default(), tls_error: None }
     }
 
     /// Reads from the sender. tokio-rustls reports an alert or a damaged record ahead of the intact
@@ -302,13 +301,17 @@ impl Direction {
         let receiver = if self.sender == Party::Client { Party::Server } else { Party::Client };
         let sent = match self.state {
             State::Reading => {
-                let mut buffer = ReadBuf::new(buffer);
+                // A client's records are decrypted in place, which takes space for another one.
+                let is_small = self.sender == Party::Server && !self.pace.is_fast();
+                let len = if is_small { MIN_CHUNK } else { self.pace.chunk_len() };
+                let mut buffer = ReadBuf::new(&mut buffer[..len]);
                 let read = ready!(self.poll_read(cx, from, &mut buffer));
                 let mut bytes = buffer.filled();
                 if bytes.is_empty() {
                     self.state = ends.after_last_read(self.sender, from, read)?;
                     return Poll::Ready(Ok(()));
                 }
+                self.pace.record(bytes.len());
                 let sent = poll_send(cx, to, &mut bytes, transferred);
                 if sent.is_pending() {
                     (self.state, self.backlog) = (State::Writing, bytes.to_vec());

@@ -13,14 +13,15 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::timeout;
 
 use super::Forwarder;
-use super::activity::InFlight;
+use super::activity::{Activity, InFlight};
 use super::buffering::response::BufferedResponse;
 use super::deadline::Deadline;
 use super::recorder::RequestRecord;
 use crate::files::{FileBody, FileStream};
-use crate::http::body::{BodyError, StallTimer};
+use crate::http::body::{Backlog, BodyError, StallTimer};
 use crate::http::compression::{CompressorSlot, Encoder};
 use crate::http::upstream_error::UpstreamError;
+use crate::pace::MIN_CHUNK;
 use crate::upstream::{Interruption, Lease, UpstreamBody};
 use compressed::Compressed;
 
@@ -33,7 +34,8 @@ pub(crate) struct ResponseBody {
     /// The next frame or error, if it was prefetched or deferred.
     first: Option<Box<Result<Frame<Bytes>, BodyError>>>,
     stall: StallTimer,
-    _in_flight: InFlight,
+    backlog: Option<Backlog>,
+    in_flight: InFlight,
     record: RequestRecord,
 }
 
@@ -123,8 +125,8 @@ impl Source {
             return self;
         }
         let length = self.length();
-        let buffered = BufferedResponse::new(forwarder, length, stall, move |cx, stall| {
-            if self.is_end_stream() { Poll::Ready(None) } else { self.poll(cx, stall) }
+        let buffered = BufferedResponse::new(forwarder, length, stall, move |cx, stall, limit| {
+            if self.is_end_stream() { Poll::Ready(None) } else { self.poll(cx, stall, limit) }
         });
         Self::Buffered(Box::new(buffered))
     }
@@ -134,10 +136,12 @@ impl Source {
         self.size_hint().exact()
     }
 
+    /// Returns the next frame. A read from a socket or a file takes at most `limit` bytes.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         stall: &mut StallTimer,
+        limit: usize,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Streamed { incoming, lease, remaining } = match self {
             Self::Local(bytes) => {
@@ -149,15 +153,15 @@ impl Source {
                     Poll::Ready(timeout) => {
                         Poll::Ready(source.abort(None, Interruption::Overdue(timeout)))
                     }
-                    Poll::Pending => source.poll(cx, stall),
+                    Poll::Pending => source.poll(cx, stall, limit),
                 };
             }
-            Self::Compressed(compressed) => return compressed.poll(cx, stall),
-            Self::Buffered(buffered) => return buffered.poll(cx),
-            Self::File(file) => return file.poll(cx),
+            Self::Compressed(compressed) => return compressed.poll(cx, stall, limit),
+            Self::Buffered(buffered) => return buffered.poll(cx, limit),
+            Self::File(file) => return file.poll(cx, limit),
             Self::Upstream(body) => &mut **body,
         };
-        match Pin::new(&mut *incoming).poll_frame(cx) {
+        match incoming.poll_limited(cx, limit) {
             Poll::Ready(frame) => {
                 stall.reset();
                 if let Some(remaining) = remaining
@@ -251,7 +255,18 @@ impl ResponseBody {
         in_flight: InFlight,
         record: RequestRecord,
     ) -> Self {
-        Self { source, first: None, stall: StallTimer::new(stall), _in_flight: in_flight, record }
+        let backlog =
+            Backlog::is_needed(&source.size_hint()).then(|| Backlog::new(in_flight.send_buffer()));
+        Self { source, first: None, stall: StallTimer::new(stall), backlog, in_flight, record }
+    }
+
+    /// The unsent bytes, unless the body is small.
+    pub(super) fn backlog(&self) -> Option<&Backlog> {
+        self.backlog.as_ref()
+    }
+
+    pub(super) fn activity(&self) -> &Activity {
+        self.in_flight.activity()
     }
 
     /// The `stall` timeout of the request's site or route.
@@ -289,11 +304,20 @@ impl Body for ResponseBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { source, first, stall, record, .. } = self.get_mut();
+        let Self { source, first, stall, backlog, record, .. } = self.get_mut();
         if let Some(first) = first.take() {
             return Poll::Ready(Some(*first));
         }
-        let frame = ready!(source.poll(cx, stall));
+        let limit = match backlog.as_ref().map(|backlog| backlog.poll_space(cx)) {
+            Some(Poll::Ready(space)) => space,
+            Some(Poll::Pending) => {
+                // The client's delay must not count against the upstream.
+                stall.reset();
+                return Poll::Pending;
+            }
+            None => MIN_CHUNK,
+        };
+        let mut frame = ready!(source.poll(cx, stall, limit));
         if let Some(Err(BodyError::Broken { abort_reason, is_grpc, is_too_large, .. })) = &frame {
             record.record_abort(*abort_reason);
             if *is_grpc {
@@ -312,8 +336,11 @@ impl Body for ResponseBody {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
+        if let Some(data) = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.data_mut()) {
             record.add_sent(data.len());
+            if let Some(backlog) = backlog {
+                *data = backlog.track(std::mem::take(data));
+            }
         }
         Poll::Ready(frame)
     }

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use super::response_body::ResponseBody;
 use crate::http::body::{BodyError, ClientBody};
 use crate::http::headers;
+pub(super) use crate::http::headers::content_length;
 
 /// Signals when `100 Continue` should be sent to a client that expects it.
 #[derive(Default)]
@@ -103,11 +104,6 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for CheckedBody<B> {
             None => self.body.size_hint(),
         }
     }
-}
-
-/// Returns the value of `Content-Length`.
-pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
-    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// Splits a response into its final head and its body, if it has one. `is_head` is whether the

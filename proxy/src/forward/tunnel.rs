@@ -32,7 +32,9 @@ impl Tunnel {
         stall: Duration,
         drained: impl Future<Output = Cause>,
     ) {
-        let Self { client, upstream, lease, idle } = self;
+        let Self { client, upstream, mut lease, idle } = self;
+        // The path keeps the buffer of its request alive.
+        lease.path = None;
         let upstream_url = lease.upstream();
         let joined = tokio::time::timeout(idle, async { tokio::try_join!(client, upstream) }).await;
         // The relay needs the sockets, to tell how a side has ended and what it has received.

@@ -1,12 +1,14 @@
 //! Bodies of requests and responses. They are streamed frame by frame, and fail if they make no
 //! progress for too long.
 
+mod backlog;
 mod client;
 mod gate;
 mod replay;
 mod request;
 mod stall;
 
+pub(crate) use backlog::{Backlog, SendBuffer};
 pub(crate) use client::{ClientBody, MAX_DISCARD_TIME, StoredBody};
 pub(crate) use gate::ContinueGate;
 pub(crate) use request::{Progress, RequestBody};

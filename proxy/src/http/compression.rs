@@ -51,6 +51,12 @@ pub(crate) struct CompressorSlots(Rc<Cell<usize>>);
 pub(crate) struct CompressorSlot(Rc<Cell<usize>>);
 
 impl CompressorSlots {
+    /// Returns the slots for a connection on which this many responses wait for the client. A few
+    /// slow clients could otherwise take all of them.
+    pub(crate) fn for_connection(&self, unsent_bodies: usize) -> Option<&Self> {
+        (unsent_bodies < MAX_COMPRESSORS / 8).then_some(self)
+    }
+
     fn take(&self) -> Option<CompressorSlot> {
         (self.0.get() < MAX_COMPRESSORS).then(|| {
             self.0.set(self.0.get() + 1);
@@ -99,7 +105,7 @@ impl Compression {
         status: StatusCode,
         headers: &mut HeaderMap,
         length: Option<u64>,
-        slots: &CompressorSlots,
+        slots: Option<&CompressorSlots>,
     ) -> Option<(Encoder, CompressorSlot)> {
         if status == StatusCode::NOT_MODIFIED {
             confirm_compressed_tag(accepted, headers);
@@ -115,7 +121,7 @@ impl Compression {
         }
         add_vary_header(headers);
         let coding = accepted.coding?;
-        let slot = slots.take()?;
+        let slot = slots?.take()?;
         let encoder = Encoder::new(coding).ok()?;
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
         headers.remove(CONTENT_LENGTH);
@@ -264,7 +270,7 @@ mod tests {
         let accepted = site.accepted(&mut map(request).into()).unwrap();
         let status = StatusCode::from_u16(status).unwrap();
         let encoder =
-            site.apply(&accepted, status, &mut headers, length, &CompressorSlots::default());
+            site.apply(&accepted, status, &mut headers, length, Some(&CompressorSlots::default()));
         (headers, encoder.is_some())
     }
 
@@ -377,7 +383,7 @@ mod tests {
                 StatusCode::OK,
                 &mut map(&[("content-type", "text/html")]),
                 None,
-                &slots,
+                Some(&slots),
             )
         };
         let mut held: Vec<_> = (0..MAX_COMPRESSORS).map(|_| one().unwrap().1).collect();

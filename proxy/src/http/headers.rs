@@ -304,6 +304,11 @@ pub(crate) fn is_connection_specific(name: &HeaderName) -> bool {
     )
 }
 
+/// Returns the value of `Content-Length`.
+pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
 /// Copies each value into its own allocation before it is sent over HTTP/2.
 ///
 /// Each value refers to the buffer that its message was read into, which is 8 KiB or more. The

@@ -11,6 +11,8 @@ const CLOSED: &str = "it closed the connection";
 pub(crate) enum UpstreamError {
     #[error("{}", describe_hyper(.0))]
     Hyper(#[from] hyper::Error),
+    #[error("{}", describe_http2(.0))]
+    Http2(#[source] h2::Error),
     #[error("{}", describe_io(.0))]
     Io(#[from] io::Error),
     /// The connection was closed before the end of the response head.
@@ -37,6 +39,16 @@ impl UpstreamError {
     /// Returns the I/O error that caused this one.
     pub(crate) fn io(&self) -> Option<&io::Error> {
         find_cause(self)
+    }
+}
+
+impl From<h2::Error> for UpstreamError {
+    fn from(error: h2::Error) -> Self {
+        if error.is_io() {
+            error.into_io().map_or(Self::Closed, Self::Io)
+        } else {
+            Self::Http2(error)
+        }
     }
 }
 

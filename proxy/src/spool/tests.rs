@@ -22,7 +22,7 @@ async fn push(spool: &mut Spool, data: Vec<u8>) -> bool {
 }
 
 async fn pop(spool: &mut Spool) -> Option<Bytes> {
-    poll_fn(|cx| spool.poll_pop(cx)).await.unwrap()
+    poll_fn(|cx| spool.poll_pop(cx, usize::MAX)).await.unwrap()
 }
 
 #[tokio::test]

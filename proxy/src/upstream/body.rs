@@ -7,7 +7,9 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::http1::DirectBody;
+use crate::http::http2::RecvBody;
 use crate::http::upstream_error::UpstreamError;
+use crate::pace::SMALL_CHUNK;
 
 /// The body of an upstream's response.
 pub(crate) enum UpstreamBody {
@@ -15,12 +17,26 @@ pub(crate) enum UpstreamBody {
     Direct(DirectBody),
     /// Read by the task of hyper's connection.
     Hyper(Incoming),
+    Http2(RecvBody),
 }
 
 impl UpstreamBody {
     /// Whether the response's header values refer to the connection's read buffer.
     pub(crate) fn headers_share_buffer(&self) -> bool {
-        matches!(self, Self::Hyper(_))
+        !matches!(self, Self::Direct(_))
+    }
+
+    /// Returns the next frame. A read from the socket takes at most `limit` bytes.
+    pub(crate) fn poll_limited(
+        &mut self,
+        cx: &mut Context<'_>,
+        limit: usize,
+    ) -> Poll<Option<Result<Frame<Bytes>, UpstreamError>>> {
+        match self {
+            Self::Direct(body) => body.poll_frame(cx, limit).map(Result::transpose),
+            Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(UpstreamError::from),
+            Self::Http2(body) => Pin::new(body).poll_frame(cx).map_err(UpstreamError::from),
+        }
     }
 }
 
@@ -32,16 +48,14 @@ impl Body for UpstreamBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, UpstreamError>>> {
-        match self.get_mut() {
-            Self::Direct(body) => body.poll_frame(cx).map(Result::transpose),
-            Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(UpstreamError::from),
-        }
+        self.get_mut().poll_limited(cx, SMALL_CHUNK)
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Direct(body) => body.is_complete(),
             Self::Hyper(body) => body.is_end_stream(),
+            Self::Http2(body) => body.is_end_stream(),
         }
     }
 
@@ -51,6 +65,7 @@ impl Body for UpstreamBody {
                 body.remaining().map_or_else(SizeHint::default, SizeHint::with_exact)
             }
             Self::Hyper(body) => body.size_hint(),
+            Self::Http2(body) => body.size_hint(),
         }
     }
 }

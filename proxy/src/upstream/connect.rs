@@ -8,8 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
-use hyper::client::conn::http2;
-use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, spawn_local};
@@ -19,13 +17,14 @@ use tracing::debug;
 use super::Settings;
 use super::body::UpstreamBody;
 use super::endpoint::Endpoint;
-use super::frames::{GoAway, Observed};
+use super::frames::GoAway;
 use super::group::Server;
 use super::http1::Http1;
+use super::http2::Http2Sender;
 use super::login::Login;
 use super::no_response::NoResponse;
 use super::sharing::{Demand, Scope, Sharing};
-use super::stream::{ExchangeTracker, Resettable, Stream};
+use super::stream::Stream;
 use crate::config::{UpstreamAddress, UpstreamProtocol};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
@@ -56,20 +55,21 @@ enum Sender {
 }
 
 struct Http2 {
-    sender: http2::SendRequest<RequestBody>,
+    sender: Http2Sender,
     /// Whether a request is in progress, so that dropping the handle resets its stream.
     is_open: bool,
 }
 
 impl Sender {
-    fn http2(sender: http2::SendRequest<RequestBody>) -> Self {
+    fn http2(sender: Http2Sender) -> Self {
         Self::Http2(Box::new(Http2 { sender, is_open: false }))
     }
 }
 
 /// State shared by all handles of a connection. Dropping it closes the connection.
 struct Inner {
-    task: AbortHandle,
+    /// Only for HTTP/1. An HTTP/2 connection sends its last frames, and then closes.
+    task: Option<AbortHandle>,
     /// When the last request on this connection ended.
     last_used: Cell<Instant>,
     /// The client that the connection is bound to, if it started with a PROXY header.
@@ -114,11 +114,12 @@ impl Connection {
         let stream = connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
         let is_http2 =
             server.url.protocol() == UpstreamProtocol::Http2 || stream.negotiated_http2();
+        stream.limit_unsent();
         if is_http2 {
             stream.enable_keepalive();
         }
         let url = Arc::clone(&server.url);
-        let log = move |result: hyper::Result<()>| {
+        let log = move |result: Result<(), UpstreamError>| {
             if let Err(error) = result {
                 debug!(upstream = %url, %error, "upstream connection ended");
             }
@@ -130,24 +131,24 @@ impl Connection {
             if only_http1 {
                 return Err(ForwardError::NoUpgrade);
             }
-            let stream = Resettable::new(stream, ExchangeTracker::default());
-            let stream = Observed::new(stream, Rc::clone(&sharing.peer));
-            let handshake = settings.http2.handshake(TokioIo::new(stream)).await;
+            let handshake = Http2Sender::handshake(stream, Rc::clone(&sharing.peer)).await;
             let (sender, http) =
                 handshake.map_err(|error| ForwardError::UpstreamConnection(error.into()))?;
-            (Sender::http2(sender), spawn_local(async move { log(http.await) }))
+            spawn_local(async move { log(http.await.map_err(Into::into)) });
+            (Sender::http2(sender), None)
         } else {
             let keeps_case = server.options.keeps_header_case;
             let builder =
                 if keeps_case { &settings.http1_preserving_case } else { &settings.http1 };
             let (sender, http) = Http1::new(stream, Rc::clone(builder), keeps_case);
-            (Sender::Http1(sender), spawn_local(async move { log(http.await) }))
+            let task = spawn_local(async move { log(http.await.map_err(Into::into)) });
+            (Sender::Http1(sender), Some(task.abort_handle()))
         };
         let last_used = Cell::new(Instant::now());
         let expires = last_used.get() + MAX_LIFETIME;
         let client = client.filter(|_| server.options.sends_proxy_header).map(Rc::downgrade);
         let inner = Inner {
-            task: task.abort_handle(),
+            task,
             last_used,
             client,
             login: RefCell::default(),
@@ -165,7 +166,7 @@ impl Connection {
     pub(super) fn is_closed(&self) -> bool {
         match &self.sender {
             Sender::Http1(sender) => sender.is_closed(),
-            Sender::Http2(stream) => stream.sender.is_closed(),
+            Sender::Http2(_) => self.sharing().is_none_or(|sharing| sharing.peer.is_closed()),
         }
     }
 
@@ -324,8 +325,7 @@ impl Connection {
             Sender::Http1(sender) => sender.send(request).await,
             Sender::Http2(stream) => {
                 stream.is_open = true;
-                let response = Box::pin(stream.sender.try_send_request(*request));
-                Ok(response.await?.map(UpstreamBody::Hyper))
+                Box::pin(stream.sender.send(request)).await
             }
         }
     }
@@ -354,7 +354,9 @@ impl Drop for Inner {
     /// Closes the connection at once, so that an incomplete request or an unread response does not
     /// continue.
     fn drop(&mut self) {
-        self.task.abort();
+        if let Some(task) = &self.task {
+            task.abort();
+        }
     }
 }
 

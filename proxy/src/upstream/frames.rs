@@ -1,4 +1,4 @@
-//! Follows the frames of an HTTP/2 connection, for the state that hyper does not expose.
+//! Follows the frames of an HTTP/2 connection, for the state that h2 does not expose.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
@@ -13,8 +13,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use super::stream::Resettable;
+use crate::http::http2::Receiver;
 use crate::http::http2_frames::{
-    DATA, FrameScanner, GOAWAY, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE,
+    DATA, FrameHeader, FrameScanner, GOAWAY, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE,
 };
 use crate::http::upstream_error::UpstreamError;
 
@@ -30,6 +31,7 @@ const MAX_DEBUG_DATA: usize = 64;
 #[derive(Default)]
 pub(super) struct Peer {
     has_sent_bytes: Cell<bool>,
+    had_activity: Cell<bool>,
     /// `None` until the server's first SETTINGS frame.
     limits: Cell<Option<Limits>>,
     /// The connection's window updates, less the data that was sent.
@@ -87,6 +89,15 @@ impl Peer {
         INITIAL_WINDOW.saturating_add(self.window_change.get())
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
+    /// Whether the server has sent anything since the last call.
+    pub(super) fn take_activity(&self) -> bool {
+        self.had_activity.take()
+    }
+
     pub(super) fn has_sent_goaway(&self) -> bool {
         self.goaway.borrow().is_some()
     }
@@ -96,7 +107,7 @@ impl Peer {
         self.goaway.borrow().clone()
     }
 
-    /// Applies a frame of the connection. hyper closes the connection if it is malformed.
+    /// Applies a frame of the connection. h2 closes the connection if it is malformed.
     fn receive(&self, kind: u8, payload: &[u8]) {
         let number =
             |offset: usize| payload.get(offset..)?.first_chunk().copied().map(u32::from_be_bytes);
@@ -147,13 +158,20 @@ fn without_flag(number: u32) -> u32 {
 pub(super) struct Observed {
     stream: Resettable,
     peer: Rc<Peer>,
+    receiver: Receiver,
     incoming: Incoming,
     outgoing: FrameScanner,
 }
 
 impl Observed {
-    pub(super) fn new(stream: Resettable, peer: Rc<Peer>) -> Self {
-        Self { stream, peer, incoming: Incoming::new(), outgoing: FrameScanner::for_client() }
+    pub(super) fn new(stream: Resettable, peer: Rc<Peer>, receiver: Receiver) -> Self {
+        Self {
+            stream,
+            peer,
+            receiver,
+            incoming: Incoming::new(),
+            outgoing: FrameScanner::for_client(),
+        }
     }
 
     fn record_written(&mut self, bytes: &[u8]) {
@@ -178,15 +196,19 @@ impl AsyncRead for Observed {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, peer, incoming, .. } = self.get_mut();
+        let Self { stream, peer, receiver, incoming, .. } = self.get_mut();
+        if receiver.is_paused() {
+            return Poll::Pending;
+        }
         let before = buffer.filled().len();
-        ready!(Pin::new(stream).poll_read(cx, buffer)).inspect_err(|error| {
+        ready!(Pin::new(stream.inner()).poll_read(cx, buffer)).inspect_err(|error| {
             peer.read_error.set(Some(io::Error::new(error.kind(), error.to_string())));
         })?;
         let read = &buffer.filled()[before..];
         if !read.is_empty() {
             peer.has_sent_bytes.set(true);
-            incoming.feed(read, peer);
+            peer.had_activity.set(true);
+            incoming.feed(read, peer, |frame| receiver.record(frame));
         }
         Poll::Ready(Ok(()))
     }
@@ -244,9 +266,12 @@ impl Incoming {
         Self { scanner: FrameScanner::for_server(), payload: Vec::new() }
     }
 
-    /// Applies each such frame that ends in `bytes` to `peer`.
-    fn feed(&mut self, bytes: &[u8], peer: &Peer) {
+    /// Applies each such frame that ends in `bytes` to `peer`. Calls `visit` for all frames.
+    fn feed(&mut self, bytes: &[u8], peer: &Peer, visit: impl Fn(FrameHeader)) {
         self.scanner.scan_payloads(bytes, |head, part, is_last| {
+            if is_last {
+                visit(head);
+            }
             if head.stream == 0 && head.length <= MAX_FRAME_SIZE {
                 self.payload.extend_from_slice(part);
                 if is_last {
@@ -283,7 +308,7 @@ mod tests {
             let peer = Peer::default();
             let mut incoming = Incoming::new();
             for chunk in bytes.chunks(length) {
-                incoming.feed(chunk, &peer);
+                incoming.feed(chunk, &peer, drop);
             }
             assert_eq!(peer.limits(), Some(Limits { streams: 8, header_bytes: 8192 }));
             assert_eq!(peer.send_window(), INITIAL_WINDOW + 1);

@@ -26,7 +26,7 @@ pub(crate) struct Lease {
     /// The upload progress. If the request body failed, the upstream is not at fault.
     progress: Option<Rc<Progress>>,
     /// The requested path, for the log.
-    pub(super) path: Option<PathAndQuery>,
+    pub(crate) path: Option<PathAndQuery>,
     pub(super) end: BodyEnd,
     pub(super) is_grpc: bool,
     /// Whether the response shows that the upstream does not want the rest of the request body.

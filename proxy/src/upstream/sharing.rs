@@ -106,7 +106,7 @@ impl Sharing {
             || ((is_same_client || scope == Scope::AnyClient)
                 && !self.is_exclusive.get()
                 && !demand.exceeds(self.header_limit()));
-        // A reset stream may still occupy the server, or wait in hyper with an unsent body.
+        // A reset stream may still occupy the server, or wait in h2 with an unsent body.
         let used = streams + self.resets.get();
         let window = if used == 0 { 1 } else { i64::from(MAX_SMALL_BODY) };
         may_join

@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
+use crate::pace::{LARGE_CHUNK, Pace};
 use crate::peers::socket::Socket;
 use crate::peers::transport::{RecordPosition, Transport, received_alert};
 use crate::slices::{poll_write_plaintext, poll_write_slices};
@@ -49,6 +50,14 @@ impl Stream {
             Ok(Err(error)) if is_refusal(&error) => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Keeps the kernel from accepting megabytes for a server that does not read. They would take
+    /// memory, and make the server seem fast.
+    pub(super) fn limit_unsent(&self) {
+        let Some(tcp) = self.tcp() else { return };
+        // If this fails, the kernel only buffers more.
+        let _ = SockRef::from(tcp).set_tcp_notsent_lowat(LARGE_CHUNK as u32);
     }
 
     /// Enables TCP keepalive.
@@ -193,6 +202,8 @@ pub(crate) struct Resettable {
     written: u32,
     /// Whether the server has closed while its request was still being written.
     is_write_closed: bool,
+    /// The speed of the current response.
+    pace: Pace,
 }
 
 /// Tracks whether an exchange is in progress. Shared between a stream and its user.
@@ -235,6 +246,7 @@ impl Resettable {
             head: Vec::new(),
             written: u32::MAX,
             is_write_closed: false,
+            pace: Pace::default(),
         }
     }
 
@@ -285,6 +297,7 @@ impl Resettable {
         if self.exchange != exchange {
             self.exchange = exchange;
             self.head.clear();
+            self.pace = Pace::default();
         }
         let remaining = MAX_CAPTURED_HEAD - self.head.len();
         self.head.extend_from_slice(&read[..read.len().min(remaining)]);
@@ -315,7 +328,7 @@ impl AsyncRead for Resettable {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buffer.filled().len();
-        if Pin::new(&mut this.stream).poll_read(cx, buffer)?.is_pending() {
+        if this.pace.poll_read(&mut this.stream, cx, buffer)?.is_pending() {
             // hyper reads just before it writes a request, and returns the request after an error.
             let exchange = this.tracker.0.exchange.load(Relaxed);
             if exchange > 0 && this.written != exchange {

@@ -14,6 +14,7 @@ mod certificates;
 mod client_certificates;
 mod client_limits;
 mod failures;
+mod flow_control;
 mod http2;
 mod http2_attacks;
 mod http3;

@@ -17,6 +17,7 @@ use crate::forward::activity::Activity;
 use crate::http::body::{BodyError, ClientBody, RequestBody, StoredBody};
 use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
+use crate::pace::LARGE_CHUNK;
 use crate::spool::{Spool, SpoolFull};
 use crate::upstream::ServerGroup;
 
@@ -105,7 +106,7 @@ impl Body for BufferedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let chunk = ready!(self.spool.poll_pop(cx)).map_err(BodyError::File)?;
+        let chunk = ready!(self.spool.poll_pop(cx, LARGE_CHUNK)).map_err(BodyError::File)?;
         let chunk = chunk.or_else(|| self.tail.clone().filter(|_| self.remaining > 0));
         self.remaining -= chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
         // The client's connection is silent meanwhile, but must not time out.

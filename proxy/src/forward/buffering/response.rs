@@ -17,6 +17,7 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use crate::forward::Forwarder;
 use crate::http::body::{BodyError, StallTimer};
+use crate::pace::MIN_CHUNK;
 use crate::spool::Spool;
 
 type Item = Result<Frame<Bytes>, BodyError>;
@@ -36,6 +37,8 @@ struct Queue {
     /// The trailers or the error that ended the body.
     last: Option<Item>,
     is_complete: bool,
+    /// The size of the chunks that the client accepts.
+    limit: usize,
     /// Waits for more of the body.
     reader: Option<Waker>,
     /// Waits until the queue is empty.
@@ -58,7 +61,8 @@ impl BufferedResponse {
         forwarder: &Forwarder,
         length: Option<u64>,
         stall: Duration,
-        mut poll_source: impl FnMut(&mut Context<'_>, &mut StallTimer) -> Poll<Option<Item>> + 'static,
+        mut poll_source: impl FnMut(&mut Context<'_>, &mut StallTimer, usize) -> Poll<Option<Item>>
+        + 'static,
     ) -> Self {
         let queue = Rc::new(RefCell::new(Queue {
             first: None,
@@ -68,17 +72,21 @@ impl BufferedResponse {
             ),
             last: None,
             is_complete: false,
+            limit: MIN_CHUNK,
             reader: None,
             writer: None,
         }));
         let shared = Rc::clone(&queue);
         let task = spawn_local(async move {
             let mut stall = StallTimer::new(stall);
+            let mut remaining = length.unwrap_or(0);
             let last = loop {
-                let item = poll_fn(|cx| poll_source(cx, &mut stall)).await;
+                let limit = shared.borrow().limit;
+                let item = poll_fn(|cx| poll_source(cx, &mut stall, limit)).await;
                 match item.map(|item| item.map(Frame::into_data)) {
                     Some(Ok(Ok(data))) => {
-                        if let Err(error) = append(&shared, data).await {
+                        remaining = remaining.saturating_sub(data.len() as u64);
+                        if let Err(error) = append(&shared, data, remaining).await {
                             break Some(Err(BodyError::File(error)));
                         }
                     }
@@ -95,11 +103,16 @@ impl BufferedResponse {
         Self { queue, remaining: length, task }
     }
 
-    pub(in crate::forward) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+    pub(in crate::forward) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        limit: usize,
+    ) -> Poll<Option<Item>> {
         let mut queue = self.queue.borrow_mut();
+        queue.limit = limit.max(MIN_CHUNK);
         let chunk = match queue.first.take() {
             Some(first) => Some(first),
-            None => ready!(queue.spool.poll_pop(cx)).map_err(BodyError::File)?,
+            None => ready!(queue.spool.poll_pop(cx, limit)).map_err(BodyError::File)?,
         };
         if queue.is_empty() {
             wake(&mut queue.writer);
@@ -148,9 +161,9 @@ impl Queue {
     }
 }
 
-async fn append(queue: &RefCell<Queue>, data: Bytes) -> std::io::Result<()> {
+async fn append(queue: &RefCell<Queue>, data: Bytes, remaining: u64) -> std::io::Result<()> {
     let is_empty = queue.borrow().is_empty();
-    if !is_empty && queue.borrow_mut().spool.push(&data).is_ok() {
+    if !is_empty && queue.borrow_mut().spool.push_part(&data, remaining).is_ok() {
         poll_fn(|cx| queue.borrow_mut().spool.poll_flush(cx)).await?;
     } else {
         poll_fn(|cx| queue.borrow_mut().poll_empty(cx)).await;

@@ -74,6 +74,12 @@ impl FloodGuard {
         self.abuse
     }
 
+    /// Allows window updates for this many chunks of responses. Unlike frames, chunks have a size
+    /// that the client can't choose, so small messages count too.
+    pub(crate) fn earn_for_chunks(&mut self, chunks: u32) {
+        self.window_updates.earn(chunks.saturating_mul(2));
+    }
+
     /// The number of bytes received of an incomplete frame header.
     pub(crate) fn partial_header_len(&self) -> usize {
         self.reads.partial_header_len()
@@ -136,7 +142,7 @@ impl FloodGuard {
     /// Inspects bytes sent to the client. Calls `visit` for each frame with its header and the part
     /// of its payload that is in `bytes`.
     pub(super) fn scan_sent(&mut self, bytes: &[u8], mut visit: impl FnMut(FrameHeader, &[u8])) {
-        let Self { writes, resets, pings, window_updates, noop_frames, abuse, .. } = self;
+        let Self { writes, resets, pings, settings, window_updates, noop_frames, abuse, .. } = self;
         let Ok(()) = writes.scan(bytes, |_, head, payload| -> Result<(), Infallible> {
             visit(head, payload);
             match head.kind {
@@ -157,6 +163,7 @@ impl FloodGuard {
                     }
                     noop_frames.earn(2);
                 }
+                frames::SETTINGS if !head.is_acknowledgement() => settings.earn(1),
                 frames::GOAWAY => *abuse = abuse.or_else(|| abuse_from_goaway(&head, payload)),
                 _ => {}
             }

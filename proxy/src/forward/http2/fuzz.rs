@@ -195,6 +195,9 @@ impl Server {
                 }
             }
         });
+        if self.io.receiver().poll_update(|_, _| false).is_ready() {
+            cx.waker().wake_by_ref();
+        }
         Poll::Pending
     }
 

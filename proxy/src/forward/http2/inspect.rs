@@ -51,6 +51,10 @@ impl Http2Inspector {
         Self { guard, held: Vec::new(), held_head: None, answered: AnsweredStreams::default() }
     }
 
+    pub(crate) fn guard_mut(&mut self) -> &mut FloodGuard {
+        &mut self.guard
+    }
+
     pub(crate) fn guard(&self) -> &FloodGuard {
         &self.guard
     }

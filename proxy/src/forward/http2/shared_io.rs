@@ -10,8 +10,10 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::tracker::FrameTracker;
+use super::{CONNECTION_WINDOW, MAX_STREAM_WINDOW};
 use crate::forward::client_stream::ClientStream;
 use crate::forward::metered::Metered;
+use crate::http::http2::Receiver;
 
 /// A shared handle to a client connection, which outlives each h2 instance.
 pub(super) struct SharedIo<IO>(Rc<RefCell<Inner<IO>>>);
@@ -19,6 +21,7 @@ pub(super) struct SharedIo<IO>(Rc<RefCell<Inner<IO>>>);
 struct Inner<IO> {
     io: Metered<IO>,
     tracker: FrameTracker,
+    receiver: Receiver,
     /// Whether h2 has read all available input.
     is_drained: bool,
     /// Whether anything was read since [`SharedIo::take_activity`].
@@ -33,6 +36,7 @@ impl<IO> SharedIo<IO> {
         Self(Rc::new(RefCell::new(Inner {
             io,
             tracker,
+            receiver: Receiver::new(MAX_STREAM_WINDOW, CONNECTION_WINDOW),
             is_drained: false,
             had_activity: false,
             replay_input: None,
@@ -42,6 +46,10 @@ impl<IO> SharedIo<IO> {
     /// Returns the underlying connection, for use while there is no h2 instance.
     pub(super) fn inner(&self) -> RefMut<'_, Metered<IO>> {
         RefMut::map(self.0.borrow_mut(), |inner| &mut inner.io)
+    }
+
+    pub(super) fn receiver(&self) -> Receiver {
+        self.0.borrow().receiver.clone()
     }
 
     pub(super) fn tracker(&self) -> RefMut<'_, FrameTracker> {
@@ -90,11 +98,15 @@ impl<IO: ClientStream> AsyncRead for SharedIo<IO> {
             buffer.put_slice(&replay_input.split_to(replay_input.len().min(buffer.remaining())));
             return Poll::Ready(Ok(()));
         }
+        if inner.receiver.is_paused() {
+            inner.is_drained = false;
+            return Poll::Pending;
+        }
         let before = buffer.filled().len();
         let read = Pin::new(&mut inner.io).poll_read(cx, buffer);
         inner.is_drained = read.is_pending();
         inner.had_activity |= read.is_ready();
-        inner.tracker.received(&buffer.filled()[before..]);
+        inner.tracker.received(&buffer.filled()[before..], |head| inner.receiver.record(head));
         read
     }
 }

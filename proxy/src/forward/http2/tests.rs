@@ -115,20 +115,43 @@ fn repeated_hibernation_is_invisible_to_the_client() {
 }
 
 #[test]
+fn a_distant_clients_window_grows_with_its_upload_and_survives_hibernation() {
+    on_worker(async {
+        let (served, io) = Served::new().await;
+        // The settings are acknowledged this late.
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        let mut builder = h2::client::Builder::new();
+        let (mut sender, connection) =
+            builder.max_send_buffer_size(8 << 20).handshake(io).await.unwrap();
+        spawn_local(connection);
+        for expected in [MIN_STREAM_WINDOW, MAX_STREAM_WINDOW] {
+            let request = Request::put("https://page.example.org/").body(()).unwrap();
+            let (response, mut upload) = sender.send_request(request, false).unwrap();
+            drop(response.await.unwrap());
+            upload.reserve_capacity(4 << 20);
+            assert_eq!(upload.capacity(), expected as usize);
+            upload.send_data(Bytes::from(vec![0; 4 << 20]), true).unwrap();
+            drop(upload);
+            while !served.hibernate().await {}
+        }
+    });
+}
+
+#[test]
 fn the_receive_window_survives_hibernation() {
     on_worker(async {
         let (served, io) = Served::new().await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
         spawn_local(connection);
         // Each body is too short for a window update, and together they are longer than the window.
-        for _ in 0..12 {
+        for _ in 0..80 {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
             let (response, mut send_stream) = sender.send_request(request, false).unwrap();
-            send_stream.reserve_capacity(400_000);
-            while send_stream.capacity() < 400_000 {
+            send_stream.reserve_capacity(60_000);
+            while send_stream.capacity() < 60_000 {
                 poll_fn(|cx| send_stream.poll_capacity(cx)).await.unwrap().unwrap();
             }
-            send_stream.send_data(vec![0; 400_000].into(), true).unwrap();
+            send_stream.send_data(vec![0; 60_000].into(), true).unwrap();
             drop((response.await.unwrap(), send_stream));
             let mut has_hibernated = false;
             for _ in 0..50 {

@@ -63,11 +63,14 @@ impl FrameTracker {
         Self { reads, writes, state }
     }
 
-    /// Tracks bytes that h2 has read.
-    pub(super) fn received(&mut self, bytes: &[u8]) {
+    /// Tracks bytes that h2 has read, and calls `visit` for each complete frame.
+    pub(super) fn received(&mut self, bytes: &[u8], visit: impl Fn(FrameHeader)) {
         let wants_payload =
             |head: &FrameHeader| head.kind != frames::DATA && head.length <= MAX_FRAME_SIZE;
-        self.reads.scan(bytes, wants_payload, |head, payload| self.state.received(head, payload));
+        self.reads.scan(bytes, wants_payload, |head, payload| {
+            visit(head);
+            self.state.received(head, payload);
+        });
     }
 
     /// Tracks bytes that h2 has written.

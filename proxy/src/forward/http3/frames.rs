@@ -8,7 +8,7 @@ use quinn_proto::VarInt;
 use quinn_proto::coding::Codec;
 
 use super::error::{Code, Error};
-use crate::http::body::StallTimer;
+use crate::http::body::{Backlog, StallTimer};
 use crate::quic::{Delivery, RecvStream, SendStream, StreamError};
 
 pub(super) const DATA: u64 = 0;
@@ -201,12 +201,19 @@ impl Writer {
         self.write([frame.into(), Bytes::new()]).await
     }
 
-    /// Writes a `DATA` frame.
-    pub(super) async fn data(&mut self, mut payload: Bytes) -> Result<(), Error> {
+    /// Writes a `DATA` frame. The copy of a small payload takes its place in `backlog`.
+    pub(super) async fn data(
+        &mut self,
+        mut payload: Bytes,
+        backlog: Option<&Backlog>,
+    ) -> Result<(), Error> {
         let mut head = encode_varints(&[DATA, payload.len() as u64]);
         if payload.len() < COPY_THRESHOLD {
             head.extend_from_slice(&payload);
-            let frame = self.delivery.track(head, payload.len());
+            let mut frame = self.delivery.track(head, payload.len());
+            if let Some(backlog) = backlog {
+                frame = backlog.track(frame);
+            }
             return self.write([frame, Bytes::new()]).await;
         }
         let mut head = Bytes::from(head);
@@ -255,7 +262,7 @@ impl Writer {
             && self.delivery.unacknowledged() <= self.stream.congestion_window() + PIECE_LEN as u64
     }
 
-    fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+    pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if let Some(time) = self.delivery.last_progress() {
             self.stall.progressed_at(time);
         }

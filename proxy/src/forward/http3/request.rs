@@ -3,7 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Poll, ready};
+use std::task::Poll;
 
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper::body::{Body, Frame};
@@ -18,7 +18,7 @@ use crate::forward::activity::InFlight;
 use crate::forward::exchange;
 use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, content_length, split};
-use crate::http::body::{ClientBody, MAX_DISCARD_TIME, StallTimer};
+use crate::http::body::{Backlog, ClientBody, MAX_DISCARD_TIME, StallTimer};
 use crate::http::headers;
 use crate::metrics::RefusedRequest;
 use crate::peers::abuse::Abuse;
@@ -27,6 +27,10 @@ use crate::quic::{RecvStream, SendStream, StreamError};
 /// A response is logged as soon as it is written if at most this much is unacknowledged, as it
 /// would fit into the send buffer of a TCP socket. Otherwise it is logged when its delivery ends.
 const MAX_UNACKNOWLEDGED_WHEN_LOGGED: u64 = 64 * 1024;
+
+/// How many congestion windows of responses a connection buffers. quinn keeps all data behind a
+/// lost packet, while the window shrinks.
+const CONGESTION_WINDOWS: usize = 3;
 
 /// Serves a stream that the client has opened.
 pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvStream) {
@@ -81,16 +85,26 @@ impl Responder {
         let Some(body) = body else { return Ok(()) };
         writer.stall.extend_limit(body.stall_timeout());
         while !body.is_end_stream() {
-            let next = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
-                Poll::Ready(frame) => {
-                    Poll::Ready(frame.transpose().map_err(|_| Error::ResponseAborted))
+            let next = poll_fn(|cx| {
+                if let Some(backlog) = body.backlog() {
+                    backlog.set_min_capacity(
+                        CONGESTION_WINDOWS * writer.stream.congestion_window() as usize,
+                    );
                 }
-                Poll::Pending => Poll::Ready(
-                    ready!(writer.stream.poll_end(cx)).map(|()| None).map_err(Error::from),
-                ),
+                if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) {
+                    return Poll::Ready(frame.transpose().map_err(|_| Error::ResponseAborted));
+                }
+                if writer.stream.poll_end(cx)?.is_ready() {
+                    return Poll::Ready(Ok(None));
+                }
+                if body.backlog().is_some_and(Backlog::is_full) {
+                    return writer.poll_stalled(cx).map_ok(|()| None);
+                }
+                writer.stall.reset();
+                Poll::Pending
             });
             match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
-                Some(Ok(data)) if !data.is_empty() => writer.data(data).await?,
+                Some(Ok(data)) if !data.is_empty() => writer.data(data, body.backlog()).await?,
                 Some(Err(Ok(mut trailers))) => {
                     headers::prepare_trailers(&mut trailers);
                     if !trailers.is_empty() {

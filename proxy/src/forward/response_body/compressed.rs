@@ -39,7 +39,12 @@ impl Compressed {
         self.encoder.is_none() && self.trailers.is_none()
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, stall: &mut StallTimer) -> Polled {
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        stall: &mut StallTimer,
+        limit: usize,
+    ) -> Polled {
         let mut consumed = 0;
         loop {
             let Some(encoder) = &mut self.encoder else {
@@ -56,7 +61,7 @@ impl Compressed {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            match self.inner.poll(cx, stall) {
+            match self.inner.poll(cx, stall, limit) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                     Ok(data) => {
                         consumed += data.len();

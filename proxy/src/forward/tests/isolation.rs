@@ -69,6 +69,10 @@ async fn respond(
             body.send_data(vec![0; 300].into(), false).ok()?;
             body.send_data(Bytes::new(), false).ok()?;
         }
+        if request.uri().path() == "/cut" {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            body.send_reset(h2::Reason::NO_ERROR);
+        }
         body.send_data("ok".into(), true).ok()?;
         return None;
     }
@@ -169,6 +173,16 @@ fn an_empty_data_frame_in_each_response_cuts_none() {
             assert_eq!((answer.connection, length), (0, 302));
             answer.body.flow_control().release_capacity(length).unwrap();
         }
+    });
+}
+
+#[test]
+fn a_response_that_is_reset_without_an_error_does_not_look_complete() {
+    on_worker(async {
+        let proxy = proxy(&Server::new(|_| {}).await.url, "");
+        let client = Client::new(&proxy).await;
+        let error = client.get("/cut").await.body.data().await.unwrap().unwrap_err();
+        assert_eq!(error.reason(), Some(h2::Reason::INTERNAL_ERROR));
     });
 }
 
@@ -285,8 +299,8 @@ fn paused_downloads_leave_room_in_the_connections_window() {
         for _ in 0..40 {
             paused.push(Client::new(&proxy).await.get("/endless").await);
         }
-        // Each stream has a window of 512 KiB.
-        while server.sent.get() < paused.len() << 19 {
+        // Each stream has a window of at least 64 KiB.
+        while server.sent.get() < paused.len() << 16 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         assert_eq!(Client::new(&proxy).await.get("/").await.finish().await, 0);

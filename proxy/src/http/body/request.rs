@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::replay::Recording;
 use super::stall::StallTimer;
-use super::{BodyError, ClientBody, ContinueGate};
+use super::{Backlog, BodyError, ClientBody, ContinueGate, SendBuffer};
 use crate::http::headers;
 use crate::http::respond::ForwardError;
 
@@ -29,6 +29,7 @@ const REFUSED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct RequestBody(Option<Box<Stream>>);
 
 struct Stream {
+    backlog: Option<Backlog>,
     stall: StallTimer,
     /// How many more bytes are allowed.
     remaining: u64,
@@ -109,7 +110,9 @@ impl RequestBody {
     }
 
     fn new(progress: &Rc<Progress>, continue_gate: Option<ContinueGate>) -> Self {
+        let size = progress.incoming.borrow().as_ref().map(Body::size_hint).unwrap_or_default();
         Self(Some(Box::new(Stream {
+            backlog: Backlog::is_needed(&size).then(|| Backlog::new(SendBuffer::default())),
             stall: StallTimer::new(progress.stall),
             remaining: progress.max,
             progress: Rc::clone(progress),
@@ -240,6 +243,9 @@ impl Body for RequestBody {
         if !stream.is_current() {
             return Poll::Ready(Some(Err(BodyError::Unwanted)));
         }
+        if let Some(backlog) = &stream.backlog {
+            ready!(backlog.poll_space(cx));
+        }
         let progress = &stream.progress;
         match progress.poll_incoming(cx) {
             Poll::Ready(frame) => {
@@ -255,6 +261,9 @@ impl Body for RequestBody {
                         };
                         stream.remaining = remaining;
                         frame.trailers_mut().map(headers::prepare_trailers);
+                        if let Some(backlog) = &stream.backlog {
+                            frame = frame.map_data(|data| backlog.track(data));
+                        }
                         Ok(frame)
                     }
                     Err(error) => {

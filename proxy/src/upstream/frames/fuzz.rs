@@ -18,7 +18,7 @@ pub const UPSTREAM_FRAMES: Target = Target {
 fn check(input: &[u8], size: usize) -> bool {
     let scanned = Peer::default();
     let mut incoming = Incoming::new();
-    input.chunks(size).for_each(|chunk| incoming.feed(chunk, &scanned));
+    input.chunks(size).for_each(|chunk| incoming.feed(chunk, &scanned, drop));
 
     let expected = Peer::default();
     let mut rest = input;

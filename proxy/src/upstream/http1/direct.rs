@@ -136,14 +136,19 @@ impl DirectBody {
     pub(in crate::upstream) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
+        limit: usize,
     ) -> Poll<Result<Option<Frame<Bytes>>, UpstreamError>> {
         loop {
             let frame = self.decoder.decode(&mut self.buffer)?;
             self.release_if_complete();
+            if self.connection.is_some() && self.buffer.capacity() == 0 {
+                // An exhausted buffer would outlive its last frame.
+                self.buffer = BytesMut::new();
+            }
             if frame.is_some() || self.is_complete() {
                 return Poll::Ready(Ok(frame));
             }
-            if ready!(self.poll_fill(cx))? == 0 {
+            if ready!(self.poll_fill(cx, limit))? == 0 {
                 self.is_reusable = false;
                 self.decoder.on_end_of_stream()?;
             }
@@ -151,17 +156,24 @@ impl DirectBody {
     }
 
     /// Reads into the buffer, and returns the number of bytes.
-    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<usize, UpstreamError>> {
-        let size = self.read_size as usize;
-        // Small frames share one allocation, since each keeps it alive.
-        if self.buffer.capacity() - self.buffer.len() < size / 4 {
-            self.buffer.reserve(size);
+    fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        limit: usize,
+    ) -> Poll<Result<usize, UpstreamError>> {
+        let size = limit.min(self.read_size as usize);
+        // Small frames share one allocation, since each keeps it alive. `reserve` could reclaim
+        // one that has become too large.
+        if !(size / 4..=limit).contains(&(self.buffer.capacity() - self.buffer.len())) {
+            let mut buffer = BytesMut::with_capacity(self.buffer.len() + size);
+            buffer.extend_from_slice(&self.buffer);
+            self.buffer = buffer;
         }
         let space = self.buffer.capacity() - self.buffer.len();
         let mut shared = self.connection.as_ref().ok_or(UpstreamError::Closed)?.borrow_mut();
         let read = ready!(pin!(shared.stream()?.read_buf(&mut self.buffer)).poll(cx))?;
         let next = match read {
-            _ if read == space => size * 2,
+            _ if read == space => self.read_size as usize * 2,
             _ if read < size / 8 => size / 2,
             _ => size,
         };

@@ -1,0 +1,9 @@
+//! Flow control and pings of HTTP/2 connections, to clients and to upstreams.
+
+mod keep_alive;
+mod recv;
+mod send;
+
+pub(crate) use keep_alive::KeepAlive;
+pub(crate) use recv::{DATA_FRAME_BUDGET, MIN_STREAM_WINDOW, Receiver, RecvBody};
+pub(crate) use send::BodyWriter;

@@ -1,0 +1,327 @@
+//! Receives the bodies of an HTTP/2 connection, and sizes its flow control windows.
+//!
+//! A body that is not read fills its window. So windows start small, and grow only while a reader
+//! keeps up and the window is what limits it. h2 has one size for all streams of a connection.
+//!
+//! h2 also needs hundreds of bytes for each waiting frame, however short. Reading therefore pauses
+//! after a batch of small frames, until those that are still waiting have been joined.
+
+use std::cell::{Cell, RefCell};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use h2::RecvStream;
+use http::HeaderMap;
+use hyper::body::{Body, Frame, SizeHint};
+use tokio::time::Instant;
+
+use crate::http::headers::content_length;
+use crate::http::http2_frames::{DATA, FrameHeader, SETTINGS};
+use crate::pace::{MIN_CHUNK, Pace};
+
+/// The initial window of a stream.
+pub(crate) const MIN_STREAM_WINDOW: u32 = 64 * 1024;
+
+/// Turns off h2's limit on small frames, which a peer can't know. That on empty ones stays.
+pub(crate) const DATA_FRAME_BUDGET: usize = usize::MAX;
+
+/// Frames are joined after this many that are shorter than [`SMALL_FRAME_LEN`].
+const MAX_SMALL_FRAMES: u32 = 128;
+const SMALL_FRAME_LEN: u32 = 1024;
+
+/// The windows are updated after this many bytes.
+const UPDATE_LEN: usize = 32 * 1024;
+
+/// The speed that a window must allow before the reader has proved [fast](Pace), in bytes per
+/// microsecond of the round trip.
+const INITIAL_SPEED: u128 = 32;
+
+/// What a reader must accept without a pause before its window grows: more than its socket buffers.
+const MIN_RUN: usize = 320 * 1024;
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+/// The bytes that waiting bodies share, once they hold half of them.
+const SHARED_WINDOW: usize = 4 << 20;
+
+/// The most that waiting bodies add to the window of a connection, and to all those of a worker.
+const MAX_GROWTH: usize = 24 << 20;
+const MAX_WORKER_GROWTH: usize = 128 << 20;
+
+/// How long a window that no reader needs is kept, and how long a reduced one does not grow. Peers
+/// limit the rate of `SETTINGS` frames.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+
+thread_local! {
+    static WORKER_GROWTH: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The receiving side of a connection.
+#[derive(Clone)]
+pub(crate) struct Receiver(Rc<RefCell<State>>);
+
+struct State {
+    bodies: Vec<Rc<RefCell<Queue>>>,
+    small_frames: u32,
+    /// The bytes that were received or read since the last update.
+    changes: usize,
+    stream: StreamWindow,
+    connection_window: u32,
+    growth: usize,
+}
+
+struct StreamWindow {
+    size: u32,
+    max: u32,
+    pace: Pace,
+    /// The time until the first `SETTINGS` frame was acknowledged.
+    round_trip: Option<Duration>,
+    /// The longest run of a reader that has had to wait for data since the last update.
+    demand: usize,
+    /// When the size was last needed or reduced; at first, when the connection began.
+    since: Instant,
+    was_reduced: bool,
+}
+
+/// The unread part of a body.
+struct Queue {
+    /// Joined frames, which precede those in `stream`. They still count against the windows.
+    joined: BytesMut,
+    stream: RecvStream,
+    reader: Waker,
+}
+
+impl Receiver {
+    pub(crate) fn new(max_stream_window: u32, connection_window: u32) -> Self {
+        let stream = StreamWindow {
+            size: MIN_STREAM_WINDOW,
+            max: max_stream_window,
+            pace: Pace::default(),
+            round_trip: None,
+            demand: 0,
+            since: Instant::now(),
+            was_reduced: false,
+        };
+        Self(Rc::new(RefCell::new(State {
+            bodies: Vec::new(),
+            small_frames: 0,
+            changes: 0,
+            stream,
+            connection_window,
+            growth: 0,
+        })))
+    }
+
+    /// Returns the body of a message with these headers.
+    pub(crate) fn body(&self, stream: RecvStream, headers: &HeaderMap) -> RecvBody {
+        let remaining = content_length(headers).or_else(|| stream.is_end_stream().then_some(0));
+        let queue = Queue { joined: BytesMut::new(), stream, reader: Waker::noop().clone() };
+        let queue = Rc::new(RefCell::new(queue));
+        self.0.borrow_mut().bodies.push(Rc::clone(&queue));
+        RecvBody { receiver: self.clone(), queue, remaining, run: 0, last_read: None }
+    }
+
+    pub(crate) fn has_bodies(&self) -> bool {
+        !self.0.borrow().bodies.is_empty()
+    }
+
+    /// The current value of `SETTINGS_INITIAL_WINDOW_SIZE`.
+    pub(crate) fn stream_window(&self) -> u32 {
+        self.0.borrow().stream.size
+    }
+
+    /// Records a frame that h2 has read.
+    pub(crate) fn record(&self, frame: FrameHeader) {
+        let state = &mut *self.0.borrow_mut();
+        if frame.kind == DATA {
+            state.changes += frame.length as usize;
+            state.small_frames += u32::from(frame.length < SMALL_FRAME_LEN);
+        } else if frame.kind == SETTINGS && frame.is_acknowledgement() {
+            state.stream.round_trip.get_or_insert_with(|| state.stream.since.elapsed());
+            state.changes += UPDATE_LEN;
+        }
+    }
+
+    /// Whether h2 must get no input until [`Self::poll_update`] has run.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.0.borrow().small_frames >= MAX_SMALL_FRAMES
+    }
+
+    /// Joins small frames and resizes the windows. Call it whenever h2 is pending, and poll h2
+    /// again if it is ready.
+    ///
+    /// `resize` gets the connection's window and any new window for the streams. It returns whether
+    /// it has set the latter, which fails until the previous one is acknowledged.
+    pub(crate) fn poll_update(&self, resize: impl FnOnce(u32, Option<u32>) -> bool) -> Poll<()> {
+        let mut has_work = self.is_paused();
+        let state = &mut *self.0.borrow_mut();
+        if has_work {
+            state.small_frames = 0;
+            state.bodies.iter().for_each(|body| body.borrow_mut().join());
+        }
+        if state.changes >= UPDATE_LEN {
+            let size = state.update();
+            let total = state.connection_window + state.growth as u32;
+            let stream = &mut state.stream;
+            if resize(total, (size != stream.size).then_some(size)) {
+                stream.was_reduced = size < stream.size;
+                stream.since = Instant::now();
+                stream.size = size;
+                has_work = true;
+            }
+            if stream.size == size {
+                stream.demand = 0;
+            }
+        }
+        if has_work { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl State {
+    /// Adds what waiting bodies hold to the connection's window, so that half of it stays free.
+    /// Returns the window that the streams should have.
+    fn update(&mut self) -> u32 {
+        self.changes = 0;
+        let mut held = 0;
+        let mut waiting = 1;
+        for body in &self.bodies {
+            let bytes = body.borrow_mut().stream.flow_control().used_capacity();
+            held += bytes;
+            waiting += usize::from(bytes >= UPDATE_LEN);
+        }
+        self.set_growth(held.saturating_sub(self.connection_window as usize / 2));
+        self.stream.target(if held > SHARED_WINDOW / 2 {
+            SHARED_WINDOW / waiting
+        } else {
+            SHARED_WINDOW
+        })
+    }
+
+    fn set_growth(&mut self, bytes: usize) {
+        let others = WORKER_GROWTH.get() - self.growth;
+        self.growth = bytes.min(MAX_GROWTH).min(MAX_WORKER_GROWTH - others);
+        WORKER_GROWTH.set(others + self.growth);
+    }
+}
+
+impl StreamWindow {
+    /// Returns the size that the readers need, but at most `share`.
+    fn target(&mut self, share: usize) -> u32 {
+        let Some(round_trip) = self.round_trip else { return self.size };
+        let round =
+            |bytes: u128| 1_u32 << bytes.clamp(MIN_STREAM_WINDOW.into(), self.max.into()).ilog2();
+        let useful = if self.pace.is_fast() {
+            self.max
+        } else {
+            round(round_trip.as_micros() * INITIAL_SPEED)
+        };
+        let needed = if self.demand >= MIN_RUN { useful } else { MIN_STREAM_WINDOW };
+        let now = Instant::now();
+        let is_held = now - self.since < HOLD_TIME + round_trip;
+        let size = if is_held && (self.was_reduced || needed < self.size) {
+            self.size
+        } else {
+            self.was_reduced = false;
+            self.since = now;
+            needed
+        };
+        size.min(round(share as u128))
+    }
+}
+
+impl Queue {
+    fn join(&mut self) {
+        // h2 keeps one waker for each stream. It repeats an error or the end for the reader.
+        let cx = &mut Context::from_waker(&self.reader);
+        while let Poll::Ready(Some(Ok(data))) = self.stream.poll_data(cx) {
+            self.joined.extend_from_slice(&data);
+        }
+    }
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        self.reader.clone_from(cx.waker());
+        let joined = match self.joined.len() {
+            0 => return self.stream.poll_data(cx),
+            1..=MIN_CHUNK => std::mem::take(&mut self.joined),
+            _ => self.joined.split_to(MIN_CHUNK),
+        };
+        Poll::Ready(Some(Ok(joined.freeze())))
+    }
+}
+
+/// A body that arrives on an HTTP/2 stream. h2 verifies that it matches `Content-Length`.
+pub(crate) struct RecvBody {
+    receiver: Receiver,
+    queue: Rc<RefCell<Queue>>,
+    remaining: Option<u64>,
+    /// The bytes that were read since the reader last paused.
+    run: usize,
+    /// When the reader got data, unless it has waited for more since.
+    last_read: Option<Instant>,
+}
+
+impl Body for RecvBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        let Self { receiver, queue, remaining, run, last_read } = self.get_mut();
+        let now = Instant::now();
+        if last_read.take().is_some_and(|time| now - time > MAX_PAUSE) {
+            *run = 0;
+        }
+        let mut state = receiver.0.borrow_mut();
+        let mut queue = queue.borrow_mut();
+        match queue.poll_data(cx)? {
+            Poll::Ready(Some(data)) => {
+                // This fails only if more is released than was received.
+                let _ = queue.stream.flow_control().release_capacity(data.len());
+                *remaining = remaining.map(|left| left.saturating_sub(data.len() as u64));
+                *last_read = Some(now);
+                *run = run.saturating_add(data.len());
+                state.changes += data.len();
+                state.stream.pace.record(data.len());
+                Poll::Ready(Some(Ok(Frame::data(data))))
+            }
+            Poll::Ready(None) => {
+                queue.stream.poll_trailers(cx).map(Result::transpose).map_ok(Frame::trailers)
+            }
+            Poll::Pending => {
+                state.stream.demand = state.stream.demand.max(*run);
+                Poll::Pending
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let queue = self.queue.borrow();
+        queue.joined.is_empty() && queue.stream.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+impl Drop for RecvBody {
+    fn drop(&mut self) {
+        let mut queue = self.queue.borrow_mut();
+        let joined = queue.joined.len();
+        if joined > 0 {
+            let _ = queue.stream.flow_control().release_capacity(joined);
+        }
+        let mut state = self.receiver.0.borrow_mut();
+        state.bodies.retain(|body| !Rc::ptr_eq(body, &self.queue));
+        if state.growth > 0 {
+            state.changes += UPDATE_LEN;
+            if state.bodies.is_empty() {
+                state.set_growth(0);
+            }
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! An HTTP/2 connection to an upstream. It uses h2 directly, because hyper hides flow control.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use h2::Reason;
+use h2::client::{Builder, SendRequest};
+use http::header::{CONTENT_LENGTH, TE};
+use http::{Request, Response};
+use hyper::body::Body;
+use tokio::task::spawn_local;
+
+use super::body::UpstreamBody;
+use super::frames::{Observed, Peer};
+use super::no_response::NoResponse;
+use super::stream::{ExchangeTracker, Resettable, Stream};
+use super::{BUFFER_SIZE, sharing};
+use crate::http::body::RequestBody;
+use crate::http::headers;
+use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, MIN_STREAM_WINDOW, Receiver};
+use crate::http::upstream_error::UpstreamError;
+
+/// The maximum size of the headers in an HTTP/2 response, in bytes.
+const MAX_HEADER_BYTES: u32 = 256 * 1024;
+
+/// The most response bytes that an upstream may send before the client has consumed them.
+const MAX_STREAM_WINDOW: u32 = 512 * 1024;
+
+/// The same limit for all responses of one connection together. Stalled streams can't use it up,
+/// so they don't hold up the others.
+const CONNECTION_WINDOW: u32 = (sharing::MAX_STREAMS + 1) * MAX_STREAM_WINDOW;
+
+/// The ping interval of an HTTP/2 connection with active requests. gRPC servers close connections
+/// that are pinged more than once in five minutes (`too_many_pings`). TCP keepalive detects a dead
+/// host sooner.
+const PING_INTERVAL: Duration = Duration::from_secs(5 * 60 + 10);
+
+/// How long the response to a ping may take.
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The handle for sending requests. The connection closes after its last handle and stream.
+#[derive(Clone)]
+pub(super) struct Http2Sender {
+    sender: SendRequest<Bytes>,
+    receiver: Receiver,
+    /// Each request holds a clone of the inner `Rc` until it is sent and answered.
+    requests: Rc<Requests>,
+}
+
+#[derive(Default)]
+struct Requests(Rc<()>);
+
+impl Http2Sender {
+    /// Returns the handle, and the future that must run in a task until the connection is closed.
+    pub(super) async fn handshake(
+        stream: Stream,
+        peer: Rc<Peer>,
+    ) -> Result<(Self, impl Future<Output = Result<(), h2::Error>>), h2::Error> {
+        let receiver = Receiver::new(MAX_STREAM_WINDOW, CONNECTION_WINDOW);
+        let stream = Resettable::new(stream, ExchangeTracker::default());
+        let (sender, mut connection) = Builder::new()
+            .enable_push(false)
+            .initial_max_send_streams(sharing::MAX_STREAMS as usize)
+            .initial_window_size(MIN_STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .data_frame_budget(DATA_FRAME_BUDGET)
+            .max_send_buffer_size(BUFFER_SIZE)
+            .max_header_list_size(MAX_HEADER_BYTES)
+            .handshake(Observed::new(stream, Rc::clone(&peer), receiver.clone()))
+            .await?;
+        let requests = Rc::<Requests>::default();
+        let handle = Self { sender, receiver: receiver.clone(), requests: Rc::clone(&requests) };
+        let mut keep_alive =
+            connection.ping_pong().map(|pings| KeepAlive::new(pings, PING_INTERVAL, PING_TIMEOUT));
+        let task = poll_fn(move |cx| {
+            let is_idle = || Rc::strong_count(&requests.0) == 1 && !receiver.has_bodies();
+            if let Some(keep_alive) = &mut keep_alive
+                && keep_alive.poll_dead(cx, || peer.take_activity() || is_idle()).is_ready()
+            {
+                return Poll::Ready(Ok(()));
+            }
+            if Pin::new(&mut connection).poll(cx)?.is_ready() {
+                return Poll::Ready(Ok(()));
+            }
+            ready!(receiver.poll_update(|total, stream| {
+                connection.set_target_window_size(total);
+                stream.is_some_and(|size| connection.set_initial_window_size(size).is_ok())
+            }));
+            // Yield, so that new responses register their bodies.
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        });
+        Ok((handle, task))
+    }
+
+    /// Sends a request. If the response arrives first, the upload continues in a task.
+    pub(super) async fn send(
+        &mut self,
+        request: Box<Request<RequestBody>>,
+    ) -> Result<Response<UpstreamBody>, NoResponse> {
+        // A handle would keep its last stream alive if that had to wait.
+        let mut sender = match self.sender.clone().ready().await {
+            Ok(sender) => sender,
+            Err(error) => return Err(NoResponse::unsent(error.into(), request)),
+        };
+        let (mut head, body) = request.into_parts();
+        let te = head.headers.remove(TE).filter(|value| value == "trailers");
+        headers::remove_connection_headers(&mut head.headers);
+        head.headers.extend(te.map(|value| (TE, value)));
+        if let Some(length @ 1..) = body.size_hint().exact() {
+            head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+        }
+        let is_empty = body.is_end_stream();
+        let sent = sender.send_request(Request::from_parts(head, ()), is_empty);
+        drop(sender);
+        let (mut response, stream) = sent.map_err(UpstreamError::from)?;
+        let writer = (!is_empty).then(|| BodyWriter::new(body, stream));
+        let mut upload = Upload { writer, _request: Rc::clone(&self.requests.0) };
+        let response = poll_fn(|cx| {
+            let _ = Pin::new(&mut upload).poll(cx);
+            Pin::new(&mut response).poll(cx)
+        });
+        let (head, data) = response.await.map_err(UpstreamError::from)?.into_parts();
+        if upload.writer.is_some() {
+            spawn_local(upload);
+        }
+        let body = self.receiver.body(data, &head.headers);
+        Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
+    }
+}
+
+/// Sends a request's body. A failure resets the stream, so the response reports it.
+struct Upload {
+    writer: Option<BodyWriter<RequestBody>>,
+    _request: Rc<()>,
+}
+
+impl Future for Upload {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut std::task::Context<'_>) -> Poll<()> {
+        self.writer.take_if(|writer| writer.poll(cx, |_| {}).is_ready());
+        if self.writer.is_some() { Poll::Pending } else { Poll::Ready(()) }
+    }
+}
+
+impl Drop for Upload {
+    /// Discards the unsent data, which would otherwise wait for a window.
+    fn drop(&mut self) {
+        if let Some(writer) = &mut self.writer {
+            writer.reset(Reason::CANCEL);
+        }
+    }
+}
