@@ -6,6 +6,7 @@ mod flood;
 mod frames;
 mod idle;
 mod kms;
+mod slow;
 mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -53,6 +54,16 @@ enum Command {
         /// HTTP/2 instead of HTTP/1.1.
         #[arg(long)]
         http2: bool,
+    },
+    /// Starts slow transfers on --count connections, prints `ready`, and continues until stdin is
+    /// closed.
+    Slow {
+        #[command(flatten)]
+        server: Server,
+        #[arg(long)]
+        kind: slow::Kind,
+        #[arg(long)]
+        count: u16,
     },
     /// Sends requests at a fixed rate on one connection, and reports their latencies.
     Bystander {
@@ -111,6 +122,9 @@ fn run(command: &Command) -> Result<(), Error> {
         ),
         Command::Idle { server, count, http2 } => {
             idle::run(&target(server, *http2)?, *count, *http2)
+        }
+        Command::Slow { server, kind, count } => {
+            slow::run(&target(server, kind.is_http2())?, *kind, *count)
         }
         Command::Bystander { server, seconds, per_second } => {
             let target = target(server, false)?.with_source(Ipv4Addr::new(127, 0, 0, 2));

@@ -11,6 +11,8 @@ use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::Error;
 
@@ -49,6 +51,20 @@ impl Target {
     /// Sets the source address, because servers apply limits per address.
     pub(crate) fn with_source(self, from: Ipv4Addr) -> Self {
         Self { from, ..self }
+    }
+
+    /// Connects with Ethernet's segment size. With loopback's, the server's kernel would buffer
+    /// megabytes for a slow client.
+    pub(crate) async fn connect_slow(&self) -> io::Result<TlsStream<tokio::net::TcpStream>> {
+        let socket = tokio::net::TcpSocket::new_v4()?;
+        socket2::SockRef::from(&socket).set_tcp_mss(1460)?;
+        socket.set_recv_buffer_size(16 * 1024)?;
+        socket.set_nodelay(true)?;
+        socket.bind((self.from, 0).into())?;
+        let name = "localhost".try_into().map_err(io::Error::other)?;
+        TlsConnector::from(Arc::clone(&self.config))
+            .connect(name, socket.connect(self.address).await?)
+            .await
     }
 
     /// Connects and completes the TLS handshake.

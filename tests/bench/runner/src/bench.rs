@@ -20,6 +20,7 @@ mod interval;
 mod kms;
 mod machine;
 mod machines;
+mod memory;
 mod overload;
 mod peers;
 mod pkcs11;
@@ -170,6 +171,9 @@ enum Benchmark {
     Abuse,
     /// Memory for ten thousand idle connections, compared with nginx.
     Idle,
+    /// Memory for slow downloads, uploads and WebSockets, and for 64 workers, compared with nginx
+    /// and HAProxy. Needs root.
+    Memory,
     /// Instructions per operation in the proxy and the engine, counted by callgrind and compared
     /// with the baseline. Needs valgrind.
     Instructions,
@@ -184,8 +188,8 @@ enum Benchmark {
     /// Handshakes with a key in a PKCS#11 token that is fast, slow, restarting or hanging, compared
     /// with nginx on the same token.
     Device,
-    /// Everything except files, streams, http3, overload, instructions, routes, machines, kms and
-    /// device.
+    /// Everything except files, streams, http3, overload, instructions, routes, machines, kms,
+    /// device and memory.
     All,
 }
 
@@ -213,6 +217,7 @@ impl Benchmark {
             | Self::Rotation
             | Self::Abuse
             | Self::Idle
+            | Self::Memory
             | Self::Machines
             | Self::Kms
             | Self::Device
@@ -241,7 +246,7 @@ impl Benchmark {
                 &["hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-bench-signatures", "hsm-pkcs11"]
             }
             Self::Sites => &["hsm-proxy", "hsm-engine", "hsm-loadtest", "hsm-bench-signatures"],
-            Self::Abuse | Self::Idle => {
+            Self::Abuse | Self::Idle | Self::Memory => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
             Self::Instructions | Self::Routes => {
@@ -366,6 +371,7 @@ impl Bench {
             Benchmark::Rotation => rotation(),
             Benchmark::Abuse => abuse(),
             Benchmark::Idle => idle(),
+            Benchmark::Memory => memory::run(self, &programs, root, &cores),
             Benchmark::Instructions => instructions::run(self, &programs, root, &cores),
             Benchmark::Routes => routes::run(&programs, &cores),
             Benchmark::Machines => {

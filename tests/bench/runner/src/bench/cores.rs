@@ -149,6 +149,20 @@ pub(crate) fn total_resident_kib(root: Pid) -> Result<u64, Error> {
     processes.map(super::scale::resident_kib).sum()
 }
 
+/// Sums a field of `smaps_rollup` over a process and its descendants, in MiB.
+pub(crate) fn total_mib(root: Pid, field: &str) -> Result<f64, Error> {
+    let mut total = 0.0;
+    for pid in process_tree(root.as_raw_pid())? {
+        let path = format!("/proc/{pid}/smaps_rollup");
+        let text = fs::read_to_string(&path).map_err(Error::file(&path))?;
+        let kib = text.lines().find_map(|line| {
+            line.strip_prefix(field)?.strip_suffix("kB")?.trim().parse::<f64>().ok()
+        });
+        total += kib.ok_or_else(|| Error::LoadReport(format!("{path} has no {field}")))? / 1024.0;
+    }
+    Ok(total)
+}
+
 /// Counts the processes and threads of a server, for the report.
 pub(crate) fn count_processes(root: Pid) -> Result<(usize, usize), Error> {
     let processes = process_tree(root.as_raw_pid())?;

@@ -71,6 +71,11 @@ pub(crate) enum Kind {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Service {
     Https,
+    /// HTTPS with gzip, WebSockets and streamed uploads. Only this proxy buffers responses.
+    Website {
+        workers: u16,
+        buffers_responses: bool,
+    },
     /// Only this proxy and nginx are configured for it.
     PlainHttp,
     /// Terminates TLS, and relays the bytes to the upstream. HAProxy and nginx get buffers of this
@@ -188,14 +193,17 @@ impl Peer {
         settings: &Settings<'_>,
         given_haproxy: Option<&Path>,
     ) -> Result<Vec<Self>, Error> {
-        let haproxy = match given_haproxy {
-            Some(program) => haproxy::start(program, Kind::GivenHaproxy, settings)?,
-            None => {
-                let program = find("haproxy").ok_or(Error::MissingTool("haproxy"))?;
-                haproxy::start(&program, Kind::Haproxy, settings)?
-            }
-        };
+        let haproxy = Self::haproxy(settings, given_haproxy)?;
         Ok(vec![ours::start(settings)?, haproxy, Self::nginx(settings)?, stunnel::start(settings)?])
+    }
+
+    /// The `given` HAProxy, or else the installed one.
+    pub(crate) fn haproxy(settings: &Settings<'_>, given: Option<&Path>) -> Result<Self, Error> {
+        if let Some(program) = given {
+            return haproxy::start(program, Kind::GivenHaproxy, settings);
+        }
+        let program = find("haproxy").ok_or(Error::MissingTool("haproxy"))?;
+        haproxy::start(&program, Kind::Haproxy, settings)
     }
 
     /// hsm-proxy and its engines.

@@ -19,7 +19,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The upstream server. Dropping this stops it.
 pub(crate) struct Upstream {
-    _server: Server,
+    _server: Option<Server>,
     address: SocketAddr,
 }
 
@@ -53,7 +53,12 @@ impl Upstream {
             cores.pinned_to_client_core(|| Server::start(command, &directory.join("log")))?;
         let accepts = || TcpStream::connect(address).is_ok();
         server.await_ready("the upstream", &address, START_TIMEOUT, accepts)?;
-        Ok(Self { _server: server, address })
+        Ok(Self { _server: Some(server), address })
+    }
+
+    /// An upstream that the caller runs.
+    pub(crate) fn at(address: SocketAddr) -> Self {
+        Self { _server: None, address }
     }
 
     pub(crate) fn address(&self) -> SocketAddr {

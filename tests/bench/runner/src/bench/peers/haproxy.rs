@@ -16,6 +16,9 @@ use xtask::error::Error;
 const HTTP_MODE: &str = "mode http\noption httplog\noption forwardfor\nhttp-reuse always\n\
     timeout client 10s\ntimeout server 10s";
 
+const WEBSITE: &str =
+    "compression algo gzip\ncompression type text/html\ntimeout client 1m\ntimeout server 1m\n";
+
 const TCP_MODE: &str = "mode tcp\noption tcplog\ntimeout client 1h\ntimeout server 1h";
 
 pub(super) fn start(program: &Path, kind: Kind, settings: &Settings<'_>) -> Result<Peer, Error> {
@@ -57,12 +60,17 @@ fn configuration(
         .usable_with(support)
         .map(|certificate| format!("crt {} ", certificate.bundle.display()))
         .collect();
+    let (threads, site) = match settings.service {
+        Service::Website { workers, .. } => (workers, WEBSITE),
+        _ => (1, ""),
+    };
     format!(
-        "global\n  nbthread 1\n  maxconn 4096\n  log stdout format raw local0 info\n  {tuning}\n\
+        "global\n  nbthread {threads}\n  maxconn 4096\n\
+         log stdout format raw local0 info\n  {tuning}\n\
          ssl-default-bind-curves {groups}\n\
          ssl-default-bind-ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256\n\
          ssl-default-bind-ciphersuites TLS_AES_128_GCM_SHA256\n\
-         defaults\n{mode}\n  log global\n  option dontlognull\n  timeout connect 10s\n\
+         defaults\n{mode}\n{site}  log global\n  option dontlognull\n  timeout connect 10s\n\
          frontend tls\n  bind {address} ssl {certificates}{alpn} ssl-min-ver \
          TLSv1.2\n{quic}  default_backend origin\n\
          backend origin\n  server origin {upstream}\n",

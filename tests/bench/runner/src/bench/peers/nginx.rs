@@ -24,6 +24,16 @@ proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
 proxy_max_temp_file_size 0;
 ";
 
+const WEBSITE_LOCATION: &str = "gzip on;
+client_max_body_size 0;
+proxy_request_buffering off;
+location /socket {
+proxy_pass http://origin;
+proxy_set_header Upgrade $http_upgrade;
+proxy_set_header Connection upgrade;
+}
+";
+
 /// The location of the private keys.
 pub(super) enum Keys {
     Files,
@@ -100,16 +110,20 @@ fn http_block(
          upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
         upstream = settings.upstream.address(),
     );
+    let is_website = matches!(settings.service, Service::Website { .. });
     let location = match settings.files {
         Some(root) => format!("root {};\n", root.display()),
+        None if is_website => format!("{PROXY_LOCATION}{WEBSITE_LOCATION}"),
         None => PROXY_LOCATION.to_owned(),
     };
     let protocols = if settings.service == Service::PlainHttp { "" } else { "ssl http2" };
     let certificates = settings.certificates.usable_with(support);
     for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
         text.push_str(&format!(
-            "server {{\n  listen {address} {protocols};\n  server_name {host};\n{tls}\
+            "server {{\n  listen {address} {protocols}{reuse};\n  server_name {host};\n{tls}\
              location / {{\n{location}  }}\n}}\n",
+            // The others also spread connections over their workers.
+            reuse = if is_website && certificate.site == Site::P256 { " reuseport" } else { "" },
             host = certificate.site.host(),
             tls = tls_directives(keys, certificate, support),
         ));

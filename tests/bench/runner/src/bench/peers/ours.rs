@@ -50,6 +50,11 @@ pub(super) fn start_proxy(
     let certificates = settings.certificates.usable_with(post_quantum);
     let (listen, tables) = match settings.service {
         Service::Https => (format!("listen = ['{address}']"), site_tables(settings, certificates)),
+        Service::Website { workers, buffers_responses } => (
+            format!("listen = ['{address}']\nworkers = {workers}"),
+            site_tables(settings, certificates.filter(|it| it.site == Site::P256))
+                + &format!("compress = ['gzip']\nbuffer-responses = {buffers_responses}\n"),
+        ),
         Service::PlainHttp => (
             format!("listen = []\nplain-listen = ['{address}']"),
             format!("[[site]]\nhost = '{host}'\nplain = 'serve'\nto = 'http://{upstream}'\n"),
