@@ -2,6 +2,8 @@
 //!
 //! A body that is not read fills its window. So windows start small, and grow only while a reader
 //! keeps up and the window is what limits it. h2 has one size for all streams of a connection.
+//! That never shrinks: Chromium's acknowledgement would overtake its queued data, which h2 would
+//! refuse. Instead, a body whose reader has paused returns less credit.
 //!
 //! h2 also needs hundreds of bytes for each waiting frame, however short. Reading therefore pauses
 //! after a batch of small frames, until those that are still waiting have been joined.
@@ -39,20 +41,19 @@ const UPDATE_LEN: usize = 32 * 1024;
 /// microsecond of the round trip.
 const INITIAL_SPEED: u128 = 32;
 
-/// What a reader must accept without a pause before its window grows: more than its socket buffers.
+/// The window of a distant peer once the reader has begun. Less would slow TCP's own start.
+const TRIAL_WINDOW: u32 = 256 * 1024;
+
+/// What a reader must accept without a pause for a larger window: more than its socket buffers.
 const MIN_RUN: usize = 320 * 1024;
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
-/// The bytes that waiting bodies share, once they hold half of them.
-const SHARED_WINDOW: usize = 4 << 20;
+/// The window does not grow if waiting bodies could then hold more than this.
+const SHARED_WINDOW: usize = 12 << 20;
 
 /// The most that waiting bodies add to the window of a connection, and to all those of a worker.
 const MAX_GROWTH: usize = 24 << 20;
 const MAX_WORKER_GROWTH: usize = 128 << 20;
-
-/// How long a window that no reader needs is kept, and how long a reduced one does not grow. Peers
-/// limit the rate of `SETTINGS` frames.
-const HOLD_TIME: Duration = Duration::from_secs(1);
 
 thread_local! {
     static WORKER_GROWTH: Cell<usize> = const { Cell::new(0) };
@@ -74,15 +75,15 @@ struct State {
 
 struct StreamWindow {
     size: u32,
+    /// The size that h2 applies.
+    acknowledged: u32,
     max: u32,
     pace: Pace,
     /// The time until the first `SETTINGS` frame was acknowledged.
     round_trip: Option<Duration>,
-    /// The longest run of a reader that has had to wait for data since the last update.
+    /// The longest run of a reader that has had to wait for data.
     demand: usize,
-    /// When the size was last needed or reduced; at first, when the connection began.
-    since: Instant,
-    was_reduced: bool,
+    start: Instant,
 }
 
 /// The unread part of a body.
@@ -97,12 +98,12 @@ impl Receiver {
     pub(crate) fn new(max_stream_window: u32, connection_window: u32) -> Self {
         let stream = StreamWindow {
             size: MIN_STREAM_WINDOW,
+            acknowledged: MIN_STREAM_WINDOW,
             max: max_stream_window,
             pace: Pace::default(),
             round_trip: None,
             demand: 0,
-            since: Instant::now(),
-            was_reduced: false,
+            start: Instant::now(),
         };
         Self(Rc::new(RefCell::new(State {
             bodies: Vec::new(),
@@ -120,7 +121,15 @@ impl Receiver {
         let queue = Queue { joined: BytesMut::new(), stream, reader: Waker::noop().clone() };
         let queue = Rc::new(RefCell::new(queue));
         self.0.borrow_mut().bodies.push(Rc::clone(&queue));
-        RecvBody { receiver: self.clone(), queue, remaining, run: 0, last_read: None }
+        RecvBody {
+            receiver: self.clone(),
+            queue,
+            remaining,
+            run: 0,
+            last_read: None,
+            has_paused: false,
+            withheld: 0,
+        }
     }
 
     pub(crate) fn has_bodies(&self) -> bool {
@@ -139,7 +148,8 @@ impl Receiver {
             state.changes += frame.length as usize;
             state.small_frames += u32::from(frame.length < SMALL_FRAME_LEN);
         } else if frame.kind == SETTINGS && frame.is_acknowledgement() {
-            state.stream.round_trip.get_or_insert_with(|| state.stream.since.elapsed());
+            state.stream.acknowledged = state.stream.size;
+            state.stream.round_trip.get_or_insert_with(|| state.stream.start.elapsed());
             state.changes += UPDATE_LEN;
         }
     }
@@ -166,13 +176,8 @@ impl Receiver {
             let total = state.connection_window + state.growth as u32;
             let stream = &mut state.stream;
             if resize(total, (size != stream.size).then_some(size)) {
-                stream.was_reduced = size < stream.size;
-                stream.since = Instant::now();
                 stream.size = size;
                 has_work = true;
-            }
-            if stream.size == size {
-                stream.demand = 0;
             }
         }
         if has_work { Poll::Ready(()) } else { Poll::Pending }
@@ -192,11 +197,7 @@ impl State {
             waiting += usize::from(bytes >= UPDATE_LEN);
         }
         self.set_growth(held.saturating_sub(self.connection_window as usize / 2));
-        self.stream.target(if held > SHARED_WINDOW / 2 {
-            SHARED_WINDOW / waiting
-        } else {
-            SHARED_WINDOW
-        })
+        self.stream.target(SHARED_WINDOW / waiting)
     }
 
     fn set_growth(&mut self, bytes: usize) {
@@ -207,8 +208,8 @@ impl State {
 }
 
 impl StreamWindow {
-    /// Returns the size that the readers need, but at most `share`.
-    fn target(&mut self, share: usize) -> u32 {
+    /// Returns the size that the readers need, unless it would grow beyond `share`.
+    fn target(&self, share: usize) -> u32 {
         let Some(round_trip) = self.round_trip else { return self.size };
         let round =
             |bytes: u128| 1_u32 << bytes.clamp(MIN_STREAM_WINDOW.into(), self.max.into()).ilog2();
@@ -217,17 +218,12 @@ impl StreamWindow {
         } else {
             round(round_trip.as_micros() * INITIAL_SPEED)
         };
-        let needed = if self.demand >= MIN_RUN { useful } else { MIN_STREAM_WINDOW };
-        let now = Instant::now();
-        let is_held = now - self.since < HOLD_TIME + round_trip;
-        let size = if is_held && (self.was_reduced || needed < self.size) {
-            self.size
-        } else {
-            self.was_reduced = false;
-            self.since = now;
-            needed
+        let needed = match self.demand {
+            0 => MIN_STREAM_WINDOW,
+            1..MIN_RUN => useful.min(TRIAL_WINDOW),
+            _ => useful,
         };
-        size.min(round(share as u128))
+        needed.min(round(share as u128)).max(self.size)
     }
 }
 
@@ -260,6 +256,9 @@ pub(crate) struct RecvBody {
     run: usize,
     /// When the reader got data, unless it has waited for more since.
     last_read: Option<Instant>,
+    has_paused: bool,
+    /// The credit for bytes that were read, which the peer has not got back.
+    withheld: u32,
 }
 
 impl Body for RecvBody {
@@ -270,17 +269,26 @@ impl Body for RecvBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let Self { receiver, queue, remaining, run, last_read } = self.get_mut();
+        let Self { receiver, queue, remaining, run, last_read, has_paused, withheld } =
+            self.get_mut();
         let now = Instant::now();
         if last_read.take().is_some_and(|time| now - time > MAX_PAUSE) {
             *run = 0;
+            *has_paused = true;
         }
         let mut state = receiver.0.borrow_mut();
         let mut queue = queue.borrow_mut();
         match queue.poll_data(cx)? {
             Poll::Ready(Some(data)) => {
+                let credit = *withheld + data.len() as u32;
+                let is_slow = *has_paused && *run < MIN_RUN;
+                *withheld = if is_slow {
+                    credit.min(state.stream.acknowledged - MIN_STREAM_WINDOW)
+                } else {
+                    0
+                };
                 // This fails only if more is released than was received.
-                let _ = queue.stream.flow_control().release_capacity(data.len());
+                let _ = queue.stream.flow_control().release_capacity((credit - *withheld) as usize);
                 *remaining = remaining.map(|left| left.saturating_sub(data.len() as u64));
                 *last_read = Some(now);
                 *run = run.saturating_add(data.len());
@@ -311,9 +319,9 @@ impl Body for RecvBody {
 impl Drop for RecvBody {
     fn drop(&mut self) {
         let mut queue = self.queue.borrow_mut();
-        let joined = queue.joined.len();
-        if joined > 0 {
-            let _ = queue.stream.flow_control().release_capacity(joined);
+        let credit = queue.joined.len() + self.withheld as usize;
+        if credit > 0 {
+            let _ = queue.stream.flow_control().release_capacity(credit);
         }
         let mut state = self.receiver.0.borrow_mut();
         state.bodies.retain(|body| !Rc::ptr_eq(body, &self.queue));
@@ -322,6 +330,50 @@ impl Drop for RecvBody {
             if state.bodies.is_empty() {
                 state.set_growth(0);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use http_body_util::BodyExt;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const MAX: u32 = 1 << 20;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_reader_holds_little_although_the_announced_window_never_shrinks() {
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
+        tokio::spawn(connection);
+        let request = http::Request::post("https://a/").body(()).unwrap();
+        let (_response, mut upload) = sender.send_request(request, false).unwrap();
+        upload.send_data(vec![0; 8 << 20].into(), true).unwrap();
+        let mut builder = h2::server::Builder::new();
+        builder.initial_window_size(MAX).initial_connection_window_size(2 * MAX);
+        let mut connection = builder.handshake::<_, Bytes>(server).await.unwrap();
+        let (request, _reply) = connection.accept().await.unwrap().unwrap();
+        tokio::spawn(poll_fn(move |cx| connection.poll_closed(cx)));
+        let receiver = Receiver::new(MAX, 2 * MAX);
+        {
+            let window = &mut receiver.0.borrow_mut().stream;
+            (window.size, window.acknowledged, window.round_trip) =
+                (MAX, MAX, Some(Duration::ZERO));
+        }
+        let mut body = receiver.body(request.into_body(), &HeaderMap::new());
+        for (pause, expected) in [(300, 1..=MIN_STREAM_WINDOW), (1, MAX / 2..=MAX)] {
+            for _ in 0..100 {
+                body.frame().await.unwrap().unwrap();
+                sleep(Duration::from_millis(pause)).await;
+                assert!(receiver.poll_update(|_, size| size.is_some()).is_pending());
+            }
+            let mut queue = body.queue.borrow_mut();
+            queue.join();
+            assert!(expected.contains(&(queue.joined.len() as u32)), "{}", queue.joined.len());
         }
     }
 }
