@@ -257,7 +257,7 @@ fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<O
         drop(client);
         connection.as_user(|user| {
             user.call(&BackupVerify { identity: secret(identity) })?;
-            send_backup(&mut user.client.borrow_mut(), file)
+            send_backup(&mut user.direct()?.borrow_mut(), file)
         })?
     };
     let text =

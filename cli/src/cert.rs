@@ -206,7 +206,7 @@ fn create_ca(
 
 fn load_key<'a>(engine: &'a UserClient, key: &KeyArgument) -> Result<RemoteKey<'a>, CliError> {
     let reply = engine.select(key, |key| PublicKey { key })?;
-    Ok(RemoteKey::new(reply, &engine.client)?)
+    Ok(RemoteKey::new(reply, engine.direct()?)?)
 }
 
 /// Reads and parses a file. A parse error names the file.

@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use hsm_certs::ObjectStore;
 use keycore_client::blocking::Client;
 use keycore_client::{
     AddressError, Endpoint, EngineAddress, Error, Identity, RemoteAccess, SOCKET_DIRECTORY,
     TlsFiles, TlsName, expand_directories, parse_engine_list,
 };
 use keycore_wire::{
-    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, MAX_PAGE, NEVER_EXPIRES, Operation,
-    QuorumPropose, RefusalCode, Secret, UserInfo, UserList, UserName, encode_request,
+    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, MAX_PAGE, NEVER_EXPIRES, ObjectFilter,
+    ObjectPage, Operation, QuorumPropose, RefusalCode, Secret, UserInfo, UserList, UserName,
+    encode_request,
 };
 use zeroize::Zeroizing;
 
@@ -23,6 +25,7 @@ use crate::key_argument::KeyArgument;
 use crate::output::{eprint, timestamp};
 use crate::password;
 use crate::prompt::confirm;
+use crate::proposal::not_proposable;
 use crate::session_store::{Location, Session, SessionStore};
 
 /// Delays before rediscovering the engines after one has closed the connection.
@@ -89,8 +92,8 @@ pub(crate) struct Connection {
 
 /// A logged-in client.
 pub(crate) struct UserClient {
-    /// In a cell, because rcgen signs through shared references.
-    pub(crate) client: RefCell<Client>,
+    /// Private, so that no proposal can avoid [`Self::call`].
+    client: RefCell<Client>,
     /// The user that is logged in.
     pub(crate) user: UserName,
     /// The identity for using the same session at other engines.
@@ -118,6 +121,20 @@ impl UserClient {
             return Err(CliError::Proposed(Box::new(token)));
         }
         Ok(self.client.borrow_mut().call(operation)?)
+    }
+
+    /// Returns the underlying client, unless the command is only proposed.
+    pub(crate) fn direct(&self) -> Result<&RefCell<Client>, CliError> {
+        if self.proposes { Err(not_proposable()) } else { Ok(&self.client) }
+    }
+
+    /// Calls `on_page` with each page of the user's matching objects.
+    pub(crate) fn each_page(
+        &self,
+        filter: &ObjectFilter,
+        on_page: &mut dyn FnMut(ObjectPage),
+    ) -> Result<(), CliError> {
+        Ok(self.client.each_page(filter, on_page)?)
     }
 
     /// Returns the endpoint of the current engine.
@@ -291,11 +308,14 @@ impl Connection {
         Duration::from_secs(self.timeout)
     }
 
-    /// Connects to the first engine that responds, without logging in.
-    ///
+    /// Connects to the first engine that responds, without logging in. Refuses in a proposal.
+    pub(crate) fn connect(&self) -> Result<Client, CliError> {
+        if self.proposes.get() { Err(not_proposable()) } else { self.connect_with_retries() }
+    }
+
     /// A reload restarts the engines one at a time, and the only socket may belong to one that is
     /// about to exit. If an engine closes the connection, the sockets are therefore listed again.
-    pub(crate) fn connect(&self) -> Result<Client, CliError> {
+    fn connect_with_retries(&self) -> Result<Client, CliError> {
         for delay in RECONNECT_DELAYS {
             match Client::connect(&self.endpoints()?, self.timeout()) {
                 Err(Error::NoEngine { engines }) if any_closed_connection(&engines) => {
@@ -313,7 +333,7 @@ impl Connection {
         &self,
         run: impl FnOnce(&UserClient) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
-        let mut client = self.connect()?;
+        let mut client = self.connect_with_retries()?;
         let mut password = if self.peer { None } else { self.configured_password()? };
         // A proposal must use the stored session. A password is then only used as the current
         // password, for a proposal that changes it.
@@ -437,8 +457,8 @@ impl Connection {
 
     /// Sends a request as the named or logged-in user, or anonymously if there is none.
     pub(crate) fn as_user_if_any<T: Operation>(&self, operation: &T) -> Result<T::Reply, CliError> {
-        let mut client = self.connect()?;
-        if self.has_user(&client)? {
+        let mut client = self.connect_with_retries()?;
+        if self.proposes.get() || self.has_user(&client)? {
             drop(client);
             self.as_user(|engine| engine.call(operation))
         } else {

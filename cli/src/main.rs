@@ -24,6 +24,7 @@ mod password;
 mod pkcs11;
 mod private_key;
 mod prompt;
+mod proposal;
 mod public_key;
 mod query;
 mod quorum;
@@ -43,7 +44,7 @@ mod wait;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches, Parser};
 
 use arguments::{Cli, Command};
 use connection::Connection;
@@ -94,10 +95,12 @@ fn run(connection: &Connection, output: Format, command: Command) -> Result<Outp
     }
 }
 
-/// Parses a command that is given as the arguments of another one.
+/// Parses a command that is to be proposed.
 fn parse_command(arguments: &[String]) -> Result<ParsedCommand, CliError> {
     let arguments = core::iter::once("hsm").chain(arguments.iter().map(String::as_str));
-    let Cli { output, command, .. } =
-        Cli::try_parse_from(arguments).map_err(|error| CliError::Usage(error.to_string()))?;
+    let usage = |error: clap::Error| CliError::Usage(error.to_string());
+    let matches = Cli::command().try_get_matches_from(arguments).map_err(usage)?;
+    proposal::check(&matches)?;
+    let Cli { output, command, .. } = Cli::from_arg_matches(&matches).map_err(usage)?;
     Ok(Box::new(move |connection| run(connection, output, command)))
 }

@@ -1,6 +1,5 @@
 //! Engine queries that several commands share.
 
-use hsm_certs::ObjectStore;
 use keycore_client::Error;
 use keycore_wire::{
     Attribute, DeviceKeyInfo, FindKey, KeyFilter, KeyInfo, KeySelector, ListDeviceKeys,
@@ -28,7 +27,7 @@ pub(crate) fn list_objects(
     selector: &ObjectFilter,
 ) -> Result<Vec<ObjectInfo>, CliError> {
     let mut objects = Vec::new();
-    engine.client.each_page(selector, &mut |page| objects.extend(page.objects))?;
+    engine.each_page(selector, &mut |page| objects.extend(page.objects))?;
     Ok(objects)
 }
 

@@ -11,6 +11,7 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::OutputFile;
 use crate::output::{Output, eprint, fields, table, timestamp};
+use crate::proposal::not_proposable;
 use crate::signer::SignatureSource;
 
 /// A parsed `hsm` command that is ready to run.
@@ -149,9 +150,7 @@ impl TokenSignCommand {
                         Ok(Output::new(format!("{}\n{proposed}", token.text), to_json(&token)))
                     }
                     Err(failure) => Err(failure),
-                    Ok(_) => {
-                        Err(CliError::Usage("this command changes nothing: just run it".to_owned()))
-                    }
+                    Ok(_) => Err(not_proposable()),
                 }
             }
             Self::Delete { token } => connection.as_user(|engine| {

@@ -216,7 +216,7 @@ fn content(site: &StoredSite) -> Result<ObjectContent, CliError> {
 /// Returns all objects with the label of a site. Proxies serve the first.
 fn site_objects(engine: &UserClient, name: &DnsName) -> Result<Vec<ObjectInfo>, CliError> {
     let Some(label) = StoredSite::label(name.as_str()) else { return Ok(Vec::new()) };
-    Ok(engine.client.all_labelled(&label)?)
+    Ok(engine.direct()?.all_labelled(&label)?)
 }
 
 fn first_site(objects: &[ObjectInfo]) -> Option<StoredSite> {
@@ -241,7 +241,7 @@ fn update(
     for _ in 0..MAX_ATTEMPTS {
         let old = site_objects(engine, name)?;
         let site = change(&old)?;
-        if engine.client.replace_all(&old, &content(&site)?)?.is_some() {
+        if engine.direct()?.replace_all(&old, &content(&site)?)?.is_some() {
             return Ok(site);
         }
     }
@@ -268,9 +268,9 @@ fn remove(
     }
     let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
     connection.confirm(yes, &format!("Stop serving {names}? Type yes: "))?;
-    let deleted = engine.client.delete_all(&objects);
+    let deleted = engine.direct()?.delete_all(&objects);
     // Notify the proxies even after an error, because some sites may have been deleted.
-    engine.client.put(&StoredSite::removal_marker())?;
+    engine.direct()?.put(&StoredSite::removal_marker())?;
     deleted?;
     Ok(Output::new(format!("removed {names}"), json!({ "sites": sites })))
 }
@@ -300,7 +300,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut seen = BTreeSet::new();
     let mut duplicates = BTreeSet::new();
     let keys = usable_keys(engine)?;
-    engine.client.each_page(&ObjectFilter::All, &mut |page| {
+    engine.each_page(&ObjectFilter::All, &mut |page| {
         let labels = page.objects.iter().map(|object| &object.content.label);
         for name in labels.filter_map(StoredSite::name_from_label) {
             if !seen.insert(name.to_owned()) {

@@ -30,7 +30,7 @@ impl Registration {
         let spki = self.signer.public_key(self.public_key.as_deref())?;
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &spki);
         let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| CliError::NoRandom)?);
-        let cluster = engine.client.borrow().hello().cluster;
+        let cluster = engine.direct()?.borrow().hello().cluster;
         let cluster =
             cluster.ok_or_else(|| CliError::Usage("the cluster is not initialized".to_owned()))?;
         let text = purpose.registration(cluster, &engine.user, hash);

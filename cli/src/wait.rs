@@ -96,7 +96,7 @@ impl Waiter<'_> {
                 poll(timeout, || Ok(replicas::pending(&mut remaining, &target)))?;
             }
             (Scope::Machines, None) => {
-                self.wait_for_machines(&mut self.engine.client.borrow_mut(), &mut progress)?;
+                self.wait_for_machines(&mut self.engine.direct()?.borrow_mut(), &mut progress)?;
             }
             (Scope::Machines, Some(identity)) => {
                 let mut client = Client::connect(&[vec![changed_by], endpoints].concat(), timeout)?;

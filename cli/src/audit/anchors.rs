@@ -170,7 +170,7 @@ fn fetch_anchors(user: &UserClient) -> Result<Anchors, CliError> {
 /// Asks the engine which machine it runs on, and so whose logs are stored locally.
 fn local_log_scope(user: &UserClient) -> Result<LogScope, CliError> {
     let Some(list) = if_supported(user.call(&ListMachines))? else { return Ok(LogScope::All) };
-    let is_remote = matches!(user.client.borrow().endpoint(), Endpoint::Tcp(_));
+    let is_remote = matches!(user.endpoint(), Endpoint::Tcp(_));
     if is_remote && list.machines.len() > 1 {
         return Err(CliError::Usage(
             "the engine that answers may be on another machine than the logs: specify which \

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod approvers;
 mod backup;
 mod command_line;
 mod command_line_files;
@@ -14,6 +15,7 @@ mod kill;
 mod manual_pages;
 mod mixed_releases;
 mod object_labels;
+mod proposals;
 mod released_data;
 mod remote;
 mod replicas;
