@@ -40,13 +40,15 @@ pub(crate) struct Call<'a> {
     failed_input: Cell<Option<Kind>>,
 }
 
-/// The class of an operation, which determines caching and retries.
+/// The class of an operation, which determines caching, retries and how long its record is kept.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OperationClass {
     /// Uses keys. Relies on cached metadata, and is retried if that was stale.
     Use,
-    /// Describes or changes keys. Always reads current metadata, and is not retried.
-    Manage,
+    /// Describes keys. Always reads current metadata, and is not retried.
+    Read,
+    /// Changes keys. Runs like `Read`, and gets a management record, which key use never evicts.
+    Change,
 }
 
 impl<'a> Call<'a> {
@@ -79,7 +81,7 @@ impl<'a> Call<'a> {
         operation: impl AsyncFn() -> Result<T>,
     ) -> Result<T> {
         self.allow_cached.set(class == OperationClass::Use);
-        if class == OperationClass::Manage {
+        if class != OperationClass::Use {
             self.cluster.refresh().await?;
         }
         // Retry only if enough time is left: the original error is more useful than a timeout.
@@ -98,10 +100,10 @@ impl<'a> Call<'a> {
         match (&outcome, self.failed_input.get()) {
             (Err(error), _) if error.is_outage() && class == OperationClass::Use => {}
             (&Err(Error { kind, .. }), _) | (_, Some(kind)) => {
-                self.record((self.error_name)(kind)).await;
+                self.record(class, self.action, (self.error_name)(kind)).await;
             }
-            (Ok(_), None) if self.is_audited.get() => {}
-            (Ok(_), None) => self.record("").await,
+            (Ok(_), None) if self.is_audited.get() && class != OperationClass::Change => {}
+            (Ok(_), None) => self.record(class, self.action, "").await,
         }
         outcome
     }
@@ -109,8 +111,15 @@ impl<'a> Call<'a> {
     /// Returns the result of a step that precedes [`Call::run`], and audits it if it is an error.
     pub(crate) async fn audit_error<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
-            self.record((self.error_name)(error.kind)).await;
+            self.record(OperationClass::Read, self.action, (self.error_name)(error.kind)).await;
         }
+        result
+    }
+
+    /// Audits a change that a key use has caused, under the name `action`.
+    pub(crate) async fn audit_change<T>(&self, action: &str, result: Result<T>) -> Result<T> {
+        let error = result.as_ref().err().map_or("", |error| (self.error_name)(error.kind));
+        self.record(OperationClass::Change, action, error).await;
         result
     }
 

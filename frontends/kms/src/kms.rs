@@ -127,48 +127,48 @@ operations! {
     Use GenerateMac signing::generate_mac [KeyId Message MacAlgorithm] [GrantTokens DryRun];
     Use VerifyMac signing::verify_mac [KeyId Message MacAlgorithm Mac] [GrantTokens DryRun];
 
-    Manage CreateKey keys::create
+    Change CreateKey keys::create
         [] [Description KeySpec CustomerMasterKeySpec KeyUsage Origin MultiRegion Tags
             Policy BypassPolicyLockoutSafetyCheck];
-    Manage DescribeKey keys::describe [KeyId] [GrantTokens];
-    Manage GetPublicKey keys::public_key [KeyId] [GrantTokens];
-    Manage ListKeys keys::list [] [Limit Marker];
-    Manage UpdateKeyDescription keys::update_description [KeyId Description] [];
-    Manage EnableKey keys::set_enabled::<true> [KeyId] [];
-    Manage DisableKey keys::set_enabled::<false> [KeyId] [];
-    Manage ScheduleKeyDeletion keys::schedule_deletion [KeyId] [PendingWindowInDays];
-    Manage CancelKeyDeletion keys::cancel_deletion [KeyId] [];
+    Read DescribeKey keys::describe [KeyId] [GrantTokens];
+    Read GetPublicKey keys::public_key [KeyId] [GrantTokens];
+    Read ListKeys keys::list [] [Limit Marker];
+    Change UpdateKeyDescription keys::update_description [KeyId Description] [];
+    Change EnableKey keys::set_enabled::<true> [KeyId] [];
+    Change DisableKey keys::set_enabled::<false> [KeyId] [];
+    Change ScheduleKeyDeletion keys::schedule_deletion [KeyId] [PendingWindowInDays];
+    Change CancelKeyDeletion keys::cancel_deletion [KeyId] [];
 
-    Manage GetParametersForImport import::parameters [KeyId WrappingAlgorithm WrappingKeySpec] [];
-    Manage ImportKeyMaterial import::import
+    Change GetParametersForImport import::parameters [KeyId WrappingAlgorithm WrappingKeySpec] [];
+    Change ImportKeyMaterial import::import
         [KeyId ImportToken EncryptedKeyMaterial]
         [ExpirationModel ValidTo ImportType KeyMaterialDescription KeyMaterialId];
-    Manage DeleteImportedKeyMaterial import::delete [KeyId] [KeyMaterialId];
+    Change DeleteImportedKeyMaterial import::delete [KeyId] [KeyMaterialId];
 
-    Manage EnableKeyRotation rotation::enable [KeyId] [RotationPeriodInDays];
-    Manage DisableKeyRotation rotation::disable [KeyId] [];
-    Manage GetKeyRotationStatus rotation::status [KeyId] [];
-    Manage RotateKeyOnDemand rotation::on_demand [KeyId] [];
-    Manage ListKeyRotations rotation::list [KeyId] [IncludeKeyMaterial Limit Marker];
+    Change EnableKeyRotation rotation::enable [KeyId] [RotationPeriodInDays];
+    Change DisableKeyRotation rotation::disable [KeyId] [];
+    Read GetKeyRotationStatus rotation::status [KeyId] [];
+    Change RotateKeyOnDemand rotation::on_demand [KeyId] [];
+    Read ListKeyRotations rotation::list [KeyId] [IncludeKeyMaterial Limit Marker];
 
-    Manage CreateAlias aliases::create [AliasName TargetKeyId] [];
-    Manage UpdateAlias aliases::update [AliasName TargetKeyId] [];
-    Manage DeleteAlias aliases::delete [AliasName] [];
-    Manage ListAliases aliases::list [] [KeyId Limit Marker];
+    Change CreateAlias aliases::create [AliasName TargetKeyId] [];
+    Change UpdateAlias aliases::update [AliasName TargetKeyId] [];
+    Change DeleteAlias aliases::delete [AliasName] [];
+    Read ListAliases aliases::list [] [KeyId Limit Marker];
 
-    Manage TagResource tags::add [KeyId Tags] [];
-    Manage UntagResource tags::remove [KeyId TagKeys] [];
-    Manage ListResourceTags tags::list [KeyId] [Limit Marker];
+    Change TagResource tags::add [KeyId Tags] [];
+    Change UntagResource tags::remove [KeyId TagKeys] [];
+    Read ListResourceTags tags::list [KeyId] [Limit Marker];
 
-    Manage GetKeyPolicy policies::read [KeyId] [PolicyName];
-    Manage PutKeyPolicy policies::put [KeyId Policy] [PolicyName BypassPolicyLockoutSafetyCheck];
-    Manage ListKeyPolicies policies::list [KeyId] [Limit Marker];
+    Read GetKeyPolicy policies::read [KeyId] [PolicyName];
+    Change PutKeyPolicy policies::put [KeyId Policy] [PolicyName BypassPolicyLockoutSafetyCheck];
+    Read ListKeyPolicies policies::list [KeyId] [Limit Marker];
 
-    Manage ListGrants empty_lists::grants
+    Read ListGrants empty_lists::grants
         [KeyId] [GrantId GranteePrincipal GranteeServicePrincipal Limit Marker];
-    Manage ListRetirableGrants empty_lists::retirable_grants
+    Read ListRetirableGrants empty_lists::retirable_grants
         [] [RetiringPrincipal RetiringServicePrincipal Limit Marker];
-    Manage DescribeCustomKeyStores empty_lists::custom_key_stores
+    Read DescribeCustomKeyStores empty_lists::custom_key_stores
         [] [CustomKeyStoreId CustomKeyStoreName Limit Marker];
 }
 

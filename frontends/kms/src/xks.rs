@@ -47,7 +47,7 @@ pub(crate) async fn handle(
     let metadata = call.audit_error(metadata(fields)).await?;
     call.audit_parameter(METADATA, metadata.0.clone());
     let class = match target {
-        Some((KmsAction::DescribeKey, _)) => OperationClass::Manage,
+        Some((KmsAction::DescribeKey, _)) => OperationClass::Read,
         _ => OperationClass::Use,
     };
     let operation = async || {

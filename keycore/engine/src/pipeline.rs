@@ -536,6 +536,7 @@ fn execute(
             crypto::re_encrypt(context, permission, &from.request, Some(from.info), audit)
         }
         Request::RecordEvent(event) => audit.reply(event, Ok(())),
+        Request::RecordChange(change) => audit.reply(change, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),
         Request::Random(random) => audit.reply(random, crypto::random(engine, *random)),
         Request::DeriveKey(derive) => audit.reply(

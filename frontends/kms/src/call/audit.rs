@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
-use keycore_wire::{AuditContext, RecordEvent};
+use keycore_client::{Error, Pool};
+use keycore_wire::{AuditContext, Done, RecordChange, RecordEvent, RefusalCode};
 use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout_at};
 
-use super::Call;
+use super::{Call, OperationClass};
 
 /// The engines store at most 2,048 bytes for an audit context and an error name together.
 const MAX_CONTEXT_LEN: usize = 2048 - 40;
@@ -25,8 +26,8 @@ impl Call<'_> {
 
     /// Writes an audit event. A failure is only logged: a change can't be rolled back, and the
     /// engines audit their part of it themselves.
-    pub(super) async fn record(&self, error: &'static str) {
-        let AuditContext { service, action, principal, request_id, .. } = self.context("");
+    pub(super) async fn record(&self, class: OperationClass, action: &str, error: &'static str) {
+        let AuditContext { service, principal, request_id, .. } = self.context("");
         let strings =
             [service, action, principal, request_id, &self.parameters()].map(str::to_owned);
         let pool = self.cluster.gateway.pool.clone();
@@ -37,7 +38,7 @@ impl Call<'_> {
             let [service, action, principal, request_id, parameters] = &strings;
             let context = AuditContext { service, action, principal, request_id, parameters };
             let event = RecordEvent { context, error };
-            if let Err(problem) = pool.call(&event, Instant::now() + AUDIT_TIMEOUT).await {
+            if let Err(problem) = send(&pool, class, event).await {
                 side_jobs.audit.count();
                 let message = "a request is missing in the audit log";
                 tracing::error!(action, principal, request = request_id, %problem, "{message}");
@@ -73,6 +74,18 @@ impl Call<'_> {
             parameters,
         }
     }
+}
+
+async fn send(pool: &Pool, class: OperationClass, event: RecordEvent<'_>) -> Result<Done, Error> {
+    let deadline = Instant::now() + AUDIT_TIMEOUT;
+    if class == OperationClass::Change {
+        match pool.call(&RecordChange::new(event), deadline).await {
+            // The engine is of an earlier release.
+            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {}
+            result => return result,
+        }
+    }
+    pool.call(&event, deadline).await
 }
 
 #[derive(Clone, Copy)]

@@ -47,7 +47,7 @@ pub(super) async fn create_for_encryption(
     if !template.spec.is_symmetric() {
         return Err(must_be("type", format_args!("{AES} for a key that encrypt creates")));
     }
-    create_if_absent(call, name, &template).await
+    call.audit_change("CreateKey", create_if_absent(call, name, &template).await).await
 }
 
 pub(super) fn authorize(call: &Call<'_>, name: &KeyName<'_>) -> Result<()> {

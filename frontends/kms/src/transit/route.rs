@@ -46,14 +46,33 @@ impl Operation {
     pub(super) fn class(self) -> OperationClass {
         match self {
             Self::CreateKey
-            | Self::ReadKey
-            | Self::ExportPublicKey
-            | Self::ListKeys
             | Self::ConfigureKey
             | Self::RotateKey
             | Self::TrimKey
-            | Self::DeleteKey => OperationClass::Manage,
-            _ => OperationClass::Use,
+            | Self::DeleteKey => OperationClass::Change,
+            Self::ReadKey | Self::ExportPublicKey | Self::ListKeys => OperationClass::Read,
+            // The operations on tokens and mounts succeed only if they change nothing.
+            Self::Encrypt
+            | Self::Decrypt
+            | Self::Rewrap
+            | Self::GenerateDataKey
+            | Self::GenerateDataKeyWithoutPlaintext
+            | Self::Sign
+            | Self::Verify
+            | Self::Hmac
+            | Self::GenerateRandom
+            | Self::Hash
+            | Self::LookUpToken
+            | Self::RenewToken
+            | Self::ListMounts
+            | Self::ReadMount
+            | Self::EnableMount
+            | Self::ReadMountTuning
+            | Self::ListVisibleMounts
+            | Self::FindMount
+            | Self::ReadCapabilities
+            | Self::ConfigureCache
+            | Self::ConfigureKeys => OperationClass::Use,
         }
     }
 

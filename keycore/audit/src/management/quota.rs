@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-use keycore_wire::{Effect, Request, UserId};
+use keycore_wire::{
+    Effect, Operation, QuorumApprove, QuorumPropose, Request, UserId, WrapKey, WrapKeyFor,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::chain;
@@ -13,6 +15,9 @@ use crate::record::Record;
 
 /// Size limit of one owner's records, in bytes: about 10,000 changes.
 pub(super) const MAX_FILE_LEN: usize = 4 << 20;
+
+/// The part of that limit which other records can take from lasting changes.
+const ROUTINE_SHARE: usize = MAX_FILE_LEN / 4;
 
 /// The party whose size limit a record counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,8 +64,19 @@ impl Owner {
 }
 
 fn is_failed_login(entry: &Entry<'_>) -> bool {
-    matches!(entry.outcome, Outcome::Refused(_))
-        && Request::ROWS.iter().any(|row| row.opcode == entry.opcode && row.effect == Effect::Login)
+    matches!(entry.outcome, Outcome::Refused(_)) && effect(entry) == Some(Effect::Login)
+}
+
+fn effect(entry: &Entry<'_>) -> Option<Effect> {
+    let position = Request::ROWS.binary_search_by_key(&entry.opcode, |row| row.opcode).ok()?;
+    Some(Request::ROWS[position].effect)
+}
+
+/// Whether the operation can accompany every use of a key, and leaves nothing changed.
+fn is_routine(entry: &Entry<'_>) -> bool {
+    matches!(effect(entry), Some(Effect::Login | Effect::Session))
+        || [WrapKey::OPCODE, WrapKeyFor::OPCODE, QuorumPropose::OPCODE, QuorumApprove::OPCODE]
+            .contains(&entry.opcode)
 }
 
 /// Decodes the records of a file, each with its bytes.
@@ -77,34 +93,45 @@ pub(super) fn records(mut rest: &[u8], replica: u16) -> impl Iterator<Item = (Re
 /// Removes the records from before `since_micros`, and then evicts records until the rest fits the
 /// size limit. Returns the number of evicted records.
 ///
-/// The operation that takes the most space loses its oldest record. A flood of logins or of key
-/// derivations therefore spares the same user's rare operations.
+/// Records that report no lasting change are evicted first, down to [`ROUTINE_SHARE`]. In either
+/// class, the principal and operation that take the most space lose their oldest record, so a flood
+/// spares rare operations.
 pub(super) fn trim(owner: Owner, bytes: &mut Vec<u8>, since_micros: u64) -> u64 {
     let mut kept = Vec::new();
-    let mut groups = BTreeMap::<_, (usize, VecDeque<usize>)>::new();
+    let mut routine = BTreeMap::<_, (usize, VecDeque<usize>)>::new();
+    let mut lasting = BTreeMap::new();
     for (Record { entry, .. }, record) in records(bytes, 0) {
         if entry.time_micros >= since_micros {
-            // Refusals cost an unauthenticated client nothing, unlike unsealing or activation.
-            let is_free =
-                owner == Owner::Unauthenticated && matches!(entry.outcome, Outcome::Refused(_));
+            let context = entry.context_and_detail().0.unwrap_or_default();
+            let is_done = entry.outcome == Outcome::Done && context.error.is_empty();
             let user = entry.user.and_then(|user| user.id);
-            let (size, positions) = groups.entry((user, entry.operation, is_free)).or_default();
+            // Otherwise a client without a session could invent any number of small groups.
+            let said = (owner != Owner::Unauthenticated)
+                .then_some((context.said.principal, context.said.action));
+            let groups = if is_done && !is_routine(&entry) { &mut lasting } else { &mut routine };
+            let group = (user, entry.operation, said, is_done, entry.outcome == Outcome::Begun);
+            let (size, positions) = groups.entry(group).or_default();
             *size += record.len();
             positions.push_back(kept.len());
             kept.push(record);
         }
     }
-    let mut groups: BinaryHeap<_> = groups.into_values().collect();
-    let mut total: usize = groups.iter().map(|(size, _)| size).sum();
+    let mut total: usize = kept.iter().map(|record| record.len()).sum();
     let mut evicted = 0;
-    while total > MAX_FILE_LEN
-        && let Some((size, mut positions)) = groups.pop()
-        && let Some(oldest) = positions.pop_front()
-    {
-        let length = core::mem::take(&mut kept[oldest]).len();
-        total -= length;
-        evicted += 1;
-        groups.push((size - length, positions));
+    for (groups, reserved) in [(routine, ROUTINE_SHARE), (lasting, 0)] {
+        let mut groups: BinaryHeap<_> = groups.into_values().collect();
+        let mut share: usize = groups.iter().map(|(size, _)| size).sum();
+        while total > MAX_FILE_LEN
+            && share > reserved
+            && let Some((size, mut positions)) = groups.pop()
+            && let Some(oldest) = positions.pop_front()
+        {
+            let length = core::mem::take(&mut kept[oldest]).len();
+            total -= length;
+            share -= length;
+            evicted += 1;
+            groups.push((size - length, positions));
+        }
     }
     *bytes = kept.concat();
     evicted

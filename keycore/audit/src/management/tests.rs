@@ -4,14 +4,14 @@ use std::fs;
 use std::time::Duration;
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use keycore_wire::{ClusterId, RefusalCode, UserId};
+use keycore_wire::{AuditContext, ClusterId, Effect, RefusalCode, Request, UserId};
 
 use super::quota::MAX_FILE_LEN;
 use super::*;
 use crate::file::{SegmentLimits, open_with};
 use crate::{
     ADMIN_RESET, AuditError, Command, Damage, Entry, Log, MAX_DETAIL, Outcome, Peer, Retention,
-    Subject, User,
+    Subject, User, detail_in_context,
 };
 
 /// The log of an engine, in which every checkpoint starts a segment.
@@ -188,6 +188,39 @@ fn a_flood_evicts_only_its_own_records() {
         for path in fixture.files("records") {
             assert!(path.metadata().unwrap().len() <= MAX_FILE_LEN as u64);
         }
+    }
+}
+
+#[test]
+fn no_flood_evicts_the_only_record_of_any_operation() {
+    let long = "x".repeat(MAX_DETAIL);
+    let event = |principal, error| {
+        let said = AuditContext { action: "DisableKey", principal, ..AuditContext::default() };
+        detail_in_context(&said, error, &long)
+    };
+    let [own, denied, other] = [event("ann", ""), event("ann", "AccessDenied"), event("ben", "")];
+    let of_gateway = |detail| Entry { opcode: 0x66, detail, ..change(1, "RecordEvent") };
+    let mut earlier = vec![of_gateway(&own)];
+    let changes = Request::ROWS.iter().filter(|row| row.effect == Effect::Change);
+    earlier.extend(changes.map(|row| Entry { opcode: row.opcode, ..change(1, row.name) }));
+    let deletion = Entry { detail: &long, ..change(1, "DeleteKey") };
+    // More than half of the space, so that an equal share would not be enough.
+    let many = vec![deletion.clone(); MAX_FILE_LEN / 2 / MAX_DETAIL];
+    for (flood, more) in [
+        (Entry { opcode: 0x10, detail: &long, ..change(1, "Login") }, &many[..]),
+        (Entry { outcome: Outcome::Begun, ..deletion.clone() }, &many[..]),
+        (Entry { outcome: Outcome::Refused(RefusalCode::NotFound), ..deletion.clone() }, &many[..]),
+        (of_gateway(&denied), &many[..]),
+        (of_gateway(&other), &[][..]),
+    ] {
+        let mut fixture = Fixture::new();
+        earlier.iter().chain(more).for_each(|entry| fixture.append(1, entry));
+        fixture.append(2 * MAX_FILE_LEN / MAX_DETAIL, &flood);
+        fixture.cycle().unwrap();
+        let kept = fixture.kept();
+        let count = earlier.len() + more.len();
+        assert_eq!(kept.records[count - 1].sequence(), count as u64, "{flood:?}");
+        assert_eq!(kept.evicted.len(), 1);
     }
 }
 

@@ -232,7 +232,7 @@ impl Context<'_> {
         audit: &mut AuditData,
     ) -> Result<Arc<LoadedKey>, Denial> {
         let key = self.load_key(permission, id, Attribute::Extractable)?;
-        audit.label = Some(key.info.label.to_string());
+        audit.record_key(&key.info);
         if key.info.owner != permission.actor()? {
             return Err(Denial::new(
                 RefusalCode::PermissionDenied,

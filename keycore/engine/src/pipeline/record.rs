@@ -5,16 +5,19 @@ use std::sync::Arc;
 
 use keycore_audit::{Command, Entry, MAX_DETAIL, Outcome, Subject, User, detail_in_context};
 use keycore_wire::{
-    AuditContext, ClusterState, Done, KeyId, KeyInfo, Operation, Recorded, Refusal, Reply, Request,
-    Target, TextBuilder, UserId, UserName,
+    Attribute, AuditContext, ClusterState, Done, KeyId, KeyInfo, KeySelector, KeyTemplate,
+    Operation, RecordChange, RecordEvent, Recorded, Refusal, Reply, Request, Target, TextBuilder,
+    UserId, UserName,
 };
 
 use super::{Executor, OperationOutcome};
 use crate::backup;
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
+use crate::keys;
 use crate::options::Now;
 use crate::policy::Permission;
+use crate::quorum::key_proposals::keys_of;
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Principal, Session, SessionChange, audit_writer};
 use crate::state::Engine;
@@ -35,6 +38,9 @@ pub(super) struct AuditData {
     pub(super) idle_session: Option<Session>,
     /// Whether the start of the change was logged. If so, its outcome must be logged too.
     pub(super) intent_recorded: bool,
+    /// Whether the change affects only a session key. It is then recorded as key use, because
+    /// clients create and delete such keys for each message.
+    is_transient: bool,
 }
 
 impl AuditData {
@@ -94,7 +100,9 @@ impl AuditData {
         }
     }
 
-    fn record_key(&mut self, key: &KeyInfo) {
+    pub(super) fn record_key(&mut self, key: &KeyInfo) {
+        // The key may have been made permanent since the request was classified.
+        self.is_transient &= !key.attributes.has(Attribute::Token);
         self.key = Some(key.id);
         self.label = Some(key.label.clone().into());
     }
@@ -141,6 +149,7 @@ pub(super) fn record_intent(
     if !may_change {
         return Ok(());
     }
+    audit.is_transient = affects_only_session_key(engine, permission, request);
     let description = request.about(None);
     let details = description.details.print(sha256);
     let mut intent_recorded = false;
@@ -151,6 +160,64 @@ pub(super) fn record_intent(
     let written = engine.audit.record_intent(&entry, &mut intent_recorded);
     audit.intent_recorded = intent_recorded;
     written
+}
+
+fn affects_only_session_key(
+    engine: &Engine,
+    permission: &Permission,
+    request: &Request<'_>,
+) -> bool {
+    if let Some(template) = template_of(request) {
+        return !template.attributes.has(Attribute::Token);
+    }
+    let (_, changed) = keys_of(request);
+    changed.filter(|_| !makes_permanent(request)).is_some_and(|key| {
+        let found = engine.transact(|txn| keys::find(txn, permission, &KeySelector::Id(key)));
+        found.is_ok_and(|key| key.content.session.is_some())
+    })
+}
+
+/// Returns the template of the key that a request creates.
+fn template_of<'a>(request: &'a Request<'_>) -> Option<&'a KeyTemplate> {
+    match request {
+        Request::GenerateKey(generate) => Some(&generate.template),
+        Request::ImportKey(import) => Some(&import.template),
+        Request::DeriveKey(derive) => Some(&derive.template),
+        Request::UnwrapKey(unwrap) => Some(&unwrap.template),
+        Request::CreateKey(create) => Some(create.source.template()),
+        _ => None,
+    }
+}
+
+fn makes_permanent(request: &Request<'_>) -> bool {
+    matches!(request, Request::KeepKey(_))
+        || matches!(request, Request::ChangeKey(change) if change.keep_as.is_some())
+}
+
+/// Describes the permanent key that a request has created, if any.
+fn describe_new_key(request: &Request<'_>, reply: &Reply) -> Option<String> {
+    let key: &KeyInfo = match reply {
+        Reply::KeyInfo(info) => info,
+        Reply::KeyDetails(details) => &details.key.info,
+        _ => return None,
+    };
+    let is_new = template_of(request).is_some() || makes_permanent(request);
+    if !is_new || !key.attributes.has(Attribute::Token) {
+        return None;
+    }
+    let mut text = format!("{} with {}", key.algorithm, key.attributes);
+    for (name, quorum) in [("usage", key.quorum_usage), ("management", key.quorum_management)] {
+        if quorum > 1 {
+            text += &format!(", {name} quorum {quorum}");
+        }
+    }
+    // An unwrap family is a restriction of the mechanisms.
+    if let Request::CreateKey(create) = request
+        && !create.options.restrictions.is_empty()
+    {
+        text += &format!(", {}", create.options.restrictions);
+    }
+    Some(text)
 }
 
 /// Writes the record of a request. The record of a management operation is on disk when this
@@ -169,7 +236,11 @@ pub(super) fn audit(
         Ok(_) if recorded == Recorded::Never => return Ok(()),
         Ok(reply) => {
             let description = request.about(Some(reply));
-            let details = audit.details(&description.details);
+            let mut details = audit.details(&description.details);
+            if let Some(key) = describe_new_key(request, reply) {
+                let separator = if details.is_empty() { "" } else { "; " };
+                details = Cow::Owned(format!("{details}{separator}{key}"));
+            }
             (description, None, details)
         }
         Err(denial) => {
@@ -226,7 +297,9 @@ fn in_context<'a>(request: &Request<'_>, audit: &AuditData, details: Cow<'a, str
     Cow::Owned(match request {
         // A peer that has never logged in must not name a principal in the log.
         _ if audit.user.is_none() => detail_in_context(&AuditContext::default(), "", &details),
-        Request::RecordEvent(event) => detail_in_context(context, event.error, &details),
+        Request::RecordEvent(event) | Request::RecordChange(RecordChange { event, .. }) => {
+            detail_in_context(context, event.error, &details)
+        }
         _ => detail_in_context(context, "", &details),
     })
 }
@@ -240,10 +313,15 @@ fn build_entry<'a>(
     refusal: Option<&Refusal>,
     details: &'a str,
 ) -> Entry<'a> {
-    let row = request.row();
+    let is_kept = is_management(request.row().recorded) && !audit.is_transient;
+    let row = match request {
+        // Earlier releases find the context only in a record with a known opcode.
+        Request::RecordChange(_) => RecordEvent::ROW,
+        _ => request.row(),
+    };
     Entry {
         user: audit_user(target, audit),
-        command: if is_management(row.recorded) { Command::Management } else { Command::Data },
+        command: if is_kept { Command::Management } else { Command::Data },
         opcode: row.opcode,
         subject: audit_subject(target, audit),
         ..audit_writer::entry(row.name, caller, now, refusal, details)

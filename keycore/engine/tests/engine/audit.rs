@@ -99,7 +99,8 @@ fn every_operation_is_audited() {
             "Login nobody BadCredentials no such user",
             "Login web done",
             "GenerateKey web begun",
-            "GenerateKey web done",
+            "GenerateKey web done p256 with sign,verify,sensitive,always-sensitive,\
+             never-extractable,private,token,modifiable,destroyable,local",
             "ListKeys web done",
             "Random web done",
             "Logout web done",

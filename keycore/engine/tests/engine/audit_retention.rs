@@ -5,18 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_audit::{
-    ADMIN_RESET, AuditKey, Log, ManagementError, Outcome, Retention, Trust, file,
+    ADMIN_RESET, AuditKey, Command, Log, ManagementError, Outcome, Retention, Trust, file,
     verify_with_management,
 };
 use keycore_engine::{AdminReset, Engine, Options, UnsealSecret};
 use keycore_secmem::SecretBytes;
 use keycore_wire::{
-    Attributes, AuditAnchors, AuditContext, DeleteKey, KeyAlgorithm, SignData, SignInContext,
-    SignMechanism, StateChange,
+    Attribute, AttributeChange, Attributes, AuditAnchors, AuditContext, CreateKey, DeleteKey,
+    Effect, KeepKey, KeyAlgorithm, KeyForm, KeyOptions, KeySource, KeyTemplate, Request,
+    SetAttribute, SignData, SignInContext, SignMechanism, StateChange, UnwrapKey, WrapKey,
+    WrapMechanism,
 };
 
-use crate::harness::{COST, World, name};
+use crate::harness::{COST, World, generate, name, random_key};
 use crate::key_states::{run_maintenance, set};
+use crate::permissions::sample;
 
 #[test]
 fn deletions_and_resets_outlive_ten_times_the_retention_in_signatures() {
@@ -71,4 +74,73 @@ fn deletions_and_resets_outlive_ten_times_the_retention_in_signatures() {
 
     fs::remove_dir_all(dir.path().join("engine-0/management")).unwrap();
     assert!(matches!(verify(), Err(ManagementError::Damaged { .. })));
+}
+
+/// The CLI and the PKCS#11 library change things only with these operations.
+#[test]
+fn every_change_gets_a_management_record_with_its_user() {
+    // The request that starts or ends an upload is recorded instead of its chunks.
+    let is_change = |name, effect| effect == Effect::Change && name != "BackupChunk";
+    for row in Request::ROWS.iter().filter(|row| is_change(row.name, row.effect)) {
+        let (_world, replica) = World::active();
+        let user = if row.actions[0].rule().crypto_user { "web" } else { "root" };
+        replica.client_of(user).send(&sample(row.name));
+        let records = replica.audit.map(&replica.engine, |entry| {
+            let name = entry.user.map(|user| user.name.to_owned());
+            (entry.opcode == row.opcode).then_some((entry.command, name))
+        });
+        let last = records.into_iter().flatten().next_back();
+        assert_eq!(last, Some((Command::Management, Some(user.to_owned()))), "{}", row.name);
+    }
+}
+
+#[test]
+fn session_keys_are_recorded_as_key_use_until_they_are_kept() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let wraps = Attributes::of(&[Attribute::Wrap, Attribute::Unwrap]);
+    let wrapping = web.generate(KeyAlgorithm::Aes256, wraps, "wrapping").id;
+    let management = || -> Vec<String> {
+        let records = replica.audit.map(&replica.engine, |entry| {
+            (entry.command == Command::Management)
+                .then(|| format!("{} {:?} {}", entry.operation, entry.outcome, entry.detail))
+        });
+        records.into_iter().flatten().collect()
+    };
+    let before = management();
+    assert!(before.last().unwrap().starts_with("GenerateKey Done aes"), "{before:?}");
+
+    let template = |label: &str| {
+        let mut template = KeyTemplate::new(label.parse().unwrap(), Attributes::ENCRYPT);
+        template.attributes =
+            template.attributes.set(Attribute::Token, false).set(Attribute::Extractable, true);
+        template
+    };
+    let mut request = generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "envelope");
+    request.template = template("envelope");
+    let key = web.call(&request).unwrap().id;
+    let mechanism = WrapMechanism::AesGcm;
+    let wrapped = web.call(&WrapKey { key, wrapping, mechanism }).unwrap().bytes;
+    web.call(&DeleteKey { key }).unwrap();
+    let unwrap = || UnwrapKey {
+        idempotency_key: random_key(),
+        unwrapping: wrapping,
+        mechanism,
+        form: KeyForm::Aes,
+        wrapped: &wrapped,
+        template: template("unwrapped"),
+    };
+    let create = CreateKey { source: KeySource::Unwrap(unwrap()), options: KeyOptions::default() };
+    let key = web.call(&create).unwrap().key.info.id;
+    web.call(&DeleteKey { key }).unwrap();
+    let key = web.call(&unwrap()).unwrap().id;
+    let change = AttributeChange::Set(Attribute::Extractable, false);
+    web.call(&SetAttribute { key, change }).unwrap();
+    assert_eq!(management(), before);
+
+    web.call(&KeepKey { key, label: "kept".parse().unwrap() }).unwrap();
+    web.call(&DeleteKey { key }).unwrap();
+    let added = management().split_off(before.len());
+    assert_eq!(added.len(), 4, "{added:?}");
+    assert!(added[1].contains("encrypt") && added[3].starts_with("DeleteKey Done"), "{added:?}");
 }

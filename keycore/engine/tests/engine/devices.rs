@@ -105,7 +105,7 @@ fn a_bound_users_tls_keys_are_generated_in_the_device_and_sign_only_handshakes()
         assert_eq!(setup.device.state().signatures, before + 1);
     }
     assert_eq!(setup.audited("TlsSign"), ["device main"; 2]);
-    assert_eq!(setup.audited("GenerateKey").last().unwrap(), "device main");
+    assert!(setup.audited("GenerateKey").last().unwrap().starts_with("device main; rsa-2048 with"));
 
     let account = setup.web.generate(P256, Attributes::SIGN, "account");
     assert!(account.attributes.has(Attribute::Local));

@@ -40,7 +40,7 @@ fn documented() -> BTreeMap<String, [bool; 5]> {
 }
 
 /// Returns the body of an operation's request from `docs/internals/wire-samples.md`.
-fn sample(operation: &str) -> Vec<u8> {
+pub(crate) fn sample(operation: &str) -> Vec<u8> {
     let head = format!("```hex {operation} request\n");
     let (_, rest) = SAMPLES.split_once(&head).unwrap_or_else(|| panic!("no sample of {operation}"));
     let (hex, _) = rest.split_once("```").unwrap();

@@ -110,6 +110,7 @@ operations! {
     0x64 GenerateDataKey<'a>   safe   secret quick use     soon   -      now    - - - C - use;
     0x65 ReEncrypt<'a>         safe   secret quick use     soon   -      now    - - - C - use;
     0x66 RecordEvent<'a>       safe   -      quick use     soon   -      now    - - - C - -;
+    0x67 RecordChange<'a>      safe   -      -     use     synced -      change - - - C - -;
 
     0x6a SetKeyState           safe   -      -     change  twice  -      change - - - C - manage;
     0x6b RotateAndKeep         safe   -      -     change  twice  -      heavy  - - - C - manage;

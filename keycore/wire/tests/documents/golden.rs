@@ -178,6 +178,7 @@ operations! {
     GenerateDataKey (GenerateDataKey { context: CONTEXT, key: KeyId([0xaa; 16]), aad: b"header", length: 32, with_plaintext: true }) => DataKey (DataKey { ciphertext: Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] }, plaintext: Some(secret()) });
     ReEncrypt (ReEncrypt { context: CONTEXT, from: DECRYPT, to: KeyId([0xab; 16]), mechanism: CipherMechanism::AesGcm { aad: b"other" } }) => Ciphertext (Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] });
     RecordEvent (RecordEvent { context: CONTEXT, error: "AccessDeniedException" }) => Done (Done);
+    RecordChange (RecordChange::new(RecordEvent { context: CONTEXT, error: "AccessDeniedException" })) => Done (Done);
     SetKeyState (SetKeyState { key: KeyId([0xaa; 16]), change: StateChange::ScheduleDeletion { after_secs: 86_400 }, seen: 7 }) => KeyVersions (versions(KeyState::PendingDeletion { at: UnixMillis(1_700_086_400_000) }).into());
     RotateAndKeep (RotateAndKeep { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]) }) => KeyInfo (key().into());
     ListKeyVersions (ListKeyVersions { key: KeySelector::Id(KeyId([0xaa; 16])) }) => KeyVersions (versions(KeyState::Disabled).into());

@@ -7,6 +7,7 @@ mod duplicates;
 mod files;
 mod fixture;
 mod front;
+mod history;
 mod process;
 mod released_cluster;
 mod smoke;

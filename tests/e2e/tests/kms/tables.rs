@@ -9,11 +9,11 @@ use rustix::process::Signal;
 
 use crate::fixture::{Cluster, script};
 
-fn python() -> PathBuf {
+pub(crate) fn python() -> PathBuf {
     tool::from_environment("pypi-kms", "python")
 }
 
-fn run_test_module_in(cluster: &Cluster, python: &Path, module: &str) {
+pub(crate) fn run_test_module_in(cluster: &Cluster, python: &Path, module: &str) {
     let mut command = cluster.command(python);
     let [openbao] = address::free();
     command.env("HSM_TEST_OPENBAO_ADDRESS", openbao.to_string());

@@ -77,7 +77,7 @@ fn create_key_generates_in_the_device_with_its_metadata() {
     let created = setup.web.call(&request).unwrap();
     assert!(created.key.info.is_confined_to_device());
     assert_eq!(created.attributes, request.options.private.attributes);
-    assert_eq!(setup.audited("CreateKey").last().unwrap().rsplit("; ").next(), Some("device main"));
+    assert_eq!(setup.audited("CreateKey").last().unwrap().rsplit("; ").nth(1), Some("device main"));
     assert_eq!(setup.web.call(&request).unwrap(), created);
     assert_eq!(setup.device.state().keys.len(), 1);
 

@@ -24,7 +24,7 @@ const NOT_MOVES: &[(&str, &str)] = &[
         "returns only whether a signature is valid, and needs no approvals",
         "VerifyData VerifyInContext VerifyExtended VerifyUploaded",
     ),
-    ("uses no key", "Random Digest RecordEvent"),
+    ("uses no key", "Random Digest RecordEvent RecordChange"),
     (
         "stores or returns objects, which contain only what a client put there",
         "CreateObject ReplaceObject DeleteObject ListObjects ListPublicObjects ChangePublicReaders",

@@ -51,7 +51,7 @@ impl AuditContext<'_> {
 
     /// Whether the operation with this opcode has a context.
     pub fn applies_to_opcode(opcode: u8) -> bool {
-        (EncryptInContext::OPCODE..=RecordEvent::OPCODE).contains(&opcode)
+        (EncryptInContext::OPCODE..=RecordChange::OPCODE).contains(&opcode)
             || matches!(opcode, SignExtended::OPCODE | VerifyExtended::OPCODE)
             || [DecryptWithSubkey::OPCODE, ReEncryptFromSubkey::OPCODE].contains(&opcode)
     }
@@ -77,6 +77,7 @@ impl<'a> Request<'a> {
             | Self::VerifyExtended(VerifyExtended { context, .. })
             | Self::DecryptWithSubkey(DecryptWithSubkey { context, .. })
             | Self::RecordEvent(RecordEvent { context, .. }) => Some(context),
+            Self::RecordChange(change) => Some(&change.event.context),
             Self::ReEncryptFromSubkey(re_encrypt) => Some(&re_encrypt.request.context),
             _ => None,
         }
@@ -267,6 +268,24 @@ pub struct RecordEvent<'a> {
     pub error: &'a str,
 }
 
+/// Like [`RecordEvent`], for a request to change something. It writes a management record, which
+/// is on disk before the reply and which key use never evicts.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecordChange<'a> {
+    /// The event.
+    #[serde(borrow)]
+    pub event: RecordEvent<'a>,
+}
+
+impl<'a> RecordChange<'a> {
+    /// Creates the request for an event.
+    pub fn new(event: RecordEvent<'a>) -> Self {
+        Self { event }
+    }
+}
+
 describe_without_details! {
     RecordEvent<'_> => Done;
+    RecordChange<'_> => Done;
 }
