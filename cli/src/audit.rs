@@ -13,6 +13,7 @@ mod anchors;
 mod cloudtrail;
 mod export;
 mod filter;
+mod period;
 mod record;
 mod syslog;
 mod tail;
@@ -22,9 +23,12 @@ use anchors::TrustArguments;
 use export::{ExportFormat, export};
 pub(crate) use filter::TimeArgument;
 use filter::{Filter, FilterArguments};
+pub(crate) use period::Period;
 use syslog::{Host, Syslog};
 use tail::tail;
 use verify::verify;
+
+pub(crate) const DEFAULT_DIRECTORY: &str = "/var/lib/hsm-engine/audit";
 
 #[derive(Subcommand)]
 pub(crate) enum AuditCommand {
@@ -76,7 +80,7 @@ pub(crate) enum AuditCommand {
     /// Write records of all replicas for other programs, one per line
     ///
     /// The hash chain is verified during the export, so only unchanged records are written. A
-    /// damaged record is reported, and the command fails.
+    /// damaged record is skipped and reported, and the command fails at the end.
     #[command(after_help = FILTERS)]
     Export {
         #[command(flatten)]
@@ -101,7 +105,7 @@ const FILTERS: &str = "A record is shown if it meets all of the given conditions
 #[derive(Debug, Args)]
 pub(crate) struct LogDirectory {
     /// Directory of the log: audit in the engine's state-dir
-    #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/hsm-engine/audit")]
+    #[arg(long, value_name = "DIRECTORY", default_value = DEFAULT_DIRECTORY)]
     dir: PathBuf,
 }
 
@@ -124,7 +128,7 @@ impl AuditCommand {
             }
             Self::Export { log, format, hostname, filter } => {
                 let filter = Filter::new(filter, connection.user.as_ref());
-                export(&log.dir, *format, &Syslog { host: hostname }, &filter)
+                export(&log.dir, *format, &Syslog { host: hostname }, &filter, output)
             }
         }
     }

@@ -9,7 +9,8 @@ use keycore_client::{EngineFailure, Error as ClientError, FailureKind, NoSocket,
 use keycore_wire::{Blame, QuorumToken, Refusal, RefusalCode};
 use serde_json::{Value, json};
 
-const AUDIT_DAMAGE_ADVICE: &str = "keep the files as they are; docs/audit-log.md lists the causes";
+pub(crate) const AUDIT_DAMAGE_ADVICE: &str =
+    "keep the files as they are; docs/audit-log.md lists the causes";
 
 /// The error of a failed command.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +34,9 @@ pub(crate) enum CliError {
     /// The audit log can't be read, or is not valid.
     #[error(transparent)]
     Audit(#[from] VerifyError),
+    /// An error about the audit log, with the period that is still readable.
+    #[error("{error}")]
+    WithCoverage { error: Box<Self>, text: String, json: Value },
     /// The arguments contradict each other in a way that clap can't check.
     #[error("{0}")]
     Usage(String),
@@ -112,6 +116,7 @@ impl CliError {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Engine(error) | Self::Advised { error, .. } => engine_exit_code(error),
+            Self::WithCoverage { error, .. } => error.exit_code(),
             Self::NoSocket { .. } => Self::NO_ENGINE,
             // A missing log is not evidence of tampering.
             Self::Audit(VerifyError::Io { .. } | VerifyError::Empty(_)) => Self::READ,
@@ -136,6 +141,9 @@ impl CliError {
         if let Some(advice) = self.advice() {
             text.push_str(&format!("     {advice}\n"));
         }
+        if let Self::WithCoverage { text: coverage, .. } = self {
+            text.push_str(&format!("{coverage}\n"));
+        }
         text
     }
 
@@ -148,6 +156,9 @@ impl CliError {
         }
         if let Some(Refusal { code, .. }) = self.refusal() {
             object["refusal"] = json!({ "code": code.code(), "name": code.name() });
+        }
+        if let Self::WithCoverage { json, .. } = self {
+            object["coverage"] = json.clone();
         }
         object
     }
@@ -189,6 +200,7 @@ impl CliError {
     fn advice(&self) -> Option<String> {
         match self {
             Self::Engine(error) => engine_advice(error).map(str::to_owned),
+            Self::WithCoverage { error, .. } => error.advice(),
             Self::Advised { advice, .. } => Some(advice.clone().into_owned()),
             Self::NotLoggedIn { advice, .. } | Self::Exposed { advice, .. } => Some(advice.clone()),
             Self::Setup { advice, .. } => Some(advice.clone()),

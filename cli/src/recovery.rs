@@ -5,6 +5,7 @@ mod inventory;
 mod report;
 mod tickets;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -16,7 +17,7 @@ use keycore_wire::{
     UserName,
 };
 
-use crate::audit::TimeArgument;
+use crate::audit::{self, Period, TimeArgument};
 use crate::connection::{Connection, UserClient, list_users};
 use crate::error::CliError;
 use crate::output::{Output, timestamp};
@@ -33,6 +34,9 @@ pub(crate) struct Recovery {
     /// duration before now: 15m, 12h, 30d
     #[arg(long, value_name = "TIME")]
     since: TimeArgument,
+    /// Directory of the audit log for that time, such as a copy from before a restore
+    #[arg(long, value_name = "DIRECTORY", default_value = audit::DEFAULT_DIRECTORY)]
+    audit_dir: PathBuf,
     #[command(flatten)]
     password: NewPassword,
 }
@@ -115,7 +119,14 @@ impl Recovery {
         let findings = inventory::collect(client, &self.user(admin)?, &other_keys, since);
         log_out()?;
 
-        let report = Report { user, since, tickets, findings: findings? };
+        let report = Report {
+            user,
+            since,
+            tickets,
+            findings: findings?,
+            audit_dir: &self.audit_dir,
+            period: Period::read(&self.audit_dir, Some(self.since)),
+        };
         Ok(confirmed.and_then(|_| waiter.finish(report.to_output())).unwrap_or_else(|failure| {
             let note = format!("{failure}\nRun the command again when all engines are reachable.");
             report.to_output().note(note).incomplete(CliError::TEMPORARY)

@@ -8,10 +8,11 @@ use keycore_audit::{Merged, Record};
 
 use super::cloudtrail;
 use super::filter::Filter;
+use super::period::Period;
 use super::record::format_record;
 use super::syslog::Syslog;
-use crate::error::CliError;
-use crate::output::{Output, json_text};
+use crate::error::{AUDIT_DAMAGE_ADVICE, CliError};
+use crate::output::{Format, Output, json_text};
 
 /// The format of the exported records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -44,18 +45,19 @@ impl ExportFormat {
     }
 }
 
-/// Writes the matching records to standard output, and their count to standard error.
+/// Writes the matching records to standard output, and their count and period to standard error.
 pub(super) fn export(
     dir: &Path,
     format: ExportFormat,
     syslog: &Syslog<'_>,
     filter: &Filter<'_>,
+    output: Format,
 ) -> Result<Output, CliError> {
     let mut out = BufWriter::new(io::stdout().lock());
     let exported = write(dir, format, syslog, filter, &mut out);
-    // The records before a corrupt one are valid, so they are always flushed.
+    // The records of a damaged log that were written are intact, so they are always flushed.
     let flushed = out.flush();
-    let (read, written) = match (exported, flushed) {
+    let (read, written, period) = match (exported, flushed) {
         (Err(ExportError::Log(failure)), _) => return Err(failure),
         (Err(ExportError::Out(error)), _) | (Ok(_), Err(error))
             if error.kind() == io::ErrorKind::BrokenPipe =>
@@ -67,8 +69,12 @@ pub(super) fn export(
         }
         (Ok(counts), Ok(())) => counts,
     };
-    Ok(Output::empty()
-        .note(format!("exported {written} of {read} records, all in order and unchanged")))
+    let verdict = match period.is_complete() {
+        true => "all in order and unchanged",
+        false => "from an incomplete history",
+    };
+    let summary = format!("exported {written} of {read} records, {verdict}");
+    Ok(Output::empty().note(summary).note(period.note(output)))
 }
 
 /// An error that aborts an export.
@@ -77,16 +83,16 @@ enum ExportError {
     Out(io::Error),
 }
 
-/// Writes the matching records. Returns how many records were read and how many were written.
+/// Writes the matching records. Returns how many were read and written, and their period.
 fn write(
     dir: &Path,
     format: ExportFormat,
     syslog: &Syslog<'_>,
     filter: &Filter<'_>,
     out: &mut dyn Write,
-) -> Result<(u64, u64), ExportError> {
+) -> Result<(u64, u64, Period), ExportError> {
     let log_error = |error| ExportError::Log(CliError::Audit(error));
-    let records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?;
+    let records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?.past_damage();
     let mut records = records.with_management().map_err(|error| ExportError::Log(error.into()))?;
     let mut read = 0;
     let mut written = 0;
@@ -104,9 +110,17 @@ fn write(
             written += 1;
         }
     }
+    let period = Period::from_records(&records, filter.bounds());
+    if let Some(damage) = period.damage() {
+        return Err(ExportError::Log(period.explain(CliError::Content {
+            path: "audit log".into(),
+            problem: format!("{}; {written} intact records were exported", damage.detail),
+            advice: Some(AUDIT_DAMAGE_ADVICE.to_owned()),
+        })));
+    }
     // Not reached if the log is corrupt, so a partial export is not valid JSON.
     emit(suffix)?;
-    Ok((read, written))
+    Ok((read, written, period))
 }
 
 #[cfg(test)]

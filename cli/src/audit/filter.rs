@@ -48,6 +48,11 @@ impl<'a> Filter<'a> {
         &self.arguments.replicas
     }
 
+    /// Returns the start and the end of the requested period, in microseconds.
+    pub(super) fn bounds(&self) -> [Option<u64>; 2] {
+        [self.arguments.since, self.arguments.until].map(|time| time.map(TimeArgument::micros))
+    }
+
     pub(super) fn matches(&self, record: &Record<'_>) -> bool {
         let FilterArguments { since, until, operations, replicas, refused } = self.arguments;
         let entry = &record.entry;
@@ -74,6 +79,12 @@ impl<'a> Filter<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimeArgument {
     micros: u64,
+}
+
+impl TimeArgument {
+    pub(super) fn micros(self) -> u64 {
+        self.micros
+    }
 }
 
 impl From<TimeArgument> for keycore_wire::UnixMillis {

@@ -13,9 +13,10 @@ use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::filter::Filter;
+use super::period::Period;
 use super::record::{FormattedRecord, HEADERS, format_record};
 use crate::error::CliError;
-use crate::output::{Format, Output, json_text, table};
+use crate::output::{Format, Output, eprint, json_text, table};
 
 /// How often to check the logs for new records.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,9 +32,14 @@ pub(super) fn tail(
     let (mut records, latest) = latest(dir, count, follow, filter)?;
     let lines = latest.iter().filter_map(|record| Some(format_record(&record.record()?)));
     let (rows, json_values): (Vec<_>, Vec<_>) = lines.map(|line| (line.row, line.json)).unzip();
+    let mut period = Period::from_records(&records, filter.bounds());
+    let exit = |period: &Period| if period.damage().is_some() { CliError::DATA } else { 0 };
     if !follow {
-        return Ok(Output::new(table(HEADERS, &rows), json!({ "records": json_values })));
+        let data = json!({ "records": json_values, "coverage": period.json() });
+        let shown = Output::new(table(HEADERS, &rows), data).incomplete(exit(&period));
+        return Ok(if output == Format::Table { shown.note(period.text()) } else { shown });
     }
+    eprint(&format!("{}\n", period.note(output)));
     let interrupted = Interrupt::new().map_err(stdout_error)?;
     let mut out = io::stdout().lock();
     let written = match output {
@@ -52,7 +58,9 @@ pub(super) fn tail(
                 return Ok(Output::empty());
             }
             Err(error) => return Err(stdout_error(error)),
-            Ok(()) if interrupted.wait(POLL_INTERVAL) => return Ok(Output::empty()),
+            Ok(()) if interrupted.wait(POLL_INTERVAL) => {
+                return Ok(Output::empty().incomplete(exit(&period)));
+            }
             Ok(()) => {}
         }
         written = Ok(());
@@ -69,6 +77,11 @@ pub(super) fn tail(
             }
         }
         written = written.and_then(|()| out.flush());
+        let known_gaps = period.gaps().count();
+        period = Period::from_records(&records, filter.bounds());
+        if period.gaps().count() > known_gaps {
+            eprint(&format!("{}\n", period.note(output)));
+        }
     }
 }
 
@@ -82,8 +95,9 @@ fn latest(
 ) -> Result<(Merged, VecDeque<OwnedRecord>), CliError> {
     let mut segments = 1;
     loop {
-        let mut records =
-            Merged::latest(dir, filter.replicas(), follow, segments)?.with_management()?;
+        let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?
+            .past_damage()
+            .with_management()?;
         let latest = last_matching(&mut records, count, filter)?;
         let first = latest.front().and_then(|first| Some(first.record()?.entry.time_micros));
         let is_complete = latest.len() == count

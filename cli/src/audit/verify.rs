@@ -1,14 +1,18 @@
 //! `hsm audit verify`: verifies the logs of all replicas.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
 use keycore_audit::{
-    ADMIN_RESET, Changes, ManagementRecords, Outcome, OwnedRecord, Record, ReplicaReport, Trust,
+    ADMIN_RESET, Changes, Coverage, ManagementError, ManagementRecords, Outcome, OwnedRecord,
+    Record, ReplicaReport, Trust, VerifyError, Violation,
 };
+use keycore_wire::MAX_ENGINES_PER_MACHINE;
 use serde_json::json;
 
-use super::anchors::TrustedAnchors;
+use super::anchors::{LogScope, TrustedAnchors};
+use super::period::Period;
 use super::record::{FormattedRecord, HEADERS, format_micros, format_record};
 use crate::error::CliError;
 use crate::output::{Output, printable, table};
@@ -26,8 +30,19 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
             resets.push((record.entry.time_micros, format_record(record)));
         }
     };
-    let (report, kept) =
-        keycore_audit::verify_with_management(dir, trust, &local, &mut collect_reset)?;
+    let mut logs = BTreeMap::new();
+    let verified = keycore_audit::verify_with_management(dir, trust, &local, &mut |record| {
+        collect_reset(record);
+        let replica = record.replica;
+        logs.entry(replica).or_insert_with(|| Coverage::new(replica)).add_record(record);
+    });
+    let (report, kept) = verified.map_err(|error| explain(error, dir, trusted))?;
+    let logs = report.replicas.iter().zip(&kept).map(|(log, kept)| {
+        let mut coverage = logs.remove(&log.replica).unwrap_or_else(|| Coverage::new(log.replica));
+        coverage.add_deleted(dir, log.first, kept);
+        coverage
+    });
+    let period = Period::new(logs.collect(), None, None);
     for record in kept.iter().flat_map(|kept| &kept.records).filter_map(OwnedRecord::record) {
         collect_reset(&record);
     }
@@ -96,8 +111,9 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         _ => "each log agrees with its anchor",
     };
     let text = format!(
-        "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}{}{}",
+        "{}\n{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}{}{}",
         table(headers, &rows),
+        period.text(),
         report.records(),
         describe_other_logs(&others),
         describe_management(&report.replicas, &kept),
@@ -112,8 +128,35 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         "chain_only": others,
         "admin_resets": resets.iter().map(|reset| &reset.json).collect::<Vec<_>>(),
         "replicas": json_values,
+        "coverage": period.json(),
     });
     Ok(Output::new(text, data))
+}
+
+/// Adds the period that is still readable to a failure, or advice if the cause may be harmless.
+fn explain(error: ManagementError, dir: &Path, trusted: &TrustedAnchors) -> CliError {
+    let machine = |replica: u16| replica / MAX_ENGINES_PER_MACHINE;
+    if let ManagementError::Log(VerifyError::Broken { path, wrong, .. }) = &error
+        && matches!(wrong, Violation::RolledBack { .. })
+        && trusted.logs == LogScope::All
+        && !path.exists()
+        && let [first, .., last] = &trusted.anchors[..]
+        && machine(first.replica) != machine(last.replica)
+    {
+        return CliError::Content {
+            path: path.clone(),
+            problem: "this log has an anchor, but is missing".to_owned(),
+            advice: Some(
+                "the cluster has several machines: if the directory has the logs of only one, add \
+                 --machine NUMBER. Otherwise this log was removed"
+                    .to_owned(),
+            ),
+        };
+    }
+    match Period::read(dir, None) {
+        Ok(period) => period.explain(error.into()),
+        Err(_) => error.into(),
+    }
 }
 
 /// Lists the logs that were checked against neither the key nor the anchors, if there are any.
@@ -216,7 +259,6 @@ mod tests {
     use keycore_audit::{Command, Entry, Log, Outcome, Subject, file};
 
     use super::*;
-    use crate::audit::anchors::LogScope;
 
     #[test]
     fn a_change_without_an_outcome_is_shown() {

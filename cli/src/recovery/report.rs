@@ -1,10 +1,14 @@
 //! Formats the result of a recovery.
 
+use std::path::Path;
+
+use keycore_files::shell_path;
 use keycore_wire::{KeyInfo, UnixMillis, UserInfo};
 use serde_json::{Value, json};
 
 use super::inventory::Finding;
 use super::tickets::TicketKeys;
+use crate::audit::{self, Period};
 use crate::error::CliError;
 use crate::output::{Output, printable, timestamp};
 
@@ -31,6 +35,9 @@ pub(super) struct Report<'a> {
     pub(super) since: UnixMillis,
     pub(super) tickets: TicketKeys,
     pub(super) findings: Vec<Finding>,
+    pub(super) audit_dir: &'a Path,
+    /// The coverage of the log in that directory.
+    pub(super) period: Result<Period, CliError>,
 }
 
 impl Report<'_> {
@@ -86,6 +93,16 @@ impl Report<'_> {
             "To see what was changed or deleted, run this on each machine:".to_owned(),
             format!("  {}", self.audit_command()),
         ]);
+        lines.push(match &self.period {
+            Ok(period) => period.text(),
+            Err(error) => format!("The audit log was not checked: {error}"),
+        });
+        if !self.period.as_ref().is_ok_and(Period::is_complete) {
+            lines.push(format!(
+                "That command may not list all changes since {since}. Also run it with --dir on \
+                 any copy of the log from before a restore."
+            ));
+        }
         lines.join("\n")
     }
 
@@ -108,6 +125,10 @@ impl Report<'_> {
             "recent": self.group(true).map(to_json).collect::<Value>(),
             "undetermined": self.group(false).map(to_json).collect::<Value>(),
             "audit_command": self.audit_command(),
+            "coverage": self.period.as_ref().map_or_else(
+                |error| json!({ "complete": false, "replicas": [], "error": error.to_string() }),
+                Period::json,
+            ),
         })
     }
 
@@ -116,8 +137,12 @@ impl Report<'_> {
     }
 
     fn audit_command(&self) -> String {
+        let dir = match self.audit_dir == Path::new(audit::DEFAULT_DIRECTORY) {
+            true => String::new(),
+            false => format!(" --dir {}", shell_path(self.audit_dir)),
+        };
         format!(
-            "hsm --user={} audit export --format jsonl --since {} --operation {}",
+            "hsm --user={} audit export{dir} --format jsonl --since {} --operation {}",
             self.user.name,
             timestamp(self.since),
             CHANGES.join(" --operation ")

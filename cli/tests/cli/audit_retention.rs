@@ -78,4 +78,20 @@ fn a_deletion_and_a_reset_are_shown_and_their_removal_is_detected() {
         }
         fs::write(&path, record).unwrap();
     }
+
+    let tail = "tail --operation DeleteKey --output json";
+    let causes = |command| {
+        let output: Value = serde_json::from_str(&audit(dir, command).1).unwrap();
+        let coverage = output.get("coverage").unwrap_or(&output["data"]["coverage"]);
+        let gaps = coverage["replicas"][0]["gaps"].as_array().unwrap();
+        assert_eq!(coverage["complete"], gaps.is_empty());
+        gaps.iter().map(|gap| gap["cause"].clone()).collect::<Vec<_>>()
+    };
+    assert_eq!([causes(verify), causes(tail)], [["pruned"], ["pruned"]]);
+    assert!(causes("tail --since 1971-01-01 --output json").is_empty());
+    fs::remove_dir_all(dir.join("engine-0/management")).unwrap();
+    for command in [verify, tail, "export --format jsonl --operation DeleteKey --output json"] {
+        assert_eq!(audit(dir, command).0, 65, "{command}");
+        assert_eq!(causes(command), ["pruned", "lost", "damaged"], "{command}");
+    }
 }

@@ -4,10 +4,12 @@
 //! contains whole records. Only one process writes the log of a replica: it holds a lock on the
 //! file `lock` in the same directory.
 
+pub(crate) mod evidence;
 mod inspect;
 mod recover;
 mod repair;
 mod retention;
+pub(crate) mod salvage;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -17,6 +19,7 @@ use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,7 +31,7 @@ use crate::space::DiskSpace;
 
 pub use crate::retention::{ExpiredSegments, Retention};
 pub use inspect::{Inspection, inspect};
-pub(crate) use retention::find_tail_start;
+pub(crate) use retention::{checkpoint_at_start, find_expired, find_tail_start};
 pub(crate) use segment::{
     HEADER_LEN, Header, HeaderError, list, replica_directories, replica_directory,
 };
@@ -122,10 +125,31 @@ pub fn open(dir: &Path, replica: u16) -> Result<(Chain, FileSink, Recovery), Ope
 ///
 /// As [`open`].
 pub fn reopen(dir: &Path, replica: u16) -> Result<(Opened, Option<Unverified>), OpenError> {
+    reopen_by(dir, replica, recover::scan)
+}
+
+/// Like [`reopen`], but also opens a log whose last segment has intact records after damage.
+/// [`Sink::repair`] then reports the damage, and the next checkpoint closes that segment.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn reopen_past_damage(
+    dir: &Path,
+    replica: u16,
+) -> Result<(Opened, Option<Unverified>), OpenError> {
+    reopen_by(dir, replica, recover::scan_past_damage)
+}
+
+fn reopen_by(
+    dir: &Path,
+    replica: u16,
+    scan: impl Fn(&Path, u16, u64) -> Result<Option<recover::ScannedSegment>, OpenError>,
+) -> Result<(Opened, Option<Unverified>), OpenError> {
     let mut unverified = None;
     let opened = open_by(dir, replica, LIMITS, |path, replica, first| {
         let Some((scanned, skipped)) = recover::scan_tail(path, replica, first) else {
-            return recover::scan(path, replica, first);
+            return scan(path, replica, first);
         };
         unverified = Some(skipped);
         Ok(Some(scanned))
@@ -220,6 +244,10 @@ struct OpenSegment {
     first: u64,
     /// Whether a write found the previous records missing. That write hides the truncation.
     was_truncated: bool,
+    /// The offset of a damaged record, once recovery or [`Unverified::verify`] has found one.
+    damaged_at: Arc<OnceLock<u64>>,
+    /// Whether that damage was reported. The next checkpoint then starts a new segment.
+    is_damage_reported: bool,
     /// Offset of the next record. Any bytes after it are left from a failed write, and get
     /// overwritten.
     end: u64,
@@ -283,7 +311,8 @@ impl Sink for FileSink {
 
     fn rotate(&mut self) -> io::Result<()> {
         let is_due = self.current.as_ref().is_some_and(|current| {
-            current.end >= self.limits.rotate_at
+            current.is_damage_reported
+                || current.end >= self.limits.rotate_at
                 || (current.end > HEADER_LEN && current.opened_at.elapsed() >= ROTATE_AFTER)
         });
         // Closing a deleted segment would lose its records.
@@ -313,7 +342,7 @@ impl Sink for FileSink {
         now_micros: u64,
         anchored: u64,
     ) -> io::Result<Option<ExpiredSegments>> {
-        retention::find_expired(&self.directory, retention, now_micros, anchored)
+        find_expired(&self.directory, retention, now_micros, anchored)
     }
 
     fn remove_before(&mut self, first: u64) -> io::Result<()> {
@@ -351,6 +380,8 @@ impl FileSink {
             file,
             first,
             was_truncated: false,
+            is_damage_reported: false,
+            damaged_at: Arc::default(),
             end: HEADER_LEN,
             opened_at: Instant::now(),
             synced: (HEADER_LEN, self.head),
@@ -384,7 +415,22 @@ impl OpenSegment {
 /// Reads the head after record `sequence` from one of `segments`.
 pub(crate) fn find_head(segments: &[(u64, PathBuf)], sequence: u64) -> io::Result<HeadLookup> {
     let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
-    let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
+    let Some((first, path)) = containing else { return Ok(HeadLookup::Unknown) };
+    find_head_in(path, sequence).or_else(|error| {
+        if error.kind() != io::ErrorKind::InvalidData {
+            return Err(error);
+        }
+        let mut found = None;
+        salvage::walk(path, *first, &mut |record| {
+            let chains = [record.before, record.after];
+            found = found.or(chains.into_iter().find(|chain| chain.next == sequence + 1));
+        })?;
+        found.map(|chain| HeadLookup::Was(chain.head)).ok_or(error)
+    })
+}
+
+/// Like [`find_head`], in a segment that is intact up to that record.
+fn find_head_in(path: &Path, sequence: u64) -> io::Result<HeadLookup> {
     let bytes = read_segment(&open_regular(path)?)?;
     let damaged = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
     let header = Header::decode(&bytes)

@@ -14,6 +14,7 @@
 
 mod chain;
 pub mod checkpoint;
+mod coverage;
 mod entry;
 pub mod file;
 mod log;
@@ -31,6 +32,7 @@ mod window;
 
 pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
+pub use coverage::{Coverage, Omission, OmissionCause};
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{ADMIN_RESET, Command, Entry, MAX_DETAIL, Outcome, Subject, User};
 pub use log::{AuditError, Damage, HeadLookup, Log, LogFiles, Sink};

@@ -164,6 +164,32 @@ pub enum Damage {
         /// Description of the damage.
         problem: &'static str,
     },
+    /// A record in the segment was changed. The next checkpoint starts a new segment.
+    #[error(
+        "the audit segment {} is damaged at byte {offset}, and the log continues in a new segment",
+        segment.display()
+    )]
+    Changed {
+        /// The segment.
+        segment: PathBuf,
+        /// Position of the damage, in bytes from the beginning of the segment.
+        offset: u64,
+    },
+    /// A segment that retention removes from the log is damaged.
+    #[error(
+        "the expired audit segment {} is damaged, and {}",
+        segment.display(),
+        kept_in.as_ref().map_or_else(
+            || "is deleted because too many others are kept as evidence".to_owned(),
+            |path| format!("is kept as {}", path.display())
+        )
+    )]
+    Expired {
+        /// The segment.
+        segment: PathBuf,
+        /// The file in which it is preserved, unless there are too many already.
+        kept_in: Option<PathBuf>,
+    },
 }
 
 /// Why the log can't accept records.
@@ -343,8 +369,9 @@ impl Log {
         self.sink.head_at(sequence).map_err(AuditError::Sink)
     }
 
-    /// Checks the sink's files; see [`Sink::repair`]. After [`Damage::Overwritten`], the next
-    /// record should be a checkpoint, so that the new segment can be verified on its own.
+    /// Checks the sink's files; see [`Sink::repair`]. After [`Damage::Overwritten`] or
+    /// [`Damage::Changed`], the next record should be a checkpoint, so that the new segment can be
+    /// verified on its own.
     ///
     /// # Errors
     ///
@@ -370,7 +397,6 @@ impl Log {
         sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<AuditAnchor, AuditError> {
         self.flush()?;
-        self.sink.rotate().map_err(AuditError::Sink)?;
         let Chain { next, head, boot } = self.chain;
         let mut anchor = AuditAnchor {
             replica,
@@ -382,6 +408,7 @@ impl Log {
         };
         anchor.signature =
             sign(&checkpoint::statement(cluster, &anchor)).ok_or(AuditError::Sign)?;
+        self.sink.rotate().map_err(AuditError::Sink)?;
         self.append(&checkpoint::entry(cluster, &anchor, &checkpoint::detail(self.kept_before)))?;
         self.sync()?;
         self.checkpoint = next;

@@ -120,13 +120,7 @@ impl ManagementRecords {
             return Ok(Self::default());
         }
         let log = file::replica_directory(dir, replica);
-        let mut index = Index::read(&log, replica, key)?;
-        if index.next < stated {
-            return Err(ManagementError::Damaged {
-                path: index::path(&log),
-                problem: "the index of management records is missing, or older than the log states",
-            });
-        }
+        let mut index = read_index(&log, replica, key, stated)?;
         for _ in 0..MAX_RETRIES {
             if let Ok(records) = Self::from_index(&log, &index, first) {
                 return Ok(records);
@@ -169,6 +163,27 @@ impl ManagementRecords {
         kept.records.sort_unstable_by_key(OwnedRecord::sequence);
         Ok(kept)
     }
+}
+
+/// Checks that the index of a replica under `dir` reaches the sequence number that its log states.
+pub(crate) fn check_index(dir: &Path, replica: u16, stated: u64) -> Result<(), ManagementError> {
+    read_index(&file::replica_directory(dir, replica), replica, None, stated).map(drop)
+}
+
+fn read_index(
+    log: &Path,
+    replica: u16,
+    key: Option<AuditKey>,
+    stated: u64,
+) -> Result<Index, ManagementError> {
+    let index = Index::read(log, replica, key)?;
+    if index.next < stated {
+        return Err(ManagementError::Damaged {
+            path: index::path(log),
+            problem: "the index of management records is missing, or older than the log states",
+        });
+    }
+    Ok(index)
 }
 
 /// For `map_err` on an operation that concerns `path`.

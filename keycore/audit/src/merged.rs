@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
+use crate::checkpoint;
+use crate::coverage::Coverage;
 use crate::file;
-use crate::management::{ManagementError, ManagementRecords};
+use crate::management::{ManagementError, ManagementRecords, check_index};
 use crate::reader::{Reader, Trust};
 use crate::record::{OwnedRecord, Record};
 use crate::report::VerifyError;
@@ -17,6 +19,7 @@ pub struct Merged {
     /// The replicas to read; empty for all.
     replicas: Vec<u16>,
     follows: bool,
+    on_damage: OnDamage,
     /// The minimum number of trailing segments to read from each log.
     segments: usize,
     /// The time from which the stream is complete, because no log has skipped records after it.
@@ -33,6 +36,15 @@ struct Source {
     is_whole: bool,
     /// The management records of deleted segments that are still to be returned, with their times.
     kept: VecDeque<(u64, OwnedRecord)>,
+    coverage: Coverage,
+    /// How far the log states that management records were copied, until the index is checked.
+    stated: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDamage {
+    Fail,
+    Skip,
 }
 
 /// The state of a source's next record.
@@ -72,6 +84,7 @@ impl Merged {
             dir: dir.to_owned(),
             replicas: replicas.to_vec(),
             follows,
+            on_damage: OnDamage::Fail,
             segments,
             complete_since: None,
             sources: Vec::new(),
@@ -84,6 +97,18 @@ impl Merged {
         Ok(merged)
     }
 
+    /// Skips damage instead of failing, and returns every intact record. The caller must report
+    /// the damage from [`Merged::coverage`]. Call this first.
+    #[must_use]
+    pub fn past_damage(self) -> Self {
+        Self { on_damage: OnDamage::Skip, ..self }
+    }
+
+    /// Returns what has been read of each log so far.
+    pub fn coverage(&self) -> Vec<Coverage> {
+        self.sources.iter().map(|source| source.coverage.clone()).collect()
+    }
+
     /// Puts the management records of deleted segments before each log that is read from its first
     /// segment. They are held in memory. Call this before [`Merged::next`].
     ///
@@ -94,9 +119,20 @@ impl Merged {
         for source in self.sources.iter_mut().filter(|source| source.is_whole) {
             // The first segment is opened first, so that pruning can't leave a gap before it.
             // `next` returns the reader's error again.
-            let Ok(Some(first)) = source.reader.next() else { continue };
-            source.state = State::Ready(first.entry.time_micros);
-            let kept = ManagementRecords::read(&self.dir, first.replica, first.sequence, None, 0)?;
+            let Ok(Some(first)) = source.advance(&self.dir, self.on_damage) else { continue };
+            let kept =
+                match ManagementRecords::read(&self.dir, source.reader.replica(), first, None, 0) {
+                    Err(error @ ManagementError::Damaged { .. })
+                        if self.on_damage == OnDamage::Skip =>
+                    {
+                        source.coverage.add_management_damage(error.to_string());
+                        continue;
+                    }
+                    kept => kept?,
+                };
+            source.coverage.add_deleted(&self.dir, first, &kept);
+            let stated = source.reader.last().and_then(|it| checkpoint::kept_before(&it.entry));
+            source.stated = (first > 1).then_some(stated.unwrap_or(0));
             let with_time = |kept: OwnedRecord| Some((kept.record()?.entry.time_micros, kept));
             source.kept = kept.records.into_iter().filter_map(with_time).collect();
         }
@@ -125,9 +161,7 @@ impl Merged {
     pub fn next(&mut self) -> Result<Option<Record<'_>>, VerifyError> {
         for source in &mut self.sources {
             if source.state == State::Unknown {
-                let record = source.reader.next()?;
-                source.state =
-                    record.map_or(State::Ended, |record| State::Ready(record.entry.time_micros));
+                source.advance(&self.dir, self.on_damage)?;
             }
         }
         let ready =
@@ -174,11 +208,47 @@ impl Merged {
                     state: State::Unknown,
                     is_whole: start.is_none(),
                     kept: VecDeque::new(),
+                    coverage: Coverage::new(replica),
+                    stated: None,
                 });
             }
         }
         self.sources.sort_by_key(|source| source.reader.replica());
         Ok(())
+    }
+}
+
+impl Source {
+    /// Reads the next record of the segments, and returns its sequence number.
+    fn advance(&mut self, dir: &Path, on_damage: OnDamage) -> Result<Option<u64>, VerifyError> {
+        loop {
+            let error = match self.reader.next() {
+                Ok(Some(record)) => {
+                    self.coverage.add_record(&record);
+                    self.state = State::Ready(record.entry.time_micros);
+                    if let Some(stated) = &mut self.stated {
+                        *stated = checkpoint::kept_before(&record.entry).unwrap_or(*stated);
+                    }
+                    return Ok(Some(record.sequence));
+                }
+                Ok(None) => break,
+                Err(error) => error,
+            };
+            let (VerifyError::Broken { path, offset, .. }, OnDamage::Skip) = (&error, on_damage)
+            else {
+                return Err(error);
+            };
+            let skipped = self.reader.skip_damage(path, *offset);
+            skipped.map_err(|source| VerifyError::Io { path: path.clone(), source })?;
+            self.coverage.add_damage(error.to_string());
+        }
+        self.state = State::Ended;
+        if let Some(stated) = self.stated.take()
+            && let Err(error) = check_index(dir, self.reader.replica(), stated)
+        {
+            self.coverage.add_management_damage(error.to_string());
+        }
+        Ok(None)
     }
 }
 

@@ -8,7 +8,7 @@ use keycore_wire::{AuditAnchor, ClusterId};
 use crate::chain::{self, Chain, ChainError};
 use crate::checkpoint::AuditKey;
 use crate::entry::{Entry, Subject};
-use crate::file::{self, HEADER_LEN, Header, HeaderError};
+use crate::file::{self, HEADER_LEN, Header, HeaderError, salvage};
 use crate::pairing::Changes;
 use crate::record::Record;
 use crate::report::{ReplicaReport, VerifyError, Violation};
@@ -149,13 +149,32 @@ impl<'a> Reader<'a> {
                 continue;
             }
             let incomplete = matches!(chain::parse(rest), Err(ChainError::Incomplete));
-            if incomplete && may_grow && later_segments.is_empty() {
+            if incomplete
+                && may_grow
+                && later_segments.is_empty()
+                && !salvage::has_later_record(rest)
+            {
                 self.report.in_progress = rest.len();
                 return Ok(None);
             }
             break;
         }
         self.read_record()
+    }
+
+    /// Continues with the first intact record after the position of a [`VerifyError::Broken`].
+    pub(crate) fn skip_damage(&mut self, path: &Path, offset: u64) -> io::Result<()> {
+        // The number in the header may be the damaged part.
+        let listed = file::list(&self.directory)?.into_iter().find(|(_, other)| other == path);
+        let (first, path) = listed.ok_or(io::ErrorKind::NotFound)?;
+        let mut window = Window::new(file::open_regular(&path)?);
+        window.seek(offset.max(HEADER_LEN))?;
+        let found = salvage::resynchronize(&mut window, Some(self.chain.head))?;
+        self.chain = found.unwrap_or(self.chain);
+        let Chain { head, boot, .. } = self.chain;
+        let header = Header { replica: self.replica, boot, first, head };
+        self.segment = Some(Segment { path, header, pruned: false, window });
+        Ok(())
     }
 
     /// Returns the record that [`Reader::next`] returned last.

@@ -49,6 +49,12 @@ impl Window {
         self.offset += length as u64;
     }
 
+    /// Continues at another offset, and refills the buffer.
+    pub(crate) fn seek(&mut self, offset: u64) -> io::Result<()> {
+        self.offset = offset;
+        self.fill()
+    }
+
     /// Refills the buffer. The unconsumed bytes are read again, because an incomplete record may
     /// have been moved aside and overwritten meanwhile.
     pub(crate) fn fill(&mut self) -> io::Result<()> {

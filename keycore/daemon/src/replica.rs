@@ -322,7 +322,7 @@ fn open_audit(
     is_restart: bool,
 ) -> Result<(Log, Option<Unverified>), StartError> {
     let ((chain, sink, recovery), unverified) = if is_restart {
-        keycore_audit::file::reopen(dir, index)?
+        keycore_audit::file::reopen_past_damage(dir, index)?
     } else {
         (keycore_audit::file::open(dir, index)?, None)
     };

@@ -151,6 +151,13 @@ impl Installation {
         run(&mut self.hsm_at(&[0, 1], arguments))
     }
 
+    /// Runs a shell command, such as a line of the manual, in which `hsm` uses these replicas.
+    pub fn shell(&self, line: &str) -> CommandOutput {
+        let script = format!("PATH=$PROGRAMS:$PATH; {line}");
+        let mut shell = self.command(Path::new("sh"), &["-c", &script]);
+        run(shell.env("PROGRAMS", binaries()).env("HSM_ENGINES", self.path("run")))
+    }
+
     /// Like [`Self::hsm`], logged in as a user.
     pub fn as_user(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> CommandOutput {
         self.hsm(&User::new(user, user).run(&arguments.list()))

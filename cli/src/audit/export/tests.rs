@@ -75,7 +75,7 @@ fn replicas_are_merged_by_time() {
 }
 
 #[test]
-fn export_stops_at_the_first_corrupt_record() {
+fn export_skips_and_reports_a_corrupt_record() {
     let dir = tempfile::tempdir().unwrap();
     let text = "x".repeat(400);
     let entries: Vec<_> = (0..1000).map(|n| entry(n, "Login", Subject::None, &text)).collect();
@@ -89,8 +89,9 @@ fn export_stops_at_the_first_corrupt_record() {
     fs::write(&segment, bytes).unwrap();
     let (lines, log_error) = exported(dir.path(), ExportFormat::Cloudtrail);
     let log_error = log_error.unwrap();
-    assert!((690..=710).contains(&lines.len()), "{}", lines.len());
-    assert!(log_error.contains(&format!("record {}: changed", lines.len() + 1)), "{log_error}");
+    assert_eq!(lines.len(), 999);
+    let is_reported = |sequence| log_error.contains(&format!("record {sequence}: changed"));
+    assert!((690..=710).any(is_reported), "{log_error}");
 }
 
 #[test]

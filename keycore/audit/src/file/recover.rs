@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use crate::chain::{self, Chain, ChainError, Head};
@@ -10,7 +11,7 @@ use crate::checkpoint;
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::file::{
     OpenError, OpenSegment, Recovery, TornTail, Unverified, io_error, private_file_options,
-    read_segment,
+    read_segment, salvage,
 };
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
@@ -24,7 +25,7 @@ pub(super) fn recover(
     let mut recovery = Recovery::default();
     let mut segments = segment::list(directory).map_err(io_error(directory))?;
     while let Some((first, path)) = segments.pop() {
-        let Some(ScannedSegment { file, chain, end, torn, heads, kept_before }) =
+        let Some(ScannedSegment { file, chain, end, torn, heads, kept_before, damaged_at }) =
             scan(&path, replica, first)?
         else {
             fs::remove_file(&path).map_err(io_error(&path))?;
@@ -46,6 +47,8 @@ pub(super) fn recover(
             file,
             first,
             was_truncated: false,
+            is_damage_reported: false,
+            damaged_at,
             end,
             opened_at: Instant::now(),
             synced: (end, chain.head),
@@ -86,6 +89,7 @@ pub(super) fn scan(
         torn: Vec::new(),
         heads: RecoveredHeads { first, heads: Vec::new() },
         kept_before: 0,
+        damaged_at: Arc::default(),
     };
     if let Err(error) = scanned.extend(&bytes[HEADER_LEN as usize..]) {
         let rest = &bytes[scanned.end..];
@@ -95,6 +99,35 @@ pub(super) fn scan(
         scanned.torn = rest.to_vec();
     }
     Ok(Some(scanned))
+}
+
+/// Like [`scan`], but accepts damage if the segment ends with an intact record.
+pub(super) fn scan_past_damage(
+    path: &Path,
+    replica: u16,
+    first: u64,
+) -> Result<Option<ScannedSegment>, OpenError> {
+    let strict = scan(path, replica, first);
+    let offset = match &strict {
+        Err(OpenError::Damaged { offset, .. }) => *offset,
+        Ok(Some(scanned)) if !scanned.torn.is_empty() => scanned.end as u64,
+        _ => return strict,
+    };
+    let mut kept_before = 0;
+    let walk = salvage::walk(path, first, &mut |record| {
+        kept_before = checkpoint::kept_before(&record.entry).unwrap_or(kept_before);
+    });
+    let walk = walk.map_err(io_error(path))?;
+    let Some(chain) = walk.end.filter(|chain| chain.next > first) else { return strict };
+    Ok(Some(ScannedSegment {
+        file: private_file_options().open(path).map_err(io_error(path))?,
+        chain,
+        end: walk.length as usize,
+        torn: Vec::new(),
+        heads: RecoveredHeads { first, heads: Vec::new() },
+        kept_before,
+        damaged_at: Arc::new(offset.into()),
+    }))
 }
 
 /// Like [`scan`], but verifies only the last records. Returns `None` unless the segment is long and
@@ -116,6 +149,7 @@ pub(super) fn scan_tail(
         torn: Vec::new(),
         heads: RecoveredHeads { first, heads: skipped.heads.clone() },
         kept_before: skipped.kept_before,
+        damaged_at: Arc::clone(&skipped.damaged_at),
     };
     scanned.extend(&tail).ok()?;
     Some((scanned, skipped))
@@ -131,6 +165,7 @@ pub(super) struct ScannedSegment {
     torn: Vec<u8>,
     pub(super) heads: RecoveredHeads,
     kept_before: u64,
+    damaged_at: Arc<OnceLock<u64>>,
 }
 
 impl ScannedSegment {

@@ -27,7 +27,9 @@ impl FileSink {
             return Ok(Some(Damage::Overwritten { segment: path, first }));
         }
         if !is_unlinked(&current.file, &path) {
-            return Ok(None);
+            let Some(offset) = current.unreported_damage() else { return Ok(None) };
+            current.is_damage_reported = true;
+            return Ok(Some(Damage::Changed { segment: path, offset }));
         }
         locked?;
         current.file = restore(current, &path)?;
@@ -42,6 +44,7 @@ impl FileSink {
     pub(super) fn needs_repair(&self) -> bool {
         self.current.as_ref().is_some_and(|current| {
             !current.is_intact(self.head)
+                || current.unreported_damage().is_some()
                 || is_unlinked(&current.file, &segment::path(&self.directory, current.first))
         })
     }
@@ -59,6 +62,10 @@ impl FileSink {
 }
 
 impl OpenSegment {
+    fn unreported_damage(&self) -> Option<u64> {
+        self.damaged_at.get().copied().filter(|_| !self.is_damage_reported)
+    }
+
     /// Whether the file still has its header and ends with `head`.
     fn is_intact(&self, head: Head) -> bool {
         let mut header = [0; HEADER_LEN as usize];

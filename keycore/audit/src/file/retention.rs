@@ -13,7 +13,7 @@ use crate::retention::{ExpiredSegments, Retention};
 
 /// Finds the segments that may be deleted. They must be followed by a checkpoint, and must not go
 /// beyond `anchored`, the last record that the anchor covers.
-pub(super) fn find_expired(
+pub(crate) fn find_expired(
     directory: &Path,
     retention: &Retention,
     now_micros: u64,
@@ -75,7 +75,7 @@ pub(crate) fn find_tail_start(directory: &Path, segments: usize) -> io::Result<O
 }
 
 /// If the segment starts with a checkpoint, returns the preceding head and the checkpoint's time.
-fn checkpoint_at_start(path: &Path) -> io::Result<Option<(Head, u64)>> {
+pub(crate) fn checkpoint_at_start(path: &Path) -> io::Result<Option<(Head, u64)>> {
     let max_len = HEADER_LEN as usize + chain::MAX_BODY_LEN + chain::OVERHEAD;
     let mut bytes = Vec::with_capacity(max_len);
     open_regular(path)?.take(max_len as u64).read_to_end(&mut bytes)?;

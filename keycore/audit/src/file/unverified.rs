@@ -1,6 +1,7 @@
 //! The older records of the last segment, which a quick recovery skips and verifies later.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use crate::chain::{self, Chain, Head};
 use crate::checkpoint;
@@ -24,6 +25,8 @@ pub struct Unverified {
     /// The stored head of each record.
     pub(super) heads: Vec<Head>,
     pub(super) kept_before: u64,
+    /// Shared with the sink.
+    pub(super) damaged_at: Arc<OnceLock<u64>>,
 }
 
 impl Unverified {
@@ -60,16 +63,18 @@ impl Unverified {
             end: window.offset(),
             heads,
             kept_before,
+            damaged_at: Arc::default(),
         })
     }
 
-    /// Verifies the records. The log may be written meanwhile.
+    /// Verifies the records. The log may be written meanwhile. After damage, the next
+    /// [`Log::repair`](crate::Log::repair) reports it too.
     ///
     /// # Errors
     ///
     /// [`OpenError::Damaged`] if a record was changed, and [`OpenError::Io`].
     pub fn verify(self) -> Result<(), OpenError> {
-        let Self { path, mut window, header, heads, .. } = self;
+        let Self { path, mut window, header, heads, damaged_at, .. } = self;
         let available = window.next_record().map_err(io_error(&path))?.len();
         window.advance(available.min(HEADER_LEN as usize));
         let mut chain = header.chain();
@@ -84,6 +89,7 @@ impl Unverified {
                 Ok(_) => chain::ChainError::Hash,
                 Err(error) => error,
             };
+            damaged_at.get_or_init(|| window.offset());
             let detail = format!("record {sequence}: {error}");
             return Err(OpenError::Damaged { path, offset: window.offset(), detail });
         }

@@ -107,7 +107,13 @@ impl Index {
     /// Whether the segments show another history than the one that the records were copied from.
     fn contradicts(&self, log: &Path) -> io::Result<bool> {
         let Some(expected) = self.head else { return Ok(false) };
-        match file::find_head(&file::list(log)?, self.next - 1) {
+        let segments = file::list(log)?;
+        // Only its checkpoint shows that the head in a segment's header is undamaged.
+        let next = segments.iter().find(|(first, _)| *first == self.next);
+        if next.is_some_and(|(_, path)| matches!(file::checkpoint_at_start(path), Ok(None))) {
+            return Ok(false);
+        }
+        match file::find_head(&segments, self.next - 1) {
             Ok(HeadLookup::Was(head)) => Ok(head.0 != expected),
             Ok(HeadLookup::Future) => Ok(true),
             Ok(HeadLookup::Unknown) => Ok(false),

@@ -10,8 +10,8 @@ use super::quota::MAX_FILE_LEN;
 use super::*;
 use crate::file::{SegmentLimits, open_with};
 use crate::{
-    ADMIN_RESET, AuditError, Command, Damage, Entry, Log, MAX_DETAIL, Outcome, Peer, Retention,
-    Subject, User, detail_in_context,
+    ADMIN_RESET, AuditError, Command, Damage, Entry, Log, MAX_DETAIL, Merged, OmissionCause,
+    Outcome, Peer, Retention, Subject, User, detail_in_context,
 };
 
 /// The log of an engine, in which every checkpoint starts a segment.
@@ -355,4 +355,65 @@ fn segments_that_an_earlier_release_pruned_are_a_gap_but_no_damage() {
     assert_eq!(fixture.operations(), [&["DeleteKey"][..], &["Login"; 6]].concat());
     assert_eq!(fixture.kept().gaps, gaps);
     assert_eq!(fixture.log().repair().unwrap(), None);
+}
+
+/// Returns the operations of the readable changes, and whether damage was reported.
+fn read_past_damage(fixture: &Fixture) -> (Vec<String>, bool) {
+    let merged = Merged::new(fixture.dir.path(), &[], false).unwrap();
+    let mut merged = merged.past_damage().with_management().unwrap();
+    let mut operations = Vec::new();
+    while let Some(Record { entry, .. }) = merged.next().unwrap() {
+        if entry.command == Command::Management {
+            operations.push(entry.operation.to_owned());
+        }
+    }
+    let omissions = &merged.coverage()[0].omissions;
+    (operations, omissions.iter().any(|omission| omission.cause == OmissionCause::Damaged))
+}
+
+#[test]
+fn damage_at_any_byte_hides_no_later_record_and_outlives_the_retention() {
+    let step = if std::env::var_os("HSM_TEST_FULL").is_some() { 1 } else { 19 };
+    for offset in (0..).step_by(step) {
+        let mut fixture = Fixture::with_deletion();
+        fixture.append(1, &change(1, "Damaged"));
+        fixture.log().flush().unwrap();
+        let (_, segment) = file::list(&fixture.directory()).unwrap().pop().unwrap();
+        let mut bytes = fs::read(&segment).unwrap();
+        let Some(byte) = bytes.get_mut(offset) else { break };
+        *byte ^= 1 << (offset % 8);
+        fs::write(&segment, &bytes).unwrap();
+        fixture.append(2, &change(1, "Later"));
+        fixture.log().repair().unwrap();
+
+        let others = |fixture: &Fixture| {
+            let (mut operations, is_damaged) = read_past_damage(fixture);
+            operations.retain(|operation| operation != "Damaged");
+            assert_eq!(operations, ["DeleteKey", "Later", "Later"], "at {offset}");
+            is_damaged
+        };
+        assert!(others(&fixture) && fixture.verify(None).is_err(), "at {offset}");
+        fixture.cycle().unwrap();
+        others(&fixture);
+        let evidence = fs::read(segment.with_extension("log.damaged")).unwrap();
+        assert!(!segment.exists() && evidence.starts_with(&bytes), "at {offset}");
+    }
+}
+
+#[test]
+fn segments_that_are_damaged_after_they_were_copied_are_kept_within_a_bound() {
+    let mut fixture = Fixture::with_deletion();
+    for count in 0..=file::evidence::MAX_SEGMENTS {
+        fixture.retention.bytes = Some(u64::MAX);
+        fixture.cycle().unwrap();
+        fs::write(&file::list(&fixture.directory()).unwrap()[0].1, "damaged").unwrap();
+        fixture.retention.bytes = Some(0);
+        fixture.cycle().unwrap();
+        let Ok(Some(Damage::Expired { kept_in, .. })) = fixture.log().repair() else {
+            panic!("no damage was reported");
+        };
+        let expected = (count < file::evidence::MAX_SEGMENTS).then_some("damaged");
+        assert_eq!(kept_in.map(|path| fs::read_to_string(path).unwrap()).as_deref(), expected);
+    }
+    assert_eq!(fixture.operations(), ["DeleteKey"]);
 }

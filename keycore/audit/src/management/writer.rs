@@ -10,7 +10,7 @@ use super::index::{self, Gap, Index, MAX_USERS, Part};
 use super::quota::{self, MAX_FILE_LEN, Owner};
 use crate::chain::Chain;
 use crate::checkpoint::AuditKey;
-use crate::file::{self, HEADER_LEN, Header};
+use crate::file::{self, HEADER_LEN, Header, evidence, salvage};
 use crate::log::{AuditError, Damage, Log};
 use crate::reader::parse_checkpoint;
 use crate::report::VerifyError;
@@ -20,6 +20,9 @@ use crate::window::Window;
 /// Maximum number of segments per update, so that a long backlog does not delay checkpoints.
 const MAX_SEGMENTS: usize = 4;
 
+/// Number of bytes after which an update inspects no further expired segment, for the same reason.
+const MAX_INSPECTED_LEN: u64 = 64 << 20;
+
 /// Maintains the management records of one log. It is separate from the [`Log`], so that requests
 /// can be recorded while it reads a segment.
 pub struct ManagementWriter {
@@ -28,6 +31,8 @@ pub struct ManagementWriter {
     replica: u16,
     /// The `next` of the latest index; 0 if there is none.
     kept_before: u64,
+    /// The sequence number before which expired segments were inspected for damage.
+    inspected_before: u64,
     /// The losses that the operator has accepted, by their last sequence number.
     accepted_losses: Vec<u64>,
     /// Whether the files were verified since the engine started.
@@ -60,6 +65,7 @@ impl ManagementWriter {
             replica: files.replica,
             kept_before: files.kept_before,
             accepted_losses: own.map(|(_, last)| *last).collect(),
+            inspected_before: 0,
             is_checked: false,
             damage: None,
         })
@@ -86,15 +92,20 @@ impl ManagementWriter {
         if *retention == Retention::default() {
             return Ok(());
         }
-        self.try_update(retention, now_micros, anchored, key, sign).map_err(|error| {
-            let directory = index::directory(&self.log);
-            let message =
-                format!("management records can't be copied to {}: {error}", directory.display());
-            AuditError::Sink(io::Error::new(error.kind(), message))
-        })
+        let updated =
+            self.try_update(retention, now_micros, anchored, key, sign).map_err(|error| {
+                let directory = index::directory(&self.log);
+                let message = format!(
+                    "management records can't be copied to {}: {error}",
+                    directory.display()
+                );
+                AuditError::Sink(io::Error::new(error.kind(), message))
+            });
+        updated.and(self.keep_evidence(retention, now_micros, anchored).map_err(AuditError::Sink))
     }
 
-    /// Like [`Log::prune`], but deletes only segments whose management records were copied.
+    /// Like [`Log::prune`], but deletes only segments that [`Self::update`] has copied the
+    /// management records of, and has inspected for damage.
     ///
     /// # Errors
     ///
@@ -107,7 +118,46 @@ impl ManagementWriter {
         anchored: u64,
     ) -> Result<(), AuditError> {
         log.set_management_state(self.kept_before, self.damage.take(), now_micros)?;
-        log.prune(retention, now_micros, anchored.min(self.kept_before.saturating_sub(1))).map(drop)
+        let last = self.kept_before.min(self.inspected_before).saturating_sub(1);
+        log.prune(retention, now_micros, anchored.min(last)).map(drop)
+    }
+
+    /// Preserves the damaged ones among the segments that are about to be pruned. They may have
+    /// been changed long after they were copied.
+    fn keep_evidence(
+        &mut self,
+        retention: &Retention,
+        now_micros: u64,
+        anchored: u64,
+    ) -> io::Result<()> {
+        let last = anchored.min(self.kept_before.saturating_sub(1));
+        let Some(expired) = file::find_expired(&self.log, retention, now_micros, last)? else {
+            return Ok(());
+        };
+        let mut segments = file::list(&self.log)?;
+        segments.retain(|(first, _)| (self.inspected_before..=expired.first_kept).contains(first));
+        let mut length = 0;
+        for ((first, path), (next, next_path)) in segments.iter().zip(segments.iter().skip(1)) {
+            if length >= MAX_INSPECTED_LEN {
+                break;
+            }
+            length += path.metadata()?.len();
+            let head = file::checkpoint_at_start(next_path)?.map(|(head, _)| head);
+            let is_continued =
+                |end: Chain| end.next == *next && head.is_none_or(|it| it == end.head);
+            // An unreadable segment counts as damaged, so that it does not stop all pruning.
+            let is_intact = salvage::walk(path, *first, &mut |_| {}).is_ok_and(|walk| {
+                walk.damaged_at.is_none()
+                    && walk.header.is_some_and(|header| header.replica == self.replica)
+                    && walk.end.is_some_and(is_continued)
+            });
+            if !is_intact {
+                let kept_in = evidence::keep(&self.log, path)?;
+                self.damage.get_or_insert(Damage::Expired { segment: path.clone(), kept_in });
+            }
+            self.inspected_before = *next;
+        }
+        Ok(())
     }
 
     fn try_update(
@@ -305,29 +355,24 @@ fn open_segment(path: &Path, first: u64) -> io::Result<Option<(Window, Chain)>> 
     }))
 }
 
-/// Adds a segment's management records from sequence number `from` on, up to any damage. Returns
-/// the chain before and after the segment, or `None` if it is damaged.
+/// Adds a segment's intact management records from sequence number `from` on. Returns the chain
+/// before and after the segment, or `None` if it is damaged.
 fn scan(
     path: &Path,
     first: u64,
     from: u64,
     additions: &mut Additions,
 ) -> io::Result<Option<(Chain, Chain)>> {
-    let Some((mut window, before)) = open_segment(path, first)? else { return Ok(None) };
-    let mut chain = before;
-    loop {
-        if window.next_record()?.is_empty() {
-            return Ok(Some((before, chain)));
-        }
-        let Ok((entry, length)) = chain.verify_next(window.rest()) else { return Ok(None) };
-        if let Some(owner) = Owner::of(&entry).filter(|_| chain.next > from) {
+    let walk = salvage::walk(path, first, &mut |record| {
+        if let Some(owner) = Owner::of(&record.entry).filter(|_| record.after.next > from) {
             let (bytes, evicted) = additions.entry(owner).or_default();
-            bytes.extend_from_slice(&window.rest()[..length]);
+            bytes.extend_from_slice(record.bytes);
             // Bounds the memory that a flood takes.
             if bytes.len() > 2 * MAX_FILE_LEN {
                 *evicted += quota::trim(owner, bytes, 0);
             }
         }
-        window.advance(length);
-    }
+    })?;
+    let before = walk.header.map(|header| header.chain());
+    Ok(before.zip(walk.end).filter(|_| walk.damaged_at.is_none()))
 }

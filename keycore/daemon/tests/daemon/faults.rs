@@ -4,9 +4,9 @@ use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use keycore_audit::{AuditKey, Trust};
+use keycore_audit::{AuditKey, Merged, Trust};
 use keycore_wire::{
     ActivateCluster, AuditAnchors, ClusterInfo, EngineReport, InitializeCluster, Login, Random,
     Secret,
@@ -66,6 +66,17 @@ fn await_warning(daemon: &Daemon, text: &str) {
 
 fn first_segment(env: &TestEnv) -> PathBuf {
     env.path("state/audit/engine-0/00000000000000000001.log")
+}
+
+fn last_segment(env: &TestEnv) -> PathBuf {
+    let entries = fs::read_dir(env.path("state/audit/engine-0")).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "log")).max().unwrap()
+}
+
+fn await_new_segment(daemon: &Daemon, damaged: &Path) {
+    await_warning(daemon, "continues in a new segment");
+    await_some("a new segment", || (last_segment(daemon.env()) != damaged).then_some(()));
 }
 
 /// Returns the operations in the log of replica 0, whose chain must be valid.
@@ -133,7 +144,42 @@ fn a_restarted_engine_serves_before_it_reports_a_changed_record() {
     send_signal(pid, Signal::TERM);
     daemon.await_replica(0, Some(pid));
     await_warning(&daemon, "is damaged at byte");
-    assert!(daemon.env().run(&["check"]).1.contains("is damaged at byte"));
+    await_new_segment(&daemon, &first_segment(daemon.env()));
+    let length = segment.metadata().unwrap().len();
+    log_in(&daemon);
+    assert_eq!(segment.metadata().unwrap().len(), length);
+    assert_check_is_clean(daemon.env());
+}
+
+#[test]
+fn damage_in_a_running_engines_log_hides_no_later_record() {
+    let daemon = start_anchored("");
+    let audit = daemon.env().path("state/audit");
+    let sequences = || {
+        let mut merged = Merged::new(&audit, &[0], false).unwrap().past_damage();
+        std::iter::from_fn(|| Some(merged.next().unwrap()?.sequence)).collect::<Vec<_>>()
+    };
+    for round in 1..=4 {
+        let path = last_segment(daemon.env());
+        let bytes = fs::read(&path).unwrap();
+        // The head at the end is as good as a random number. Byte 56 is the first of a record.
+        let seed = usize::from(u16::from_be_bytes(*bytes.last_chunk().unwrap()));
+        let offset = 56 + seed % (bytes.len() - 56);
+        log_in(&daemon);
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        file.write_all_at(&[!bytes[offset]], offset as u64).unwrap();
+        let pid = daemon.replica_pid(0).unwrap();
+        send_signal(pid, Signal::KILL);
+        daemon.await_replica(0, Some(pid));
+        await_new_segment(&daemon, &path);
+        let before = sequences().len();
+        log_in(&daemon).call(&Random { length: 1 }).unwrap();
+
+        let read = sequences();
+        assert!(read.len() > before, "at {offset}");
+        assert_eq!(read.last().unwrap() - read.len() as u64, round, "at {offset}: {read:?}");
+        assert!(keycore_audit::verify(&audit, Trust::default()).is_err());
+    }
 }
 
 #[test]

@@ -189,7 +189,7 @@ impl AuditWriter {
         }
         let mut log = locked(&self.log);
         let Some(damage) = log.repair()? else { return Ok(None) };
-        if matches!(damage, Damage::Overwritten { .. }) {
+        if matches!(damage, Damage::Overwritten { .. } | Damage::Changed { .. }) {
             // Without a checkpoint the records are still kept, but can't be verified on their own.
             let _best_effort = log.checkpoint(origin, at_micros, sign);
         }

@@ -31,6 +31,7 @@ pub(crate) fn save(old: &Machine, more: &str, new: &Machine) {
     let replacements = [
         ("identity.txt", "/etc/saved/identity.txt"),
         ("hsm-config", "/etc/saved/hsm-config"),
+        ("hsm-audit", "/root/hsm-audit"),
         ("hsm --user admin", ADMIN),
         ("hsm-….age", "$(ls /var/lib/hsm-engine/backups | grep '^hsm-.*age$' | tail -1)"),
         ("/var/lib/hsm-proxy)", &paths),

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use hsm_e2e::needle::encodings;
+use hsm_e2e::page::{self, Step};
 use hsm_e2e::{ExternalKey, Installation, InstallationOptions, binary, files, run, tool, wait};
 use hsm_hosts::engines::UNSEAL_KEY;
 use rustix::process::Signal;
@@ -42,6 +43,58 @@ fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
             "[backup]\ndirectory = {backups:?}\nrecipients = [\"{recipient}\"]\nevery = \"never\"\n"
         ),
     )
+}
+
+#[test]
+fn the_documented_recovery_lists_the_intruders_changes() {
+    let offsite = tempfile::tempdir().unwrap();
+    let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
+    // The blocks are indented, because they are part of a list.
+    let manual = include_str!("../../../../docs/threat-model.md").replace("\n   ", "\n");
+    let steps = page::steps(&[&manual], "### Recovering from a break-in");
+    let [Step::Command(save), Step::Command(password), Step::Command(recover)] = &steps[..] else {
+        panic!("{steps:?}");
+    };
+    assert!(include_str!("../../../../docs/backup.md").contains(save));
+
+    let old = start("the unseal secret of the old engines\n", &backup);
+    initialize(&old);
+    old.generate_keys(2);
+    old.json("web", "key set-attribute many-0 --label renamed");
+    old.json("web", "key disable many-1");
+    wait::eventually("both logs are anchored", || {
+        old.json("alice", "audit anchors")["anchors"].as_array().unwrap().len() == 2
+    });
+    let created = old.json("alice", "backup create");
+    let file = offsite.path().join("backups").join(created["name"].as_str().unwrap());
+    old.shell(&save.replace("/var/lib/hsm-engine", "state")).success();
+    let new = start("the unseal secret of the new engines\n", "");
+    fs::rename(old.path("hsm-audit"), new.path("hsm-audit")).unwrap();
+    drop(old);
+
+    let restore =
+        format!("backup restore {} --share {} --share {}", file.display(), shares[0], shares[1]);
+    new.hsm(&restore).success();
+    new.json("alice", "login");
+    new.shell(password).success();
+    let report = new.shell(recover).success();
+    let export = report.lines().find(|line| line.contains(" audit export ")).unwrap();
+    let changes = new.shell(export).success();
+    assert!(changes.contains("renamed") && changes.contains("SetKeyState"), "{changes}");
+    assert!(
+        report.contains("Replica 0 covers 20") && !report.contains("restored from"),
+        "{report}"
+    );
+
+    // The new log lacks the changes, and both commands say that it is incomplete.
+    let output = new.shell(&export.replace("hsm-audit", "state/audit"));
+    for text in ["incomplete history", "begins after --since", "restored from a backup"] {
+        assert!(!output.stdout.contains("renamed") && output.stderr.contains(text), "{output:?}");
+    }
+    let report = new.shell(&recover.replace("hsm-audit", "state/audit --output json")).json();
+    let coverage = &report["data"]["coverage"];
+    assert_eq!(coverage["complete"], false, "{report}");
+    assert_eq!(coverage["replicas"][0]["gaps"][0]["cause"], "restored");
 }
 
 #[test]
