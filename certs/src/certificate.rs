@@ -1,11 +1,13 @@
 //! Certificates and their chains.
 
 use keycore_files::{FileFormat, Kind, PemError, pem_of_kind};
+use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
 
 use crate::key::{RemoteKey, SubjectKey};
 use crate::verify::verify;
-use crate::x509::{parse, require_ca};
+use crate::x509::{ip_address, parse, require_ca};
 use crate::{Error, sort_chain, to_pem};
 
 /// A certificate with the intermediate certificates that a server sends with it. The root is not
@@ -94,6 +96,28 @@ impl Certificate {
         SubjectKey::from_spki(parse(&self.der)?.public_key().raw)
     }
 
+    /// Returns the fields that identify the certificate.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unreadable`].
+    pub fn summary(&self) -> Result<CertificateSummary, Error> {
+        let certificate = parse(&self.der)?;
+        let extension = certificate.subject_alternative_name().ok().flatten();
+        let names = extension.iter().flat_map(|names| &names.value.general_names);
+        let names = names.filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => Some(ip_address(bytes)?.to_string()),
+            _ => None,
+        });
+        Ok(CertificateSummary {
+            serial: certificate.serial.to_bytes_be(),
+            subject: certificate.subject().to_string(),
+            names: names.collect(),
+            not_after: certificate.validity().not_after.to_datetime(),
+        })
+    }
+
     /// Verifies that `ca` is a CA and has issued this certificate. Validity periods and name
     /// constraints are not checked.
     ///
@@ -124,4 +148,18 @@ impl Certificate {
             || Error::SelfCheck,
         )
     }
+}
+
+/// The fields that identify a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CertificateSummary {
+    /// The serial number, big-endian and without leading zeros.
+    pub serial: Vec<u8>,
+    /// The subject, such as `O=Example, CN=ann`.
+    pub subject: String,
+    /// The DNS names and IP addresses.
+    pub names: Vec<String>,
+    /// The last second of its validity.
+    pub not_after: OffsetDateTime,
 }

@@ -28,7 +28,7 @@ impl SigningKey for NoSignature<'_, '_> {
     }
 }
 
-/// Replaces the issuer name in a TBSCertificate, signs it, and returns the certificate.
+/// Replaces the issuer name in a TBSCertificate or TBSCertList, and returns the signed structure.
 pub(crate) fn sign_with_issuer(
     tbs: &[u8],
     issuer: &[u8],
@@ -46,8 +46,11 @@ pub(crate) fn sign_with_issuer(
 fn with_issuer(tbs: &[u8], issuer: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let fields = Sequence::from_der(tbs).ok()?.1.content;
     let skip_field = |fields| Any::from_der(fields).ok().map(|(rest, _)| rest);
-    // Version and serial number come first (RFC 5280, section 4.1).
-    let from_algorithm = skip_field(skip_field(&fields)?)?;
+    // The version comes first, and in a certificate the serial number (RFC 5280, 4.1 and 5.1).
+    let mut from_algorithm = skip_field(&fields)?;
+    if from_algorithm.first() == Some(&keycore_wire::der::INTEGER) {
+        from_algorithm = skip_field(from_algorithm)?;
+    }
     let from_issuer = skip_field(from_algorithm)?;
     let algorithm = &from_algorithm[..from_algorithm.len() - from_issuer.len()];
     let before = &fields[..fields.len() - from_issuer.len()];

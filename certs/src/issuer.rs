@@ -10,7 +10,7 @@ use crate::{Certificate, Error};
 /// A CA whose key is in the engine.
 pub struct Issuer<'k, 's> {
     chain: Certificate,
-    key: &'k RemoteKey<'s>,
+    pub(crate) key: &'k RemoteKey<'s>,
     path_length: Option<u32>,
 }
 
@@ -112,6 +112,7 @@ impl<'k, 's> Issuer<'k, 's> {
         }
         let issuer = rcgen::Issuer::new(issuer_params, NoSignature(self.key));
         let mut params = params().map_err(Error::Encoding)?;
+        params.serial_number = self.key.serial.clone().or(params.serial_number);
         params.use_authority_key_identifier_extension = true;
         let draft = params.signed_by(&subject.0, &issuer).map_err(Error::Encoding)?;
         let draft = parse(draft.der())?;
@@ -157,7 +158,11 @@ pub(crate) fn sign_self(
     params: impl FnOnce() -> Result<rcgen::CertificateParams, rcgen::Error>,
 ) -> Result<Certificate, Error> {
     key.require_certificate_signing()?;
-    let der = key.encode(|key| Ok(params()?.self_signed(key)?.der().to_vec()))?;
+    let der = key.encode(|key| {
+        let mut params = params()?;
+        params.serial_number = key.serial.clone().or(params.serial_number);
+        Ok(params.self_signed(key)?.der().to_vec())
+    })?;
     let certificate = Certificate::new(der, Vec::new());
     certificate.require_issued_by(&parse(certificate.der())?)?;
     Ok(certificate)

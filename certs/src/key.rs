@@ -60,6 +60,8 @@ pub struct RemoteKey<'a> {
     signer: &'a dyn RemoteSigner,
     /// The signer's error, because rcgen's error type can't carry it.
     failure: Cell<Option<keycore_client::Error>>,
+    /// The serial number of the certificate that it signs, if that is not to be random.
+    pub(crate) serial: Option<rcgen::SerialNumber>,
 }
 
 impl<'a> RemoteKey<'a> {
@@ -84,7 +86,22 @@ impl<'a> RemoteKey<'a> {
         let Some(subject) = subject else {
             return Err(Error::InvalidPublicKey { label: info.label, algorithm: info.algorithm });
         };
-        Ok(Self { info, subject, signature_algorithm, scheme, signer, failure: Cell::new(None) })
+        Ok(Self {
+            info,
+            subject,
+            signature_algorithm,
+            scheme,
+            signer,
+            failure: Cell::new(None),
+            serial: None,
+        })
+    }
+
+    /// Sets the serial number of the certificate that this key signs, so that a certificate that
+    /// was approved can be built again. The key must not sign two different ones with it.
+    #[must_use]
+    pub fn with_serial(self, serial: &[u8]) -> Self {
+        Self { serial: Some(rcgen::SerialNumber::from_slice(serial)), ..self }
     }
 
     /// Loads a key's public key from the engine.

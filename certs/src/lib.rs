@@ -45,12 +45,13 @@ mod pem;
 mod placeholder;
 mod profile;
 mod request;
+mod revocation;
 mod site_status;
 mod stored_site;
 mod verify;
 mod x509;
 
-pub use certificate::Certificate;
+pub use certificate::{Certificate, CertificateSummary};
 #[expect(deprecated, reason = "keeps the released path")]
 pub use chain::in_order;
 pub use chain::sort_chain;

@@ -96,12 +96,25 @@ impl CertificateRequest {
     ///
     /// [`Error::NoPem`] or [`Error::File`], and as [`CertificateRequest::from_der`].
     pub fn from_pem(pem: &[u8]) -> Result<Self, Error> {
+        Self::parse_pem(pem, Holder::EndEntity)
+    }
+
+    /// Like [`Self::from_pem`], but accepts a request for a CA's certificate.
+    ///
+    /// # Errors
+    ///
+    /// The other errors of [`Self::from_pem`].
+    pub fn from_pem_of_ca(pem: &[u8]) -> Result<Self, Error> {
+        Self::parse_pem(pem, Holder::Ca)
+    }
+
+    fn parse_pem(pem: &[u8], holder: Holder) -> Result<Self, Error> {
         match pem_of_kind(pem, Kind::Request) {
             Ok(blocks) => {
                 let expected = "CERTIFICATE REQUEST";
-                Self::from_der(blocks.first().ok_or(Error::NoPem { expected })?)
+                Self::parse(blocks.first().ok_or(Error::NoPem { expected })?, holder)
             }
-            Err(PemError::Foreign { found: FileFormat::Request, .. }) => Self::from_der(pem),
+            Err(PemError::Foreign { found: FileFormat::Request, .. }) => Self::parse(pem, holder),
             Err(error) => Err(Error::from_pem_error(error, "CERTIFICATE REQUEST")),
         }
     }
@@ -113,6 +126,10 @@ impl CertificateRequest {
     /// [`Error::Unreadable`], [`Error::RequestSignature`], [`Error::UnsupportedAlgorithm`];
     /// [`Error::RequestRefused`] if it asks for a CA's certificate.
     pub fn from_der(der: &[u8]) -> Result<Self, Error> {
+        Self::parse(der, Holder::EndEntity)
+    }
+
+    fn parse(der: &[u8], holder: Holder) -> Result<Self, Error> {
         let unreadable = |reason: String| Error::Unreadable { what: "certificate request", reason };
         let request = match X509CertificationRequest::from_der(der) {
             Ok(([], request)) => request,
@@ -139,10 +156,11 @@ impl CertificateRequest {
                         }
                     }
                 }
-                ParsedExtension::BasicConstraints(constraints) if constraints.ca => {
+                ParsedExtension::BasicConstraints(constraints)
+                    if constraints.ca && holder != Holder::Ca =>
+                {
                     return Err(Error::RequestRefused {
-                        reason: "it requests a CA certificate, which is issued only for keys in \
-                             this cluster",
+                        reason: "it requests a CA certificate, which only hsm cert ca-init issues",
                     });
                 }
                 _ => {}
@@ -220,6 +238,13 @@ impl CertificateRequest {
     pub fn only_names(&self) -> Result<&[AlternativeName], Error> {
         self.names_strict()
     }
+}
+
+/// The kind of certificate that a request may ask for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holder {
+    EndEntity,
+    Ca,
 }
 
 fn valid_or_error<'a>(

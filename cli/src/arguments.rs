@@ -121,7 +121,7 @@ pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let tip = match &*context(ContextKind::InvalidSubcommand) {
         "status" => "`hsm cluster info` shows the engines, and `hsm-proxy check` the sites",
-        "list" if context(ContextKind::Usage).contains("hsm cert ") => {
+        _ if context(ContextKind::Usage).contains("hsm cert list") => {
             "`hsm-proxy certificates` lists the sites' certificates"
         }
         _ => return error,

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use hsm_certs::{
     AlternativeName, CaProfile, Certificate, CertificateRequest, Days, Issuer, RemoteKey,
-    ServerProfile, Subject, SubjectText, UriName, Validity, root_ca, self_signed,
+    ServerProfile, Subject, SubjectKey, SubjectText, UriName, Validity, root_ca, self_signed,
 };
-use keycore_wire::PublicKey;
+use keycore_wire::Attributes;
 use serde_json::json;
 use time::OffsetDateTime;
 
@@ -20,11 +20,16 @@ mod arguments;
 mod check;
 mod client;
 mod placeholder;
+mod registry;
+mod revocation;
+mod signing;
 mod trust_anchor;
 
 pub(crate) use arguments::CertCommand;
 use arguments::{SubjectArguments, alternative_names, server_names};
 pub(crate) use check::require_never_exported;
+pub(crate) use registry::Registry;
+use signing::{load_key, sign};
 
 /// The maximum length of a certificate chain or request, in bytes.
 const MAX_FILE_LEN: usize = 256 * 1024;
@@ -45,6 +50,9 @@ impl CertCommand {
             | Self::TrustAnchor(_)
             | Self::ClientRequest(_)
             | Self::IssueClient(_)
+            | Self::List(_)
+            | Self::Revoke(_)
+            | Self::Crl(_)
             | Self::Placeholder(_) => {}
         }
         match self {
@@ -52,8 +60,8 @@ impl CertCommand {
                 let names = alternative_names(dns, ip);
                 let subject = subject.to_subject();
                 connection.as_user(|engine| {
-                    let key = load_key(engine, key)?;
-                    let pem = csr(&key, names, uri, &subject)?;
+                    let pem =
+                        sign(engine, key, None, &|key, _| csr(key, names.clone(), uri, &subject))?;
                     out.write("the request", &pem, json!({ "request": pem }))
                 })
             }
@@ -63,23 +71,50 @@ impl CertCommand {
                     ..ServerProfile::new(names.to_names()?, valid_for(*days))
                 };
                 connection.as_user(|engine| {
-                    write_certificate(out, &self_signed(&load_key(engine, key)?, &profile)?)
+                    let certificate = sign(engine, key, Some(*days), &|key, now| {
+                        let validity = Validity::starting(now, *days);
+                        Ok(self_signed(key, &ServerProfile { validity, ..profile.clone() })?)
+                    })?;
+                    write_certificate(out, &certificate)
                 })
             }
-            Self::CaInit { key, cn, organization, days, path_length, issuer, issuer_key, out } => {
+            Self::CaInit {
+                key,
+                csr,
+                cn,
+                organization,
+                days,
+                path_length,
+                issuer,
+                issuer_key,
+                out,
+            } => {
                 let parent = issuer.as_deref().zip(issuer_key.as_ref());
                 let days = match (days, parent) {
                     (Some(days), _) => *days,
                     (None, None) => Days::new(3650).map_err(hsm_certs::Error::from)?,
                     (None, Some(_)) => Days::new(1825).map_err(hsm_certs::Error::from)?,
                 };
-                let profile = CaProfile {
+                let profile = |validity| CaProfile {
                     organization: organization.clone(),
                     path_length: path_length.or(parent.map(|_| 0)),
-                    ..CaProfile::new(cn.clone(), valid_for(days))
+                    ..CaProfile::new(cn.clone(), validity)
                 };
+                let request =
+                    csr.as_ref().map(|path| read(path, CertificateRequest::from_pem_of_ca));
+                let request = request.transpose()?;
                 connection.as_user(|engine| {
-                    write_certificate(out, &create_ca(engine, key, parent, &profile)?)
+                    let Some(parent) = parent else {
+                        let key = key.as_ref().ok_or_else(no_subject_key)?;
+                        let root = sign(engine, key, Some(days), &|key, now| {
+                            Ok(root_ca(key, &profile(Validity::starting(now, days)))?)
+                        })?;
+                        return write_certificate(out, &root);
+                    };
+                    let subject_key = subject_key(engine, request.as_ref(), key.as_ref())?;
+                    issue(engine, parent, days, out, &|issuer, validity| {
+                        issuer.intermediate_ca(&subject_key, &profile(validity))
+                    })
                 })
             }
             Self::Issue { csr, key, issuer, issuer_key, dns, ip, subject, days, out } => {
@@ -91,18 +126,15 @@ impl CertCommand {
                 let profile =
                     server_profile(request_file, alternative_names(dns, ip), subject, *days)?;
                 connection.as_user(|engine| {
-                    let subject_key = match (&request, key) {
-                        (Some(request), _) => request.subject_key().clone(),
-                        (None, Some(key)) => load_key(engine, key)?.subject(),
-                        (None, None) => {
-                            return Err(CliError::Usage("give --csr or --key".to_owned()));
-                        }
-                    };
-                    let issuer_key = load_key(engine, issuer_key)?;
-                    let issuer = read(issuer, |pem| Issuer::new(pem, &issuer_key))?;
-                    write_certificate(out, &issuer.issue(&subject_key, &profile)?)
+                    let subject_key = subject_key(engine, request.as_ref(), key.as_ref())?;
+                    issue(engine, (issuer, issuer_key), *days, out, &|issuer, validity| {
+                        issuer.issue(&subject_key, &ServerProfile { validity, ..profile.clone() })
+                    })
                 })
             }
+            Self::List(authority) => authority.list(connection),
+            Self::Revoke(revoke) => revoke.run(connection),
+            Self::Crl(crl) => crl.run(connection),
             Self::Check(check) => check.run(connection),
             Self::TrustAnchor(anchor) => anchor.run(connection),
             Self::ClientRequest(request) => request.run(),
@@ -112,7 +144,8 @@ impl CertCommand {
     }
 }
 
-/// Creates a certificate request. A server needs alternative names, and a client a common name.
+/// Creates a certificate request. A server needs alternative names, and a client or a CA a common
+/// name.
 fn csr(
     key: &RemoteKey<'_>,
     names: Vec<AlternativeName>,
@@ -132,6 +165,9 @@ fn csr(
             usage("specify the client's name: --cn NAME")
         }
         (true, true) => Ok(hsm_certs::client_request(key, subject)?),
+        (false, true) if !key.info().attributes.has_any(Attributes::TLS_BOUND) => {
+            Ok(hsm_certs::request_with_uris(key, subject, None, &[])?)
+        }
         (false, true) => usage("a server certificate requires a name: give --dns or --ip"),
         (false, false) => {
             let mut subject = subject.clone();
@@ -191,22 +227,44 @@ fn request_error(path: &Path, advice: &'static str) -> impl FnOnce(hsm_certs::Er
     }
 }
 
-fn create_ca(
+fn subject_key(
     engine: &UserClient,
-    key: &KeyArgument,
-    parent: Option<(&Path, &KeyArgument)>,
-    profile: &CaProfile,
-) -> Result<Certificate, CliError> {
-    let key = load_key(engine, key)?;
-    let Some((issuer, issuer_key)) = parent else { return Ok(root_ca(&key, profile)?) };
-    let issuer_key = load_key(engine, issuer_key)?;
-    let issuer = read(issuer, |pem| Issuer::new(pem, &issuer_key))?;
-    Ok(issuer.intermediate_ca(&key.subject(), profile)?)
+    request: Option<&CertificateRequest>,
+    key: Option<&KeyArgument>,
+) -> Result<SubjectKey, CliError> {
+    match request {
+        Some(request) => Ok(request.subject_key().clone()),
+        None => Ok(load_key(engine, key.ok_or_else(no_subject_key)?)?.subject()),
+    }
 }
 
-fn load_key<'a>(engine: &'a UserClient, key: &KeyArgument) -> Result<RemoteKey<'a>, CliError> {
-    let reply = engine.select(key, |key| PublicKey { key })?;
-    Ok(RemoteKey::new(reply, engine.direct()?)?)
+fn no_subject_key() -> CliError {
+    CliError::Usage("give --csr or --key".to_owned())
+}
+
+type Build<'a> = dyn Fn(&Issuer<'_, '_>, Validity) -> Result<Certificate, hsm_certs::Error> + 'a;
+
+/// Issues a certificate from the CA with this file and key, records it, and writes it.
+fn issue(
+    engine: &UserClient,
+    (path, key): (&Path, &KeyArgument),
+    days: Days,
+    out: &OutputFile,
+    build: &Build<'_>,
+) -> Result<Output, CliError> {
+    // The file may be a pipe, so it is read only once.
+    let public = load_key(engine, key)?;
+    let ca = read(path, |pem| Issuer::new(pem, &public))?.certificate().clone();
+    let registry = Registry::new(&ca)?;
+    let certificate = sign(engine, key, Some(days), &|key, now| {
+        Ok(build(&Issuer::new(ca.chain_pem().as_bytes(), key)?, Validity::starting(now, days))?)
+    })?;
+    let warning = registry.record(engine.direct()?, &certificate);
+    let output = write_certificate(out, &certificate)?.with("recorded", warning.is_none().into());
+    Ok(match warning {
+        Some(warning) => output.note(format!("hsm: warning: {warning}")),
+        None => output,
+    })
 }
 
 /// Reads and parses a file. A parse error names the file.

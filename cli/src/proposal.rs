@@ -12,7 +12,7 @@ use crate::error::CliError;
 /// by group. The engine decides whether that request needs approvals.
 const COMMANDS: [(&str, &str); 16] = [
     ("backup", "create"),
-    ("cert", "csr self-signed ca-init issue issue-client trust-anchor"),
+    ("cert", "csr self-signed ca-init issue issue-client trust-anchor crl"),
     ("cluster", "change-unseal rotate-key csr set-certificate forget zeroize"),
     ("crypto", "sign verify mac encrypt decrypt derive random"),
     ("device", "bind unbind adopt prune move"),

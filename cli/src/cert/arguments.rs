@@ -13,6 +13,7 @@ use crate::key_argument::KeyArgument;
 use super::check::Check;
 use super::client::{ClientRequest, IssueClient};
 use super::placeholder::Placeholder;
+use super::revocation::{Authority, Crl, Revoke};
 use super::trust_anchor::TrustAnchor;
 
 #[derive(Subcommand)]
@@ -21,7 +22,7 @@ pub(crate) enum CertCommand {
     #[command(after_help = "Example:
   hsm --user web cert csr --key www --dns www.example.org --dns example.org --out www.csr")]
     Csr {
-        /// Key of the server, or of a client (usage tls-client)
+        /// Key of the server, of a client (usage tls-client), or of an intermediate CA (usage sign)
         #[arg(long)]
         key: KeyArgument,
         /// A DNS name of the server, such as www.example.org or *.example.org; may be repeated
@@ -56,8 +57,11 @@ pub(crate) enum CertCommand {
     /// Create a CA certificate: a root, or with --issuer an intermediate CA
     CaInit {
         /// The CA's key (usage sign)
-        #[arg(long)]
-        key: KeyArgument,
+        #[arg(long, required_unless_present = "csr", conflicts_with = "csr")]
+        key: Option<KeyArgument>,
+        /// Request of an intermediate CA whose key is elsewhere; only its public key is used
+        #[arg(long, value_name = "FILE", requires = "issuer")]
+        csr: Option<PathBuf>,
         /// The CA's name
         #[arg(long, value_name = "NAME")]
         cn: SubjectText,
@@ -108,6 +112,12 @@ pub(crate) enum CertCommand {
         #[command(flatten)]
         out: OutputFile,
     },
+    /// List the certificates that a CA has issued or revoked
+    List(Authority),
+    /// Revoke a certificate; this takes effect with the CA's next revocation list
+    Revoke(Revoke),
+    /// Sign a CA's revocation list, in PEM
+    Crl(Crl),
     /// Check a certificate's key, issuer and names, or the origin of a key; not its expiry
     Check(Check),
     /// Create a cluster's trust anchor: a new CA key in the engine, and its certificate

@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use hsm_certs::{CertificateRequest, ClientKey, ClientProfile, Days, Issuer, Subject, SubjectText};
+use hsm_certs::{CertificateRequest, ClientKey, ClientProfile, Days, Subject, SubjectText};
 use serde_json::json;
 
 use super::{
-    OVERRIDE_CN_ADVICE, OVERRIDE_ORGANIZATION_ADVICE, load_key, read, request_error, valid_for,
-    write_certificate,
+    OVERRIDE_CN_ADVICE, OVERRIDE_ORGANIZATION_ADVICE, issue, read, request_error, valid_for,
 };
 use crate::connection::Connection;
 use crate::error::CliError;
@@ -101,9 +100,16 @@ impl IssueClient {
         let organization = organization.cloned();
         let profile = ClientProfile { common_name, organization, validity: valid_for(self.days) };
         connection.as_user(|engine| {
-            let key = load_key(engine, &self.issuer_key)?;
-            let issuer = read(&self.issuer, |pem| Issuer::new(pem, &key))?;
-            write_certificate(&self.out, &issuer.issue_client(request.subject_key(), &profile)?)
+            issue(
+                engine,
+                (&self.issuer, &self.issuer_key),
+                self.days,
+                &self.out,
+                &|issuer, validity| {
+                    let profile = ClientProfile { validity, ..profile.clone() };
+                    issuer.issue_client(request.subject_key(), &profile)
+                },
+            )
         })
     }
 }

@@ -5,7 +5,7 @@ use clap::{Args, ValueEnum};
 use hsm_certs::{CaProfile, Days, SubjectText, root_ca};
 use keycore_wire::{Attributes, GenerateKey, KeyAlgorithm, KeyLabel, KeyTemplate};
 
-use super::{load_key, valid_for, write_certificate};
+use super::{sign, valid_for, write_certificate};
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::OutputFile;
@@ -62,8 +62,9 @@ impl TrustAnchor {
                 algorithm,
                 template,
             })?;
-            let key = load_key(engine, &KeyArgument::from(generated.id))?;
-            write_certificate(&self.out, &root_ca(&key, &profile)?)
+            let key = KeyArgument::from(generated.id);
+            let anchor = sign(engine, &key, None, &|key, _| Ok(root_ca(key, &profile)?))?;
+            write_certificate(&self.out, &anchor)
         })
     }
 }

@@ -142,7 +142,11 @@ fn issue(
         files::ensure(path, files::PUBLIC, report, || Ok(create_ca(&key)?.pem()))?;
         report.warn(format_args!("clients need {CA_FILE} to trust the site"));
         let issuer = cert::read(files::trusted(path, Kind::File)?, |pem| Issuer::new(pem, &key))?;
-        Ok(issuer.issue(&site_key, &profile)?.chain_pem())
+        let issued = issuer.issue(&site_key, &profile)?;
+        if let Some(warning) = cert::Registry::new(issuer.certificate())?.record(session, &issued) {
+            report.warn(format_args!("{warning}"));
+        }
+        Ok(issued.chain_pem())
     })
 }
 

@@ -36,6 +36,7 @@ use crate::store::transaction::Transaction;
 use crate::store::user_index::{admins, check_exists, find};
 
 pub(crate) mod key_proposals;
+mod x509;
 
 /// Allowed token lifetimes, in seconds.
 const TIMEOUT_RANGE: core::ops::RangeInclusive<u32> = 60..=86_400;

@@ -6,7 +6,7 @@ use keycore_wire::{
     ReEncryptFromSubkey, RefusalCode, Request, Role, UserId, WrapRecipient,
 };
 
-use super::{NewProposal, not_needed, too_many, user_name};
+use super::{NewProposal, not_needed, too_many, user_name, x509};
 use crate::approval::key::{
     MAX_USER_PROPOSALS, approving_users, may_use, needs_approval, proposer_group,
     required_approvals, service_for, service_of,
@@ -48,6 +48,12 @@ pub(super) fn propose(
     dry_run(operation)?;
     let description = approval_text(operation);
     let digest = sha256(description.as_bytes());
+    // This is not part of the digest, so that engines of earlier releases accept the token.
+    let content = match operation {
+        Request::Sign(sign) => x509::describe(sign.message),
+        Request::SignData(sign) if !sign.prehashed => x509::describe(sign.data),
+        _ => String::new(),
+    };
     engine.transact(|txn| {
         user_index::check_exists(txn, proposer)?;
         let protected_keys = keys_needing_approval(txn, permission, operation)?;
@@ -79,7 +85,7 @@ pub(super) fn propose(
         });
         let needs = needs.collect::<String>();
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, proposal) = new.build(txn, &settings, &(needs + &description))?;
+        let (id, proposal) = new.build(txn, &settings, &(needs + &content + &description))?;
         let stored =
             KeyProposal { keys: protected_keys.iter().map(|key| key.id).collect(), proposal };
         let group = proposer_group(txn.keys(), proposer);

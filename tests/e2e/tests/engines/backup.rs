@@ -403,3 +403,25 @@ fn peak_kib(pid: i32) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }
+
+#[test]
+fn a_restored_ca_knows_what_it_has_revoked() {
+    let offsite = tempfile::tempdir().unwrap();
+    let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
+    let old = start("the unseal secret of the old engines\n", &backup);
+    initialize(&old);
+    old.generate_keys(2);
+    let issuer = format!("--issuer {} --issuer-key many-0", old.path("root.pem").display());
+    old.json("web", "cert ca-init --key many-0 --cn Root --out root.pem");
+    old.json("web", &format!("cert issue --key many-1 --dns a.example {issuer} --out a.pem"));
+    let revoked = old.json("web", &format!("cert revoke --file a.pem {issuer}"));
+    let created = old.json("alice", "backup create");
+    let file = offsite.path().join("backups").join(created["name"].as_str().unwrap());
+
+    let new = start("the unseal secret of the new engines\n", "");
+    let restore =
+        format!("backup restore {} --share {} --share {}", file.display(), shares[0], shares[1]);
+    new.hsm(&restore).success();
+    assert_eq!(new.json("web", &format!("cert list {issuer}"))["certificates"][0], revoked);
+    assert_eq!(new.json("web", &format!("cert crl {issuer}"))["revoked"], 1);
+}

@@ -15,6 +15,7 @@ mod kill;
 mod manual_pages;
 mod mixed_releases;
 mod object_labels;
+mod private_ca;
 mod proposals;
 mod released_data;
 mod remote;

@@ -145,6 +145,10 @@ cert self-signed --key ec --dns localhost --out out
 cert ca-init --key ec --cn Root --out out
 cert issue --csr a.csr ISSUER --out out
 cert issue-client --csr a.csr ISSUER --out out
++cert ca-init --key EC --cn Root --out out
+cert list ISSUER
+cert revoke --file issued.pem ISSUER
+cert crl ISSUER --out out
 cert check --key ec
 cert trust-anchor --cn Anchor --out out
 cert client-request --cn ann --key-out out
