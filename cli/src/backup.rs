@@ -90,7 +90,7 @@ impl BackupCommand {
             Self::List => list(connection),
             Self::Verify { file, identity } => verify(connection, file, &identity.read()?),
             Self::Restore { file, identity, unseal } => {
-                restore(connection, file, &identity.read()?, unseal)
+                Ok(restore(connection, file, &identity.read()?, unseal)?.note(LOST_PROTECTIONS))
             }
             Self::Keygen(keygen) => keygen.run(),
         }
@@ -232,6 +232,10 @@ fn with_peer_logins(output: Output, client: Client) -> Output {
          Check that each belongs to the intended program here. {ADVICE}"
     ))
 }
+
+const LOST_PROTECTIONS: &str = "Unwrap families that were fixed after the backup are `any` again, \
+                                and later revocations are lost: see \"After a restore\" in \
+                                docs/backup.md.";
 
 /// Advice if the engine already has a cluster.
 const EXISTING_CLUSTER_ADVICE: &str = "a backup can only be restored into an uninitialized \

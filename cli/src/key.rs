@@ -332,9 +332,14 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     let shared = pages(|after| engine.call(&ListSharedKeys { after, limit: MAX_PAGE }))?;
     let session = engine.call(&ListSessionKeys)?.keys;
     let states = States::fetch(engine, own.iter().chain(&shared))?;
-    let views = |keys: &[KeyInfo]| {
-        keys.iter().map(|key| view_with_state(key, states.get(key))).collect::<Vec<_>>()
+    let families = family::list(engine, own.iter().chain(&shared).chain(&session))?;
+    let view = |key: &KeyInfo| {
+        let mut data = view_with_state(key, states.get(key));
+        let family = families.iter().find(|(other, _)| other.id == key.id);
+        data["unwrap_family"] = family.map(|(_, family)| *family).into();
+        data
     };
+    let views = |keys: &[KeyInfo]| keys.iter().map(view).collect::<Vec<_>>();
     let data = json!({ "keys": views(&own), "shared": views(&shared), "session": views(&session) });
     let mut text = listing(&own, &states);
     if !shared.is_empty() {
@@ -344,6 +349,10 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     if !session.is_empty() {
         text.push_str("\n\nSession keys:\n");
         text.push_str(&listing(&session, &states));
+    }
+    if !families.is_empty() {
+        text.push_str("\n\nUnwrap families:\n");
+        text.extend(families.iter().map(|(key, family)| format!("{}: {family}\n", key.label)));
     }
     Ok(Output::new(text, data))
 }

@@ -1,6 +1,8 @@
 //! Reports the unwrap family of RSA keys.
 
-use keycore_wire::{KeySelector, ListUnwrapFamilies, RefusalCode, UnwrapFamilies, UnwrapFamily};
+use keycore_wire::{
+    Attribute, KeyInfo, KeySelector, ListUnwrapFamilies, RefusalCode, UnwrapFamilies, UnwrapFamily,
+};
 
 use crate::connection::UserClient;
 use crate::error::CliError;
@@ -16,6 +18,22 @@ pub(super) fn describe(
         Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(None),
         reply => Ok(name(&reply?.families)),
     }
+}
+
+/// Returns the RSA keys that unwrap, with their families.
+pub(super) fn list<'a>(
+    engine: &UserClient,
+    keys: impl Iterator<Item = &'a KeyInfo>,
+) -> Result<Vec<(&'a KeyInfo, &'static str)>, CliError> {
+    let mut families = Vec::new();
+    for key in keys.filter(|key| key.algorithm.is_rsa() && key.attributes.has(Attribute::Unwrap)) {
+        match describe(engine, KeySelector::Id(key.id)) {
+            // The key was deleted meanwhile.
+            Err(error) if error.is_refusal(RefusalCode::NotFound) => {}
+            family => families.extend(family?.map(|family| (key, family))),
+        }
+    }
+    Ok(families)
 }
 
 /// Adds the family of a key that an admin has just trusted, and warns if the key's users could read

@@ -5,6 +5,7 @@ pub(crate) mod device_key;
 pub(crate) mod extended;
 pub(crate) mod fault;
 pub(crate) mod hash;
+mod low_s;
 pub(crate) mod material;
 pub(crate) mod mechanism;
 pub(crate) mod password;

@@ -7,7 +7,8 @@ use aws_lc_rs::signature::{
 use keycore_engine::LoopLoad;
 use keycore_wire::SignatureScheme as Scheme;
 use keycore_wire::{
-    Attributes, KeyAlgorithm, KeySelector, PublicKey, RefusalCode, Sign, TlsSign, TlsSignTimed,
+    Attributes, EcdsaEncoding, Hash, KeyAlgorithm, KeySelector, PublicKey, RefusalCode, Sign,
+    SignData, SignMechanism, Signer, TlsSign, TlsSignTimed, VerifyData, der,
 };
 use p256::ecdsa::signature::Verifier;
 use p256::pkcs8::DecodePublicKey;
@@ -225,4 +226,21 @@ fn a_timed_signature_behaves_like_tls_sign() {
     assert_eq!(signed.len(), 7);
     assert!(signed[..3].iter().all(|line| *line == signed[0]), "{signed:?}");
     assert_eq!((signed[3], signed[5]), (signed[4], signed[6]));
+}
+
+#[test]
+fn secp256k1_signatures_have_a_low_s() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let key = web.generate(KeyAlgorithm::Secp256k1, Attributes::SIGN, "wallet").id;
+    let mechanism = SignMechanism::Ecdsa(Hash::Sha256, EcdsaEncoding::Der);
+    let data = b"data";
+    // Enough for a number with a leading zero byte.
+    for _ in 0..300 {
+        let signature =
+            &web.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
+        assert!(der::ecdsa_to_fixed(signature, 32).unwrap()[32] < 0x80);
+        let signer = Signer::Key(key);
+        web.call(&VerifyData { signer, mechanism, prehashed: false, data, signature }).unwrap();
+    }
 }

@@ -10,7 +10,7 @@ use crate::crypto::public_key::Curve;
 use crate::crypto::signature::{
     curve_digest, digest_info, digest_of, native_hash, reject_prehashed, unsupported_rsa_hash,
 };
-use crate::crypto::{hash, unsupported_mechanism};
+use crate::crypto::{hash, low_s, unsupported_mechanism};
 use crate::denial::Denial;
 
 impl PrivateKey {
@@ -45,6 +45,14 @@ impl PrivateKey {
                     let digest = digest_of(hash, prehashed, data)?;
                     pair.sign_digest(&curve_digest(curve, digest.as_ref())?)?
                 };
+                if curve == Curve::Secp256k1 {
+                    let invalid = || Denial::internal("an ECDSA signature is malformed");
+                    return ecdsa(
+                        curve,
+                        encoding,
+                        &low_s::normalize(der.as_ref()).ok_or_else(invalid)?,
+                    );
+                }
                 ecdsa(curve, encoding, der.as_ref())
             }
             (Pair::Ed25519(pair), Mechanism::Ed25519) => {
