@@ -212,7 +212,6 @@ impl Config {
         let mut config = Self { file: main.path.clone(), ..main.parse()? };
         config.is_cnsa2 = config.tls.is_cnsa2(&main.text);
         config.proxy.is_admin_dual_stack = ipv6::is_admin_dual_stack(&config, &main.text);
-        config.acme.normalize();
         let defaults = Defaults::find(&main.text);
         if let Some(defaults) = &defaults {
             defaults.apply(&mut config.sites, &main.text);

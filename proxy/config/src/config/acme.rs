@@ -23,7 +23,7 @@ pub use site::SiteAcmeSettings;
 /// `[acme]`: ACME (RFC 8555) settings for sites with `cert = "acme"`.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(default, rename_all = "kebab-case", deny_unknown_fields, remote = "AcmeSettings")]
 pub struct AcmeSettings {
     /// The CA's ACME directory URL.
     #[schemars(with = "String")]
@@ -318,6 +318,15 @@ impl<'de> Deserialize<'de> for Contact {
 }
 
 #[expect(clippy::unwrap_used, reason = "constants, covered by a test")]
+impl<'de> Deserialize<'de> for AcmeSettings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // This is the derived function, which `remote` has made an inherent one.
+        let mut settings = Self::deserialize(deserializer)?;
+        settings.normalize();
+        Ok(settings)
+    }
+}
+
 impl Default for AcmeSettings {
     fn default() -> Self {
         Self {
@@ -395,7 +404,7 @@ impl AcmeSettings {
 
     /// Moves parsed values to `challenge`, `key_type` and `dns_tsig_algorithm` if they fit, where
     /// users of this crate expect them.
-    pub(super) fn normalize(&mut self) {
+    fn normalize(&mut self) {
         self.challenge = self.configured_challenge.unwrap_or(self.challenge);
         let algorithm = self.site_key_algorithm();
         if let Some(key_type) = AcmeKeyType::ALL.into_iter().find(|it| it.algorithm() == algorithm)
@@ -536,4 +545,15 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
 /// Whether `path` is the keyword `acme` rather than a file name.
 pub(super) fn is_acme(path: &Path) -> bool {
     path == Path::new("acme")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_outside_a_configuration_get_their_challenge() {
+        let settings: AcmeSettings = toml::from_str("challenge = 'dns-01'").unwrap();
+        assert_eq!(settings.challenge, ChallengeKind::Dns01);
+    }
 }
