@@ -9,12 +9,17 @@ valid=/var/lib/hsm-engine/last-valid.toml
 config=/etc/hsm/engine.toml
 [ -r $config ] || config=/files/engine.toml
 
+without_layout() {
+    sed "s/#.*//; s/[[:space:]]//g; s/'/\"/g; s/=/ = /" "$1"
+}
+
 is_valid() {
     if [ -e $valid ]; then
         [ "$(cat $config)" != "$(cat $valid)" ] || return 0
         # `hsm-engine check` accepts a new, empty directory.
         directory='^ *(state|socket)-dir'
-        if grep -nE "$directory" $config | grep -vF "$(grep -E "$directory" $valid)"; then
+        before=$(without_layout $valid | grep -E "$directory")
+        if without_layout $config | grep -nE "$directory" | grep -vF "$before"; then
             echo "This line of engine.toml must not change, because it names a volume."
             return 1
         fi
