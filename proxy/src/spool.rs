@@ -143,7 +143,7 @@ impl Spool {
     /// anyway, only small pieces are collected in memory.
     pub(crate) fn push_part(&mut self, data: &Bytes, remaining: u64) -> Result<(), SpoolFull> {
         let needs_file = self.reader.is_some() || remaining > MAX_MEMORY as u64;
-        if needs_file && self.tail.bytes.len() + data.len() >= MIN_CHUNK {
+        if needs_file && self.tail.bytes.len() + data.len() >= MIN_CHUNK / 4 {
             return self.push_to_file(data);
         }
         self.push(data)

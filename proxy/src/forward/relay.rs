@@ -20,7 +20,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
-use crate::pace::{LARGE_CHUNK, MIN_CHUNK, Pace};
+use crate::pace::{MIN_CHUNK, Pace, SMALL_CHUNK};
 use crate::peers::transport::{Transport, received_alert};
 
 pub(crate) use delivery::{close_after_delivery, close_one};
@@ -31,7 +31,7 @@ pub(crate) use ending::{Cause, Ending};
 const LONG_LIVED: Duration = Duration::from_secs(30);
 
 thread_local! {
-    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; LARGE_CHUNK].into());
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; SMALL_CHUNK]);
 }
 
 /// How many bytes were sent in each direction.
@@ -155,7 +155,7 @@ impl Directions {
         cx: &mut Context<'_>,
         client: &mut impl Transport,
         server: &mut impl Transport,
-        buffer: &mut [u8],
+        buffer: &mut Vec<u8>,
         Transferred { from_client, to_client }: &Transferred,
     ) -> Poll<Ending> {
         let ends = &mut self.ends;
@@ -294,7 +294,7 @@ impl Direction {
         cx: &mut Context<'_>,
         from: &mut impl Transport,
         to: &mut impl Transport,
-        buffer: &mut [u8],
+        buffer: &mut Vec<u8>,
         transferred: &Cell<u64>,
         ends: &mut Ends,
     ) -> Poll<io::Result<()>> {
@@ -304,6 +304,7 @@ impl Direction {
                 // A client's records are decrypted in place, which takes space for another one.
                 let is_small = self.sender == Party::Server && !self.pace.is_fast();
                 let len = if is_small { MIN_CHUNK } else { self.pace.chunk_len() };
+                buffer.resize(len.max(buffer.len()), 0);
                 let mut buffer = ReadBuf::new(&mut buffer[..len]);
                 let read = ready!(self.poll_read(cx, from, &mut buffer));
                 let mut bytes = buffer.filled();

@@ -29,13 +29,16 @@ struct Totals {
     bodies: usize,
     min_capacity: usize,
     is_blocked: bool,
+    was_blocked: bool,
 }
 
 impl SendBuffer {
     /// Records whether an HTTP/1 connection waits for its socket. Returns whether that has just
     /// ended, so that the caller must poll the body again.
     pub(crate) fn set_blocked(&self, is_blocked: bool) -> bool {
-        std::mem::replace(&mut lock(&self.0).is_blocked, is_blocked) && !is_blocked
+        let mut totals = lock(&self.0);
+        totals.was_blocked |= is_blocked;
+        std::mem::replace(&mut totals.is_blocked, is_blocked) && !is_blocked
     }
 
     /// The number of bodies that have unsent bytes.
@@ -68,7 +71,13 @@ impl Backlog {
     pub(crate) fn poll_space(&self, cx: &Context<'_>) -> Poll<usize> {
         let Unsent { buffer, bytes, reader } = &mut *lock(&self.0);
         let totals = lock(&buffer.0);
-        let capacity = if totals.pace.is_fast() { FAST_CAPACITY } else { SMALL_CHUNK };
+        let capacity = if totals.pace.is_fast() {
+            FAST_CAPACITY
+        } else if totals.was_blocked {
+            MIN_CHUNK
+        } else {
+            SMALL_CHUNK
+        };
         let capacity = capacity.max(totals.min_capacity);
         let share = capacity / (totals.bodies + usize::from(*bytes == 0));
         let limit = capacity.saturating_sub(totals.bytes - *bytes).max(share).max(MIN_CHUNK);
