@@ -317,7 +317,6 @@ impl<'de> Deserialize<'de> for Contact {
     }
 }
 
-#[expect(clippy::unwrap_used, reason = "constants, covered by a test")]
 impl<'de> Deserialize<'de> for AcmeSettings {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // This is the derived function, which `remote` has made an inherent one.
@@ -327,6 +326,7 @@ impl<'de> Deserialize<'de> for AcmeSettings {
     }
 }
 
+#[expect(clippy::unwrap_used, reason = "constants, covered by a test")]
 impl Default for AcmeSettings {
     fn default() -> Self {
         Self {
