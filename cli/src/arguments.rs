@@ -147,6 +147,13 @@ mod tests {
     }
 
     #[test]
+    fn a_timeout_may_have_a_unit() {
+        let is_valid = |time| Cli::try_parse_from(["hsm", "setup", "--timeout", time]).is_ok();
+        assert!(["20", "20s", "2m", "3600"].into_iter().all(is_valid));
+        assert!(!["0", "0s", "2h", "3601", "soon"].into_iter().any(is_valid));
+    }
+
+    #[test]
     fn commands_of_other_programs_get_a_tip() {
         let error = |line: &str| with_tip(Cli::try_parse_from(line.split(' ')).err().unwrap());
         let status = error("hsm status").to_string();

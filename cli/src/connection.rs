@@ -86,8 +86,8 @@ pub(crate) struct Connection {
 
     /// Timeout for a response
     #[arg(long, global = true, value_name = "SECONDS", default_value = "30",
-          value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: u64,
+          value_parser = parse_timeout)]
+    timeout: Duration,
 }
 
 /// A logged-in client.
@@ -305,7 +305,7 @@ impl Connection {
 
     /// Returns the timeout for a reply.
     pub(crate) fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout)
+        self.timeout
     }
 
     /// Connects to the first engine that responds, without logging in. Refuses in a proposal.
@@ -563,6 +563,12 @@ pub(crate) fn list_users(
             return Ok(users);
         }
     }
+}
+
+/// Parses a number of seconds, or a time with a unit.
+fn parse_timeout(text: &str) -> Result<Duration, keycore_files::InvalidDuration> {
+    let text = text.parse::<u64>().map_or_else(|_| text.to_owned(), |secs| format!("{secs}s"));
+    keycore_files::duration(&text, Duration::from_secs(1)..=Duration::from_hours(1))
 }
 
 /// Queries all engines in parallel, so that their timeouts overlap.
