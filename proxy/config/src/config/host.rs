@@ -1,5 +1,8 @@
 //! Host name patterns.
 
+mod punycode;
+
+use std::borrow::Cow;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
@@ -20,7 +23,7 @@ pub struct HostPattern(Box<str>);
 #[error("{text:?} is not a host name: {reason}")]
 pub struct InvalidHost {
     text: String,
-    reason: &'static str,
+    reason: Cow<'static, str>,
 }
 
 impl HostPattern {
@@ -105,14 +108,19 @@ impl FromStr for HostPattern {
     /// Accepts IP addresses, and names as in RFC 1123, section 2.1, up to 253 bytes, and lowercases
     /// them. Internationalized names must be in `xn--` form (RFC 5890).
     fn from_str(text: &str) -> Result<Self, InvalidHost> {
-        let invalid = |reason| InvalidHost { text: text.to_owned(), reason };
+        let invalid =
+            |reason: &'static str| InvalidHost { text: text.to_owned(), reason: reason.into() };
         if text == "*" {
             return Ok(Self(text.into()));
         }
         let certified = Self::certified_name_of(text);
         let name = certified.strip_prefix("*.").unwrap_or(text);
         if !text.is_ascii() {
-            return Err(invalid("write non-ASCII names in their xn-- form"));
+            let mut error = invalid("write non-ASCII names in their xn-- form");
+            if let Some(ascii) = punycode::to_ascii(text) {
+                error.reason = format!("{}, here {ascii}", error.reason).into();
+            }
+            return Err(error);
         }
         if name.contains('*') {
             return Err(invalid("a '*' may only be the whole first label, as in *.example.org"));
