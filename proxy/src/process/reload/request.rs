@@ -77,6 +77,8 @@ pub(crate) enum RequestError {
         .0.display()
     )]
     NoProxy(PathBuf),
+    #[error("can't read /proc/self/net/unix: {0}; set MAINPID to the proxy's process id")]
+    NoSocketTable(io::Error),
     #[error("{0}")]
     Failed(String),
     #[error("the proxy stopped before the reload was complete")]
@@ -90,11 +92,16 @@ pub(crate) enum RequestError {
 /// Reloads this user's proxies that run with the file `config`, and waits for the result. Blocks.
 pub(crate) fn request_reload(config: &Path) -> Result<(), RequestError> {
     let prefix = name_prefix(config);
-    // The unit's sandbox hides /proc/net.
-    let table = std::fs::read("/proc/self/net/unix")?;
+    // The unit's sandbox hides /proc/net, and on some kernels this table too.
+    let main = std::env::var("MAINPID").ok().map(|pid| format!("{prefix}{pid}"));
+    let table = match std::fs::read("/proc/self/net/unix") {
+        Err(_) if main.is_some() => Vec::new(),
+        table => table.map_err(RequestError::NoSocketTable)?,
+    };
     let table = String::from_utf8_lossy(&table);
     let names = table.lines().filter_map(|line| Some(line.split_once(" @")?.1));
-    let names: BTreeSet<_> = names.filter(|name| name.starts_with(&prefix)).collect();
+    let names: BTreeSet<_> =
+        names.filter(|name| name.starts_with(&prefix)).chain(main.as_deref()).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut result = Err(RequestError::NoProxy(config.to_owned()));
     for name in names {
