@@ -191,7 +191,7 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
         };
         tokio::select! {
             _ = async {
-                tokio::join!(Rc::clone(&link).run(), inspection, watch_credentials(&link, hangup))
+                tokio::join!(Rc::clone(&link).run(), inspection, watch_warnings(&link, hangup))
             } => {}
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
@@ -201,13 +201,19 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
     })
 }
 
-/// Logs certificates and passwords that don't work or expire soon, and passes the warnings to the
-/// engines. SIGHUP repeats the check at once.
-async fn watch_credentials<S: Inspect + 'static>(link: &Link<S>, mut hangup: Signal) {
+/// Logs lost redundancy, and certificates and passwords that don't work or expire soon. Passes the
+/// warnings to the engines. SIGHUP repeats the check at once.
+async fn watch_warnings<S: Inspect + 'static>(link: &Link<S>, mut hangup: Signal) {
     let mut logged = (Vec::new(), Instant::now());
+    let mut suspected = Vec::new();
     loop {
         let mut warnings = Vec::from_iter(connection_warning(link).await);
+        // With bad credentials, all members would seem silent.
+        let losses = if warnings.is_empty() { redundancy_warnings(link).await } else { Vec::new() };
         warnings.extend(link.store().expiry_warnings().await);
+        // A loss is reported when two consecutive checks have found it.
+        let previous = std::mem::replace(&mut suspected, losses);
+        warnings.extend(previous.into_iter().filter(|warning| suspected.contains(warning)));
         let dropped_lines = keycore_service::log::warning();
         warnings.extend(dropped_lines.map(|warning| format!("hsm-store-link: {warning}")));
         if warnings != logged.0 || logged.1.elapsed() >= REMINDER_INTERVAL {
@@ -221,6 +227,16 @@ async fn watch_credentials<S: Inspect + 'static>(link: &Link<S>, mut hangup: Sig
             tracing::info!("SIGHUP: certificates and passwords are read for each new connection");
         }
     }
+}
+
+/// Returns warnings about silent members of the store, and silent machines. A machine that is cut
+/// off can't judge them.
+async fn redundancy_warnings<S: Inspect + 'static>(link: &Link<S>) -> Vec<String> {
+    if !link.is_reachable() {
+        return Vec::new();
+    }
+    let machines = link.machine_warnings();
+    [link.store().member_warnings().await, machines].concat()
 }
 
 /// Returns a warning if the shared store answers only on connections that are already open.

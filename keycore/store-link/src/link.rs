@@ -20,7 +20,7 @@ use keycore_link::{Condition, FromLink, Head};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::shared::{PollResult, SharedStore, Unreachable};
+use crate::shared::{PollResult, REPAIR_ADVICE, SharedStore, Unreachable};
 use commit_cache::CommitCache;
 use engine::Engine;
 use machines::Machines;
@@ -152,6 +152,16 @@ impl<S: SharedStore + 'static> Link<S> {
     pub(crate) fn is_reachable(&self) -> bool {
         let view = self.view.borrow();
         view.poll > 0 && !view.is_unreachable()
+    }
+
+    /// Returns a warning for each silent machine. None can report while the store rejects writes.
+    pub(crate) fn machine_warnings(&self) -> Vec<String> {
+        if self.view.borrow().condition.write_error.is_some() {
+            return Vec::new();
+        }
+        let machines = self.machines.borrow();
+        let numbers = machines.silent(clock::boot_millis()).map(|machine| machine.number);
+        numbers.map(|it| format!("machine {it} is silent: {REPAIR_ADVICE}")).collect()
     }
 
     /// Sets the warnings that engines report in their status.

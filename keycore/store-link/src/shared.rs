@@ -10,6 +10,10 @@ use tokio::sync::mpsc;
 /// Number of recent commits that a shared store retains.
 pub(crate) const RETAINED_COMMITS: u64 = 4096;
 
+/// The remedy for a silent machine or etcd member.
+pub(crate) const REPAIR_ADVICE: &str =
+    "repair it, or see \"Replace a lost machine\" in docs/machines.md";
+
 /// A shared store: etcd, or a database. Calls may run concurrently.
 #[expect(async_fn_in_trait, reason = "used by this program alone, on one thread")]
 pub trait SharedStore {
@@ -159,6 +163,11 @@ pub(crate) trait Inspect: SharedStore {
 
     /// Returns a warning for each certificate or password that expires soon, or can't be read.
     async fn expiry_warnings(&self) -> Vec<String>;
+
+    /// Returns a warning for each configured member that could not take over from another.
+    async fn member_warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
 
     /// Opens a new connection and closes it. Open ones outlive a changed password or certificate.
     async fn try_connect(&self) -> Result<(), Unreachable>;

@@ -5,7 +5,7 @@ use keycore_link::{CLUSTER_RECORD, Revision};
 use super::channel::{CallError, Rpc};
 use super::messages::{RangeRequest, RangeResponse, Transaction, database_size};
 use super::{BULK_TIMEOUT, CALL_TIMEOUT, Etcd, identity};
-use crate::shared::{Inspect, Inspection, SharedStore, Unreachable};
+use crate::shared::{Inspect, Inspection, REPAIR_ADVICE, SharedStore, Unreachable};
 
 /// An etcd that still has a revision this far back is not compacting. Three idle machines write
 /// that many revisions in half a day.
@@ -45,6 +45,11 @@ impl Inspect for Etcd {
         }
     }
 
+    async fn member_warnings(&self) -> Vec<String> {
+        let probes = identity::probe(&self.control, &self.keys.head, CALL_TIMEOUT, true).await;
+        probes.iter().filter_map(|probe| self.member_warning(probe)).collect()
+    }
+
     async fn try_connect(&self) -> Result<(), Unreachable> {
         let range = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
         let channel = self.control.with_new_connection();
@@ -59,10 +64,22 @@ impl Etcd {
         if members.any(|member| member.cluster_id != self.control.cluster_id()) {
             inspection.problems.push(identity::mismatch(&probes));
         }
-        let failures = probes.iter().filter_map(|probe| probe.result.as_ref().err());
-        inspection
-            .warnings
-            .extend(failures.map(|failure| format!("a member does not answer: {failure}")));
+        inspection.warnings.extend(probes.iter().filter_map(|probe| {
+            Some(format!("{} ({})", self.member_warning(probe)?, probe.result.as_ref().err()?))
+        }));
+    }
+
+    /// Omits the error, so that the text stays the same during an outage.
+    fn member_warning(&self, probe: &identity::Probe) -> Option<String> {
+        let problem = match &probe.result {
+            Ok(member) if member.cluster_id == self.control.cluster_id() => return None,
+            Ok(_) => "belongs to another etcd cluster",
+            Err(_) => "does not answer",
+        };
+        Some(format!(
+            "the etcd member {} {problem}, so the next loss may stop the cluster: {REPAIR_ADVICE}",
+            probe.endpoint
+        ))
     }
 
     /// Tests write access with a transaction whose condition is always false. etcd checks

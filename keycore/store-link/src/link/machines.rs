@@ -107,6 +107,15 @@ impl Machines {
         present.map(|tracked| &tracked.machine)
     }
 
+    /// The members of the cluster that have stopped writing their entries, or have no engine.
+    pub(super) fn silent(&self, now: u64) -> impl Iterator<Item = &Machine> {
+        let silent = self.tracked.values().filter(move |tracked| {
+            now.saturating_sub(tracked.changed_at) >= PRESENCE_TIMEOUT_MS
+                || tracked.machine.engines == 0
+        });
+        silent.map(|tracked| &tracked.machine).filter(|machine| !machine.has_left())
+    }
+
     /// Whether every machine other than `own_number` is present or has left.
     pub(super) fn are_all_present(&self, own_number: u16, now: u64) -> bool {
         self.tracked.values().all(|tracked| {

@@ -1,8 +1,11 @@
 //! The procedures of docs/machines.md: machines join, leave and are cut off, and the shared store
 //! is lost or rolled back.
 
-use hsm_e2e::wait;
-use hsm_hosts::{Cluster, CommandOutput, Machine, Partition};
+use std::path::Path;
+
+use hsm_e2e::page::{self, Step};
+use hsm_e2e::{OpensslAuthority, wait};
+use hsm_hosts::{Cluster, ClusterOptions, CommandOutput, Machine, Partition};
 use serde_json::Value;
 
 use crate::fixture::{self, with_one_etcd};
@@ -220,4 +223,93 @@ fn a_partitioned_machine_signs_across_restarts_until_stale_for_expires() {
 
     cluster.network().heal();
     assert!(!has_key(isolated, "www"));
+}
+
+#[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2"]
+fn after_the_documented_replacement_the_cluster_survives_another_loss() {
+    let cluster = fixture::boot(ClusterOptions { machines: 4, ..ClusterOptions::default() });
+    let [first, second, lost, new] = [1, 2, 3, 4].map(|host| cluster.machine(host));
+    cluster.start_etcd();
+    cluster.bootstrap();
+    first.publish();
+    [second, lost].into_iter().for_each(Machine::join);
+    first.start_proxy();
+    let member = format!("the etcd member https://{}:2379 does not answer", lost.address());
+    let await_warnings = |expected: [bool; 2]| {
+        let is_as_expected =
+            |text: &str| ["machine 2 is silent", &member].map(|it| text.contains(it)) == expected;
+        wait::eventually("the proxy reports it", || {
+            is_as_expected(&first.run("curl -s 127.0.0.1:9443/readyz"))
+        });
+        wait::eventually("the commands report it", || {
+            is_as_expected(&first.store("status").stdout)
+                && is_as_expected(&first.hsm("cluster info").stdout)
+        });
+    };
+    lost.kill();
+    await_warnings([true, true]);
+
+    let certificates = cluster.path("etcd");
+    let names = format!("IP:{}", new.address());
+    OpensslAuthority::open(Path::new("openssl"), &certificates).issue(
+        "member-4",
+        &names,
+        "serverAuth,clientAuth",
+    );
+    let localize = |text: &str, machine: &Machine| {
+        text.replace("/etc/etcd/member", &format!("../etcd/member-{}", machine.number()))
+            .replace("/etc/etcd/", "../etcd/")
+            .replace(".pem", ".crt")
+            .replace("/var/lib/etcd/hsm", "etcd")
+            .replace("192.0.2.7", &first.address().to_string())
+            .replace("192.0.2.10", &new.address().to_string())
+            .replace("10.0.0.1", &new.address().to_string())
+    };
+    let mut exports = String::new();
+    let mut output = String::new();
+    for step in
+        page::steps(&[include_str!("../../../../docs/machines.md")], "### Replace a lost machine")
+    {
+        let Step::Command(line) = step else { continue };
+        let line = localize(&line, first);
+        if let Some(line) = line.strip_prefix("hsm --user admin ") {
+            eventually(|| first.hsm_as("alice", &line.replace(" N", " 2 --yes")));
+            await_warnings([false, true]);
+        } else if line.starts_with("export ") {
+            exports += &format!("{line}; ");
+        } else {
+            let id =
+                output.lines().find(|it| it.contains("host-3")).and_then(|it| it.split(',').next());
+            let line = line.replace("ID", id.unwrap_or_default());
+            output = first.run(&format!("{exports}until {line}; do sleep 1; done"));
+        }
+    }
+    let members = output.lines().find_map(|it| it.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap();
+    let (_, start) = include_str!("../../../../docs/shared-stores.md")
+        .split_once("\netcd --name=etcd-1")
+        .unwrap();
+    let flags = start.split_once("\n```").unwrap().0.replace("\\\n", "");
+    let flags =
+        flags.replace("\"etcd-1=https://10.0.0.1:2380,$others\"", members.trim_matches('"'));
+    let flags = format!("--name=etcd-4 {} --initial-cluster-state=existing", localize(&flags, new));
+    let flags: Vec<_> = flags.split_whitespace().map(str::to_owned).collect();
+    new.start("etcd", Path::new("etcd"), &flags);
+    cluster.etcd().await_member(new);
+    let [old_address, address] = [lost, new].map(|it| it.address().to_string());
+    for machine in [first, second, new] {
+        machine.configure_link(&machine.etcd_table().replace(&old_address, &address));
+    }
+    for machine in [first, second] {
+        machine.stop_link();
+        machine.start_link();
+    }
+    new.join();
+    await_warnings([false, false]);
+
+    second.kill();
+    create_key(new, "after-two-losses");
+    assert!(has_key(first, "after-two-losses"));
+    new.start_proxy();
+    eventually(|| new.curl(first, "/"));
 }
