@@ -247,6 +247,23 @@ mod tests {
     }
 
     #[test]
+    fn an_ambiguous_path_is_shown_with_its_readings() {
+        let explainer = Explainer::parse(
+            "[[site]]\nhost = 'a'\ncert = '/c'\nto = 'http://b'\n\
+             [[route]]\nsite = 'a'\npath = '/admin'\nallow = ['10.0.0.0/8']",
+        )
+        .unwrap();
+        for path in ["/Admin/Users", "/admin;a=b", "/a/..%2fadmin"] {
+            let request = Request::get(format!("https://a{path}")).body(()).unwrap();
+            let text = explainer.explain(request, [10, 0, 0, 1].into());
+            for expected in ["reading: the site", "reading: route /admin", "\nwhy ", "answer  400"]
+            {
+                assert!(text.contains(expected), "{expected}: {text}");
+            }
+        }
+    }
+
+    #[test]
     fn arguments_that_would_be_ignored_are_rejected() {
         assert!(url("https://[::1]:8443/a?b").is_ok() && header("X-A: 1").is_ok());
         for text in ["a.example/", "ftp://a/", "https://u:p@a/", "https://a:99999/"] {

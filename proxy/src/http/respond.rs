@@ -55,6 +55,8 @@ pub(crate) enum ForwardError {
     // Client errors.
     #[error("{0}")]
     BadRequest(&'static str),
+    #[error("the path is ambiguous")]
+    Ambiguous(Box<Ambiguity>),
     #[error("the method is not forwarded")]
     MethodNotAllowed,
     #[error("no site has this host name, or the site requires a separate connection")]
@@ -113,7 +115,29 @@ pub(crate) enum ForwardError {
     UpstreamConnection(super::upstream_error::UpstreamError),
 }
 
+/// The details of an ambiguous path, for `hsm-proxy explain`. Clients don't get them.
+#[derive(Debug)]
+pub(crate) struct Ambiguity {
+    pub(crate) reason: &'static str,
+    /// The conflicting readings, each with the index of its route.
+    pub(crate) readings: Vec<(Vec<u8>, Option<usize>)>,
+}
+
 impl ForwardError {
+    #[cold]
+    pub(crate) fn ambiguous(reason: &'static str) -> Self {
+        Self::Ambiguous(Box::new(Ambiguity { reason, readings: Vec::new() }))
+    }
+
+    /// Adds a reading and its route, if this is about an ambiguous path.
+    #[cold]
+    pub(crate) fn with_reading(mut self, path: &[u8], route: Option<usize>) -> Self {
+        if let Self::Ambiguous(ambiguity) = &mut self {
+            ambiguity.readings.push((path.to_vec(), route));
+        }
+        self
+    }
+
     /// Returns the error for a rate limit that allows the next request after `wait`.
     #[cold]
     pub(crate) fn limit(name: std::fmt::Arguments<'_>, wait: Duration) -> Self {
@@ -123,7 +147,7 @@ impl ForwardError {
     /// The status of the response.
     pub(crate) fn status(&self) -> StatusCode {
         match self {
-            Self::BadRequest(_) | Self::ClientGone => StatusCode::BAD_REQUEST,
+            Self::BadRequest(_) | Self::Ambiguous(_) | Self::ClientGone => StatusCode::BAD_REQUEST,
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests(_) | Self::PasswordQueueFull => StatusCode::TOO_MANY_REQUESTS,
@@ -173,6 +197,7 @@ impl ForwardError {
     fn text(&self) -> &'static str {
         match self {
             Self::BadRequest(reason) => reason,
+            Self::Ambiguous(_) => "the path is ambiguous",
             Self::ClientGone => "the request was aborted",
             Self::Loop => "the request was forwarded too often",
             Self::MethodNotAllowed => "this method is not forwarded",
@@ -207,6 +232,7 @@ impl ForwardError {
         matches!(
             self,
             Self::BadRequest(_)
+                | Self::Ambiguous(_)
                 | Self::BodyTooLarge
                 | Self::TooLargeToBuffer
                 | Self::BufferFull

@@ -90,7 +90,7 @@ impl Site {
     ///
     /// # Errors
     ///
-    /// [`ForwardError::BadRequest`] if one of its paths is ambiguous or invalid.
+    /// If one of its paths is ambiguous or invalid.
     #[inline]
     pub(crate) async fn resolve(
         &self,
@@ -364,7 +364,7 @@ impl AccessCheck<'_> {
     ///
     /// # Errors
     ///
-    /// [`ForwardError::BadRequest`] if the path could lead to another resource than it appears to:
+    /// [`ForwardError::Ambiguous`] if the path could lead to another resource than it appears to:
     /// the service may exempt `/public/`, and not resolve `/public/../admin`.
     pub(crate) fn canonical_target(&self) -> Result<String, ForwardError> {
         let raw = self.uri.path();
@@ -372,7 +372,11 @@ impl AccessCheck<'_> {
             raw.starts_with("//") || (self.merges_slashes && raw.contains("//"));
         let path = path::decode_unreserved(raw)
             .filter(|_| !has_empty_segment && !path::may_have_dot_segments(raw))
-            .ok_or(ForwardError::BadRequest("the path is ambiguous"))?;
+            .ok_or_else(|| {
+                ForwardError::ambiguous(
+                    "forward-auth may not resolve the path as the destination does",
+                )
+            })?;
         // The target of `OPTIONS *` would otherwise extend the host name.
         let path = path.strip_prefix('/').unwrap_or(&path);
         Ok(self.uri.query().map_or_else(|| format!("/{path}"), |query| format!("/{path}?{query}")))

@@ -50,7 +50,6 @@ use crate::prefix_map::PrefixMap;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
 
-const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous");
 pub(super) const INVALID: ForwardError = ForwardError::BadRequest("the path is not valid");
 
 /// The length in bytes up to which [`Routes::find_cheaply`] looks at a path.
@@ -186,7 +185,7 @@ impl Routes {
     ///
     /// # Errors
     ///
-    /// [`ForwardError::BadRequest`] if servers could read the path differently, and the
+    /// [`ForwardError::Ambiguous`] if servers could read the path differently, and the
     /// interpretations belong to routes that treat it differently.
     #[inline]
     pub(crate) fn find(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
@@ -246,7 +245,7 @@ impl Routes {
         reading.patterns.get_or_init(|| self.patterns.matching(reading.path))
     }
 
-    fn entry(&self, index: Option<usize>) -> Option<&RouteEntry> {
+    pub(crate) fn entry(&self, index: Option<usize>) -> Option<&RouteEntry> {
         index.map(|index| &self.entries[index])
     }
 
@@ -319,10 +318,16 @@ impl<'a, 'r> Lookup<'a, 'r> {
         let mut alternatives = Vec::new();
         for other in interpretations {
             budget.charge_pass(other)?;
-            let other = self.route_of(&Reading::new(other));
-            if other != index {
-                alternatives
-                    .push(Some(other).filter(|&it| routes.agree(index, it)).ok_or(AMBIGUOUS)?);
+            let route = self.route_of(&Reading::new(other));
+            if route != index {
+                if !routes.agree(index, route) {
+                    return Err(ForwardError::ambiguous(
+                        "these routes treat the request differently",
+                    )
+                    .with_reading(reading.path, index)
+                    .with_reading(other, route));
+                }
+                alternatives.push(route);
             }
         }
         if routes.restrictions(index).refuses {
@@ -363,10 +368,15 @@ impl<'a, 'r> Lookup<'a, 'r> {
         budget: &Budget,
     ) -> Result<Selection<'a>, ForwardError> {
         let entry = self.routes.entry(index);
+        let add_reading = |error: ForwardError| error.with_reading(reading.path, index);
         let path = match entry {
             None => PathAction::Keep,
-            Some(entry) if entry.selector.reroutes => return self.reroute(entry),
-            Some(entry) => path_action(entry, reading.path, self.request, budget)?,
+            Some(entry) if entry.selector.reroutes => {
+                return self.reroute(entry).map_err(add_reading);
+            }
+            Some(entry) => {
+                path_action(entry, reading.path, self.request, budget).map_err(add_reading)?
+            }
         };
         Ok(Selection::new(entry, path))
     }
@@ -479,8 +489,13 @@ impl<'p> Reading<'p> {
 
 impl From<TooManyInterpretations> for ForwardError {
     fn from(_: TooManyInterpretations) -> Self {
-        AMBIGUOUS
+        Self::ambiguous("the path has too many possible readings")
     }
+}
+
+#[cold]
+fn unsafe_rewrite() -> ForwardError {
+    ForwardError::ambiguous("the rewritten path could lead outside the route's target")
 }
 
 /// Indexes the routes without a pattern by their paths.
@@ -534,8 +549,10 @@ fn path_action(
         return with_query(directory).map(PathAction::Redirect);
     }
     match &route.rewrite {
-        Some(rewrite) => with_query(entry.rewritten(rewrite, raw, budget).ok_or(AMBIGUOUS)?)
-            .map(PathAction::Rewrite),
+        Some(rewrite) => {
+            with_query(entry.rewritten(rewrite, raw, budget).ok_or_else(unsafe_rewrite)?)
+                .map(PathAction::Rewrite)
+        }
         None if entry.rewrites_uri() => entry.new_target(request).map(PathAction::Rewrite),
         None => Ok(PathAction::Keep),
     }

@@ -83,7 +83,10 @@ impl<'a> Report<'a> {
                 }
                 self.add_destination(&resolution, head)
             }
-            Err(error) => format!("{}: {error}", error.status()),
+            Err(error) => {
+                self.add_ambiguity(&error);
+                format!("{}: {error}", error.status())
+            }
         };
         self.text + &line("answer", self.refusal.unwrap_or(answer))
     }
@@ -177,7 +180,20 @@ impl<'a> Report<'a> {
         }
     }
 
+    fn add_ambiguity(&mut self, error: &ForwardError) {
+        let ForwardError::Ambiguous(ambiguity) = error else { return };
+        for (path, route) in &ambiguity.readings {
+            self.add_path(
+                &String::from_utf8_lossy(path),
+                ", one reading",
+                self.site.routes.entry(*route),
+            );
+        }
+        self.add("why", ambiguity.reason);
+    }
+
     fn refuse(&mut self, error: &ForwardError) {
+        self.add_ambiguity(error);
         self.refusal.get_or_insert_with(|| format!("{}: {error}", error.status()));
     }
 

@@ -6,7 +6,7 @@ use http::uri::PathAndQuery;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    AMBIGUOUS, INVALID, Lookup, OtherPath, PathAction, PathKind, RouteEntry, Selection, Stage,
+    INVALID, Lookup, OtherPath, PathAction, PathKind, RouteEntry, Selection, Stage, unsafe_rewrite,
 };
 use crate::http::respond::ForwardError;
 use crate::http::{captures, path, variables};
@@ -22,7 +22,7 @@ impl RouteEntry {
         let requested = request.uri.path();
         let (mut target, added) = captures::target(template, requested, requested)
             .filter(|(path, _)| captures::keeps_structure(template, requested, path))
-            .ok_or(AMBIGUOUS)?;
+            .ok_or_else(unsafe_rewrite)?;
         let added = added.as_deref().map(|query| query.strip_suffix('?').unwrap_or(query));
         let kept = request.uri.query().filter(|_| !template.as_str().ends_with('?'));
         let queries = added.into_iter().chain(kept).filter(|query| !query.is_empty());

@@ -3,7 +3,7 @@
 
 use super::conditions::Acceptance;
 use super::restricted::RestrictedRoutes;
-use super::{AMBIGUOUS, Lookup, PathAction, Reading, Selection};
+use super::{Lookup, PathAction, Reading, Selection};
 use crate::config::Restrictions;
 use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
@@ -52,7 +52,11 @@ impl<'a> Lookup<'a, '_> {
                 if *restrictions != Restrictions::default()
                     && !selection.enforced().any(is_enforced)
                 {
-                    return Err(AMBIGUOUS);
+                    let reason = "an upstream that ignores case, parameters or encoding could \
+                                  bypass the second route's access control";
+                    return Err(ForwardError::ambiguous(reason)
+                        .with_reading(normalized.path, selected)
+                        .with_reading(interpretation, rival));
                 }
                 selection.add_reading(routes.entry(rival));
             }
