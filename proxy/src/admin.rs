@@ -2,6 +2,7 @@
 //! plain HTTP/1.1, without authentication.
 
 pub(crate) mod engine_status;
+mod findings;
 mod readiness;
 pub(crate) mod status;
 
@@ -29,6 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::engine_status::{EngineStatus, StatusCollector};
+use crate::admin::findings::Findings;
 use crate::admin::status::{PAGE, Status, page};
 use crate::certs;
 use crate::certs::health::{Health, SiteProblem};
@@ -84,8 +86,9 @@ impl Admin {
     /// Serves requests until the worker exits. While the proxy drains, `/readyz` returns 503.
     pub(crate) async fn serve(self, shutdown: Shutdown) {
         let status = Rc::clone(&self.status);
+        let drain = shutdown.clone();
         let _sampler = SamplerTask(tokio::task::spawn_local(async move {
-            tokio::join!(status.run_sampler(), status.readiness.run_probes());
+            tokio::join!(status.run_sampler(&drain), status.readiness.run_probes());
         }));
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
@@ -167,6 +170,7 @@ async fn handle_request(
             let draining = shutdown.is_requested();
             let verdict = status.readiness.verdict(&engine_status, draining).await;
             let generation = Arc::clone(&sources.generation.borrow());
+            let findings = status.findings(verdict.as_ref().err(), &engine_status, &generation);
             let status =
                 if verdict.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             // `/readyz` accepts any `Host`, because probes send arbitrary ones. That exposes it to
@@ -178,6 +182,7 @@ async fn handle_request(
                 draining,
                 &engine_status,
                 &generation.health(),
+                &findings,
                 max_problems,
             );
             respond(status, "application/json", text)
@@ -189,6 +194,7 @@ async fn handle_request(
             let mut page = Page::default();
             page.gauge("hsm_proxy_ready", "Whether a new handshake works on at least one site.")
                 .value(u8::from(verdict.is_ok()));
+            status.findings(verdict.as_ref().err(), &engine_status, &generation).write(&mut page);
             sources.metrics.write(&mut page);
             engine_status.write(&mut page);
             generation.health().write(&mut page);
@@ -265,6 +271,7 @@ fn readiness(
     draining: bool,
     engine_status: &EngineStatus,
     health: &Health,
+    findings: &Findings,
     max_problems: usize,
 ) -> String {
     let engines: Vec<String> = engine_status
@@ -282,7 +289,7 @@ fn readiness(
         .collect();
     // Engine problems affect all sites.
     let engine_problems = engine_status.engine_problems().into_iter().map(|problem| {
-        let engine = quoted(problem.engine);
+        let engine = quoted(&problem.engine);
         let kind = problem.problem;
         let text = quoted(&problem.text);
         format!("{{\"site\":\"*\",\"engine\":{engine},\"problem\":\"{kind}\",\"text\":{text}}}")
@@ -290,7 +297,7 @@ fn readiness(
     let problems: Vec<String> = health
         .errors()
         .map(|SiteProblem { site, problem, .. }| {
-            let kind = problem.kind();
+            let kind = problem.kind().label();
             let text = quoted(&problem.to_string());
             format!("{{\"site\":{},\"problem\":\"{kind}\",\"text\":{text}}}", quoted(site))
         })
@@ -300,10 +307,13 @@ fn readiness(
     let ready = failure.is_none();
     let reason = failure.filter(|_| max_problems > 0);
     let reason = reason.map(|text| format!("\"reason\":{},", quoted(text))).unwrap_or_default();
+    // This can't fail: findings have only strings.
+    let summary = serde_json::to_string(&findings.summary(max_problems)).unwrap_or_default();
+    let summary = summary.trim_matches(['{', '}']);
     format!(
         "{{\"ready\":{ready},{reason}\"draining\":{draining},\"silent-workers\":{},\
          \"engines\":[{}],\"failing-sites\":{},\
-         \"stale-certificates\":{},\"problems\":[{}]}}\n",
+         \"stale-certificates\":{},{summary},\"problems\":[{}]}}\n",
         engine_status.unresponsive_workers,
         engines.join(","),
         health.failing,
@@ -329,13 +339,17 @@ mod tests {
         let problems = vec![SiteProblem { site, problem: Problem::Key(reason), expires_at: None }];
         let health = Health { problems, failing: 1, ..Health::default() };
         assert_eq!(
-            readiness(None, false, &engine_status, &health, 1),
+            readiness(None, false, &engine_status, &health, &Findings::default(), 1),
             "{\"ready\":true,\"draining\":false,\"silent-workers\":0,\
              \"engines\":[{\"engine\":\"/run/e.sock\",\"up\":true,\
              \"state\":\"a \\\"b\\\" \"}],\"failing-sites\":1,\"stale-certificates\":0,\
+             \"verdict\":\"ok\",\"finding-count\":0,\"findings\":[],\
              \"problems\":[{\"site\":\"a.example\",\
              \"problem\":\"no-key\",\"text\":\"\\\"no\\\" key\"}]}\n"
         );
-        assert!(readiness(None, false, &engine_status, &health, 0).ends_with("\"problems\":[]}\n"));
+        assert!(
+            readiness(None, false, &engine_status, &health, &Findings::default(), 0)
+                .ends_with("\"problems\":[]}\n")
+        );
     }
 }

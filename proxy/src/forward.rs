@@ -450,11 +450,16 @@ impl Client {
         let mut record = self.recorder.begin(&self.connection, &request.clone().into_parts().0);
         record.set_status(status.as_u16());
         record.add_sent(refusal.answer().1);
-        self.report_refusal(*status, reason);
+        self.report_refusal(None, *status, reason);
     }
 
-    fn report_refusal(&self, status: StatusCode, reason: &dyn Display) {
+    fn report_refusal(&self, site: Option<&str>, status: StatusCode, reason: &dyn Display) {
         let client = self.connection.remote.ip();
-        self.recorder.refused_requests.refused(client, RefusedRequest::from_status(status), reason);
+        self.recorder.refused_requests.refused(
+            client,
+            site,
+            RefusedRequest::from_status(status),
+            reason,
+        );
     }
 }

@@ -136,7 +136,7 @@ impl Generation {
             clients.flat_map(move |it| it.problems(now)).map(move |problem| (site.name(), problem))
         });
         let directories = self.directories().flat_map(|(site, directory)| {
-            directory.expiry_warnings(now).into_iter().map(move |problem| (site, problem))
+            directory.warnings(now).into_iter().map(move |problem| (site, problem))
         });
         let outgoing = self.dependencies.iter();
         let outgoing = outgoing.filter_map(|(table, it)| Some((&**table, it.problem(now)?)));

@@ -16,6 +16,7 @@ mod commands;
 mod disk;
 mod file_loader;
 mod files;
+mod finding;
 mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]

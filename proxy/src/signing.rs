@@ -7,6 +7,7 @@ mod budgeted_key;
 mod certificate_keys;
 pub(crate) mod engine_keys;
 mod engine_time;
+pub(crate) mod findings;
 pub(crate) mod in_progress;
 pub(crate) mod keys;
 mod objects;

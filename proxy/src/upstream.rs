@@ -60,7 +60,7 @@ use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
 
 pub(crate) use body::UpstreamBody;
-pub(crate) use checks::HealthChecks;
+pub(crate) use checks::{HealthChecks, check_once};
 #[cfg(test)]
 pub(crate) use executor::Executor;
 #[cfg(any(test, feature = "fuzzing"))]

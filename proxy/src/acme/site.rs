@@ -316,6 +316,8 @@ impl AcmeClient {
     ) -> Result<(), AcmeError> {
         let metrics_name = match site.storage {
             Storage::Files(_) => {
+                self.metrics
+                    .set_reason(&site.name, outcome.as_ref().err().map(ToString::to_string));
                 self.metrics.set_success(&site.name, outcome.is_ok());
                 &site.name
             }

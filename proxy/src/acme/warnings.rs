@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use super::account_key::AccountKey;
 use super::block_on;
 use super::directory::Directory;
-use super::error::{AcmeError, printable};
+use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::renewal::default_renewal_time;
 use super::site::AcmeSite;
@@ -21,6 +21,7 @@ use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
 use crate::config::{AcmeSettings, ChallengeKind, Config, SiteSettings};
 use crate::file_io;
+use crate::finding::Finding;
 use crate::signing::keys::KeySource;
 use crate::signing::{CertificateKeys, SharedObjects};
 
@@ -171,7 +172,7 @@ pub(super) fn stored_sites(objects: &dyn SharedObjects) -> Result<Vec<StoredSite
 }
 
 fn failure_warning(site: &str, failure: &str) -> String {
-    format!("acme: {site}: the last order failed: {}", printable(failure))
+    format!("acme: {site}: {}", Finding::failed_order(site, failure).cause)
 }
 
 /// Returns a warning for each setting that conflicts with the CA's directory.

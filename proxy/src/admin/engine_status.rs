@@ -9,6 +9,8 @@ use keycore_wire::{DeviceStatus, MonitoringReport, StoreStatus};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use crate::finding::{Finding, Kind};
+use crate::signing::findings;
 use crate::signing::keys::{KeySource, SignerStatus, SigningCounts};
 
 /// Timeout for a worker's reply. A worker that misses it isn't serving its clients either.
@@ -56,8 +58,8 @@ pub(crate) struct EngineStatus {
 
 /// A problem of an engine that does not stop all its handshakes.
 #[derive(serde::Serialize)]
-pub(crate) struct EngineProblem<'a> {
-    pub(crate) engine: &'a str,
+pub(crate) struct EngineProblem {
+    pub(crate) engine: String,
     /// `store` if the shared store fails now, `device` if a device does, and `engine-warning` if
     /// something will fail later.
     pub(crate) problem: &'static str,
@@ -135,32 +137,34 @@ impl StatusQueries {
 }
 
 impl EngineStatus {
-    pub(crate) fn engine_problems(&self) -> Vec<EngineProblem<'_>> {
-        let mut problems = Vec::new();
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let down = self.signers.iter().filter(|signer| !signer.up);
+        let mut all: Vec<_> = down
+            .map(|it| {
+                Finding::warning(Kind::EngineDown, &it.name, it.cause.as_ref().unwrap_or(&it.state))
+            })
+            .collect();
         for (engine, status) in &self.stores {
-            problems.extend(status.problem.as_ref().map(|reason| {
-                let text = match status.signs_for_secs {
-                    Some(0) => format!("signing has stopped: {reason}"),
-                    Some(secs) if !status.is_in_contact => {
-                        format!("signing stops in {secs} s: {reason}")
-                    }
-                    _ => reason.clone(),
-                };
-                EngineProblem { engine, problem: "store", text }
-            }));
-            let warning = |text| EngineProblem { engine, problem: "engine-warning", text };
-            problems.extend(status.warning.clone().map(warning));
+            all.extend(findings::of_store(engine, status));
+            all.extend(
+                status.warning.iter().map(|it| Finding::warning(Kind::EngineWarning, engine, it)),
+            );
         }
         for (engine, device) in &self.devices {
-            let entry = |problem, text: &String| EngineProblem {
-                engine,
-                problem,
-                text: format!("device {}: {text}", device.name),
-            };
-            problems.extend(device.problem.iter().map(|text| entry("device", text)));
-            problems.extend(device.warnings.iter().map(|text| entry("engine-warning", text)));
+            all.extend(findings::of_device(engine, device, &self.devices));
         }
-        problems
+        all
+    }
+
+    pub(crate) fn engine_problems(&self) -> Vec<EngineProblem> {
+        let findings = self.findings().into_iter().filter(|it| it.kind != Kind::EngineDown);
+        findings
+            .map(|it| EngineProblem {
+                engine: it.subject,
+                problem: it.kind.label(),
+                text: it.cause,
+            })
+            .collect()
     }
 
     fn add(&mut self, signers: Vec<SignerStatus>) {

@@ -87,20 +87,10 @@ impl Readiness {
         if draining {
             return Err("the proxy is draining".into());
         }
-        if engines.unresponsive_workers > 0 {
-            return Err("a worker is not responding".into());
+        if let Some(reason) = obstacle(engines, &generation) {
+            return Err(reason.into());
         }
-        if generation.has_document == Some(false) {
-            return Err("no configuration from the controller is in use yet".into());
-        }
-        if generation.sites.is_empty() {
-            let is_ready = generation.sites.has_passthroughs() || generation.has_document.is_some();
-            return if is_ready { Ok(()) } else { Err("no site is configured".into()) };
-        }
-        if !engines.ready {
-            return Err("no engine is usable".into());
-        }
-        if generation.has_only_plain_sites {
+        if generation.sites.is_empty() || generation.has_only_plain_sites {
             return Ok(());
         }
         let now = OffsetDateTime::now_utc();
@@ -276,6 +266,20 @@ impl Probes<'_> {
             }
         }
         false
+    }
+}
+
+/// Returns why the proxy is not ready, if that is certain without a probe.
+pub(super) fn obstacle(engines: &EngineStatus, generation: &Generation) -> Option<&'static str> {
+    if engines.unresponsive_workers > 0 {
+        Some("a worker is not responding")
+    } else if generation.has_document == Some(false) {
+        Some("no configuration from the controller is in use yet")
+    } else if generation.sites.is_empty() {
+        let is_ready = generation.sites.has_passthroughs() || generation.has_document.is_some();
+        (!is_ready).then_some("no site is configured")
+    } else {
+        (!engines.ready).then_some("no engine is usable")
     }
 }
 

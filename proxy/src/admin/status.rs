@@ -15,7 +15,10 @@ use std::time::Duration;
 use time::OffsetDateTime;
 
 use crate::admin::Sources;
+use crate::admin::engine_status::EngineStatus;
+use crate::admin::findings::{Findings, Monitor};
 use crate::admin::readiness::Readiness;
+use crate::generation::Generation;
 use crate::shutdown::Shutdown;
 use history::History;
 pub(crate) use page::PAGE;
@@ -33,6 +36,7 @@ pub(crate) struct Status {
     pub(super) readiness: Readiness,
     started: OffsetDateTime,
     history: RefCell<History>,
+    monitor: RefCell<Monitor>,
 }
 
 impl Status {
@@ -43,11 +47,12 @@ impl Status {
             sources,
             started: OffsetDateTime::now_utc(),
             history: RefCell::new(History::new(capacity)),
+            monitor: RefCell::default(),
         }
     }
 
     /// Takes a sample every [`INTERVAL`]. Never returns.
-    pub(crate) async fn run_sampler(&self) {
+    pub(crate) async fn run_sampler(&self, shutdown: &Shutdown) {
         let mut sampler = Sampler::new();
         let mut ticks = tokio::time::interval(INTERVAL);
         // Missed ticks need no catching up, because each sample records its own duration.
@@ -58,6 +63,10 @@ impl Status {
             let engine_status = self.sources.engine_status.all().await;
             let generation = Arc::clone(&self.sources.generation.borrow());
             let now = OffsetDateTime::now_utc();
+            if !shutdown.is_requested() {
+                let mut monitor = self.monitor.borrow_mut();
+                monitor.sample(&self.sources.metrics, &engine_status, &generation);
+            }
             sampler.sample(
                 now,
                 &self.sources.metrics,
@@ -68,6 +77,21 @@ impl Status {
         }
     }
 
+    /// Returns all findings. `failure` is the reason why the proxy is not ready.
+    pub(super) fn findings(
+        &self,
+        failure: Option<&Arc<str>>,
+        engines: &EngineStatus,
+        generation: &Generation,
+    ) -> Findings {
+        self.monitor.borrow().findings(
+            failure.map(Arc::as_ref),
+            &self.sources.metrics,
+            engines,
+            generation,
+        )
+    }
+
     /// Returns the body of `/status.json`: the current state, plus the samples and events after
     /// `since` (Unix time in milliseconds).
     pub(crate) async fn json(&self, shutdown: &Shutdown, since: u64) -> String {
@@ -76,12 +100,14 @@ impl Status {
         let generation = Arc::clone(&self.sources.generation.borrow());
         let now = OffsetDateTime::now_utc();
         let history = self.history.borrow();
+        let findings = self.findings(failure.as_ref(), &engine_status, &generation);
         let report = report::Report::new(
             &report::Sources {
                 metrics: &self.sources.metrics,
                 engine_status: &engine_status,
                 generation: &generation,
                 history: &history,
+                findings: &findings,
                 failure: failure.as_deref(),
                 workers: self.sources.engine_status.workers(),
             },

@@ -15,8 +15,9 @@ use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
 
-use crate::certs::health::{Dependency, Validity};
+use crate::certs::health::{Defects, Dependency, Validity, is_issued_by};
 use crate::config::HostPattern;
+use crate::file_io;
 use crate::signing::keys::spki_sha256;
 
 /// A certificate chain from a PEM file, leaf first.
@@ -28,6 +29,7 @@ pub struct Chain {
     not_after: OffsetDateTime,
     names: Vec<Box<str>>,
     expiring_issuers: Vec<Dependency>,
+    pub(crate) defects: Defects,
 }
 
 /// A file that holds no usable certificate chain.
@@ -102,7 +104,10 @@ impl Chain {
 
     /// Parses the content of the file at `path`.
     pub(crate) fn from_pem(pem: &[u8], path: &Path) -> Result<Self, ChainError> {
-        Self::from_der(parse_pem(pem, path)?, path)
+        let mut chain = Self::from_der(parse_pem(pem, path)?, path)?;
+        chain.defects.is_issuer_trusted = chain.defects.wrong_issuer.is_some()
+            && parse(chain.leaf()).is_ok_and(|leaf| is_issued_by_own_root(&leaf, path));
+        Ok(chain)
     }
 
     /// Parses a non-empty list of certificates. `path` is used in error messages.
@@ -127,7 +132,8 @@ impl Chain {
         let not_after = validity.not_after.to_datetime();
         let names = names(&parsed);
         let expiring_issuers = expiring_issuers(&parsed, &issuers);
-        Ok(Self { spki, not_before, not_after, names, expiring_issuers, certificates })
+        let defects = Defects::new(&parsed, &issuers);
+        Ok(Self { spki, not_before, not_after, names, expiring_issuers, defects, certificates })
     }
 
     /// The certificates, in the file's order.
@@ -190,25 +196,31 @@ impl Chain {
 
 /// Returns the intermediates that expire before the leaf, and have no later version in the chain.
 /// Only the leaf's issuer is required, because clients may have another path above it.
+/// A root counts only as the leaf's issuer, and is not required: clients use their own copy.
 fn expiring_issuers(
     leaf: &X509Certificate<'_>,
     issuers: &[X509Certificate<'_>],
 ) -> Vec<Dependency> {
     let not_after =
         |certificate: &X509Certificate<'_>| certificate.validity().not_after.timestamp();
+    let is_root = |it: &X509Certificate<'_>| it.issuer().as_raw() == it.subject().as_raw();
+    let is_direct = |it: &X509Certificate<'_>| it.subject().as_raw() == leaf.issuer().as_raw();
     let expiring = issuers.iter().filter(|issuer| {
         let name = issuer.subject().as_raw();
         let is_superseded = issuers
             .iter()
             .any(|other| other.subject().as_raw() == name && not_after(other) > not_after(issuer));
-        not_after(issuer) < not_after(leaf) && issuer.issuer().as_raw() != name && !is_superseded
+        not_after(issuer) < not_after(leaf)
+            && (!is_root(issuer) || is_direct(issuer))
+            && !is_superseded
     });
     let dependencies = expiring.map(|issuer| {
-        let subject = format!("the intermediate certificate ({})", issuer.subject());
+        let role = if is_root(issuer) { "root" } else { "intermediate" };
+        let subject = format!("the {role} certificate ({})", issuer.subject());
         let valid_from = Some(issuer.validity().not_before.timestamp());
         Dependency {
             expiry: Expiry::new(subject, valid_from, not_after(issuer)),
-            is_required: issuer.subject().as_raw() == leaf.issuer().as_raw(),
+            is_required: is_direct(issuer) && !is_root(issuer),
         }
     });
     dependencies.collect()
@@ -263,6 +275,24 @@ pub(crate) fn missing_intermediates(leaf: &X509Certificate<'_>) -> Option<String
              clients trust it directly"
         )
     })
+}
+
+/// Whether the issuer is the root in `ca.pem` beside the file, where `hsm setup` puts its own CA.
+/// Clients must trust that root directly, so the chain is complete. Blocks.
+pub(crate) fn is_issued_by_own_root(leaf: &X509Certificate<'_>, file: &Path) -> bool {
+    let path = file.with_file_name("ca.pem");
+    let pem = file_io::call(&path, |path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE));
+    let roots = pem.ok().and_then(|pem| parse_pem(&pem, &path).ok()).unwrap_or_default();
+    let root = roots.first().and_then(|der| parse(der).ok());
+    root.is_some_and(|root| is_issued_by(leaf, &root) && is_issued_by(&root, &root))
+}
+
+/// Returns the organization and the common name of the issuer, like "Let's Encrypt E6".
+pub(crate) fn issuer_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let leaf = parse(certificate).ok()?;
+    let parts = leaf.issuer().iter_organization().chain(leaf.issuer().iter_common_name());
+    let parts: Vec<_> = parts.filter_map(|part| part.as_str().ok()).collect();
+    Some(if parts.is_empty() { leaf.issuer().to_string() } else { parts.join(" ") })
 }
 
 fn names(certificate: &X509Certificate<'_>) -> Vec<Box<str>> {

@@ -121,6 +121,8 @@ struct Shard {
 type SharedLookup = OnceCell<LookupResult<Arc<LoadedCertificate>>>;
 
 struct CacheEntry {
+    /// Why the file's current content is not served instead.
+    rejected: Option<LookupError>,
     certificate: Arc<LoadedCertificate>,
     expires: Duration,
 }
@@ -287,6 +289,7 @@ impl CertificateDirectory {
             Source::Cluster(cluster) => cluster.fetch(host, &self.keys, previous.clone()).await,
         };
         let is_usable = outcome.is_ok();
+        let rejected = outcome.as_ref().err().cloned();
         self.lookups.count(match &outcome {
             Ok(Some(_)) => Lookup::Read,
             Ok(None) => Lookup::Absent,
@@ -318,7 +321,7 @@ impl CertificateDirectory {
             Ok(Some(certificate)) => {
                 let certificate = Arc::clone(certificate);
                 shard.negative.pop(host);
-                shard.cached.put(host.clone(), CacheEntry { certificate, expires });
+                shard.cached.put(host.clone(), CacheEntry { rejected, certificate, expires });
             }
             // Not cached: overload says nothing about the name.
             Err(LookupError::Busy) => {}

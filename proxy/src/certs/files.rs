@@ -11,7 +11,9 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
-use crate::certs::health::{Dependency, KeyState, KnownKeys, Problem, Validity};
+use crate::certs::health::{
+    Defects, Dependency, KeyState, KnownKeys, Problem, Validity, is_issued_by,
+};
 use crate::certs::retained::RetainedChain;
 use crate::config::HostPattern;
 use crate::file_loader::FileLoader;
@@ -25,11 +27,13 @@ pub(crate) struct CertificateFiles {
 }
 
 /// One certificate chain, ready to be served.
+#[derive(Clone)]
 pub(crate) struct LoadedCertificate {
     pub(crate) certified_key: Arc<CertifiedKey>,
     /// The validity period of the leaf certificate.
     pub(crate) validity: Validity,
     expiring_issuers: Box<[Dependency]>,
+    pub(crate) defects: Defects,
     /// The certificate's names. Empty for a certificate from a directory, which is only used for
     /// the name that it was looked up for.
     pub(crate) names: Box<[Box<str>]>,
@@ -57,11 +61,8 @@ pub(crate) enum HostCertificateError {
     InvalidFile(PathBuf, u64),
     #[error("the certificate in {} is not for {host}; its names: {names}", .path.display())]
     NameMismatch { path: PathBuf, host: HostPattern, names: String },
-    #[error(
-        "the certificate in {} expired on {}, and the previous one is valid",
-        .0.display(), .1.date()
-    )]
-    Expired(PathBuf, OffsetDateTime),
+    #[error("{}: {}", .0.display(), .1)]
+    Unusable(PathBuf, Problem),
     #[error("{}: {source}", .path.display())]
     TestSignature { path: PathBuf, source: ProofError },
 }
@@ -181,6 +182,9 @@ impl LoadedCertificate {
         keys: &dyn KeySource,
         previous: Option<&Self>,
     ) -> Result<Self, HostCertificateError> {
+        if chain.defects.is_leaf_misplaced {
+            return Err(HostCertificateError::Unusable(path.to_owned(), Problem::LeafNotFirst));
+        }
         if !chain.covers(host) {
             let path = path.to_owned();
             let host = host.clone();
@@ -188,13 +192,29 @@ impl LoadedCertificate {
             return Err(HostCertificateError::NameMismatch { path, host, names });
         }
         let loaded = Self { names: Box::default(), ..Self::new(chain, None, keys)? };
+        let loaded = previous.and_then(|it| loaded.with_trust_from(it)).unwrap_or(loaded);
         if let Some(previous) = previous {
             loaded.check_replacement(previous, path, host, keys)?;
         }
         Ok(loaded)
     }
 
-    /// Fails if this certificate is unusable for clients while `previous` has not expired.
+    /// Returns a copy whose unrelated CAs count as superfluous, if `previous` has the same issuer
+    /// and has needed no intermediate.
+    pub(crate) fn with_trust_from(&self, previous: &Self) -> Option<Self> {
+        self.defects.wrong_issuer.as_ref().filter(|_| !self.defects.is_issuer_trusted)?;
+        let leaf = parse(self.certified_key.cert.first()?).ok()?;
+        let mut chain = previous.certified_key.cert.iter().filter_map(|der| parse(der).ok());
+        let old = chain.next()?;
+        let is_trusted = old.issuer().as_raw() == leaf.issuer().as_raw()
+            && (previous.defects.wrong_issuer.is_none() || previous.defects.is_issuer_trusted)
+            && chain.all(|it| !is_issued_by(&old, &it) || is_issued_by(&it, &it));
+        let mut copy = is_trusted.then(|| self.clone())?;
+        copy.defects.is_issuer_trusted = true;
+        Some(copy)
+    }
+
+    /// Fails if this certificate is worse for clients than `previous`, which has not expired.
     fn check_replacement(
         &self,
         previous: &Self,
@@ -203,12 +223,15 @@ impl LoadedCertificate {
         keys: &dyn KeySource,
     ) -> Result<(), HostCertificateError> {
         let now = OffsetDateTime::now_utc();
-        let not_after = self.validity.not_after;
         if previous.validity.not_after < now {
             return Ok(());
         }
-        if not_after < now {
-            return Err(HostCertificateError::Expired(path.to_owned(), not_after));
+        let worst = |it: &Self| {
+            it.all_problems(Side::Server, &KnownKeys::default(), now).max_by_key(Problem::severity)
+        };
+        let tolerated = worst(previous).map_or(0, |problem| problem.severity());
+        if let Some(problem) = worst(self).filter(|problem| problem.severity() > tolerated) {
+            return Err(HostCertificateError::Unusable(path.to_owned(), problem));
         }
         if self.key == previous.key {
             return Ok(());
@@ -250,6 +273,18 @@ impl LoadedCertificate {
         self.validity.problems(&self.key_state(keys), now).chain(issuers)
     }
 
+    /// Like [`Self::problems`], with the chain's defects. Those don't affect readiness, because the
+    /// handshake succeeds for clients that have the missing issuer.
+    pub(crate) fn all_problems(
+        &self,
+        side: Side,
+        keys: &KnownKeys,
+        now: OffsetDateTime,
+    ) -> impl Iterator<Item = Problem> + use<'_> {
+        let others = self.problems(keys, now).filter(|_| !self.defects.is_leaf_misplaced);
+        self.defects.problem(side, now).into_iter().chain(others)
+    }
+
     /// Returns when the certificate expires or its key is deleted, whichever is earlier.
     pub(crate) fn usable_until(&self, keys: &KnownKeys) -> OffsetDateTime {
         self.validity.usable_until(&self.key_state(keys))
@@ -278,6 +313,7 @@ impl LoadedCertificate {
             certified_key: Arc::new(certified_key),
             validity: chain.validity(),
             expiring_issuers: chain.expiring_issuers().into(),
+            defects: chain.defects.clone(),
             names: chain.names().into(),
             key: chain.spki_sha256(),
             stamp,

@@ -1,6 +1,7 @@
 //! Certificate health, as reported by the log, `/readyz`, the metrics, the status page and
 //! `hsm-proxy check`.
 
+mod defects;
 mod dependency;
 mod known_keys;
 mod summary;
@@ -14,7 +15,9 @@ use time::{Duration, OffsetDateTime};
 use crate::certs::chain::{abbreviate_names, names_cover};
 use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
+use crate::finding::{Finding, Kind};
 
+pub(crate) use defects::{Defects, is_issued_by};
 pub(crate) use dependency::Dependency;
 pub(crate) use known_keys::{KeyState, KnownKeys};
 pub(crate) use summary::{CurrentHealth, Expiry, Health, LoggedProblems, SiteProblem};
@@ -28,6 +31,14 @@ const EXPIRY_WARNING_PERIOD: Duration = Duration::days(14);
 pub(crate) enum Problem {
     /// The key can't sign, for this reason.
     Key(Arc<str>),
+    /// The file begins with a CA's certificate, whose key the engines don't have.
+    LeafNotFirst,
+    /// The chain has another of the [`Defects`].
+    BrokenChain(Arc<str>),
+    /// The file has lost the leaf's issuer, or has another CA. Clients may trust the issuer itself.
+    NoIntermediates(Arc<str>),
+    /// The certificate for one of a directory's names is unusable. The text begins with that name.
+    Lookup(Arc<str>),
     Expired(OffsetDateTime),
     NotYetValid(OffsetDateTime),
     /// The certificate does not cover this host of the site. The text has the names that it covers.
@@ -62,22 +73,33 @@ impl Problem {
     /// Whether clients are refused, or get an older certificate than the one in the file. Otherwise
     /// it is a warning.
     pub(crate) fn is_error(&self) -> bool {
-        !matches!(self, Self::KeyExpires(_) | Self::ExpiresSoon(_) | Self::DependencyExpires(_))
+        self.severity() > 0 || self.is_stale()
+    }
+
+    pub(crate) fn finding(&self, site: &str) -> Finding {
+        match self.severity() {
+            0 => Finding::warning(self.kind(), site, self),
+            _ => Finding::critical(self.kind(), site, self),
+        }
     }
 
     /// The impact on clients; 0 if they notice nothing.
     pub(crate) fn severity(&self) -> u8 {
         match self {
-            Self::Key(_) | Self::Pending(_) => 3,
+            Self::Key(_) | Self::Pending(_) | Self::LeafNotFirst => 4,
             // Users can click through a browser warning, and some programs verify nothing.
-            Self::Expired(_) | Self::NotYetValid(_) | Self::DependencyExpired(_) => 2,
+            Self::Expired(_) | Self::NotYetValid(_) | Self::DependencyExpired(_) => 3,
+            // Some browsers fetch a missing intermediate.
+            Self::BrokenChain(_) => 2,
             Self::NameMismatch(..) => 1,
             Self::File(file) => match file.effect {
-                Effect::AllRefused => 3,
-                Effect::SomeRefused => 2,
+                Effect::AllRefused => 4,
+                Effect::SomeRefused => 3,
                 Effect::Substituted => 0,
             },
             Self::Stale { .. }
+            | Self::NoIntermediates(_)
+            | Self::Lookup(_)
             | Self::KeyExpires(_)
             | Self::ExpiresSoon(_)
             | Self::DependencyExpires(_) => 0,
@@ -92,28 +114,31 @@ impl Problem {
         )
     }
 
-    /// Returns the label used in metrics and in JSON.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> Kind {
         match self {
-            Self::Key(_) => "no-key",
-            Self::Expired(_) | Self::DependencyExpired(_) => "expired",
-            Self::NotYetValid(_) => "not-yet-valid",
-            Self::NameMismatch(..) => "other-name",
-            Self::Pending(_) => "no-certificate",
-            Self::Stale { .. } => "stale",
-            Self::File(file) if file.effect == Effect::Substituted => "stale-file",
-            Self::File(_) => "unusable-file",
-            Self::KeyExpires(_) => "key-ends",
-            Self::ExpiresSoon(_) | Self::DependencyExpires(_) => "expires-soon",
+            Self::Key(_) => Kind::NoKey,
+            Self::LeafNotFirst | Self::BrokenChain(_) => Kind::BrokenChain,
+            Self::NoIntermediates(_) => Kind::NoIntermediates,
+            Self::Expired(_) | Self::DependencyExpired(_) => Kind::Expired,
+            Self::NotYetValid(_) => Kind::NotYetValid,
+            Self::NameMismatch(..) => Kind::OtherName,
+            Self::Pending(_) => Kind::NoCertificate,
+            Self::Stale { .. } => Kind::Stale,
+            Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
+            Self::File(_) | Self::Lookup(_) => Kind::UnusableFile,
+            Self::KeyExpires(_) => Kind::KeyEnds,
+            Self::ExpiresSoon(_) | Self::DependencyExpires(_) => Kind::ExpiresSoon,
         }
     }
 
     /// The key for deduplicating a site's log lines: the kind of problem and, for a stale
     /// certificate or a dependency, the cause.
-    fn log_key(&self) -> (&'static str, Arc<str>) {
+    fn log_key(&self) -> (Kind, Arc<str>) {
         match self {
             Self::Stale { kind, .. } => (self.kind(), (*kind).into()),
             Self::DependencyExpired(text)
+            | Self::BrokenChain(text)
+            | Self::Lookup(text)
             | Self::DependencyExpires(text)
             | Self::File(FileProblem { reason: text, .. }) => (self.kind(), Arc::clone(text)),
             problem => (problem.kind(), Arc::default()),
@@ -124,7 +149,11 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::LeafNotFirst => f.write_str("the file begins with a CA, not with the leaf"),
             Self::Key(reason)
+            | Self::BrokenChain(reason)
+            | Self::NoIntermediates(reason)
+            | Self::Lookup(reason)
             | Self::File(FileProblem { reason, .. })
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
@@ -142,7 +171,7 @@ impl fmt::Display for Problem {
             Self::KeyExpires(time) => write!(
                 f,
                 "the certificate's key was rotated and is deleted on {}, before the certificate \
-                 expires: get a certificate for the new key before that",
+                 expires",
                 format_time(*time)
             ),
             Self::ExpiresSoon(time) => write!(f, "the certificate expires on {}", time.date()),

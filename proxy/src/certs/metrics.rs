@@ -31,7 +31,7 @@ impl Collector for Health {
             .problems
             .iter()
             .take(MAX_LISTED)
-            .map(|entry| (&*entry.site, entry.problem.kind()))
+            .map(|entry| (&*entry.site, entry.problem.kind().label()))
             .collect();
         for (site, problem) in unique {
             problems.series(&[("site", site), ("problem", problem)], 1);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
+use crate::certs::chain::{missing_intermediates, parse};
 use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
 use crate::certs::interim::InterimCertificate;
@@ -37,6 +38,8 @@ pub(crate) struct ServedCertificate {
     pub(crate) name_problems: Vec<Problem>,
     /// Set if this certificate is served instead of the one in the file.
     pub(crate) rejected: Option<RejectedReplacement>,
+    /// Set if the file has only the leaf, but an earlier version had intermediates.
+    pub(crate) lost_intermediates: Option<Arc<str>>,
 }
 
 /// A replacement certificate that is not served, and why.
@@ -50,6 +53,7 @@ pub(crate) struct RejectedReplacement {
 /// A certificate that could be served.
 #[derive(Clone)]
 pub(crate) struct Candidate {
+    side: Side,
     pub(crate) certificate: Arc<LoadedCertificate>,
     pub(crate) name_problems: Vec<Problem>,
 }
@@ -85,10 +89,11 @@ impl SiteCertificates {
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
         let problems_of = move |served: &ServedCertificate| {
-            let validity_problems = served.certificate.problems(keys, now);
+            let validity_problems = served.certificate.all_problems(self.side, keys, now);
             let rejected = served.rejected.iter().map(|rejected| rejected.problem.clone());
             validity_problems
                 .chain(served.name_problems.iter().cloned())
+                .chain(served.lost_intermediates.clone().map(Problem::NoIntermediates))
                 .chain(rejected)
                 .collect::<Vec<_>>()
         };
@@ -96,7 +101,10 @@ impl SiteCertificates {
         let own = self.served.iter().flat_map(problems_of).filter(
             |problem| !matches!(problem, Problem::NameMismatch(host, _) if self.has_interim(host)),
         );
-        let interim = self.interim.iter().flat_map(move |it| it.certificate.problems(keys, now));
+        let interim = self
+            .interim
+            .iter()
+            .flat_map(move |it| it.certificate.all_problems(self.side, keys, now));
         own.chain(interim).chain(self.pending.clone()).chain(files)
     }
 
@@ -111,7 +119,9 @@ impl SiteCertificates {
         for ServedCertificate { certificate, name_problems, .. } in &self.served {
             let can_sign = !matches!(certificate.key_state(keys), KeyState::Unusable(_));
             let is_valid = name_problems.is_empty()
-                && certificate.problems(keys, now).all(|problem| problem.severity() == 0);
+                && certificate
+                    .all_problems(self.side, keys, now)
+                    .all(|problem| problem.severity() == 0);
             selection.set_health(&certificate.certified_key, can_sign, is_valid);
         }
     }
@@ -145,8 +155,9 @@ impl SiteCertificates {
         self.served.iter().any(|served| {
             let candidate =
                 served.rejected.as_ref().and_then(|rejected| rejected.candidate.as_ref());
-            candidate
-                .is_some_and(|candidate| candidate.may_replace(&served.as_candidate(), keys, now))
+            candidate.is_some_and(|candidate| {
+                candidate.may_replace(&served.as_candidate(self.side), keys, now)
+            })
         })
     }
 
@@ -164,8 +175,25 @@ impl SiteCertificates {
 }
 
 impl ServedCertificate {
-    pub(crate) fn as_candidate(&self) -> Candidate {
+    /// Returns the value of `lost_intermediates` for the successor of `old`.
+    pub(crate) fn lost_since(&self, old: &Self) -> Option<Arc<str>> {
+        let [leaf] = &self.certificate.certified_key.cert[..] else { return None };
+        if self.certificate.certified_key.cert == old.certificate.certified_key.cert {
+            return old.lost_intermediates.clone();
+        }
+        if old.certificate.defects.is_issuer_trusted {
+            return None;
+        }
+        let warning = |der| missing_intermediates(&parse(der).ok()?);
+        // A root has no warning, and may be dropped.
+        let mut issuers = old.certificate.certified_key.cert.iter().skip(1);
+        let had_any = old.lost_intermediates.is_some() || issuers.any(|it| warning(it).is_some());
+        had_any.then(|| warning(leaf))?.map(Arc::from)
+    }
+
+    fn as_candidate(&self, side: Side) -> Candidate {
         Candidate {
+            side,
             certificate: Arc::clone(&self.certificate),
             name_problems: self.name_problems.clone(),
         }
@@ -173,10 +201,13 @@ impl ServedCertificate {
 }
 
 impl Candidate {
+    /// Without a site, the certificate is an upstream's client certificate.
     pub(crate) fn new(certificate: &Arc<LoadedCertificate>, site: Option<&SiteSettings>) -> Self {
+        let side = if site.is_some() { Side::Server } else { Side::Client };
+        let site = site.filter(|_| !certificate.defects.is_leaf_misplaced);
         let name_problems =
             site.map(|site| uncovered_site_hosts(&certificate.names, site)).unwrap_or_default();
-        Self { certificate: Arc::clone(certificate), name_problems }
+        Self { side, certificate: Arc::clone(certificate), name_problems }
     }
 
     pub(crate) fn serve(
@@ -184,8 +215,14 @@ impl Candidate {
         path: &Path,
         rejected: Option<RejectedReplacement>,
     ) -> ServedCertificate {
-        let Self { certificate, name_problems } = self;
-        ServedCertificate { path: path.to_owned(), certificate, name_problems, rejected }
+        let Self { certificate, name_problems, .. } = self;
+        ServedCertificate {
+            path: path.to_owned(),
+            certificate,
+            name_problems,
+            rejected,
+            lost_intermediates: None,
+        }
     }
 
     /// Whether this certificate's [`Impact`] on clients is no worse than that of `current`.
@@ -212,7 +249,7 @@ impl Candidate {
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
-        let validity_problems = self.certificate.problems(keys, now);
+        let validity_problems = self.certificate.all_problems(self.side, keys, now);
         validity_problems.chain(self.name_problems.iter().cloned())
     }
 }

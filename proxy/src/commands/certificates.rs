@@ -7,11 +7,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use hsm_certs::StoredSite;
-use keycore_wire::ObjectFilter;
+use keycore_wire::{ObjectFilter, SpkiSha256};
 
 use super::service::Service;
 use crate::acme;
-use crate::certs::chain::{Chain, ChainError, parse};
+use crate::certs::chain::{Chain, ChainError, issuer_name};
 use crate::certs::directory::host_from_file_name;
 use crate::certs::files::pem_files;
 use crate::certs::health::uncovered_site_hosts;
@@ -26,7 +26,9 @@ const MANUAL: &str = "manual";
 
 /// The rows of the listing, and the certificates that can't be read.
 struct Listing {
-    rows: Vec<[String; 5]>,
+    rows: Vec<[String; 6]>,
+    /// The index of each row that has a certificate, and its key.
+    keys: Vec<(usize, SpkiSha256)>,
     errors: Vec<String>,
 }
 
@@ -36,8 +38,8 @@ pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
     let ordered = SharedResources::new(Arc::new(keys.share()))?.acme_certificates(&config);
-    let header = ["SITE", "ISSUER", "EXPIRES", "CERTIFICATE", "RENEWAL"].map(str::to_owned);
-    let mut listing = Listing { rows: vec![header], errors: Vec::new() };
+    let header = ["SITE", "ISSUER", "EXPIRES", "KEY", "CERTIFICATE", "RENEWAL"].map(str::to_owned);
+    let mut listing = Listing { rows: vec![header], keys: Vec::new(), errors: Vec::new() };
     for site in &config.sites {
         if let Some(certificates) = ordered.get(site.name()) {
             listing.add_ordered(&config, site, certificates.in_use().map(|(path, _)| path));
@@ -55,6 +57,7 @@ pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
     if config.sites.iter().any(|site| site.cert.is_ordered_in_cluster()) {
         listing.add_cluster(&keys);
     }
+    listing.add_labels(&keys);
     // If a write fails, the exit code still gives the result.
     let _ = write!(std::io::stdout(), "{}", listing.table());
     for error in &listing.errors {
@@ -122,18 +125,35 @@ impl Listing {
     }
 
     fn add(&mut self, site: &str, chain: Option<&Chain>, source: &str, renewal: &str) {
-        let issuer = chain.and_then(issuer).unwrap_or_else(|| "-".to_owned());
+        let issuer = chain.and_then(|it| issuer_name(it.leaf())).unwrap_or_else(|| "-".to_owned());
         let expires =
             chain.map_or_else(|| "-".to_owned(), |it| it.first_expiry().date().to_string());
-        let row = [site, &issuer, &expires, source, renewal];
+        self.keys.extend(chain.map(|chain| (self.rows.len(), chain.spki_sha256())));
+        let row = [site, &issuer, &expires, "-", source, renewal];
         self.rows.push(row.map(|cell| cell.replace(keycore_files::is_unprintable, " ")));
+    }
+
+    /// Fills in the keys' labels. The rest of the listing needs no engine.
+    fn add_labels(&mut self, source: &EngineKeys) {
+        let keys: Vec<_> = self.keys.iter().map(|(_, key)| *key).collect();
+        let mut found = source.labelled_fates(&keys).into_iter();
+        for (row, _) in &self.keys {
+            let [_, _, _, key, ..] = &mut self.rows[*row];
+            *key = match found.next() {
+                Some((_, Some(label))) => {
+                    label.as_str().replace(keycore_files::is_unprintable, " ")
+                }
+                Some((_, None)) => "(missing)".to_owned(),
+                None => "(no engine)".to_owned(),
+            };
+        }
     }
 
     fn table(&self) -> String {
         let width = |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max();
-        let [a, b, c, d] = [0, 1, 2, 3].map(|column| width(column).unwrap_or(0));
-        let line = |[site, issuer, expires, source, renewal]: &[String; 5]| {
-            format!("{site:a$}  {issuer:b$}  {expires:c$}  {source:d$}  {renewal}\n")
+        let [a, b, c, d, e] = [0, 1, 2, 3, 4].map(|column| width(column).unwrap_or(0));
+        let line = |[site, issuer, expires, key, source, renewal]: &[String; 6]| {
+            format!("{site:a$}  {issuer:b$}  {expires:c$}  {key:d$}  {source:e$}  {renewal}\n")
         };
         self.rows.iter().map(line).collect()
     }
@@ -142,12 +162,4 @@ impl Listing {
 fn is_missing(error: &ChainError) -> bool {
     matches!(error, ChainError::Unreadable { source, .. }
         if source.kind() == std::io::ErrorKind::NotFound)
-}
-
-/// Returns the organization and the common name of the leaf's issuer, like "Let's Encrypt E6".
-fn issuer(chain: &Chain) -> Option<String> {
-    let leaf = parse(chain.leaf()).ok()?;
-    let parts = leaf.issuer().iter_organization().chain(leaf.issuer().iter_common_name());
-    let parts: Vec<_> = parts.filter_map(|part| part.as_str().ok()).collect();
-    Some(if parts.is_empty() { leaf.issuer().to_string() } else { parts.join(" ") })
 }

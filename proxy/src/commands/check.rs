@@ -21,7 +21,7 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, parse};
-use crate::certs::health::{KeyState, uncovered_site_hosts};
+use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::file_loader::FileLoader;
@@ -70,7 +70,8 @@ pub struct SiteReport {
 ///
 /// For every site certificate and upstream client certificate, this checks the chain, names and
 /// expiry, and verifies a test signature made by an engine. It also connects to each upstream and
-/// to the ACME CA, tests the DNS-01 settings and the CAA records, and checks file permissions.
+/// to the ACME CA, runs the health checks, tests the DNS-01 settings and the CAA records, and
+/// checks file permissions.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
     check_with_notes(config, file, keys, now).0
 }
@@ -137,11 +138,12 @@ pub(crate) fn check_with_notes(
     let account = acme::inspect(config, keys);
     sites.extend(error_report("CAA", account.errors));
     let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
+    let of_engines = engines.into_iter().flat_map(EngineKeys::query_findings);
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
         .chain(keycore_service::BindMounts::open().and_then(|mut mounts| mounts.warning()))
-        .chain(engines.into_iter().flat_map(EngineKeys::query_warnings))
+        .chain(of_engines.map(|finding| format!("{}: {finding}", finding.subject)))
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config, |path| load_client_cert(path, keys)))
         .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))
@@ -217,7 +219,7 @@ fn check_chain(
         Err(error) => report.errors.push(error.to_string()),
     }
     let start = Instant::now();
-    if !report.key.is_empty() {
+    if !report.key.is_empty() && !chain.defects.is_leaf_misplaced {
         match keys.prove(side, chain.spki(), name) {
             Ok(()) => {
                 report.proof = Some(start.elapsed());
@@ -226,6 +228,9 @@ fn check_chain(
                     _ => None,
                 };
                 state = KeyState::Signs { until };
+            }
+            Err(error) if error.is_key_error() => {
+                state = KeyState::Unusable(error.to_string().into())
             }
             Err(error) => report.errors.push(error.to_string()),
         }
@@ -265,9 +270,8 @@ fn check_certificate(
             return report;
         }
     };
-    if !site.cert.is_acme() {
-        let uncovered = uncovered_site_hosts(chain.names(), site);
-        report.errors.extend(uncovered.iter().map(ToString::to_string));
+    if !site.cert.is_acme() && !chain.defects.is_leaf_misplaced {
+        uncovered_site_hosts(chain.names(), site).iter().for_each(|problem| report.add(problem));
     }
     report.warnings.extend(ocsp::inspect(site, &chain, now));
     report.warnings.extend(ml_dsa_warning(config, site, &chain, path).map(str::to_owned));
@@ -299,6 +303,13 @@ fn ml_dsa_warning(
         Some("prefer-ml-dsa has no effect: the site has no ML-DSA certificate")
     } else {
         None
+    }
+}
+
+impl SiteReport {
+    fn add(&mut self, problem: &Problem) {
+        let messages = if problem.is_error() { &mut self.errors } else { &mut self.warnings };
+        messages.push(problem.finding(&self.hosts).to_string());
     }
 }
 

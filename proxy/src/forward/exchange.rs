@@ -60,7 +60,9 @@ pub(super) async fn exchange(
     let mut stall = client.forwarder.timeouts.stall;
     let mut response = match forward(&client, (head, body), &mut record, &mut stall).await {
         Ok(response) => response,
-        Err(failure) => log_failure(&client, failure).response(version).map(Source::local),
+        Err(failure) => {
+            log_failure(&client, record.site_name(), failure).response(version).map(Source::local)
+        }
     };
     no_content::enforce(&mut response);
     client.announce_close(&mut response);
@@ -215,7 +217,7 @@ async fn forward(
     let mut response = match respond(&context, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
-            let failure = log_failure(client, failure);
+            let failure = log_failure(client, Some(site.name()), failure);
             policy.error_response(&failure, version).map(Source::local)
         }
     };
@@ -243,7 +245,7 @@ fn refuse(
         (Refusal::NeedsTls, Role::Forward) => return Err(ForwardError::Misdirected),
     };
     let response = answer.unwrap_or_else(|failure| {
-        policy.error_response(&log_failure(client, failure), request.version)
+        policy.error_response(&log_failure(client, Some(info.site), failure), request.version)
     });
     let mut response = response.map(Source::local);
     finish(client, grant.as_deref(), &mut response, |response| {
@@ -388,13 +390,13 @@ fn compressed(
 }
 
 /// Logs why a request was not forwarded, and returns the most specific error known.
-fn log_failure(client: &Client, failure: ForwardError) -> ForwardError {
+fn log_failure(client: &Client, site: Option<&str>, failure: ForwardError) -> ForwardError {
     let failure = match (failure, client.activity.violation()) {
         (ForwardError::ClientGone, Some(violation)) => ForwardError::BadRequest(violation),
         (failure, _) => failure,
     };
     if failure.is_refusal() {
-        client.report_refusal(failure.status(), &failure);
+        client.report_refusal(site, failure.status(), &failure);
     } else {
         let status = failure.status().as_u16();
         debug!(client = %client.connection.remote, status, reason = %failure, "request not \

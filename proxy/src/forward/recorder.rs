@@ -187,7 +187,14 @@ impl RequestRecord {
 
     /// Records that the response was aborted.
     pub(crate) fn record_abort(&mut self, abort_reason: AbortReason) {
-        self.abort_reason = Some(abort_reason);
+        if self.abort_reason.replace(abort_reason).is_none() && abort_reason != AbortReason::Request
+        {
+            self.requests.counts.count_broken();
+        }
+    }
+
+    pub(crate) fn site_name(&self) -> Option<&str> {
+        self.requests.site_name()
     }
 
     /// Corrects the number of response body bytes sent.

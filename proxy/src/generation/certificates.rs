@@ -11,7 +11,7 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
-use crate::certs::chain::{ChainError, missing_intermediates, names_cover, parse};
+use crate::certs::chain::{ChainError, names_cover};
 use crate::certs::cnsa2;
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate, pem_files};
@@ -162,7 +162,10 @@ impl<'a> CertificateLoader<'a> {
         for (index, path) in files.iter().enumerate() {
             let old = old.and_then(|old| old.previous_for(index, &files));
             match self.choose(path, purpose, old) {
-                Ok(served) => site.served.push(served),
+                Ok(mut served) => {
+                    served.lost_intermediates = old.and_then(|old| served.lost_since(old));
+                    site.served.push(served);
+                }
                 Err(error) => errors.push(error),
             }
         }
@@ -391,10 +394,11 @@ impl<'a> CertificateLoader<'a> {
         let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
         let purpose = Purpose { side: Side::Client, name: upstream, site: None, is_cnsa2: false };
         let served = self.choose(path, purpose, old);
-        let served = served.map_err(|error| match error {
+        let mut served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
         })?;
+        served.lost_intermediates = old.and_then(|old| served.lost_since(old));
         let certified_key = Arc::clone(&served.certificate.certified_key);
         let certificates =
             SiteCertificates { served: vec![served], ..SiteCertificates::new(Side::Client) };
@@ -430,7 +434,10 @@ impl<'a> CertificateLoader<'a> {
             (Err(error), Some(old)) => {
                 return Ok(old.serve(path, Some(RejectedReplacement::unreadable(&error))));
             }
-            (Ok(read), Some(old)) => (Candidate::new(&read, purpose.site), old),
+            (Ok(read), Some(old)) => {
+                let read = read.with_trust_from(&old.certificate).map_or(read, Arc::new);
+                (Candidate::new(&read, purpose.site), old)
+            }
         };
         if Arc::ptr_eq(&candidate.certificate, &old.certificate) {
             return Ok(candidate.serve(path, None));
@@ -439,17 +446,13 @@ impl<'a> CertificateLoader<'a> {
         let keys = &self.resources.known_keys;
         let now = OffsetDateTime::now_utc();
         if candidate.may_replace(&old, keys, now) {
-            if let [leaf] = &candidate.certificate.certified_key.cert[..]
-                && old.certificate.certified_key.cert.len() > 1
-                && let Some(warning) = parse(leaf).ok().as_ref().and_then(missing_intermediates)
-            {
-                tracing::warn!(site = purpose.name, file = %path.display(), "{warning}");
-            }
             return Ok(candidate.serve(path, None));
         }
         let worst = candidate.problems(keys, now).max_by_key(Problem::severity);
         let (kind, reason) = match (worst, engine_error) {
-            (Some(problem), _) if problem.severity() > 0 => (problem.kind(), problem.to_string()),
+            (Some(problem), _) if problem.severity() > 0 => {
+                (problem.kind().label(), problem.to_string())
+            }
             (_, Some(error)) => ("unproven", error.to_string()),
             // The only remaining reason is that no engine has signed with the key yet.
             _ => ("unproven", "no engine has signed with its key yet".to_owned()),

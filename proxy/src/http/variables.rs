@@ -34,7 +34,7 @@ pub(crate) struct RequestInfo<'a> {
     pub(crate) identity: Option<&'a ClientIdentity>,
     /// The user name, once access control has checked its password.
     pub(crate) user: OnceCell<Arc<[u8]>>,
-    site: &'a str,
+    pub(crate) site: &'a str,
     /// `$request_id`, generated on first use.
     id: OnceCell<Box<str>>,
 }

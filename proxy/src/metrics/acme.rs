@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use super::{Collector, Page};
+use crate::finding::{Finding, Kind};
 use crate::unix_time;
 
 /// ACME order results per site. The lock is taken for orders and scrapes, never on the connection
@@ -22,6 +23,8 @@ struct Orders {
     last: Option<SystemTime>,
     /// False while an order is failing.
     success: Option<bool>,
+    /// Why the last order failed, if that is known.
+    failure: Option<String>,
     next: Option<SystemTime>,
     succeeded: u64,
     failed: u64,
@@ -37,6 +40,36 @@ impl AcmeMetrics {
 
     pub(crate) fn set_success(&self, site: &str, success: bool) {
         self.sites().entry(site.into()).or_default().success = Some(success);
+    }
+
+    pub(crate) fn set_reason(&self, site: &str, failure: Option<String>) {
+        self.sites().entry(site.into()).or_default().failure = failure;
+    }
+
+    pub(crate) fn next_attempt(&self, site: &str) -> Option<SystemTime> {
+        self.sites().get(site)?.next
+    }
+
+    /// Returns the number of failed orders of the configured sites.
+    pub(crate) fn failures(&self) -> u64 {
+        self.sites().values().map(|orders| orders.failed).sum()
+    }
+
+    /// Returns up to `limit` failing renewals, and an account that awaits acceptance.
+    pub(crate) fn findings(&self, limit: usize) -> Vec<Finding> {
+        let sites = self.sites();
+        let failing = sites.iter().filter(|(_, orders)| orders.success == Some(false));
+        let failing = failing.take(limit).map(|(site, orders)| {
+            Finding::failed_order(
+                site,
+                orders.failure.as_deref().unwrap_or("see `hsm-proxy check`"),
+            )
+        });
+        let account = self.is_account_replaced.load(Ordering::Relaxed).then(|| Finding {
+            remedy: "see \"A replaced account\" in docs/acme.md",
+            ..Finding::warning(Kind::RenewalFailing, "[acme]", "the ACME account was replaced")
+        });
+        failing.chain(account).collect()
     }
 
     /// Ends a reported failure, because the site no longer needs a certificate.

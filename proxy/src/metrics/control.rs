@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::{Collector, Page};
+use crate::finding::{Finding, Kind};
 
 /// Current problems with `[control]`. The proxy keeps serving despite each of them.
 #[derive(Default)]
@@ -13,6 +14,20 @@ pub(crate) struct ControlProblems {
     pub(crate) config: AtomicBool,
     /// Whether the documents in use could not be stored.
     pub(crate) state: AtomicBool,
+}
+
+impl ControlProblems {
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
+        let all = [
+            (&self.poll, "the controller can't be polled"),
+            (&self.config, "the controller's last configuration was rejected"),
+            (&self.state, "the controller's documents can't be stored"),
+        ];
+        all.into_iter().filter(|(flag, _)| flag.load(Relaxed)).map(|(_, cause)| Finding {
+            remedy: "see the logs of the proxy and the controller",
+            ..Finding::warning(Kind::ConfigBehind, "[control]", cause)
+        })
+    }
 }
 
 impl Collector for ControlProblems {

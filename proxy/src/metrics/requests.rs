@@ -1,7 +1,7 @@
 //! Per-site request metrics.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use super::by_site::BySite;
 use super::histogram::RequestTimes;
@@ -22,13 +22,17 @@ pub(crate) struct Requests {
 
 /// Requests of one site.
 #[derive(Default)]
-pub(crate) struct SiteRequests(PerWorker<RequestCounts>);
+pub(crate) struct SiteRequests {
+    counts: PerWorker<RequestCounts>,
+    /// Unset for the requests that match no site.
+    name: OnceLock<Box<str>>,
+}
 
 /// One worker's handle to its counters for a site.
 pub(crate) struct WorkerRequests {
     pub(crate) counts: Arc<RequestCounts>,
     /// Keeps the site's series from being pruned.
-    _site: Arc<SiteRequests>,
+    site: Arc<SiteRequests>,
 }
 
 /// The counters of one worker, or their sums.
@@ -39,6 +43,8 @@ pub(crate) struct RequestCounts {
     bytes: AtomicU64,
     /// Handshakes refused because the site's signature queue was full.
     refused_handshakes: AtomicU64,
+    /// Responses that an upstream did not finish. They are exported by server instead.
+    broken: AtomicU64,
     /// Durations from the request head to the end of the response.
     pub(crate) times: RequestTimes,
 }
@@ -48,7 +54,21 @@ const CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "client-gone"];
 impl Requests {
     /// Returns a site's counters, which persist across reloads.
     pub(crate) fn for_site(&self, site: &str) -> Arc<SiteRequests> {
-        self.by_site.get(site)
+        let requests = self.by_site.get(site);
+        requests.name.get_or_init(|| site.into());
+        requests
+    }
+
+    /// Visits each site that has had failures, with its numbers of responses and of failed ones.
+    /// Client errors don't count.
+    pub(crate) fn each_with_failures(&self, mut visit: impl FnMut(&str, u64, u64)) {
+        for (name, site) in self.by_site.lock().iter() {
+            let failed =
+                site.counts.iter().map(|it| it.in_class(5) + it.broken.load(Relaxed)).sum();
+            if failed > 0 {
+                visit(name, [1, 2, 3, 5].map(|class| site.in_class(class)).iter().sum(), failed);
+            }
+        }
     }
 
     pub(super) fn prune(&self) {
@@ -120,17 +140,17 @@ impl Collector for Requests {
 impl SiteRequests {
     /// Returns the calling worker's counters.
     pub(crate) fn local(&self) -> &Arc<RequestCounts> {
-        self.0.local(&RequestCounts::default)
+        self.counts.local(&RequestCounts::default)
     }
 
     /// Returns the number of all requests.
     pub(crate) fn all(&self) -> u64 {
-        self.0.iter().map(|counts| counts.all()).sum()
+        self.counts.iter().map(|counts| counts.all()).sum()
     }
 
     /// Returns the number of requests with a status of this class, 1 to 5.
     pub(crate) fn in_class(&self, class: usize) -> u64 {
-        self.0.iter().map(|counts| counts.in_class(class)).sum()
+        self.counts.iter().map(|counts| counts.in_class(class)).sum()
     }
 
     /// Counts a handshake refused because the signature queue was full.
@@ -145,18 +165,27 @@ impl SiteRequests {
 
     fn sum(&self) -> RequestCounts {
         let sum = RequestCounts::default();
-        self.0.iter().for_each(|counts| sum.merge(counts));
+        self.counts.iter().for_each(|counts| sum.merge(counts));
         sum
     }
 }
 
 impl WorkerRequests {
+    pub(crate) fn site_name(&self) -> Option<&str> {
+        self.site.name.get().map(Box::as_ref)
+    }
+
     pub(crate) fn new(site: &Arc<SiteRequests>) -> Self {
-        Self { counts: Arc::clone(site.local()), _site: Arc::clone(site) }
+        Self { counts: Arc::clone(site.local()), site: Arc::clone(site) }
     }
 }
 
 impl RequestCounts {
+    #[cold]
+    pub(crate) fn count_broken(&self) {
+        self.broken.fetch_add(1, Relaxed);
+    }
+
     fn all(&self) -> u64 {
         self.by_class.iter().map(|count| count.load(Relaxed)).sum()
     }

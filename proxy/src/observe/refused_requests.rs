@@ -35,17 +35,24 @@ impl RefusedRequests {
         reason: &dyn Display,
     ) {
         self.metrics.requests.no_site.count(Some(400), 0);
-        self.refused(client, refused, reason);
+        self.refused(client, None, refused, reason);
     }
 
     /// Counts and logs a rejected request. `reason` must not contain client-supplied text.
-    pub(crate) fn refused(&self, client: IpAddr, refused: RefusedRequest, reason: &dyn Display) {
+    pub(crate) fn refused(
+        &self,
+        client: IpAddr,
+        site: Option<&str>,
+        refused: RefusedRequest,
+        reason: &dyn Display,
+    ) {
         self.metrics.refusals.requests.count(refused);
         if let Some(suppressed) = self.throttles[refused as usize].admit() {
             tracing::info!(
                 %client,
                 status = refused.label(),
                 %reason,
+                site,
                 held_back = suppressed,
                 "request refused"
             );

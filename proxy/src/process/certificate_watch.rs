@@ -177,7 +177,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
     known_keys.retain(&certificates.keys().copied().collect::<HashSet<_>>());
     let known: Vec<_> =
         certificates.keys().copied().filter(|key| !known_keys.is_unknown(key)).collect();
-    let key_statuses = keys.fates(&known);
+    let key_statuses = known_keys.look_up(&**keys, &known);
     let gone: HashSet<_> = known
         .iter()
         .zip(&key_statuses)
@@ -213,7 +213,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
         }
     }
     // A key that signs may nevertheless have been rotated and be scheduled for deletion.
-    let key_statuses = keys.fates(&proven);
+    let key_statuses = known_keys.look_up(&**keys, &proven);
     known_keys.update(proven.into_iter().zip(key_statuses));
     (certificates.len(), all_known)
 }

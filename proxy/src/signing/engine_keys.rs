@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{
-    DeviceStatus, EngineReport, KeyAlgorithm, ListDevices, MAX_SITE, MonitoringReport, SpkiSha256,
-    StoreStatus, TlsSign,
+    DeviceStatus, EngineReport, KeyAlgorithm, KeyLabel, ListDevices, MAX_SITE, MonitoringReport,
+    SpkiSha256, StoreHealth, StoreStatus, TlsSign,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -32,12 +32,13 @@ pub(crate) use settings::{DEFAULT_ENGINES, engine_addresses};
 use certificate_keys::EngineCertificateKeys;
 use engines::{Engines, Location};
 
+use crate::finding::{Finding, Kind};
 use crate::signing::keys::{
     KeyError, KeyFate, KeySource, LoginState, ProbeFuture, SignerStatus, SigningCounts,
     TicketFuture, TicketSecret, spki_sha256,
 };
 use crate::signing::upstream_handshake::current_server;
-use crate::signing::{CertificateKeys, ProofError, SharedObjects, Side, in_progress};
+use crate::signing::{CertificateKeys, ProofError, SharedObjects, Side, findings, in_progress};
 
 /// The keys of one crypto user, in the engines.
 ///
@@ -58,25 +59,29 @@ impl EngineKeys {
             .collect()
     }
 
-    /// Asks each engine for its warnings. Blocks.
-    pub(crate) fn query_warnings(&self) -> Vec<String> {
-        let warnings = self.engines.call_each(&EngineReport, false).flat_map(|(engine, reply)| {
-            let warnings = match reply {
-                Ok(report) => report.warnings,
+    /// Asks each engine for its warnings and the state of its store. Blocks.
+    pub(crate) fn query_findings(&self) -> Vec<Finding> {
+        let mut found = Vec::new();
+        for (engine, reply) in self.engines.call_each(&EngineReport, false) {
+            let warning = |text| Finding::warning(Kind::EngineWarning, &engine, text);
+            match reply {
+                Ok(report) => found.extend(report.warnings.into_iter().map(warning)),
                 // An engine of an earlier release has no report.
-                Err(Error::Refused(_)) => Vec::new(),
+                Err(Error::Refused(_)) => {}
                 Err(error) => {
                     let reason = match &error {
                         Error::NoEngine { engines } => engines.first(),
                         _ => None,
                     };
                     let reason = reason.map_or_else(|| error.to_string(), |it| it.reason.clone());
-                    vec![format!("the engine does not answer ({reason}); see its log")]
+                    let cause = format!("the engine does not answer ({reason})");
+                    found.push(Finding::warning(Kind::EngineDown, &engine, cause));
                 }
-            };
-            warnings.into_iter().map(move |warning| format!("{engine}: {warning}"))
-        });
-        warnings.collect()
+            }
+        }
+        let stores = self.engines.query_each(&StoreHealth);
+        found.extend(stores.iter().filter_map(|(engine, it)| findings::of_store(engine, it)));
+        found
     }
 
     /// Creates a key source for the user `identity` on these engines, without connecting yet.
@@ -165,7 +170,13 @@ impl KeySource for EngineKeys {
     }
 
     fn fates(&self, keys: &[SpkiSha256]) -> Vec<KeyFate> {
-        proofs::fates(&self.engines, keys)
+        proofs::look_up(&self.engines, keys, proofs::fate)
+    }
+
+    fn labelled_fates(&self, keys: &[SpkiSha256]) -> Vec<(KeyFate, Option<KeyLabel>)> {
+        proofs::look_up(&self.engines, keys, |key| {
+            (proofs::fate(key), key.map(|it| it.label.clone()))
+        })
     }
 
     fn refusals(&self) -> u64 {

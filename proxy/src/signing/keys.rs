@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_wire::{DeviceStatus, MonitoringReport, SpkiSha256, StoreStatus};
+use keycore_wire::{DeviceStatus, KeyLabel, MonitoringReport, SpkiSha256, StoreStatus};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::SigningKey;
 use time::OffsetDateTime;
@@ -106,6 +106,11 @@ pub trait KeySource: Send + Sync {
     /// engine was reachable.
     fn fates(&self, _keys: &[SpkiSha256]) -> Vec<KeyFate> {
         Vec::new()
+    }
+
+    /// Like [`KeySource::fates`], with the label of each key that has one.
+    fn labelled_fates(&self, keys: &[SpkiSha256]) -> Vec<(KeyFate, Option<KeyLabel>)> {
+        self.fates(keys).into_iter().map(|fate| (fate, None)).collect()
     }
 
     /// Returns how many handshakes were refused a signature so far. When the number grows, the

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use super::endpoint::{Endpoint, Rank, SavedEndpoint, hash};
-use super::health::{HealthPolicy, ServerState};
+use super::health::{Health, HealthPolicy, ServerState};
 use super::lookup::{LookupResult, is_no_such_name, lookup};
 use super::restart::Outage;
 use super::stream::Stream;
@@ -174,11 +174,37 @@ impl Addresses {
 
     /// Returns the state of the best address. A name is up until its first lookup ends.
     pub(super) fn state(&self) -> ServerState {
+        self.best_state(Health::state)
+    }
+
+    /// See [`Health::reported_state`].
+    pub(super) fn reported_state(&self) -> ServerState {
+        self.best_state(Health::reported_state)
+    }
+
+    /// Describes why the server or one of its addresses is failing.
+    pub(super) fn problem(&self) -> Option<String> {
+        let all = self.all();
+        let failing = all.iter().find(|it| !it.is_standby() && it.health.is_failing());
+        if let Some(failure) = failing.and_then(|it| it.health.failure()) {
+            return Some(failure.reason);
+        }
+        let reason = match failing {
+            Some(it) if it.health.is_down() => "it has not passed its health check",
+            Some(_) => "its last request failed",
+            None if self.has_lookup_failed() => "its name does not resolve",
+            None if self.reported_state().is_up() => return None,
+            None => "it has no working address",
+        };
+        Some(reason.to_owned())
+    }
+
+    fn best_state(&self, state: fn(&Health) -> ServerState) -> ServerState {
         if !self.is_resolved() && !self.has_lookup_failed() {
             return ServerState::Up;
         }
         let states = self.all();
-        let states = states.iter().map(|endpoint| (endpoint.is_standby(), endpoint.health.state()));
+        let states = states.iter().map(|endpoint| (endpoint.is_standby(), state(&endpoint.health)));
         let best = states.min_by_key(|&(is_standby, state)| (is_standby, state as u8));
         best.map_or(ServerState::Down, |(_, state)| state)
     }
@@ -245,6 +271,7 @@ impl Addresses {
                     return Ok(stream);
                 }
                 Err(error) => {
+                    endpoint.health.set_reason(&error);
                     endpoint.health.failed();
                     last_error = ForwardError::Unreachable(error);
                 }

@@ -1,5 +1,7 @@
 //! Active health checks, which one worker runs at fixed intervals on behalf of all.
 
+mod once;
+
 use std::collections::HashMap;
 use std::mem;
 use std::net::SocketAddr;
@@ -22,11 +24,13 @@ use super::group::Server;
 use super::groups::ServerGroups;
 use super::resolve::follow_names;
 use super::send::adapt_request;
-use crate::config::{HealthCheck, Limits, Timeouts, UpstreamAddress};
+use crate::config::{HealthCheck, HostHeader, Limits, Timeouts, UpstreamAddress};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 use crate::peers::proxy_protocol::local_header;
+
+pub(crate) use once::check_once;
 
 /// How a server is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +42,8 @@ pub(super) struct Check {
     pub(super) closes_streams: bool,
     /// The expected status of an HTTP check. If absent, any 2xx or 3xx passes.
     pub(super) status: Option<StatusCode>,
+    /// The `Host` of an HTTP check. If absent, it is that of the server's URL.
+    pub(super) host: Option<HostHeader>,
     pub(super) interval: Duration,
     /// The time limit for a check, from connecting to the head of the response.
     pub(super) timeout: Duration,
@@ -130,13 +136,10 @@ async fn monitor_address(
     let address = server.addresses.name().and(endpoint.address).map(tracing::field::display);
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut logged_reason = String::new();
     loop {
         ticks.tick().await;
-        let result =
-            match timeout(check.timeout, probe(&server, &endpoint, &check, &settings)).await {
-                Ok(result) => result,
-                Err(_elapsed) => Err(CheckError::Timeout(check.timeout)),
-            };
+        let result = run(&server, &endpoint, &check, &settings).await;
         // Streams outlive their address, and each holds a reference to it.
         let may_close_streams = server.marked_down.is_some() && !endpoint.health.is_down();
         if endpoint.is_gone() && !(may_close_streams && Arc::strong_count(&endpoint) > 1) {
@@ -150,8 +153,9 @@ async fn monitor_address(
             // A server that is down gets no requests that could reveal an outdated address.
             server.addresses.lookup_wanted.notify_one();
         }
-        if let Err(reason) = &result {
-            endpoint.health.set_reason(&format_args!("health check: {reason}"));
+        match &result {
+            Ok(()) => endpoint.health.confirm(),
+            Err(reason) => endpoint.health.set_reason(&format_args!("health check: {reason}")),
         }
         let is_first = endpoint.health.is_pending();
         let fall = if is_first { 1 } else { check.fall };
@@ -169,6 +173,15 @@ async fn monitor_address(
                 endpoint.health.mark_down();
                 tracing::warn!(%upstream, server = %server.url, address, %reason,
                     "down: health check failed");
+                logged_reason = reason.to_string();
+            }
+            Err(reason)
+                if endpoint.health.is_down()
+                    && !endpoint.is_standby()
+                    && reason.to_string() != logged_reason =>
+            {
+                tracing::warn!(%upstream, server = %server.url, address, %reason, "still down");
+                logged_reason = reason.to_string();
             }
             _ => {}
         }
@@ -180,6 +193,17 @@ async fn monitor_address(
             let _ = streams.send(endpoint.address);
         }
     }
+}
+
+/// Runs one check, within its time limit.
+async fn run(
+    server: &Server,
+    endpoint: &Endpoint,
+    check: &Check,
+    settings: &Settings,
+) -> Result<(), CheckError> {
+    let result = timeout(check.timeout, probe(server, endpoint, check, settings)).await;
+    result.unwrap_or(Err(CheckError::Timeout(check.timeout)))
 }
 
 /// Runs one check over a new connection: an idle one would not show whether the server accepts
@@ -209,7 +233,7 @@ async fn probe(
         UpstreamAddress::Tcp { authority, .. } => HeaderValue::try_from(authority.as_str()).ok(),
         UpstreamAddress::Unix(_) => None,
     };
-    let host = server.options.host.as_ref().map(|host| host.0.clone()).or_else(url_host);
+    let host = check.host.as_ref().map(|host| host.0.clone()).or_else(url_host);
     headers.insert(HOST, host.unwrap_or(HeaderValue::from_static("localhost")));
     headers.insert(USER_AGENT, HeaderValue::from_static("hsm-proxy health check"));
     headers.insert(CONNECTION, HeaderValue::from_static("close"));

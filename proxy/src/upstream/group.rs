@@ -182,6 +182,12 @@ impl ServerGroup {
             && !self.members.iter().any(|it| it.server.addresses.state().is_up())
     }
 
+    /// Like [`Self::is_down`], but lasts until a server has worked again.
+    pub(crate) fn is_reported_down(&self) -> bool {
+        !self.members.is_empty()
+            && !self.members.iter().any(|it| it.server.addresses.reported_state().is_up())
+    }
+
     fn build(
         settings: &UpstreamSettings,
         tls: Option<&Arc<ClientTls>>,
@@ -206,6 +212,7 @@ impl ServerGroup {
                 port: settings.health_port,
                 closes_streams: settings.close_streams_when_down,
                 status: settings.health_status.map(|status| status.0),
+                host: settings.health_host.clone().or_else(|| settings.host_header.clone()),
                 interval: settings.health_interval,
                 timeout: settings.health_timeout,
                 rise: settings.health_rise,
@@ -360,6 +367,12 @@ impl Server {
         let options = Options { sends_proxy_header: false, check: None, ..self.options.clone() };
         let url = format!("http://{address}").parse().ok()?;
         Some(Self::new(url, self.addresses.policy.clone(), options, None, None))
+    }
+
+    /// Names the server in a finding.
+    pub(super) fn subject(&self, upstream: &str) -> String {
+        let url = self.url.to_string();
+        if url == upstream { url } else { format!("{url} of {upstream}") }
     }
 
     pub(super) fn next_id() -> u64 {

@@ -16,6 +16,7 @@ use super::own_listeners::OwnListeners;
 use crate::config::{
     Config, Destination, PassthroughSettings, PassthroughTarget, UpstreamSettings, UpstreamUrl,
 };
+use crate::finding::{Finding, Kind};
 
 /// The time between DNS lookups for a passthrough.
 const PASSTHROUGH_INTERVAL: Duration = Duration::from_secs(10);
@@ -149,7 +150,19 @@ impl ServerGroups {
 
     /// Returns the upstream, URL and state of each server, in no particular order.
     pub(crate) fn states(&self) -> impl Iterator<Item = (&str, &UpstreamUrl, ServerState)> {
-        self.servers().map(|(name, server)| (name, &*server.url, server.addresses.state()))
+        self.servers().map(|(name, server)| (name, &*server.url, server.addresses.reported_state()))
+    }
+
+    /// Returns a finding for each failing server, including those of passthroughs.
+    pub(crate) fn findings(&self) -> impl Iterator<Item = Finding> {
+        let servers = self.servers().filter_map(|(upstream, server)| {
+            server.addresses.problem().map(|cause| (server.subject(upstream), cause))
+        });
+        let passthroughs =
+            self.passthroughs.iter().filter_map(|(url, it)| Some((url.clone(), it.problem()?)));
+        servers
+            .chain(passthroughs)
+            .map(|(subject, cause)| Finding::warning(Kind::ServerFailing, subject, cause))
     }
 
     /// Returns how many addresses of a server's name are ejected or down.
@@ -159,10 +172,12 @@ impl ServerGroups {
             members.map(|member| &member.server).filter(|server| server.addresses.name().is_some());
         let Some(server) = names.find(|server| *server.url == *url) else { return 0 };
         let all = server.addresses.all();
-        all.iter().filter(|endpoint| !endpoint.is_standby() && !endpoint.health.is_up()).count()
+        all.iter()
+            .filter(|endpoint| !endpoint.is_standby() && !endpoint.health.reported_state().is_up())
+            .count()
     }
 
-    /// Returns the last failure of one of a server's addresses that get no requests.
+    /// Returns the last failure of one of a server's failing addresses.
     pub(crate) fn failure(&self, upstream: &str, url: &UpstreamUrl) -> Option<Failure> {
         let member = self.groups.get(upstream)?.members.iter().find(|it| *it.server.url == *url)?;
         let all = member.server.addresses.all();

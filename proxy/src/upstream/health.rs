@@ -38,6 +38,8 @@ pub(super) struct Health {
     streak: AtomicU32,
     /// Whether the check that [`HealthPolicy::requires_check`] demands has completed.
     was_checked: AtomicBool,
+    /// Whether a health check has passed since the last failed request.
+    is_confirmed: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
 }
 
@@ -107,6 +109,7 @@ impl Health {
             down: AtomicBool::new(false),
             streak: AtomicU32::new(0),
             was_checked: AtomicBool::new(false),
+            is_confirmed: AtomicBool::new(false),
             last_failure: Mutex::new(None),
         }
     }
@@ -172,6 +175,7 @@ impl Health {
     /// Records that the server did not respond. If this failure ejects the server, returns for how
     /// long.
     pub(super) fn failed(&self) -> Option<Duration> {
+        self.is_confirmed.store(false, Relaxed);
         let failures = self.failures.fetch_add(1, Relaxed).saturating_add(1);
         let max = self.policy.max_failures;
         let now = self.now();
@@ -195,10 +199,32 @@ impl Health {
         *last = Some(Failure { reason: reason.to_string(), since });
     }
 
-    /// Returns why the server gets no requests, if that is known.
+    /// Records a passed health check for reports. It does not affect ejection.
+    pub(super) fn confirm(&self) {
+        if self.has_failed_last() {
+            self.is_confirmed.store(true, Relaxed);
+        }
+    }
+
+    fn has_failed_last(&self) -> bool {
+        self.failures.load(Relaxed) > 0 && !self.is_confirmed.load(Relaxed)
+    }
+
+    /// Whether the server gets no requests, or has not worked since a request failed.
+    pub(super) fn is_failing(&self) -> bool {
+        !self.is_up() || self.has_failed_last()
+    }
+
+    /// Like [`Self::state`], but an ejection lasts until the server has worked again.
+    pub(super) fn reported_state(&self) -> ServerState {
+        let is_unproven = self.has_failed_last() && self.ejections.load(Relaxed) > 0;
+        if is_unproven && !self.is_down() { ServerState::Ejected } else { self.state() }
+    }
+
+    /// Returns why the server [is failing](Self::is_failing), if that is known.
     pub(super) fn failure(&self) -> Option<Failure> {
         let last = self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
-        last.as_ref().filter(|_| !self.is_up()).cloned()
+        last.as_ref().filter(|_| self.is_failing()).cloned()
     }
 
     /// Marks the server as down after failed health checks.
@@ -231,7 +257,7 @@ impl Health {
         until == 0 || self.now() >= until
     }
 
-    /// Returns the state of the server.
+    /// Returns the state of the server for the balancer.
     pub(super) fn state(&self) -> ServerState {
         if self.is_down() {
             ServerState::Down
@@ -321,6 +347,21 @@ mod tests {
         assert_eq!(health.state(), ServerState::SlowStart);
         health.failed();
         assert!(health.is_up(), "failures from before don't count");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_is_reported_until_a_request_or_a_check_succeeds() {
+        for recover in [Health::succeeded, Health::confirm] {
+            let health = health();
+            health.failed();
+            assert!(health.is_failing() && health.reported_state().is_up());
+            while health.failed().is_none() {}
+            advance(Duration::from_secs(3600)).await;
+            assert!(health.is_up() && health.is_failing());
+            assert_eq!(health.reported_state(), ServerState::Ejected);
+            recover(&health);
+            assert!(!health.is_failing() && health.reported_state().is_up());
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,16 +17,16 @@ impl Collector for ServerGroups {
         servers.sort_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
         let mut up = page.gauge(
             "hsm_proxy_upstream_up",
-            "Whether the server gets requests: neither ejected nor down.",
+            "Whether the server is neither ejected nor down, and has worked since it last was.",
         );
         for (upstream, url, server) in &servers {
-            let is_up = server.addresses.state().is_up();
+            let is_up = server.addresses.reported_state().is_up();
             up.series(&[("upstream", upstream), ("server", url)], u8::from(is_up));
         }
         let mut states =
             page.gauge("hsm_proxy_upstream_state", "1 for the state that the server is in.");
         for (upstream, url, server) in &servers {
-            let current = server.addresses.state();
+            let current = server.addresses.reported_state();
             for state in ServerState::ALL {
                 let labels = [("upstream", *upstream), ("server", url), ("state", state.label())];
                 states.series(&labels, u8::from(state == current));
@@ -42,8 +42,11 @@ impl Collector for ServerGroups {
                 let Some(address) = endpoint.address.map(|address| address.to_string()) else {
                     continue;
                 };
-                let state =
-                    if endpoint.is_standby() { "standby" } else { endpoint.health.state().label() };
+                let state = if endpoint.is_standby() {
+                    "standby"
+                } else {
+                    endpoint.health.reported_state().label()
+                };
                 let labels = [
                     ("upstream", *upstream),
                     ("server", url),

@@ -338,6 +338,7 @@ fn rules_between_keys_are_checked() {
         ),
         (upstream("servers = [\"http://b\"]\nhealth-status = 600"), "from 100 to 599"),
         (upstream("servers = [\"http://b\"]\nhealth-status = 200"), "requires health-check"),
+        (upstream("servers = [\"http://b\"]\nhealth-host = 'a'"), "health-host requires"),
         (
             upstream("servers = [\"http://b\"]\nhealth-fall = 0"),
             ":5:15: expected a whole number from 1, got 0 (key `health-fall`)",

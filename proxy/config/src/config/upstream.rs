@@ -94,6 +94,8 @@ pub struct UpstreamSettings {
     pub close_streams_when_down: bool,
     /// The status that an HTTP check expects. Defaults to any 2xx or 3xx.
     pub health_status: Option<HealthStatus>,
+    /// The `Host` header of an HTTP check. Defaults to `host-header`, or else the server's host.
+    pub health_host: Option<HostHeader>,
     /// Interval between health checks.
     #[serde(with = "units::nonzero_duration", default = "units::seconds::<5>")]
     #[schemars(with = "units::Duration")]
@@ -344,11 +346,11 @@ impl UpstreamSettings {
                  in tls-name"
             ));
         }
-        if self.health_status.is_some() && !matches!(self.health_check, Some(HealthCheck::Http(_)))
+        let status = self.health_status.map(|_| "health-status");
+        if let Some(key) = status.or(self.health_host.as_ref().map(|_| "health-host"))
+            && !matches!(self.health_check, Some(HealthCheck::Http(_)))
         {
-            return Some(format!(
-                "upstream {name}: health-status requires health-check = \"http:/path\""
-            ));
+            return Some(format!("upstream {name}: {key} requires health-check = \"http:/path\""));
         }
         None
     }

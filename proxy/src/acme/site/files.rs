@@ -69,6 +69,7 @@ impl AcmeClient {
                     cached.clone_from(&progress);
                 }
             } else if progress.failures > 0 {
+                self.metrics.set_reason(&site.name, progress.failure.clone());
                 self.metrics.set_success(&site.name, false);
             }
             if !wait.is_zero() {

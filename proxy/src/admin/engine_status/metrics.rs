@@ -3,6 +3,7 @@
 use keycore_wire::{DeviceStatus, MonitoringReport, StoreStatus};
 
 use super::EngineStatus;
+use crate::finding::Kind;
 use crate::metrics::{Collector, Page};
 use crate::signing::keys::SignerStatus;
 
@@ -84,9 +85,10 @@ impl EngineStatus {
             "hsm_proxy_engine_warning",
             "Whether the engine or one of its devices has a warning; /readyz has the text.",
         );
-        for (engine, status) in &self.stores {
-            let mut devices = self.devices.iter().filter(|(name, _)| name == engine);
-            let warns = status.warning.is_some() || devices.any(|(_, it)| !it.warnings.is_empty());
+        let findings = self.findings();
+        for (engine, _) in &self.stores {
+            let warns =
+                findings.iter().any(|it| it.kind == Kind::EngineWarning && it.subject == *engine);
             warnings.series(&[("engine", engine)], u8::from(warns));
         }
     }

@@ -73,6 +73,7 @@ pub(super) enum EventKind {
     UpstreamUp,
     Reload,
     ReloadFailed,
+    OrderFailed,
 }
 
 impl Sample {

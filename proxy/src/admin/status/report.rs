@@ -11,8 +11,10 @@ use time::OffsetDateTime;
 use super::history::{Event, History, Sample};
 use super::{INTERVAL, WINDOW, millis};
 use crate::admin::engine_status::{EngineProblem, EngineStatus};
+use crate::admin::findings::{Findings, Summary, is_upstream_down};
+use crate::certs::chain::issuer_name;
 use crate::certs::health::{Health, Problem, SiteProblem};
-use crate::config::HostPattern;
+use crate::config::{HostPattern, StreamOptions};
 use crate::generation::Generation;
 use crate::metrics::{HandshakeResult, Metrics};
 use crate::signing::keys::SignerStatus;
@@ -31,6 +33,7 @@ pub(super) struct Sources<'a> {
     pub(super) engine_status: &'a EngineStatus,
     pub(super) generation: &'a Generation,
     pub(super) history: &'a History,
+    pub(super) findings: &'a Findings,
     /// The reason why the proxy is not ready.
     pub(super) failure: Option<&'a str>,
     pub(super) workers: usize,
@@ -57,6 +60,8 @@ pub(super) struct Report<'a> {
     ready: bool,
     /// The reason why the proxy is not ready.
     reason: Option<&'a str>,
+    #[serde(flatten)]
+    findings: Summary<'a>,
     draining: bool,
     workers: usize,
     /// Workers that did not reply to the status query in time.
@@ -70,7 +75,7 @@ pub(super) struct Report<'a> {
     connections: u64,
     totals: Totals,
     engines: Vec<Engine<'a>>,
-    engine_problems: Vec<EngineProblem<'a>>,
+    engine_problems: Vec<EngineProblem>,
     /// Warnings about intermediates, CAs and revocation lists.
     expiring: Vec<String>,
     devices: Vec<Device<'a>>,
@@ -161,6 +166,19 @@ struct SiteRow<'a> {
     /// The kind of the most severe certificate problem. `text` has its description.
     problem: Option<&'static str>,
     text: Option<String>,
+    /// Empty for certificates that are looked up on demand.
+    certificates: Vec<Certificate>,
+    /// Whether the proxy orders the site's certificates.
+    acme: bool,
+    /// When the next order is due.
+    renews_at: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Certificate {
+    /// The label of its key, once an engine has reported it.
+    key: Option<String>,
+    issuer: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -171,7 +189,7 @@ struct Server<'a> {
     up: bool,
     state: &'static str,
     failing_addresses: usize,
-    /// The last failure of a server or an address that gets no requests.
+    /// The last failure of a server or an address that has not recovered.
     reason: Option<String>,
     /// How long it has been failing.
     failing_for_ms: Option<u64>,
@@ -179,7 +197,8 @@ struct Server<'a> {
 
 impl<'a> Report<'a> {
     pub(super) fn new(sources: &Sources<'a>, times: Times) -> Self {
-        let &Sources { metrics, engine_status, generation, history, failure, workers } = sources;
+        let &Sources { metrics, engine_status, generation, history, findings, failure, workers } =
+            sources;
         let Times { started, now, since, draining } = times;
         let (server_count, servers) = servers(generation);
         let health = generation.health();
@@ -190,6 +209,7 @@ impl<'a> Report<'a> {
             now: millis(now),
             ready: failure.is_none(),
             reason: failure,
+            findings: findings.summary(MAX_ROWS),
             draining,
             workers,
             silent_workers: engine_status.unresponsive_workers,
@@ -204,7 +224,7 @@ impl<'a> Report<'a> {
             expiring: expiring(&health),
             devices: engine_status.devices.iter().map(Device::new).collect(),
             site_count: generation.site_count(),
-            sites: sites(generation, &health, now),
+            sites: sites(generation, metrics, &health, now),
             server_count,
             servers,
             interval_ms: whole_millis(INTERVAL),
@@ -278,7 +298,12 @@ fn expiring(health: &Health) -> Vec<String> {
 
 /// Returns the sites with errors, followed by those whose certificates expire soonest, and then
 /// those without TLS.
-fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -> Vec<SiteRow<'a>> {
+fn sites<'a>(
+    generation: &'a Generation,
+    metrics: &Metrics,
+    health: &Health,
+    now: OffsetDateTime,
+) -> Vec<SiteRow<'a>> {
     let mut worst: HashMap<&str, &Problem> = HashMap::new();
     let mut listed: Vec<(&str, Option<OffsetDateTime>)> = Vec::new();
     for SiteProblem { site, problem, expires_at } in &health.problems {
@@ -306,8 +331,9 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
                 name: name.to_owned(),
                 not_after: expires_at.map_or(0, OffsetDateTime::unix_timestamp),
                 days_left: expires_at.map_or(0, |expires_at| (expires_at - now).whole_days()),
-                problem: problem.map(|problem| problem.kind()),
+                problem: problem.map(|problem| problem.kind().label()),
                 text: problem.map(ToString::to_string),
+                certificates: certificates(generation, name),
                 ..SiteRow::default()
             };
             if generation.client_certs.contains_key(name) {
@@ -325,7 +351,12 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
                     Upstream::Http(group) => group.name(),
                     Upstream::Handler(_) => "this process",
                 },
-                upstream_down: matches!(&site.upstream, Upstream::Http(group) if group.is_down()),
+                upstream_down: is_upstream_down(site),
+                renews_at: site.challenges.as_ref().and_then(|_| {
+                    let name = HostPattern::certified_name_of(StreamOptions::host_of(name));
+                    Some(millis(metrics.acme.next_attempt(name)?.into()))
+                }),
+                acme: site.challenges.is_some(),
                 requests: stream.map_or_else(|| site.requests.all(), |stream| stream.all()),
                 open_connections: stream.map(|stream| stream.open()),
                 server_errors: site.requests.in_class(5),
@@ -333,6 +364,16 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
             })
         })
         .collect()
+}
+
+fn certificates(generation: &Generation, name: &str) -> Vec<Certificate> {
+    let site = generation.site_certificates.get(name).or_else(|| generation.client_certs.get(name));
+    let Some(site) = site else { return Vec::new() };
+    let described = site.in_use().take(MAX_HOSTS).map(|(_, it)| Certificate {
+        key: generation.known_keys.label(&it.key).map(|label| label.as_str().to_owned()),
+        issuer: it.certified_key.cert.first().and_then(issuer_name),
+    });
+    described.collect()
 }
 
 /// Returns the total number of servers and a truncated list, in which servers that are down have

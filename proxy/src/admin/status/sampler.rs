@@ -30,6 +30,7 @@ struct Snapshot {
     signatures: HistogramSnapshot,
     counts: SigningCounts,
     reloads: (u64, u64),
+    failed_orders: u64,
 }
 
 impl Sampler {
@@ -54,6 +55,7 @@ impl Sampler {
             signatures: metrics.timings.signature.snapshot(),
             counts: engine_status.counts,
             reloads: metrics.reloads.counts(),
+            failed_orders: metrics.acme.failures(),
         };
         let Some(last) = &self.last else {
             self.signers.clone_from(&engine_status.signers);
@@ -65,12 +67,14 @@ impl Sampler {
         let reloads = |get: fn(&Snapshot) -> u64| get(&now).saturating_sub(get(last));
         let succeeded = reloads(|snapshot| snapshot.reloads.0);
         let failed = reloads(|snapshot| snapshot.reloads.1);
+        let failed_orders = now.failed_orders.saturating_sub(last.failed_orders);
         let mut events = Events { timestamp: sample.timestamp, history };
         self.engines(engine_status, &mut events);
         events.add_counted(EventKind::Failover, sample.failovers);
         events.add_counted(EventKind::NoSignature, sample.no_signature);
         events.add_counted(EventKind::Reload, succeeded);
         events.add_counted(EventKind::ReloadFailed, failed);
+        events.add_counted(EventKind::OrderFailed, failed_orders);
         self.upstreams(&generation.upstreams, &mut events);
         history.add(sample);
         self.last = Some(now);
@@ -242,6 +246,7 @@ mod tests {
             signatures: metrics.timings.signature.snapshot(),
             counts: SigningCounts { failovers, ..SigningCounts::default() },
             reloads: metrics.reloads.counts(),
+            failed_orders: 0,
         };
         metrics.handshakes.count(HandshakeResult::Full);
         let before = snapshot(5, 9);

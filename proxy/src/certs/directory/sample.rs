@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use time::OffsetDateTime;
 
-use super::{CertificateDirectory, MAX_FILE_SIZE, host_from_file_name};
+use super::{CertificateDirectory, LookupError, MAX_FILE_SIZE, host_from_file_name};
 use crate::certs::files::LoadedCertificate;
 use crate::certs::health::{KnownKeys, Problem};
 use crate::config::HostPattern;
+use crate::signing::Side;
 use crate::signing::keys::KeySource;
 
 /// Maximum number of certificates in a sample.
@@ -49,8 +50,36 @@ impl CertificateDirectory {
         read.await.unwrap_or_default()
     }
 
+    /// Returns warnings for some of the names that clients have recently requested.
+    pub(crate) fn warnings(&self, now: OffsetDateTime) -> Vec<Problem> {
+        let broken = self.find_in_use(|host, certificate| {
+            let problem = certificate.defects.problem(Side::Server, now)?;
+            Some(Problem::Lookup(format!("{host}: {problem}").into()))
+        });
+        [self.unusable_files(), broken, self.expiry_warnings(now)].concat()
+    }
+
+    fn unusable_files(&self) -> Vec<Problem> {
+        let elapsed = self.start.elapsed();
+        let mut found = Vec::new();
+        // A lookup in the cluster also fails without an engine, which is a finding of its own.
+        for shard in self.shards.iter().filter(|_| self.path().is_some()) {
+            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let kept = shard.cached.iter().map(|(host, it)| (host, &it.rejected, it.expires));
+            let refused = shard.negative.iter().map(|(host, it)| (host, &it.reason, it.expires));
+            let problems = refused.chain(kept).filter_map(|(host, error, expires)| match error {
+                Some(LookupError::Unusable(reason)) if elapsed < expires + IN_USE_PERIOD => {
+                    Some(Problem::Lookup(format!("{host}: {reason}").into()))
+                }
+                _ => None,
+            });
+            found.extend(problems.take(MAX_CERTIFICATES - found.len()));
+        }
+        found
+    }
+
     /// Returns warnings for some certificates in use that expire soon or have expired.
-    pub(crate) fn expiry_warnings(&self, now: OffsetDateTime) -> Vec<Problem> {
+    pub(super) fn expiry_warnings(&self, now: OffsetDateTime) -> Vec<Problem> {
         let keys = KnownKeys::default();
         self.find_in_use(|host, certificate| {
             // The survey of the cluster reports a site's own dates, under its name.

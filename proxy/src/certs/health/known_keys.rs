@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use keycore_wire::SpkiSha256;
+use keycore_wire::{KeyLabel, SpkiSha256};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use time::OffsetDateTime;
 
@@ -15,6 +15,7 @@ use crate::signing::{ProofError, Side};
 #[derive(Default)]
 pub(crate) struct KnownKeys {
     states: Mutex<HashMap<SpkiSha256, KeyState>>,
+    labels: Mutex<HashMap<SpkiSha256, KeyLabel>>,
     /// The keys that no certificate used at the last call of [`Self::retain`].
     unused: Mutex<HashSet<SpkiSha256>>,
 }
@@ -67,6 +68,21 @@ impl KnownKeys {
         Ok(state)
     }
 
+    /// Returns the label that the key had at the last [lookup](Self::look_up).
+    pub(crate) fn label(&self, key: &SpkiSha256) -> Option<KeyLabel> {
+        self.labels().get(key).cloned()
+    }
+
+    /// Returns [`KeySource::fates`], and remembers the labels. Blocks.
+    pub(crate) fn look_up(&self, source: &dyn KeySource, keys: &[SpkiSha256]) -> Vec<KeyFate> {
+        let found = source.labelled_fates(keys).into_iter().zip(keys);
+        let fates = found.map(|((fate, label), key)| {
+            self.labels().extend(label.map(|label| (*key, label)));
+            fate
+        });
+        fates.collect()
+    }
+
     /// Updates the keys that have signed. A key that is gone becomes `Unknown`, and must be tested
     /// again.
     pub(crate) fn update(&self, statuses: impl Iterator<Item = (SpkiSha256, KeyFate)>) {
@@ -91,7 +107,12 @@ impl KnownKeys {
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         let mut states = self.lock();
         states.retain(|key, _| used.contains(key) || !unused.contains(key));
+        self.labels().retain(|key, _| states.contains_key(key));
         *unused = states.keys().filter(|key| !used.contains(key)).copied().collect();
+    }
+
+    fn labels(&self) -> MutexGuard<'_, HashMap<SpkiSha256, KeyLabel>> {
+        self.labels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<SpkiSha256, KeyState>> {

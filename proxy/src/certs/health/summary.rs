@@ -8,6 +8,7 @@ use time::OffsetDateTime;
 use super::{KnownKeys, Problem};
 use crate::certs::directory::Survey;
 use crate::certs::served::SiteCertificates;
+use crate::finding::{Finding, Kind};
 
 /// Maximum number of problems and of expiries in a summary. There may be a million sites.
 const MAX_LISTED: usize = 1_000;
@@ -108,7 +109,7 @@ impl Health {
 pub(crate) struct LoggedProblems(Mutex<HashSet<(Box<str>, LogKey)>>);
 
 /// See [`Problem::log_key`].
-type LogKey = (&'static str, Arc<str>);
+type LogKey = (Kind, Arc<str>);
 
 impl LoggedProblems {
     /// Logs new problems, and sites that have recovered.
@@ -119,44 +120,14 @@ impl LoggedProblems {
             health.problems.iter().filter(|entry| !logged.contains(&key_of(entry))).collect();
         for SiteProblem { site, problem, .. } in new.iter().take(MAX_LOG_LINES) {
             let site = &**site;
-            match problem {
-                Problem::Stale { reason, .. } => {
-                    tracing::error!(site, %reason, "keeping the previous certificate");
-                }
-                Problem::File(file) => {
-                    tracing::error!(site, reason = %file.reason, "a file can't be used");
-                }
-                Problem::Pending(reason) => {
-                    tracing::warn!(
-                        site, %reason,
-                        "no certificate yet: clients are refused until one is available"
-                    );
-                }
-                Problem::DependencyExpired(reason) => {
-                    tracing::error!(site, %reason, "handshakes fail until it is renewed");
-                }
-                Problem::DependencyExpires(reason) => {
-                    tracing::warn!(site, %reason, "a certificate or revocation list needs renewal");
-                }
-                Problem::NameMismatch(..) => {
-                    tracing::error!(
-                        site, reason = %problem,
-                        "clients reject the certificate for one of the site's hosts"
-                    );
-                }
-                problem if problem.is_error() => {
-                    tracing::error!(
-                        site, reason = %problem,
-                        "the certificate is unusable: handshakes fail"
-                    );
-                }
-                problem => {
-                    tracing::warn!(
-                        site,
-                        reason = %problem,
-                        "the certificate or its key is about to expire"
-                    );
-                }
+            let Finding { kind, cause: reason, remedy, .. } = problem.finding(site);
+            let kind = kind.label();
+            let message = log_message(problem);
+            // A new ACME site routinely waits for its certificate.
+            if problem.is_error() && !matches!(problem, Problem::Pending(_)) {
+                tracing::error!(site, %reason, kind, remedy, "{message}");
+            } else {
+                tracing::warn!(site, %reason, kind, remedy, "{message}");
             }
         }
         if let Some(more) = new.len().checked_sub(MAX_LOG_LINES).filter(|more| *more > 0) {
@@ -173,6 +144,20 @@ impl LoggedProblems {
             tracing::info!(site, "the site has no more problems");
         }
         *logged = now;
+    }
+}
+
+fn log_message(problem: &Problem) -> &'static str {
+    match problem {
+        Problem::Stale { .. } => "keeping the previous certificate",
+        Problem::File(_) | Problem::Lookup(_) => "a file can't be used",
+        Problem::Pending(_) => "no certificate yet: clients are refused until one is available",
+        Problem::DependencyExpired(_) => "handshakes fail until it is renewed",
+        Problem::DependencyExpires(_) => "a certificate or revocation list needs renewal",
+        Problem::NameMismatch(..) => "clients reject the certificate for one of the site's hosts",
+        Problem::NoIntermediates(_) => "clients may reject the certificate",
+        problem if problem.is_error() => "the certificate is unusable: handshakes fail",
+        _ => "the certificate or its key is about to expire",
     }
 }
 

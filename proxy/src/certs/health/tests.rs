@@ -12,7 +12,7 @@ fn valid(from: i64, until: i64) -> Validity {
 }
 
 fn kinds(validity: Validity, key: &KeyState) -> Vec<&'static str> {
-    validity.problems(key, NOW).map(|problem| problem.kind()).collect()
+    validity.problems(key, NOW).map(|problem| problem.kind().label()).collect()
 }
 
 #[test]

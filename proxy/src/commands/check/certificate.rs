@@ -1,4 +1,4 @@
-//! Checks for problems that make clients reject a certificate chain.
+//! Reports a chain's problems, and adds advice about flaws that most clients tolerate.
 
 use std::path::Path;
 
@@ -7,8 +7,8 @@ use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, Oid};
 use x509_parser::prelude::X509Certificate;
 
 use super::SiteReport;
-use crate::certs::chain::{Chain, missing_intermediates, parse};
-use crate::certs::health::KeyState;
+use crate::certs::chain::{Chain, is_issued_by_own_root, missing_intermediates, parse};
+use crate::certs::health::{KeyState, is_issued_by};
 use crate::signing::Side;
 use crate::signing::engine_keys::algorithm::ml_dsa;
 
@@ -20,14 +20,12 @@ pub(super) fn inspect(
     now: OffsetDateTime,
     report: &mut SiteReport,
 ) {
-    for problem in chain.validity().problems(key, now) {
-        let messages = if problem.is_error() { &mut report.errors } else { &mut report.warnings };
-        messages.push(problem.to_string());
-    }
-    // `check_path` reports those that have expired.
-    let now_secs = now.unix_timestamp();
-    let issuers = chain.expiring_issuers().iter().filter(|it| !it.expiry.has_expired(now_secs));
-    report.warnings.extend(issuers.filter_map(|issuer| issuer.expiry.warning(now_secs)));
+    let issuers = chain.expiring_issuers().iter().filter_map(|issuer| issuer.problem(now));
+    let problems = chain.defects.problem(side, now).into_iter();
+    problems
+        .chain(chain.validity().problems(key, now))
+        .chain(issuers)
+        .for_each(|it| report.add(&it));
     let mut parsed: Vec<Numbered<'_>> = Vec::new();
     for (number, der) in (1..).zip(chain.certificates()) {
         let duplicate =
@@ -38,13 +36,12 @@ pub(super) fn inspect(
                 duplicate + 1
             )),
             (Ok(certificate), None) => parsed.push(Numbered { number, certificate }),
-            (Err(reason), None) => {
-                report.errors.push(format!("certificate {number} is malformed: {reason}"));
-            }
+            // `Chain` has parsed them all.
+            (Err(_), None) => {}
         }
     }
     let Some((leaf, issuers)) = parsed.split_first() else { return };
-    check_key_usage(side, &leaf.certificate, report);
+    check_leaf(&leaf.certificate, report);
     parsed.iter().for_each(|certificate| check_signature(certificate, report));
     check_ml_dsa_issuers(&parsed, report);
     check_path(leaf, issuers, path, now, report);
@@ -58,7 +55,7 @@ struct Numbered<'a> {
 
 impl Numbered<'_> {
     fn is_issued_by(&self, issuer: &Self) -> bool {
-        self.certificate.issuer().as_raw() == issuer.certificate.subject().as_raw()
+        is_issued_by(&self.certificate, &issuer.certificate)
     }
 
     /// Returns an error message if the certificate is expired or not yet valid.
@@ -111,25 +108,7 @@ pub(super) fn has_ml_dsa_key(certificate: &X509Certificate<'_>) -> bool {
     ml_dsa(&certificate.public_key().algorithm.algorithm).is_some()
 }
 
-fn check_key_usage(side: Side, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
-    if let Ok(Some(usage)) = leaf.extended_key_usage()
-        && !usage.value.any
-    {
-        let (is_allowed, purpose_name) = match side {
-            Side::Server => (usage.value.server_auth, "servers (extended key usage serverAuth)"),
-            Side::Client => (usage.value.client_auth, "clients (extended key usage clientAuth)"),
-        };
-        if !is_allowed {
-            report.errors.push(format!("the certificate is not for TLS {purpose_name}"));
-        }
-    }
-    if let Ok(Some(usage)) = leaf.key_usage()
-        && !usage.value.digital_signature()
-    {
-        report
-            .errors
-            .push("the certificate does not allow signing (key usage digitalSignature)".to_owned());
-    }
+fn check_leaf(leaf: &X509Certificate<'_>, report: &mut SiteReport) {
     if leaf.is_ca() {
         report.warnings.push(
             "the first certificate is a CA certificate: the file should start with the leaf \
@@ -139,8 +118,7 @@ fn check_key_usage(side: Side, leaf: &X509Certificate<'_>, report: &mut SiteRepo
     }
 }
 
-/// Checks that clients can build a path to a trusted CA. Clients match issuers by name, in any
-/// order (RFC 8446, section 4.4.2), and ignore certificates above a CA that they trust.
+/// Warns of certificates that are missing, superfluous or out of order.
 fn check_path(
     leaf: &Numbered<'_>,
     others: &[Numbered<'_>],
@@ -148,24 +126,12 @@ fn check_path(
     now: OffsetDateTime,
     report: &mut SiteReport,
 ) {
-    let is_self_signed = leaf.is_issued_by(leaf);
     let issuers: Vec<_> = others.iter().filter(|other| leaf.is_issued_by(other)).collect();
-    if let (Some(other), true, false) = (others.first(), issuers.is_empty(), is_self_signed) {
-        report.errors.push(format!(
-            "certificate 1 was issued by \"{}\", which is not in the file; certificate {} \
-             is \"{}\"",
-            leaf.certificate.issuer(),
-            other.number,
-            other.certificate.subject()
-        ));
-    }
     let is_usable =
         issuers.is_empty() || issuers.iter().any(|issuer| issuer.validity_error(now).is_none());
     for other in others {
         let Some(problem) = other.validity_error(now) else { continue };
-        if leaf.is_issued_by(other) && !is_usable {
-            report.errors.push(format!("{problem}; it is the issuer of certificate 1"));
-        } else {
+        if is_usable || !leaf.is_issued_by(other) {
             report.warnings.push(format!(
                 "{problem}: clients with another path to their CA are unaffected; remove it if \
                  the CA no longer includes it"
@@ -181,7 +147,7 @@ fn check_path(
                 .to_owned(),
         );
     }
-    if others.is_empty() {
+    if others.is_empty() || (issuers.is_empty() && report.errors.is_empty()) {
         match missing_intermediates(&leaf.certificate) {
             Some(_) if is_issued_by_own_root(&leaf.certificate, file) => {}
             Some(warning) => report.warnings.push(warning),
@@ -198,13 +164,4 @@ fn check_path(
                 .to_owned(),
         );
     }
-}
-
-/// Whether the issuer is the root in `ca.pem` beside the file, where `hsm setup` puts its own CA.
-/// Clients must trust that root directly, so the chain is complete.
-fn is_issued_by_own_root(leaf: &X509Certificate<'_>, file: &Path) -> bool {
-    let Ok(chain) = Chain::load(&file.with_file_name("ca.pem")) else { return false };
-    let issuer = leaf.issuer().as_raw();
-    parse(chain.leaf())
-        .is_ok_and(|ca| ca.subject().as_raw() == issuer && ca.issuer().as_raw() == issuer)
 }

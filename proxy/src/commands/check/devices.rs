@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use keycore_wire::DeviceStatus;
 
 use super::SiteReport;
+use crate::signing::findings;
 
 /// Returns one report per device, from each engine's view of it.
 pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<SiteReport> {
@@ -16,8 +17,8 @@ pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<SiteReport> {
         if report.key.is_empty() {
             report.key.clone_from(&device.description);
         }
-        let problems = device.problem.iter().chain(&device.warnings);
-        report.warnings.extend(problems.map(|problem| format!("{engine}: {problem}")));
+        let findings = findings::of_device(engine, device, devices);
+        report.warnings.extend(findings.map(|finding| format!("{engine}: {finding}")));
     }
     reports.into_values().collect()
 }

@@ -83,9 +83,7 @@ fn check_file(
     match Chain::load_for_site(path, config.is_cnsa2) {
         Ok(chain) => {
             let hosts = std::slice::from_ref(host);
-            report
-                .errors
-                .extend(uncovered_hosts(chain.names(), hosts).iter().map(ToString::to_string));
+            uncovered_hosts(chain.names(), hosts).iter().for_each(|problem| report.add(problem));
             check_chain(Side::Server, &chain, path, host.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),

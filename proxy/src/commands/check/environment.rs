@@ -14,10 +14,12 @@ use rustls::sign::CertifiedKey;
 
 use crate::config::{
     Config, Destination, UpstreamAddress, UpstreamProtocol, UpstreamScheme, UpstreamSettings,
+    UpstreamUrl,
 };
+use crate::finding::{Finding, Kind};
 use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
-use crate::upstream::UpstreamProbe;
+use crate::upstream::{UpstreamProbe, check_once};
 use crate::{file_io, files};
 
 /// Overall timeout for probing all upstreams.
@@ -53,8 +55,8 @@ impl Server {
     }
 }
 
-/// Returns a warning for each unreachable upstream server. The probe connects and, for `https://`,
-/// completes the TLS handshake, but sends no request.
+/// Returns a warning for each failing upstream server. The probe connects and, for `https://`,
+/// completes the TLS handshake. The only requests are those of the configured health checks.
 pub(super) fn unreachable_upstreams(
     config: &Config,
     load_client_cert: impl Fn(&Path) -> Option<Arc<CertifiedKey>>,
@@ -80,7 +82,7 @@ pub(super) fn unreachable_upstreams(
             let port = upstream.health_port?.get();
             let UpstreamAddress::Tcp { authority, .. } = url.address().clone() else { return None };
             let server = Server::plain(UpstreamAddress::Tcp { authority, port });
-            Some((format!("{url} (health-port {port})"), server))
+            Some((checked_name(&upstream, url), server))
         }));
     }
     servers.extend(config.passthroughs.iter().map(|passthrough| {
@@ -116,14 +118,28 @@ pub(super) fn unreachable_upstreams(
             Err(reason) => drop(failures.insert(name, reason)),
         }
     }
-    let mut warnings: Vec<_> = failures
-        .into_iter()
-        .map(|(name, reason)| format!("upstream {name} can't be reached: {reason}"))
-        .collect();
+    let is_reachable = |name: &str| {
+        servers.keys().take(MAX_PROBED_SERVERS).any(|it| it == name) && !failures.contains_key(name)
+    };
+    let unhealthy = check_once(
+        config,
+        |upstream, url| is_reachable(&checked_name(upstream, url)),
+        &load_client_cert,
+    );
+    let unreachable = failures.iter().map(|(name, reason)| {
+        Finding::warning(Kind::ServerFailing, name, format_args!("can't be reached: {reason}"))
+    });
+    let mut warnings: Vec<_> =
+        unreachable.chain(unhealthy).map(|it| format!("upstream {} {it}", it.subject)).collect();
     if let Some(more) = servers.len().checked_sub(MAX_PROBED_SERVERS).filter(|&more| more > 0) {
         warnings.push(format!("{more} more upstream servers were not checked"));
     }
     warnings
+}
+
+/// Names the port that a server's health check connects to.
+fn checked_name(upstream: &UpstreamSettings, url: &UpstreamUrl) -> String {
+    upstream.health_port.map_or_else(|| url.to_string(), |it| format!("{url} (health-port {it})"))
 }
 
 /// Connects to a server. One reachable address is enough.

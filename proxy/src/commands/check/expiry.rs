@@ -26,7 +26,6 @@ pub(super) fn reports(config: &Config, now: OffsetDateTime) -> Vec<SiteReport> {
 
 fn report(hosts: String, problem: &Problem) -> SiteReport {
     let mut report = SiteReport { hosts, ..SiteReport::default() };
-    let messages = if problem.is_error() { &mut report.errors } else { &mut report.warnings };
-    messages.push(problem.to_string());
+    report.add(problem);
     report
 }

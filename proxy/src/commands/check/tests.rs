@@ -121,11 +121,11 @@ fn defects_that_clients_tolerate_are_warnings() {
         generated.inspect(&[leaf, intermediate, &expired_ca("root", "an older root")], 0);
     assert!(
         cross_signed.errors.is_empty()
-            && cross_signed.warnings[0].contains("certificate 3 expired on"),
+            && cross_signed.warnings.iter().any(|it| it.contains("certificate 3 expired on")),
         "{cross_signed:?}"
     );
     let broken = generated.inspect(&[leaf, &expired_ca("intermediate", "root")], 0);
-    assert!(broken.errors[0].contains("certificate 2 expired on"), "{broken:?}");
+    assert!(broken.errors[0].contains("(CN=intermediate) has expired"), "{broken:?}");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn all_errors_of_a_site_are_reported() {
     assert!(text.starts_with("FAILED  shop.example.org: p256, 59 days left\n"), "{text}");
     assert!(
         text.contains(
-            "error: the certificate is not for shop.example.org; its names: www.example.org\n"
+            "error: the certificate is not for shop.example.org; its names: www.example.org; "
         ),
         "{text}"
     );

@@ -319,7 +319,8 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
         errors.map(move |error| (name, error))
     });
     let Some((name, error)) = errors.next() else { return access_log_error(&config) };
-    let error = failure(name).map_or_else(|| error.to_string(), |it| format!("{error}; {it}"));
+    let error = failure(name)
+        .map_or_else(|| error.finding(name).to_string(), |it| format!("{error}; {it}"));
     let more = if errors.next().is_some() { "; the log has further errors" } else { "" };
     Some(format!("reloaded, but with an error in {name}: {error}{more}"))
 }

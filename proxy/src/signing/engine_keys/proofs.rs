@@ -48,13 +48,20 @@ pub(super) fn test_scheme(
     algorithm.schemes().first().copied().ok_or_else(|| unusable(&"it has no signature scheme"))
 }
 
-/// Returns whether each of these keys still exists. Empty if no engine was reachable.
-pub(super) fn fates(engines: &Engines, keys: &[SpkiSha256]) -> Vec<KeyFate> {
-    let look_up_all = || -> Result<Vec<KeyFate>, Error> {
-        let listed = list(engines, keys.len().div_ceil(LOOKUPS_PER_PAGE) - 1)?;
+/// Describes each of these keys, or its absence. Empty if no engine was reachable.
+pub(super) fn look_up<T: Clone>(
+    engines: &Engines,
+    keys: &[SpkiSha256],
+    describe: fn(Option<&KeyInfo>) -> T,
+) -> Vec<T> {
+    let look_up_all = || -> Result<Vec<T>, Error> {
+        let listed = list(engines, keys.len().div_ceil(LOOKUPS_PER_PAGE) - 1, describe)?;
         // The list has only keys that this user owns, not those that others share with it.
         keys.iter()
-            .map(|key| listed.get(key).map_or_else(|| find(engines, *key), |status| Ok(*status)))
+            .map(|key| match listed.get(key) {
+                Some(known) => Ok(known.clone()),
+                None => Ok(describe(find(engines, *key)?.as_ref())),
+            })
             .collect()
     };
     if keys.is_empty() {
@@ -64,12 +71,18 @@ pub(super) fn fates(engines: &Engines, keys: &[SpkiSha256]) -> Vec<KeyFate> {
 }
 
 /// Lists the user's keys, up to this many pages.
-fn list(engines: &Engines, pages: usize) -> Result<HashMap<SpkiSha256, KeyFate>, Error> {
+fn list<T>(
+    engines: &Engines,
+    pages: usize,
+    describe: fn(Option<&KeyInfo>) -> T,
+) -> Result<HashMap<SpkiSha256, T>, Error> {
     let mut listed = HashMap::new();
     let mut after = None;
     for _ in 0..pages {
         let page = engines.call_blocking(&ListKeys { after, limit: MAX_PAGE })?;
-        listed.extend(page.keys.iter().filter_map(|key| Some((key.spki_sha256?, key_status(key)))));
+        listed.extend(
+            page.keys.iter().filter_map(|key| Some((key.spki_sha256?, describe(Some(key))))),
+        );
         after = page.keys.last().map(|key| key.id);
         if !page.more {
             break;
@@ -78,19 +91,19 @@ fn list(engines: &Engines, pages: usize) -> Result<HashMap<SpkiSha256, KeyFate>,
     Ok(listed)
 }
 
-fn find(engines: &Engines, key: SpkiSha256) -> Result<KeyFate, Error> {
+fn find(engines: &Engines, key: SpkiSha256) -> Result<Option<KeyInfo>, Error> {
     match engines.call_blocking(&FindKey { key: KeySelector::SpkiSha256(key) }) {
-        Ok(found) => Ok(key_status(&found)),
-        Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(KeyFate::Gone),
+        Ok(found) => Ok(Some(found)),
+        Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn key_status(key: &KeyInfo) -> KeyFate {
+pub(super) fn fate(key: Option<&KeyInfo>) -> KeyFate {
     // A disabled key is listed without usages. The next proof reports why it can't sign.
-    if !key.attributes.has_any(Attributes::USAGES) {
+    let Some(key) = key.filter(|key| key.attributes.has_any(Attributes::USAGES)) else {
         return KeyFate::Gone;
-    }
+    };
     let to_datetime = |UnixMillis(millis)| {
         OffsetDateTime::from_unix_timestamp_nanos(i128::from(millis) * 1_000_000).ok()
     };

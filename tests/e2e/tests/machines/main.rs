@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod devices;
+mod findings;
 mod fixture;
 mod hosts;
 mod lifecycle;

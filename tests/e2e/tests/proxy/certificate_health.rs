@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
 use hsm_e2e::{
-    CommandOutput, Program, Stack, Upstream, address, binary, run, self_signed, tool, wait,
+    CommandOutput, OpensslAuthority, Program, Stack, Upstream, address, binary, run, self_signed,
+    tool, wait,
 };
 use serde_json::Value;
 
@@ -227,9 +228,10 @@ fn a_renewal_that_loses_the_intermediates_is_logged() {
     let directory = tempfile::tempdir().unwrap();
     let leaf = std::fs::read_to_string(stack.state_dir().join("localhost.pem")).unwrap();
     let leaf = leaf.split_inclusive("-----END CERTIFICATE-----\n").next().unwrap();
-    let chain = directory.path().join("chain.pem");
-    std::fs::write(&chain, leaf.to_owned() + &std::fs::read_to_string(stack.ca()).unwrap())
-        .unwrap();
+    let openssl = tool::require("openssl");
+    OpensslAuthority::create(&openssl, directory.path()).issue("other", "DNS:other", "serverAuth");
+    let [chain, other] = ["chain.pem", "other.crt"].map(|name| directory.path().join(name));
+    std::fs::write(&chain, leaf.to_owned() + &std::fs::read_to_string(other).unwrap()).unwrap();
     let proxy = MonitoredProxy::start(&stack, directory.path(), "respond:200", &chain);
     replace(&proxy.served, leaf);
     wait::eventually("the warning is logged", || {

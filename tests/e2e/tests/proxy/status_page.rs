@@ -72,14 +72,16 @@ fn a_site_whose_upstream_is_down_is_named_with_the_reason() {
     assert!(server["reason"].as_str().unwrap().contains("refused"), "{server}");
     assert!(server["failing-for-ms"].is_u64(), "{server}");
     assert!(get(&url, "/readyz").0.contains(" 200 "));
-    // The ejection ends after some seconds, and the next request renews it.
     let browser = Browser::find();
     let document = wait::until("the page shows it", Duration::from_secs(120), || {
-        run(stack.curl(&curl).arg(stack.url("/")));
         let document = browser.document(DESKTOP, &url);
         (text_of(&document, "headline") == "The upstream of localhost is down").then_some(document)
     });
     assert!(document.contains("class=\"state bad\"") && document.contains("ejected for "));
+    for expected in ["To do: repair at least one", "key localhost · issued by ", "manual renewal"]
+    {
+        assert!(document.contains(expected), "{expected}: {document}");
+    }
 }
 
 #[test]

@@ -45,6 +45,7 @@ fn check_reports_a_server_that_refuses_the_client_certificate() {
         let site = configuration(&stack, &stack.state_dir().join("localhost.pem"), front, "inner");
         let text = format!(
             "{site}[[upstream]]\nname = 'inner'\nservers = ['https://{back}']\n\
+             health-check = 'tcp'\nhealth-timeout = '30s'\n\
              tls-name = 'localhost'\ntls-ca = {certificate:?}\nclient-cert = {:?}\n",
             dir.join("client.crt")
         );
@@ -52,7 +53,8 @@ fn check_reports_a_server_that_refuses_the_client_certificate() {
         replace(&file, text);
         let report = run(Command::new(binary("hsm-proxy")).args(["check", "--config"]).arg(file));
         let reason = report.stdout.lines().find_map(|line| line.split("can't be reached: ").nth(1));
-        assert_eq!(reason, expected, "{report:?}");
+        assert_eq!(reason.and_then(|it| it.split("; ").next()), expected, "{report:?}");
+        assert!(!report.stdout.contains("fails its health check"), "{report:?}");
     }
 }
 

@@ -1,0 +1,122 @@
+//! Findings: everything that needs an operator's attention.
+//!
+//! Each rule is written once, beside the state that it judges, and yields a [`Finding`]. `check`,
+//! reloads, the log, `/readyz`, the metrics and the status page render findings.
+
+use std::fmt::{self, Display};
+
+use serde::{Serialize, Serializer};
+
+use crate::labels::labels;
+
+/// A problem, and its remedy. It is displayed without its subject.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Finding {
+    pub(crate) kind: Kind,
+    /// The name of a site, an upstream server, an engine or a table of the configuration.
+    pub(crate) subject: String,
+    pub(crate) severity: Severity,
+    pub(crate) cause: String,
+    pub(crate) remedy: &'static str,
+}
+
+/// The urgency of a finding, the highest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Severity {
+    /// Clients or changes fail now.
+    Critical,
+    Warning,
+}
+
+labels! {
+    /// The rule behind a finding. Findings of equal severity are listed in this order.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub(crate) enum Kind {
+        NotReady = "not-ready",
+        BrokenChain = "broken-chain",
+        NoKey = "no-key",
+        NoCertificate = "no-certificate",
+        Expired = "expired",
+        NotYetValid = "not-yet-valid",
+        OtherName = "other-name",
+        UnusableFile = "unusable-file",
+        UpstreamDown = "upstream-down",
+        Store = "store",
+        Device = "device",
+        EngineDown = "engine-down",
+        EngineWarning = "engine-warning",
+        ConfigBehind = "config-behind",
+        Stale = "stale",
+        StaleFile = "stale-file",
+        NoIntermediates = "no-intermediates",
+        ServerFailing = "server-failing",
+        RequestsFailing = "requests-failing",
+        RenewalFailing = "renewal-failing",
+        KeyEnds = "key-ends",
+        ExpiresSoon = "expires-soon",
+    }
+}
+
+impl Finding {
+    /// Creates a warning, with the usual remedy of its kind.
+    pub(crate) fn warning(kind: Kind, subject: impl Display, cause: impl Display) -> Self {
+        let subject = subject.to_string();
+        // The cause may quote a peer or a certificate.
+        let cause = cause.to_string().replace(keycore_files::is_unprintable, " ");
+        Self { kind, subject, severity: Severity::Warning, cause, remedy: kind.remedy() }
+    }
+
+    pub(crate) fn critical(kind: Kind, subject: impl Display, cause: impl Display) -> Self {
+        Self { severity: Severity::Critical, ..Self::warning(kind, subject, cause) }
+    }
+
+    pub(crate) fn failed_order(site: &str, reason: &str) -> Self {
+        Self::warning(Kind::RenewalFailing, site, format_args!("the last order failed: {reason}"))
+    }
+}
+
+impl Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.cause, self.remedy)
+    }
+}
+
+impl Kind {
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Self::NotReady => "fix the other findings, or run `hsm-proxy check`",
+            Self::BrokenChain => {
+                "install a TLS certificate followed only by the intermediates that came with it"
+            }
+            Self::NoKey => "make the key usable, or install a certificate for another key",
+            Self::NoCertificate => "wait for it, and run `hsm-proxy check` if it does not arrive",
+            Self::Expired | Self::ExpiresSoon => "renew it",
+            Self::NotYetValid => "check this machine's clock, or install a current certificate",
+            Self::OtherName => "install a certificate for all of the site's hosts",
+            Self::UnusableFile | Self::StaleFile => "fix the file or its permissions",
+            Self::UpstreamDown => "repair at least one of its servers",
+            Self::Store => "run `hsm-engine store status` on the engine's machine",
+            Self::Device => "check the device, and the log of its hsm-device-link",
+            Self::EngineDown => "check that hsm-engine runs and is unsealed, and see its log",
+            Self::EngineWarning => "run `hsm cluster info` to confirm the repair",
+            Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
+            Self::Stale => "fix the new certificate before you restart or delete the previous key",
+            Self::NoIntermediates => {
+                "install the leaf with its own intermediates; if it needs none, alone, and restart"
+            }
+            Self::ServerFailing => {
+                "check the application and its address, and any health-check and health-host"
+            }
+            Self::RequestsFailing => "see the logs of the application and the proxy",
+            Self::RenewalFailing => "fix the cause, then run `hsm-proxy renew` for the site",
+            Self::KeyEnds => "get a certificate for the new key before that",
+        }
+    }
+}
+
+impl Serialize for Kind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.label())
+    }
+}

@@ -1,0 +1,30 @@
+//! Findings about what the engines report.
+
+use keycore_wire::{DeviceStatus, StoreStatus};
+
+use crate::finding::{Finding, Kind};
+
+/// Returns a finding if the engine can't use its shared store.
+pub(crate) fn of_store(engine: &str, status: &StoreStatus) -> Option<Finding> {
+    let reason = status.problem.as_ref()?;
+    let cause = match status.signs_for_secs {
+        Some(0) => format!("signing has stopped: {reason}"),
+        Some(secs) if !status.is_in_contact => format!("signing stops in {secs} s: {reason}"),
+        _ => reason.clone(),
+    };
+    Some(Finding::critical(Kind::Store, engine, cause))
+}
+
+/// Returns the findings about a device as one engine sees it. `all` has every engine's view.
+pub(crate) fn of_device(
+    engine: &str,
+    device: &DeviceStatus,
+    all: &[(String, DeviceStatus)],
+) -> impl Iterator<Item = Finding> {
+    let cause = |text: &String| format!("device {}: {text}", device.name);
+    let is_usable = all.iter().any(|(_, it)| it.name == device.name && it.problem.is_none());
+    let new = if is_usable { Finding::warning } else { Finding::critical };
+    let problem = device.problem.as_ref().map(|text| new(Kind::Device, engine, cause(text)));
+    let warning = move |text| Finding::warning(Kind::EngineWarning, engine, cause(text));
+    problem.into_iter().chain(device.warnings.iter().map(warning))
+}

@@ -1,0 +1,336 @@
+//! Causes every kind of finding, sees it wherever an operator looks, and repairs it.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use hsm_e2e::front::replace;
+use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, CommandOutput, run, wait};
+use hsm_hosts::Machine;
+use serde_json::Value;
+
+use crate::fixture::{self, with_one_etcd};
+
+/// A kind of finding, a part of its subject, and a part of its cause.
+type Expected<'a> = (&'a str, &'a str, &'a str);
+
+/// The kinds that depend on the running proxy's state, which `check` does not have.
+const ONLY_AT_RUNTIME: [&str; 4] =
+    ["not-ready", "upstream-down", "requests-failing", "config-behind"];
+
+/// A machine with a proxy. The test's thread is in its network namespace.
+struct Operator<'a> {
+    machine: &'a Machine,
+    /// The configuration with one healthy site.
+    base: String,
+    covered: RefCell<BTreeSet<String>>,
+}
+
+impl Operator<'_> {
+    fn proxy(&self, command: &str) -> CommandOutput {
+        let config = self.machine.path("proxy.toml");
+        run(self.machine.command("hsm-proxy", command).arg("--config").arg(config))
+    }
+
+    fn configure(&self, tables: &str) -> CommandOutput {
+        replace(&self.machine.path("proxy.toml"), format!("{}{tables}", self.base));
+        self.proxy("reload")
+    }
+
+    /// Gives a site one of the chains of certificates.sh.
+    fn install(&self, site: &str, chain: &str) {
+        let chain = fs::read(self.machine.path(&format!("{chain}.pem"))).unwrap();
+        replace(&self.machine.path(&format!("{site}.site")), chain);
+    }
+
+    /// Returns the table of a site with this chain.
+    fn site(&self, name: &str, chain: &str, to: &str) -> String {
+        self.install(name, chain);
+        let file = self.machine.path(&format!("{name}.site"));
+        format!("[[site]]\nhost = '{name}.hsm.test'\ncert = {file:?}\nto = '{to}'\n")
+    }
+
+    /// Returns the status that curl gets with only the root certificate, or `000`.
+    fn visit(&self, site: &str) -> String {
+        self.machine.run(&format!(
+            "curl -s -m 20 -o /dev/null -w '%{{http_code}}' --cacert root.crt \
+             --connect-to ::127.0.0.1 https://{site}.hsm.test/healthz || true"
+        ))
+    }
+
+    /// Waits until all surfaces have these findings, and `check` has this exit code.
+    #[track_caller]
+    fn expect(&self, all: &[Expected<'_>], code: i32) {
+        for &(kind, subject, cause) in all {
+            let is_listed = |path| {
+                let report = json(path);
+                let has =
+                    |it: &Value, field: &str, part| it[field].as_str().unwrap().contains(part);
+                report["verdict"] != "ok"
+                    && report["findings"].as_array().unwrap().iter().any(|it| {
+                        it["kind"] == kind
+                            && has(it, "subject", subject)
+                            && has(it, "cause", cause)
+                            && it["remedy"] != ""
+                    })
+            };
+            wait::eventually(&format!("{kind} is reported for {subject}"), || {
+                is_listed("/readyz")
+                    && is_listed("/status.json")
+                    && kinds(|count| count > 0).contains(kind)
+            });
+            let line = &format!("kind=\"{kind}\"");
+            wait::eventually(line, || self.machine.log("proxy").contains(line));
+            self.covered.borrow_mut().insert(kind.to_owned());
+        }
+        self.await_check(code, |text| {
+            let mut expected = all.iter().filter(|it| !ONLY_AT_RUNTIME.contains(&it.0));
+            expected.all(|(_, subject, cause)| text.contains(subject) && text.contains(cause))
+        });
+    }
+
+    /// Repeats `check`, because its login needs etcd, which may time out on a busy machine.
+    #[track_caller]
+    fn await_check(&self, code: i32, is_expected: impl Fn(&str) -> bool) {
+        wait::eventually("check agrees", || {
+            let checked = self.proxy("check");
+            let agrees = checked.code == Some(code) && is_expected(&checked.stdout);
+            if !agrees {
+                eprintln!("{checked:?}");
+            }
+            agrees
+        });
+    }
+
+    /// Waits until no surface has a finding.
+    #[track_caller]
+    fn expect_repaired(&self, all: &[Expected<'_>]) {
+        wait::eventually("no finding is left", || {
+            ["/readyz", "/status.json"].iter().all(|path| json(path)["verdict"] == "ok")
+                && kinds(|count| count > 0).is_empty()
+        });
+        self.await_check(0, |text| all.iter().all(|it| !text.contains(it.2)));
+    }
+
+    fn new_sites_with_bad_certificates(&self) {
+        let all = [
+            ("broken-chain", "broken-chain", "which is not in the file"),
+            ("broken-chain", "reversed", "begins with a CA"),
+            ("expired", "expired", "expired on"),
+            ("expires-soon", "expires-soon", "certificate expires on"),
+            ("key-ends", "key-ends", "was rotated"),
+            ("no-key", "no-key", "have no key"),
+            ("not-yet-valid", "not-yet-valid", "not valid before"),
+            ("other-name", "other-name", "is not for"),
+            ("unusable-file", "unusable-file", "unusable-file.site"),
+        ];
+        let sites: String = all.iter().map(|it| self.site(it.1, it.1, "respond:200")).collect();
+        assert_eq!(self.configure(&sites).code, Some(1));
+        self.expect(&all, 1);
+        assert_eq!(self.visit("broken-chain"), "000");
+        all.iter().for_each(|it| self.install(it.1, "good"));
+        self.proxy("reload").success();
+        self.expect_repaired(&all);
+    }
+
+    fn replacements(&self) {
+        self.machine.run("echo \"user:$(openssl passwd -6 secret)\" >users");
+        let site = self.site("a", "good", "respond:200") + &self.site("b", "good", "respond:200");
+        self.configure(&format!("{site}basic-auth = {:?}", self.machine.path("users"))).success();
+        for (chain, cause) in [
+            ("broken-chain", "which is not in the file"),
+            ("rekeyed", "with another key"),
+            ("reversed", "begins with a CA"),
+            ("client", "not for TLS servers"),
+        ] {
+            self.install("a", chain);
+            let reload = self.proxy("reload");
+            assert!(reload.code == Some(1) && reload.stderr.contains(cause), "{reload:?}");
+            self.expect(&[("stale", "a.hsm.test", cause)], 1);
+            assert_eq!(self.visit("a"), "200");
+        }
+        for chain in ["direct", "unrelated", "superfluous"] {
+            self.install("a", chain);
+            self.proxy("reload").success();
+            assert_eq!(self.visit("a"), "200");
+        }
+        self.machine.run("cp root.crt ca.pem");
+        self.install("b", "unrelated");
+        self.proxy("reload").success();
+        self.await_check(0, |_| true);
+        self.install("b", "good");
+        self.install("a", "alone");
+        self.machine.run("mv users moved");
+        let all = [
+            ("no-intermediates", "a.hsm.test", "the issuer, \"CN=Issuer\""),
+            ("stale-file", "b.hsm.test", "users: No such file"),
+        ];
+        self.expect(&all, 1);
+        self.install("a", "good");
+        self.machine.run("mv moved users");
+        self.expect_repaired(&all);
+
+        wait::eventually("the listing has the key of all three sites", || {
+            self.proxy("certificates").success().matches("  www  ").count() == 3
+        });
+        let report = json("/status.json");
+        let site = report["sites"].as_array().unwrap().iter().find(|it| it["name"] == "a.hsm.test");
+        let certificate = &site.unwrap()["certificates"][0];
+        assert!(certificate["key"] == "www" && certificate["issuer"] == "Issuer", "{report}");
+    }
+
+    /// The application is the admin listener, which refuses unknown hosts like Django.
+    fn upstreams(&self) {
+        let tables = |keys: &str, status: &str| {
+            format!(
+                "{}{}[[upstream]]\nname = 'app'\nservers = ['http://127.0.0.1:9443']\n\
+                 host-header = 'app.test'\nhealth-check = 'http:/'\nhealth-interval = '200ms'\n\
+                 {keys}",
+                self.site("a", "good", "app"),
+                self.site("b", "good", status),
+            )
+        };
+        let broken = tables("[timeouts]\nsign = '9s'", "respond:500");
+        assert_eq!(self.configure(&broken).code, Some(1));
+        assert_eq!(self.visit("b"), "500");
+        let all = [
+            ("server-failing", "9443 of app", "unexpected status 421"),
+            ("upstream-down", "a.hsm.test", "no server"),
+            ("requests-failing", "b.hsm.test", "5xx"),
+            ("config-behind", "configuration", "need a restart"),
+        ];
+        self.expect(&all, 0);
+        assert_eq!(self.visit("a"), "503");
+        self.configure(&tables("health-host = 'localhost'", "respond:200")).success();
+        wait::eventually("both sites work", || {
+            self.visit("a") == "200"
+                && self.visit("b") == "200"
+                && json("/readyz")["verdict"] == "ok"
+        });
+        self.expect_repaired(&all);
+    }
+
+    fn orders(&self) {
+        let options = AuthorityOptions {
+            http_port: 80,
+            tls_port: 443,
+            lifetime: 90 * 86_400,
+            bad_nonces: 0,
+            max_validation_delay: 0,
+        };
+        let directory = tempfile::tempdir().unwrap();
+        let mut authority = Authority::prepare(AuthorityTools::find(), directory.path(), options);
+        self.configure(
+            &(authority.settings()
+                + "[[site]]\nhost = 'a.example'\ncert = 'acme'\nto = 'respond:200'"),
+        );
+        let all = [
+            ("no-certificate", "a.example", "no certificate yet"),
+            ("renewal-failing", "a.example", "the last order failed: "),
+        ];
+        self.expect(&all, 1);
+        authority.start();
+        self.proxy("renew a.example");
+        self.expect_repaired(&all);
+        wait::eventually("the page has the next renewal", || {
+            let report = json("/status.json");
+            let next_month = report["now"].as_u64().unwrap() + 30 * 86_400_000;
+            report["sites"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|it| it["renews-at"].as_u64() > Some(next_month))
+        });
+        self.configure("").success();
+    }
+
+    fn engines(&self) {
+        let machine = self.machine;
+        machine.stop_engines();
+        self.expect(&[("engine-down", "engine-0", ""), ("not-ready", "proxy", "no engine")], 1);
+        machine.configure_engines("[cluster]\n[[device]]\nname = 'unused'");
+        machine.start_engines();
+        wait::eventually("the proxy is ready", || json("/readyz")["ready"] == true);
+        machine.stop_link();
+        machine.run("mv ../unseal ../moved");
+        let all = [
+            ("device", "engine-0", "hsm-device-link is not connected"),
+            ("engine-warning", "engine-0", "unseal: No such file"),
+            ("store", "engine-0", "shared store is unreachable"),
+        ];
+        self.expect(&all, 1);
+        machine.run("mv ../moved ../unseal");
+        machine.stop_engines();
+        machine.configure_engines("[cluster]");
+        machine.restart();
+        machine.await_store();
+        self.expect_repaired(&all);
+    }
+}
+
+impl Drop for Operator<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.machine.run("curl -s 127.0.0.1:9443/readyz || true"));
+        }
+    }
+}
+
+fn get(path: &str) -> String {
+    let mut stream = TcpStream::connect("127.0.0.1:9443").unwrap();
+    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response.split_once("\r\n\r\n").unwrap().1.to_owned()
+}
+
+fn json(path: &str) -> Value {
+    serde_json::from_str(&get(path)).unwrap()
+}
+
+/// Returns the kinds whose count in the metrics `is_wanted`.
+fn kinds(is_wanted: fn(u64) -> bool) -> BTreeSet<String> {
+    let page = get("/metrics");
+    let series = page
+        .lines()
+        .filter_map(|it| it.strip_prefix("hsm_proxy_findings{kind=\"")?.split_once("\"} "));
+    series.filter(|it| is_wanted(it.1.parse().unwrap())).map(|it| it.0.to_owned()).collect()
+}
+
+#[test]
+#[ignore = "needs privileged, etcd, nftables, iproute2, pebble"]
+fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
+    let cluster = fixture::start(with_one_etcd(1));
+    let machine = cluster.machine(1);
+    machine.enter_network();
+    for line in [
+        "key generate-asymmetric-pair ec --curve p256 --label rotated --usage tls-server",
+        "cert csr --key rotated --dns a.hsm.test --out rotated.csr",
+        "key rotate rotated --grace 12h",
+    ] {
+        machine.hsm_as("web", line).success();
+    }
+    machine.run(include_str!("findings/certificates.sh"));
+    let base = fs::read_to_string(machine.path("proxy.toml")).unwrap();
+    let base = base.replace(&format!("{}:443", machine.address()), "0.0.0.0:443");
+    machine.write("proxy.toml", &base);
+    machine.start_proxy();
+    let operator = Operator { machine, base, covered: RefCell::default() };
+    operator.expect_repaired(&[]);
+
+    operator.new_sites_with_bad_certificates();
+    operator.replacements();
+    operator.upstreams();
+    operator.orders();
+    operator.engines();
+
+    assert_eq!(*operator.covered.borrow(), kinds(|_| true));
+    for kind in kinds(|_| true) {
+        assert!(
+            include_str!("../../../../docs/metrics.md").contains(&format!("`{kind}`")),
+            "{kind}"
+        );
+    }
+}

@@ -1,0 +1,44 @@
+#!/bin/sh
+# Creates good and bad chains for *.hsm.test. All but no-key and key-ends have the key www.
+set -eu
+new="openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+
+# intermediate FILE NAME
+intermediate() {
+    $new -x509 -subj "/CN=$2" -days 900 -CA root.crt -CAkey root.key -keyout "$1.key" -out "$1.crt"
+}
+
+# leaf FILE [DAYS_FROM_NOW [REQUEST [USAGE [ISSUER]]]]
+leaf() {
+    printf 'subjectAltName=DNS:*.hsm.test\nextendedKeyUsage=%s\n' "${4:-serverAuth}" >extensions
+    : >index
+    openssl ca -batch -notext -config ca.conf -rand_serial -md sha256 -outdir . -subj /CN=leaf \
+        -in "${3:-../www.csr}" -extfile extensions -out "$1.crt" \
+        -cert "${5:-issuer}.crt" -keyfile "${5:-issuer}.key" \
+        -startdate "$(date -ud "${2:-+0} days" +%Y%m%d%H%M%SZ)" \
+        -enddate "$(date -ud "${2:-+0} days +90 days" +%Y%m%d%H%M%SZ)"
+    cat "$1.crt" issuer.crt >"$1.pem"
+}
+
+printf '[ca]\ndefault_ca=ca\ndatabase=index\nserial=serial\npolicy=p\n[p]\nCN=supplied\n' >ca.conf
+$new -x509 -subj /CN=Root -days 999 -keyout root.key -out root.crt
+intermediate issuer Issuer
+intermediate former Former
+intermediate rekeyed Issuer
+$new -subj /CN=other -keyout other.key -out other.csr
+leaf good
+leaf expired -100
+leaf expires-soon -85
+leaf not-yet-valid +5
+leaf no-key +0 other.csr
+leaf key-ends +0 rotated.csr
+leaf client +0 ../www.csr clientAuth
+leaf direct +0 ../www.csr serverAuth root
+cp ../www.crt other-name.pem
+cp good.crt alone.pem
+cat good.crt former.crt >broken-chain.pem
+cat good.crt rekeyed.crt >rekeyed.pem
+cat issuer.crt good.crt >reversed.pem
+cat good.crt former.crt root.crt issuer.crt >superfluous.pem
+cat direct.crt ../ca.crt >unrelated.pem
+echo garbage >unusable-file.pem
