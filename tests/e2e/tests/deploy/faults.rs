@@ -52,7 +52,7 @@ fn a_sample_of_the_cells_follows_the_rules() {
     let mut cells = template.cells();
     // These wait for a minute, or until the time is over.
     cells.retain(|cell| {
-        let waits = ["alert", "isolation", "readyz", "reload", "repair", "service"]
+        let waits = ["alert", "isolation", "page", "readyz", "reload", "repair", "service"]
             .iter()
             .any(|rule| exceptions.iter().any(|exception| exception.covers(cell, rule)));
         !waits

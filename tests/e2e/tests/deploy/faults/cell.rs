@@ -23,6 +23,9 @@ const EVALUATION_INTERVAL: Duration = Duration::from_secs(2);
 /// The least time for which a fault is observed. Some faults take a few polls to show.
 const MIN_OBSERVATION: Duration = Duration::from_secs(5);
 
+/// Longer than the first ejection of an upstream server.
+const QUIET_OBSERVATION: Duration = Duration::from_secs(11);
+
 /// The shortest interval of backups, and the time for which spans are retried.
 const JOB_DELAY: Duration = Duration::from_secs(60);
 
@@ -97,6 +100,7 @@ impl Run<'_> {
         }
         let recovery = self.await_service(wait::DEFAULT_TIMEOUT);
         recovery.unwrap_or_else(|sample| panic!("no service before the fault: {sample:?}"));
+        wait::eventually("curl gets both pages", curl_gets_pages);
     }
 
     fn inject_and_repair(&mut self) {
@@ -157,16 +161,17 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until no alert fires, so that a later one is due to the fault.
+    /// Waits until no alert fires and the page is green, so that a change is due to the fault.
     fn await_silence(&mut self) -> Scrape {
         let start = Instant::now();
         loop {
             let scrape = self.scrape();
             let alerts = scrape.alerts(&scrape);
-            if alerts.is_empty() {
+            if alerts.is_empty() && probes::is_green() {
                 return scrape;
             } else if start.elapsed() > wait::DEFAULT_TIMEOUT {
-                self.violations.insert("silence", format!("before the fault: {alerts:?}"));
+                let report = plain(9443, "/readyz", "", b"").body;
+                self.violations.insert("silence", format!("before the fault: {alerts:?} {report}"));
                 return scrape;
             }
             std::thread::sleep(2 * INTERVAL);
@@ -192,10 +197,18 @@ impl Run<'_> {
         // When each rule began to be violated.
         let mut since: BTreeMap<_, Instant> = BTreeMap::new();
         let mut clean_samples = 0;
+        let mut was_reported = false;
         loop {
             let sampled_at = Instant::now();
             let sample = self.sample();
             let mut current = self.judge(&sample);
+            let fails = !curl_gets_pages();
+            let is_hidden = fails && probes::is_green();
+            if is_hidden {
+                let rules = if was_reported { &mut self.violations } else { &mut current };
+                rules.insert("page", format!("it is green, but curl fails; {sample:?}"));
+            }
+            was_reported = fails && !is_hidden;
             if let Some(pid) = processes.iter().find(|&&pid| !wait::is_running(pid)) {
                 self.violations.insert("process", format!("process {pid} has exited"));
             }
@@ -226,9 +239,26 @@ impl Run<'_> {
                 }
             }
             if is_settled && start.elapsed() >= MIN_OBSERVATION {
+                if was_reported {
+                    self.observe_without_clients();
+                }
                 return sample;
             }
             std::thread::sleep(INTERVAL);
+        }
+    }
+
+    /// Checks that the page does not turn green merely because nobody visits the site.
+    fn observe_without_clients(&mut self) {
+        if !matches!(self.row.resource, Resource::Peer(_)) {
+            return;
+        }
+        let start = Instant::now();
+        while start.elapsed() < QUIET_OBSERVATION {
+            std::thread::sleep(INTERVAL);
+            if probes::is_green() && !curl_gets_pages() {
+                self.violations.insert("page", "it turned green before the repair".into());
+            }
         }
     }
 
@@ -372,6 +402,10 @@ impl Run<'_> {
     fn scrape(&self) -> Scrape {
         Scrape::new(&self.world.names())
     }
+}
+
+fn curl_gets_pages() -> bool {
+    ["a.test", "b.test"].into_iter().all(probes::curl_gets)
 }
 
 /// Returns whether a condition is met within two seconds.

@@ -10,7 +10,7 @@ use hsm_e2e::run;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConnection, RootCertStore, StreamOwned};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::world::command;
 
@@ -55,6 +55,23 @@ pub(super) fn request(host: &str, has_credentials: bool, body: &[u8]) -> Respons
         return Response::default();
     }
     Response { has_handshake: true, ..exchange(stream, host, "/", header, body) }
+}
+
+/// Returns whether curl gets a site's page when it trusts only the root certificate.
+pub(super) fn curl_gets(host: &str) -> bool {
+    let line = format!(
+        "-sf -m {} --no-alpn --cacert ca/root.pem --capath /nonexistent -u user:secret \
+         --cert ca/client.pem --key ca/client.key --resolve {host}:8443:127.0.0.1 \
+         -o /dev/null https://{host}:8443/",
+        TIMEOUT.as_secs()
+    );
+    run(&mut command("curl", &line.split(' ').collect::<Vec<_>>())).code == Some(0)
+}
+
+/// Returns whether the status page is green.
+pub(super) fn is_green() -> bool {
+    let report = serde_json::from_str::<Value>(&plain(9443, "/status.json", "", b"").body);
+    report.is_ok_and(|report| report["verdict"].as_str().unwrap() == "ok")
 }
 
 /// Sends a request over plain HTTP.
