@@ -230,7 +230,7 @@ fn check_chain(
                 state = KeyState::Signs { until };
             }
             Err(error) if error.is_key_error() => {
-                state = KeyState::Unusable(error.to_string().into())
+                state = KeyState::Unusable(error.to_string().into());
             }
             Err(error) => report.errors.push(error.to_string()),
         }
