@@ -30,7 +30,7 @@ use crate::log::{Damage, HeadLookup, LogFiles, Sink};
 use crate::space::DiskSpace;
 
 pub use crate::retention::{ExpiredSegments, Retention};
-pub use inspect::{Inspection, inspect};
+pub use inspect::{Inspection, inspect, inspect_past_damage};
 pub(crate) use retention::{checkpoint_at_start, find_expired, find_tail_start};
 pub(crate) use segment::{
     HEADER_LEN, Header, HeaderError, list, replica_directories, replica_directory,
@@ -117,6 +117,15 @@ pub struct TornTail {
 /// [`OpenError`]; nothing was changed unless it says otherwise.
 pub fn open(dir: &Path, replica: u16) -> Result<(Chain, FileSink, Recovery), OpenError> {
     open_with(dir, replica, LIMITS)
+}
+
+/// Like [`open`], but treats damaged records as [`reopen_past_damage`] does.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn open_past_damage(dir: &Path, replica: u16) -> Result<Opened, OpenError> {
+    open_by(dir, replica, LIMITS, recover::scan_past_damaged_records)
 }
 
 /// Like [`open`], but leaves the older records of a long segment for the caller to verify later.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use keycore_audit::file;
 use keycore_engine::{ExpectedLog, RolledBack, UnsealSecret};
 use keycore_link::replica_number;
 use keycore_store::Store;
@@ -20,6 +21,7 @@ pub(crate) fn problems(
     config: &Config,
     store: Option<&mut dyn Store>,
     secret: Option<&UnsealSecret>,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<StartError>, StartError> {
     let shared = match (&config.cluster, &store) {
         (Some(_), Some(_)) => link::machine(&StoreLink::read_state(config)?.0),
@@ -40,7 +42,17 @@ pub(crate) fn problems(
     let mut mismatches = Vec::new();
     let mut is_accepted = true;
     for (&replica, expected) in replicas.iter().zip(&expected) {
-        let log = match keycore_audit::file::inspect(&directory, replica, expected.sequence()) {
+        let log = file::inspect(&directory, replica, expected.sequence()).or_else(|error| {
+            let file::OpenError::Damaged { path, offset, .. } = error else { return Err(error) };
+            let log = file::inspect_past_damage(&directory, replica, expected.sequence())?;
+            warnings.push(format!(
+                "the audit log {} is damaged at byte {offset}; a start or reload continues it in \
+                 a new segment",
+                path.display()
+            ));
+            Ok(log)
+        });
+        let log = match log {
             Ok(log) => log,
             Err(error) => {
                 problems.push(error.into());

@@ -65,7 +65,7 @@ pub(crate) fn check(
         problems.push(problem);
         None
     });
-    match check_store(config, secret.as_ref(), is_running) {
+    match check_store(config, secret.as_ref(), is_running, &mut notes) {
         Ok(audit_problems) => problems.extend(audit_problems),
         Err(problem) if problem.is_wrong_secret() && needs_credential(config) => {
             problems.push(StartError::CommandFailed(format!(
@@ -162,6 +162,7 @@ fn check_store(
     config: &Config,
     secret: Option<&UnsealSecret>,
     is_running: bool,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<StartError>, StartError> {
     let path = config.store_path();
     SqliteStore::check_path(&path)?;
@@ -169,11 +170,11 @@ fn check_store(
         if is_running && (0..config.replicas).any(|index| config.pid_path(index).exists()) {
             return Err(StartError::StoreDeleted { path });
         }
-        return audit_check::problems(config, None, secret);
+        return audit_check::problems(config, None, secret, warnings);
     }
     let mut store = replica::open_local_store(config)?;
     let is_copy = store.is_shared()?;
-    audit_check::problems(config, Some(&mut store), secret)
+    audit_check::problems(config, Some(&mut store), secret, warnings)
         .map_err(|error| if is_copy { error.for_shared_copy() } else { error })
 }
 

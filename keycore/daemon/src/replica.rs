@@ -189,7 +189,8 @@ fn explain_audit_error(config: &Config, error: StartError) -> StartError {
         return error;
     }
     let problems = unseal::read(config).and_then(|secret| {
-        audit_check::problems(config, Some(&mut open_local_store(config)?), secret.as_ref())
+        let mut store = open_local_store(config)?;
+        audit_check::problems(config, Some(&mut store), secret.as_ref(), &mut Vec::new())
     });
     problems.ok().and_then(|mut problems| problems.pop()).unwrap_or(error)
 }
@@ -324,7 +325,7 @@ fn open_audit(
     let ((chain, sink, recovery), unverified) = if is_restart {
         keycore_audit::file::reopen_past_damage(dir, index)?
     } else {
-        (keycore_audit::file::open(dir, index)?, None)
+        (keycore_audit::file::open_past_damage(dir, index)?, None)
     };
     if let Some(torn_tail) = recovery.cut {
         tracing::warn!(

@@ -27,6 +27,28 @@ pub struct Inspection {
 ///
 /// Those that [`open`](super::open) would return, except [`OpenError::InUse`].
 pub fn inspect(dir: &Path, replica: u16, sequence: Option<u64>) -> Result<Inspection, OpenError> {
+    inspect_by(dir, replica, sequence, recover::scan)
+}
+
+/// Like [`inspect`], for [`open_past_damage`](super::open_past_damage).
+///
+/// # Errors
+///
+/// As [`inspect`].
+pub fn inspect_past_damage(
+    dir: &Path,
+    replica: u16,
+    sequence: Option<u64>,
+) -> Result<Inspection, OpenError> {
+    inspect_by(dir, replica, sequence, recover::scan_past_damaged_records)
+}
+
+fn inspect_by(
+    dir: &Path,
+    replica: u16,
+    sequence: Option<u64>,
+    scan: impl Fn(&Path, u16, u64) -> Result<Option<recover::ScannedSegment>, OpenError>,
+) -> Result<Inspection, OpenError> {
     let directory = replica_directory(dir, replica);
     let lock = directory.join("lock");
     match private_file_options().open(&lock) {
@@ -43,7 +65,7 @@ pub fn inspect(dir: &Path, replica: u16, sequence: Option<u64>) -> Result<Inspec
     };
     let mut newest_first = segments.iter().rev();
     let scanned = newest_first
-        .find_map(|(first, path)| recover::scan(path, replica, *first).transpose())
+        .find_map(|(first, path)| scan(path, replica, *first).transpose())
         .transpose()?;
     let last = scanned.as_ref().map_or(0, |scanned| scanned.chain.next - 1);
     let head = match sequence {

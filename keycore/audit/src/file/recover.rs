@@ -93,7 +93,7 @@ pub(super) fn scan(
     };
     if let Err(error) = scanned.extend(&bytes[HEADER_LEN as usize..]) {
         let rest = &bytes[scanned.end..];
-        if !is_torn(error, rest) {
+        if !is_torn(error, rest) || salvage::has_later_record(rest) {
             return damaged(scanned.end as u64, format!("record {}: {error}", scanned.chain.next));
         }
         scanned.torn = rest.to_vec();
@@ -101,7 +101,7 @@ pub(super) fn scan(
     Ok(Some(scanned))
 }
 
-/// Like [`scan`], but accepts damage if the segment ends with an intact record.
+/// Like [`scan`], but accepts damage if an intact record follows it.
 pub(super) fn scan_past_damage(
     path: &Path,
     replica: u16,
@@ -114,20 +114,40 @@ pub(super) fn scan_past_damage(
         _ => return strict,
     };
     let mut kept_before = 0;
+    let mut last = None;
     let walk = salvage::walk(path, first, &mut |record| {
+        last = Some((record.after, record.end));
         kept_before = checkpoint::kept_before(&record.entry).unwrap_or(kept_before);
     });
-    let walk = walk.map_err(io_error(path))?;
-    let Some(chain) = walk.end.filter(|chain| chain.next > first) else { return strict };
+    walk.map_err(io_error(path))?;
+    let Some((chain, end)) = last.filter(|(chain, end)| chain.next > first && *end > offset) else {
+        return strict;
+    };
+    let mut file = private_file_options().open(path).map_err(io_error(path))?;
+    file.seek(SeekFrom::Start(end)).map_err(io_error(path))?;
     Ok(Some(ScannedSegment {
-        file: private_file_options().open(path).map_err(io_error(path))?,
+        torn: read_segment(&file).map_err(io_error(path))?,
+        file,
         chain,
-        end: walk.length as usize,
-        torn: Vec::new(),
+        end: end as usize,
         heads: RecoveredHeads { first, heads: Vec::new() },
         kept_before,
         damaged_at: Arc::new(offset.into()),
     }))
+}
+
+/// Like [`scan_past_damage`], but refuses a wrong header, which may be that of another log.
+pub(super) fn scan_past_damaged_records(
+    path: &Path,
+    replica: u16,
+    first: u64,
+) -> Result<Option<ScannedSegment>, OpenError> {
+    match scan(path, replica, first) {
+        Err(OpenError::Damaged { offset: HEADER_LEN.., .. }) => {
+            scan_past_damage(path, replica, first)
+        }
+        scanned => scanned,
+    }
 }
 
 /// Like [`scan`], but verifies only the last records. Returns `None` unless the segment is long and

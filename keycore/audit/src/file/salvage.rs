@@ -18,8 +18,6 @@ pub(crate) struct Walk {
     pub(crate) header: Option<Header>,
     /// The chain after the last record, unless the segment ends with damage.
     pub(crate) end: Option<Chain>,
-    /// The length of the segment.
-    pub(crate) length: u64,
     /// The offset of the first damage.
     pub(crate) damaged_at: Option<u64>,
 }
@@ -30,6 +28,8 @@ pub(crate) struct Intact<'a> {
     pub(crate) after: Chain,
     pub(crate) entry: Entry<'a>,
     pub(crate) bytes: &'a [u8],
+    /// The offset after the record.
+    pub(crate) end: u64,
 }
 
 /// Calls `on_record` with every intact record of the segment that is named after record `first`.
@@ -54,7 +54,13 @@ pub(crate) fn walk(
             if window.offset() == HEADER_LEN && before.boot != after.boot {
                 damaged_at.get_or_insert(0);
             }
-            on_record(&Intact { before, after, entry, bytes: &window.rest()[..length] });
+            on_record(&Intact {
+                before,
+                after,
+                entry,
+                bytes: &window.rest()[..length],
+                end: window.offset() + length as u64,
+            });
             window.advance(length);
             end = Some(after);
         } else {
@@ -62,7 +68,7 @@ pub(crate) fn walk(
             end = resynchronize(&mut window, Some(before.head))?;
         }
     }
-    Ok(Walk { header, end, length: window.offset(), damaged_at })
+    Ok(Walk { header, end, damaged_at })
 }
 
 /// Advances a window, which must be past the header, to the next intact record. Returns the chain

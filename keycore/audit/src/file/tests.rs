@@ -154,6 +154,28 @@ fn a_record_changed_in_the_middle_is_not_mistaken_for_a_torn_end() {
 }
 
 #[test]
+fn a_hole_cuts_off_no_later_record_even_before_a_torn_tail() {
+    for tail in [0, 20] {
+        let dir = tempfile::tempdir().unwrap();
+        let (chain, sink, _) = open(dir.path(), 0).unwrap();
+        let mut log = Log::new(chain, Box::new(sink));
+        for _ in 0..30 {
+            log.append(&entry("record")).unwrap();
+        }
+        log.sync().unwrap();
+        drop(log);
+        let last = segments(dir.path()).pop().unwrap();
+        let mut bytes = fs::read(&last).unwrap();
+        bytes[200..712].fill(0);
+        fs::write(&last, [&bytes[..], &vec![0xa5; tail]].concat()).unwrap();
+        assert!(matches!(open(dir.path(), 0), Err(OpenError::Damaged { .. })));
+        assert_eq!(inspect_past_damage(dir.path(), 0, None).unwrap().last, 30);
+        assert_eq!(open_past_damage(dir.path(), 0).unwrap().0.next, 31);
+        assert_eq!(fs::read(&last).unwrap(), bytes);
+    }
+}
+
+#[test]
 fn a_failed_write_is_overwritten() {
     let dir = write_log(2);
     let (mut log, _) = open_small(dir.path());
