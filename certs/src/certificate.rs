@@ -112,6 +112,7 @@ impl Certificate {
         });
         Ok(CertificateSummary {
             serial: certificate.serial.to_bytes_be(),
+            has_negative_serial: certificate.raw_serial().first() >= Some(&0x80),
             subject: certificate.subject().to_string(),
             names: names.collect(),
             not_after: certificate.validity().not_after.to_datetime(),
@@ -156,6 +157,8 @@ impl Certificate {
 pub struct CertificateSummary {
     /// The serial number, big-endian and without leading zeros.
     pub serial: Vec<u8>,
+    /// Whether the serial number is negative, which RFC 5280 forbids.
+    pub has_negative_serial: bool,
     /// The subject, such as `O=Example, CN=ann`.
     pub subject: String,
     /// The DNS names and IP addresses.

@@ -24,7 +24,7 @@ const MAX_NAMES: usize = 50;
 
 /// The records of one CA.
 pub(crate) struct Registry {
-    /// A hash of the CA's key and name, which a renewed CA certificate keeps.
+    /// A hash of the CA's key. A renewed certificate may spell its name differently.
     ca: String,
 }
 
@@ -44,7 +44,7 @@ const REVOKED: &str = "revoked";
 
 impl Registry {
     pub(crate) fn new(ca: &Certificate) -> Result<Self, CliError> {
-        let identity = [ca.public_key()?.spki(), ca.summary()?.subject.into_bytes()].concat();
+        let identity = ca.public_key()?.spki();
         Ok(Self { ca: HEXLOWER.encode(&digest(&SHA256, &identity).as_ref()[..16]) })
     }
 

@@ -1,6 +1,8 @@
 //! `hsm cert list`, `revoke` and `crl`.
 
-use std::path::PathBuf;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use data_encoding::HEXLOWER;
@@ -95,10 +97,12 @@ impl Revoke {
             let ca = self.authority.certificate(engine)?;
             let registry = Registry::new(&ca)?;
             let entry = if let Some(path) = &self.file {
-                Entry::new(&read(path, |pem| {
+                let certificate = read(path, |pem| {
                     let certificate = Certificate::from_pem(pem)?;
                     certificate.verify_issuer(&ca).map(|()| certificate)
-                })?)?
+                })?;
+                check_revocable(&certificate, &ca)?;
+                Entry::new(&certificate)?
             } else {
                 let serial = self.serial.as_deref().unwrap_or_default().replace(':', "");
                 let mut known = registry.all(engine)?.into_iter();
@@ -138,8 +142,39 @@ impl Crl {
                 Ok((issuer.revocation_list(&listed, number, now, self.days)?, listed.len()))
             })
         })?;
-        self.out.write("the revocation list", &pem, json!({ "crl": pem, "revoked": count }))
+        let output =
+            self.out.write("the revocation list", &pem, json!({ "crl": pem, "revoked": count }))?;
+        // A list is public. With a strict umask, the proxy would keep using the previous one.
+        let is_written =
+            |path: &&Path| path.is_file() && fs::read(path).is_ok_and(|it| it == pem.as_bytes());
+        let shared = self
+            .out
+            .file()
+            .filter(is_written)
+            .map(|path| fs::set_permissions(path, Permissions::from_mode(0o644)));
+        Ok(match shared {
+            Some(Err(error)) => output.note(format!("hsm: warning: can't set mode 0644: {error}")),
+            _ => output,
+        })
     }
+}
+
+/// Refuses a file whose revocation would leave one of its certificates valid.
+fn check_revocable(certificate: &Certificate, ca: &Certificate) -> Result<(), CliError> {
+    let is_sibling = |der: &[u8]| {
+        Certificate::from_pem(der)
+            .is_ok_and(|it| it.verify_issuer(ca).is_ok() && it.verify_issuer(&it).is_err())
+    };
+    let (problem, advice) = if certificate.verify_issuer(certificate).is_ok() {
+        ("a root can't be revoked", "remove it wherever it is trusted, such as in client-ca")
+    } else if certificate.summary()?.has_negative_serial {
+        ("a list can't name this negative serial number", "replace the CA, and reissue the others")
+    } else if certificate.chain().skip(1).any(is_sibling) {
+        ("the file has several certificates of this CA", "revoke each from a file of its own")
+    } else {
+        return Ok(());
+    };
+    Err(CliError::NotPerformed { problem, advice: Some(advice) })
 }
 
 /// Returns the serial number and the time of a revocation.
