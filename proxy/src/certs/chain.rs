@@ -204,12 +204,14 @@ fn expiring_issuers(
     let not_after =
         |certificate: &X509Certificate<'_>| certificate.validity().not_after.timestamp();
     let is_root = |it: &X509Certificate<'_>| it.issuer().as_raw() == it.subject().as_raw();
-    let is_direct = |it: &X509Certificate<'_>| it.subject().as_raw() == leaf.issuer().as_raw();
+    let is_direct = |it: &X509Certificate<'_>| is_issued_by(leaf, it);
     let expiring = issuers.iter().filter(|issuer| {
         let name = issuer.subject().as_raw();
-        let is_superseded = issuers
-            .iter()
-            .any(|other| other.subject().as_raw() == name && not_after(other) > not_after(issuer));
+        let is_superseded = issuers.iter().any(|other| {
+            other.subject().as_raw() == name
+                && not_after(other) > not_after(issuer)
+                && (is_direct(other) || !is_direct(issuer))
+        });
         not_after(issuer) < not_after(leaf)
             && (!is_root(issuer) || is_direct(issuer))
             && !is_superseded

@@ -18,6 +18,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use time::OffsetDateTime;
 use webpki::BorrowedCertRevocationList;
+use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use zeroize::Zeroizing;
 
@@ -41,6 +42,8 @@ pub struct ClientCertificates {
     digest: [u8; 32],
     /// The CAs, and the revocation lists, which are the required ones.
     dependencies: Arc<[Dependency]>,
+    /// Whether there are revocation lists, but none that concerns an anchor.
+    lacks_list: bool,
 }
 
 /// An error in a site's client certificate settings.
@@ -100,35 +103,45 @@ impl ClientCertificates {
             pinned_anchors.iter().filter_map(|anchor| Expiry::from_certificate(&role, anchor));
         let mut dependencies: Vec<_> = expiries.map(Dependency::optional).collect();
         let mut crls = Vec::new();
+        let mut lacks_list = !lists.is_empty();
         for path in lists {
             let file = Revocations::load(path, files)?;
-            file.lists.iter().for_each(|list| hash_field(&mut digest, list));
+            file.lists.iter().for_each(|(_, list)| hash_field(&mut digest, list));
             crls.extend(file.lists.iter().cloned());
+            lacks_list &= !anchors.certificates.iter().any(|anchor| file.concerns(anchor));
             pinned_anchors.retain(|anchor| !file.revokes(anchor));
             dependencies.extend(file.dependencies.iter().cloned());
         }
-        let roots = Arc::clone(&anchors.roots);
+        // webpki uses the first list of an issuer.
+        crls.sort_by(|(one, _), (other, _)| other.cmp(one));
+        let roots = anchors.roots_among(&pinned_anchors);
+        let has_roots = !roots.is_empty();
+        let roots = if has_roots { roots } else { Arc::clone(&anchors.roots) };
         names.iter().for_each(|name| hash_field(&mut digest, name.as_bytes()));
         let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::new(provider));
         if !crls.is_empty() {
             // If there are lists, a certificate is refused if its issuer has no list, or only an
             // outdated one. Otherwise a missing file would let revoked clients in.
-            verifier = verifier.with_crls(crls).enforce_revocation_expiration();
+            verifier = verifier
+                .with_crls(crls.into_iter().map(|(_, list)| list))
+                .enforce_revocation_expiration();
         }
         if auth == ClientAuth::Request {
             verifier = verifier.allow_unauthenticated();
         }
         let verifier =
             verifier.build().map_err(|error| ClientAuthError::Verifier(error.to_string()))?;
-        let verifier = Arc::new(Verifier::new(
+        let mut verifier = Verifier::new(
             Some(verifier),
             PinnedCertificates::new(&pinned_anchors),
             names,
             algorithms,
-        ));
+        );
+        verifier.is_revoked = !has_roots;
+        let verifier = Arc::new(verifier);
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
-        Ok(Self { verifier, digest: bytes, dependencies: dependencies.into() })
+        Ok(Self { verifier, digest: bytes, dependencies: dependencies.into(), lacks_list })
     }
 
     /// Returns a policy that refuses all clients, for a site whose files can't be loaded.
@@ -139,6 +152,7 @@ impl ClientCertificates {
             verifier: Arc::new(verifier),
             digest: REFUSE_ALL_DIGEST,
             dependencies: Arc::default(),
+            lacks_list: false,
         }
     }
 
@@ -159,7 +173,10 @@ impl ClientCertificates {
 
     /// Returns a problem for each CA and revocation list that expires soon or has expired.
     pub(crate) fn problems(&self, now: OffsetDateTime) -> impl Iterator<Item = Problem> {
-        self.dependencies.iter().filter_map(move |dependency| dependency.problem(now))
+        self.dependencies
+            .iter()
+            .filter_map(move |dependency| dependency.problem(now))
+            .chain(self.lacks_list.then_some(Problem::NoRevocationList))
     }
 
     /// Whether no client is accepted: the files are unusable, or a certificate is mandatory and all
@@ -184,6 +201,20 @@ struct Anchors {
 }
 
 impl Anchors {
+    /// Returns the roots without revoked intermediates, for which webpki consults no list. A root
+    /// stays, because some CAs give its serial number to a client too.
+    fn roots_among(&self, unrevoked: &[CertificateDer<'static>]) -> Arc<RootCertStore> {
+        if unrevoked.len() == self.certificates.len() {
+            return Arc::clone(&self.roots);
+        }
+        let unrevoked: HashSet<_> = unrevoked.iter().collect();
+        let kept = self.certificates.iter().zip(&self.roots.roots).filter(|(der, _)| {
+            unrevoked.contains(der)
+                || parse(der).is_ok_and(|it| it.issuer().as_raw() == it.subject().as_raw())
+        });
+        Arc::new(kept.map(|(_, root)| root.clone()).collect())
+    }
+
     fn load(path: &Path, files: &FileLoader<'_>) -> Result<Arc<Self>, ClientAuthError> {
         files.load_anchors(path, |pem| {
             let blocks = blocks(path, pem, Kind::Certificate)?;
@@ -198,10 +229,13 @@ impl Anchors {
     }
 }
 
+/// The time and the number of a list. A newer one is greater.
+type Edition = (i64, Option<BigUint>);
+
 /// The content of a file of `client-crl`.
 #[derive(Default)]
 struct Revocations {
-    lists: Vec<CertificateRevocationListDer<'static>>,
+    lists: Vec<(Edition, CertificateRevocationListDer<'static>)>,
     dependencies: Vec<Dependency>,
     /// The revoked serial numbers by issuer, in DER.
     serials: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
@@ -216,11 +250,11 @@ impl Revocations {
         files.load(path, read, |pem| {
             let mut file = Self::default();
             for list in blocks(path, pem, Kind::Crl)? {
-                let ParsedCrl { issuer, serials, expiry } =
+                let ParsedCrl { issuer, serials, expiry, edition } =
                     parse_crl(&list, path).map_err(|reason| file_error(path, &reason))?;
                 file.serials.entry(issuer).or_default().extend(serials);
                 file.dependencies.push(Dependency { expiry, is_required: true });
-                file.lists.push(list.to_vec().into());
+                file.lists.push((edition, list.to_vec().into()));
             }
             // A file that was cut off between two lists is valid. Pinned certificates need no list,
             // so the missing one would admit those that it has revoked.
@@ -229,6 +263,13 @@ impl Revocations {
                 file.serials.entry(issuer.clone()).or_insert_with(|| serials.clone());
             }
             Ok(Arc::new(file))
+        })
+    }
+
+    /// Whether a list is from this anchor, or from its issuer if it is a pinned client.
+    fn concerns(&self, anchor: &CertificateDer<'_>) -> bool {
+        parse(anchor).is_ok_and(|it| {
+            self.serials.contains_key(if it.is_ca() { it.subject() } else { it.issuer() }.as_raw())
         })
     }
 
@@ -259,6 +300,7 @@ struct ParsedCrl {
     issuer: Vec<u8>,
     serials: Vec<Vec<u8>>,
     expiry: Expiry,
+    edition: Edition,
 }
 
 /// Parses a CRL, or returns why it is unusable.
@@ -280,6 +322,7 @@ fn parse_crl(list: &[u8], path: &Path) -> Result<ParsedCrl, String> {
     Ok(ParsedCrl {
         issuer: parsed.issuer().as_raw().to_vec(),
         serials: serials.collect(),
+        edition: (parsed.last_update().timestamp(), parsed.crl_number().cloned()),
         expiry: Expiry::new(subject, Some(parsed.last_update().timestamp()), next_update),
     })
 }

@@ -39,6 +39,8 @@ pub(crate) enum Problem {
     NoIntermediates(Arc<str>),
     /// The certificate for one of a directory's names is unusable. The text begins with that name.
     Lookup(Arc<str>),
+    /// `client-crl` has no list for `client-ca`. Pinned clients need none.
+    NoRevocationList,
     Expired(OffsetDateTime),
     NotYetValid(OffsetDateTime),
     /// The certificate does not cover this host of the site. The text has the names that it covers.
@@ -100,6 +102,7 @@ impl Problem {
             Self::Stale { .. }
             | Self::NoIntermediates(_)
             | Self::Lookup(_)
+            | Self::NoRevocationList
             | Self::KeyExpires(_)
             | Self::ExpiresSoon(_)
             | Self::DependencyExpires(_) => 0,
@@ -125,7 +128,7 @@ impl Problem {
             Self::Pending(_) => Kind::NoCertificate,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
-            Self::File(_) | Self::Lookup(_) => Kind::UnusableFile,
+            Self::File(_) | Self::Lookup(_) | Self::NoRevocationList => Kind::UnusableFile,
             Self::KeyExpires(_) => Kind::KeyEnds,
             Self::ExpiresSoon(_) | Self::DependencyExpires(_) => Kind::ExpiresSoon,
         }
@@ -157,6 +160,10 @@ impl fmt::Display for Problem {
             | Self::File(FileProblem { reason, .. })
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
+            Self::NoRevocationList => f.write_str(
+                "client-crl has no list from a CA in client-ca, so their clients are refused: add \
+                 the list of each CA in a client's chain",
+            ),
             Self::Expired(time) => write!(f, "the certificate expired on {}", time.date()),
             Self::NotYetValid(from) => {
                 write!(f, "the certificate is not valid before {}", format_time(*from))

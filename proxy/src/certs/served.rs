@@ -177,7 +177,10 @@ impl SiteCertificates {
 impl ServedCertificate {
     /// Returns the value of `lost_intermediates` for the successor of `old`.
     pub(crate) fn lost_since(&self, old: &Self) -> Option<Arc<str>> {
-        let [leaf] = &self.certificate.certified_key.cert[..] else { return None };
+        let [leaf, others @ ..] = &self.certificate.certified_key.cert[..] else { return None };
+        if others.iter().any(|der| parse(der).is_ok_and(|it| it.is_ca())) {
+            return None;
+        }
         if self.certificate.certified_key.cert == old.certificate.certified_key.cert {
             return old.lost_intermediates.clone();
         }

@@ -128,3 +128,47 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
     let error = accepted(&file, Some(&pem("X509 CRL", &old)), &[]).unwrap_err();
     assert!(error.contains("version 1: set `crlnumber`"), "{error}");
 }
+
+#[test]
+fn the_newest_lists_decide_also_for_an_intermediate_among_the_anchors() {
+    let now = OffsetDateTime::now_utc();
+    let params = |serial: u64| {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, serial.to_string());
+        params.serial_number = Some(serial.into());
+        if serial < 3 {
+            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        }
+        params
+    };
+    let key = || KeyPair::generate().unwrap();
+    let root = rcgen::CertifiedIssuer::self_signed(params(1), key()).unwrap();
+    let middle = rcgen::CertifiedIssuer::signed_by(params(2), key(), &root).unwrap();
+    let client = params(3).signed_by(&key(), &middle).unwrap();
+    let list = |issuer: &Issuer<'_, KeyPair>, number: u64, serial: u64| {
+        let list = CertificateRevocationListParams {
+            this_update: now - time::Duration::days(1),
+            next_update: now + time::Duration::days(1),
+            crl_number: number.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: now,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(issuer).unwrap().pem().unwrap()
+    };
+    let old = list(&middle, 1, 9);
+    for anchors in [middle.pem(), middle.pem() + &root.pem()] {
+        for (other, expected) in
+            [(list(&root, 1, 9), true), (list(&root, 1, 2), false), (list(&middle, 2, 3), false)]
+        {
+            for lists in [format!("{old}{other}"), format!("{other}{old}")] {
+                assert_eq!(accepted(&anchors, Some(&lists), &[client.der()]).unwrap(), [expected]);
+            }
+        }
+    }
+}

@@ -21,6 +21,8 @@ use hsm_proxy_config::trust::pinned::{self, PinnedCertificates};
 pub(super) struct Verifier {
     /// `None` refuses all clients.
     webpki: Option<Arc<dyn ClientCertVerifier>>,
+    /// Whether all anchors are revoked.
+    pub(super) is_revoked: bool,
     pinned: PinnedCertificates,
     /// The allowed names. If empty, any name is accepted.
     names: Vec<String>,
@@ -34,7 +36,7 @@ impl Verifier {
         names: &[String],
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
-        Self { webpki, pinned, names: names.to_vec(), algorithms }
+        Self { webpki, is_revoked: false, pinned, names: names.to_vec(), algorithms }
     }
 
     /// Names are compared literally, so a wildcard in a certificate matches no other name.
@@ -78,6 +80,9 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if self.is_revoked {
+            return Err(CertificateError::Revoked.into());
+        }
         let webpki = self.webpki.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         if let Err(tls_error) = webpki.verify_client_cert(end_entity, intermediates, now) {
             self.pinned.accept(end_entity, now, tls_error)?;

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::prelude::{X509Certificate, X509Name};
+use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
+use x509_parser::prelude::{X509Certificate, X509Error, X509Name};
+use x509_parser::public_key::PublicKey;
 
 use super::{Problem, format_time};
 use crate::signing::Side;
@@ -70,7 +72,7 @@ impl Defects {
     }
 }
 
-/// Whether the names and any key identifiers link `certificate` to `issuer`.
+/// Whether the names, and the key identifiers or the signature, link `certificate` to `issuer`.
 pub(crate) fn is_issued_by(
     certificate: &X509Certificate<'_>,
     issuer: &X509Certificate<'_>,
@@ -83,18 +85,34 @@ pub(crate) fn is_issued_by(
         ParsedExtension::SubjectKeyIdentifier(id) => Some(id),
         _ => None,
     });
-    wanted.zip(actual).is_none_or(|(wanted, actual)| wanted.0 == actual.0)
-        && is_same_name(certificate.issuer(), issuer.subject())
+    // The verification also fails for short RSA keys and some PSS salts, which proves nothing.
+    let may_be_signed = || {
+        matches!(issuer.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256)
+            || certificate.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS
+            || certificate.verify_signature(Some(issuer.public_key()))
+                != Err(X509Error::SignatureVerificationError)
+    };
+    is_same_name(certificate.issuer(), issuer.subject())
+        && wanted.zip(actual).map_or_else(
+            || std::ptr::eq(certificate, issuer) || may_be_signed(),
+            |(wanted, actual)| wanted.0 == actual.0,
+        )
 }
 
-/// Clients ignore the string types and the case (RFC 5280, section 7.1).
+/// Clients ignore the string types, the case and repeated spaces (RFC 5280, section 7.1).
 fn is_same_name(one: &X509Name<'_>, other: &X509Name<'_>) -> bool {
-    one.as_raw() == other.as_raw() || one.to_string().eq_ignore_ascii_case(&other.to_string())
+    let text = |name: &X509Name<'_>| name.to_string().to_ascii_lowercase();
+    one.as_raw() == other.as_raw()
+        || text(one).split_whitespace().eq(text(other).split_whitespace())
 }
 
 /// Describes a file that has CA certificates, none of which leads on from the leaf. Clients accept
 /// any order (RFC 8446, section 4.4.2), and may have their own path above the leaf's issuer.
 fn wrong_issuer(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Option<String> {
+    let mut issuers = others.iter().filter(|other| is_issued_by(leaf, other)).peekable();
+    if issuers.peek().is_some() && issuers.all(|it| !it.is_ca() && !is_issued_by(it, it)) {
+        return Some(format!("the certificate of \"{}\" is not a CA's", leaf.issuer()));
+    }
     let (index, ca) = others.iter().enumerate().find(|(_, other)| other.is_ca())?;
     // If the leaf's issuer has also issued a CA, it may be the root that clients trust.
     let is_linked = |other: &X509Certificate<'_>| {

@@ -155,6 +155,7 @@ fn log_message(problem: &Problem) -> &'static str {
         Problem::DependencyExpired(_) => "handshakes fail until it is renewed",
         Problem::DependencyExpires(_) => "a certificate or revocation list needs renewal",
         Problem::NameMismatch(..) => "clients reject the certificate for one of the site's hosts",
+        Problem::NoRevocationList => "a revocation list is missing",
         Problem::NoIntermediates(_) => "clients may reject the certificate",
         problem if problem.is_error() => "the certificate is unusable: handshakes fail",
         _ => "the certificate or its key is about to expire",
