@@ -21,6 +21,7 @@ struct TestChain {
     leaf: rcgen::Certificate,
     leaf_key: KeyPair,
     intermediate: rcgen::Certificate,
+    intermediate_key: KeyPair,
     root: rcgen::Certificate,
 }
 
@@ -48,7 +49,14 @@ fn generate_valid_for(names: &[&str], days: i64) -> TestChain {
     params.not_before = OffsetDateTime::now_utc() - time::Duration::HOUR;
     params.not_after = OffsetDateTime::now_utc() + time::Duration::days(days);
     let leaf = params.signed_by(&leaf_key, &issuer).unwrap();
-    TestChain { directory: tempfile::tempdir().unwrap(), leaf, leaf_key, intermediate, root }
+    TestChain {
+        directory: tempfile::tempdir().unwrap(),
+        leaf,
+        leaf_key,
+        intermediate,
+        intermediate_key,
+        root,
+    }
 }
 
 impl TestChain {
@@ -107,7 +115,7 @@ fn defects_that_clients_tolerate_are_warnings() {
     // An expired cross-signed CA above an intermediate that is still valid, and that intermediate
     // itself.
     let expired_ca = |name: &str, issuer: &str| {
-        let key = KeyPair::generate().unwrap();
+        let key = &generated.intermediate_key;
         let ca = |name: &str| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -115,7 +123,7 @@ fn defects_that_clients_tolerate_are_warnings() {
             params.not_after = OffsetDateTime::now_utc() - time::Duration::DAY;
             params
         };
-        ca(name).signed_by(&key, &Issuer::new(ca(issuer), &key)).unwrap()
+        ca(name).signed_by(key, &Issuer::new(ca(issuer), key)).unwrap()
     };
     let cross_signed =
         generated.inspect(&[leaf, intermediate, &expired_ca("root", "an older root")], 0);
@@ -126,6 +134,11 @@ fn defects_that_clients_tolerate_are_warnings() {
     );
     let broken = generated.inspect(&[leaf, &expired_ca("intermediate", "root")], 0);
     assert!(broken.errors[0].contains("(CN=intermediate) has expired"), "{broken:?}");
+    // A namesake with another key is no replacement, also without key identifiers.
+    let namesake = &generate(&[]).intermediate;
+    for chain in [vec![leaf, namesake], vec![leaf, &expired_ca("intermediate", "root"), namesake]] {
+        assert!(!generated.inspect(&chain, 0).errors.is_empty());
+    }
 }
 
 #[test]
