@@ -239,6 +239,10 @@ impl Inventory<'_> {
         if !has_unique_label {
             finding.details.push("another object has the same label".to_owned());
         }
+        if content.label.as_str().starts_with("revoked:") {
+            finding.details.push("deleting it would make a revoked certificate valid".to_owned());
+            finding.remove.clear();
+        }
         let Some(site) = StoredSite::from_content(content) else { return finding };
         // `site remove` takes effect on the proxies immediately, but it selects objects by label.
         let name = site.name.as_str();
