@@ -88,7 +88,7 @@ pub(super) fn start(
     files::ensure(path, files::PUBLIC, report, || {
         let lines = Settings::default().missing_lines(requirements);
         let table = Settings::default().missing_table(requirements);
-        let sizes = size_lines(Resources::of_process(), audit_space(Path::new(STATE_DIRECTORY)));
+        let sizes = size_lines(Resources::current(), audit_space(Path::new(STATE_DIRECTORY)));
         let reference = files::reference_comment("engine-settings.md");
         Ok(format!("{reference}{lines}{sizes}{table}"))
     })?;

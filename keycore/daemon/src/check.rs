@@ -99,7 +99,7 @@ pub(crate) fn check(
 /// Returns warnings about settings that don't fit the machine. They are not errors, because the
 /// service may have other limits than this process.
 pub(crate) fn sizing_warnings(config: &Config) -> Vec<String> {
-    let resources = Resources::of_process();
+    let resources = Resources::current();
     let mut warnings = config.shortages(resources);
     let advised = resources.advised_replicas();
     if advised > 2 * usize::from(config.replicas.max(2)) {

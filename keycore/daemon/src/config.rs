@@ -226,7 +226,7 @@ impl Default for Config {
             unseal_file: None,
             allow_uids: Vec::new(),
             listen_tcp: Vec::new(),
-            worker_threads: sizing::worker_threads(2, Resources::of_process()),
+            worker_threads: sizing::worker_threads(2, Resources::current()),
             max_queue: NonZeroUsize::MIN.saturating_add(4_095),
             // Together with the engine's other files, this fits the lowest common limit of 4,096.
             max_connections: NonZeroUsize::MIN.saturating_add(3_999),
@@ -287,8 +287,7 @@ impl Config {
             .get_ref()
             .contains_key("worker-threads")
         {
-            config.worker_threads =
-                sizing::worker_threads(config.replicas, Resources::of_process());
+            config.worker_threads = sizing::worker_threads(config.replicas, Resources::current());
         }
         device::check(&config)?;
         let longest = config.socket_path(config.replicas - 1).as_os_str().len();

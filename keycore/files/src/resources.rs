@@ -28,7 +28,7 @@ impl Resources {
 
     /// Returns the resources of this process. They are read once, so that reloads get the same
     /// defaults.
-    pub fn of_process() -> Self {
+    pub fn current() -> Self {
         static RESOURCES: OnceLock<Resources> = OnceLock::new();
         *RESOURCES.get_or_init(Self::read)
     }

@@ -242,7 +242,7 @@ impl Config {
         config.check().map_err(|violation| violation.into_error(&sources))?;
         stream::postgres::mark_servers(&mut config);
         if config.file.is_some() {
-            config.fit_limits(&sources[0].text, Resources::of_process());
+            config.fit_limits(&sources[0].text, Resources::current());
         }
         Ok((config, sources))
     }

@@ -145,13 +145,13 @@ impl EngineStatus {
             })
             .collect();
         for (engine, status) in &self.stores {
-            all.extend(findings::of_store(engine, status));
+            all.extend(findings::from_store(engine, status));
             all.extend(
                 status.warning.iter().map(|it| Finding::warning(Kind::EngineWarning, engine, it)),
             );
         }
         for (engine, device) in &self.devices {
-            all.extend(findings::of_device(engine, device, &self.devices));
+            all.extend(findings::from_device(engine, device, &self.devices));
         }
         all
     }

@@ -136,7 +136,7 @@ fn configuration(
         timeouts,
         ..Config::default()
     };
-    config.fit_limits("", keycore_files::Resources::of_process());
+    config.fit_limits("", keycore_files::Resources::current());
     config.limits.connections = MAX_CONNECTIONS;
     Ok(config)
 }

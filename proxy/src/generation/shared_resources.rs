@@ -326,7 +326,7 @@ impl SharedResources {
         if let Some(same) = old.filter(|old| old.has_settings(settings)) {
             return Ok(Some(Arc::clone(same)));
         }
-        let workers = config.workers(keycore_files::Resources::of_process());
+        let workers = config.workers(keycore_files::Resources::current());
         AccessLog::open(settings, workers, &self.metrics.access_log).map_err(|source| {
             StartError::AccessLog { path: settings.access.clone().unwrap_or_default(), source }
         })

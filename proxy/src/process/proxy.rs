@@ -229,7 +229,7 @@ impl ProxyBuilder {
 /// Returns the number of workers, and raises the open file limit for their sockets.
 fn worker_count(config: &Config) -> usize {
     keycore_files::raise_open_files(u64::MAX);
-    let resources = Resources::of_process();
+    let resources = Resources::current();
     for shortage in config.shortages(resources) {
         tracing::error!("{shortage}");
     }

@@ -80,7 +80,7 @@ impl EngineKeys {
             }
         }
         let stores = self.engines.query_each(&StoreHealth);
-        found.extend(stores.iter().filter_map(|(engine, it)| findings::of_store(engine, it)));
+        found.extend(stores.iter().filter_map(|(engine, it)| findings::from_store(engine, it)));
         found
     }
 

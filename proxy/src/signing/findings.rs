@@ -5,7 +5,7 @@ use keycore_wire::{DeviceStatus, StoreStatus};
 use crate::finding::{Finding, Kind};
 
 /// Returns a finding if the engine can't use its shared store.
-pub(crate) fn of_store(engine: &str, status: &StoreStatus) -> Option<Finding> {
+pub(crate) fn from_store(engine: &str, status: &StoreStatus) -> Option<Finding> {
     let reason = status.problem.as_ref()?;
     let cause = match status.signs_for_secs {
         Some(0) => format!("signing has stopped: {reason}"),
@@ -16,7 +16,7 @@ pub(crate) fn of_store(engine: &str, status: &StoreStatus) -> Option<Finding> {
 }
 
 /// Returns the findings about a device as one engine sees it. `all` has every engine's view.
-pub(crate) fn of_device(
+pub(crate) fn from_device(
     engine: &str,
     device: &DeviceStatus,
     all: &[(String, DeviceStatus)],

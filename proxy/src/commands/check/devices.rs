@@ -17,7 +17,7 @@ pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<SiteReport> {
         if report.key.is_empty() {
             report.key.clone_from(&device.description);
         }
-        let findings = findings::of_device(engine, device, devices);
+        let findings = findings::from_device(engine, device, devices);
         report.warnings.extend(findings.map(|finding| format!("{engine}: {finding}")));
     }
     reports.into_values().collect()

@@ -73,7 +73,7 @@ pub(super) fn check(config: &Config, file: &Path, errors: &mut Vec<String>) -> V
             errors.push(error.to_string());
         }
     }
-    let resources = Resources::of_process();
+    let resources = Resources::current();
     errors.extend(config.shortages(resources));
     if config.limits.connections > resources.descriptors {
         warnings.push(format!(

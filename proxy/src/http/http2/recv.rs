@@ -44,7 +44,7 @@ const INITIAL_SPEED: u128 = 32;
 /// The window of a distant peer once the reader has begun. Less would slow TCP's own start.
 const TRIAL_WINDOW: u32 = 256 * 1024;
 
-/// What a reader must accept without a pause for a larger window: more than its socket buffers.
+/// The bytes to read without a pause before the window grows further. Socket buffers hold fewer.
 const MIN_RUN: usize = 320 * 1024;
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
