@@ -79,14 +79,15 @@ fn drills_that_kill_or_freeze_an_engine_pass() {
     assert_eq!(replacement_pid, Some(i64::from(stack.engine_pid(0))), "{result:#}");
     assert_ne!(stack.engine_pid(0), killed);
 
-    let result = report(&file, &["--freeze", "1", "--for", "2s"]);
+    // The end of the load would also end a freeze that a busy machine has delayed.
+    let result = report(&file, &["--freeze", "1", "--for", "500ms", "--duration", "5s"]);
     let engine = &result["engine"];
     assert_eq!(
         (&engine["action"], &engine["pid"]),
         (&"freeze".into(), &frozen.into()),
         "{result:#}"
     );
-    assert!(engine["frozen-ms"].as_f64() >= Some(1900.0), "{result:#}");
+    assert!(engine["frozen-ms"].as_f64() >= Some(500.0), "{result:#}");
     assert_ne!(state_of(frozen), 'T');
 
     let stdout = run(&mut drill(&file, &["--yes", "--freeze", "1", "--for", "500ms"])).success();
