@@ -292,7 +292,7 @@ impl Forwarder {
         let max_line_len = limits.header_bytes.max(HTTP1_BUFFER_SIZE);
         let mut http1 = Http1Builder::new();
         http1
-            .half_close(false) // a client that has closed its connection no longer wants a response
+            .half_close(true) // `Metered` detects a disconnect instead
             .max_header_size(limits.header_bytes)
             .max_buf_size(max_line_len);
         // With any explicit limit, hyper allocates its header array for each request.

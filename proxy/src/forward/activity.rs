@@ -222,6 +222,13 @@ impl Activity {
                 || self.unflushed.load(Relaxed))
     }
 
+    /// Whether the last bytes from an HTTP/1 client ended the request that is being answered.
+    pub(super) fn is_answering_last_request(&self) -> bool {
+        self.in_flight.load(Relaxed) > 0
+            && !self.within_request.load(Relaxed)
+            && self.heads.load(Relaxed) == self.requests.load(Relaxed)
+    }
+
     /// Whether an HTTP/1 client is in the middle of sending a request.
     pub(super) fn is_within_request(&self) -> bool {
         self.within_request.load(Relaxed)

@@ -1,9 +1,10 @@
 //! Client connections that support half-close.
 
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::{AsyncBufRead, AsyncRead, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
@@ -16,6 +17,15 @@ use crate::tls::handshake::HandshakeIo;
 pub(crate) trait ClientStream: Transport {
     /// Whether writes go to rustls, which prefers large ones in pieces.
     const HAS_TLS: bool = true;
+
+    /// Like `poll_read`, but returns at most one TLS record, and costs little if there is none.
+    fn poll_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(self).poll_read(cx, buffer)
+    }
 
     /// Polls for a disconnect after EOF was read. Stays pending while the client may still be
     /// waiting for a response.
@@ -39,6 +49,22 @@ impl Transport for Box<TlsStream<HandshakeIo<Socket>>> {
 }
 
 impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
+    fn poll_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let (io, tls) = self.get_ref();
+        if tls.wants_read() && !io.get_ref().has_continued_record() {
+            ready!(io.get_ref().get_ref().poll_read_ready(cx))?;
+        }
+        let chunk = ready!(Pin::new(&mut **self).poll_fill_buf(cx))?;
+        let len = chunk.len().min(buffer.remaining());
+        buffer.put_slice(&chunk[..len]);
+        Pin::new(&mut **self).consume(len);
+        Poll::Ready(Ok(()))
+    }
+
     fn prepare_shutdown(&mut self) {
         self.get_mut().0.get_mut().prepare_shutdown();
     }

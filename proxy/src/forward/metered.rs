@@ -60,6 +60,9 @@ pub(super) struct Metered<IO> {
     half_closed: bool,
     /// Whether the kernel may delay ACKs, as it does after a write.
     delays_acks: bool,
+    /// Whether the last read was a successful `poll_read`. tokio-rustls may then have stored an
+    /// error, which only the next one returns.
+    is_bulk: bool,
     closing: Closing,
     /// The speed of HTTP/1 uploads.
     pace: Pace,
@@ -102,6 +105,7 @@ impl<IO> Metered<IO> {
             released: Vec::new(),
             half_closed: false,
             delays_acks: true,
+            is_bulk: false,
             closing: Closing::No,
             pace: Pace::default(),
         }
@@ -322,6 +326,42 @@ impl<IO: AsyncWrite + Unpin> Metered<IO> {
     }
 }
 
+impl<IO: ClientStream> Metered<IO> {
+    /// Reads one chunk, or all that have arrived for a tunnel or an incomplete HTTP/1 request.
+    fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = match self.inspection {
+            Inspection::Nothing => Pin::new(&mut self.io).poll_read(cx, buffer),
+            Inspection::Http1(_) if self.is_bulk || self.activity.is_within_request() => {
+                self.pace.poll_read(&mut self.io, cx, buffer)
+            }
+            _ => return self.io.poll_chunk(cx, buffer),
+        };
+        self.is_bulk = read.is_ready();
+        read
+    }
+
+    /// Fails if an HTTP/1 client has left during its request, which cancels that. hyper's own check
+    /// would allocate a buffer for each request. Like it, this stops at a pipelined request.
+    fn check_connected(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if matches!(self.inspection, Inspection::Http1(_))
+            && self.activity.is_answering_last_request()
+            && self.unread.is_empty()
+            && self.refused.is_none()
+            && let Poll::Ready(next) = poll_first_bytes(self, cx)?
+        {
+            if next.is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.unread(next);
+        }
+        Ok(())
+    }
+}
+
 impl<IO: ClientStream> Transport for Metered<IO> {
     fn tcp(&self) -> Option<&TcpStream> {
         self.io.tcp()
@@ -355,12 +395,7 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
         }
         let before = buffer.filled().len();
         loop {
-            let read = match &mut *self {
-                Self { inspection: Inspection::Http1(_), io, pace, .. } => {
-                    pace.poll_read(io, cx, buffer)
-                }
-                Self { io, .. } => Pin::new(io).poll_read(cx, buffer),
-            };
+            let read = self.poll_receive(cx, buffer);
             if buffer.filled().len() > before {
                 self.activity.record_transfer(true);
                 self.inspect(buffer, before)?;
@@ -447,6 +482,8 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
                 cx.waker().wake_by_ref();
             }
         }
+        // hyper flushes whenever it is polled.
+        self.check_connected(cx)?;
         flushed
     }
 

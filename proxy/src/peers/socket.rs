@@ -17,11 +17,12 @@ pub(crate) struct Socket {
     flags: SendFlags,
     /// Only if it carries TLS.
     records: Option<RecordPosition>,
+    has_continued_record: bool,
 }
 
 impl Socket {
     pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, flags: SendFlags::NOSIGNAL, records: None }
+        Self { tcp, flags: SendFlags::NOSIGNAL, records: None, has_continued_record: false }
     }
 
     /// Wraps a connection whose next byte begins a TLS record.
@@ -35,6 +36,12 @@ impl Socket {
 
     pub(crate) fn into_inner(self) -> TcpStream {
         self.tcp
+    }
+
+    /// Whether the last attempt to read began within a TLS record. rustls has then enlarged its
+    /// buffer, and shrinks it only before another attempt.
+    pub(crate) fn has_continued_record(&self) -> bool {
+        self.has_continued_record
     }
 
     /// Whether the runtime has seen the client close the connection. Makes no system call.
@@ -75,6 +82,7 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
+        self.has_continued_record = self.records.is_some_and(|records| !records.is_at_boundary());
         ready!(Pin::new(&mut self.tcp).poll_read(cx, buffer))?;
         if let Some(records) = &mut self.records {
             records.advance(&buffer.filled()[before..]);
