@@ -40,7 +40,6 @@ use crate::http::headers::{self, Framing, RequestHead};
 use crate::http::policy::HttpPolicy;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
-use crate::next_poll::after_ready_tasks;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
 use crate::sites::Site;
@@ -110,8 +109,21 @@ fn begin(
     if request.version == Version::HTTP_10 {
         add_missing_host(&client, request);
     }
+    if has_body && client.activity.is_within_request() {
+        detach(request);
+    }
     let record = client.recorder.begin(&client.connection, request);
     (client, in_flight, record)
+}
+
+/// Copies the head of an upload out of hyper's read buffer, which the record would keep alive.
+fn detach(request: &mut Parts) {
+    headers::detach(&mut request.headers);
+    if let Some(target) = request.uri.path_and_query().filter(|_| request.uri.authority().is_none())
+        && let Ok(copy) = PathAndQuery::try_from(target.as_str())
+    {
+        request.uri = copy.into();
+    }
 }
 
 /// Handles a request in this order: refuses it if it is ambiguous, finds its site, applies the
@@ -480,8 +492,6 @@ async fn to_upstream(
             timeout,
         }
     };
-    // This precedes the choice of a connection, which the server might close meanwhile.
-    after_ready_tasks().await;
     let upstreams = &client.forwarder.upstreams;
     let mut deadline = policy.exchange_timeout.map(Deadline::new);
     let (upstream_response, cookie) = {
@@ -494,10 +504,6 @@ async fn to_upstream(
         })
         .await?
     };
-    // With the other versions, the connection's task writes for many requests anyway.
-    if client.connection.protocol == Protocol::Http1 {
-        after_ready_tasks().await;
-    }
     let (mut head, lease) = upstream_response;
     if url_rewriting.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());

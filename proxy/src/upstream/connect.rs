@@ -275,7 +275,8 @@ impl Connection {
 
     /// Whether [`Self::send`] would return this request after a failure, if it is repeatable.
     pub(super) fn keeps(&self, request: &Request<RequestBody>) -> bool {
-        matches!(&self.sender, Sender::Http1(sender) if sender.sends_directly(request))
+        request.body().is_empty()
+            && matches!(&self.sender, Sender::Http1(sender) if sender.sends_directly(request))
     }
 
     /// Whether the connection has completed a request before, so that the server may have closed it

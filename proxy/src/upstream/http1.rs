@@ -1,17 +1,21 @@
 //! An HTTP/1.1 connection to an upstream.
 //!
-//! A request without a body is written, and its response is read, by the task that handles the
-//! request ([`direct`]). hyper's client would pass both through another task and three channels,
-//! which costs up to a fifth of a small request. For uploads, upgrades and original header case,
-//! the stream is lent to hyper until the next request that doesn't need it.
+//! Most requests are direct: the connection's task writes them and reads the head of the response
+//! ([`exchange`]), and the request's task reads the body ([`direct`]). So a busy worker makes its
+//! writes in a row, and a local peer is woken once for all of them.
+//!
+//! hyper's client needs three channels and its own buffers. For chunked uploads, `100 Continue`,
+//! upgrades and original header case, the stream is lent to it until the next direct request.
 
 mod decode;
 mod direct;
+mod exchange;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 mod head;
 #[cfg(test)]
 mod tests;
+mod upload;
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -20,21 +24,23 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 
-use http::header::UPGRADE;
+use bytes::BytesMut;
+use http::header::{TRANSFER_ENCODING, UPGRADE};
 use http::{Method, Request, Response, StatusCode};
 use hyper::client::conn::http1::{self, Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub(crate) use direct::DirectBody;
-use head::HeadReader;
+use exchange::Exchange;
+use head::{Head, HeadReader};
 
 use super::body::UpstreamBody;
 use super::head::diagnose;
 use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::http::body::RequestBody;
-use crate::http::headers::loops;
+use crate::http::headers::{content_length, loops};
 use crate::http::upstream_error::UpstreamError;
 
 /// The handle for sending requests. Dropping it aborts a direct exchange.
@@ -48,11 +54,23 @@ pub(super) struct Http1 {
 /// State shared by the handle, the connection's task and the body of a direct response.
 struct Shared {
     state: State,
-    /// Whether the last direct exchange is complete, and no other has begun.
-    is_idle: bool,
+    exchange: Exchange,
+    /// The result of `exchange`, until the request's task takes it.
+    response: Option<Result<(Head, BytesMut), Box<NoResponse>>>,
+    /// Set from the end of a direct response until the next request is written.
+    ending: Option<Ending>,
+    /// The task that waits for the response or its body.
+    reader: Waker,
     tracker: ExchangeTracker,
     task: Waker,
     builder: Rc<Builder>,
+}
+
+/// What happens to a connection when the upload is complete too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    KeepAlive,
+    Close,
 }
 
 enum State {
@@ -73,7 +91,10 @@ impl Http1 {
         let tracker = ExchangeTracker::default();
         let shared = Rc::new(RefCell::new(Shared {
             state: State::Direct(Resettable::new(stream, tracker.clone())),
-            is_idle: false,
+            exchange: Exchange::default(),
+            response: None,
+            ending: None,
+            reader: Waker::noop().clone(),
             tracker,
             task: Waker::noop().clone(),
             builder,
@@ -93,16 +114,24 @@ impl Http1 {
     pub(super) fn is_ready(&self) -> bool {
         match &self.hyper {
             Some(sender) => sender.is_ready(),
-            None => self.shared.borrow().is_idle,
+            None => {
+                let shared = self.shared.borrow();
+                shared.ending.is_some()
+                    && !shared.exchange.is_uploading()
+                    && !shared.exchange.is_queued()
+            }
         }
     }
 
-    /// Whether this request would be sent without hyper, and so be returned after a failure.
+    /// Whether this request would be sent without hyper.
     pub(super) fn sends_directly(&self, request: &Request<RequestBody>) -> bool {
-        request.body().is_empty()
+        let headers = request.headers();
+        let is_announced =
+            |len| content_length(headers) == Some(len) && !headers.contains_key(TRANSFER_ENCODING);
+        (request.body().is_empty() || request.body().ungated_len().is_some_and(is_announced))
             && !self.keeps_header_case
             && request.method() != Method::CONNECT
-            && !request.headers().contains_key(UPGRADE)
+            && !headers.contains_key(UPGRADE)
             && !matches!(self.shared.borrow().state, State::Upgradable(_))
     }
 
@@ -112,23 +141,24 @@ impl Http1 {
         &mut self,
         request: Box<Request<RequestBody>>,
     ) -> Result<Response<UpstreamBody>, NoResponse> {
-        let is_direct = self.sends_directly(&request);
-        if is_direct {
-            self.reclaim();
-        }
-        if !poll_fn(|cx| Poll::Ready(self.shared.borrow_mut().begin(cx))).await {
-            return Err(NoResponse::unsent(UpstreamError::Closed, request));
-        }
-        if !is_direct {
+        if !self.sends_directly(&request) {
             return Box::pin(self.send_with_hyper(request)).await;
         }
-        if !request.method().is_idempotent()
-            && let State::Direct(stream) = &self.shared.borrow().state
-            && let Err(error) = stream.check_open()
-        {
-            return Err(NoResponse::unsent(error.into(), request));
-        }
-        direct::exchange(&self.shared, request).await
+        self.reclaim();
+        self.shared.borrow_mut().queue(request);
+        poll_fn(|cx| {
+            let mut shared = self.shared.borrow_mut();
+            let Some(result) = shared.response.take() else {
+                shared.reader.clone_from(cx.waker());
+                return Poll::Pending;
+            };
+            drop(shared);
+            let (Head { response, decoder, is_keep_alive }, buffer) =
+                result.map_err(|error| *error)?;
+            let body = DirectBody::new(Rc::clone(&self.shared), decoder, buffer, is_keep_alive);
+            Poll::Ready(Ok(response.map(|()| UpstreamBody::Direct(body))))
+        })
+        .await
     }
 
     /// Records that the response was read completely.
@@ -140,6 +170,9 @@ impl Http1 {
         &mut self,
         mut request: Box<Request<RequestBody>>,
     ) -> Result<Response<UpstreamBody>, NoResponse> {
+        if !self.shared.borrow_mut().begin() {
+            return Err(NoResponse::unsent(UpstreamError::Closed, request));
+        }
         loops::add_first_pass(request.headers_mut());
         if let Err(error) = self.lend(request.headers().contains_key(UPGRADE)).await {
             return Err(NoResponse::unsent(error.into(), request));
@@ -203,7 +236,7 @@ impl Http1 {
             let parts = connection.into_parts();
             if parts.read_buf.is_empty() {
                 shared.state = State::Direct(parts.io.into_inner());
-                shared.is_idle = true;
+                shared.ending = Some(Ending::KeepAlive);
             }
         }
     }
@@ -213,18 +246,28 @@ impl Drop for Http1 {
     fn drop(&mut self) {
         // A response body may outlive the handle, and must not keep the socket open.
         if self.hyper.is_none() {
-            self.shared.borrow_mut().state = State::Closed;
+            let mut shared = self.shared.borrow_mut();
+            shared.state = State::Closed;
+            shared.exchange = Exchange::default();
         }
     }
 }
 
 impl Shared {
-    /// Drives hyper's connection, or else closes an idle stream when the server does.
+    /// Drives the current exchange, or closes an idle stream when the server does.
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         self.task.clone_from(cx.waker());
+        if self.exchange.is_queued() {
+            self.begin();
+        }
         let result = match &mut self.state {
             State::Direct(stream) => {
-                if !self.is_idle || is_quiet(stream, cx) {
+                match self.exchange.poll(cx, stream) {
+                    Poll::Ready(Ok(head)) => self.deliver(Ok(head)),
+                    Poll::Ready(Err(error)) => self.abort(error),
+                    Poll::Pending => self.settle(),
+                }
+                if matches!(self.state, State::Direct(_)) {
                     return Poll::Pending;
                 }
                 Ok(())
@@ -237,37 +280,72 @@ impl Shared {
         Poll::Ready(result)
     }
 
+    fn queue(&mut self, request: Box<Request<RequestBody>>) {
+        self.response = None;
+        self.exchange.queue(request);
+        match self.state {
+            State::Closed => self.abort(UpstreamError::Closed),
+            _ => self.task.wake_by_ref(),
+        }
+    }
+
+    /// Passes a result to the request's task, unless that has yet to take an earlier one.
+    fn deliver(&mut self, result: Result<(Head, BytesMut), Box<NoResponse>>) {
+        self.response.get_or_insert(result);
+        mem::replace(&mut self.reader, Waker::noop().clone()).wake();
+    }
+
     /// Begins an exchange. Returns `false` if the server has closed the connection.
-    fn begin(&mut self, cx: &mut Context<'_>) -> bool {
-        if mem::take(&mut self.is_idle)
-            && let State::Direct(stream) = &mut self.state
-            && !is_quiet(stream, cx)
-        {
+    fn begin(&mut self) -> bool {
+        if self.ending.take().is_some() && !self.is_quiet() {
             self.close();
         }
         self.tracker.begin();
         !matches!(self.state, State::Closed)
     }
 
-    /// Ends a direct exchange whose response is complete.
+    /// Records that a direct response is complete.
     fn finish(&mut self, is_reusable: bool) {
-        // From here on, the connection's task is woken if the server closes.
-        if is_reusable
-            && let State::Direct(stream) = &mut self.state
-            && is_quiet(stream, &mut Context::from_waker(&self.task))
-        {
-            self.is_idle = true;
-        } else {
+        self.ending = Some(if is_reusable { Ending::KeepAlive } else { Ending::Close });
+        self.reader = Waker::noop().clone();
+        self.settle();
+    }
+
+    /// Closes the connection after a complete response, unless it is still of use.
+    fn settle(&mut self) {
+        let Some(ending) = self.ending else { return };
+        let is_reusable = ending == Ending::KeepAlive && self.exchange.allows_reuse();
+        if !((is_reusable || self.exchange.is_uploading()) && self.is_quiet()) {
             self.close();
         }
     }
 
+    /// Whether the server has neither closed the stream nor sent anything. Unrequested bytes would
+    /// be taken for the next response. The connection's task is woken when that changes.
+    fn is_quiet(&mut self) -> bool {
+        let State::Direct(stream) = &mut self.state else { return false };
+        let mut byte = [0];
+        let read =
+            poll_fn(|cx| Pin::new(stream.inner()).poll_read(cx, &mut ReadBuf::new(&mut byte)));
+        // A task that has used up its budget would see any stream as quiet.
+        let read = std::pin::pin!(tokio::task::coop::unconstrained(read));
+        read.poll(&mut Context::from_waker(&self.task)).is_pending()
+    }
+
     /// Closes the connection gracefully, as far as that is possible without waiting.
     fn close(&mut self) {
-        self.is_idle = false;
-        if let State::Direct(mut stream) = mem::replace(&mut self.state, State::Closed) {
-            let _ = Pin::new(&mut stream).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+        if let State::Direct(stream) = &mut self.state {
+            let _ = Pin::new(stream).poll_shutdown(&mut Context::from_waker(Waker::noop()));
         }
+        self.abort(UpstreamError::Closed);
+    }
+
+    /// Drops the stream, and fails any direct exchange.
+    fn abort(&mut self, error: UpstreamError) {
+        self.state = State::Closed;
+        self.ending = None;
+        let failure = Box::new(self.exchange.abort(error));
+        self.deliver(Err(failure));
     }
 
     /// Returns the stream of a direct exchange.
@@ -277,13 +355,4 @@ impl Shared {
             _ => Err(UpstreamError::Closed),
         }
     }
-}
-
-/// Whether the server has neither closed an idle stream nor sent anything. Unrequested bytes would
-/// be taken for the next response.
-fn is_quiet(stream: &mut Resettable, cx: &mut Context<'_>) -> bool {
-    let mut byte = [0];
-    let read = poll_fn(|cx| Pin::new(stream.inner()).poll_read(cx, &mut ReadBuf::new(&mut byte)));
-    // A task that has used up its budget would see any stream as quiet.
-    std::pin::pin!(tokio::task::coop::unconstrained(read)).poll(cx).is_pending()
 }

@@ -125,6 +125,20 @@ impl RequestBody {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
+
+    /// The length of the body, if it is known and the body does not wait for `100 Continue`.
+    pub(crate) fn ungated_len(&self) -> Option<u64> {
+        let is_gated = self.0.as_ref().is_some_and(|stream| stream.continue_gate.is_some());
+        self.size_hint().exact().filter(|_| !is_gated)
+    }
+
+    /// Records that the upload waits for the upstream, so that its timeout applies.
+    pub(crate) fn pause(&mut self) {
+        if let Some(stream) = &mut self.0 {
+            stream.stall.reset();
+            stream.progress.awaits_client.set(false);
+        }
+    }
 }
 
 impl Progress {

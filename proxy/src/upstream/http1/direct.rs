@@ -1,101 +1,21 @@
-//! An exchange without a request body, whose I/O is done by the calling task.
+//! The body of a response that does not pass through hyper's client.
 
-use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
-use std::io;
-use std::mem::MaybeUninit;
-use std::pin::{Pin, pin};
+use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use http::{Request, Response};
 use hyper::body::Frame;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::AsyncReadExt;
 
 use super::Shared;
 use super::decode::Decoder;
-use super::head::{self, Head, HeadReader};
-use crate::http::body::RequestBody;
-use crate::http::headers;
 use crate::http::upstream_error::UpstreamError;
 use crate::upstream::BUFFER_SIZE;
-use crate::upstream::body::UpstreamBody;
-use crate::upstream::no_response::NoResponse;
 
-/// The size of a read for the head, and the smallest read for a body.
+/// The smallest read for a body.
 const MIN_READ_SIZE: usize = 8 * 1024;
-
-thread_local! {
-    /// The buffer of the last request head that was sent. Unlike a new one, it is in the cache.
-    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-}
-
-/// Sends a request, and reads the head of its final response.
-pub(super) async fn exchange(
-    shared: &Rc<RefCell<Shared>>,
-    request: Box<Request<RequestBody>>,
-) -> Result<Response<UpstreamBody>, NoResponse> {
-    let mut unsent = SPARE_BUFFER.take();
-    head::encode(&request, &mut unsent);
-    let mut is_sent = false;
-    let mut is_truncated = false;
-    let mut reader = HeadReader::new(request.method());
-    let closes = headers::closes_connection(request.headers());
-    poll_fn(|cx| {
-        let mut state = shared.borrow_mut();
-        let mut stream = Pin::new(state.stream()?);
-        let mut write_error = None;
-        if !is_sent {
-            // A server may respond to a part of the head, for example with 431, and then close.
-            write_error = ready!(poll_send(stream.as_mut(), cx, &mut unsent)).err();
-            is_sent = true;
-        }
-        loop {
-            // A buffer on the stack is in the processor's cache, unlike one for each connection.
-            let mut space = [MaybeUninit::uninit(); MIN_READ_SIZE];
-            let mut read = ReadBuf::uninit(&mut space);
-            let polled = stream.as_mut().poll_read(cx, &mut read);
-            if read.filled().is_empty() {
-                if let Some(error) = write_error {
-                    is_truncated = true;
-                    return Poll::Ready(Err(error.into()));
-                }
-                ready!(polled)?;
-                return Poll::Ready(Err(UpstreamError::Closed));
-            }
-            if let Some((Head { response, decoder, is_keep_alive }, buffer)) =
-                reader.push(read.filled())?
-            {
-                drop(state);
-                let is_reusable = is_keep_alive && !closes && write_error.is_none();
-                let body = DirectBody::new(Rc::clone(shared), decoder, buffer, is_reusable);
-                return Poll::Ready(Ok(response.map(|()| UpstreamBody::Direct(body))));
-            }
-        }
-    })
-    .await
-    .map_err(|error| match reader.has_begun() {
-        false if is_truncated => NoResponse::unsent(error, request),
-        has_partial_head => NoResponse { has_partial_head, ..NoResponse::sent(error, request) },
-    })
-}
-
-/// Writes and flushes `unsent`, and releases its memory.
-fn poll_send(
-    mut stream: Pin<&mut impl AsyncWrite>,
-    cx: &mut Context<'_>,
-    unsent: &mut Vec<u8>,
-) -> Poll<io::Result<()>> {
-    while !unsent.is_empty() {
-        match ready!(stream.as_mut().poll_write(cx, unsent))? {
-            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            written => drop(unsent.drain(..written)),
-        }
-    }
-    SPARE_BUFFER.set(std::mem::take(unsent));
-    stream.poll_flush(cx)
-}
 
 /// A response body that is read from the socket when it is polled.
 pub(crate) struct DirectBody {
@@ -110,7 +30,7 @@ pub(crate) struct DirectBody {
 }
 
 impl DirectBody {
-    fn new(
+    pub(super) fn new(
         connection: Rc<RefCell<Shared>>,
         decoder: Decoder,
         buffer: BytesMut,
@@ -171,6 +91,7 @@ impl DirectBody {
         }
         let space = self.buffer.capacity() - self.buffer.len();
         let mut shared = self.connection.as_ref().ok_or(UpstreamError::Closed)?.borrow_mut();
+        shared.reader.clone_from(cx.waker());
         let read = ready!(pin!(shared.stream()?.read_buf(&mut self.buffer)).poll(cx))?;
         let next = match read {
             _ if read == space => self.read_size as usize * 2,

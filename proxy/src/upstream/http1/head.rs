@@ -19,8 +19,8 @@ const MAX_INTERIM_RESPONSES: u16 = 1000;
 
 pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
 
-/// Appends the head of a request without a body, whose target is in origin or asterisk form. The
-/// types of the `http` crate can't contain line breaks.
+/// Appends the head of a request that is not chunked, and whose target is in origin or asterisk
+/// form. The types of the `http` crate can't contain line breaks.
 pub(super) fn encode<B>(request: &Request<B>, head: &mut Vec<u8>) {
     let uri = request.uri();
     head.extend_from_slice(request.method().as_str().as_bytes());

@@ -255,7 +255,9 @@ fn an_unread_last_response_does_not_reset_the_connection() {
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
         server.write_all(OK).await.unwrap();
-        let (mut connection, _) = Http1::new(Stream::Tcp(client), Rc::new(Builder::new()), false);
+        let (mut connection, task) =
+            Http1::new(Stream::Tcp(client), Rc::new(Builder::new()), false);
+        spawn_local(task);
         let mut request = request("GET", "/");
         request.headers_mut().insert("connection", "close".try_into().unwrap());
         drop(connection.send(request).await.ok().unwrap());
