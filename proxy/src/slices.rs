@@ -50,6 +50,17 @@ pub(crate) fn poll_write_plaintext<IO: AsyncWrite>(
     io.poll_write_vectored(cx, &pieces[..count])
 }
 
+/// Appends bytes in pieces, for the reason given at [`poll_write_plaintext`].
+pub(crate) fn append(buffer: &mut Vec<u8>, bytes: &[u8]) {
+    bytes.chunks(MAX_PIECE_LEN).for_each(|piece| buffer.extend_from_slice(piece));
+}
+
+/// Frees a large buffer of small messages, which the allocator would not wipe.
+pub(crate) fn wipe(mut buffer: Vec<u8>) {
+    buffer.chunks_mut(MAX_PIECE_LEN).for_each(|piece| piece.fill(0));
+    std::hint::black_box(&buffer);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

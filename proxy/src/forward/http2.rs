@@ -135,36 +135,31 @@ impl<IO: ClientStream + 'static> Http2<IO> {
             connection.ping_pong().map(|pings| KeepAlive::new(pings, interval, interval));
         self.state = State::Serving(Box::new(Serving { connection, keep_alive }));
     }
-}
 
-impl<IO: ClientStream + 'static> Future for Http2<IO> {
-    type Output = Result<(), ServeError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = &mut *self;
+    fn poll_state(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ServeError>> {
         loop {
-            match &mut this.state {
+            match &mut self.state {
                 State::Handshaking(handshake) => {
                     let connection = ready!(handshake.as_mut().poll(cx))?;
-                    this.serve(connection);
+                    self.serve(connection);
                 }
                 State::Serving(serving) => {
                     let Serving { connection, keep_alive } = &mut **serving;
                     if let Some(pinging) = keep_alive
-                        && pinging.poll_dead(cx, || this.io.take_activity()).is_ready()
+                        && pinging.poll_dead(cx, || self.io.take_activity()).is_ready()
                     {
                         *keep_alive = None;
                         connection.abrupt_shutdown(Reason::NO_ERROR);
                     }
-                    let receiver = this.io.receiver();
+                    let receiver = self.io.receiver();
                     while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                         let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                         let (request, reply) = accepted?;
                         let (head, data) = exchange::split(request);
                         let body =
                             (!data.is_end_stream()).then(|| receiver.body(data, &head.headers));
-                        let client = Rc::clone(&this.client);
-                        this.client.forwarder.streams.spawn(NewStream {
+                        let client = Rc::clone(&self.client);
+                        self.client.forwarder.streams.spawn(NewStream {
                             client,
                             request: (head, body),
                             reply,
@@ -176,23 +171,35 @@ impl<IO: ClientStream + 'static> Future for Http2<IO> {
                     }));
                 }
                 State::Hibernating => {
-                    if !this.closing {
-                        let first = ready!(poll_first_bytes(&mut this.io.inner(), cx))?;
+                    if !self.closing {
+                        let first = ready!(poll_first_bytes(&mut self.io.inner(), cx))?;
                         if first.is_empty() {
-                            this.state = State::Closed;
+                            self.state = State::Closed;
                             continue;
                         }
-                        this.io.inner().unread(first);
+                        self.io.inner().unread(first);
                     }
-                    let connection = replay::resume(&this.client.forwarder.http2, &this.io);
-                    this.serve(connection.ok_or(ServeError::ResumeFailed)?);
+                    let connection = replay::resume(&self.client.forwarder.http2, &self.io);
+                    self.serve(connection.ok_or(ServeError::ResumeFailed)?);
                 }
                 State::Closed => {
-                    return Pin::new(&mut *this.io.inner())
+                    return Pin::new(&mut *self.io.inner())
                         .poll_shutdown(cx)
                         .map_err(ServeError::from);
                 }
             }
+        }
+    }
+}
+
+impl<IO: ClientStream + 'static> Future for Http2<IO> {
+    type Output = Result<(), ServeError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let polled = self.poll_state(cx);
+        match self.io.send_frames(cx) {
+            Err(error) if polled.is_pending() => Poll::Ready(Err(error.into())),
+            _ => polled,
         }
     }
 }

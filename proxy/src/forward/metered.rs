@@ -26,7 +26,7 @@ use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
 use crate::pace::Pace;
 use crate::peers::transport::{RecordPosition, Transport};
-use crate::slices::{poll_write_plaintext, poll_write_slices};
+use crate::slices::{append, poll_write_plaintext, poll_write_slices, wipe};
 
 /// How long to keep reading and discarding input after the last byte was sent (lingering close).
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +41,9 @@ const MAX_READS_PER_POLL: usize = 16;
 /// The maximum size of the read that wakes a hibernating connection.
 pub(super) const FIRST_READ_SIZE: usize = 8192;
 
+/// The most bytes that are joined: as many as rustls accepts at once.
+const MAX_JOINED: usize = 64 * 1024;
+
 /// A client connection that records transfer times and uses a lingering close. Closing a socket
 /// while the client is still sending resets the connection, and the client may lose a response such
 /// as `413 Content Too Large` (RFC 9112, section 9.6).
@@ -54,7 +57,8 @@ pub(super) struct Metered<IO> {
     refused: Option<&'static str>,
     /// A response that may be one of hyper's built-in errors. It is withheld until that is known.
     withheld: Vec<u8>,
-    /// A withheld response that turned out to be genuine. It is sent before hyper's next write.
+    /// Bytes that are sent before the next write: joined frames, or a withheld response that turned
+    /// out to be genuine.
     released: Vec<u8>,
     /// Whether an HTTP/1 client has finished sending but still waits for a response.
     half_closed: bool,
@@ -313,20 +317,41 @@ impl RefusalReporter {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> Metered<IO> {
+impl<IO: ClientStream> Metered<IO> {
+    /// Like a write, but the bytes wait for a flush, unless there are many.
+    pub(super) fn poll_join(
+        &mut self,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.released.is_empty() || self.released.len() == MAX_JOINED {
+            // Nothing is collected for a client that is not reading.
+            ready!(Pin::new(&mut *self).poll_flush(cx))?;
+        }
+        let before = self.released.len();
+        self.released.reserve_exact(MAX_JOINED - before);
+        for slice in slices {
+            let space = MAX_JOINED - self.released.len();
+            append(&mut self.released, &slice[..slice.len().min(space)]);
+        }
+        self.record_written(Poll::Ready(Ok(self.released.len() - before)), slices)
+    }
+
     /// Writes the bytes that must be sent before anything else.
     fn poll_write_released(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.released.is_empty() {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.released))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => drop(self.released.drain(..written)),
+            let slices = [io::IoSlice::new(&self.released)];
+            let written = ready!(poll_send(&mut self.io, cx, &slices))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            let rest = self.released[written..].to_vec();
+            wipe(std::mem::replace(&mut self.released, rest));
+            self.activity.record_transfer(false);
         }
         Poll::Ready(Ok(()))
     }
-}
 
-impl<IO: ClientStream> Metered<IO> {
     /// Reads one chunk, or all that have arrived for a tunnel or an incomplete HTTP/1 request.
     fn poll_receive(
         &mut self,
@@ -453,11 +478,7 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
                 return self.record_written(written, &[io::IoSlice::new(first)]);
             }
         }
-        let written = if IO::HAS_TLS {
-            poll_write_plaintext(Pin::new(&mut self.io), cx, slices)
-        } else {
-            poll_write_slices(Pin::new(&mut self.io), cx, slices)
-        };
+        let written = poll_send(&mut self.io, cx, slices);
         self.record_written(written, slices)
     }
 
@@ -537,6 +558,18 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+}
+
+fn poll_send<IO: ClientStream>(
+    io: &mut IO,
+    cx: &mut Context<'_>,
+    slices: &[io::IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    if IO::HAS_TLS {
+        poll_write_plaintext(Pin::new(io), cx, slices)
+    } else {
+        poll_write_slices(Pin::new(io), cx, slices)
     }
 }
 

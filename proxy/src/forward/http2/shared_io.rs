@@ -78,6 +78,14 @@ impl<IO> SharedIo<IO> {
     }
 }
 
+impl<IO: ClientStream> SharedIo<IO> {
+    /// Sends what h2 has written, as far as the client accepts it. Must follow each poll of h2.
+    pub(super) fn send_frames(&self, cx: &mut Context<'_>) -> io::Result<()> {
+        let _is_flushed = Pin::new(&mut *self.inner()).poll_flush(cx)?;
+        Ok(())
+    }
+}
+
 impl<IO> Clone for SharedIo<IO> {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
@@ -129,7 +137,7 @@ impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
         if inner.replay_input.is_some() {
             return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
         }
-        let written = ready!(Pin::new(&mut inner.io).poll_write_vectored(cx, slices))?;
+        let written = ready!(inner.io.poll_join(cx, slices))?;
         let mut remaining = written;
         for slice in slices {
             let len = remaining.min(slice.len());
@@ -143,11 +151,9 @@ impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
         self.0.borrow().io.is_write_vectored()
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self.0.borrow_mut() {
-            Inner { replay_input: Some(_), .. } => Poll::Ready(Ok(())),
-            Inner { io, .. } => Pin::new(io).poll_flush(cx),
-        }
+    /// Does nothing, because h2 flushes nearly every `DATA` frame. See [`SharedIo::send_frames`].
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
