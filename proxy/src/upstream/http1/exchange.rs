@@ -80,9 +80,9 @@ impl Exchange {
             let polled = Pin::new(stream.inner()).poll_read(cx, &mut read);
             if read.filled().is_empty() {
                 if let Some(error) =
-                    self.write_error.as_ref().filter(|_| polled.is_ready() || !self.has_body)
+                    self.write_error.as_mut().filter(|_| polled.is_ready() || !self.has_body)
                 {
-                    return Poll::Ready(Err(std::io::Error::from(error.kind()).into()));
+                    return Poll::Ready(Err(mem::replace(error, error.kind().into()).into()));
                 }
                 ready!(polled)?;
                 return Poll::Ready(Err(UpstreamError::Closed));
