@@ -164,6 +164,7 @@ impl Server {
             self.connection = None;
             self.has_refused = true;
         }
+        let _ = self.io.send_frames(&mut Context::from_waker(std::task::Waker::noop()));
         let mut sent = Vec::new();
         let _ = poll_until_stalled(|cx| pin!(self.client.read_to_end(&mut sent)).poll(cx));
         self.output.scan_payloads(&sent, |head, _, is_last| match head.kind {
