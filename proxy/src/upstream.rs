@@ -54,7 +54,7 @@ use http::uri::PathAndQuery;
 use hyper::client::conn::http1::Builder as Http1Builder;
 use tokio::time::Instant;
 
-use crate::config::{Limits, Timeouts};
+use crate::config::{Balance, Limits, Timeouts};
 use crate::http::respond::ForwardError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
@@ -272,6 +272,9 @@ impl Upstreams {
         let group = self.group(upstream);
         group.budget.deposit();
         let path = outgoing.request.uri().path_and_query().cloned();
+        if upstream.balance == Balance::Hash {
+            outgoing.write_forwarded();
+        }
         let headers = outgoing.request.headers();
         let by_cookie = upstream.sticky(headers);
         let login = self.authenticated_server(&group, client);

@@ -156,8 +156,13 @@ async fn send(
     client: &Client,
     request: Request<RequestBody>,
 ) -> Result<Response<Bytes>, ForwardError> {
-    let outgoing =
-        Outgoing { request: Box::new(request), progress: None, continue_gate: None, timeout: None };
+    let outgoing = Outgoing {
+        request: Box::new(request),
+        forwarded: None,
+        progress: None,
+        continue_gate: None,
+        timeout: None,
+    };
     let upstreams = &client.forwarder.upstreams;
     let ((response, lease), sticky_cookie) =
         upstreams.send(&service.servers, &client.connection, outgoing, None).await?;

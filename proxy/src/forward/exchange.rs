@@ -167,10 +167,7 @@ async fn forward(
     let host_is_sent = target.host_is_sent;
     // This comes first, so that neither routes nor variables see forged values.
     let mut parts = client.forgery_filter.apply(parts)?;
-    let authority = forwarded.authority();
-    // This can't fail: the value was made from a `str`.
-    let authority = authority.to_str().unwrap_or_default();
-    let mut info = RequestInfo::new(&client.connection, authority, site.name());
+    let mut info = RequestInfo::new(&client.connection, forwarded.authority(), site.name());
     info.identity = client.identity(site);
     // An endpoint can lead back here through any address, and would lend its clients this identity.
     if let Some(leaf) = info.identity.and_then(|identity| identity.chain().first())
@@ -208,7 +205,7 @@ async fn forward(
     let expanded = permit.response_policy().expand(&info, &parts);
     let grant = permit.grant.as_deref();
     let add_headers = |head: &mut RequestHead, framing: Framing, upgrade: Option<&Upgrade>| {
-        head.prepare(framing, upgrade.is_some(), forwarded, host_is_sent);
+        head.prepare(framing, upgrade.is_some(), Rc::clone(&forwarded), host_is_sent);
         if let Some(upgrade) = upgrade {
             head.set(UPGRADE, upgrade.protocol.clone());
         }
@@ -473,6 +470,7 @@ async fn to_upstream(
     let timeout = policy.response_timeout(timeouts);
     let outgoing = if body.is_end_stream() {
         Outgoing {
+            forwarded: parts.take_forwarded(),
             request: Box::new(parts.into_request(RequestBody::empty())),
             progress: None,
             continue_gate: None,
@@ -486,6 +484,7 @@ async fn to_upstream(
         let (body, progress) =
             RequestBody::streaming(body, stall, permit.body_limit, continue_gate.clone());
         Outgoing {
+            forwarded: parts.take_forwarded(),
             request: Box::new(parts.into_request(body)),
             progress: Some(progress),
             continue_gate,

@@ -6,6 +6,7 @@
 //! (nginx) don't compress responses to requests that have it.
 
 mod forgery;
+mod forwarding;
 mod identity;
 mod load_balancers;
 pub(crate) mod loops;
@@ -13,27 +14,22 @@ mod request_head;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
-use std::net::IpAddr;
-
 use http::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, FORWARDED, HOST, HeaderName,
-    HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, TE,
+    TRANSFER_ENCODING, UPGRADE,
 };
 use http::{HeaderMap, StatusCode};
 
 use crate::header_name::FoldedName;
 use crate::http::respond::ForwardError;
-use crate::peers::connection::ClientConnection;
 
 pub(crate) use forgery::{ClaimedAddresses, ForgeryFilter};
+pub(crate) use forwarding::{ForwardedHeaders, Forwarding};
 pub(crate) use identity::IdentityHeaders;
 pub(crate) use load_balancers::LoadBalancers;
 pub(crate) use request_head::RequestHead;
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// The maximum length of a request's `Connection` headers in bytes.
@@ -42,28 +38,8 @@ const MAX_CONNECTION_LEN: usize = 512;
 /// The number of elements of a list header that are read, including empty ones.
 const MAX_TOKENS: usize = 1024;
 
-const HTTP: HeaderValue = HeaderValue::from_static("http");
-const HTTPS: HeaderValue = HeaderValue::from_static("https");
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 pub(crate) const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
-
-/// The source of the forwarding headers for one client connection.
-pub(crate) struct Forwarding {
-    address: HeaderValue,
-    is_https: bool,
-    /// The headers for the authority that was requested last. Most requests name the same one.
-    last: RefCell<Option<ForwardedHeaders>>,
-}
-
-/// The forwarding headers of a request: the client's address and the requested authority.
-#[derive(Clone)]
-pub(crate) struct ForwardedHeaders {
-    address: HeaderValue,
-    authority: HeaderValue,
-    /// The value of `Forwarded` (RFC 7239).
-    forwarded: HeaderValue,
-    is_https: bool,
-}
 
 /// How a request's body is framed on the way upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,69 +52,39 @@ pub(crate) enum Framing {
     Chunked,
 }
 
-impl Forwarding {
-    /// Takes the client's address and scheme from `connection`.
-    pub(crate) fn new(connection: &ClientConnection) -> Self {
-        let address = connection.remote.ip().to_canonical().to_string();
-        // The text of an IP address is always a valid header value.
-        let address = HeaderValue::try_from(address).unwrap_or(HeaderValue::from_static("unknown"));
-        Self { address, is_https: connection.is_https(), last: RefCell::new(None) }
-    }
-
-    /// Returns the forwarding headers for a request to `authority`.
-    ///
-    /// # Errors
-    ///
-    /// [`ForwardError::BadRequest`] if the authority can't be a header value.
-    pub(crate) fn headers_for(&self, authority: &str) -> Result<ForwardedHeaders, ForwardError> {
-        let mut last = self.last.borrow_mut();
-        if let Some(last) = last.as_ref().filter(|last| last.authority == authority) {
-            return Ok(last.clone());
-        }
-        let invalid = |_| ForwardError::BadRequest("the Host header is not a host name");
-        let address = self.address.to_str().unwrap_or("unknown");
-        let proto = if self.is_https { "https" } else { "http" };
-        let forwarded = match address.parse::<IpAddr>() {
-            Ok(IpAddr::V6(_)) => format!("for=\"[{address}]\";host=\"{authority}\";proto={proto}"),
-            _ => format!("for={address};host=\"{authority}\";proto={proto}"),
-        };
-        let created = ForwardedHeaders {
-            address: self.address.clone(),
-            authority: HeaderValue::try_from(authority).map_err(invalid)?,
-            forwarded: HeaderValue::try_from(forwarded).map_err(invalid)?,
-            is_https: self.is_https,
-        };
-        Ok(last.insert(created).clone())
-    }
+/// The result of the one scan of a request's header names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Names {
+    /// Only `Connection` and `Content-Length` have a meaning for the proxy, if they are present.
+    Ordinary,
+    Any,
 }
 
-impl ForwardedHeaders {
-    /// The host and port as the client wrote them.
-    pub(crate) fn authority(&self) -> HeaderValue {
-        self.authority.clone()
-    }
+/// Like `contains_key`, and cheaper for a constant standard name.
+#[inline(always)]
+#[expect(clippy::needless_pass_by_value, reason = "a constant is then compared as one")]
+pub(crate) fn has(headers: &HeaderMap, name: HeaderName) -> bool {
+    headers.keys().any(|other| *other == name)
+}
 
-    /// Writes `Forwarded` and `X-Forwarded-*`, and also `Host` unless `host_is_sent`.
-    fn write(self, headers: &mut HeaderMap, host_is_sent: bool) {
-        if !host_is_sent {
-            headers.insert(HOST, self.authority.clone());
-        }
-        headers.insert(FORWARDED, self.forwarded);
-        headers.insert(X_FORWARDED_FOR, self.address);
-        headers.insert(X_FORWARDED_HOST, self.authority);
-        headers.insert(X_FORWARDED_PROTO, if self.is_https { HTTPS } else { HTTP });
-    }
+/// Appends a header to an HTTP/1 head. The types of the `http` crate can't contain line breaks.
+#[inline]
+pub(crate) fn append_line(head: &mut Vec<u8>, name: &HeaderName, value: &HeaderValue) {
+    head.extend_from_slice(name.as_str().as_bytes());
+    head.extend_from_slice(b": ");
+    head.extend_from_slice(value.as_bytes());
+    head.extend_from_slice(b"\r\n");
 }
 
 /// Applies [`check_framing`] and [`check_connection`]. Most HTTP/2 requests have none of their
 /// headers, and one scan costs less than three lookups.
 pub(crate) fn check_request(headers: &HeaderMap) -> Result<(), ForwardError> {
-    let is_checked = |name: &HeaderName| {
-        name == CONNECTION || name == CONTENT_LENGTH || name == TRANSFER_ENCODING
-    };
-    if headers.keys().any(is_checked) {
-        check_framing(headers)?;
-        check_connection(headers)?;
+    for name in headers.keys() {
+        if name == CONNECTION {
+            check_connection(headers)?;
+        } else if name == CONTENT_LENGTH || name == TRANSFER_ENCODING {
+            check_framing(headers)?;
+        }
     }
     Ok(())
 }
@@ -177,11 +123,13 @@ fn check_connection(headers: &HeaderMap) -> Result<(), ForwardError> {
     Ok(())
 }
 
-/// Prepares a request's headers for the upstream, except for those that [`ForwardedHeaders::write`]
-/// adds.
-fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
-    let trailers = accepts_trailers(headers);
-    remove_where(headers, |name| is_reserved(FoldedName::new(name)) && name != CONTENT_LENGTH);
+/// Prepares a request's headers for the upstream, except for its [`ForwardedHeaders`].
+fn prepare_request(headers: &mut HeaderMap, names: Names, framing: Framing, websocket: bool) {
+    let mut trailers = false;
+    if names != Names::Ordinary || !remove_keep_alive(headers) {
+        trailers = accepts_trailers(headers);
+        remove_where(headers, |name| is_reserved(FoldedName::new(name)) && name != CONTENT_LENGTH);
+    }
     match framing {
         Framing::AsSent => {}
         Framing::Empty => drop(headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"))),
@@ -195,6 +143,17 @@ fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
     join_cookies(headers);
+}
+
+/// Removes `Connection` if it names no other header. Returns whether the request now has none.
+fn remove_keep_alive(headers: &mut HeaderMap) -> bool {
+    if has(headers, CONNECTION) {
+        if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
+            return false;
+        }
+        headers.remove(CONNECTION);
+    }
+    true
 }
 
 /// Prepares trailers for forwarding. Some recipients treat trailers as headers, so trailers that
@@ -235,7 +194,9 @@ pub(crate) fn prepare_response(
     status: StatusCode,
 ) -> Result<Option<u64>, ForwardError> {
     let mut identity_length = None;
-    if let Some(coding) = headers.get(TRANSFER_ENCODING) {
+    if has(headers, TRANSFER_ENCODING)
+        && let Some(coding) = headers.get(TRANSFER_ENCODING)
+    {
         let is_only = headers.get_all(TRANSFER_ENCODING).iter().nth(1).is_none();
         let is = |name: &[u8]| is_only && coding.as_bytes().eq_ignore_ascii_case(name);
         if is(b"identity") {
@@ -290,9 +251,7 @@ fn repeated_length(headers: &HeaderMap) -> Option<u64> {
 
 /// Removes the headers that only HTTP/1 may have (RFC 9113, section 8.2.2).
 pub(crate) fn remove_connection_headers(headers: &mut HeaderMap) {
-    if headers.keys().any(is_connection_specific) {
-        remove_where(headers, is_connection_specific);
-    }
+    remove_where(headers, is_connection_specific);
 }
 
 /// Whether this is a connection-specific header, which only HTTP/1 allows. Callers must handle the
@@ -369,7 +328,8 @@ pub(crate) fn is_same_name(one: &HeaderName, other: &HeaderName) -> bool {
 
 /// Removes a header in [every spelling](is_same_name).
 pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
-    remove_matching(headers, |other| is_same_name(other, name));
+    let name = FoldedName::new(name);
+    remove_matching(headers, |other| FoldedName::new(other) == name);
 }
 
 /// Joins all values of a header (RFC 9110, section 5.3).
@@ -380,7 +340,8 @@ pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
 
 /// Whether a message has `Connection: close`.
 pub(crate) fn closes_connection(headers: &HeaderMap) -> bool {
-    tokens(headers, CONNECTION).any(|token| token.eq_ignore_ascii_case("close"))
+    has(headers, CONNECTION)
+        && tokens(headers, CONNECTION).any(|token| token.eq_ignore_ascii_case("close"))
 }
 
 /// Whether there are more than `max` headers. Cookies count as one, because HTTP/2 and HTTP/3
@@ -408,6 +369,9 @@ fn accepts_trailers(headers: &HeaderMap) -> bool {
 }
 
 fn remove_matching(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    if !headers.keys().any(&is_removed) {
+        return;
+    }
     let removed: Vec<_> = headers.keys().filter(|name| is_removed(name)).cloned().collect();
     for name in removed {
         headers.remove(name);
@@ -417,6 +381,9 @@ fn remove_matching(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> 
 /// Removes the headers for which `is_removed` returns true, and those that `Connection` names.
 /// `is_removed` must return true for `Connection`.
 fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    if !headers.keys().any(&is_removed) {
+        return;
+    }
     let mut removed: Vec<HeaderName> =
         headers.keys().filter(|name| is_removed(name)).cloned().collect();
     if removed.contains(&CONNECTION) {
@@ -452,6 +419,7 @@ fn is_hop_by_hop(name: FoldedName<'_>) -> bool {
 
 /// Whether an upstream must get this header only from the proxy. CGI turns `Proxy` into the
 /// variable `HTTP_PROXY` (CVE-2016-5385).
+#[inline]
 fn is_reserved(name: FoldedName<'_>) -> bool {
     is_hop_by_hop(name)
         || name.is_any(&["content-length", "proxy"])
@@ -492,7 +460,14 @@ pub(crate) fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Ite
 }
 
 fn is_number(value: &HeaderValue) -> bool {
-    // A server that lets a larger number overflow could confuse the body with the next request.
-    let fits = || value.to_str().is_ok_and(|digits| digits.parse::<u64>().is_ok());
-    value.as_bytes().iter().all(u8::is_ascii_digit) && fits()
+    parse_number(value.as_bytes()).is_some()
+}
+
+/// Parses decimal digits. A server that lets a larger number overflow could confuse a body with the
+/// next request.
+pub(crate) fn parse_number(digits: &[u8]) -> Option<u64> {
+    let append = |number: u64, &digit| {
+        number.checked_mul(10)?.checked_add(char::from(digit).to_digit(10)?.into())
+    };
+    digits.iter().try_fold(0, append).filter(|_| !digits.is_empty())
 }

@@ -113,7 +113,13 @@ mod tests {
         for (seconds, is_admitted) in [(100, true), (30, true), (29, true), (1, false)] {
             tokio::time::advance(Duration::from_secs(seconds)).await;
             let request = Box::new(http::Request::new(RequestBody::empty()));
-            let outgoing = Outgoing { request, progress: None, continue_gate: None, timeout: None };
+            let outgoing = Outgoing {
+                request,
+                forwarded: None,
+                progress: None,
+                continue_gate: None,
+                timeout: None,
+            };
             let admitted = failover.admit(Retry::Unprocessed(outgoing), &RetryBudget::new());
             assert_eq!(admitted.is_some(), is_admitted, "{seconds}");
         }

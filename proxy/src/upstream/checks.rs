@@ -239,7 +239,7 @@ async fn probe(
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     adapt_request(&mut request, &connection, target.url.scheme(), None)?;
     let response = connection
-        .send(Box::new(request))
+        .send(Box::new(request), None)
         .await
         .map_err(|error| CheckError::ConnectionFailed(error.error))?;
     let status = response.status();

@@ -27,6 +27,7 @@ use super::sharing::{Demand, Scope, Sharing};
 use super::stream::Stream;
 use crate::config::{UpstreamAddress, UpstreamProtocol};
 use crate::http::body::RequestBody;
+use crate::http::headers::ForwardedHeaders;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 use crate::outgoing::trust::with_advice;
@@ -273,10 +274,10 @@ impl Connection {
         self.inner.is_retired.set(true);
     }
 
-    /// Whether [`Self::send`] would return this request after a failure, if it is repeatable.
-    pub(super) fn keeps(&self, request: &Request<RequestBody>) -> bool {
-        request.body().is_empty()
-            && matches!(&self.sender, Sender::Http1(sender) if sender.sends_directly(request))
+    /// Whether the request would be sent without hyper or h2. A failed [`Self::send`] then returns
+    /// it, if it is repeatable and has no body.
+    pub(super) fn sends_directly(&self, request: &Request<RequestBody>) -> bool {
+        matches!(&self.sender, Sender::Http1(sender) if sender.sends_directly(request))
     }
 
     /// Whether the connection has completed a request before, so that the server may have closed it
@@ -317,13 +318,14 @@ impl Connection {
 
     /// Sends a request, which must be [framed](super::framing) for the connection's version of
     /// HTTP. An HTTP/1 connection is reset if it is dropped before
-    /// [`Self::request_done`] was called.
+    /// [`Self::request_done`] was called. Only a direct request may have `forwarded`.
     pub(super) async fn send(
         &mut self,
         request: Box<Request<RequestBody>>,
+        forwarded: Option<Rc<ForwardedHeaders>>,
     ) -> Result<Response<UpstreamBody>, NoResponse> {
         match &mut self.sender {
-            Sender::Http1(sender) => sender.send(request).await,
+            Sender::Http1(sender) => sender.send(request, forwarded).await,
             Sender::Http2(stream) => {
                 stream.is_open = true;
                 Box::pin(stream.sender.send(request)).await

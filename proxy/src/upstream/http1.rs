@@ -13,6 +13,7 @@ mod exchange;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 mod head;
+mod repeated;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -40,7 +41,7 @@ use super::head::diagnose;
 use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::http::body::RequestBody;
-use crate::http::headers::{content_length, loops};
+use crate::http::headers::{ForwardedHeaders, content_length, has, loops};
 use crate::http::upstream_error::UpstreamError;
 
 /// The handle for sending requests. Dropping it aborts a direct exchange.
@@ -127,11 +128,11 @@ impl Http1 {
     pub(super) fn sends_directly(&self, request: &Request<RequestBody>) -> bool {
         let headers = request.headers();
         let is_announced =
-            |len| content_length(headers) == Some(len) && !headers.contains_key(TRANSFER_ENCODING);
+            |len| content_length(headers) == Some(len) && !has(headers, TRANSFER_ENCODING);
         (request.body().is_empty() || request.body().ungated_len().is_some_and(is_announced))
             && !self.keeps_header_case
             && request.method() != Method::CONNECT
-            && !headers.contains_key(UPGRADE)
+            && !has(headers, UPGRADE)
             && !matches!(self.shared.borrow().state, State::Upgradable(_))
     }
 
@@ -140,12 +141,13 @@ impl Http1 {
     pub(super) async fn send(
         &mut self,
         request: Box<Request<RequestBody>>,
+        forwarded: Option<Rc<ForwardedHeaders>>,
     ) -> Result<Response<UpstreamBody>, NoResponse> {
-        if !self.sends_directly(&request) {
+        if forwarded.is_none() && !self.sends_directly(&request) {
             return Box::pin(self.send_with_hyper(request)).await;
         }
         self.reclaim();
-        self.shared.borrow_mut().queue(request);
+        self.shared.borrow_mut().queue(request, forwarded);
         poll_fn(|cx| {
             let mut shared = self.shared.borrow_mut();
             let Some(result) = shared.response.take() else {
@@ -195,7 +197,7 @@ impl Http1 {
                 // hyper's errors lack details, so parse the response again.
                 let received = tracker.last_head();
                 let mut reader = HeadReader::new(&Method::GET);
-                let parsed = reader.push(&received);
+                let parsed = reader.push(&received, &mut None);
                 if error.error().is_parse() {
                     let unknown = || UpstreamError::Protocol(diagnose(&received));
                     return Err(parsed.err().unwrap_or_else(unknown).into());
@@ -280,9 +282,13 @@ impl Shared {
         Poll::Ready(result)
     }
 
-    fn queue(&mut self, request: Box<Request<RequestBody>>) {
+    fn queue(
+        &mut self,
+        request: Box<Request<RequestBody>>,
+        forwarded: Option<Rc<ForwardedHeaders>>,
+    ) {
         self.response = None;
-        self.exchange.queue(request);
+        self.exchange.queue(request, forwarded);
         match self.state {
             State::Closed => self.abort(UpstreamError::Closed),
             _ => self.task.wake_by_ref(),

@@ -36,6 +36,9 @@ pub(super) enum Credentials {
 impl Credentials {
     /// Finds the credentials in a request to an upstream. None are sent in `Proxy-Authorization`.
     pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        if !crate::http::headers::has(headers, AUTHORIZATION) {
+            return None;
+        }
         // If there are several headers, it is unknown which one the server uses. So any of them
         // counts.
         let token =

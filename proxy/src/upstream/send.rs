@@ -19,7 +19,7 @@ use super::pool::{InFlight, Pool};
 use super::{Settings, UpstreamBody, UpstreamResponse, framing};
 use crate::config::{UpstreamProtocol, UpstreamScheme};
 use crate::http::body::{ContinueGate, Progress, RequestBody};
-use crate::http::headers;
+use crate::http::headers::{self, ForwardedHeaders};
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 use crate::observe::traces::RequestTrace;
@@ -36,12 +36,23 @@ const MAX_ROUTINE_RESENDS: u8 = 100;
 pub(crate) struct Outgoing {
     /// Boxed, because each future that it passes through would otherwise hold copies of it.
     pub(crate) request: Box<Request<RequestBody>>,
+    /// Headers that belong to the request, but are not in its map.
+    pub(crate) forwarded: Option<Rc<ForwardedHeaders>>,
     /// The progress of the request's body; `None` if it has none.
     pub(crate) progress: Option<Rc<Progress>>,
     /// Holds the body back while the client waits for `100 Continue`.
     pub(crate) continue_gate: Option<ContinueGate>,
     /// Overrides `timeouts.upstream-response`.
     pub(crate) timeout: Option<Duration>,
+}
+
+impl Outgoing {
+    /// Completes the request's map, for code that reads all of it.
+    pub(super) fn write_forwarded(&mut self) {
+        if let Some(forwarded) = self.forwarded.take() {
+            forwarded.write(self.request.headers_mut());
+        }
+    }
 }
 
 /// A request that got no response.
@@ -102,13 +113,16 @@ pub(super) async fn send(
     pool: &Rc<Pool>,
     settings: &Settings,
     client: &Rc<ClientConnection>,
-    outgoing: Outgoing,
+    mut outgoing: Outgoing,
     can_fail_over: bool,
     trace: Option<&Rc<RequestTrace>>,
 ) -> Result<UpstreamResponse, SendError> {
-    let Outgoing { mut request, progress, continue_gate, timeout } = outgoing;
+    if pool.server().url.protocol() != UpstreamProtocol::Http1 {
+        outgoing.write_forwarded();
+    }
+    let Outgoing { mut request, mut forwarded, progress, continue_gate, timeout } = outgoing;
     let mut in_flight = InFlight::begin(pool);
-    let mut only_http1 = pool.wants_http1.get() || request.headers().contains_key(UPGRADE);
+    let mut only_http1 = pool.wants_http1.get() || headers::has(request.headers(), UPGRADE);
     let credentials = Credentials::from_headers(request.headers());
     let mut reused = if credentials.is_some() || pool.logins.has(client) {
         // This is rare, so the future is boxed: otherwise every request would need memory for it.
@@ -146,7 +160,8 @@ pub(super) async fn send(
                             // The server lacks HTTP/1.1, so all further requests would fail.
                             pool.wants_http1.set(false);
                         }
-                        let outgoing = Outgoing { request, progress, continue_gate, timeout };
+                        let outgoing =
+                            Outgoing { request, forwarded, progress, continue_gate, timeout };
                         let retry = Some(resends.retry(outgoing));
                         return Err(SendError { failure: failed(failure), retry });
                     }
@@ -166,9 +181,14 @@ pub(super) async fn send(
         }
         let is_reused = was_pooled || connection.is_reused();
         let is_http2 = connection.is_http2();
+        let is_direct = connection.sends_directly(&request);
+        if let Some(forwarded) = forwarded.take_if(|_| !is_direct) {
+            forwarded.write(request.headers_mut());
+        }
+        let is_returned = is_direct && request.body().is_empty();
         let needs_copy = is_http2
             || ((is_reused || can_fail_over)
-                && !connection.keeps(&request)
+                && !is_returned
                 && is_repeatable(&request, progress.as_deref()));
         let copy = needs_copy.then(|| copy_head(&request));
         if needs_copy && let Some(progress) = &progress {
@@ -186,7 +206,7 @@ pub(super) async fn send(
         let timer = lease.connection().response_timer.take();
         let mut timer = timer.unwrap_or_else(|| Box::pin(sleep(response_timeout)));
         let sent = {
-            let response = pin!(lease.connection().send(request));
+            let response = pin!(lease.connection().send(request, forwarded.clone()));
             await_response(timer.as_mut(), response_timeout, progress.as_deref(), response).await
         };
         lease.connection().response_timer = Some(timer);
@@ -248,7 +268,8 @@ pub(super) async fn send(
         let is_resent =
             wants_http1 || (resends.admit(is_unprocessed, goaway.as_ref()) && is_transient);
         if !is_resent {
-            let retry = resends.retry(Outgoing { request, progress, continue_gate, timeout });
+            let retry =
+                resends.retry(Outgoing { request, forwarded, progress, continue_gate, timeout });
             return Err(SendError { failure, retry: Some(retry) });
         }
     }

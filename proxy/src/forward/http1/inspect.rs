@@ -90,6 +90,11 @@ impl Inspector {
     pub(crate) fn inspect(&mut self, bytes: &[u8]) -> Result<(), Violation> {
         let mut offset = 0;
         while offset < bytes.len() {
+            if self.partial.is_empty()
+                && matches!(&self.state, State::Head(head) if !head.is_empty())
+            {
+                offset += head::ignored_len(&bytes[offset..]);
+            }
             let rest = &bytes[offset..];
             offset += match &mut self.state {
                 State::Body(remaining) | State::Chunk(remaining) => {

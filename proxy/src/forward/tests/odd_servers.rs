@@ -60,6 +60,7 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
                 http::Request::get("/").header("host", "example.org").body(RequestBody::empty());
             let outgoing = Outgoing {
                 request: Box::new(request.unwrap()),
+                forwarded: None,
                 progress: None,
                 continue_gate: None,
                 timeout: None,

@@ -2,11 +2,13 @@
 
 use std::net::IpAddr;
 
-use http::HeaderName;
+use http::header::{CONNECTION, CONTENT_LENGTH, HeaderName};
 use http::request::Parts;
 
 use super::loops::{CDN_LOOP, Passes};
-use super::{LoadBalancers, RequestHead, X_FORWARDED_FOR, joined, remove_matching};
+use super::{
+    LoadBalancers, Names, RequestHead, X_FORWARDED_FOR, is_reserved, joined, remove_matching,
+};
 use crate::header_name::FoldedName;
 use crate::http::respond::ForwardError;
 
@@ -39,12 +41,22 @@ impl ForgeryFilter {
     #[inline]
     pub(crate) fn apply(&self, mut request: Box<Parts>) -> Result<RequestHead, ForwardError> {
         let mut passes = Passes::default();
-        // Most requests have neither kind of header, and need only this one scan.
+        // Most requests need only this one scan.
+        if request.headers.keys().all(|name| self.is_ordinary(name)) {
+            return Ok(RequestHead::new(request, passes, Names::Ordinary));
+        }
         if request.headers.keys().any(|name| name == CDN_LOOP || self.is_forged(name)) {
             passes = Passes::from_headers(&request.headers)?;
             self.remove_forged(&mut request);
         }
-        Ok(RequestHead(request, passes))
+        Ok(RequestHead::new(request, passes, Names::Any))
+    }
+
+    #[inline]
+    fn is_ordinary(&self, name: &HeaderName) -> bool {
+        let folded = FoldedName::new(name);
+        (name == CONNECTION || name == CONTENT_LENGTH || !(is_reserved(folded) || name == CDN_LOOP))
+            && self.address_header.as_ref().is_none_or(|header| folded != FoldedName::new(header))
     }
 
     #[cold]

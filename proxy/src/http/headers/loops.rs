@@ -6,7 +6,7 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
-use super::joined;
+use super::{Names, joined};
 use crate::http::respond::ForwardError;
 
 pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
@@ -47,8 +47,11 @@ impl Passes {
     /// A first pass without the header is left to the upstream connection, which can usually write
     /// it without growing the map.
     #[inline]
-    pub(super) fn write(self, headers: &mut HeaderMap) {
-        if self.count > 0 || self.is_controlled || headers.keys().any(|name| name == CDN_LOOP) {
+    pub(super) fn write(self, headers: &mut HeaderMap, names: Names) {
+        if self.count > 0
+            || self.is_controlled
+            || (names == Names::Any && headers.keys().any(|name| name == CDN_LOOP))
+        {
             self.extend(headers);
         }
     }

@@ -1,17 +1,19 @@
 //! The head of a request between the forgery filter and the upstream.
 
 use std::ops::Deref;
+use std::rc::Rc;
 
-use http::header::COOKIE;
+use http::header::{COOKIE, HOST};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Uri, Version};
 use hyper::upgrade::OnUpgrade;
 
 use super::loops::Passes;
 use super::{
-    ForwardedHeaders, Framing, IdentityHeaders, is_same_name, join_cookies, prepare_request,
+    ForwardedHeaders, Framing, IdentityHeaders, Names, join_cookies, prepare_request,
     remove_all_spellings, remove_matching,
 };
+use crate::header_name::FoldedName;
 use crate::http::variables;
 use crate::peers::client_identity::ClientIdentity;
 
@@ -19,56 +21,67 @@ use crate::peers::client_identity::ClientIdentity;
 /// one.
 ///
 /// It has no mutable access to the header map. Each method that sets or removes a header also
-/// removes the [other spellings](is_same_name) of its name.
-pub(crate) struct RequestHead(pub(super) Box<Parts>, pub(super) Passes);
+/// removes the [other spellings](FoldedName) of its name.
+pub(crate) struct RequestHead {
+    parts: Box<Parts>,
+    passes: Passes,
+    names: Names,
+    /// Prepared headers that are not in the map, as long as no rule changes one of them.
+    forwarded: Option<Rc<ForwardedHeaders>>,
+}
 
 impl RequestHead {
+    pub(super) fn new(parts: Box<Parts>, passes: Passes, names: Names) -> Self {
+        Self { parts, passes, names, forwarded: None }
+    }
+
     /// Returns the head of a GET request for `uri` with the same headers.
     pub(crate) fn subrequest(&self, uri: Uri) -> Self {
         let (mut head, ()) = Request::new(()).into_parts();
         head.uri = uri;
         head.headers = self.headers.clone();
-        Self(Box::new(head), self.1)
+        Self::new(Box::new(head), self.passes, self.names)
     }
 
     /// Returns a copy of this head with another URI.
     pub(crate) fn with_uri(&self, uri: Uri) -> Self {
-        let mut head = Self(self.0.clone(), self.1);
+        let mut head = Self::new(self.parts.clone(), self.passes, self.names);
         head.replace_uri(uri);
         head
     }
 
     /// Changes the URI that routes and destinations see, but not `$request_uri`.
     pub(crate) fn replace_uri(&mut self, uri: Uri) {
-        variables::replace_uri(&mut self.0, uri);
+        variables::replace_uri(&mut self.parts, uri);
     }
 
     /// Makes `CDN-Loop` show that a controller's site forwards the request.
     pub(crate) fn mark_controlled(&mut self) {
-        self.1.is_controlled = true;
+        self.passes.is_controlled = true;
     }
 
     /// Attaches a value that is not part of the message.
     pub(crate) fn insert_extension<T: Clone + Send + Sync + 'static>(&mut self, value: T) {
-        self.0.extensions.insert(value);
+        self.parts.extensions.insert(value);
     }
 
     pub(crate) fn set(&mut self, name: HeaderName, value: HeaderValue) {
         self.remove_other_spellings(&name);
-        self.0.headers.insert(name, value);
+        self.parts.headers.insert(name, value);
     }
 
     pub(crate) fn append(&mut self, name: &HeaderName, value: HeaderValue) {
         self.remove_other_spellings(name);
-        self.0.headers.append(name, value);
+        self.parts.headers.append(name, value);
         if name == COOKIE {
             // A request has only one such header (RFC 6265, section 5.4).
-            join_cookies(&mut self.0.headers);
+            join_cookies(&mut self.parts.headers);
         }
     }
 
     pub(crate) fn remove(&mut self, name: &HeaderName) {
-        remove_all_spellings(&mut self.0.headers, name);
+        self.expose(name);
+        remove_all_spellings(&mut self.parts.headers, name);
     }
 
     /// Returns the values of a header, to change them in place.
@@ -76,7 +89,7 @@ impl RequestHead {
         &mut self,
         name: HeaderName,
     ) -> impl Iterator<Item = &mut HeaderValue> {
-        self.0
+        self.parts
             .headers
             .iter_mut()
             .filter_map(move |(other, value)| (*other == name).then_some(value))
@@ -84,12 +97,14 @@ impl RequestHead {
 
     /// Removes the headers that only an authentication service may set, except for `kept`.
     pub(crate) fn remove_identity(&mut self, identity: &IdentityHeaders, kept: &[HeaderName]) {
-        identity.remove_except(&mut self.0.headers, kept);
+        self.write_forwarded();
+        identity.remove_except(&mut self.parts.headers, kept);
     }
 
     /// Describes the client's certificate. The filter has removed all spellings of these headers.
     pub(crate) fn write_certificate(&mut self, identity: &ClientIdentity) {
-        identity.write(&mut self.0.headers);
+        self.names = Names::Any;
+        identity.write(&mut self.parts.headers);
     }
 
     /// Removes the headers that an upstream must get only from the proxy, and writes the framing
@@ -99,39 +114,66 @@ impl RequestHead {
         &mut self,
         framing: Framing,
         is_upgrade: bool,
-        forwarded: ForwardedHeaders,
+        forwarded: Rc<ForwardedHeaders>,
         host_is_sent: bool,
     ) {
-        prepare_request(&mut self.0.headers, framing, is_upgrade);
-        forwarded.write(&mut self.0.headers, host_is_sent);
+        prepare_request(&mut self.parts.headers, self.names, framing, is_upgrade);
+        if !host_is_sent {
+            self.parts.headers.insert(HOST, forwarded.host());
+        }
+        self.forwarded = Some(forwarded);
+    }
+
+    /// Takes the forwarding headers if they are unchanged. The caller must then send them.
+    pub(crate) fn take_forwarded(&mut self) -> Option<Rc<ForwardedHeaders>> {
+        self.forwarded.take()
     }
 
     #[inline]
     pub(crate) fn uri_mut(&mut self) -> &mut Uri {
-        &mut self.0.uri
+        &mut self.parts.uri
     }
 
     #[inline]
     pub(crate) fn take_upgrade(&mut self) -> Option<OnUpgrade> {
-        self.0.extensions.remove()
+        self.parts.extensions.remove()
     }
 
     /// Returns the head for a handler that answers the request itself.
     #[inline]
     pub(crate) fn into_parts(self) -> Box<Parts> {
-        self.0
+        self.parts
     }
 
     /// Returns the request for the upstream, with its passes in `CDN-Loop`.
     #[inline]
     pub(crate) fn into_request<B>(mut self, body: B) -> Request<B> {
-        self.1.write(&mut self.0.headers);
-        self.0.version = Version::HTTP_11;
-        Request::from_parts(*self.0, body)
+        self.write_forwarded();
+        self.passes.write(&mut self.parts.headers, self.names);
+        self.parts.version = Version::HTTP_11;
+        Request::from_parts(*self.parts, body)
     }
 
     fn remove_other_spellings(&mut self, name: &HeaderName) {
-        remove_matching(&mut self.0.headers, |other| is_same_name(other, name) && other != name);
+        self.expose(name);
+        let folded = FoldedName::new(name);
+        remove_matching(&mut self.parts.headers, |other| {
+            FoldedName::new(other) == folded && other != name
+        });
+    }
+
+    /// Prepares for a change of a header.
+    fn expose(&mut self, name: &HeaderName) {
+        self.names = Names::Any;
+        if FoldedName::new(name).is_forwarding_header() {
+            self.write_forwarded();
+        }
+    }
+
+    fn write_forwarded(&mut self) {
+        if let Some(forwarded) = self.forwarded.take() {
+            forwarded.write(&mut self.parts.headers);
+        }
     }
 }
 
@@ -140,7 +182,7 @@ impl Deref for RequestHead {
 
     #[inline]
     fn deref(&self) -> &Parts {
-        &self.0
+        &self.parts
     }
 }
 
@@ -149,7 +191,7 @@ impl From<http::HeaderMap> for RequestHead {
     fn from(headers: http::HeaderMap) -> Self {
         let (mut head, ()) = Request::new(()).into_parts();
         head.headers = headers;
-        Self(Box::new(head), Passes::default())
+        Self::new(Box::new(head), Passes::default(), Names::Any)
     }
 }
 

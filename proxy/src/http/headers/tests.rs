@@ -96,7 +96,7 @@ fn hop_by_hop_request_headers_are_removed() {
         ),
     ] {
         let mut headers = map(sent);
-        prepare_request(&mut headers, Framing::AsSent, false);
+        prepare_request(&mut headers, Names::Any, Framing::AsSent, false);
         assert_eq!(fields(&headers), forwarded, "{sent:?}");
     }
 }
@@ -117,7 +117,7 @@ fn request_framing_headers_match_the_body() {
         (Framing::AsSent, &[]),
     ] {
         let mut headers = map(&[]);
-        prepare_request(&mut headers, framing, false);
+        prepare_request(&mut headers, Names::Any, framing, false);
         assert_eq!(fields(&headers), expected, "{framing:?}");
     }
 }
@@ -214,10 +214,10 @@ fn forwarding_headers_name_the_client_and_host() {
         let connection = crate::forward::tests::connection_from(remote, crate::Protocol::Http1);
         let forwarding = Forwarding::new(&connection);
         let mut headers = map(&[]);
-        forwarding.headers_for("b.example").unwrap().write(&mut headers, true);
+        forwarding.headers_for("b.example").unwrap().write(&mut headers);
         assert_eq!(headers["x-forwarded-host"], "b.example");
         assert!(!headers.contains_key(HOST));
-        forwarding.headers_for("a.example:8443").unwrap().write(&mut headers, false);
+        forwarding.headers_for("a.example:8443").unwrap().write(&mut headers);
         assert_eq!(
             fields(&headers),
             [

@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Buf, Bytes, BytesMut};
 use hyper::body::Frame;
 
-use super::head::{has_empty_line, header_map};
+use super::head::{append_parsed, has_empty_line};
 use crate::http::upstream_error::UpstreamError;
 use crate::upstream::MAX_HEADERS;
 
@@ -134,7 +134,8 @@ fn take_trailers(buffer: &mut BytesMut) -> Result<Option<Frame<Bytes>>, Upstream
     // httparse accepts a bare LF, unlike hyper's decoder.
     let mut lines = bytes[..length].split_inclusive(|&byte| byte == b'\n');
     let has_bare_lf = lines.any(|line| !line.ends_with(b"\r\n"));
-    let trailers = header_map(headers.iter()).filter(|_| !has_bare_lf).ok_or_else(invalid)?;
+    let mut trailers = http::HeaderMap::new();
+    append_parsed(&mut trailers, headers.iter()).filter(|_| !has_bare_lf).ok_or_else(invalid)?;
     buffer.advance(length);
     Ok(Some(Frame::trailers(trailers)))
 }

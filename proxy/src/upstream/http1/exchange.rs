@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::mem::{self, MaybeUninit};
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
@@ -12,7 +13,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::head::{self, Head, HeadReader};
 use super::upload::{BrokenBody, Upload};
 use crate::http::body::RequestBody;
-use crate::http::headers;
+use crate::http::headers::{self, ForwardedHeaders};
 use crate::http::upstream_error::UpstreamError;
 use crate::pace::MIN_CHUNK;
 use crate::upstream::no_response::NoResponse;
@@ -28,6 +29,7 @@ thread_local! {
 pub(super) struct Exchange {
     /// The request, until the response begins. That of a long upload is dropped earlier.
     request: Option<Box<Request<RequestBody>>>,
+    forwarded: Option<Rc<ForwardedHeaders>>,
     is_queued: bool,
     has_body: bool,
     /// Whether the request has `Connection: close`.
@@ -39,7 +41,12 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) fn queue(&mut self, request: Box<Request<RequestBody>>) {
+    pub(super) fn queue(
+        &mut self,
+        request: Box<Request<RequestBody>>,
+        forwarded: Option<Rc<ForwardedHeaders>>,
+    ) {
+        self.forwarded = forwarded;
         self.has_body = !request.body().is_empty();
         self.closes = headers::closes_connection(request.headers());
         self.request = Some(request);
@@ -87,9 +94,8 @@ impl Exchange {
                 ready!(polled)?;
                 return Poll::Ready(Err(UpstreamError::Closed));
             }
-            if let Some(head) = reader.push(read.filled())? {
+            if let Some(head) = reader.push(read.filled(), &mut self.request)? {
                 self.reader = None;
-                self.request = None;
                 return Poll::Ready(Ok(head));
             }
         }
@@ -125,7 +131,8 @@ impl Exchange {
         self.upload = Some(Upload::new(mem::replace(request.body_mut(), RequestBody::empty())));
         let mut head = SPARE_BUFFER.take();
         head.clear();
-        head::encode(request, &mut head);
+        let forwarded = self.forwarded.take();
+        head::encode(request, forwarded.as_deref().map_or(&[], ForwardedHeaders::lines), &mut head);
         let written = self.write(cx, stream.inner(), &head);
         SPARE_BUFFER.set(head);
         if self.has_body && self.is_uploading() {

@@ -4,12 +4,14 @@ use std::mem::MaybeUninit;
 
 use bytes::BytesMut;
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use hyper::ext::ReasonPhrase;
 
 use super::decode::Decoder;
+use super::repeated::RepeatedHeaders;
+use crate::http::body::RequestBody;
 use crate::http::headers::loops::{CDN_LOOP, FIRST_PASS_LINE};
-use crate::http::headers::{closes_connection, tokens};
+use crate::http::headers::{append_line, closes_connection, has, parse_number, tokens};
 use crate::http::upstream_error::UpstreamError;
 use crate::upstream::head::diagnose;
 use crate::upstream::{BUFFER_SIZE, MAX_HEADERS};
@@ -20,8 +22,8 @@ const MAX_INTERIM_RESPONSES: u16 = 1000;
 pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
 
 /// Appends the head of a request that is not chunked, and whose target is in origin or asterisk
-/// form. The types of the `http` crate can't contain line breaks.
-pub(super) fn encode<B>(request: &Request<B>, head: &mut Vec<u8>) {
+/// form. `more_lines` are further headers.
+pub(super) fn encode<B>(request: &Request<B>, more_lines: &[u8], head: &mut Vec<u8>) {
     let uri = request.uri();
     head.extend_from_slice(request.method().as_str().as_bytes());
     head.push(b' ');
@@ -34,11 +36,9 @@ pub(super) fn encode<B>(request: &Request<B>, head: &mut Vec<u8>) {
     let mut is_first_pass = true;
     for (name, value) in request.headers().iter().filter(|(name, _)| *name != TRANSFER_ENCODING) {
         is_first_pass &= name != CDN_LOOP;
-        head.extend_from_slice(name.as_str().as_bytes());
-        head.extend_from_slice(b": ");
-        head.extend_from_slice(value.as_bytes());
-        head.extend_from_slice(b"\r\n");
+        append_line(head, name, value);
     }
+    head.extend_from_slice(more_lines);
     if is_first_pass {
         head.extend_from_slice(FIRST_PASS_LINE);
     }
@@ -70,8 +70,13 @@ impl HeadReader {
         !self.partial.is_empty()
     }
 
-    /// Adds bytes. Once the head is complete, returns it with the bytes that follow it.
-    pub(super) fn push(&mut self, new: &[u8]) -> Result<Option<(Head, BytesMut)>, UpstreamError> {
+    /// Adds bytes. Once the head is complete, returns it with the bytes that follow it. A final
+    /// response takes `request`, to reuse its header map.
+    pub(super) fn push(
+        &mut self,
+        new: &[u8],
+        request: &mut Option<Box<Request<RequestBody>>>,
+    ) -> Result<Option<(Head, BytesMut)>, UpstreamError> {
         let before = self.partial.len();
         let mut rest = new;
         if before > 0 {
@@ -80,7 +85,7 @@ impl HeadReader {
         }
         // Parsing after each read would take quadratic time.
         if before == 0 || has_empty_line(&rest[before.saturating_sub(2)..]) {
-            while let Some((response, length)) = parse(rest)? {
+            while let Some((response, length)) = parse(rest, request)? {
                 rest = &rest[length..];
                 let status = response.status();
                 if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
@@ -113,7 +118,9 @@ impl Head {
         let is_http10 = response.version() == Version::HTTP_10;
         let decoder = if is_head_request || matches!(status, 101 | 204 | 304) {
             Decoder::Length(0)
-        } else if let Some(coding) = headers.get_all(TRANSFER_ENCODING).iter().next_back() {
+        } else if has(headers, TRANSFER_ENCODING)
+            && let Some(coding) = headers.get_all(TRANSFER_ENCODING).iter().next_back()
+        {
             if is_http10 {
                 return Err(UpstreamError::Protocol("its HTTP/1.0 response has a transfer coding"));
             }
@@ -135,7 +142,10 @@ impl Head {
 }
 
 /// Parses one head, and returns it with its length. `None` if it is incomplete.
-fn parse(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
+fn parse(
+    bytes: &[u8],
+    request: &mut Option<Box<Request<RequestBody>>>,
+) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
     let invalid = || UpstreamError::Protocol(diagnose(bytes));
     let mut headers = [MaybeUninit::uninit(); MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut []);
@@ -160,7 +170,12 @@ fn parse(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
         is_http11 && header.value == b"keep-alive" && header.name.eq_ignore_ascii_case("connection")
     };
     let headers = parsed.headers.iter().filter(|header| !is_redundant(header));
-    *response.headers_mut() = header_map(headers).ok_or_else(invalid)?;
+    if let Some(mut request) = request.take_if(|_| !status.is_informational()) {
+        std::mem::swap(request.headers_mut(), response.headers_mut());
+        response.headers_mut().clear();
+    }
+    response.headers_mut().reserve(parsed.headers.len());
+    append_parsed(response.headers_mut(), headers).ok_or_else(invalid)?;
     if parsed.reason != status.canonical_reason()
         && let Ok(reason) = ReasonPhrase::try_from(parsed.reason.unwrap_or_default().as_bytes())
     {
@@ -170,23 +185,25 @@ fn parse(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, UpstreamError> {
 }
 
 /// Copies parsed headers. Returns `None` if one is invalid.
-pub(super) fn header_map<'a>(
+pub(super) fn append_parsed<'a>(
+    headers: &mut HeaderMap,
     parsed: impl Iterator<Item = &'a httparse::Header<'a>>,
-) -> Option<HeaderMap> {
-    let mut headers = HeaderMap::with_capacity(parsed.size_hint().1.unwrap_or_default());
-    for httparse::Header { name, value } in parsed {
-        let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-        headers.append(name, HeaderValue::from_bytes(value).ok()?);
-    }
-    Some(headers)
+) -> Option<()> {
+    RepeatedHeaders::with(|repeated| {
+        for header in parsed {
+            let (name, value) = repeated.convert(header)?;
+            headers.append(name, value);
+        }
+        Some(())
+    })
 }
 
 /// Returns the value of `Content-Length`, which may be repeated (RFC 9110, section 8.6).
 fn content_length(headers: &HeaderMap) -> Result<Option<u64>, UpstreamError> {
     let mut length = None;
     for value in headers.get_all(CONTENT_LENGTH) {
-        for digits in value.to_str().unwrap_or_default().split(',').map(str::trim) {
-            let number = digits.parse().ok().filter(|_| !digits.starts_with('+'));
+        for digits in value.as_bytes().split(|&byte| byte == b',') {
+            let number = parse_number(digits.trim_ascii());
             if number.is_none() || length.is_some_and(|length| Some(length) != number) {
                 return Err(UpstreamError::Protocol("its response has an invalid Content-Length"));
             }

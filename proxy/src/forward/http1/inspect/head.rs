@@ -1,5 +1,7 @@
 //! Determines the framing of a request body from the request head.
 
+use crate::http::headers::parse_number;
+
 /// The parts of a request's head that determine where its body ends. hyper checks the rest.
 #[derive(Default)]
 pub(super) struct Head {
@@ -39,7 +41,7 @@ impl Head {
             b'c' | b'C' => {
                 if let Some(value) = value_of(line, b"content-length") {
                     self.length_headers += 1;
-                    self.length = length(value).ok_or("Content-Length is not a number")?;
+                    self.length = parse_number(value).ok_or("Content-Length is not a number")?;
                 }
             }
             b't' | b'T' => {
@@ -75,6 +77,22 @@ impl Head {
     }
 }
 
+/// Returns the length of the complete header lines at the start of `bytes` that are well-formed and
+/// that [`Head::line`] would ignore.
+pub(super) fn ignored_len(bytes: &[u8]) -> usize {
+    let mut rest = bytes;
+    while let [first, _, _, fourth, ..] = *rest
+        && first > b' '
+        // `Content-Length` and `Transfer-Encoding`.
+        && !matches!((first, fourth), (b'c' | b'C', b't' | b'T') | (b't' | b'T', _))
+        && let Some(end) = memchr::memchr(b'\n', rest)
+        && rest[..end].ends_with(b"\r")
+    {
+        rest = &rest[end + 1..];
+    }
+    bytes.len() - rest.len()
+}
+
 /// Returns the value of the header in `line` if it has this lower-case name, without the
 /// surrounding white space.
 fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
@@ -88,11 +106,4 @@ fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
         value = rest;
     }
     Some(value)
-}
-
-fn length(value: &[u8]) -> Option<u64> {
-    if value.is_empty() || !value.iter().all(u8::is_ascii_digit) {
-        return None;
-    }
-    std::str::from_utf8(value).ok()?.parse().ok()
 }
