@@ -298,7 +298,7 @@ impl Upstreams {
             let server = &group.servers[index];
             if server.is_unresolved() {
                 if let Some(record) = record {
-                    record.begin(&server.server.url);
+                    record.begin(&server.server.url.to_string().into());
                 }
                 // This is rare, so the future is boxed.
                 if let Err(failure) = Box::pin(server.resolve()).await {

@@ -2,12 +2,10 @@
 
 use std::cell::{Ref, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
 
-use crate::config::UpstreamUrl;
 use crate::observe::traces::RequestTrace;
 
 /// Records a request's upstream server and timings for the access log, metrics and traces.
@@ -22,7 +20,7 @@ pub(crate) struct UpstreamRecord {
 /// The server and timings of one upstream attempt.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct UpstreamAttempt {
-    pub(crate) url: Arc<UpstreamUrl>,
+    pub(crate) url: Rc<str>,
     started_at: Instant,
     /// The response status, or `None` if there was no response.
     pub(crate) status: Option<u16>,
@@ -50,9 +48,9 @@ impl UpstreamRecord {
     }
 
     /// Records that the request goes to this server.
-    pub(crate) fn begin(&self, url: &Arc<UpstreamUrl>) {
+    pub(crate) fn begin(&self, url: &Rc<str>) {
         if self.is_recording {
-            let url = Arc::clone(url);
+            let url = Rc::clone(url);
             let started_at = Instant::now();
             let attempt = UpstreamAttempt {
                 url,

@@ -21,7 +21,7 @@ use super::endpoint::Endpoint;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
 use super::sharing::{Demand, MAX_SAFE_HEADER_LIST, Scope};
-use crate::config::{UpstreamProtocol, UpstreamUrl};
+use crate::config::UpstreamProtocol;
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
 use crate::metrics::RequestTimes;
@@ -78,7 +78,7 @@ pub(super) struct Pool {
     max_age: Duration,
     sweeping: Cell<bool>,
     /// This worker's copy of the server's URL, for the records of requests.
-    pub(super) url: Arc<UpstreamUrl>,
+    pub(super) url: Rc<str>,
     /// This worker's part of the server's response times.
     pub(super) response_times: Arc<RequestTimes>,
 }
@@ -110,7 +110,7 @@ impl Pool {
             wants_http1: Cell::new(false),
             logins: Logins::default(),
             has_bound_connections: Rc::clone(has_bound_connections),
-            url: Arc::new(UpstreamUrl::clone(&server.url)),
+            url: server.url.to_string().into(),
             response_times: Arc::clone(server.response_times.local(&RequestTimes::default)),
             server,
             in_flight: Cell::new(0),

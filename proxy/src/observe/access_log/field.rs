@@ -31,7 +31,10 @@ impl Field for &str {
 
 impl Field for u64 {
     fn append_to(self, line: &mut Vec<u8>) {
-        itoa::Buffer::new().format(self).append_to(line);
+        match self {
+            0..10 => line.push(b'0' + self as u8),
+            _ => itoa::Buffer::new().format(self).append_to(line),
+        }
     }
 }
 
@@ -102,13 +105,28 @@ fn is_plain(byte: &u8) -> bool {
     IS_PLAIN[usize::from(*byte)]
 }
 
+/// Whether all bytes are [plain](is_plain).
+#[inline]
+fn is_all_plain(text: &[u8]) -> bool {
+    // Without branches, the compiler checks a block in a few vector instructions.
+    let is_plain_block = |block: &[u8; 16]| {
+        let is_escaped =
+            |byte: u8| (byte.wrapping_sub(b' ') > b'~' - b' ') | (byte == b'"') | (byte == b'\\');
+        !block.iter().fold(false, |found, &byte| found | is_escaped(byte))
+    };
+    match text.last_chunk() {
+        Some(last) => text.as_chunks().0.iter().all(is_plain_block) && is_plain_block(last),
+        None => text.iter().all(is_plain),
+    }
+}
+
 /// A JSON string (RFC 8259, section 7). Bytes that are not UTF-8 become U+FFFD.
 pub(super) struct Json<'a>(pub(super) &'a [u8]);
 
 impl Field for Json<'_> {
     fn append_to(self, line: &mut Vec<u8>) {
         line.push(b'"');
-        if self.0.iter().all(is_plain) {
+        if is_all_plain(self.0) {
             line.extend_from_slice(self.0);
         } else {
             String::from_utf8_lossy(self.0).chars().for_each(|c| match c {
@@ -131,6 +149,9 @@ pub(super) struct Quoted<'a>(pub(super) &'a [u8]);
 
 impl Field for Quoted<'_> {
     fn append_to(self, line: &mut Vec<u8>) {
+        if is_all_plain(self.0) {
+            return line.extend_from_slice(self.0);
+        }
         let mut rest = self.0;
         while let Some(index) = rest.iter().position(|byte| !is_plain(byte)) {
             line.extend_from_slice(&rest[..index]);
@@ -217,6 +238,17 @@ fn write_digits(digits: &mut [u8], mut number: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_byte_at_any_position_is_classified_like_a_single_one() {
+        for (len, position) in (1..40).flat_map(|len| (0..len).map(move |it| (len, it))) {
+            let mut text = vec![b'a'; len];
+            for byte in 0..=u8::MAX {
+                text[position] = byte;
+                assert_eq!(is_all_plain(&text), is_plain(&byte), "{text:?}");
+            }
+        }
+    }
 
     fn encoded(field: impl Field) -> String {
         let mut line = Vec::new();

@@ -95,7 +95,7 @@ impl<'a> Entry<'a> {
             append!(line, ",\"engine\":", Json(engine.as_bytes()));
         }
         if let Some(attempt) = self.upstream {
-            append!(line, ",\"upstream\":", Json(attempt.url.to_string().as_bytes()));
+            append!(line, ",\"upstream\":", Json(attempt.url.as_bytes()));
             if let (Some(status), Some(head)) = (attempt.status, attempt.time_to_head) {
                 append!(line, ",\"upstream-status\":", status, ",\"upstream-head-seconds\":", head);
             }
@@ -128,7 +128,7 @@ impl<'a> Entry<'a> {
     /// target's.
     fn referer(&self) -> Option<&'a [u8]> {
         let referer = self.referer?.as_bytes();
-        let end = referer.iter().position(|&byte| byte == b'?').filter(|_| !self.with_query);
+        let end = memchr::memchr(b'?', referer).filter(|_| !self.with_query);
         Some(&referer[..end.unwrap_or(referer.len())])
     }
 }

@@ -79,7 +79,7 @@ fn json_common_and_combined_formats() {
 #[test]
 fn the_upstream_and_its_timings_are_logged() {
     let record = UpstreamRecord::recording();
-    record.begin(&Arc::new("http://127.0.0.1:3000".parse().unwrap()));
+    record.begin(&"http://127.0.0.1:3000".into());
     let unanswered = record.server().unwrap().clone();
     record.answered(http::StatusCode::NOT_FOUND);
     let answered = record.server().unwrap().clone();
