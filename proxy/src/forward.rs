@@ -121,6 +121,8 @@ struct Client {
     role: Role,
     forwarding: Forwarding,
     forgery_filter: ForgeryFilter,
+    /// The host of an earlier request, and its site.
+    last_site: RefCell<(Box<str>, Weak<SiteHandle>)>,
     /// The `Alt-Svc` response header, which advertises HTTP/3.
     alt_svc: Option<HeaderValue>,
     /// Whether `limits.requests-per-ip` applies even if the address is that of a load balancer.
@@ -144,6 +146,7 @@ impl Client {
         Self {
             forwarder: Rc::clone(&settings.forwarder),
             forwarding: Forwarding::new(&connection),
+            last_site: RefCell::default(),
             forgery_filter: ForgeryFilter::new(&sites.load_balancers, connection.remote.ip()),
             alt_svc: match role {
                 Role::Forward => sites.alt_svc.value(connection.local.port()),
@@ -206,6 +209,7 @@ impl Client {
         Rc::new(Self {
             forwarder: Rc::clone(&self.forwarder),
             forwarding: Forwarding::new(&connection),
+            last_site: RefCell::default(),
             forgery_filter: self.forgery_filter.clone(),
             connection,
             settings: Weak::clone(&self.settings),
@@ -228,12 +232,23 @@ impl Client {
             self.settings.upgrade().filter(|_| self.reload_status != ReloadStatus::Revoked);
         let Settings { sites, site_handles, .. } =
             settings.as_deref().ok_or(ForwardError::Misdirected)?;
+        let mut last = self.last_site.borrow_mut();
+        if *last.0 == *host
+            && let Some(handle) = last.1.upgrade()
+        {
+            return Ok(handle);
+        }
         let ClientConnection { listener, sni, local, .. } = &*self.connection;
         let site = match self.role {
             Role::Forward => sites.for_tls_request(*listener, sni.as_deref(), local.ip(), host),
             Role::Plain { .. } => sites.for_plain_request(*listener, host),
         };
         let handle = site.map(|site| site_handles.get(site));
+        // Whether another name may use a TLS connection depends on certificates, which can change.
+        let is_fixed = matches!(self.role, Role::Plain { .. }) || sni.as_deref() == Some(host);
+        if let Some(handle) = handle.as_ref().filter(|_| is_fixed) {
+            *last = (host.into(), Rc::downgrade(handle));
+        }
         handle.ok_or_else(|| match sites.on(*listener).is_unknown(sni.as_deref(), host) {
             true => ForwardError::UnknownHost,
             false => ForwardError::Misdirected,

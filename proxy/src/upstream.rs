@@ -211,7 +211,7 @@ impl Tried {
 }
 
 /// The head of an upstream's response, and the connection over which its body will arrive.
-pub(crate) type UpstreamResponse = (Response<UpstreamBody>, Lease);
+pub(crate) type UpstreamResponse = (Box<Response<UpstreamBody>>, Lease);
 
 impl Upstreams {
     /// Creates the worker's upstreams, without any connections.

@@ -565,7 +565,7 @@ fn from_upstream(
     *response.version_mut() = Version::HTTP_11;
     if let Some(Upgrade { client: on_upgrade, protocol, idle }) = upgrade {
         response.headers_mut().insert(UPGRADE, protocol);
-        let upstream = hyper::upgrade::on(&mut response);
+        let upstream = hyper::upgrade::on(&mut *response);
         client.activity.mark_upgraded();
         client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease, idle }));
         return Ok(response.map(|_| Source::local(Bytes::new())));

@@ -323,12 +323,12 @@ impl Connection {
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
-    ) -> Result<Response<UpstreamBody>, NoResponse> {
+    ) -> Result<Box<Response<UpstreamBody>>, NoResponse> {
         match &mut self.sender {
             Sender::Http1(sender) => sender.send(request, forwarded).await,
             Sender::Http2(stream) => {
                 stream.is_open = true;
-                Box::pin(stream.sender.send(request)).await
+                Box::pin(stream.sender.send(request)).await.map(Box::new)
             }
         }
     }

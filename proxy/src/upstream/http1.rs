@@ -40,6 +40,7 @@ use super::body::UpstreamBody;
 use super::head::diagnose;
 use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
+use crate::boxed;
 use crate::http::body::RequestBody;
 use crate::http::headers::{ForwardedHeaders, content_length, has, loops};
 use crate::http::upstream_error::UpstreamError;
@@ -142,9 +143,9 @@ impl Http1 {
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
-    ) -> Result<Response<UpstreamBody>, NoResponse> {
+    ) -> Result<Box<Response<UpstreamBody>>, NoResponse> {
         if forwarded.is_none() && !self.sends_directly(&request) {
-            return Box::pin(self.send_with_hyper(request)).await;
+            return Box::pin(self.send_with_hyper(request)).await.map(Box::new);
         }
         self.reclaim();
         self.shared.borrow_mut().queue(request, forwarded);
@@ -158,7 +159,7 @@ impl Http1 {
             let (Head { response, decoder, is_keep_alive }, buffer) =
                 result.map_err(|error| *error)?;
             let body = DirectBody::new(Rc::clone(&self.shared), decoder, buffer, is_keep_alive);
-            Poll::Ready(Ok(response.map(|()| UpstreamBody::Direct(body))))
+            Poll::Ready(Ok(boxed::new_with(|| response.map(|()| UpstreamBody::Direct(body)))))
         })
         .await
     }
