@@ -30,6 +30,7 @@ pub(crate) use load_balancers::LoadBalancers;
 pub(crate) use request_head::RequestHead;
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 /// The maximum length of a request's `Connection` headers in bytes.

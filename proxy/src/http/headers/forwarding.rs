@@ -6,12 +6,11 @@ use std::rc::Rc;
 
 use http::header::{FORWARDED, HeaderMap, HeaderName, HeaderValue};
 
-use super::{X_FORWARDED_FOR, append_line};
+use super::{X_FORWARDED_FOR, X_FORWARDED_PROTO, append_line};
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
 
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// The source of the forwarding headers for one client connection.
 pub(crate) struct Forwarding {

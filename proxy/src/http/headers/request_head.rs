@@ -197,7 +197,91 @@ impl From<http::HeaderMap> for RequestHead {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::super::{ForgeryFilter, Forwarding, LoadBalancers, append_line};
     use super::*;
+
+    const NAMES: &[&str] = &[
+        "accept",
+        "a",
+        "a",
+        "cookie",
+        "connection",
+        "connection",
+        "connection",
+        "content-length",
+        "content_length",
+        "keep-alive",
+        "te",
+        "proxy",
+        "cdn-loop",
+        "forwarded",
+        "x-forwarded-for",
+        "x_forwarded_host",
+        "x-real-ip",
+        "client-cert",
+    ];
+    const VALUES: &[&str] =
+        &["keep-alive", "keep-alive", "a", "trailers", "hsm-proxy", "x-forwarded-for"];
+
+    type Header = (HeaderName, HeaderValue);
+
+    fn header() -> impl Strategy<Value = Header> {
+        (
+            select(NAMES).prop_map(HeaderName::from_static),
+            select(VALUES).prop_map(HeaderValue::from_static),
+        )
+    }
+
+    /// Returns the lines that an upstream gets. `step` runs before and after the preparation.
+    fn sent_lines(
+        headers: &[Header],
+        rules: &[(u8, Header)],
+        step: fn(&mut RequestHead),
+    ) -> Vec<String> {
+        let client = crate::forward::tests::connection_from("192.0.2.1:1", crate::Protocol::Http1);
+        let parts = RequestHead::from(http::HeaderMap::from_iter(headers.to_vec())).into_parts();
+        let filter = ForgeryFilter::new(&LoadBalancers::default(), client.remote.ip());
+        let mut head = filter.apply(parts).unwrap();
+        step(&mut head);
+        let forwarded = Forwarding::new(&client).headers_for("a.example").unwrap();
+        head.prepare(Framing::AsSent, false, forwarded, false);
+        step(&mut head);
+        for (kind, (name, value)) in rules.iter().cloned() {
+            match kind {
+                0 => head.set(name, value),
+                1 => head.append(&name, value),
+                _ => head.remove(&name),
+            }
+        }
+        let mut text = head.take_forwarded().map(|it| it.lines().to_vec()).unwrap_or_default();
+        for (name, value) in head.into_request(()).headers() {
+            append_line(&mut text, name, value);
+        }
+        let mut lines: Vec<_> = str::from_utf8(&text).unwrap().lines().map(String::from).collect();
+        lines.sort_by(|one, other| one.split(':').next().cmp(&other.split(':').next()));
+        lines
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(3000))]
+
+        #[test]
+        fn shortcuts_change_no_header(
+            headers in vec(header(), 0..4),
+            rules in vec((0..3_u8, header()), 0..3),
+        ) {
+            let expected = sent_lines(&headers, &rules, |head| {
+                head.names = Names::Any;
+                head.write_forwarded();
+            });
+            prop_assert!(expected.contains(&"host: a.example".into()));
+            prop_assert_eq!(sent_lines(&headers, &rules, |_| ()), expected);
+        }
+    }
 
     #[test]
     fn no_change_leaves_another_spelling() {

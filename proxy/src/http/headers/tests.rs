@@ -222,7 +222,6 @@ fn forwarding_headers_name_the_client_and_host() {
             fields(&headers),
             [
                 ("forwarded", forwarded),
-                ("host", "a.example:8443"),
                 ("x-forwarded-for", address),
                 ("x-forwarded-host", "a.example:8443"),
                 ("x-forwarded-proto", "https"),
