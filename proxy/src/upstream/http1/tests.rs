@@ -1,5 +1,7 @@
 //! Compares direct exchanges with those of hyper's client, and tests switching between the two.
 
+mod uploads;
+
 use std::time::Duration;
 
 use http::{HeaderMap, Version};
