@@ -5,6 +5,7 @@
 //! time is user plus system time of all processes of a server, as reported by the scheduler.
 
 mod abuse;
+mod application;
 mod bench_clients;
 mod certificates;
 mod client;
@@ -18,6 +19,7 @@ mod idle;
 mod instructions;
 mod interval;
 mod kms;
+mod latency;
 mod machine;
 mod machines;
 mod memory;
@@ -33,10 +35,12 @@ mod sites;
 mod steal;
 mod streams;
 mod tail;
+mod traffic;
 mod upstream;
 
 use std::path::{Path, PathBuf};
 
+use clap::error::ErrorKind;
 use clap::{Args, ValueEnum};
 
 use client::Client;
@@ -48,8 +52,8 @@ use xtask::error::Error;
 use xtask::{release, tools};
 
 use scenario::{
-    FILES, HANDSHAKES, HTTP3, HYBRID_HANDSHAKES, PLAIN, PostQuantum, REQUESTS, RESUMED, STREAMS,
-    Scenario, TRANSFER,
+    BASIC_BROWSER, FILES, HANDSHAKES, HTTP3, HYBRID_HANDSHAKES, OTHER_BROWSER, PLAIN, PostQuantum,
+    REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER,
 };
 use steal::CpuTimes;
 use tail::Tail;
@@ -58,7 +62,8 @@ use tail::Tail;
 const DEFAULT_CONCURRENCY: u16 = 64;
 
 /// The benchmarks that use many short rounds, because a machine's speed changes within seconds.
-const COMPARISONS: [&str; 6] = ["handshakes", "resumed", "requests", "http3", "transfer", "files"];
+const COMPARISONS: [&str; 7] =
+    ["latency", "handshakes", "resumed", "requests", "http3", "transfer", "files"];
 
 /// Measures this proxy and its peers.
 #[derive(Args)]
@@ -67,13 +72,14 @@ pub(crate) struct Bench {
     #[arg(value_enum, default_value_t = Benchmark::Handshakes)]
     benchmark: Benchmark,
     /// Number of measurements of each server; 15 for the comparisons of throughput, 12 for
-    /// `streams`.
+    /// `streams`. `traffic` has 7, and splits them into shorter ones.
     #[arg(
         long,
         value_name = "N",
         default_value_t = 5,
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "15")),
         default_value_if("benchmark", "streams", "12"),
+        default_value_if("benchmark", "traffic", "7"),
         value_parser = clap::value_parser!(u16).range(1..=100)
     )]
     rounds: u16,
@@ -84,6 +90,7 @@ pub(crate) struct Bench {
         default_value_t = 5,
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "1")),
         default_value_if("benchmark", "streams", "1"),
+        default_value_if("benchmark", "traffic", "1"),
         value_parser = clap::value_parser!(u16).range(1..=600)
     )]
     seconds: u16,
@@ -105,12 +112,16 @@ pub(crate) struct Bench {
           value_parser = clap::value_parser!(u16).range(4..=3600))]
     rate: u16,
     /// Save the counts of `instructions`, for comparison with later runs.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["scenario", "baseline"])]
     accept: bool,
     /// Measure the programs of this directory instead of building them as `cargo xtask release`
     /// does.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Compare with the build of hsm-proxy in this directory. It replaces the other servers, but
+    /// `--haproxy` adds that HAProxy and nginx.
+    #[arg(long, value_name = "DIR")]
+    baseline: Option<PathBuf>,
     /// Compare with this HAProxy, too: the fastest peer is version 3, built with AWS-LC.
     #[arg(long, value_name = "PROGRAM")]
     haproxy: Option<PathBuf>,
@@ -120,9 +131,9 @@ pub(crate) struct Bench {
     /// The OpenSSL that creates the certificate of `handshakes-ml-dsa`: version 3.5 or later.
     #[arg(long, value_name = "PROGRAM", default_value = "openssl")]
     openssl: PathBuf,
-    /// Run only this comparison of throughput, such as `handshakes-rsa`.
-    #[arg(long, value_name = "NAME")]
-    scenario: Option<String>,
+    /// Run only these scenarios, such as `handshakes-rsa` or `get-2k,post`.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    scenario: Vec<String>,
     /// Where the report goes [default: loadtest/results]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -137,6 +148,11 @@ enum Benchmark {
     Resumed,
     /// Small responses on kept-alive connections, HTTP/1.1 and HTTP/2.
     Requests,
+    /// A browser's GETs and POSTs, gzip, 1,000 connections and small responses, with JSON logs,
+    /// compared with the faster of nginx and HAProxy.
+    Traffic,
+    /// The p99 of handshakes and of a browser's requests, at 60% of the slowest server's maximum.
+    Latency,
     /// HTTP/3 connections and small responses, compared with TCP and with `--haproxy`, which must
     /// support QUIC.
     Http3,
@@ -189,7 +205,7 @@ enum Benchmark {
     /// with nginx on the same token.
     Device,
     /// Everything except files, streams, http3, overload, instructions, routes, machines, kms,
-    /// device and memory.
+    /// device, memory, traffic and latency.
     All,
 }
 
@@ -203,6 +219,8 @@ impl Benchmark {
             Self::Handshakes => HYBRID_HANDSHAKES.iter().chain(&HANDSHAKES).collect(),
             Self::Resumed => RESUMED.iter().collect(),
             Self::Requests => REQUESTS.iter().collect(),
+            Self::Traffic => browser_scenarios().chain(&REQUESTS).chain(&PLAIN).collect(),
+            Self::Latency => BASIC_BROWSER.iter().chain([&HANDSHAKES[0]]).collect(),
             Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
             Self::Transfer => TRANSFER.iter().collect(),
             Self::Files => FILES.iter().collect(),
@@ -226,16 +244,17 @@ impl Benchmark {
         }
     }
 
-    /// Returns the scenario with this name, or all scenarios.
-    fn select_scenarios(self, name: Option<&str>) -> Result<Vec<&'static Scenario>, Error> {
-        let scenarios = self.scenarios();
-        let Some(name) = name else { return Ok(scenarios) };
-        if let Some(scenario) = scenarios.iter().find(|scenario| scenario.name == name) {
-            return Ok(vec![scenario]);
+    /// Returns the scenarios with these names, or all scenarios.
+    fn select_scenarios(self, names: &[String]) -> Result<Vec<&'static Scenario>, Error> {
+        // It selects among its own operations.
+        if self == Self::Instructions {
+            return Ok(Vec::new());
         }
-        let names: Vec<_> = scenarios.iter().map(|scenario| scenario.name).collect();
-        let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        Err(Error::UnknownScenario { name: name.to_owned(), known })
+        select(self.scenarios().into_iter().map(|it| (it.name, it)).collect(), names)
+    }
+
+    fn supports_baseline(self) -> bool {
+        matches!(self, Self::Traffic | Self::Instructions) || COMPARISONS.contains(&&*self.name())
     }
 
     /// The programs that are measured, and the tools that measure them.
@@ -249,7 +268,7 @@ impl Benchmark {
             Self::Abuse | Self::Idle | Self::Memory => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
-            Self::Instructions | Self::Routes => {
+            Self::Instructions | Self::Routes | Self::Traffic | Self::Latency => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"]
             }
             Self::Streams => {
@@ -286,6 +305,21 @@ impl Benchmark {
     }
 }
 
+/// Returns the items with these names, or all items if there are no names.
+fn select<T>(mut items: Vec<(&str, T)>, names: &[String]) -> Result<Vec<T>, Error> {
+    let known: Vec<_> = items.iter().map(|(name, _)| *name).collect();
+    if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
+        let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        return Err(Error::UnknownScenario { name: name.clone(), known });
+    }
+    items.retain(|(name, _)| names.is_empty() || names.iter().any(|it| it == name));
+    Ok(items.into_iter().map(|(_, item)| item).collect())
+}
+
+fn browser_scenarios() -> impl Iterator<Item = &'static Scenario> {
+    BASIC_BROWSER.iter().chain(&OTHER_BROWSER)
+}
+
 fn all_scenarios() -> impl Iterator<Item = &'static Scenario> {
     HYBRID_HANDSHAKES.iter().chain(&HANDSHAKES).chain(&RESUMED).chain(&REQUESTS).chain(&TRANSFER)
 }
@@ -302,10 +336,11 @@ pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
     const SECONDS: u16 = 2;
 
     let cores = Cores::choose()?;
-    let proxying = all_scenarios().chain(&HTTP3).collect();
+    let proxying: Vec<_> = all_scenarios().chain(&HTTP3).collect();
     // The compiler optimizes code that never ran for size.
     for (scenarios, service, serves_files) in [
         (proxying, Service::Https, false),
+        (browser_scenarios().collect(), Service::Https, false),
         (Benchmark::Files.scenarios(), Service::Https, true),
         (STREAMS.iter().collect(), streams::DEFAULT_BUFFERS, false),
         (PLAIN.iter().collect(), Service::PlainHttp, false),
@@ -313,7 +348,15 @@ pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
         let testbed = Testbed::new(programs, &cores)?;
         let root = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
         let http3 = service == Service::Https;
-        let settings = Settings { service, http3, files: root.as_deref(), ..testbed.settings() };
+        let application = scenarios.iter().any(|scenario| scenario.is_browser());
+        let settings = Settings {
+            service,
+            http3,
+            application,
+            json_log: application,
+            files: root.as_deref(),
+            ..testbed.settings()
+        };
         let mut peer = Peer::ours(&settings)?;
         let client = Client::new(programs, settings.scratch, DEFAULT_CONCURRENCY, &cores)?;
         for scenario in scenarios {
@@ -329,7 +372,12 @@ pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
 
 impl Bench {
     pub(crate) fn run(&self) -> Result<(), Error> {
-        let scenarios = self.benchmark.select_scenarios(self.scenario.as_deref())?;
+        let scenarios = self.benchmark.select_scenarios(&self.scenario)?;
+        if self.baseline.is_some() && !self.benchmark.supports_baseline() {
+            let others = COMPARISONS.join(", ");
+            let message = format!("--baseline is only for: traffic, instructions, {others}\n");
+            clap::Error::raw(ErrorKind::ArgumentConflict, message).exit();
+        }
         let cores = Cores::choose()?;
         if self.benchmark == Benchmark::Machines {
             tools::require_host_tools()?;
@@ -364,6 +412,8 @@ impl Bench {
         let result = match self.benchmark {
             Benchmark::Overload => overload::run(self, &programs, root, &cores),
             Benchmark::Streams => streams::run(self, &scenarios, &programs, root, &cores),
+            Benchmark::Traffic => traffic::run(self, &scenarios, &programs, root, &cores),
+            Benchmark::Latency => latency::run(self, &scenarios, &programs, &cores),
             Benchmark::Engine => engine(),
             Benchmark::Pkcs11 => pkcs11::run(self, &programs, root, &cores),
             Benchmark::Scale => scale(),
@@ -414,9 +464,8 @@ impl Bench {
         let files = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
         let http3 = self.benchmark == Benchmark::Http3;
         let settings = Settings { http3, files: files.as_deref(), ..testbed.settings() };
-        let mut peers = if serves_files {
-            cores::check_cpu_time_accounting()?;
-            vec![Peer::ours(&settings)?, Peer::nginx(&settings)?]
+        let mut peers = if serves_files || self.baseline.is_some() {
+            self.start_servers(&settings)?
         } else {
             Peer::start_all(&settings, self.haproxy.as_deref())?
         };
@@ -453,6 +502,26 @@ impl Bench {
         tail_error.map_or(Ok(()), Err)
     }
 
+    /// Starts this proxy, and then the other build, or nginx and one HAProxy, or all of them.
+    fn start_servers(&self, settings: &Settings<'_>) -> Result<Vec<Peer>, Error> {
+        cores::check_cpu_time_accounting()?;
+        let mut peers = vec![Peer::ours(settings)?];
+        if let Some(programs) = &self.baseline {
+            peers.push(Peer::baseline(settings, programs)?);
+            if self.haproxy.is_none() {
+                return Ok(peers);
+            }
+        }
+        let has_haproxy = settings.files.is_none() && settings.service != Service::PlainHttp;
+        if !(has_haproxy && self.haproxy_only) {
+            peers.push(Peer::nginx(settings)?);
+        }
+        if has_haproxy {
+            peers.push(Peer::haproxy(settings, self.haproxy.as_deref())?);
+        }
+        Ok(peers)
+    }
+
     fn empty_results(&self, root: &Path) -> Results {
         Results {
             timestamp: results::now(),
@@ -477,7 +546,9 @@ impl Bench {
             peers.iter_mut().filter(|peer| scenario.includes(peer.kind())).collect();
         // Files and plain HTTP are only compared with nginx.
         if self.haproxy_only && participants.iter().any(|peer| peer.kind() == Kind::GivenHaproxy) {
-            participants.retain(|peer| matches!(peer.kind(), Kind::Ours | Kind::GivenHaproxy));
+            participants.retain(|peer| {
+                matches!(peer.kind(), Kind::Ours | Kind::Baseline | Kind::GivenHaproxy)
+            });
         }
         for peer in participants.extract_if(.., |peer| !peer.supports(scenario)) {
             println!("not measured: {}, whose TLS library lacks these algorithms", peer.name());
@@ -518,8 +589,9 @@ mod tests {
 
     #[test]
     fn a_scenario_is_selected_by_its_exact_name() {
-        let select = |name| {
-            let scenarios = Benchmark::Requests.select_scenarios(name)?;
+        let select = |name: Option<&str>| {
+            let scenarios =
+                Benchmark::Requests.select_scenarios(name.map(str::to_owned).as_slice())?;
             Ok::<Vec<_>, Error>(scenarios.iter().map(|scenario| scenario.name).collect())
         };
         assert_eq!(select(None).unwrap(), ["requests", "requests-http2"]);

@@ -4,12 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use hsm_hosts::tool::find;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use super::application::{POST_LEN, POST_PATH, POST_TYPE, REQUEST_HEADERS};
 use super::cores::Cores;
 use super::peers::Peer;
 use super::results::{Latency, Measurement};
-use super::scenario::{Driver, HYBRID_GROUP, Scenario, Unit};
+use super::scenario::{Driver, HYBRID_GROUP, Requests, Scenario, Unit};
 use xtask::error::Error;
 
 /// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
@@ -38,6 +40,16 @@ const WRK_SUMMARY: &str = r#"done = function(s, l, r)
 end
 "#;
 
+/// Makes wrk send POSTs if the script has arguments: their share, path, media type and length.
+const WRK_POSTS: &str = r#"init = function(args)
+  if not args[1] then return end
+  local share, get = tonumber(args[1]), wrk.format()
+  wrk.headers["Content-Type"] = args[3]
+  local post = wrk.format("POST", args[2], nil, string.rep("x", tonumber(args[4])))
+  request = function() return math.random() < share and post or get end
+end
+"#;
+
 /// wrk has no option for the key exchange, and counts its own handshakes as latency. With the
 /// system's settings it may offer a slow group, which some servers accept and others don't.
 const WRK_OPENSSL_CONFIG: &str = "openssl_conf = init\n[init]\nssl_conf = ssl\n\
@@ -49,6 +61,7 @@ pub(crate) struct Client<'a> {
     clients: PathBuf,
     wrk_script: PathBuf,
     wrk_config: PathBuf,
+    scratch: PathBuf,
     concurrency: u16,
     cores: &'a Cores,
 }
@@ -72,12 +85,21 @@ impl<'a> Client<'a> {
         cores: &'a Cores,
     ) -> Result<Self, Error> {
         let wrk_script = scratch.join("summary.lua");
-        std::fs::write(&wrk_script, WRK_SUMMARY).map_err(Error::file(&wrk_script))?;
+        std::fs::write(&wrk_script, [WRK_POSTS, WRK_SUMMARY].concat())
+            .map_err(Error::file(&wrk_script))?;
         let wrk_config = scratch.join("wrk-openssl.cnf");
         std::fs::write(&wrk_config, WRK_OPENSSL_CONFIG).map_err(Error::file(&wrk_config))?;
         let [loadtest, clients] =
             ["hsm-loadtest", "hsm-bench-clients"].map(|name| programs.join(name));
-        Ok(Self { loadtest, clients, wrk_script, wrk_config, concurrency, cores })
+        Ok(Self {
+            loadtest,
+            clients,
+            wrk_script,
+            wrk_config,
+            scratch: scratch.to_owned(),
+            concurrency,
+            cores,
+        })
     }
 
     pub(crate) fn warm_up(&self, scenario: &Scenario, peer: &mut Peer) -> Result<(), Error> {
@@ -94,11 +116,48 @@ impl<'a> Client<'a> {
         let result = self.run_load(scenario, peer, seconds)?;
         let after = peer.cpu_times()?;
         peer.check()?;
-        let parts = after
-            .into_iter()
-            .zip(before)
-            .map(|((name, after), (_, before))| (name, after.saturating_sub(before)));
-        Ok(Measurement::new(&result, parts.collect()))
+        Ok(Measurement::between(&result, &before, &after))
+    }
+
+    /// Starts wrk or h2load. [`requests`] reads their report.
+    pub(crate) fn start_requests(
+        &self,
+        scenario: &Scenario,
+        peer: &Peer,
+        seconds: u64,
+    ) -> Result<Load, Error> {
+        self.start(self.requests_command(scenario, peer, seconds)?)
+    }
+
+    /// Returns the p99 of handshakes or requests that are offered at a fixed rate.
+    pub(crate) fn p99_ms_at_rate(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        rate: f64,
+        seconds: u16,
+    ) -> Result<f64, Error> {
+        let missing = || Error::LoadReport("the latencies are missing".to_owned());
+        if scenario.unit == Unit::Handshakes {
+            let result = self.start_at_rate(scenario, peer, rate, seconds)?.finish(peer)?;
+            return Ok(result.latency.ok_or_else(missing)?.p99_ms);
+        }
+        let log = tempfile::NamedTempFile::new_in(&self.scratch)?;
+        let connections = scenario.connections();
+        let mut command = h2load_command(scenario, peer, &self.scratch)?;
+        command.args([
+            "--warm-up-time=300ms",
+            &format!("-D{seconds}"),
+            &format!("-c{connections}"),
+        ]);
+        command.arg(format!("--rps={}", rate / f64::from(connections)));
+        command.arg("--log-file").arg(log.path());
+        h2load_result(peer, &self.output(command)?, seconds.into())?;
+        let text = std::fs::read_to_string(&log).map_err(Error::file(log.path()))?;
+        let mut micros: Vec<u32> =
+            text.lines().filter_map(|line| line.split('\t').nth(2)?.parse().ok()).collect();
+        micros.sort_unstable();
+        Ok(f64::from(*micros.get(micros.len() * 99 / 100).ok_or_else(missing)?) / 1e3)
     }
 
     /// Starts an open-loop load: handshakes begin at a fixed rate, regardless of the responses.
@@ -111,11 +170,14 @@ impl<'a> Client<'a> {
     ) -> Result<Load, Error> {
         let mut command = self.loadtest(scenario, peer, seconds)?;
         command.args(["--rate", &format!("{rate:.0}"), "--concurrency", MAX_OPEN_LOOP_CONCURRENCY]);
+        self.start(command)
+    }
+
+    fn start(&self, mut command: Command) -> Result<Load, Error> {
+        let program = command.get_program().to_string_lossy().into_owned();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let child = self.cores.pinned_to_client_core(|| {
-            command
-                .spawn()
-                .map_err(|source| Error::Start { program: "hsm-loadtest".to_owned(), source })
+            command.spawn().map_err(|source| Error::Start { program, source })
         })?;
         Ok(Load { child: Some(child) })
     }
@@ -154,29 +216,12 @@ impl<'a> Client<'a> {
                 }
                 Ok(result)
             }
-            Driver::Wrk { path, connections } | Driver::PlainWrk { path, connections } => {
-                self.wrk(scenario, peer, seconds, path, connections)
-            }
-            Driver::H2load { path, connections, streams } => {
-                let mut command =
-                    Command::new(find("h2load").ok_or(Error::MissingTool("nghttp2-client"))?);
-                command.args([
-                    "-D",
-                    &seconds.to_string(),
-                    "-t",
-                    "1",
-                    "-c",
-                    &connections.to_string(),
-                ]);
-                command.args(["-m", &streams.to_string()]).arg(url(scenario, peer, path));
-                let text = self.output(command)?;
-                let report = h2load(&text).ok_or_else(|| Error::LoadReport(text.clone()))?;
-                reject_failures(peer, report.failed, "h2load gives no details")?;
-                Ok(LoadResult {
-                    completed: report.succeeded,
-                    seconds: f64::from(seconds),
-                    latency: None,
-                })
+            Driver::Wrk { .. }
+            | Driver::PlainWrk { .. }
+            | Driver::H2load { .. }
+            | Driver::Browser { .. } => {
+                let text = self.output(self.requests_command(scenario, peer, seconds.into())?)?;
+                requests(scenario, peer, &text, seconds.into())
             }
             Driver::Http3 { connections, streams, rounds } => {
                 let mut command = Command::new(&self.clients);
@@ -221,46 +266,29 @@ impl<'a> Client<'a> {
         Ok(command)
     }
 
-    fn wrk(
+    fn requests_command(
         &self,
         scenario: &Scenario,
-        peer: &mut Peer,
-        seconds: u16,
-        path: &str,
-        connections: u16,
-    ) -> Result<LoadResult, Error> {
+        peer: &Peer,
+        seconds: u64,
+    ) -> Result<Command, Error> {
+        let connections = format!("-c{}", scenario.connections());
+        if scenario.http2_streams().is_some() {
+            let mut command = h2load_command(scenario, peer, &self.scratch)?;
+            command.args([connections, format!("-D{seconds}")]);
+            return Ok(command);
+        }
         let mut command = Command::new(find("wrk").ok_or(Error::MissingTool("wrk"))?);
-        command.args([
-            "-t",
-            "1",
-            "-c",
-            &connections.to_string(),
-            "-d",
-            &format!("{seconds}s"),
-            "--timeout",
-            "30s",
-            "-s",
-        ]);
-        command.arg(&self.wrk_script).arg(url(scenario, peer, path));
+        command.args(["-t1", &connections, &format!("-d{seconds}s"), "--timeout", "30s", "-s"]);
+        command.arg(&self.wrk_script).args(request_arguments(scenario, peer));
         command.env("OPENSSL_CONF", &self.wrk_config);
-        let text = self.output(command)?;
-        let line = text.lines().find(|line| line.starts_with('{')).unwrap_or_default();
-        let report: Value = serde_json::from_str(line)
-            .map_err(|error| Error::LoadReport(format!("{error}: {text}")))?;
-        reject_failures(peer, number(&report, "failed")?, "wrk gives no details")?;
-        Ok(LoadResult {
-            completed: match scenario.unit {
-                Unit::Megabytes => number(&report, "bytes")? / 1e6,
-                _ => number(&report, "requests")?,
-            },
-            seconds: number(&report, "seconds")?,
-            latency: Some(Latency {
-                p50_ms: number(&report, "p50")?,
-                p90_ms: number(&report, "p90")?,
-                p99_ms: number(&report, "p99")?,
-                p999_ms: number(&report, "p999")?,
-            }),
-        })
+        let post_share = match scenario.driver {
+            Driver::Browser { requests: Requests::Post, .. } => "1",
+            Driver::Browser { requests: Requests::Mixed, .. } => "0.2",
+            _ => return Ok(command),
+        };
+        command.args([post_share, POST_PATH, POST_TYPE, &POST_LEN.to_string()]);
+        Ok(command)
     }
 
     fn output(&self, mut command: Command) -> Result<String, Error> {
@@ -286,6 +314,11 @@ pub(crate) struct Load {
 }
 
 impl Load {
+    pub(crate) fn signal(&self, signal: Signal) -> Result<(), Error> {
+        let Some(child) = &self.child else { return Ok(()) };
+        Ok(kill_process(Pid::from_child(child), signal).map_err(std::io::Error::from)?)
+    }
+
     /// Waits until the load has finished.
     pub(crate) fn finish(self, peer: &Peer) -> Result<LoadResult, Error> {
         handshakes(peer, &self.output()?)
@@ -344,9 +377,68 @@ fn completed_handshakes(report: &Value) -> Result<LoadResult, Error> {
     })
 }
 
-fn url(scenario: &Scenario, peer: &Peer, path: &str) -> String {
+/// Returns the headers and the URL, as arguments of wrk, h2load and curl.
+pub(super) fn request_arguments(scenario: &Scenario, peer: &Peer) -> Vec<String> {
     let scheme = if scenario.is_plain() { "http" } else { "https" };
-    format!("{scheme}://{}:{}{path}", scenario.site.host(), peer.address().port())
+    let port = peer.address().port();
+    let url = format!("{scheme}://{}:{port}{}", scenario.site.host(), scenario.path());
+    let headers = REQUEST_HEADERS.iter().filter(|_| scenario.is_browser());
+    headers.map(|header| format!("-H{header}")).chain([url]).collect()
+}
+
+/// Returns an h2load command for one connection. h2load can't mix GETs and POSTs.
+pub(super) fn h2load_command(
+    scenario: &Scenario,
+    peer: &Peer,
+    scratch: &Path,
+) -> Result<Command, Error> {
+    let mut command = Command::new(find("h2load").ok_or(Error::MissingTool("nghttp2-client"))?);
+    match scenario.http2_streams() {
+        Some(streams) => command.arg(format!("-m{streams}")),
+        None => command.arg("--h1"),
+    };
+    if matches!(scenario.driver, Driver::Browser { requests: Requests::Post, .. }) {
+        let body = scratch.join("post");
+        std::fs::write(&body, [b'x'; POST_LEN]).map_err(Error::file(&body))?;
+        command.arg(format!("-HContent-Type: {POST_TYPE}")).arg("-d").arg(body);
+    }
+    command.args(request_arguments(scenario, peer));
+    Ok(command)
+}
+
+/// Reads the report of wrk or h2load. Fails if a request has failed.
+pub(super) fn requests(
+    scenario: &Scenario,
+    peer: &Peer,
+    text: &str,
+    seconds: f64,
+) -> Result<LoadResult, Error> {
+    if scenario.http2_streams().is_some() {
+        return h2load_result(peer, text, seconds);
+    }
+    let line = text.lines().find(|line| line.starts_with('{')).unwrap_or_default();
+    let report: Value = serde_json::from_str(line)
+        .map_err(|error| Error::LoadReport(format!("{error}: {text}")))?;
+    reject_failures(peer, number(&report, "failed")?, text)?;
+    Ok(LoadResult {
+        completed: match scenario.unit {
+            Unit::Megabytes => number(&report, "bytes")? / 1e6,
+            _ => number(&report, "requests")?,
+        },
+        seconds: number(&report, "seconds")?,
+        latency: Some(Latency {
+            p50_ms: number(&report, "p50")?,
+            p90_ms: number(&report, "p90")?,
+            p99_ms: number(&report, "p99")?,
+            p999_ms: number(&report, "p999")?,
+        }),
+    })
+}
+
+fn h2load_result(peer: &Peer, text: &str, seconds: f64) -> Result<LoadResult, Error> {
+    let report = h2load(text).ok_or_else(|| Error::LoadReport(text.to_owned()))?;
+    reject_failures(peer, report.failed, "h2load gives no details")?;
+    Ok(LoadResult { completed: report.succeeded, seconds, latency: None })
 }
 
 fn number(value: &Value, name: &str) -> Result<f64, Error> {

@@ -36,8 +36,8 @@ pub(crate) fn page(results: &Results, benchmark: &str) -> String {
          content=\"width=device-width\">\
          <title>hsm-proxy and its peers: {benchmark}</title>\n\
          <style>{STYLE}</style>\n<h1>hsm-proxy and its peers, per CPU-second</h1>\n\
-         <p>CPU time is user and system of all processes of a server. Bars are medians of {rounds} \
-         rounds of {seconds}&nbsp;s, \
+         <p>CPU time is user and system of all processes of a server. Bars are medians over \
+         {rounds} times {seconds}&nbsp;s, \
          dots the rounds. Every server on one core, the client on another, in turns. Handshakes \
          are {concurrency} at a time.</p>\n\
          {sections}{tail}\n\

@@ -16,10 +16,11 @@ use hsm_hosts::tool::find;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
-use super::Bench;
+use super::client::h2load_command;
 use super::cores::{Cores, version_of};
 use super::peers::{Peer, Settings, Testbed};
-use super::scenario::{HYBRID_GROUP, Site};
+use super::scenario::{BASIC_BROWSER, HYBRID_GROUP, PLAIN, REQUESTS, Scenario, Site};
+use super::{Bench, select};
 use xtask::error::Error;
 use xtask::process::output_of;
 use xtask::tools;
@@ -39,24 +40,43 @@ struct Operation<'a> {
 }
 
 enum Load<'a> {
-    Handshakes { site: Site, group: &'static str, resume: bool },
-    Requests { options: &'static [&'static str], path: &'a str },
+    Handshakes {
+        site: Site,
+        group: &'static str,
+        resume: bool,
+    },
+    Requests {
+        options: &'static [&'static str],
+        path: &'a str,
+    },
+    /// The requests of a scenario of `traffic`, on one connection.
+    Traffic(&'a Scenario),
 }
 
 /// The options of h2load for HTTP/1.1.
 const HTTP1: &[&str] = &["--h1", "-c", "1"];
 
-const OPERATIONS: [Operation<'static>; 6] = [
-    Operation {
-        name: "full handshake, P-256, X25519MLKEM768",
-        load: Load::Handshakes { site: Site::P256, group: HYBRID_GROUP, resume: false },
-        lengths: [100, 400],
-    },
-    Operation::handshakes("full handshake, P-256", Site::P256, false, [100, 400]),
-    Operation::handshakes("full handshake, RSA-2048", Site::Rsa2048, false, [20, 80]),
-    Operation::handshakes("resumed handshake", Site::P256, true, [100, 400]),
-    Operation::requests("HTTP/1.1 request", HTTP1, "/small"),
-    Operation::requests("HTTP/2 request, 32 streams", &["-c", "1", "-m", "32"], "/small"),
+/// The operations with default settings, and their names for `--scenario`.
+const OPERATIONS: [(&str, Operation<'static>); 6] = [
+    (
+        "handshakes-hybrid",
+        Operation {
+            name: "full handshake, P-256, X25519MLKEM768",
+            load: Load::Handshakes { site: Site::P256, group: HYBRID_GROUP, resume: false },
+            lengths: [100, 400],
+        },
+    ),
+    ("handshakes", Operation::handshakes("full handshake, P-256", Site::P256, false, [100, 400])),
+    (
+        "handshakes-rsa",
+        Operation::handshakes("full handshake, RSA-2048", Site::Rsa2048, false, [20, 80]),
+    ),
+    ("resumed", Operation::handshakes("resumed handshake", Site::P256, true, [100, 400])),
+    ("combined-log", Operation::requests("HTTP/1.1 request", HTTP1, "/small")),
+    (
+        "combined-log-http2",
+        Operation::requests("HTTP/2 request, 32 streams", &["-c", "1", "-m", "32"], "/small"),
+    ),
 ];
 
 impl<'a> Operation<'a> {
@@ -66,6 +86,21 @@ impl<'a> Operation<'a> {
 
     const fn requests(name: &'static str, options: &'static [&'static str], path: &'a str) -> Self {
         Self { name, load: Load::Requests { options, path }, lengths: [200, 4200] }
+    }
+
+    fn traffic(scenario: &'a Scenario) -> Self {
+        Self { name: scenario.name, load: Load::Traffic(scenario), lengths: [200, 2200] }
+    }
+
+    /// Whether the same proxy can serve both operations.
+    fn has_settings_of(&self, other: &Self) -> bool {
+        match (&self.load, &other.load) {
+            (Load::Traffic(a), Load::Traffic(b)) => {
+                a.is_browser() == b.is_browser() && a.is_plain() == b.is_plain()
+            }
+            (Load::Traffic(_), _) | (_, Load::Traffic(_)) => false,
+            _ => true,
+        }
     }
 }
 
@@ -82,15 +117,14 @@ struct Baseline {
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
     let valgrind = tools::valgrind()?;
-    let testbed = Testbed::new(programs, cores)?;
-    let mut instrumented = Instrumented::start(&testbed.settings(), valgrind.clone())?;
-    let mut instruction_counts = InstructionCounts::new();
-    for operation in &OPERATIONS {
-        let per_operation = instrumented.measure(operation, cores)?;
-        let text: Vec<_> =
-            per_operation.iter().map(|(program, count)| format!("{program} {count}")).collect();
-        println!("{}: {}", operation.name, text.join(", "));
-        instruction_counts.insert(operation.name.to_owned(), per_operation);
+    let traffic = BASIC_BROWSER.iter().chain(&REQUESTS).chain(&PLAIN);
+    let traffic = traffic.map(|scenario| (scenario.name, Operation::traffic(scenario)));
+    let operations = select(OPERATIONS.into_iter().chain(traffic).collect(), &bench.scenario)?;
+    let instruction_counts = count_all(&operations, programs, cores)?;
+    if let Some(baseline) = &bench.baseline {
+        let before = count_all(&operations, baseline, cores)?;
+        print!("\n{}", table(&before, &instruction_counts));
+        return Ok(());
     }
     let path = root.join(BASELINE);
     let now = Baseline {
@@ -115,6 +149,34 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
         return Ok(());
     }
     Err(Error::Regression { baseline: path, regressions: regressions.join("; ") })
+}
+
+/// Measures the operations with the programs of one build.
+fn count_all(
+    operations: &[Operation<'_>],
+    programs: &Path,
+    cores: &Cores,
+) -> Result<InstructionCounts, Error> {
+    println!("{}", programs.display());
+    // valgrind runs in another directory.
+    let programs = &std::path::absolute(programs)?;
+    let mut instruction_counts = InstructionCounts::new();
+    for group in operations.chunk_by(Operation::has_settings_of) {
+        let testbed = Testbed::new(programs, cores)?;
+        let settings = match group[0].load {
+            Load::Traffic(scenario) => testbed.settings().for_traffic(scenario),
+            _ => testbed.settings(),
+        };
+        let mut instrumented = Instrumented::start(&settings, tools::valgrind()?)?;
+        for operation in group {
+            let per_operation = instrumented.measure(operation, cores)?;
+            let text: Vec<_> =
+                per_operation.iter().map(|(program, count)| format!("{program} {count}")).collect();
+            println!("{}: {}", operation.name, text.join(", "));
+            instruction_counts.insert(operation.name.to_owned(), per_operation);
+        }
+    }
+    Ok(instruction_counts)
 }
 
 /// Starts a proxy, and returns its instructions per HTTP/1.1 request for each of `paths`.
@@ -187,6 +249,11 @@ impl<'a> Instrumented<'a> {
                 command.args(resume.then_some("--resume"));
                 command
             }
+            Load::Traffic(scenario) => {
+                let mut command = h2load_command(scenario, &self.peer, &self.directory)?;
+                command.args(["-n", &count]);
+                command
+            }
             Load::Requests { options, path } => {
                 let mut command =
                     Command::new(find("h2load").ok_or(Error::MissingTool("nghttp2-client"))?);
@@ -197,7 +264,9 @@ impl<'a> Instrumented<'a> {
         };
         let text = cores.pinned_to_client_core(|| output_of(command))?;
         match operation.load {
-            Load::Requests { .. } if !text.contains(&format!("{count} succeeded, 0 failed")) => {
+            Load::Requests { .. } | Load::Traffic(_)
+                if !text.contains(&format!("{count} succeeded, 0 failed")) =>
+            {
                 Err(Error::LoadReport(text))
             }
             _ => Ok(()),

@@ -54,6 +54,8 @@ struct Program {
 pub(crate) enum Kind {
     /// `hsm-proxy run`, and a supervisor with two engines.
     Ours,
+    /// The same with the programs of `--baseline`.
+    Baseline,
     /// The same proxy with the private key in its own process.
     InProcess,
     Nginx,
@@ -99,6 +101,8 @@ pub(crate) struct Testbed<'a> {
 impl<'a> Testbed<'a> {
     /// Creates the certificates and starts the upstream.
     pub(crate) fn new(programs: &'a Path, cores: &'a Cores) -> Result<Self, Error> {
+        // Child processes inherit the limit.
+        keycore_files::raise_open_files(u64::MAX);
         let directory = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
         let certificates = Certificates::generate(directory.path())?;
         let upstream = Upstream::start(directory.path(), cores)?;
@@ -128,6 +132,8 @@ impl<'a> Testbed<'a> {
             files: None,
             routes: "",
             nginx_workers: 1,
+            json_log: false,
+            application: false,
         }
     }
 }
@@ -153,6 +159,18 @@ pub(crate) struct Settings<'a> {
     /// The `[[route]]` tables of this proxy.
     pub(crate) routes: &'a str,
     pub(crate) nginx_workers: u16,
+    /// Whether all servers log the fields of this proxy's JSON format, through a buffer.
+    pub(crate) json_log: bool,
+    /// Whether the site has the routes and headers of [`super::application`].
+    pub(crate) application: bool,
+}
+
+impl Settings<'_> {
+    /// Adapts the settings to a scenario of `traffic`.
+    pub(crate) fn for_traffic(self, scenario: &Scenario) -> Self {
+        let service = if scenario.is_plain() { Service::PlainHttp } else { Service::Https };
+        Self { service, json_log: true, application: scenario.is_browser(), ..self }
+    }
 }
 
 impl Peer {
@@ -209,6 +227,13 @@ impl Peer {
     /// hsm-proxy and its engines.
     pub(crate) fn ours(settings: &Settings<'_>) -> Result<Self, Error> {
         ours::start(settings)
+    }
+
+    /// hsm-proxy and its engines from another build.
+    pub(crate) fn baseline(settings: &Settings<'_>, programs: &Path) -> Result<Self, Error> {
+        let scratch = &create_directory(settings, "baseline")?;
+        let peer = ours::start(&Settings { programs, scratch, valgrind: None, ..*settings })?;
+        Ok(Self { kind: Kind::Baseline, ..peer })
     }
 
     /// hsm-proxy with its P-256 key in a device, and the RSA key in the engines. With two tokens,
@@ -343,6 +368,7 @@ impl Kind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ours => "hsm-proxy + 2 engines",
+            Self::Baseline => "the build of --baseline",
             Self::InProcess => "the same, key in process",
             Self::Nginx => "nginx, key in a file",
             Self::Softhsm => "nginx, key in SoftHSM",

@@ -54,6 +54,9 @@ pub(crate) struct ServerResults {
     pub(crate) version: String,
     pub(crate) processes: usize,
     pub(crate) threads: usize,
+    /// The length of the response body, if the scenario compresses it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) compressed_bytes: Option<usize>,
     pub(crate) rounds: Vec<Measurement>,
 }
 
@@ -102,6 +105,17 @@ pub(crate) struct Ratio {
 }
 
 impl Measurement {
+    /// Creates a measurement from two results of [`Peer::cpu_times`].
+    pub(crate) fn between(
+        load: &LoadResult,
+        before: &[(&'static str, Duration)],
+        after: &[(&'static str, Duration)],
+    ) -> Self {
+        let parts = std::iter::zip(before, after)
+            .map(|(&(name, before), (_, after))| (name, after.saturating_sub(before)));
+        Self::new(load, parts.collect())
+    }
+
     pub(crate) fn new(load: &LoadResult, parts: Vec<(&'static str, Duration)>) -> Self {
         let cpu_seconds = parts.iter().map(|(_, cpu)| cpu.as_secs_f64()).sum::<f64>();
         let rate = |seconds: f64| if seconds > 0.0 { load.completed / seconds } else { 0.0 };
@@ -123,6 +137,14 @@ impl Measurement {
 }
 
 impl ServerResults {
+    /// Compares within each round, where both servers ran under the same conditions.
+    pub(crate) fn ratios_to(&self, other: &Self) -> Vec<f64> {
+        std::iter::zip(&self.rounds, &other.rounds)
+            .filter(|(_, theirs)| theirs.per_cpu_second > 0.0)
+            .map(|(ours, theirs)| ours.per_cpu_second / theirs.per_cpu_second)
+            .collect()
+    }
+
     pub(crate) fn per_cpu_second(&self) -> f64 {
         self.median_of(|measurement| Some(measurement.per_cpu_second)).unwrap_or_default()
     }
@@ -159,7 +181,15 @@ impl Comparison {
                 let kind = peer.kind();
                 let name = peer.name();
                 let version = peer.version().to_owned();
-                ServerResults { kind, name, version, processes, threads, rounds: Vec::new() }
+                ServerResults {
+                    kind,
+                    name,
+                    version,
+                    processes,
+                    threads,
+                    compressed_bytes: None,
+                    rounds: Vec::new(),
+                }
             })
             .collect();
         let name = scenario.name;
@@ -199,6 +229,9 @@ impl Comparison {
                 latency(|latency| latency.p50_ms),
                 latency(|latency| latency.p99_ms)
             );
+            if let Some(bytes) = server.compressed_bytes {
+                let _ = writeln!(text, "  compresses to {bytes} bytes");
+            }
         }
         for Ratio { to, goal, median, interval, .. } in &self.ratios {
             let _ = write!(text, "{median:.2} times {to} ({interval})");
@@ -270,16 +303,7 @@ fn ratios(scenario: &Scenario, servers: &[ServerResults]) -> Vec<Ratio> {
     others
         .iter()
         .filter_map(|other| {
-            // Compare within each round, where both servers ran under the same conditions.
-            let per_round: Vec<f64> = ours
-                .rounds
-                .iter()
-                .zip(&other.rounds)
-                .filter(|(_, their_round)| their_round.per_cpu_second > 0.0)
-                .map(|(our_round, their_round)| {
-                    our_round.per_cpu_second / their_round.per_cpu_second
-                })
-                .collect();
+            let per_round = ours.ratios_to(other);
             let min = per_round.iter().copied().reduce(f64::min)?;
             let max = per_round.iter().copied().reduce(f64::max)?;
             Some(Ratio {
@@ -338,6 +362,7 @@ pub(crate) mod tests {
             version: "1 <2>".to_owned(),
             processes: 1,
             threads: 1,
+            compressed_bytes: None,
             rounds: rates.map(measurement).to_vec(),
         };
         let servers = vec![

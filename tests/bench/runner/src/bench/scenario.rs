@@ -1,5 +1,6 @@
 //! The scenarios: a kind of work, the client that generates it, and the goals of the comparison.
 
+use super::application::{GZIP_ROUTE, POST_PATH};
 use super::files;
 use super::peers::Kind;
 
@@ -43,6 +44,18 @@ pub(crate) enum Driver {
     H2load { path: &'static str, connections: u16, streams: u16 },
     /// `hsm-bench-clients http3`: like h2load, with quinn and `rounds` requests on each stream.
     Http3 { connections: u16, streams: u16, rounds: u64 },
+    /// A browser's requests to the application: wrk for HTTP/1.1, and h2load for HTTP/2.
+    Browser { path: &'static str, connections: u16, requests: Requests },
+}
+
+/// The methods and the protocol of a browser's requests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Requests {
+    Get,
+    Http2Get,
+    Post,
+    /// One in five is a POST, at random.
+    Mixed,
 }
 
 /// The site that is requested, which determines the certificate.
@@ -100,6 +113,57 @@ impl Unit {
 }
 
 impl Scenario {
+    const fn browser(
+        name: &'static str,
+        title: &'static str,
+        path: &'static str,
+        connections: u16,
+        requests: Requests,
+    ) -> Self {
+        let driver = Driver::Browser { path, connections, requests };
+        Self { name, title, unit: Unit::Requests, driver, site: Site::P256, goals: &[] }
+    }
+
+    /// Returns the requested path. Drivers that have none request `/`, or nothing.
+    pub(crate) fn path(&self) -> &'static str {
+        match self.driver {
+            Driver::Wrk { path, .. }
+            | Driver::PlainWrk { path, .. }
+            | Driver::H2load { path, .. }
+            | Driver::Browser { path, .. } => path,
+            _ => "/",
+        }
+    }
+
+    /// Returns the number of kept-alive connections.
+    pub(crate) fn connections(&self) -> u16 {
+        match self.driver {
+            Driver::Wrk { connections, .. }
+            | Driver::PlainWrk { connections, .. }
+            | Driver::H2load { connections, .. }
+            | Driver::Http3 { connections, .. }
+            | Driver::Browser { connections, .. } => connections,
+            Driver::Handshakes { .. } | Driver::Connections => 0,
+        }
+    }
+
+    /// Returns the concurrent streams of each connection, if the protocol is HTTP/2.
+    pub(crate) fn http2_streams(&self) -> Option<u16> {
+        match self.driver {
+            Driver::H2load { streams, .. } => Some(streams),
+            Driver::Browser { requests: Requests::Http2Get, .. } => Some(8),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_browser(&self) -> bool {
+        matches!(self.driver, Driver::Browser { .. })
+    }
+
+    pub(crate) fn is_compressed(&self) -> bool {
+        self.path().starts_with(GZIP_ROUTE)
+    }
+
     pub(crate) fn goal(&self, other: Kind) -> Option<f64> {
         self.goals.iter().find(|(kind, _)| *kind == other).map(|(_, goal)| *goal)
     }
@@ -126,9 +190,14 @@ impl Scenario {
     pub(crate) fn includes(&self, kind: Kind) -> bool {
         match kind {
             _ if matches!(self.driver, Driver::Http3 { .. }) => {
-                matches!(kind, Kind::Ours | Kind::GivenHaproxy)
+                matches!(kind, Kind::Ours | Kind::Baseline | Kind::GivenHaproxy)
             }
-            Kind::Ours | Kind::Nginx | Kind::Haproxy | Kind::GivenHaproxy | Kind::Stunnel => true,
+            Kind::Ours
+            | Kind::Baseline
+            | Kind::Nginx
+            | Kind::Haproxy
+            | Kind::GivenHaproxy
+            | Kind::Stunnel => true,
             Kind::InProcess => self.site == Site::P256,
             Kind::Softhsm => {
                 self.site == Site::P256
@@ -243,6 +312,41 @@ pub(crate) static REQUESTS: [Scenario; 2] = [
         site: Site::P256,
         goals: REQUEST_GOALS,
     },
+];
+
+/// The browser's requests whose instructions and latency are measured, too.
+pub(crate) static BASIC_BROWSER: [Scenario; 3] = [
+    Scenario::browser("get-2k", "GET, 2 kB, HTTP/1.1", "/shop/2k.html", 32, Requests::Get),
+    Scenario::browser("get-2k-http2", "GET, 2 kB, HTTP/2", "/shop/2k.html", 8, Requests::Http2Get),
+    Scenario::browser("post", "POST of 1 kB, HTTP/1.1", POST_PATH, 32, Requests::Post),
+];
+
+pub(crate) static OTHER_BROWSER: [Scenario; 7] = [
+    Scenario::browser("get-10k", "GET, 10 kB, HTTP/1.1", "/shop/10k.html", 32, Requests::Get),
+    Scenario::browser(
+        "get-10k-http2",
+        "GET, 10 kB, HTTP/2",
+        "/shop/10k.html",
+        8,
+        Requests::Http2Get,
+    ),
+    Scenario::browser("get-100k", "GET, 100 kB, HTTP/1.1", "/shop/100k.html", 32, Requests::Get),
+    Scenario::browser(
+        "get-100k-http2",
+        "GET, 100 kB, HTTP/2",
+        "/shop/100k.html",
+        8,
+        Requests::Http2Get,
+    ),
+    Scenario::browser("mixed", "GETs and POSTs, HTTP/1.1", "/shop/2k.html", 32, Requests::Mixed),
+    Scenario::browser("gzip", "GET, 10 kB, gzip, HTTP/1.1", "/blog/10k.html", 32, Requests::Get),
+    Scenario::browser(
+        "connections",
+        "GET, 2 kB, HTTP/1.1, 1,000 connections",
+        "/shop/2k.html",
+        1000,
+        Requests::Get,
+    ),
 ];
 
 pub(crate) static HTTP3: [Scenario; 2] = [

@@ -49,8 +49,6 @@ pub(super) fn run(
     cores: &Cores,
 ) -> Result<(), Error> {
     cores::check_cpu_time_accounting()?;
-    // Child processes inherit the limit.
-    keycore_files::raise_open_files(u64::MAX);
     let testbed = Testbed::new(programs, cores)?;
     let client =
         Client::new(programs, testbed.settings().scratch, bench.concurrency_or_default(), cores)?;
@@ -80,7 +78,7 @@ pub(super) fn run(
     for path in results.write("streams", &directory)? {
         println!("written: {}", path.display());
     }
-    if bench.scenario.is_some() {
+    if !bench.scenario.is_empty() {
         return Ok(());
     }
 

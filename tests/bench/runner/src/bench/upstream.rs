@@ -1,5 +1,6 @@
 //! The upstream of all proxies: nginx with static responses, on the client's core.
 
+use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use hsm_hosts::address;
 use hsm_hosts::tool::find;
 
+use super::application;
 use super::cores::Cores;
 use xtask::error::Error;
 use xtask::process::Server;
@@ -42,8 +44,10 @@ impl Upstream {
              keepalive_timeout 1h;\n\
              client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
              uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
-             server {{ listen {address}; location = /small {{ return 200 \"hello\"; }}\n\
+             server {{ listen {address} backlog=4096; location = /status {{ stub_status; }}\n\
+             {application}location = /small {{ return 200 \"hello\"; }}\n\
              location = / {{ return 200 \"hello\"; }} root {root}; }}\n}}\n",
+            application = application::create(&directory)?,
             root = directory.display(),
         );
         std::fs::write(&config, text).map_err(Error::file(&config))?;
@@ -59,6 +63,16 @@ impl Upstream {
     /// An upstream that the caller runs.
     pub(crate) fn at(address: SocketAddr) -> Self {
         Self { _server: None, address }
+    }
+
+    /// Returns the number of requests so far, including the one that this makes.
+    pub(crate) fn requests(&self) -> Result<u64, Error> {
+        let mut stream = TcpStream::connect(self.address)?;
+        stream.write_all(b"GET /status HTTP/1.0\r\n\r\n")?;
+        let text = std::io::read_to_string(stream)?;
+        let counts = text.split_once("accepts handled requests");
+        let count = counts.and_then(|(_, counts)| counts.split_whitespace().nth(2)?.parse().ok());
+        count.ok_or(Error::LoadReport(text))
     }
 
     pub(crate) fn address(&self) -> SocketAddr {

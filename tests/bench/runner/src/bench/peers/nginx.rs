@@ -10,6 +10,7 @@ use super::token::Token;
 use super::{
     Kind, Peer, Program, Service, Settings, configure_post_quantum, create_directory, write,
 };
+use crate::bench::application::{ADDED_HEADERS, GZIP_ROUTE, ROUTES};
 use crate::bench::certificates::Certificate;
 use crate::bench::cores::version_with_library;
 use crate::bench::scenario::{PostQuantum, Site};
@@ -33,6 +34,25 @@ proxy_set_header Upgrade $http_upgrade;
 proxy_set_header Connection upgrade;
 }
 ";
+
+/// With the default buffers of 4 KiB, nginx would need more reads than the other servers.
+const APPLICATION_LOCATION: &str = "proxy_set_header X-Forwarded-Host $host;
+proxy_set_header X-Forwarded-Proto $scheme;
+proxy_buffer_size 32k;
+proxy_buffers 4 32k;
+";
+
+/// The level is hsm-proxy's.
+const GZIP: &str = "gzip on; gzip_comp_level 5; gzip_vary on;";
+
+const JSON_LOG: &str = r#"log_format json escape=json
+'{"time":"$time_iso8601","client":"$remote_addr","site":"$server_name","method":"$request_method",'
+'"target":"$uri","protocol":"$server_protocol","status":$status,"bytes":$body_bytes_sent,'
+'"seconds":$request_time,"referer":"$http_referer","user-agent":"$http_user_agent",'
+'"tls":"$ssl_protocol","cipher":"$ssl_cipher","resumed":"$ssl_session_reused",'
+'"upstream":"$upstream_addr","upstream-status":$upstream_status,'
+'"upstream-head-seconds":$upstream_header_time,"upstream-seconds":$upstream_response_time}';
+access_log access.log json buffer=64k flush=1s;"#;
 
 /// The location of the private keys.
 pub(super) enum Keys {
@@ -102,8 +122,9 @@ fn http_block(
     support: PostQuantum,
 ) -> String {
     let keepalive = if settings.many_idle_connections { "keepalive_timeout 1h;" } else { "" };
+    let log = if settings.json_log { JSON_LOG } else { "access_log access.log combined;" };
     let mut text = format!(
-        "http {{\n  access_log access.log combined; {keepalive}\n\
+        "http {{\n  {log} {keepalive}\n\
          client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
          uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
          keepalive_requests 1000000000;\n\
@@ -114,21 +135,37 @@ fn http_block(
     let location = match settings.files {
         Some(root) => format!("root {};\n", root.display()),
         None if is_website => format!("{PROXY_LOCATION}{WEBSITE_LOCATION}"),
+        None if settings.application => application(),
         None => PROXY_LOCATION.to_owned(),
     };
     let protocols = if settings.service == Service::PlainHttp { "" } else { "ssl http2" };
     let certificates = settings.certificates.usable_with(support);
     for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
         text.push_str(&format!(
-            "server {{\n  listen {address} {protocols}{reuse};\n  server_name {host};\n{tls}\
+            "server {{\n  listen {address} {protocols}{options};\n  server_name {host};\n{tls}\
              location / {{\n{location}  }}\n}}\n",
-            // The others also spread connections over their workers.
-            reuse = if is_website && certificate.site == Site::P256 { " reuseport" } else { "" },
+            options = match certificate.site {
+                // The others also spread connections over their workers.
+                Site::P256 if is_website => " reuseport",
+                Site::P256 if settings.application => " backlog=4096",
+                _ => "",
+            },
             host = certificate.site.host(),
             tls = tls_directives(keys, certificate, support),
         ));
     }
     text + "}\n"
+}
+
+/// Returns the content of the application's `location /`.
+fn application() -> String {
+    let route = |path, more| format!("location {path}/ {{ proxy_pass http://origin; {more} }}\n");
+    format!(
+        "{PROXY_LOCATION}{APPLICATION_LOCATION}{}{}{}",
+        ADDED_HEADERS.map(|(name, value)| format!("add_header {name} {value};\n")).concat(),
+        ROUTES.map(|path| route(path, "")).concat(),
+        route(GZIP_ROUTE, GZIP),
+    )
 }
 
 fn stream_block(

@@ -9,6 +9,7 @@ use hsm_hosts::engines::{EngineDirectory, User};
 use rustix::process::Pid;
 
 use super::{Kind, Peer, Program, Service, Settings, create_directory, write};
+use crate::bench::application::{ADDED_HEADERS, GZIP_ROUTE, ROUTES};
 use crate::bench::certificates::Certificate;
 use crate::bench::cores::version_of;
 use crate::bench::engine_process::PASSWORD;
@@ -49,6 +50,10 @@ pub(super) fn start_proxy(
     let post_quantum = settings.certificates.post_quantum();
     let certificates = settings.certificates.usable_with(post_quantum);
     let (listen, tables) = match settings.service {
+        Service::Https if settings.application => (
+            format!("listen = ['{address}']"),
+            site_tables(settings, certificates.filter(|it| it.site == Site::P256)) + &application(),
+        ),
         Service::Https => (format!("listen = ['{address}']"), site_tables(settings, certificates)),
         Service::Website { workers, buffers_responses } => (
             format!("listen = ['{address}']\nworkers = {workers}"),
@@ -71,7 +76,8 @@ pub(super) fn start_proxy(
     let mut text = format!(
         "[proxy]\n{listen}\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
-         [log]\naccess = {log:?}\nformat = \"combined\"\n",
+         [log]\naccess = {log:?}\nformat = {format:?}\n",
+        format = if settings.json_log { "json" } else { "combined" },
         http3 = if settings.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
         engines =
@@ -99,6 +105,17 @@ pub(super) fn start_proxy(
     let ca = settings.certificates.ca.clone();
     programs.insert(0, proxy);
     Peer { kind: Kind::Ours, version, programs, address, ca, post_quantum }.wait_until_ready()
+}
+
+/// Returns the end of the application's `[[site]]` table, and its routes.
+fn application() -> String {
+    let route = |path| format!("[[route]]\nsite = '{}'\npath = '{path}'\n", Site::P256.host());
+    format!(
+        "add-headers = {:?}\n{}{}compress = ['gzip']\n",
+        ADDED_HEADERS.map(|(name, value)| format!("{name}: {value}")),
+        ROUTES.map(route).concat(),
+        route(GZIP_ROUTE),
+    )
 }
 
 /// Number of replicas: two, or one if instructions are counted, because hedged requests and the
