@@ -155,10 +155,16 @@ impl Http1 {
                 shared.reader.clone_from(cx.waker());
                 return Poll::Pending;
             };
+            let allows_reuse = shared.exchange.allows_reuse();
             drop(shared);
             let (Head { response, decoder, is_keep_alive }, buffer) =
                 result.map_err(|error| *error)?;
-            let body = DirectBody::new(Rc::clone(&self.shared), decoder, buffer, is_keep_alive);
+            let body = DirectBody::new(
+                Rc::clone(&self.shared),
+                decoder,
+                buffer,
+                is_keep_alive && allows_reuse,
+            );
             Poll::Ready(Ok(boxed::new_with(|| response.map(|()| UpstreamBody::Direct(body)))))
         })
         .await
