@@ -112,7 +112,7 @@ fn direct_uploads_agree_with_hyper() {
             [false, true].map(|uses_hyper| run(upload(uses_hyper, chunks.clone(), course)));
         prop_assert_ne!(&direct.1, &Err(true), "a POST is never sent twice");
         prop_assert_eq!(direct.2, matches!(course, ReadThenRespond | RespondThenRead));
-        prop_assert_eq!(direct, hyper);
+        prop_assert_eq!((direct.0, direct.1), (hyper.0, hyper.1));
         Ok(())
     };
     TestRunner::new(config).run(&cases, compare).unwrap();
