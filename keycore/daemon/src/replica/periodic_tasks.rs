@@ -159,6 +159,7 @@ fn rest_of_period(now: Duration) -> Duration {
     Duration::from_nanos_u128(period - now.as_nanos() % period)
 }
 
+#[inline(never)] // `bench instructions` excludes it by name
 fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mpsc::Receiver<()>) {
     let mut failures = FailureLog::new("changes in the store can't be applied");
     let mut pause = 0;
@@ -266,6 +267,7 @@ fn check_audit_space(engine: &Engine, previous: &[SpaceWarning]) -> Vec<SpaceWar
     current
 }
 
+#[inline(never)] // `bench instructions` excludes it by name
 fn write_checkpoints(
     engine: &Engine,
     link: Option<&StoreLink>,
