@@ -65,7 +65,7 @@ use crate::spool::{SpoolStorage, SpoolUsage};
 use crate::upstream::Upstreams;
 
 use activity::Activity;
-use client_stream::ClientStream;
+use client_stream::BoxedStream;
 use drive::{ConnectionTimeouts, Controls, ServeError, drive};
 use http1::Http1;
 use http1::inspect::Inspector;
@@ -354,17 +354,11 @@ impl Forwarder {
 impl NewConnection {
     /// Serves the connection until it ends, with the negotiated version of HTTP. Must be called
     /// inside a `LocalSet`.
-    pub(crate) fn serve<IO>(self, io: IO) -> impl Future<Output = ()>
-    where
-        IO: ClientStream + Send + 'static,
-    {
+    pub(crate) fn serve(self, io: BoxedStream) -> impl Future<Output = ()> {
         self.serve_with(io, Arc::new(Activity::new()))
     }
 
-    async fn serve_with<IO>(self, io: IO, activity: Arc<Activity>)
-    where
-        IO: ClientStream + Send + 'static,
-    {
+    async fn serve_with(self, io: BoxedStream, activity: Arc<Activity>) {
         let protocol = self.connection.protocol;
         let shutdown = self.shutdown.clone();
         let source = Rc::clone(&self.source);
@@ -409,7 +403,7 @@ impl NewConnection {
                 relay::Cause::Drain
             };
             // The future is boxed because few connections need it.
-            Box::pin(tunnel.run::<IO>(stall, drained)).await;
+            Box::pin(tunnel.run(stall, drained)).await;
         } else if let Some(upgrade) = last_upgrade.take() {
             Box::pin(tunnel::close_declined(upgrade)).await;
         }
@@ -447,7 +441,7 @@ impl Client {
     }
 
     /// Wraps `io` in the layer that meters and inspects its bytes.
-    fn metered<IO>(&self, io: IO) -> Metered<IO> {
+    fn metered(&self, io: BoxedStream) -> Metered {
         let inspection = if self.connection.protocol == Protocol::Http1 {
             Inspection::Http1(Inspector::new(self.forwarder.max_line_len))
         } else {

@@ -16,7 +16,9 @@ use crate::tls::handshake::HandshakeIo;
 /// has disconnected.
 pub(crate) trait ClientStream: Transport {
     /// Whether writes go to rustls, which prefers large ones in pieces.
-    const HAS_TLS: bool = true;
+    fn has_tls(&self) -> bool {
+        true
+    }
 
     /// Like `poll_read`, but returns at most one TLS record, and costs little if there is none.
     fn poll_chunk(
@@ -38,7 +40,10 @@ pub(crate) trait ClientStream: Transport {
     fn acknowledge(&mut self) {}
 }
 
-impl Transport for Box<TlsStream<HandshakeIo<Socket>>> {
+/// Any client's connection. With a type for each kind, hyper and h2 would be compiled for each.
+pub(crate) type BoxedStream = Box<dyn ClientStream + Send>;
+
+impl Transport for TlsStream<HandshakeIo<Socket>> {
     fn tcp(&self) -> Option<&TcpStream> {
         self.get_ref().0.get_ref().tcp()
     }
@@ -48,7 +53,7 @@ impl Transport for Box<TlsStream<HandshakeIo<Socket>>> {
     }
 }
 
-impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
+impl ClientStream for TlsStream<HandshakeIo<Socket>> {
     fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
@@ -58,10 +63,10 @@ impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
         if tls.wants_read() && !io.get_ref().has_continued_record() {
             ready!(io.get_ref().get_ref().poll_read_ready(cx))?;
         }
-        let chunk = ready!(Pin::new(&mut **self).poll_fill_buf(cx))?;
+        let chunk = ready!(Pin::new(&mut *self).poll_fill_buf(cx))?;
         let len = chunk.len().min(buffer.remaining());
         buffer.put_slice(&chunk[..len]);
-        Pin::new(&mut **self).consume(len);
+        Pin::new(&mut *self).consume(len);
         Poll::Ready(Ok(()))
     }
 

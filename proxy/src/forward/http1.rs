@@ -20,7 +20,6 @@ use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWrite;
 
 use super::activity::Activity;
-use super::client_stream::ClientStream;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::response_body::ResponseBody;
@@ -28,32 +27,31 @@ use super::response_body::ResponseBody;
 use refusal::Refusal;
 
 /// An HTTP/1 connection. Poll it to completion.
-pub(super) struct Http1<'a, IO, S: HttpService<Incoming>> {
+pub(super) struct Http1<'a, S: HttpService<Incoming>> {
     builder: &'a Builder,
     activity: Arc<Activity>,
-    state: State<IO, S>,
+    state: State<S>,
     closing: bool,
     /// Called for each request that hyper refuses.
     refused: &'a dyn Fn(&Refusal),
 }
 
-enum State<IO, S: HttpService<Incoming>> {
+enum State<S: HttpService<Incoming>> {
     /// No byte of a request has arrived.
-    Hibernating(Box<Metered<IO>>, S),
-    Serving(Box<UpgradeableConnection<TokioIo<Metered<IO>>, S>>),
+    Hibernating(Box<Metered>, S),
+    Serving(Box<UpgradeableConnection<TokioIo<Metered>, S>>),
     /// A tunnel has taken over the connection, or it has ended.
     Detached,
 }
 
-impl<'a, IO, S> Http1<'a, IO, S>
+impl<'a, S> Http1<'a, S>
 where
-    IO: ClientStream + Send + 'static,
     S: HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
 {
     /// Creates a connection from which nothing has been read yet. `activity` must belong to `io`.
     pub(super) fn new(
         builder: &'a Builder,
-        io: Metered<IO>,
+        io: Metered,
         service: S,
         activity: &Arc<Activity>,
     ) -> Self {
@@ -106,9 +104,8 @@ where
     }
 }
 
-impl<IO, S> Future for Http1<'_, IO, S>
+impl<S> Future for Http1<'_, S>
 where
-    IO: ClientStream + Send + 'static,
     S: HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
 {
     type Output = Result<(), ServeError>;
@@ -141,9 +138,8 @@ where
     }
 }
 
-impl<IO, S> Http1<'_, IO, S>
+impl<S> Http1<'_, S>
 where
-    IO: ClientStream + Send + 'static,
     S: HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
 {
     /// Takes the connection back when hyper is done with it. If hyper has refused a request, the

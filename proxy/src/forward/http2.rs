@@ -28,7 +28,6 @@ use h2::Reason;
 use h2::server::{Builder, Connection, Handshake};
 use tokio::io::AsyncWrite;
 
-use super::client_stream::ClientStream;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::{Client, exchange};
@@ -75,30 +74,30 @@ pub(super) fn builder(limits: &Limits) -> Builder {
 }
 
 /// An HTTP/2 connection. Poll it to completion.
-pub(super) struct Http2<IO> {
+pub(super) struct Http2 {
     client: Rc<Client>,
-    io: SharedIo<IO>,
-    state: State<IO>,
+    io: SharedIo,
+    state: State,
     closing: bool,
 }
 
-enum State<IO> {
+enum State {
     /// The client's preface has not arrived yet.
-    Handshaking(Pin<Box<Handshake<SharedIo<IO>>>>),
-    Serving(Box<Serving<IO>>),
+    Handshaking(Pin<Box<Handshake<SharedIo>>>),
+    Serving(Box<Serving>),
     Hibernating,
     /// The client closed the connection while it was hibernating.
     Closed,
 }
 
-struct Serving<IO> {
-    connection: Connection<SharedIo<IO>, Bytes>,
+struct Serving {
+    connection: Connection<SharedIo, Bytes>,
     keep_alive: Option<KeepAlive>,
 }
 
-impl<IO: ClientStream + 'static> Http2<IO> {
+impl Http2 {
     /// Creates a connection from which nothing has been read yet.
-    pub(super) fn new(client: Rc<Client>, io: Metered<IO>) -> Self {
+    pub(super) fn new(client: Rc<Client>, io: Metered) -> Self {
         let io = SharedIo::new(io);
         let state = State::Handshaking(Box::pin(client.forwarder.http2.handshake(io.clone())));
         Self { client, io, state, closing: false }
@@ -126,7 +125,7 @@ impl<IO: ClientStream + 'static> Http2<IO> {
         }
     }
 
-    fn serve(&mut self, mut connection: Connection<SharedIo<IO>, Bytes>) {
+    fn serve(&mut self, mut connection: Connection<SharedIo, Bytes>) {
         if self.closing {
             connection.graceful_shutdown();
         }
@@ -192,7 +191,7 @@ impl<IO: ClientStream + 'static> Http2<IO> {
     }
 }
 
-impl<IO: ClientStream + 'static> Future for Http2<IO> {
+impl Future for Http2 {
     type Output = Result<(), ServeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

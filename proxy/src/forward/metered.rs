@@ -17,7 +17,7 @@ use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
 use super::activity::Activity;
-use super::client_stream::ClientStream;
+use super::client_stream::BoxedStream;
 use super::http1::inspect::Inspector;
 use super::http1::refusal::hyper_error_response_len;
 use super::http2::inspect::{Http2Inspector, Received, Refused};
@@ -47,8 +47,8 @@ const MAX_JOINED: usize = 64 * 1024;
 /// A client connection that records transfer times and uses a lingering close. Closing a socket
 /// while the client is still sending resets the connection, and the client may lose a response such
 /// as `413 Content Too Large` (RFC 9112, section 9.6).
-pub(super) struct Metered<IO> {
-    io: IO,
+pub(super) struct Metered {
+    io: BoxedStream,
     activity: Arc<Activity>,
     inspection: Inspection,
     /// Bytes that were read and inspected, and must be read again.
@@ -97,8 +97,8 @@ enum Closing {
     Lingering(Pin<Box<Sleep>>, usize),
 }
 
-impl<IO> Metered<IO> {
-    pub(super) fn new(io: IO, activity: Arc<Activity>, inspection: Inspection) -> Self {
+impl Metered {
+    pub(super) fn new(io: BoxedStream, activity: Arc<Activity>, inspection: Inspection) -> Self {
         Self {
             io,
             activity,
@@ -317,7 +317,7 @@ impl RefusalReporter {
     }
 }
 
-impl<IO: ClientStream> Metered<IO> {
+impl Metered {
     /// Like a write, but the bytes wait for a flush, unless there are many.
     pub(super) fn poll_join(
         &mut self,
@@ -387,7 +387,7 @@ impl<IO: ClientStream> Metered<IO> {
     }
 }
 
-impl<IO: ClientStream> Transport for Metered<IO> {
+impl Transport for Metered {
     fn tcp(&self) -> Option<&TcpStream> {
         self.io.tcp()
     }
@@ -397,7 +397,7 @@ impl<IO: ClientStream> Transport for Metered<IO> {
     }
 }
 
-impl<IO: ClientStream> AsyncRead for Metered<IO> {
+impl AsyncRead for Metered {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -449,7 +449,7 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
     }
 }
 
-impl<IO: ClientStream> AsyncWrite for Metered<IO> {
+impl AsyncWrite for Metered {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -561,12 +561,12 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
     }
 }
 
-fn poll_send<IO: ClientStream>(
-    io: &mut IO,
+fn poll_send(
+    io: &mut BoxedStream,
     cx: &mut Context<'_>,
     slices: &[io::IoSlice<'_>],
 ) -> Poll<io::Result<usize>> {
-    if IO::HAS_TLS {
+    if io.has_tls() {
         poll_write_plaintext(Pin::new(io), cx, slices)
     } else {
         poll_write_slices(Pin::new(io), cx, slices)
@@ -575,10 +575,7 @@ fn poll_send<IO: ClientStream>(
 
 /// Reads the first bytes into a buffer on the stack, so that a waiting connection has no buffer of
 /// its own. Returns no bytes at the end of the stream.
-pub(super) fn poll_first_bytes<IO: ClientStream>(
-    io: &mut Metered<IO>,
-    cx: &mut Context<'_>,
-) -> Poll<io::Result<Bytes>> {
+pub(super) fn poll_first_bytes(io: &mut Metered, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
     let mut storage = [const { MaybeUninit::uninit() }; FIRST_READ_SIZE];
     let mut buffer = ReadBuf::uninit(&mut storage);
     ready!(Pin::new(io).poll_read(cx, &mut buffer))?;

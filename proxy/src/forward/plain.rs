@@ -93,14 +93,16 @@ impl PlainStream {
     }
 }
 
-impl Transport for Box<PlainStream> {
+impl Transport for PlainStream {
     fn tcp(&self) -> Option<&TcpStream> {
         self.socket.tcp()
     }
 }
 
-impl ClientStream for Box<PlainStream> {
-    const HAS_TLS: bool = false;
+impl ClientStream for PlainStream {
+    fn has_tls(&self) -> bool {
+        false
+    }
 
     /// Plain TCP can't distinguish a half-close from a disconnect, so this assumes a disconnect.
     fn poll_disconnect(&mut self, _: &mut Context<'_>) -> Poll<()> {

@@ -261,7 +261,7 @@ impl Proxy {
     ) -> JoinHandle<()> {
         let connection = Rc::new(connection);
         let new = NewConnection { role, connection, ..self.new_connection(Protocol::Http1) };
-        spawn_local(new.serve(server))
+        spawn_local(new.serve(Box::new(server)))
     }
 
     /// Sends bytes over HTTP/1.1, and returns everything that arrives until the proxy closes.

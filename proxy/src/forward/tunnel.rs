@@ -7,7 +7,6 @@ use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tracing::debug;
 
-use crate::forward::client_stream::ClientStream;
 use crate::forward::drive::GRACE_PERIOD;
 use crate::forward::metered::Metered;
 use crate::forward::relay::{Cause, Relay, Transferred, close_after_delivery};
@@ -26,12 +25,8 @@ pub(super) struct Tunnel {
 
 impl Tunnel {
     /// Runs until both sides have closed, one of them fails, a time limit is reached, or `drained`
-    /// completes. `IO` is the type of the client's connection.
-    pub(super) async fn run<IO: ClientStream + Send + 'static>(
-        self,
-        stall: Duration,
-        drained: impl Future<Output = Cause>,
-    ) {
+    /// completes.
+    pub(super) async fn run(self, stall: Duration, drained: impl Future<Output = Cause>) {
         let Self { client, upstream, mut lease, idle } = self;
         // The path keeps the buffer of its request alive.
         lease.path = None;
@@ -39,7 +34,7 @@ impl Tunnel {
         let joined = tokio::time::timeout(idle, async { tokio::try_join!(client, upstream) }).await;
         // The relay needs the sockets, to tell how a side has ended and what it has received.
         let parts = joined.ok().and_then(Result::ok).and_then(|(client, server)| {
-            let client = client.downcast::<TokioIo<Metered<IO>>>().ok()?;
+            let client = client.downcast::<TokioIo<Metered>>().ok()?;
             Some((client, server.downcast::<TokioIo<Resettable>>().ok()?))
         });
         let Some((client, server)) = parts else {

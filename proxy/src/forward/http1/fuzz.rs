@@ -72,7 +72,7 @@ fn serve(bytes: &[u8], size: usize, inspection: Inspection) -> Vec<Message> {
         Ok::<_, hyper::Error>(Response::new(Empty::<Bytes>::new()))
     });
     let (mut client, server) = duplex(usize::MAX);
-    let io = TokioIo::new(Metered::new(server, Arc::new(Activity::new()), inspection));
+    let io = TokioIo::new(Metered::new(Box::new(server), Arc::new(Activity::new()), inspection));
     let mut connection = pin!(Builder::new().serve_connection(io, service));
     for read in bytes.chunks(size) {
         complete(client.write_all(read)).expect("the connection is open");

@@ -28,11 +28,7 @@ fn connection(
     builder: &Builder,
     pipe: usize,
 ) -> (
-    Http1<
-        '_,
-        DuplexStream,
-        impl HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
-    >,
+    Http1<'_, impl HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin>,
     DuplexStream,
 ) {
     let (client, server) = tokio::io::duplex(pipe);
@@ -63,7 +59,11 @@ fn connection(
             }
         }
     });
-    let io = Metered::new(server, Arc::clone(&activity), Inspection::Http1(Inspector::new(8192)));
+    let io = Metered::new(
+        Box::new(server),
+        Arc::clone(&activity),
+        Inspection::Http1(Inspector::new(8192)),
+    );
     (Http1::new(builder, io, service, &activity), client)
 }
 

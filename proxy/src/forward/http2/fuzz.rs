@@ -57,9 +57,9 @@ static BODY: [u8; 25_000] = [0; 25_000];
 struct Server {
     builder: Builder,
     client: DuplexStream,
-    io: SharedIo<DuplexStream>,
+    io: SharedIo,
     /// `None` once it is closed.
-    connection: Option<Connection<SharedIo<DuplexStream>, Bytes>>,
+    connection: Option<Connection<SharedIo, Bytes>>,
     paths: RawPaths,
     requests: BTreeMap<u32, (Method, Uri, HeaderMap)>,
     bodies: Vec<RecvStream>,
@@ -133,7 +133,7 @@ fn check(input: &[u8], size: usize) -> bool {
 impl Server {
     fn new(preface: &[u8]) -> Self {
         let (mut client, server) = duplex(usize::MAX);
-        let io = Metered::new(server, Arc::new(Activity::new()), Inspection::Nothing);
+        let io = Metered::new(Box::new(server), Arc::new(Activity::new()), Inspection::Nothing);
         let io = SharedIo::new(io);
         let builder = builder(&Limits::default());
         complete(client.write_all(preface)).expect("the connection is open");

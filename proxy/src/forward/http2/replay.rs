@@ -26,7 +26,6 @@ use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
 use super::hpack::TABLE_SIZE;
 use super::shared_io::SharedIo;
 use super::tracker::{ConnectionState, HEADER_TABLE_SIZE, INITIAL_WINDOW};
-use crate::forward::client_stream::ClientStream;
 
 /// `GET https://a/`, encoded so that it leaves the dynamic table unchanged.
 const REQUEST: &[u8] = b"\x82\x87\x84\x01\x01a";
@@ -35,10 +34,7 @@ static FILLER: [u8; INITIAL_WINDOW as usize] = [0; INITIAL_WINDOW as usize];
 
 /// Returns an h2 connection that continues where the previous one on `io` stopped, or `None` if h2
 /// does not behave as expected.
-pub(super) fn resume<IO: ClientStream>(
-    builder: &Builder,
-    io: &SharedIo<IO>,
-) -> Option<Connection<SharedIo<IO>, Bytes>> {
+pub(super) fn resume(builder: &Builder, io: &SharedIo) -> Option<Connection<SharedIo, Bytes>> {
     // Every step completes in a single poll, so no waker is needed.
     let cx = &mut Context::from_waker(Waker::noop());
     let tracker = io.tracker();

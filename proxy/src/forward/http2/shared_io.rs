@@ -11,15 +11,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::tracker::FrameTracker;
 use super::{CONNECTION_WINDOW, MAX_STREAM_WINDOW};
-use crate::forward::client_stream::ClientStream;
 use crate::forward::metered::Metered;
 use crate::http::http2::Receiver;
 
 /// A shared handle to a client connection, which outlives each h2 instance.
-pub(super) struct SharedIo<IO>(Rc<RefCell<Inner<IO>>>);
+#[derive(Clone)]
+pub(super) struct SharedIo(Rc<RefCell<Inner>>);
 
-struct Inner<IO> {
-    io: Metered<IO>,
+struct Inner {
+    io: Metered,
     tracker: FrameTracker,
     receiver: Receiver,
     /// Whether h2 has read all available input.
@@ -30,8 +30,8 @@ struct Inner<IO> {
     replay_input: Option<Bytes>,
 }
 
-impl<IO> SharedIo<IO> {
-    pub(super) fn new(io: Metered<IO>) -> Self {
+impl SharedIo {
+    pub(super) fn new(io: Metered) -> Self {
         let tracker = FrameTracker::new();
         Self(Rc::new(RefCell::new(Inner {
             io,
@@ -44,7 +44,7 @@ impl<IO> SharedIo<IO> {
     }
 
     /// Returns the underlying connection, for use while there is no h2 instance.
-    pub(super) fn inner(&self) -> RefMut<'_, Metered<IO>> {
+    pub(super) fn inner(&self) -> RefMut<'_, Metered> {
         RefMut::map(self.0.borrow_mut(), |inner| &mut inner.io)
     }
 
@@ -76,9 +76,7 @@ impl<IO> SharedIo<IO> {
     pub(super) fn end_replay(&self) -> bool {
         self.0.borrow_mut().replay_input.take().is_some_and(|remaining| remaining.is_empty())
     }
-}
 
-impl<IO: ClientStream> SharedIo<IO> {
     /// Sends what h2 has written, as far as the client accepts it. Must follow each poll of h2.
     pub(super) fn send_frames(&self, cx: &mut Context<'_>) -> io::Result<()> {
         let _is_flushed = Pin::new(&mut *self.inner()).poll_flush(cx)?;
@@ -86,13 +84,7 @@ impl<IO: ClientStream> SharedIo<IO> {
     }
 }
 
-impl<IO> Clone for SharedIo<IO> {
-    fn clone(&self) -> Self {
-        Self(Rc::clone(&self.0))
-    }
-}
-
-impl<IO: ClientStream> AsyncRead for SharedIo<IO> {
+impl AsyncRead for SharedIo {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -119,7 +111,7 @@ impl<IO: ClientStream> AsyncRead for SharedIo<IO> {
     }
 }
 
-impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
+impl AsyncWrite for SharedIo {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

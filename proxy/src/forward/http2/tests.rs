@@ -14,7 +14,7 @@ use crate::forward::tests::{Proxy, on_worker, read_request, upstream_with};
 use crate::peers::connection::Protocol;
 
 /// A proxy-side connection that the test can hibernate.
-struct Served(Rc<RefCell<Http2<DuplexStream>>>, Rc<RefCell<Option<std::task::Waker>>>);
+struct Served(Rc<RefCell<Http2>>, Rc<RefCell<Option<std::task::Waker>>>);
 
 impl Served {
     /// Its upstream answers with the request that it got.
@@ -31,7 +31,7 @@ impl Served {
         let proxy = Proxy::to(upstream);
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let client = proxy.new_connection(Protocol::Http2).into_client();
-        let io = client.metered(server_io);
+        let io = client.metered(Box::new(server)_io);
         let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
         let connection = Rc::clone(&served.0);
         let waker = Rc::clone(&served.1);
