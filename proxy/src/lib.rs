@@ -50,6 +50,7 @@ mod tls;
 mod trace_ids;
 mod unix_time;
 mod upstream;
+mod wake_gate;
 mod worker;
 
 use hsm_proxy_config::{config, file_io, header_name, prefix_map, script_name};

@@ -48,6 +48,7 @@ use crate::throttle::Throttle;
 use crate::tls::TicketKeys;
 use crate::tls::handshake::{FailureLog, Handshaker};
 use crate::upstream::HealthChecks;
+use crate::wake_gate::WakeGate;
 
 use client::ListenerInfo;
 use datagrams::QuicLoad;
@@ -174,7 +175,10 @@ pub(crate) fn run(
             tokio::task::spawn_local(follow_health_checks(shared.generation.clone()));
         }
         let active = shared.active_workers.subscribe();
-        let served = worker.serve(commands, admin).await;
+        // Unlike a task, this future is polled whenever any task is.
+        let gate = WakeGate::new().await;
+        let mut serving = Box::pin(worker.serve(commands, admin));
+        let served = std::future::poll_fn(|_| gate.poll(serving.as_mut())).await;
         drop(active);
         if number == 0 && served.is_ok() {
             // The other workers' connections still need the health checks.

@@ -1,10 +1,11 @@
 //! Drives a client connection, and closes it on timeout, when a reload retires it, or when the
 //! proxy drains.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
@@ -14,6 +15,7 @@ use super::activity::Waiting;
 use crate::config::Timeouts;
 use crate::peers::connection::Protocol;
 use crate::shutdown::Shutdown;
+use crate::wake_gate::WakeGate;
 
 /// Added to the connection-level timeout, so that timers with a more specific reason fire first.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -82,6 +84,13 @@ pub(super) enum ServeError {
     ResumeFailed,
     #[error(transparent)]
     Connection(#[from] io::Error),
+}
+
+enum Event<E> {
+    Ended(Result<(), E>),
+    Timer,
+    Retired,
+    Draining,
 }
 
 enum Action {
@@ -182,11 +191,29 @@ where
     let mut closing = false;
     let mut drained = false;
     let mut drain_deadline = None;
+    let gate = WakeGate::new().await;
     loop {
-        tokio::select! {
-            biased;
-            result = connection.as_mut() => return Ok(result?),
-            () = timer.as_mut() => {
+        let event = {
+            let mut rare = poll_fn(|cx| {
+                if timer.as_mut().poll(cx).is_ready() {
+                    Poll::Ready(Event::Timer)
+                } else if !closing && retired.as_mut().poll(cx).is_ready() {
+                    Poll::Ready(Event::Retired)
+                } else if !drained && draining.as_mut().poll(cx).is_ready() {
+                    Poll::Ready(Event::Draining)
+                } else {
+                    Poll::Pending
+                }
+            });
+            poll_fn(|cx| match connection.as_mut().poll(cx) {
+                Poll::Ready(result) => Poll::Ready(Event::Ended(result)),
+                Poll::Pending => gate.poll(Pin::new(&mut rare)),
+            })
+            .await
+        };
+        match event {
+            Event::Ended(result) => return Ok(result?),
+            Event::Timer => {
                 let now = Instant::now();
                 if drain_deadline.is_some_and(|deadline| deadline <= now) {
                     return Err(ServeError::DrainTimeout);
@@ -228,11 +255,11 @@ where
                 }
             }
             // Unlike a drain, this sets no deadline for the requests in flight.
-            () = retired.as_mut(), if !closing => {
+            Event::Retired => {
                 closing = true;
                 close(connection.as_mut());
             }
-            () = draining.as_mut(), if !drained => {
+            Event::Draining => {
                 drained = true;
                 let now = Instant::now();
                 drain_deadline = now.checked_add(limits.drain);

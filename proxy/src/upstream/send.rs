@@ -1,8 +1,9 @@
 //! Sends a request to one server, and retries it on a new connection if that is safe.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use http::header::{TRANSFER_ENCODING, UPGRADE};
@@ -324,27 +325,27 @@ fn restore_body(
 
 /// Waits for the response head. The timeout restarts whenever the request body makes progress, and
 /// does not apply while the proxy is waiting for the client.
-async fn await_response<F: Future>(
+fn await_response<F: Future>(
     mut timer: Pin<&mut Sleep>,
     limit: Duration,
     progress: Option<&Progress>,
     mut response: Pin<&mut F>,
-) -> Result<F::Output, ForwardError> {
+) -> impl Future<Output = Result<F::Output, ForwardError>> {
     timer.as_mut().reset(Instant::now() + limit);
-    loop {
-        tokio::select! {
-            biased;
-            response = response.as_mut() => return Ok(response),
-            () = timer.as_mut() => {
-                let now = Instant::now();
-                match progress.map(Progress::last_progress) {
-                    Some(None) => timer.as_mut().reset(now + limit),
-                    Some(Some(last)) if last + limit > now => timer.as_mut().reset(last + limit),
-                    _ => return Err(ForwardError::ResponseTimeout(limit)),
-                }
+    poll_fn(move |cx| {
+        if let Poll::Ready(response) = response.as_mut().poll(cx) {
+            return Poll::Ready(Ok(response));
+        }
+        loop {
+            ready!(timer.as_mut().poll(cx));
+            let now = Instant::now();
+            match progress.map(Progress::last_progress) {
+                Some(None) => timer.as_mut().reset(now + limit),
+                Some(Some(last)) if last + limit > now => timer.as_mut().reset(last + limit),
+                _ => return Poll::Ready(Err(ForwardError::ResponseTimeout(limit))),
             }
         }
-    }
+    })
 }
 
 /// Whether a response shows that the rest of the request body is unwanted (RFC 9112, section 9.5).
