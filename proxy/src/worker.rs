@@ -35,6 +35,7 @@ use crate::forward::recorder::Recorder;
 use crate::forward::reload::{Settings, SettingsSource};
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
+use crate::http::compression::Encoder;
 use crate::metrics::Metrics;
 use crate::observe::access_log::{RelayEntry, WorkerLog};
 use crate::observe::traces::{Exporters, Tracer};
@@ -197,6 +198,7 @@ async fn release_memory(stacks: StackPool) {
     loop {
         sleep(RELEASE_INTERVAL).await;
         stacks.shrink();
+        Encoder::release_spares();
         Mimalloc::release_unused();
     }
 }
