@@ -53,9 +53,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
+use super::client_stream::ClientStream;
 use super::recorder::Recorder;
 use super::reload::{Settings, SettingsSource};
-use super::{ClientStream, Forwarder, NewConnection, Role};
+use super::{Forwarder, NewConnection, Role};
 use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};

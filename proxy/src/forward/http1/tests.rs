@@ -78,11 +78,11 @@ async fn poll<F: Future + Unpin>(connection: &mut F) -> Poll<F::Output> {
     Poll::Pending
 }
 
-fn is_hibernating<IO, S: HttpService<Incoming>>(connection: &Http1<'_, IO, S>) -> bool {
+fn is_hibernating<S: HttpService<Incoming>>(connection: &Http1<'_, S>) -> bool {
     !connection.closing && matches!(connection.state, State::Hibernating(..))
 }
 
-fn keeps_buffer<IO, S: HttpService<Incoming>>(connection: &Http1<'_, IO, S>) -> bool {
+fn keeps_buffer<S: HttpService<Incoming>>(connection: &Http1<'_, S>) -> bool {
     matches!(&connection.state, State::Hibernating(io, _) if io.keeps_buffer())
 }
 

@@ -31,7 +31,7 @@ impl Served {
         let proxy = Proxy::to(upstream);
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let client = proxy.new_connection(Protocol::Http2).into_client();
-        let io = client.metered(Box::new(server)_io);
+        let io = client.metered(Box::new(server_io));
         let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
         let connection = Rc::clone(&served.0);
         let waker = Rc::clone(&served.1);
