@@ -233,7 +233,7 @@ pub(crate) fn prepare_response(
         }
         _ => None,
     };
-    remove_where(headers, |name| is_hop_by_hop(FoldedName::new(name)));
+    remove_where(headers, |name| !is_common(name) && is_hop_by_hop(FoldedName::new(name)));
     if let Some(protocols) = upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, protocols);
@@ -400,6 +400,32 @@ fn remove_where(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> boo
     for name in removed {
         headers.remove(name);
     }
+}
+
+/// Whether this is one of the most frequent headers, none of which is [reserved](is_reserved).
+/// Standard names are compared as numbers.
+#[inline]
+fn is_common(name: &HeaderName) -> bool {
+    use http::header as h;
+
+    matches!(
+        *name,
+        h::ACCEPT
+            | h::ACCEPT_ENCODING
+            | h::ACCEPT_LANGUAGE
+            | h::ACCEPT_RANGES
+            | h::CACHE_CONTROL
+            | CONTENT_TYPE
+            | COOKIE
+            | h::DATE
+            | h::ETAG
+            | HOST
+            | h::LAST_MODIFIED
+            | h::REFERER
+            | h::SERVER
+            | h::USER_AGENT
+            | h::VARY
+    )
 }
 
 #[inline]

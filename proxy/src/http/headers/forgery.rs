@@ -7,7 +7,8 @@ use http::request::Parts;
 
 use super::loops::{CDN_LOOP, Passes};
 use super::{
-    LoadBalancers, Names, RequestHead, X_FORWARDED_FOR, is_reserved, joined, remove_matching,
+    LoadBalancers, Names, RequestHead, X_FORWARDED_FOR, is_common, is_reserved, is_same_name,
+    joined, remove_matching,
 };
 use crate::header_name::FoldedName;
 use crate::http::respond::ForwardError;
@@ -54,9 +55,9 @@ impl ForgeryFilter {
 
     #[inline]
     fn is_ordinary(&self, name: &HeaderName) -> bool {
-        let folded = FoldedName::new(name);
-        (name == CONNECTION || name == CONTENT_LENGTH || !(is_reserved(folded) || name == CDN_LOOP))
-            && self.address_header.as_ref().is_none_or(|header| folded != FoldedName::new(header))
+        let is_special = || is_reserved(FoldedName::new(name)) || name == CDN_LOOP;
+        (is_common(name) || name == CONNECTION || name == CONTENT_LENGTH || !is_special())
+            && self.address_header.as_ref().is_none_or(|header| !is_same_name(name, header))
     }
 
     #[cold]
