@@ -43,9 +43,11 @@ pub(crate) fn poll_write_plaintext<IO: AsyncWrite>(
     ready!(io.as_mut().poll_flush(cx))?;
     let mut pieces = [IoSlice::new(&[]); MAX_PIECES];
     let mut count = 0;
-    for piece in slices.iter().flat_map(|slice| slice.chunks(MAX_PIECE_LEN)).take(MAX_PIECES) {
-        pieces[count] = IoSlice::new(piece);
-        count += 1;
+    for slice in slices {
+        for (place, piece) in pieces[count..].iter_mut().zip(slice.chunks(MAX_PIECE_LEN)) {
+            *place = IoSlice::new(piece);
+            count += 1;
+        }
     }
     io.poll_write_vectored(cx, &pieces[..count])
 }

@@ -190,7 +190,7 @@ async fn forward(
     let route = permit.route();
     let policy = site.policy_of(route);
     if !body.is_end_stream()
-        && parts.headers.contains_key(UPGRADE)
+        && headers::has(&parts.headers, UPGRADE)
         && listed_upgrade(policy, &parts).is_none()
         && !offers_h2c(client, &parts)
     {

@@ -38,8 +38,8 @@ impl<'a> Target<'a> {
         }
         let field = match field {
             Some(field) => Some(
-                field
-                    .to_str()
+                // `host_of` checks the characters.
+                str::from_utf8(field.as_bytes())
                     .map_err(|_| ForwardError::BadRequest("the Host header is not a host name"))?,
             ),
             None => None,

@@ -15,8 +15,8 @@ mod request_head;
 mod tests;
 
 use http::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, TE,
-    TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, Entry, HOST, HeaderName, HeaderValue,
+    TE, TRANSFER_ENCODING, UPGRADE,
 };
 use http::{HeaderMap, StatusCode};
 
@@ -148,11 +148,13 @@ fn prepare_request(headers: &mut HeaderMap, names: Names, framing: Framing, webs
 
 /// Removes `Connection` if it names no other header. Returns whether the request now has none.
 fn remove_keep_alive(headers: &mut HeaderMap) -> bool {
-    if has(headers, CONNECTION) {
-        if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
+    if has(headers, CONNECTION)
+        && let Entry::Occupied(entry) = headers.entry(CONNECTION)
+    {
+        if entry.iter().any(|value| value != "keep-alive") {
             return false;
         }
-        headers.remove(CONNECTION);
+        entry.remove();
     }
     true
 }
@@ -266,7 +268,7 @@ pub(crate) fn is_connection_specific(name: &HeaderName) -> bool {
 
 /// Returns the value of `Content-Length`.
 pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
-    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+    parse_number(headers.get(CONTENT_LENGTH)?.as_bytes())
 }
 
 /// Copies each value into its own allocation before it is sent over HTTP/2.

@@ -140,7 +140,8 @@ impl Inspector {
     /// at offset `offset`.
     fn record_illegal_bytes(&mut self, offset: usize, fragment: &[u8], is_last: bool) {
         let reads_request_line = matches!(&self.state, State::Head(head) if head.is_empty());
-        if !reads_request_line || !raw_target::may_need_encoding(fragment) {
+        let unknown = fragment.strip_suffix(b" HTTP/1.1\r").unwrap_or(fragment);
+        if !reads_request_line || !raw_target::may_need_encoding(unknown) {
             return;
         }
         // The target begins after the first space. After the second one there is only the version

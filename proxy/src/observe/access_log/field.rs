@@ -129,17 +129,24 @@ impl Field for Json<'_> {
         if is_all_plain(self.0) {
             line.extend_from_slice(self.0);
         } else {
-            String::from_utf8_lossy(self.0).chars().for_each(|c| match c {
-                '"' | '\\' => append!(line, "\\", Displayed(c)),
-                c if keycore_files::is_unprintable(c) => {
-                    for unit in c.encode_utf16(&mut [0; 2]) {
-                        append!(line, Displayed(format_args!("\\u{unit:04x}")));
-                    }
-                }
-                c => append!(line, &*c.encode_utf8(&mut [0; 4])),
-            });
+            self.append_escaped(line);
         }
         line.push(b'"');
+    }
+}
+
+impl Json<'_> {
+    #[cold]
+    fn append_escaped(self, line: &mut Vec<u8>) {
+        String::from_utf8_lossy(self.0).chars().for_each(|c| match c {
+            '"' | '\\' => append!(line, "\\", Displayed(c)),
+            c if keycore_files::is_unprintable(c) => {
+                for unit in c.encode_utf16(&mut [0; 2]) {
+                    append!(line, Displayed(format_args!("\\u{unit:04x}")));
+                }
+            }
+            c => append!(line, &*c.encode_utf8(&mut [0; 4])),
+        });
     }
 }
 
@@ -228,10 +235,24 @@ fn parts(offset: UtcOffset) -> (u8, u32, u32) {
 }
 
 /// Fills `digits` with `number`, zero-padded.
+#[inline]
 fn write_digits(digits: &mut [u8], mut number: u32) {
-    for digit in digits.iter_mut().rev() {
+    static PAIRS: [[u8; 2]; 100] = {
+        let mut table = [[0; 2]; 100];
+        let mut number = 0;
+        while number < 100 {
+            table[number as usize] = [b'0' + number / 10, b'0' + number % 10];
+            number += 1;
+        }
+        table
+    };
+    let (first, pairs) = digits.as_rchunks_mut();
+    for pair in pairs.iter_mut().rev() {
+        *pair = PAIRS[(number % 100) as usize];
+        number /= 100;
+    }
+    if let [digit] = first {
         *digit = b'0' + (number % 10) as u8;
-        number /= 10;
     }
 }
 

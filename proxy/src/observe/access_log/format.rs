@@ -73,12 +73,14 @@ impl<'a> Entry<'a> {
         if let Some(abort_reason) = self.abort_reason {
             append!(line, ",\"broken\":\"", abort_reason, "\"");
         }
-        for (name, value) in
-            [("user", self.user), ("referer", self.referer()), ("user-agent", self.user_agent())]
-        {
-            if let Some(value) = value {
-                append!(line, ",\"", name, "\":", Json(value));
-            }
+        if let Some(user) = self.user {
+            append!(line, ",\"user\":", Json(user));
+        }
+        if let Some(referer) = self.referer() {
+            append!(line, ",\"referer\":", Json(referer));
+        }
+        if let Some(agent) = self.user_agent() {
+            append!(line, ",\"user-agent\":", Json(agent));
         }
         append!(line, ",\"tls\":\"", self.tls_version, "\",\"cipher\":\"", self.cipher_suite);
         append!(line, "\",\"resumed\":", if self.resumed { "true" } else { "false" });

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::head::{self, Head, HeadReader};
 use super::upload::{BrokenBody, Upload};
 use crate::http::body::RequestBody;
-use crate::http::headers::{self, ForwardedHeaders};
+use crate::http::headers::ForwardedHeaders;
 use crate::http::upstream_error::UpstreamError;
 use crate::pace::MIN_CHUNK;
 use crate::upstream::no_response::NoResponse;
@@ -48,7 +48,6 @@ impl Exchange {
     ) {
         self.forwarded = forwarded;
         self.has_body = !request.body().is_empty();
-        self.closes = headers::closes_connection(request.headers());
         self.request = Some(request);
         self.is_queued = true;
     }
@@ -132,7 +131,11 @@ impl Exchange {
         let mut head = SPARE_BUFFER.take();
         head.clear();
         let forwarded = self.forwarded.take();
-        head::encode(request, forwarded.as_deref().map_or(&[], ForwardedHeaders::lines), &mut head);
+        self.closes = head::encode(
+            request,
+            forwarded.as_deref().map_or(&[], ForwardedHeaders::lines),
+            &mut head,
+        );
         let written = self.write(cx, stream.inner(), &head);
         SPARE_BUFFER.set(head);
         if self.has_body && self.is_uploading() {

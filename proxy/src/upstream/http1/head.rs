@@ -22,8 +22,8 @@ const MAX_INTERIM_RESPONSES: u16 = 1000;
 pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
 
 /// Appends the head of a request that is not chunked, and whose target is in origin or asterisk
-/// form. `more_lines` are further headers.
-pub(super) fn encode<B>(request: &Request<B>, more_lines: &[u8], head: &mut Vec<u8>) {
+/// form. `more_lines` are further headers. Returns whether it has `Connection: close`.
+pub(super) fn encode<B>(request: &Request<B>, more_lines: &[u8], head: &mut Vec<u8>) -> bool {
     let uri = request.uri();
     head.extend_from_slice(request.method().as_str().as_bytes());
     head.push(b' ');
@@ -34,8 +34,13 @@ pub(super) fn encode<B>(request: &Request<B>, more_lines: &[u8], head: &mut Vec<
     }
     head.extend_from_slice(b" HTTP/1.1\r\n");
     let mut is_first_pass = true;
-    for (name, value) in request.headers().iter().filter(|(name, _)| *name != TRANSFER_ENCODING) {
-        is_first_pass &= name != CDN_LOOP;
+    let mut has_connection = false;
+    for (name, value) in request.headers() {
+        match *name {
+            TRANSFER_ENCODING => continue,
+            CONNECTION => has_connection = true,
+            _ => is_first_pass &= name != CDN_LOOP,
+        }
         append_line(head, name, value);
     }
     head.extend_from_slice(more_lines);
@@ -43,6 +48,7 @@ pub(super) fn encode<B>(request: &Request<B>, more_lines: &[u8], head: &mut Vec<
         head.extend_from_slice(FIRST_PASS_LINE);
     }
     head.extend_from_slice(b"\r\n");
+    has_connection && closes_connection(request.headers())
 }
 
 /// The head of a final response.
