@@ -12,13 +12,13 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::Bench;
 use super::bench_clients::BenchClients;
 use super::cores::{Cores, total_mib};
 use super::machine;
 use super::peers::{Peer, Service, Settings, Testbed};
 use super::results::{now, write_json};
 use super::upstream::Upstream;
+use super::{Bench, select};
 use origin::Origin;
 use xtask::error::Error;
 
@@ -91,6 +91,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
             measure(&testbed, &Peer::nginx, load, workers)?,
         ])
     };
+    let loads = select(SLOW_LOADS.map(|load| (load.kind, load)).into(), &bench.scenario)?;
     let mut rows = Vec::new();
     let mut row = |title: &str, workers: u16, sizes: [f64; 3], max: Option<f64>| {
         let [ours, haproxy, nginx] = sizes;
@@ -100,10 +101,13 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     };
     println!("| MiB | workers | hsm-proxy | HAProxy | nginx | goal |\n|---|---|---|---|---|---|");
     for workers in [1, 64] {
-        for load in SLOW_LOADS {
+        for &load in &loads {
             let added = compare(load, workers)?.map(|it| it.added);
             row(load.title, workers, added, Some(MAX_RATIO * added[1].min(added[2])));
         }
+    }
+    if !bench.scenario.is_empty() {
+        return Ok(());
     }
     let pages = compare(PAGES, 64)?;
     row("idle", 64, pages.each_ref().map(|it| it.idle), Some(2.0 * pages[1].idle));
