@@ -246,8 +246,8 @@ impl Benchmark {
 
     /// Returns the scenarios with these names, or all scenarios.
     fn select_scenarios(self, names: &[String]) -> Result<Vec<&'static Scenario>, Error> {
-        // It selects among its own operations.
-        if self == Self::Instructions {
+        // These select among their own operations.
+        if matches!(self, Self::Instructions | Self::Memory) {
             return Ok(Vec::new());
         }
         select(self.scenarios().into_iter().map(|it| (it.name, it)).collect(), names)
