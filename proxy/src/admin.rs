@@ -32,6 +32,7 @@ use tokio::time::{sleep, timeout};
 use crate::admin::engine_status::{EngineStatus, StatusCollector};
 use crate::admin::findings::Findings;
 use crate::admin::status::{PAGE, Status, page};
+use crate::boxed::spawn_local;
 use crate::certs;
 use crate::certs::health::{Health, SiteProblem};
 use crate::config::HostPattern;
@@ -87,7 +88,7 @@ impl Admin {
     pub(crate) async fn serve(self, shutdown: Shutdown) {
         let status = Rc::clone(&self.status);
         let drain = shutdown.clone();
-        let _sampler = SamplerTask(tokio::task::spawn_local(async move {
+        let _sampler = SamplerTask(spawn_local(async move {
             tokio::join!(status.run_sampler(&drain), status.readiness.run_probes());
         }));
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -100,7 +101,7 @@ impl Admin {
             let sources = Arc::clone(&self.sources);
             let status = Rc::clone(&self.status);
             let shutdown = shutdown.clone();
-            tokio::task::spawn_local(async move {
+            spawn_local(async move {
                 // On timeout the connection is simply closed.
                 let _ = timeout(CONNECTION_TIMEOUT, connection(stream, sources, status, shutdown))
                     .await;

@@ -28,6 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::admin::engine_status::{StatusCollector, StatusQueries, is_ready};
 use crate::admin::{self, Admin};
+use crate::boxed::spawn_local;
 use crate::capacity::Capacity;
 use crate::challenges::Challenges;
 use crate::config::ListenerKind;
@@ -160,20 +161,20 @@ pub(crate) fn run(
         let WorkerSetup { number, commands, status_queries, admin } = setup;
         let generation = shared.generation.clone();
         let needs_engines = move || generation.borrow().needs_engines;
-        tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys), needs_engines));
-        tokio::task::spawn_local(wipe_periodically());
+        spawn_local(status_queries.answer(Arc::clone(&shared.keys), needs_engines));
+        spawn_local(wipe_periodically());
         let worker = Worker::new(Arc::clone(&shared), shutdown);
         worker.connect_engines(&worker.serving().generation);
         if number == 0 {
             if worker.is_connected.get() {
-                tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
+                spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
             }
             let tickets = Arc::clone(&shared.tickets);
             let generation = shared.generation.clone();
-            tokio::task::spawn_local(
+            spawn_local(
                 tickets.rotate(move || generation.borrow().ticket_keys, Arc::clone(&shared.keys)),
             );
-            tokio::task::spawn_local(follow_health_checks(shared.generation.clone()));
+            spawn_local(follow_health_checks(shared.generation.clone()));
         }
         let active = shared.active_workers.subscribe();
         // Unlike a task, this future is polled whenever any task is.
@@ -326,7 +327,7 @@ impl Worker {
         let metrics = &shared.metrics;
         let budget = SigningBudget::new(shared.engine_status.workers(), Arc::clone(metrics));
         let stacks = StackPool::new(MAX_IDLE_STACKS);
-        tokio::task::spawn_local(release_memory(stacks.clone()));
+        spawn_local(release_memory(stacks.clone()));
         let handshaker =
             Handshaker::new(stacks, shared.fibers.clone(), budget, Arc::clone(metrics));
         let mut generations = shared.generation.clone();
@@ -406,7 +407,7 @@ impl Worker {
             Some(listener) => Some(self.serve_admin(listener)?),
             None => None,
         };
-        let reload_task = tokio::task::spawn_local(Rc::clone(&self).follow_reloads());
+        let reload_task = spawn_local(Rc::clone(&self).follow_reloads());
         let mut listening = HashMap::<SocketAddr, Vec<ListenerHandle>>::new();
         let mut udp_listeners = Vec::<(SocketAddr, ShutdownHandle)>::new();
         let mut accepting = JoinSet::new();
@@ -424,13 +425,13 @@ impl Worker {
                     let copy = Arc::new(TcpListener::from_std(listener)?);
                     let (handle, stop) = Shutdown::new();
                     let closed = Rc::new(Cell::new(None));
-                    accepting.spawn_local(Rc::clone(&self).accept_all(
+                    accepting.spawn_local(crate::boxed::task(Rc::clone(&self).accept_all(
                         Rc::clone(&closed),
                         Arc::clone(&copy),
                         kind,
                         stop,
                         drain_guard.clone(),
-                    ));
+                    )));
                     listening.entry(address).or_default().push(ListenerHandle {
                         copy,
                         kind,
@@ -454,7 +455,7 @@ impl Worker {
                     udp_listeners.push((listener.address(), handle));
                     let serving =
                         Rc::clone(&self).serve_datagrams(listener, stop, drain_guard.clone());
-                    tokio::task::spawn_local(serving);
+                    spawn_local(serving);
                 }
                 WorkerCommand::CloseUdp(address) => {
                     let closed = udp_listeners.extract_if(.., |(bound, _)| *bound == address);
@@ -508,7 +509,7 @@ impl Worker {
             keys: Arc::clone(&self.shared.keys),
         };
         let admin = Admin::new(TcpListener::from_std(listener)?, Arc::new(sources));
-        Ok((copy, tokio::task::spawn_local(admin.serve(self.shutdown.clone()))))
+        Ok((copy, spawn_local(admin.serve(self.shutdown.clone()))))
     }
 
     /// Accepts connections until `stop` is requested, and then those that are waiting in the

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, error::TrySendError};
-use tokio::task::spawn_local;
 
+use crate::boxed::spawn_local;
 use crate::config::{LogFormat, LogSettings};
 use crate::metrics::{LogLine, LogLines};
 use crate::observe::delayed_flush::flush_after_delay;

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use http::header::{HeaderMap, HeaderValue};
 use http::{Request, Version};
 use tokio::sync::Notify;
-use tokio::task::spawn_local;
 
+use crate::boxed::spawn_local;
 use crate::config::{UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::metrics::EngineTime;

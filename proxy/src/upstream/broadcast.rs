@@ -33,12 +33,12 @@ impl Upstreams {
             for pool in server.all().into_iter().filter(|pool| !pool.endpoint().is_standby()) {
                 let header = client.header_for(&pool);
                 let message = Rc::clone(&message);
-                deliveries.spawn_local(async move {
+                deliveries.spawn_local(crate::boxed::task(async move {
                     let delivery = async { deliver(&pool, &header?, &message).await };
                     let result = timeout(limit, delivery).await;
                     let result = result.unwrap_or(Err(ForwardError::ConnectTimeout(limit)));
                     result.inspect_err(|failure| pool.log_stream_failure(failure)).is_ok()
-                });
+                }));
             }
         }
         deliveries.join_all().await.contains(&true)

@@ -92,7 +92,12 @@ impl HealthChecks {
             let mut task = previous.remove(&key).unwrap_or_default();
             if task.is_empty() {
                 let server = Arc::clone(server);
-                task.spawn_local(monitor(name.into(), server, check.clone(), Rc::clone(&settings)));
+                task.spawn_local(crate::boxed::task(monitor(
+                    name.into(),
+                    server,
+                    check.clone(),
+                    Rc::clone(&settings),
+                )));
             }
             self.checks.insert(key, task);
         }
@@ -108,13 +113,13 @@ async fn monitor(upstream: Rc<str>, server: Arc<Server>, check: Check, settings:
         let endpoints = changes.borrow_and_update().clone().unwrap_or_default();
         for endpoint in endpoints.iter() {
             if !checked.iter().any(|other| Arc::ptr_eq(other, endpoint)) {
-                tasks.spawn_local(monitor_address(
+                tasks.spawn_local(crate::boxed::task(monitor_address(
                     Rc::clone(&upstream),
                     Arc::clone(&server),
                     Arc::clone(endpoint),
                     check.clone(),
                     Rc::clone(&settings),
-                ));
+                )));
             }
         }
         checked = endpoints;

@@ -12,13 +12,13 @@ use h2::client::{Builder, SendRequest};
 use http::header::{CONTENT_LENGTH, TE};
 use http::{Request, Response};
 use hyper::body::Body;
-use tokio::task::spawn_local;
 
 use super::body::UpstreamBody;
 use super::frames::{Observed, Peer};
 use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use super::{BUFFER_SIZE, sharing};
+use crate::boxed::spawn_local;
 use crate::http::body::RequestBody;
 use crate::http::headers;
 use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, MIN_STREAM_WINDOW, Receiver};

@@ -8,10 +8,10 @@ use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::uri::PathAndQuery;
 use http::{Response, StatusCode};
 use hyper::body::Body;
-use tokio::task::spawn_local;
 
 use super::connect::Connection;
 use super::pool::InFlight;
+use crate::boxed::spawn_local;
 use crate::http::body::{AbortReason, ContinueGate, Progress};
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;

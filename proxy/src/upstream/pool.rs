@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use tokio::sync::{Mutex, Semaphore};
-use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
@@ -21,6 +20,7 @@ use super::endpoint::Endpoint;
 use super::group::Server;
 use super::login::{Credentials, Login, Logins};
 use super::sharing::{Demand, MAX_SAFE_HEADER_LIST, Scope};
+use crate::boxed::spawn_local;
 use crate::config::UpstreamProtocol;
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;

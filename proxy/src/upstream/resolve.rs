@@ -31,14 +31,14 @@ pub(super) fn follow_names(upstreams: &ServerGroups, tasks: &mut JoinSet<()>) {
         if let Some(name) = addresses.dns_name() {
             let key = (name, interval.max(MIN_INTERVAL));
             names.entry(key).or_default().push(Arc::clone(addresses));
-            tasks.spawn_local(look_up_when_wanted(Arc::clone(addresses)));
+            tasks.spawn_local(crate::boxed::task(look_up_when_wanted(Arc::clone(addresses))));
         }
     }
     for ((name, interval), servers) in names {
         let name = name.to_owned();
-        tasks.spawn_local(async move {
+        tasks.spawn_local(crate::boxed::task(async move {
             tokio::join!(follow(&name, &servers, interval), retry_standby(&servers, interval));
-        });
+        }));
     }
 }
 

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, spawn_local};
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -17,6 +17,7 @@ use super::endpoint::Rank;
 use super::group::{Member, Server};
 use super::pool::Pool;
 use super::restart::RestartQueue;
+use crate::boxed::spawn_local;
 use crate::config::Balance;
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;

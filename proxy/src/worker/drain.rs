@@ -85,13 +85,13 @@ impl Worker {
                 let listener = Arc::clone(socket);
                 let stop = shutdown.clone();
                 let worker = Rc::clone(self);
-                accepting.spawn_local(worker.accept_all(
+                accepting.spawn_local(crate::boxed::task(worker.accept_all(
                     Rc::default(),
                     listener,
                     *kind,
                     stop,
                     guard.clone(),
-                ));
+                )));
             }
             drop(guard);
             has_timed_out = timeout_at(deadline, all_closed.recv()).await.is_err();

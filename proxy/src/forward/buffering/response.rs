@@ -13,8 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use hyper::body::{Frame, SizeHint};
-use tokio::task::{JoinHandle, spawn_local};
+use tokio::task::JoinHandle;
 
+use crate::boxed::spawn_local;
 use crate::forward::Forwarder;
 use crate::http::body::{BodyError, StallTimer};
 use crate::pace::MIN_CHUNK;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::oneshot;
-use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::BodyError;
 use super::replay::{Recording, Replay};
 use super::stall::StallTimer;
+use crate::boxed::spawn_local;
 use crate::http::headers::IdentityHeaders;
 
 /// How long the rest of a body that is no longer needed is read and discarded at most.

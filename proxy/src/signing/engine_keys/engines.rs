@@ -19,13 +19,13 @@ use keycore_wire::{
     DeviceStatus, MonitoringReport, Operation, RefusalCode, Signature, SpkiSha256, StoreStatus,
     TlsSign, TlsSignTimed,
 };
-use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
 use super::blocking_pool::BlockingPool;
 use super::members::Membership;
 use super::probes::LastSignature;
 use super::settings;
+use crate::boxed::spawn_local;
 use crate::signing::keys::{SignerStatus, SigningCounts, TicketSecretError};
 use crate::signing::{EngineTime, in_progress};
 use crate::throttle::Throttle;

@@ -46,10 +46,10 @@ pub(crate) fn check_once(
         let mut tasks = JoinSet::new();
         for (subject, server) in servers {
             let failure = first_failure(server, Rc::clone(&settings));
-            tasks.spawn_local(async move {
+            tasks.spawn_local(crate::boxed::task(async move {
                 let reason = failure.await?;
                 Some(finding(&subject, format!("fails its health check: {reason}")))
-            });
+            }));
         }
         tasks.join_all().await
     });
@@ -73,7 +73,9 @@ async fn first_failure(server: Arc<Server>, settings: Rc<Settings>) -> Option<Ch
         let server = Arc::clone(&server);
         let settings = Rc::clone(&settings);
         let check = check.clone();
-        tasks.spawn_local(async move { run(&server, &endpoint, &check, &settings).await.err() });
+        tasks.spawn_local(crate::boxed::task(async move {
+            run(&server, &endpoint, &check, &settings).await.err()
+        }));
     }
     let failures: Vec<_> = tasks.join_all().await.into_iter().collect::<Option<_>>()?;
     // The server may not listen on the name's other address family.
