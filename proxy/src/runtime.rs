@@ -12,10 +12,6 @@ use tokio::runtime::{Builder, Runtime};
 /// How long an idle blocking thread stays.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// The I/O events that are handled together. With more, a request's state would leave the
-/// processor's cache between its steps. The kernel keeps the others in order.
-const MAX_EVENTS: usize = 30;
-
 /// The number of tasks that such a runtime always has.
 pub(crate) const OWN_TASKS: usize = 1;
 
@@ -23,7 +19,6 @@ pub(crate) const OWN_TASKS: usize = 1;
 pub(crate) fn new(thread_name: &str) -> io::Result<Runtime> {
     let runtime = Builder::new_current_thread()
         .enable_all()
-        .max_io_events_per_tick(MAX_EVENTS)
         .thread_name(thread_name)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()?;

@@ -45,6 +45,15 @@ use crate::http::body::RequestBody;
 use crate::http::headers::{ForwardedHeaders, content_length, has, loops};
 use crate::http::upstream_error::UpstreamError;
 
+/// The most requests that wait for their connections' tasks. The state of more would leave the
+/// processor's cache meanwhile, so their own tasks do the I/O.
+const MAX_BATCH: usize = 32;
+
+thread_local! {
+    /// Each request that waits for its connection's task holds a clone.
+    static BATCH: Rc<()> = Rc::new(());
+}
+
 /// The handle for sending requests. Dropping it aborts a direct exchange.
 pub(super) struct Http1 {
     shared: Rc<RefCell<Shared>>,
@@ -57,6 +66,7 @@ pub(super) struct Http1 {
 struct Shared {
     state: State,
     exchange: Exchange,
+    batch: Option<Rc<()>>,
     /// The result of `exchange`, until the request's task takes it.
     response: Option<Result<(Head, BytesMut), Box<NoResponse>>>,
     /// Set from the end of a direct response until the next request is written.
@@ -94,6 +104,7 @@ impl Http1 {
         let shared = Rc::new(RefCell::new(Shared {
             state: State::Direct(Resettable::new(stream, tracker.clone())),
             exchange: Exchange::default(),
+            batch: None,
             response: None,
             ending: None,
             reader: Waker::noop().clone(),
@@ -148,9 +159,18 @@ impl Http1 {
             return Box::pin(self.send_with_hyper(request)).await.map(Box::new);
         }
         self.reclaim();
-        self.shared.borrow_mut().queue(request, forwarded);
+        let mut is_delegated = self.shared.borrow_mut().queue(request, forwarded);
         poll_fn(|cx| {
             let mut shared = self.shared.borrow_mut();
+            if !is_delegated {
+                shared.reader = Waker::noop().clone();
+                shared.drive(cx);
+                // An upload may outlast its response.
+                is_delegated = shared.exchange.is_uploading();
+                if is_delegated {
+                    shared.task.wake_by_ref();
+                }
+            }
             let Some(result) = shared.response.take() else {
                 shared.reader.clone_from(cx.waker());
                 return Poll::Pending;
@@ -266,21 +286,10 @@ impl Shared {
     /// Drives the current exchange, or closes an idle stream when the server does.
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         self.task.clone_from(cx.waker());
-        if self.exchange.is_queued() {
-            self.begin();
-        }
+        self.batch = None;
+        self.drive(cx);
         let result = match &mut self.state {
-            State::Direct(stream) => {
-                match self.exchange.poll(cx, stream) {
-                    Poll::Ready(Ok(head)) => self.deliver(Ok(head)),
-                    Poll::Ready(Err(error)) => self.abort(error),
-                    Poll::Pending => self.settle(),
-                }
-                if matches!(self.state, State::Direct(_)) {
-                    return Poll::Pending;
-                }
-                Ok(())
-            }
+            State::Direct(_) => return Poll::Pending,
             State::Lent(connection) => ready!(Pin::new(&mut **connection).poll(cx)),
             State::Upgradable(connection) => ready!(connection.as_mut().poll(cx)),
             State::Closed => Ok(()),
@@ -289,16 +298,32 @@ impl Shared {
         Poll::Ready(result)
     }
 
+    /// Accepts a direct request. Returns whether the connection's task will drive it.
     fn queue(
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
-    ) {
+    ) -> bool {
         self.response = None;
         self.exchange.queue(request, forwarded);
-        match self.state {
-            State::Closed => self.abort(UpstreamError::Closed),
-            _ => self.task.wake_by_ref(),
+        if matches!(self.state, State::Closed) {
+            self.abort(UpstreamError::Closed);
+            return false;
+        }
+        self.batch = Some(BATCH.with(Rc::clone)).filter(|it| Rc::strong_count(it) <= 1 + MAX_BATCH);
+        self.batch.as_ref().inspect(|_| self.task.wake_by_ref()).is_some()
+    }
+
+    /// Does the I/O of a direct exchange, up to the head of the response and the end of the upload.
+    fn drive(&mut self, cx: &mut Context<'_>) {
+        if self.exchange.is_queued() {
+            self.begin();
+        }
+        let State::Direct(stream) = &mut self.state else { return };
+        match self.exchange.poll(cx, stream) {
+            Poll::Ready(Ok(head)) => self.deliver(Ok(head)),
+            Poll::Ready(Err(error)) => self.abort(error),
+            Poll::Pending => self.settle(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! A direct exchange, as far as the connection's task does it: up to the head of the response.
+//! A direct exchange, without the body of its response.
 
 use std::cell::Cell;
 use std::mem::{self, MaybeUninit};

@@ -26,6 +26,12 @@ fn run<T>(test: impl Future<Output = T>) -> T {
     LocalSet::new().block_on(&runtime.enable_all().start_paused(true).build().unwrap(), test)
 }
 
+/// Like [`run`], on a worker whose batch is full.
+fn run_unbatched<T>(test: impl Future<Output = T>) -> T {
+    let _waiting: [_; MAX_BATCH] = std::array::from_fn(|_| BATCH.with(Rc::clone));
+    run(test)
+}
+
 async fn settle() {
     for _ in 0..2 {
         sleep(Duration::from_millis(1)).await;
@@ -200,6 +206,7 @@ fn direct_exchanges_agree_with_hyper() {
         let [direct, hyper] = [false, true]
             .map(|uses_hyper| run(outcome(uses_hyper, method, target, &response, piece)));
         reused.update(|count| count + usize::from(direct.is_reusable));
+        prop_assert_eq!(&direct, &run_unbatched(outcome(false, method, target, &response, piece)));
         prop_assert_eq!(direct, hyper, "{:?}", String::from_utf8_lossy(&response));
         Ok(())
     };
@@ -299,5 +306,28 @@ fn unrequested_bytes_close_an_idle_connection() {
         assert_eq!(server.read(&mut [0]).await.unwrap_or(0), 0, "the proxy closes");
         assert!(connection.is_closed());
         assert!(connection.send(request("POST", "/"), None).await.err().unwrap().unsent.is_some());
+    });
+}
+
+/// A worker that saw only some of its I/O events would take these bytes for responses.
+#[test]
+fn unrequested_bytes_answer_no_request_of_a_burst() {
+    LocalSet::new().block_on(&crate::runtime::new("test").unwrap(), async {
+        let mut idle = Vec::new();
+        for _ in 0..150 {
+            let (mut connection, server) = connect(false);
+            let served = serve(server, OK.to_vec(), 1000);
+            connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
+            idle.push((connection, served.await.unwrap().1));
+        }
+        for (_, server) in &idle {
+            server.try_write(OK).unwrap();
+        }
+        tokio::task::yield_now().await;
+        for (connection, _) in idle.iter_mut().rev() {
+            assert!(
+                connection.send(request("GET", "/"), None).await.err().unwrap().unsent.is_some()
+            );
+        }
     });
 }

@@ -110,6 +110,7 @@ fn direct_uploads_agree_with_hyper() {
     let compare = |(chunks, course): (Vec<_>, Course)| {
         let [direct, hyper] =
             [false, true].map(|uses_hyper| run(upload(uses_hyper, chunks.clone(), course)));
+        prop_assert_eq!(&direct, &run_unbatched(upload(false, chunks, course)));
         prop_assert_ne!(&direct.1, &Err(true), "a POST is never sent twice");
         prop_assert_eq!(direct.2, matches!(course, ReadThenRespond | RespondThenRead));
         prop_assert_eq!((direct.0, direct.1), (hyper.0, hyper.1));
