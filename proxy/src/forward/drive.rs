@@ -264,7 +264,10 @@ where
                 let now = Instant::now();
                 drain_deadline = now.checked_add(limits.drain);
                 let mut next = limits.idle_end(client, now);
-                if next <= now {
+                if client.connection.protocol == Protocol::Http1 {
+                    // A request may have arrived since the runtime last polled for I/O.
+                    next = next.max(now + Duration::from_millis(1));
+                } else {
                     closing = true;
                     close(connection.as_mut());
                     next = now + GRACE_PERIOD.min(limits.drain);
