@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use crate::chain::{self, Chain, ChainError, Head};
+use crate::chain::{Chain, ChainError, Head};
 use crate::checkpoint;
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::file::{
@@ -93,7 +93,9 @@ pub(super) fn scan(
     };
     if let Err(error) = scanned.extend(&bytes[HEADER_LEN as usize..]) {
         let rest = &bytes[scanned.end..];
-        if !is_torn(error, rest) || salvage::has_later_record(rest) {
+        // A valid hash means that the write was complete.
+        let is_complete = matches!(error, ChainError::Undecodable | ChainError::Sequence(_));
+        if is_complete || salvage::has_later_record(rest) {
             return damaged(scanned.end as u64, format!("record {}: {error}", scanned.chain.next));
         }
         scanned.torn = rest.to_vec();
@@ -107,7 +109,15 @@ pub(super) fn scan_past_damage(
     replica: u16,
     first: u64,
 ) -> Result<Option<ScannedSegment>, OpenError> {
-    let strict = scan(path, replica, first);
+    skip_damage(path, first, scan(path, replica, first))
+}
+
+/// Continues a `strict` scan that has stopped before the last intact record.
+fn skip_damage(
+    path: &Path,
+    first: u64,
+    strict: Result<Option<ScannedSegment>, OpenError>,
+) -> Result<Option<ScannedSegment>, OpenError> {
     let offset = match &strict {
         Err(OpenError::Damaged { offset, .. }) => *offset,
         Ok(Some(scanned)) if !scanned.torn.is_empty() => scanned.end as u64,
@@ -143,10 +153,8 @@ pub(super) fn scan_past_damaged_records(
     first: u64,
 ) -> Result<Option<ScannedSegment>, OpenError> {
     match scan(path, replica, first) {
-        Err(OpenError::Damaged { offset: HEADER_LEN.., .. }) => {
-            scan_past_damage(path, replica, first)
-        }
-        scanned => scanned,
+        wrong_header @ Err(OpenError::Damaged { offset: ..HEADER_LEN, .. }) => wrong_header,
+        strict => skip_damage(path, first, strict),
     }
 }
 
@@ -214,26 +222,6 @@ impl RecoveredHeads {
     pub(super) fn get(&self, sequence: u64) -> Option<Head> {
         self.heads.get(usize::try_from(sequence.checked_sub(self.first)?).ok()?).copied()
     }
-}
-
-/// Whether `rest`, which does not start with the next record, can be a torn write. In a torn write,
-/// no record chains to its predecessor. If one does, a record in the middle of the log was
-/// modified.
-fn is_torn(error: ChainError, rest: &[u8]) -> bool {
-    let (mut offset, mut previous) = match (error, chain::parse(rest)) {
-        // A valid hash means that the write was complete.
-        (ChainError::Undecodable | ChainError::Sequence(_), _) => return false,
-        (_, Err(_)) => return true,
-        (_, Ok((body, head))) => (body.len() + chain::OVERHEAD, head),
-    };
-    while let Some(Ok((body, head))) = rest.get(offset..).map(chain::parse) {
-        if previous.after(body) == head {
-            return false;
-        }
-        offset += body.len() + chain::OVERHEAD;
-        previous = head;
-    }
-    true
 }
 
 /// Moves the torn tail to a separate file, so that nothing is lost if it was misjudged.

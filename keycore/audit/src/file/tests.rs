@@ -176,6 +176,27 @@ fn a_hole_cuts_off_no_later_record_even_before_a_torn_tail() {
 }
 
 #[test]
+fn a_damaged_second_last_hash_does_not_cut_off_the_last_record() {
+    let dir = tempfile::tempdir().unwrap();
+    let (chain, sink, _) = open(dir.path(), 0).unwrap();
+    let mut log = Log::new(chain, Box::new(sink));
+    let mut ends = Vec::new();
+    for _ in 0..3 {
+        log.append(&entry("record")).unwrap();
+        log.sync().unwrap();
+        ends.push(fs::read(&segments(dir.path())[0]).unwrap().len());
+    }
+    drop(log);
+    let last = segments(dir.path()).pop().unwrap();
+    let mut bytes = fs::read(&last).unwrap();
+    bytes[ends[1] - 1] ^= 1;
+    fs::write(&last, &bytes).unwrap();
+    assert_eq!(inspect_past_damage(dir.path(), 0, None).unwrap().last, 3);
+    assert_eq!(open_past_damage(dir.path(), 0).unwrap().0.next, 4);
+    assert_eq!(fs::read(&last).unwrap(), bytes);
+}
+
+#[test]
 fn a_failed_write_is_overwritten() {
     let dir = write_log(2);
     let (mut log, _) = open_small(dir.path());
