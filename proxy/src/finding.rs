@@ -50,6 +50,7 @@ labels! {
         Stale = "stale",
         StaleFile = "stale-file",
         NoIntermediates = "no-intermediates",
+        NotStapled = "not-stapled",
         ServerFailing = "server-failing",
         RequestsFailing = "requests-failing",
         RenewalFailing = "renewal-failing",
@@ -105,6 +106,7 @@ impl Kind {
             Self::NoIntermediates => {
                 "install the leaf with its own intermediates; if it needs none, alone, and restart"
             }
+            Self::NotStapled => "fetch a current response into the site's `ocsp` file",
             Self::ServerFailing => {
                 "check the application and its address, and any health-check and health-host"
             }

@@ -4,7 +4,7 @@ mod certificates;
 mod shared_resources;
 mod start_error;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ pub use start_error::StartError;
 use crate::acme::AcmePlan;
 use crate::certs::directory::{CertificateDirectory, Survey};
 use crate::certs::files::CertificateFiles;
-use crate::certs::health::{CurrentHealth, Dependency, Expiry, Health, KnownKeys};
-use crate::certs::ocsp::Staple;
+use crate::certs::health::{CurrentHealth, Dependency, Expiry, Health, KnownKeys, Problem};
+use crate::certs::ocsp::{self, Staple};
 use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
@@ -140,7 +140,7 @@ impl Generation {
         });
         let outgoing = self.dependencies.iter();
         let outgoing = outgoing.filter_map(|(table, it)| Some((&**table, it.problem(now)?)));
-        let other = client_auth.chain(directories).chain(outgoing);
+        let other = client_auth.chain(directories).chain(outgoing).chain(self.ocsp_problems(now));
         let mut health = Health::new(self.all_certificates(), other, keys, now);
         if let Some(survey) = self.survey() {
             let in_cluster = self.directories().filter(|(_, directory)| directory.path().is_none());
@@ -150,6 +150,26 @@ impl Generation {
             });
         }
         self.health.set(health);
+    }
+
+    fn ocsp_problems(&self, now: OffsetDateTime) -> Vec<(&str, Problem)> {
+        let responses: HashMap<_, _> =
+            self.staples.iter().map(|it| (&it.site, &it.responses[..])).collect();
+        let mut all = Vec::new();
+        for (name, SiteCertificates { served, .. }) in &self.site_certificates {
+            let responses = responses.get(name).copied().unwrap_or_default();
+            for it in served.iter().map(|it| &it.certificate) {
+                let problems = ocsp::problems(
+                    responses,
+                    &it.certified_key.cert,
+                    &it.defects,
+                    served.len(),
+                    now,
+                );
+                all.extend(problems.into_iter().map(|problem| (&**name, problem)));
+            }
+        }
+        all
     }
 
     /// Whether the state of the cluster's sites has changed since the health was evaluated.

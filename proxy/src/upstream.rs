@@ -20,6 +20,7 @@ mod frames;
 mod framing;
 mod group;
 mod groups;
+mod handshake_probe;
 mod head;
 mod health;
 mod http1;
@@ -67,6 +68,7 @@ pub(crate) use executor::Executor;
 pub use frames::fuzz::UPSTREAM_FRAMES;
 pub use group::ServerGroup;
 pub(crate) use groups::{EndpointMap, SavedServers, ServerGroups};
+pub(crate) use handshake_probe::HandshakeWatch;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use http1::fuzz::UPSTREAM_RESPONSE;
 pub(crate) use lease::{Interruption, Lease};

@@ -1,5 +1,6 @@
 //! On-demand certificate lookup by SNI name, in a directory of PEM files or in the cluster.
 
+mod absent;
 mod cluster;
 mod sample;
 mod survey;
@@ -27,6 +28,7 @@ use crate::signing::SharedObjects;
 use crate::signing::keys::KeySource;
 use crate::throttle::SharedBucket;
 use crate::throttle::Throttle;
+pub(crate) use absent::empty_directory;
 use cluster::Cluster;
 pub(crate) use survey::Survey;
 
@@ -108,6 +110,8 @@ pub(crate) struct CertificateDirectory {
     earliest_expiry: Mutex<Option<(OffsetDateTime, Duration)>>,
     /// Held while files are read for [`Self::sample`].
     sampling: Arc<tokio::sync::Mutex<()>>,
+    /// Names that were served, and whose file a later lookup did not find.
+    removed: Mutex<Vec<HostPattern>>,
 }
 
 /// One shard of the caches.
@@ -162,6 +166,7 @@ impl CertificateDirectory {
             log_throttle: Throttle::with_burst(LOG_BURST, Duration::from_secs(1)),
             earliest_expiry: Mutex::default(),
             sampling: Arc::default(),
+            removed: Mutex::default(),
         }
     }
 
@@ -308,6 +313,10 @@ impl CertificateDirectory {
                     );
                 }
                 Ok(Some(previous))
+            }
+            (Ok(None), Some(_)) => {
+                self.record_removal(host);
+                Ok(None)
             }
             (outcome, _) => outcome,
         };

@@ -11,9 +11,7 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
-use crate::certs::health::{
-    Defects, Dependency, KeyState, KnownKeys, Problem, Validity, is_issued_by,
-};
+use crate::certs::health::{Defects, Dependency, KeyState, KnownKeys, Problem, Validity};
 use crate::certs::retained::RetainedChain;
 use crate::config::HostPattern;
 use crate::file_loader::FileLoader;
@@ -199,18 +197,15 @@ impl LoadedCertificate {
         Ok(loaded)
     }
 
-    /// Returns a copy whose unrelated CAs count as superfluous, if `previous` has the same issuer
-    /// and has needed no intermediate.
+    /// Returns a copy whose unrelated CAs are judged by the chain of `previous`, if it has any.
     pub(crate) fn with_trust_from(&self, previous: &Self) -> Option<Self> {
-        self.defects.wrong_issuer.as_ref().filter(|_| !self.defects.is_issuer_trusted)?;
-        let leaf = parse(self.certified_key.cert.first()?).ok()?;
-        let mut chain = previous.certified_key.cert.iter().filter_map(|der| parse(der).ok());
-        let old = chain.next()?;
-        let is_trusted = old.issuer().as_raw() == leaf.issuer().as_raw()
-            && (previous.defects.wrong_issuer.is_none() || previous.defects.is_issuer_trusted)
-            && chain.all(|it| !is_issued_by(&old, &it) || is_issued_by(&it, &it));
-        let mut copy = is_trusted.then(|| self.clone())?;
-        copy.defects.is_issuer_trusted = true;
+        let has_worked =
+            previous.defects.wrong_issuer.is_none() || previous.defects.is_issuer_trusted;
+        let mut copy = (self.defects.is_ambiguous() && has_worked).then(|| self.clone())?;
+        let [new, old] = [self, previous].map(|it| {
+            Vec::from_iter(it.certified_key.cert.iter().filter_map(|der| parse(der).ok()))
+        });
+        copy.defects.compare(&new, &old);
         Some(copy)
     }
 
@@ -269,7 +264,8 @@ impl LoadedCertificate {
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> + use<'_> {
-        let issuers = self.expiring_issuers.iter().filter_map(move |issuer| issuer.problem(now));
+        let issuers =
+            self.expiring_issuers.iter().filter_map(move |issuer| issuer.chain_problem(now));
         self.validity.problems(&self.key_state(keys), now).chain(issuers)
     }
 

@@ -62,6 +62,13 @@ pub(crate) enum Problem {
     DependencyExpired(Arc<str>),
     /// A [`Dependency`] expires soon, or has expired without failing the site's handshakes.
     DependencyExpires(Arc<str>),
+    /// The same for a root or cross-signature in a chain, which clients may not need.
+    UpperCaExpires(Arc<str>),
+    /// A directory has lost the certificate of a name.
+    Absent(Arc<str>),
+    EmptyDirectory(Arc<str>),
+    /// An OCSP response is configured or required, but not stapled.
+    NotStapled(Arc<str>),
 }
 
 /// A certificate's validity period.
@@ -79,10 +86,19 @@ impl Problem {
     }
 
     pub(crate) fn finding(&self, site: &str) -> Finding {
-        match self.severity() {
+        let finding = match self.severity() {
             0 => Finding::warning(self.kind(), site, self),
             _ => Finding::critical(self.kind(), site, self),
-        }
+        };
+        let remedy = match self {
+            Self::UpperCaExpires(_) => "install the CA's current chain, which may omit it",
+            Self::Absent(_) => {
+                "install the file; after a deliberate removal, run `hsm-proxy reload`"
+            }
+            Self::EmptyDirectory(_) => "add a file HOST.pem, or remove the site",
+            _ => finding.remedy,
+        };
+        Finding { remedy, ..finding }
     }
 
     /// The impact on clients; 0 if they notice nothing.
@@ -105,6 +121,10 @@ impl Problem {
             | Self::NoRevocationList
             | Self::KeyExpires(_)
             | Self::ExpiresSoon(_)
+            | Self::UpperCaExpires(_)
+            | Self::Absent(_)
+            | Self::EmptyDirectory(_)
+            | Self::NotStapled(_)
             | Self::DependencyExpires(_) => 0,
         }
     }
@@ -125,12 +145,15 @@ impl Problem {
             Self::Expired(_) | Self::DependencyExpired(_) => Kind::Expired,
             Self::NotYetValid(_) => Kind::NotYetValid,
             Self::NameMismatch(..) => Kind::OtherName,
-            Self::Pending(_) => Kind::NoCertificate,
+            Self::Pending(_) | Self::Absent(_) | Self::EmptyDirectory(_) => Kind::NoCertificate,
+            Self::NotStapled(_) => Kind::NotStapled,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
             Self::File(_) | Self::Lookup(_) | Self::NoRevocationList => Kind::UnusableFile,
             Self::KeyExpires(_) => Kind::KeyEnds,
-            Self::ExpiresSoon(_) | Self::DependencyExpires(_) => Kind::ExpiresSoon,
+            Self::ExpiresSoon(_) | Self::DependencyExpires(_) | Self::UpperCaExpires(_) => {
+                Kind::ExpiresSoon
+            }
         }
     }
 
@@ -142,6 +165,8 @@ impl Problem {
             Self::DependencyExpired(text)
             | Self::BrokenChain(text)
             | Self::Lookup(text)
+            | Self::Absent(text)
+            | Self::UpperCaExpires(text)
             | Self::DependencyExpires(text)
             | Self::File(FileProblem { reason: text, .. }) => (self.kind(), Arc::clone(text)),
             problem => (problem.kind(), Arc::default()),
@@ -157,6 +182,10 @@ impl fmt::Display for Problem {
             | Self::BrokenChain(reason)
             | Self::NoIntermediates(reason)
             | Self::Lookup(reason)
+            | Self::Absent(reason)
+            | Self::EmptyDirectory(reason)
+            | Self::NotStapled(reason)
+            | Self::UpperCaExpires(reason)
             | Self::File(FileProblem { reason, .. })
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),

@@ -18,6 +18,7 @@ use time::OffsetDateTime;
 use x509_parser::prelude::X509Certificate;
 
 use crate::certs::chain::{Chain, parse};
+use crate::certs::health::{Defects, Problem};
 use crate::certs::selection::Certificates;
 use crate::config::SiteSettings;
 use crate::file_io;
@@ -153,6 +154,9 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(der)
 }
 
+/// A configured file, and its content.
+pub(crate) type LoadedResponse = (PathBuf, Result<Arc<OcspResponse>, OcspError>);
+
 /// The OCSP responses of a site.
 #[derive(Debug)]
 pub(crate) struct Staple {
@@ -162,11 +166,12 @@ pub(crate) struct Staple {
     pub(crate) until: Option<SystemTime>,
     /// The earliest time at which a response that is not yet valid becomes valid.
     recheck_at: Option<OffsetDateTime>,
+    pub(crate) responses: Vec<LoadedResponse>,
 }
 
 impl Staple {
     /// Loads the site's responses and staples them to its certificates. Invalid responses are
-    /// logged and skipped. Returns `None` if the site has none configured.
+    /// skipped. Returns `None` if the site has none configured.
     pub(crate) fn load(
         site: &SiteSettings,
         certificates: &mut Certificates,
@@ -176,10 +181,11 @@ impl Staple {
         let mut until = None;
         let mut recheck_at = None;
         let mut all_stapled = true;
+        let mut responses = Vec::new();
         for path in &site.ocsp {
             let response =
                 files.load(path, read, |der| OcspResponse::parse(path, der).map(Arc::new));
-            let stapled = response.map_err(Some).and_then(|response| {
+            let stapled = response.as_ref().map_err(|_| None).and_then(|response| {
                 let valid_until = |key: &CertifiedKey| response.valid_until(&key.cert, path, now);
                 certificates.staple(
                     response.der(),
@@ -194,22 +200,20 @@ impl Staple {
                 }
                 Err(error) => {
                     all_stapled = false;
-                    if let Some(error) = error {
-                        if let OcspError::TooEarly { from, .. } = error {
-                            let from = from - MAX_CLOCK_SKEW;
-                            recheck_at = Some(
-                                recheck_at
-                                    .map_or(from, |earliest: OffsetDateTime| earliest.min(from)),
-                            );
-                        }
-                        tracing::warn!(site = site.name(), %error, "an OCSP response is not \
-                            stapled");
+                    if let Some(OcspError::TooEarly { from, .. }) = error {
+                        recheck_at = recheck_at.into_iter().chain([from - MAX_CLOCK_SKEW]).min();
                     }
                 }
             }
+            responses.push((path.clone(), response));
         }
         let until = until.filter(|_| all_stapled);
-        (!site.ocsp.is_empty()).then(|| Self { site: site.name().into(), until, recheck_at })
+        (!site.ocsp.is_empty()).then(|| Self {
+            site: site.name().into(),
+            until,
+            recheck_at,
+            responses,
+        })
     }
 
     /// Whether a response that is not stapled may be valid by now.
@@ -219,39 +223,40 @@ impl Staple {
     }
 }
 
-/// Returns one line for each response that won't be stapled to this chain, and one if a Must-Staple
-/// certificate has no valid response.
-pub(crate) fn inspect(site: &SiteSettings, chain: &Chain, now: OffsetDateTime) -> Vec<String> {
-    let mut problems = Vec::new();
-    let mut has_valid = false;
-    let has_multiple_certificates = site.cert.files().len() > 1;
-    for path in &site.ocsp {
-        let checked = OcspResponse::load(path)
-            .and_then(|response| response.valid_until(chain.certificates(), path, now).map(drop));
-        match checked {
-            Ok(()) => has_valid = true,
-            Err(error) if has_multiple_certificates && error.is_for_other_certificate() => {}
-            Err(error) => problems.push(format!("not stapled: {error}")),
-        }
-    }
-    if !has_valid && must_staple(chain) {
-        problems.push(
-            "the certificate demands a stapled OCSP response (RFC 7633), and there is none: \
-             clients may refuse it"
-                .to_owned(),
-        );
-    }
-    problems
+/// Reads a site's responses, and returns their [`problems`].
+pub(crate) fn inspect(site: &SiteSettings, chain: &Chain, now: OffsetDateTime) -> Vec<Problem> {
+    let load = |path: &PathBuf| (path.clone(), OcspResponse::load(path).map(Arc::new));
+    let responses: Vec<_> = site.ocsp.iter().map(load).collect();
+    problems(&responses, chain.certificates(), &chain.defects, site.cert.files().len(), now)
 }
 
-/// Whether the certificate requires a stapled response: the feature `status_request` of RFC 7633.
-fn must_staple(chain: &Chain) -> bool {
-    const TLS_FEATURE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 0x18];
-    const STATUS_REQUEST: [u8; 5] = [0x30, 3, 2, 1, 5];
-    let Ok(leaf) = parse(chain.leaf()) else { return false };
-    leaf.extensions().iter().any(|extension| {
-        extension.oid.as_bytes() == TLS_FEATURE && extension.value.starts_with(&STATUS_REQUEST)
-    })
+/// Returns a problem for each response that is not stapled to `chain`, and one if a Must-Staple
+/// certificate has no valid response. The site has `chain_count` certificates.
+pub(crate) fn problems(
+    responses: &[LoadedResponse],
+    chain: &[CertificateDer<'_>],
+    defects: &Defects,
+    chain_count: usize,
+    now: OffsetDateTime,
+) -> Vec<Problem> {
+    let not_stapled =
+        |error: &OcspError| Problem::NotStapled(format!("not stapled: {error}").into());
+    let mut problems = Vec::new();
+    let mut has_valid = false;
+    for (path, response) in responses {
+        match response.as_ref().map(|it| it.valid_until(chain, path, now)) {
+            Ok(Ok(_)) => has_valid = true,
+            Ok(Err(error)) if chain_count > 1 && error.is_for_other_certificate() => {}
+            Ok(Err(error)) => problems.push(not_stapled(&error)),
+            Err(error) => problems.push(not_stapled(error)),
+        }
+    }
+    if !has_valid && defects.must_staple {
+        let text = "the certificate demands a stapled OCSP response (RFC 7633), and there is none: \
+                    clients may refuse it";
+        problems.push(Problem::NotStapled(text.into()));
+    }
+    problems
 }
 
 impl OcspError {

@@ -273,7 +273,7 @@ fn check_certificate(
     if !site.cert.is_acme() && !chain.defects.is_leaf_misplaced {
         uncovered_site_hosts(chain.names(), site).iter().for_each(|problem| report.add(problem));
     }
-    report.warnings.extend(ocsp::inspect(site, &chain, now));
+    ocsp::inspect(site, &chain, now).iter().for_each(|problem| report.add(problem));
     report.warnings.extend(ml_dsa_warning(config, site, &chain, path).map(str::to_owned));
     check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
     report

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
 use super::endpoint::{Endpoint, Rank, SavedEndpoint, hash};
+use super::handshake_probe::ProbeState;
 use super::health::{Health, HealthPolicy, ServerState};
 use super::lookup::{LookupResult, is_no_such_name, lookup};
 use super::restart::Outage;
@@ -43,6 +44,7 @@ pub(crate) struct Addresses {
     /// Notified to look up the name ahead of its schedule, because its addresses may be outdated.
     pub(super) lookup_wanted: Notify,
     pub(super) outage: Outage,
+    pub(super) probe: ProbeState,
     /// The position at which [`Self::connect_any`] starts next.
     turn: AtomicUsize,
 }
@@ -76,6 +78,7 @@ impl Addresses {
             missing_since: Mutex::new(None),
             lookup_wanted: Notify::new(),
             outage: Outage::default(),
+            probe: ProbeState::default(),
             turn: AtomicUsize::new(0),
         }
     }
@@ -193,7 +196,7 @@ impl Addresses {
             Some(it) if it.health.is_down() => "it has not passed its health check",
             Some(_) => "its last request failed",
             None if self.has_lookup_failed() => "its name does not resolve",
-            None if self.reported_state().is_up() => return None,
+            None if self.reported_state().is_up() => return self.probe.failure(),
             None => "it has no working address",
         };
         Some(reason.to_owned())

@@ -1,13 +1,15 @@
 //! Relays a connection to another server without TLS termination.
 
+use std::cell::Cell;
 use std::future::pending;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Worker, WorkerGeneration};
 use crate::forward::relay::{Cause, Ending, Relay, Transferred, close_after_delivery};
@@ -16,7 +18,7 @@ use crate::metrics::PassthroughResult;
 use crate::observe::access_log::{RelayEntry, RelayKind};
 use crate::peers::proxy_protocol::{Endpoints, encode_header};
 use crate::sites::passthrough::Passthrough;
-use crate::upstream::Stream;
+use crate::upstream::{HandshakeWatch, Stream};
 
 /// A connection that is about to be passed through.
 pub(super) struct PassthroughConnection {
@@ -81,17 +83,37 @@ impl Worker {
                 return;
             }
         };
-        record.transferred.from_client.set(first_bytes.len() as u64);
+        let hello_len = first_bytes.len() as u64;
+        record.transferred.from_client.set(hello_len);
         record.result = PassthroughResult::Broken;
         drop(first_bytes);
         // The end if the worker exits first.
         record.ending = Some(Ending::by_proxy(Cause::Drain));
         let stall = timeouts.stall;
         let relay = Relay::new(timeouts.idle, stall);
+        let addresses = serving.generation.upstreams.passthrough(&to.to);
+        let watch = Cell::new(addresses.map(|addresses| HandshakeWatch {
+            server: Arc::downgrade(addresses),
+            host: &to.name,
+            sends_proxy_header: to.sends_proxy_header,
+        }));
+        let Transferred { from_client, to_client } = &record.transferred;
+        let report_handshake = || {
+            if let Some(watch) = watch.take() {
+                watch.report(from_client.get() - hello_len, to_client.get());
+            }
+        };
+        let timer = pin!(async {
+            // Boxed, so that an idle connection does not keep its space.
+            Box::pin(sleep(HandshakeWatch::TIMEOUT)).await;
+            report_handshake();
+            pending().await
+        });
         // The connection may outlive many configurations, and needs none of them.
         drop(serving);
         let sides = (&mut client, &mut server);
-        let ending = relay.run(sides, &record.transferred, pending(), |_, _| {}).await;
+        let ending = relay.run(sides, &record.transferred, timer, |_, _| {}).await;
+        report_handshake();
         let ending = record.ending.insert(ending);
         if ending.is_complete() {
             record.result = PassthroughResult::Ok;

@@ -50,13 +50,13 @@ impl CertificateDirectory {
         read.await.unwrap_or_default()
     }
 
-    /// Returns warnings for some of the names that clients have recently requested.
+    /// Returns warnings for some of the names that clients have recently requested. Blocks.
     pub(crate) fn warnings(&self, now: OffsetDateTime) -> Vec<Problem> {
         let broken = self.find_in_use(|host, certificate| {
             let problem = certificate.defects.problem(Side::Server, now)?;
             Some(Problem::Lookup(format!("{host}: {problem}").into()))
         });
-        [self.unusable_files(), broken, self.expiry_warnings(now)].concat()
+        [self.absent_files(), self.unusable_files(), broken, self.expiry_warnings(now)].concat()
     }
 
     fn unusable_files(&self) -> Vec<Problem> {
@@ -87,10 +87,16 @@ impl CertificateDirectory {
                 self.path().is_some()
                     || matches!(
                         problem,
-                        Problem::DependencyExpired(_) | Problem::DependencyExpires(_)
+                        Problem::DependencyExpired(_)
+                            | Problem::DependencyExpires(_)
+                            | Problem::UpperCaExpires(_)
                     )
             })?;
-            Some(Problem::DependencyExpires(format!("{host}: {problem}").into()))
+            let text = format!("{host}: {problem}").into();
+            Some(match problem {
+                Problem::UpperCaExpires(_) => Problem::UpperCaExpires(text),
+                _ => Problem::DependencyExpires(text),
+            })
         })
     }
 

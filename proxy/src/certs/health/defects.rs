@@ -11,6 +11,10 @@ use x509_parser::public_key::PublicKey;
 use super::{Problem, format_time};
 use crate::signing::Side;
 
+/// The OID of the TLS feature extension, and its value for `status_request` (RFC 7633).
+const TLS_FEATURE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 0x18];
+const STATUS_REQUEST: [u8; 5] = [0x30, 3, 2, 1, 5];
+
 /// The defects of one chain.
 #[derive(Debug, Clone)]
 pub(crate) struct Defects {
@@ -20,6 +24,13 @@ pub(crate) struct Defects {
     pub(in crate::certs) wrong_issuer: Option<Arc<str>>,
     /// Whether clients are known to trust the leaf's issuer, so that those are merely superfluous.
     pub(in crate::certs) is_issuer_trusted: bool,
+    /// Describes a path that ends above the leaf's issuer, beside a CA that does not continue it.
+    /// That CA is either the wrong one, or superfluous.
+    upper_gap: Option<Arc<str>>,
+    /// Whether the previous chain had the intermediate that is missing there.
+    is_gap_proven: bool,
+    /// Whether the leaf requires a stapled OCSP response (RFC 7633).
+    pub(crate) must_staple: bool,
     /// When the leaf's issuer becomes valid, if that is later than for the leaf.
     issuer_valid_from: Option<OffsetDateTime>,
     forbids_signing: bool,
@@ -33,18 +44,59 @@ impl Defects {
         let is_leaf = |it: &X509Certificate<'_>| !it.is_ca() && !is_issued_by(it, it);
         let usage = leaf.key_usage().ok().flatten();
         let purposes = leaf.extended_key_usage().ok().flatten().map(|it| it.value);
-        let purposes = purposes.filter(|it| !it.any);
+
         let valid_from = |it: &X509Certificate<'_>| it.validity().not_before.to_datetime();
         let issuers = others.iter().filter(|other| is_issued_by(leaf, other));
         Self {
             is_leaf_misplaced: leaf.is_ca() && !has_names && others.iter().any(is_leaf),
             wrong_issuer: wrong_issuer(leaf, others).map(Arc::from),
             is_issuer_trusted: false,
+            upper_gap: upper_gap(leaf, others).map(Arc::from),
+            is_gap_proven: false,
+            must_staple: leaf.extensions().iter().any(|it| {
+                it.oid.as_bytes() == TLS_FEATURE && it.value.starts_with(&STATUS_REQUEST)
+            }),
             issuer_valid_from: issuers.map(valid_from).min().filter(|it| *it > valid_from(leaf)),
             forbids_signing: usage.is_some_and(|it| !it.value.digital_signature()),
+            // OpenSSL and rustls don't accept anyExtendedKeyUsage in its place.
             excludes_servers: purposes.is_some_and(|it| !it.server_auth),
-            excludes_clients: purposes.is_some_and(|it| !it.client_auth),
+            excludes_clients: purposes.is_some_and(|it| !it.client_auth && !it.any),
         }
+    }
+
+    /// Whether the chain has a CA that may be either wrong or superfluous.
+    pub(in crate::certs) fn is_ambiguous(&self) -> bool {
+        (self.wrong_issuer.is_some() && !self.is_issuer_trusted) || self.upper_gap.is_some()
+    }
+
+    /// Judges an [ambiguous](Self::is_ambiguous) `chain` by the working one that it replaces.
+    pub(in crate::certs) fn compare(
+        &mut self,
+        chain: &[X509Certificate<'_>],
+        previous: &[X509Certificate<'_>],
+    ) {
+        let ([leaf, others @ ..], [old_leaf, old_others @ ..]) = (chain, previous) else { return };
+        let old_path = path(old_leaf, old_others);
+        let was_sent = |certificate: &X509Certificate<'_>| {
+            let mut intermediates = old_path.iter().filter(|it| !is_issued_by(it, it));
+            intermediates.any(|it| it.validity().is_valid() && is_issued_by(certificate, it))
+        };
+        if self.wrong_issuer.is_none() {
+            self.is_gap_proven = path(leaf, others).last().is_some_and(|top| was_sent(top));
+            return;
+        }
+        let has_same_root =
+            old_path.last().is_some_and(|top| is_same_name(top.issuer(), leaf.issuer()));
+        // Another private CA may issue from its root. A public one never does.
+        let is_known =
+            |name: &X509Name<'_>| old_path.iter().any(|it| is_same_name(it.issuer(), name));
+        let is_other_private_ca = !chain.iter().any(|it| is_known(it.issuer()))
+            && !others.iter().any(|it| is_same_name(it.subject(), leaf.issuer()))
+            && !leaf
+                .extensions()
+                .iter()
+                .any(|it| matches!(it.parsed_extension(), ParsedExtension::SCT(_)));
+        self.is_issuer_trusted = has_same_root || is_other_private_ca;
     }
 
     /// Returns the first defect for a certificate that is presented by `side`.
@@ -63,10 +115,15 @@ impl Defects {
             _ if self.is_issuer_trusted => {
                 return self.wrong_issuer.clone().map(Problem::NoIntermediates);
             }
-            _ => self.wrong_issuer.clone().or_else(|| {
-                let from = format_time(self.issuer_valid_from.filter(|from| now < *from)?);
-                Some(format!("the issuer's certificate is not valid before {from}").into())
-            })?,
+            _ if self.is_gap_proven => self.upper_gap.clone()?,
+            _ => match (&self.wrong_issuer, self.issuer_valid_from.filter(|from| now < *from)) {
+                (Some(reason), _) => Arc::clone(reason),
+                (None, Some(from)) => {
+                    let from = format_time(from);
+                    format!("the issuer's certificate is not valid before {from}").into()
+                }
+                (None, None) => return self.upper_gap.clone().map(Problem::NoIntermediates),
+            },
         };
         Some(Problem::BrokenChain(reason))
     }
@@ -128,5 +185,39 @@ fn wrong_issuer(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> O
         leaf.issuer(),
         index + 2,
         ca.subject()
+    ))
+}
+
+/// Returns the leaf and the certificates that lead on from it, the nearest first.
+fn path<'a, 'b>(
+    leaf: &'a X509Certificate<'b>,
+    others: &'a [X509Certificate<'b>],
+) -> Vec<&'a X509Certificate<'b>> {
+    let mut path = vec![leaf];
+    let mut rest: Vec<_> = others.iter().collect();
+    let mut next = 0;
+    while let Some(&certificate) = path.get(next) {
+        path.extend(rest.extract_if(.., |it| is_issued_by(certificate, it)));
+        next += 1;
+    }
+    path
+}
+
+/// Like [`wrong_issuer`], for the last intermediate that leads on from the leaf.
+fn upper_gap(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Option<String> {
+    if others.len() < 2 {
+        return None;
+    }
+    let path = path(leaf, others);
+    let top = path[1..].last().filter(|_| !path.iter().any(|it| is_issued_by(it, it)))?;
+    let is_related = |other: &X509Certificate<'_>| {
+        path.iter().any(|it| is_same_name(it.issuer(), other.issuer()))
+    };
+    let (number, stray) = (2..).zip(others).find(|(_, it)| it.is_ca() && !is_related(it))?;
+    Some(format!(
+        "\"{}\" was issued by \"{}\", which is not in the file; certificate {number} is \"{}\"",
+        top.subject(),
+        top.issuer(),
+        stray.subject()
     ))
 }

@@ -44,6 +44,14 @@ impl Dependency {
         read.collect()
     }
 
+    /// Like [`Self::problem`], for a certificate in a chain.
+    pub(crate) fn chain_problem(&self, now: OffsetDateTime) -> Option<Problem> {
+        self.problem(now).map(|problem| match problem {
+            Problem::DependencyExpires(text) if !self.is_required => Problem::UpperCaExpires(text),
+            other => other,
+        })
+    }
+
     pub(crate) fn problem(&self, now: OffsetDateTime) -> Option<Problem> {
         let now = now.unix_timestamp();
         let text = self.expiry.warning(now)?.into();

@@ -153,7 +153,11 @@ fn log_message(problem: &Problem) -> &'static str {
         Problem::File(_) | Problem::Lookup(_) => "a file can't be used",
         Problem::Pending(_) => "no certificate yet: clients are refused until one is available",
         Problem::DependencyExpired(_) => "handshakes fail until it is renewed",
-        Problem::DependencyExpires(_) => "a certificate or revocation list needs renewal",
+        Problem::Absent(_) | Problem::EmptyDirectory(_) => "a certificate is missing",
+        Problem::NotStapled(_) => "an OCSP response is not stapled",
+        Problem::DependencyExpires(_) | Problem::UpperCaExpires(_) => {
+            "a certificate or revocation list needs renewal"
+        }
         Problem::NameMismatch(..) => "clients reject the certificate for one of the site's hosts",
         Problem::NoRevocationList => "a revocation list is missing",
         Problem::NoIntermediates(_) => "clients may reject the certificate",

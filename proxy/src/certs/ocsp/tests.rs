@@ -139,16 +139,17 @@ fn must_staple_certificate_without_a_response_is_reported() {
         site.ocsp.clear();
         let problems = inspect(&site, &chain, now);
         assert_eq!(
-            problems.iter().any(|problem| problem.contains("RFC 7633")),
+            problems.iter().any(|problem| problem.to_string().contains("RFC 7633")),
             must_staple,
             "{problems:?}"
         );
         std::fs::write(&file, response(&issued, 7, GOOD, Some("20260103000000Z"))).unwrap();
         site.ocsp = vec![file.clone()];
-        assert_eq!(inspect(&site, &chain, now), Vec::<String>::new());
+        assert_eq!(inspect(&site, &chain, now), []);
         let late = inspect(&site, &chain, datetime!(2026-02-02 00:00 UTC));
         assert!(
-            late[0].starts_with("not stapled: ") && late.len() == 1 + usize::from(must_staple),
+            late[0].to_string().starts_with("not stapled: ")
+                && late.len() == 1 + usize::from(must_staple),
             "{late:?}"
         );
     }
@@ -157,7 +158,12 @@ fn must_staple_certificate_without_a_response_is_reported() {
 #[test]
 fn future_response_is_rechecked_once_valid() {
     let recheck_at = datetime!(2026-01-02 00:00 UTC);
-    let staple = |recheck_at| Staple { site: "a.example".into(), until: None, recheck_at };
+    let staple = |recheck_at| Staple {
+        site: "a.example".into(),
+        until: None,
+        recheck_at,
+        responses: Vec::new(),
+    };
     let late = recheck_at + time::Duration::SECOND;
     assert!(staple(Some(recheck_at)).needs_recheck(late, false));
     assert!(!staple(Some(recheck_at)).needs_recheck(recheck_at - time::Duration::SECOND, false));

@@ -20,7 +20,7 @@ pub(super) fn inspect(
     now: OffsetDateTime,
     report: &mut SiteReport,
 ) {
-    let issuers = chain.expiring_issuers().iter().filter_map(|issuer| issuer.problem(now));
+    let issuers = chain.expiring_issuers().iter().filter_map(|issuer| issuer.chain_problem(now));
     let problems = chain.defects.problem(side, now).into_iter();
     problems
         .chain(chain.validity().problems(key, now))
@@ -44,7 +44,7 @@ pub(super) fn inspect(
     check_leaf(&leaf.certificate, report);
     parsed.iter().for_each(|certificate| check_signature(certificate, report));
     check_ml_dsa_issuers(&parsed, report);
-    check_path(leaf, issuers, path, now, report);
+    check_path(chain, leaf, issuers, path, now, report);
 }
 
 /// A certificate and its 1-based position in the file.
@@ -120,6 +120,7 @@ fn check_leaf(leaf: &X509Certificate<'_>, report: &mut SiteReport) {
 
 /// Warns of certificates that are missing, superfluous or out of order.
 fn check_path(
+    chain: &Chain,
     leaf: &Numbered<'_>,
     others: &[Numbered<'_>],
     file: &Path,
@@ -131,7 +132,12 @@ fn check_path(
         issuers.is_empty() || issuers.iter().any(|issuer| issuer.validity_error(now).is_none());
     for other in others {
         let Some(problem) = other.validity_error(now) else { continue };
-        if is_usable || !leaf.is_issued_by(other) {
+        let end = other.certificate.validity().not_after.timestamp();
+        let is_finding = chain
+            .expiring_issuers()
+            .iter()
+            .any(|it| it.expiry.expires_at() == end && it.problem(now).is_some());
+        if !is_finding && (is_usable || !leaf.is_issued_by(other)) {
             report.warnings.push(format!(
                 "{problem}: clients with another path to their CA are unaffected; remove it if \
                  the CA no longer includes it"

@@ -6,7 +6,7 @@ use time::OffsetDateTime;
 
 use super::{SiteReport, check_chain, hosts};
 use crate::certs::chain::Chain;
-use crate::certs::directory::host_from_file_name;
+use crate::certs::directory::{empty_directory, host_from_file_name};
 use crate::certs::health::uncovered_hosts;
 use crate::config::{Config, HostPattern, SiteSettings};
 use crate::file_loader::FileLoader;
@@ -60,7 +60,7 @@ pub(super) fn check(
         }
     }
     if reports.is_empty() && directory_report.warnings.is_empty() {
-        directory_report.warnings.push("there is no certificate in this directory".to_owned());
+        directory_report.add(&empty_directory(directory));
     }
     if !directory_report.errors.is_empty() || !directory_report.warnings.is_empty() {
         reports.insert(0, directory_report);

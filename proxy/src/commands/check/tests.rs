@@ -23,6 +23,7 @@ struct TestChain {
     intermediate: rcgen::Certificate,
     intermediate_key: KeyPair,
     root: rcgen::Certificate,
+    root_key: KeyPair,
 }
 
 fn generate(names: &[&str]) -> TestChain {
@@ -56,6 +57,7 @@ fn generate_valid_for(names: &[&str], days: i64) -> TestChain {
         intermediate,
         intermediate_key,
         root,
+        root_key,
     }
 }
 
@@ -115,7 +117,7 @@ fn defects_that_clients_tolerate_are_warnings() {
     // An expired cross-signed CA above an intermediate that is still valid, and that intermediate
     // itself.
     let expired_ca = |name: &str, issuer: &str| {
-        let key = &generated.intermediate_key;
+        let key = if name == "root" { &generated.root_key } else { &generated.intermediate_key };
         let ca = |name: &str| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -129,7 +131,7 @@ fn defects_that_clients_tolerate_are_warnings() {
         generated.inspect(&[leaf, intermediate, &expired_ca("root", "an older root")], 0);
     assert!(
         cross_signed.errors.is_empty()
-            && cross_signed.warnings.iter().any(|it| it.contains("certificate 3 expired on")),
+            && matches!(&cross_signed.warnings[..], [it] if it.ends_with("which may omit it")),
         "{cross_signed:?}"
     );
     let broken = generated.inspect(&[leaf, &expired_ca("intermediate", "root")], 0);

@@ -207,6 +207,12 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
     let why = trigger.description();
     let is_requested = matches!(trigger, Trigger::Signal | Trigger::Command);
     watched.for_document.mark_loaded();
+    if trigger == Trigger::Command {
+        let generation = reloader.generation();
+        let mut seen = BTreeSet::new();
+        let directories = generation.directories().filter(|(_, it)| seen.insert(it.path()));
+        directories.for_each(|(_, directory)| directory.accept_removals());
+    }
     if is_requested {
         watched.list_sources();
         watched.configuration.mark_loaded();

@@ -91,11 +91,14 @@ impl Operator<'_> {
         });
     }
 
-    /// Repeats `check`, because its login needs etcd, which may time out on a busy machine.
+    /// Repeats `check`. The engines hash its password at a low priority, so beside other tests its
+    /// login can exceed `timeouts.sign`. No other unexpected error is tolerated.
     #[track_caller]
     fn await_check(&self, code: i32, is_expected: impl Fn(&str) -> bool) {
         wait::eventually("check agrees", || {
             let checked = self.proxy("check");
+            let mut errors = checked.stdout.lines().filter(|line| line.contains("  error: "));
+            assert!(code != 0 || errors.all(|it| it.contains("no engine signed")), "{checked:?}");
             let agrees = checked.code == Some(code) && is_expected(&checked.stdout);
             if !agrees {
                 eprintln!("{checked:?}");
@@ -118,6 +121,8 @@ impl Operator<'_> {
         let all = [
             ("broken-chain", "broken-chain", "which is not in the file"),
             ("broken-chain", "reversed", "begins with a CA"),
+            ("broken-chain", "any-usage", "not for TLS servers"),
+            ("no-intermediates", "wrong-second", "\"CN=Lower\" was issued by"),
             ("expired", "expired", "expired on"),
             ("expires-soon", "expires-soon", "certificate expires on"),
             ("key-ends", "key-ends", "was rotated"),
@@ -129,7 +134,9 @@ impl Operator<'_> {
         let sites: String = all.iter().map(|it| self.site(it.1, it.1, "respond:200")).collect();
         assert_eq!(self.configure(&sites).code, Some(1));
         self.expect(&all, 1);
-        assert_eq!(self.visit("broken-chain"), "000");
+        for site in ["broken-chain", "any-usage", "wrong-second"] {
+            assert_eq!(self.visit(site), "000");
+        }
         all.iter().for_each(|it| self.install(it.1, "good"));
         self.proxy("reload").success();
         self.expect_repaired(&all);
@@ -137,25 +144,30 @@ impl Operator<'_> {
 
     fn replacements(&self) {
         self.machine.run("echo \"user:$(openssl passwd -6 secret)\" >users");
-        let site = self.site("a", "good", "respond:200") + &self.site("b", "good", "respond:200");
+        let site = self.site("a", "long", "respond:200") + &self.site("b", "good", "respond:200");
         self.configure(&format!("{site}basic-auth = {:?}", self.machine.path("users"))).success();
         for (chain, cause) in [
             ("broken-chain", "which is not in the file"),
             ("rekeyed", "with another key"),
+            ("wrong-second", "\"CN=Lower\" was issued by"),
+            ("old-bundle", "was issued by \"CN=Former\""),
             ("reversed", "begins with a CA"),
             ("client", "not for TLS servers"),
         ] {
             self.install("a", chain);
             let reload = self.proxy("reload");
             assert!(reload.code == Some(1) && reload.stderr.contains(cause), "{reload:?}");
-            self.expect(&[("stale", "a.hsm.test", cause)], 1);
+            // Only the previous chain proves that the second intermediate is needed.
+            self.expect(&[("stale", "a.hsm.test", cause)], (chain != "wrong-second").into());
             assert_eq!(self.visit("a"), "200");
         }
-        for chain in ["direct", "unrelated", "superfluous"] {
+        for chain in ["unrelated", "direct", "unrelated", "superfluous"] {
             self.install("a", chain);
             self.proxy("reload").success();
             assert_eq!(self.visit("a"), "200");
         }
+        self.install("b", "other-ca");
+        self.proxy("reload").success();
         self.machine.run("cp root.crt ca.pem");
         self.install("b", "unrelated");
         self.proxy("reload").success();
@@ -179,6 +191,40 @@ impl Operator<'_> {
         let site = report["sites"].as_array().unwrap().iter().find(|it| it["name"] == "a.hsm.test");
         let certificate = &site.unwrap()["certificates"][0];
         assert!(certificate["key"] == "www" && certificate["issuer"] == "Issuer", "{report}");
+    }
+
+    fn directories_and_staples(&self) {
+        self.machine.run("mkdir sites");
+        let directory = format!(
+            "[[site]]\nhost = '*'\ncert = '{}/'\nto = 'respond:200'\n",
+            self.machine.path("sites").display()
+        );
+        let stapled = self.site("a", "good", "respond:200");
+        self.configure(&format!("{directory}{stapled}ocsp = {:?}", self.machine.path("root.crt")));
+        let all = [
+            ("no-certificate", "*", "no certificate in this directory"),
+            ("not-stapled", "a.hsm.test", "is not an OCSP response"),
+        ];
+        self.expect(&all, 0);
+        self.machine.run("cp good.pem sites/x.hsm.test.pem; cp good.pem sites/y.hsm.test.pem");
+        self.configure(&directory).success();
+        assert_eq!([self.visit("x"), self.visit("never-served")], ["200", "000"]);
+        self.machine.run("rm sites/x.hsm.test.pem");
+        wait::eventually("the removal is reported", || {
+            self.visit("x") == "000" && get("/status.json").contains("x.hsm.test.pem was removed")
+        });
+        assert!(!get("/readyz").contains("never-served"));
+        self.proxy("reload").success();
+        self.expect_repaired(&all);
+    }
+
+    /// The admin listener stands for a server without TLS.
+    fn passthroughs(&self) {
+        self.configure("[[passthrough]]\nhost = 'p.hsm.test'\nto = 'tcp://127.0.0.1:9443'")
+            .success();
+        wait::eventually("the server is reported", || {
+            self.visit("p") == "000" && get("/readyz").contains("does not answer a TLS handshake")
+        });
     }
 
     /// The application is the admin listener, which refuses unknown hosts like Django.
@@ -322,6 +368,8 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
 
     operator.new_sites_with_bad_certificates();
     operator.replacements();
+    operator.directories_and_staples();
+    operator.passthroughs();
     operator.upstreams();
     operator.orders();
     operator.engines();

@@ -42,3 +42,12 @@ cat issuer.crt good.crt >reversed.pem
 cat good.crt former.crt root.crt issuer.crt >superfluous.pem
 cat direct.crt ../ca.crt >unrelated.pem
 echo garbage >unusable-file.pem
+leaf any-usage +0 ../www.csr anyExtendedKeyUsage
+$new -x509 -subj /CN=Lower -days 900 -CA issuer.crt -CAkey issuer.key -keyout low.key -out low.crt
+leaf long +0 ../www.csr serverAuth low
+cat long.crt low.crt issuer.crt >long.pem
+cat long.crt low.crt former.crt >wrong-second.pem
+$new -x509 -subj /CN=Private -days 999 -keyout private.key -out private.crt
+leaf other-ca +0 ../www.csr serverAuth private
+cat other-ca.crt ../ca.crt >other-ca.pem
+leaf old-bundle +0 ../www.csr serverAuth former
