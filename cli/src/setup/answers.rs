@@ -26,6 +26,8 @@ pub(super) const NO_WILDCARDS: &str = "wildcard certificates need DNS validation
 pub(super) const NO_IMPORT_INTO_DEVICE: &str = "a key from a file can't be imported into a device: \
                                                 choose acme or own-ca, which generate a key in it";
 
+const NO_TERMS: &str = "ACME requires terms-agreed = true in [acme]";
+
 /// The certificate of the private CA.
 pub(super) const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
 
@@ -68,6 +70,8 @@ pub(super) struct CertificateFiles<'a> {
     /// The names that it must be valid for. Never empty.
     pub(super) hosts: &'a [DnsName],
     pub(super) copy: PathBuf,
+    /// Whether the copy is in `acme.state-dir`, and is served only until the first order.
+    pub(super) is_interim: bool,
 }
 
 impl Answers {
@@ -97,6 +101,9 @@ impl Answers {
             let other = if parsed.nginx.is_some() { "`nginx`" } else { "this `certificate`" };
             return Err(invalid(&format!("`{key}` can't be combined with {other}")));
         }
+        let terms = parsed.acme.as_ref().and_then(|acme| acme.get("terms-agreed"));
+        let lacks_terms =
+            parsed.certificate == Some(SourceName::Acme) && terms != Some(&Value::Boolean(true));
         let answers = |hosts, to, source| Self {
             path: path.to_owned(),
             hosts,
@@ -109,7 +116,10 @@ impl Answers {
             admin_listen: parsed.admin_listen,
         };
         if let Some(file) = parsed.nginx {
-            let import = Import::run(proxy, &resolve(file))?;
+            if lacks_terms {
+                return Err(invalid(NO_TERMS));
+            }
+            let import = Import::run(proxy, &resolve(file), parsed.acme)?;
             let hosts = import.hosts.clone();
             return Ok(answers(hosts, String::new(), Source::Nginx(Box::new(import))));
         }
@@ -129,8 +139,8 @@ impl Answers {
                 if hosts.iter().any(is_wildcard) {
                     return Err(invalid(NO_WILDCARDS));
                 }
-                if acme.get("terms-agreed") != Some(&Value::Boolean(true)) {
-                    return Err(invalid("ACME requires terms-agreed = true in [acme]"));
+                if lacks_terms {
+                    return Err(invalid(NO_TERMS));
                 }
                 Source::Acme(acme)
             }
@@ -164,7 +174,13 @@ impl Answers {
             Source::Acme(_) | Source::OwnCa { .. } => Vec::new(),
             Source::Files { certificate, key } => {
                 let copy = self.certificate_path();
-                vec![CertificateFiles { certificate, key, hosts: &self.hosts, copy }]
+                vec![CertificateFiles {
+                    certificate,
+                    key,
+                    hosts: &self.hosts,
+                    copy,
+                    is_interim: false,
+                }]
             }
             Source::Nginx(import) => {
                 let mut all: Vec<CertificateFiles<'_>> = Vec::new();
@@ -176,12 +192,17 @@ impl Answers {
                     };
                     let certificate = &files.certificate;
                     let key = files.key.as_ref().unwrap_or(certificate);
-                    all.push(CertificateFiles {
-                        certificate,
-                        key,
-                        hosts,
-                        copy: certificate_path(&name),
-                    });
+                    let is_interim = files.interim_for.is_some();
+                    let mut copy = certificate_path(&name);
+                    if is_interim {
+                        let own = import.acme.as_ref().and_then(|it| it.get("state-dir")?.as_str());
+                        let directory = Path::new(own.unwrap_or("/var/lib/hsm-proxy/acme"));
+                        if files::exists(&directory.join(format!("{name}.pem"))) {
+                            continue;
+                        }
+                        copy = directory.join(format!("kept+{name}.pem"));
+                    }
+                    all.push(CertificateFiles { certificate, key, hosts, copy, is_interim });
                 }
                 all
             }
@@ -257,7 +278,7 @@ impl AnswersFile {
         let site_keys = [
             ("host", self.host.is_some()),
             ("to", self.to.is_some()),
-            ("certificate", self.certificate.is_some()),
+            ("certificate", self.certificate.is_some_and(|it| it != SourceName::Acme)),
         ];
         let is_import = self.nginx.is_some();
         let conflicts = |source| self.certificate.map_or(is_import, |chosen| chosen != source);

@@ -18,6 +18,7 @@ use time::OffsetDateTime;
 use super::answers::{Answers, CA_FILE, CertificateFiles, site_name};
 use super::cluster::{Cluster, PasswordUser, Session};
 use super::diagnostics::CA_NAME;
+use super::proxy::STATE_DIRECTORY;
 use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
@@ -36,7 +37,7 @@ const MAX_FILE_LEN: usize = 256 * 1024;
 /// Checks the certificate and key files that [`ensure`] will import.
 pub(super) fn check_files(answers: &Answers) -> Result<(), CliError> {
     let advice = answers.advice();
-    for CertificateFiles { certificate, key, hosts, copy } in answers.certificate_files() {
+    for CertificateFiles { certificate, key, hosts, copy, .. } in answers.certificate_files() {
         // A pipe can be read only once.
         if files::exists(&copy) || files::is_inherited_descriptor(certificate) {
             continue;
@@ -58,7 +59,8 @@ pub(super) fn ensure(
     report: &Report,
 ) -> Result<(), CliError> {
     for files in answers.certificate_files() {
-        ensure_imported(cluster, &files, &answers.advice(), report)?;
+        let ensure = if files.is_interim { ensure_interim } else { ensure_imported };
+        ensure(cluster, &files, &answers.advice(), report)?;
     }
     if let Some(ca) = PasswordUser::ca(answers) {
         let path = answers.certificate_path();
@@ -73,7 +75,7 @@ pub(super) fn ensure(
 /// Ensures that the engines have the key of an existing certificate, and the proxy a copy of it.
 fn ensure_imported(
     cluster: &Cluster<'_>,
-    CertificateFiles { certificate, key, hosts, copy }: &CertificateFiles<'_>,
+    CertificateFiles { certificate, key, hosts, copy, .. }: &CertificateFiles<'_>,
     advice: &str,
     report: &Report,
 ) -> Result<(), CliError> {
@@ -103,6 +105,27 @@ fn ensure_imported(
         let key = key.display();
         report.warn(format_args!("destroy {key} and its copies when nothing else needs them"));
     }
+    Ok(())
+}
+
+/// Like [`ensure_imported`], for a copy in the proxy's own directory, where root must not write.
+fn ensure_interim(
+    cluster: &Cluster<'_>,
+    CertificateFiles { certificate, key, hosts, copy, .. }: &CertificateFiles<'_>,
+    advice: &str,
+    report: &Report,
+) -> Result<(), CliError> {
+    if files::exists(copy) {
+        report.kept(copy.display());
+        return Ok(());
+    }
+    let pem = import(cluster, hosts, certificate, key, advice)?.chain_pem();
+    cluster.proxy_account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+    cluster.proxy_account.impersonate(|| {
+        files::create_parent(copy)?;
+        file::write(copy, pem.as_bytes(), files::PUBLIC, false)
+    })?;
+    report.created(copy.display());
     Ok(())
 }
 

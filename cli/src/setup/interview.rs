@@ -22,6 +22,9 @@ const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
 const DEFAULT_UPSTREAM: &str = "http://127.0.0.1:3000";
 
+const REPLACE_CERTBOT: &str = "Let the proxy renew certbot's certificates, with new keys in the \
+                               engines, and agree to their CA's terms of service (yes or no)";
+
 const SOURCES: &str = "Where does the certificate come from?
   acme    Let's Encrypt or another ACME CA, with automatic renewal
   own-ca  a new CA in the engines, which your clients have to trust
@@ -75,7 +78,7 @@ impl Interview<'_> {
     /// Offers to import the sites of an installed nginx. Returns them if the operator accepts.
     fn offer_import(&mut self) -> Result<Option<Import>, CliError> {
         let Some(file) = nginx::find() else { return Ok(None) };
-        let import = match Import::run(self.proxy, file) {
+        let import = match Import::run(self.proxy, file, None) {
             Ok(import) => import,
             Err(error) => {
                 eprint(&format!("The sites of nginx can't be imported.\n{}", error.text()));
@@ -87,6 +90,13 @@ impl Interview<'_> {
             return Ok(None);
         }
         self.set("nginx", file.display().to_string());
+        let acme = Table::from_iter([("terms-agreed".to_owned(), true.into())]);
+        if Import::run(self.proxy, file, Some(acme.clone())).is_ok_and(|it| it.acme.is_some())
+            && question(REPLACE_CERTBOT, "", yes_or_no)?
+        {
+            self.set("certificate", "acme");
+            self.set("acme", acme);
+        }
         Ok(Some(import))
     }
 

@@ -29,6 +29,9 @@ const LOCATIONS: [&str; 3] = [
 /// The keys whose files are not copied.
 const FILE_KEYS: [&str; 5] = ["basic-auth", "client-ca", "client-crl", "ocsp", "tls-ca"];
 
+/// The table that the importer writes for `--acme`.
+const ACME_TABLE: &str = "[acme]\nterms-agreed = true\n";
+
 /// A translated configuration with at least one site.
 #[derive(Default)]
 pub(super) struct Import {
@@ -54,6 +57,8 @@ pub(super) struct Import {
     pub(super) proxy_keys: Table,
     /// The text below `[proxy]`.
     pub(super) tables: String,
+    /// The `[acme]` table, if the proxy replaces certbot for any site.
+    pub(super) acme: Option<Table>,
     notes: Vec<Note>,
 }
 
@@ -61,6 +66,8 @@ pub(super) struct Import {
 pub(super) struct KeyFiles {
     pub(super) certificate: PathBuf,
     pub(super) key: Option<PathBuf>,
+    /// The hosts that get it only until their first order.
+    pub(super) interim_for: Option<Vec<String>>,
 }
 
 /// The output of `hsm-proxy import nginx --json`.
@@ -96,8 +103,9 @@ pub(super) fn find() -> Option<&'static Path> {
 }
 
 impl Import {
-    /// Translates `file` with the executable `proxy`.
-    pub(super) fn run(proxy: &Path, file: &Path) -> Result<Self, CliError> {
+    /// Translates `file` with the executable `proxy`. With an `[acme]` table, certbot's sites
+    /// use ACME.
+    pub(super) fn run(proxy: &Path, file: &Path, acme: Option<Table>) -> Result<Self, CliError> {
         let failed =
             |problem: String| CliError::setup(CliError::REFUSED, problem, "see docs/from-nginx.md");
         let no_sites = || failed(format!("{} has no HTTPS site", file.display()));
@@ -107,7 +115,11 @@ impl Import {
             let hosts = hosts(&files::read_toml(installed)?, |_| true).into_iter().next();
             return Ok(Self { hosts: hosts.ok_or_else(no_sites)?, ..Self::default() });
         }
-        let output = command(proxy).args(["import", "nginx", "--json"]).arg(file).output();
+        let output = command(proxy)
+            .args(["import", "nginx", "--json"])
+            .args(acme.as_ref().map(|_| "--acme"))
+            .arg(file)
+            .output();
         let output =
             output.map_err(|error| failed(format!("can't run {}: {error}", proxy.display())))?;
         let translation: Translation = serde_json::from_slice(&output.stdout).map_err(|_| {
@@ -117,7 +129,12 @@ impl Import {
         for file in &translation.files {
             files::trusted(file, Kind::File)?;
         }
-        Self::new(file, translation).ok_or_else(no_sites)
+        let mut import = Self::new(file, translation).ok_or_else(no_sites)?;
+        import.acme = acme.filter(|_| import.tables.contains(ACME_TABLE));
+        if let Some(acme) = &import.acme {
+            import.tables = import.tables.replacen(ACME_TABLE, &format!("[acme]\n{acme}"), 1);
+        }
+        Ok(import)
     }
 
     fn new(file: &Path, translation: Translation) -> Option<Self> {
@@ -145,7 +162,10 @@ impl Import {
             let uses_it = |site: &Value| {
                 strings(site, "cert").any(|path| Path::new(path) == files.certificate)
             };
-            let hosts = hosts(&parsed, uses_it).concat();
+            let hosts = match &files.interim_for {
+                Some(names) => names.iter().filter_map(|name| name.parse().ok()).collect(),
+                None => hosts(&parsed, uses_it).concat(),
+            };
             (files, hosts)
         });
         notes.retain(|note| note.severity != "unneeded");
@@ -163,6 +183,7 @@ impl Import {
             preamble: preamble.to_owned(),
             proxy_keys,
             tables: rest.split_once("\n\n")?.1.to_owned(),
+            acme: None,
             notes,
         })
     }
@@ -252,6 +273,13 @@ impl Import {
             report.warn(format_args!(
                 "review {PROXY_CONFIGURATION}: what is reported as refused is not served"
             ));
+        }
+        if self.acme.is_some() {
+            report.warn(
+                "certbot's certificates are served until the proxy has its own, which needs port \
+                 443 or 80. If `hsm-proxy certificates` then shows failures, run `hsm-proxy renew \
+                 --all`. Afterwards, `certbot delete` those that no other program uses",
+            );
         }
         match self.listen.iter().find(|address| !listen.contains(address)) {
             Some(address) => report.warn(format_args!(

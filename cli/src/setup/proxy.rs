@@ -147,7 +147,7 @@ impl<'a> Proxy<'a> {
             }
             handshake::connect(address, host, timeout)
         });
-        outcome.map_err(|error| self.order_failure(service, &error).unwrap_or(error))?;
+        outcome.map_err(|error| self.order_failure(service, &error, report).unwrap_or(error))?;
         if matches!(self.answers.source, Source::Acme(_)) {
             report_account(service, report);
         }
@@ -155,16 +155,28 @@ impl<'a> Proxy<'a> {
     }
 
     /// Returns a more specific error if waiting for the site timed out because its order failed.
-    fn order_failure(&self, service: &Service<'_>, error: &CliError) -> Option<CliError> {
+    fn order_failure(
+        &self,
+        service: &Service<'_>,
+        error: &CliError,
+        report: &Report,
+    ) -> Option<CliError> {
         let Answers { hosts, source, .. } = self.answers;
         if error.exit_code() != CliError::TEMPORARY || !matches!(source, Source::Acme(_)) {
             return None;
         }
         let log = service.recent_log()?;
         let reason = diagnostics::order_failure(&log, hosts)?;
+        let problem = format!("the ACME order for {} failed: {reason}", hosts[0]);
+        // The reason ends with the type of the CA's problem document.
+        if reason.ends_with("(caa)") {
+            report_account(service, report);
+            let advice = "publish the CAA record above, and run hsm-proxy renew --all";
+            return Some(CliError::setup(CliError::TEMPORARY, problem, advice));
+        }
         Some(CliError::setup(
             CliError::TEMPORARY,
-            format!("the ACME order for {} failed: {reason}", hosts[0]),
+            problem,
             format!(
                 "the proxy keeps trying (log: {}). It must reach the CA, and the CA must reach it \
                  by the site's names, normally on port 443. Settings are in \
@@ -288,9 +300,13 @@ impl<'a> Proxy<'a> {
     /// can't read the originals.
     fn with_copies(&self, tables: &str) -> String {
         let quoted = |path: &Path| Value::from(path.display().to_string()).to_string();
-        self.answers.certificate_files().iter().fold(tables.to_owned(), |tables, files| {
-            tables.replace(&quoted(files.certificate), &quoted(&files.copy))
-        })
+        self.answers
+            .certificate_files()
+            .iter()
+            .filter(|it| !it.is_interim)
+            .fold(tables.to_owned(), |tables, files| {
+                tables.replace(&quoted(files.certificate), &quoted(&files.copy))
+            })
     }
 
     fn hsm_table(&self) -> String {

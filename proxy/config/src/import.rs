@@ -66,6 +66,8 @@ pub use document::Document;
 pub use notes::{Note, Severity};
 pub use syntax::InputError;
 
+use certificate::Renewal;
+
 use crate::config::{Config, ConfigError};
 
 /// Exit code if the configuration was printed, but behaves differently from nginx's.
@@ -107,6 +109,10 @@ pub struct Options {
     /// List the directives that the proxy does not need, at the end of the configuration.
     #[arg(long)]
     pub list_unneeded: bool,
+    /// Give certbot's sites cert = "acme", and agree to their CA's terms of service. Their
+    /// certificates are served until the first orders succeed.
+    #[arg(long)]
+    pub acme: bool,
 }
 
 /// The proxy's parsers for the files that a configuration refers to.
@@ -150,7 +156,8 @@ pub fn run(Source::Nginx(options): &Source, parsers: Parsers) -> Result<ExitCode
 /// Returns the translation, which is a valid configuration.
 pub fn import(options: &Options, parsers: Parsers) -> Result<Document, ImportError> {
     let input = include::load(&options.file, options.conf_dir.as_deref())?;
-    let mut document = translate::translate(&input, options.address, parsers)?;
+    let renewal = if options.acme { Renewal::Acme } else { Renewal::Certbot };
+    let mut document = translate::translate(&input, options.address, parsers, renewal)?;
     document.lists_unneeded = options.list_unneeded;
     drop(input);
     let text = document.to_toml();

@@ -40,7 +40,14 @@ impl Imported {
         let file = directory.path().join(files[0].0);
         let relative = |text: String| text.replace(&format!("{}/", directory.path().display()), "");
         let document = import(
-            &Options { file, address: None, conf_dir: None, json: false, list_unneeded: false },
+            &Options {
+                file,
+                address: None,
+                conf_dir: None,
+                json: false,
+                list_unneeded: false,
+                acme: false,
+            },
             PARSERS,
         )
         .map_err(|error| relative(error.to_string()))?;

@@ -51,18 +51,20 @@ impl Document {
 
     /// Formats the configuration, with the commands that install `key_files`.
     fn format(&self, key_files: &[KeyFile]) -> String {
-        let copies = key_files.iter().filter_map(|files| {
+        let configured = || key_files.iter().filter(|files| files.interim_for.is_none());
+        let copies = configured().filter_map(|files| {
             Some((files.certificate.to_str()?, files.copy.as_ref()?.to_str()?))
         });
         let copies: HashMap<_, _> = copies.collect();
+        let mut seen = BTreeSet::new();
         let mut text = comment(&format!("Imported from {}; see docs/from-nginx.md.", self.source));
         text += &section("Sites:", self.sites.iter().map(|site| site.line.clone()));
         text += &section("Not translated exactly:", self.differences());
         text += &section(
             "Run as root; for other logins of the proxy, see docs/operations.md:",
-            key_files.iter().flat_map(KeyFile::commands),
+            key_files.iter().flat_map(KeyFile::commands).filter(|it| seen.insert(it.clone())),
         );
-        if key_files.iter().any(|files| files.lineage().is_some()) {
+        if configured().any(|files| files.lineage().is_some()) {
             text += &comment("Renewals need certbot's hook in docs/tls.md, or cert = \"acme\".");
         }
         for table in &self.tables {
@@ -85,10 +87,15 @@ impl Document {
     }
 
     pub(super) fn to_json(&self) -> String {
-        let keys = self.key_files.iter().map(|KeyFile { certificate, key, .. }| {
-            let key = key.as_ref().map(|key| key.to_string_lossy());
-            json!({ "certificate": certificate.to_string_lossy(), "key": key })
-        });
+        let keys =
+            self.key_files.iter().map(|KeyFile { certificate, key, interim_for, .. }| {
+                let key = key.as_ref().map(|key| key.to_string_lossy());
+                let mut files = json!({ "certificate": certificate.to_string_lossy(), "key": key });
+                if let Some(hosts) = interim_for {
+                    files["interim_for"] = json!(hosts);
+                }
+                files
+            });
         let notes = self.notes.iter().map(|note| {
             json!({
                 "file": note.position.file.to_string_lossy(),

@@ -61,7 +61,7 @@ pub fn check(bytes: &[u8], parsers: Parsers) -> bool {
         assert_eq!(input.as_ref().map(|input| flatten(&input.directives)), tokenize(&text));
     }
     let Some(input) = input else { return false };
-    if let Ok(document) = translate(&input, None, parsers) {
+    if let Ok(document) = translate(&input, None, parsers, super::Renewal::Acme) {
         let output = document.to_toml();
         assert_eq!(output.parse::<toml::Table>().err(), None, "{output}");
     }

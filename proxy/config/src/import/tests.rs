@@ -13,7 +13,7 @@ fn steps(text: &str, spent: usize) -> Result<usize, InputError> {
     input.budget.step(spent);
     // The configurations refer to no files that exist.
     let parsers = Parsers { certificate_names: |_, _| None, first_unusable_password: |_| None };
-    translate::translate(&input, None, parsers)?;
+    translate::translate(&input, None, parsers, Renewal::Acme)?;
     Ok(input.budget.steps() - spent)
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use toml::Value;
 
 use super::action::{Action, Keys};
-use super::certificate::{self, Certificates};
+use super::certificate::{self, Certificates, Renewal};
 use super::client_address::Trust;
 use super::directives::{self, Context};
 use super::document::{Document, Table};
@@ -42,9 +42,10 @@ pub(super) fn translate(
     input: &Input,
     address: Option<SocketAddr>,
     parsers: Parsers,
+    renewal: Renewal,
 ) -> Result<Document, InputError> {
-    match attempt(input, address, parsers, true)? {
-        (_, true) => Ok(attempt(input, address, parsers, false)?.0),
+    match attempt(input, address, parsers, renewal, true)? {
+        (_, true) => Ok(attempt(input, address, parsers, renewal, false)?.0),
         (document, false) => Ok(document),
     }
 }
@@ -54,6 +55,7 @@ fn attempt(
     input: &Input,
     address: Option<SocketAddr>,
     parsers: Parsers,
+    renewal: Renewal,
     may_trust: bool,
 ) -> Result<(Document, bool), InputError> {
     let budget = &input.budget;
@@ -76,7 +78,7 @@ fn attempt(
         return Err(input.file.error("no server can be imported for the address of --address"));
     }
     let names: Vec<_> = servers.iter().map(|server| Names::new(server, &notes)).collect();
-    let certificates = Certificates::new(&input.directory, budget, parsers);
+    let certificates = Certificates::new(&input.directory, budget, parsers, renewal);
     let hosts = Hosts::new(&servers, &names, &listeners, is_complete, &certificates, &notes);
     let has_types = is_complete && !input.lacks_types;
     let globals = globals(&http, &servers, &listeners, may_trust, has_types, &notes);
@@ -141,7 +143,13 @@ fn attempt(
         Some(_) => (Keys::default(), Some(Table::without_source("[site-defaults]", defaults))),
         None => (defaults, None),
     };
+    let key_files = certificates.take_used();
+    let mut acme = Keys::default();
+    if key_files.iter().any(|files| files.interim_for.is_some()) {
+        acme.set("terms-agreed", true);
+    }
     let others = [
+        ("[acme]", acme),
         ("[tls]", tls),
         ("[timeouts]", globals.timeouts.clone()),
         ("[limits]", globals.limits.clone()),
@@ -163,7 +171,7 @@ fn attempt(
         source: input.file.clone(),
         files: input.files.clone(),
         tables,
-        key_files: certificates.take_used(),
+        key_files,
         sites,
         notes: notes.into_iter().map(|(note, _)| note).collect(),
         lists_unneeded: false,
@@ -361,14 +369,23 @@ impl<'a> Translator<'a, '_> {
                 (sources, Some(reason))
             }
         };
-        let cert =
-            self.certificates.use_for(&groups[0].hosts[0], &sources, &server.scope, self.notes);
+        let names: Vec<_> = hosts().cloned().collect();
+        let acme = self.certificates.use_as_interim(&names, &sources, self.notes);
+        // A site is validated without `[acme]`, so it gets these keys afterwards.
+        let cert = match acme {
+            Some(_) => vec!["interim.pem".to_owned()],
+            None => self.certificates.use_for(&names[0], &sources, &server.scope, self.notes),
+        };
         let mut keys = Keys::default();
         keys.set("cert", one_or_more(cert));
         let tls = refusal.map_or_else(|| server.tls(self.directory, self.notes), Err);
         let refusal = tls.map(|tls| keys.extend(tls)).err();
         let is_default = self.hosts.tls_default() == Some(index);
-        let sites = self.sites_of(Some((index, &keys, refusal.as_ref())), groups, is_default);
+        let mut sites = self.sites_of(Some((index, &keys, refusal.as_ref())), groups, is_default);
+        if let Some(acme) = acme {
+            sites.iter_mut().for_each(|site| site.tables.site.keys.extend(acme.clone()));
+            return sites;
+        }
         let has_webroot = sites.iter().any(|site| plain::has_webroot(&site.tables.routes));
         for source in &sources {
             source.check_renewal(&server.scope, has_webroot, self.notes);
