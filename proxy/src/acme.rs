@@ -20,6 +20,7 @@ mod operator;
 mod order;
 mod renew_now;
 mod renewal;
+mod revoked;
 mod site;
 mod site_key;
 mod state;
@@ -39,9 +40,10 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 pub(crate) use adoption::Origins;
-pub(crate) use dns::dns_warnings;
+pub(crate) use dns::{DnsHelper, dns_warnings};
 pub(crate) use operator::{AccountCommand, inspect};
-pub(crate) use renew_now::{RenewError, Request};
+pub(crate) use renew_now::{RenewError, Request, ordering_site};
+pub(crate) use revoked::{Revoked, is_revoked};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{
     cluster_warnings, key_warnings, last_failure, renewal_text, site_renewal, storage_problem,
@@ -52,6 +54,7 @@ use directory::DirectoryCache;
 use error::AcmeError;
 use https::HttpsClient;
 use site::AcmeClient;
+use state::SiteFiles;
 
 use crate::certs::health::{Health, Problem};
 use crate::certs::retained::RetainedChain;
@@ -62,10 +65,10 @@ use crate::file_io;
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
 
-/// Maximum number of concurrent orders, over all sites. CAs rate-limit each account.
+/// Maximum number of concurrent orders at one CA. CAs rate-limit each account.
 const MAX_CONCURRENT_ORDERS: usize = 4;
 
-/// Maximum number of concurrent requests for renewal information (RFC 9773), over all sites.
+/// Maximum number of concurrent requests for renewal information (RFC 9773) at one CA.
 const MAX_CONCURRENT_ARI_REQUESTS: usize = 4;
 
 /// First orders start at random times within a window of this length per new site, because CAs
@@ -81,44 +84,59 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits the threads that a hanging file system can occupy.
 static FILE_PERMITS: Semaphore = Semaphore::const_new(32);
 
-/// The ACME part of a configuration: the CA's settings and the sites that need certificates.
+/// The ACME part of a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcmePlan {
+    authorities: Vec<AuthorityPlan>,
+    /// The interim certificates that the sites are served with, by the site's name.
+    interim: HashMap<Box<str>, Vec<RetainedChain>>,
+    has_plain_listener: bool,
+}
+
+/// A CA's settings, and the sites that need its certificates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct AuthorityPlan {
     settings: AcmeSettings,
     /// A digest of the file `acme.ca`, so that a reload notices new trust anchors.
     ca_digest: Option<String>,
     sites: Vec<AcmeSite>,
     /// The hosts of the sites with `cert = "cluster"`.
     cluster_hosts: Arc<ClusterHosts>,
-    /// The interim certificates that the sites are served with, by the site's name.
-    interim: HashMap<Box<str>, Vec<RetainedChain>>,
-    has_plain_listener: bool,
+    /// The certificate files of the other CAs' sites.
+    foreign_files: Arc<BTreeSet<PathBuf>>,
 }
 
 impl AcmePlan {
     /// Returns `None` if no site uses ACME.
     pub(crate) fn from_config(config: &Config) -> Option<Self> {
-        let sites: Vec<_> = config
-            .acme_sites()
-            .iter()
-            .filter_map(|site| {
-                AcmeSite::new(&site.host, &site.acme, &config.acme.certificate_file(site))
-            })
-            .collect();
-        let cluster_hosts = Arc::new(ClusterHosts::from_config(config));
-        let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
-        is_needed.then(|| {
+        let all = config.acme_sites();
+        let wildcard_of = adoption::wildcard_finder(config);
+        let plan = |settings: AcmeSettings| {
+            let (own, foreign): (Vec<_>, Vec<_>) =
+                all.iter().partition(|it| *it.acme.directory(&config.acme) == settings.directory);
+            let sites = own.into_iter().filter_map(|it| {
+                let mut site = AcmeSite::new(&it.host, &it.acme, &settings.certificate_file(it))?;
+                site.wildcard = wildcard_of(it)
+                    .map(|it| SiteFiles { certificate: settings.certificate_file(it) });
+                Some(site)
+            });
             // The HTTPS client reports a file that can't be read.
             let read = |path| file_io::read(path, keycore_files::MAX_CERTIFICATE_FILE).ok();
-            let ca_digest = config.acme.ca.as_deref().and_then(read).map(|pem| fingerprint(&pem));
-            Self {
-                settings: config.acme.clone(),
-                ca_digest,
-                sites,
-                cluster_hosts,
-                interim: HashMap::new(),
-                has_plain_listener: !config.proxy.redirect_listen.is_empty(),
+            AuthorityPlan {
+                ca_digest: settings.ca.as_deref().and_then(read).map(|pem| fingerprint(&pem)),
+                sites: sites.collect(),
+                foreign_files: Arc::new(
+                    foreign.iter().map(|it| settings.certificate_file(it)).collect(),
+                ),
+                cluster_hosts: Arc::new(ClusterHosts::for_directory(config, &settings.directory)),
+                settings,
             }
+        };
+        let authorities: Vec<_> = config.acme_authorities().into_iter().map(plan).collect();
+        (!authorities.is_empty()).then(|| Self {
+            authorities,
+            interim: HashMap::new(),
+            has_plain_listener: !config.proxy.redirect_listen.is_empty(),
         })
     }
 
@@ -171,71 +189,42 @@ async fn follow_plans<T>(
     metrics: Arc<AcmeMetrics>,
 ) -> Infallible {
     let mut tasks = JoinSet::new();
-    let mut account_task = JoinSet::new();
-    let mut running = HashMap::<Box<str>, (AcmeSite, AbortHandle)>::new();
-    let mut client: Option<Arc<AcmeClient>> = None;
-    let mut cluster_task: Option<(Arc<ClusterHosts>, AbortHandle)> = None;
+    let mut running = Vec::<AuthorityTasks>::new();
+    let dns_lock = Arc::default();
     loop {
         let (plan, _) = current(&configurations.borrow_and_update());
-        let settings = plan.as_ref().map(|plan| (&plan.settings, &plan.ca_digest));
-        if client.as_ref().map(|client| (&client.settings, &client.ca_digest)) != settings {
-            running.drain().for_each(|(_, (_, task))| task.abort());
-            cluster_task.take().inspect(|(_, task)| task.abort());
-            client = plan.as_ref().and_then(|plan| start(plan, &*keys, &challenges, &metrics));
-            account_task.abort_all();
-            metrics.set_account_replaced(false);
-            if let Some(client) = &client {
-                account_task.spawn(Arc::clone(client).follow_account());
+        let authorities = plan.as_ref().map(|plan| &plan.authorities[..]).unwrap_or_default();
+        running.retain(|it| authorities.iter().any(|authority| it.is_for(authority)));
+        for authority in authorities {
+            if !running.iter().any(|it| it.is_for(authority)) {
+                let client = start(authority, &*keys, &challenges, &metrics, &dns_lock);
+                running.extend(client.map(|client| AuthorityTasks::new(client, &mut tasks)));
+            }
+            if let (Some(own), Some(plan)) =
+                (running.iter_mut().find(|it| it.is_for(authority)), &plan)
+            {
+                own.update(authority, plan, &mut tasks);
             }
         }
-        let sites = plan.as_ref().map(|plan| &plan.sites[..]).unwrap_or_default();
-        let by_name: HashMap<_, _> = sites.iter().map(|site| (&*site.name, site)).collect();
-        running.retain(|name, (site, task)| {
-            let keep = by_name.get(&**name).is_some_and(|planned| **planned == *site);
-            if !keep {
-                task.abort();
-            }
-            keep
-        });
-        let hosts = plan.as_ref().map(|plan| &plan.cluster_hosts).filter(|hosts| !hosts.is_empty());
-        cluster_task
-            .take_if(|(before, _)| Some(&*before) != hosts)
-            .inspect(|(_, task)| task.abort());
-        if let (None, Some(hosts), Some(client)) = (&cluster_task, hosts, &client)
-            && let Some(objects) = keys.objects()
-        {
-            let task = tasks.spawn(cluster::run(Arc::clone(client), objects, Arc::clone(hosts)));
-            cluster_task = Some((Arc::clone(hosts), task));
-        }
+        let has_cluster = running.iter().any(|it| it.cluster.is_some());
         metrics.retain(|site| {
-            by_name.contains_key(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
+            running.iter().any(|it| it.sites.contains_key(site))
+                || (site == cluster::METRICS_NAME && has_cluster)
         });
         let has_plain_listener = plan.as_ref().is_some_and(|plan| plan.has_plain_listener);
-        if let (Some(client), Some(plan)) = (&client, &plan) {
-            let new: Vec<_> =
-                sites.iter().filter(|site| !running.contains_key(&site.name)).collect();
-            let spread = STARTUP_JITTER_PER_SITE
-                .saturating_mul(u32::try_from(new.len()).unwrap_or(u32::MAX));
-            for site in new {
-                let client = Arc::clone(client);
-                let interim = plan.interim.get(&site.name).cloned().unwrap_or_default();
-                let delay = spread.mul_f64(random_fraction());
-                let owned = site.clone();
-                let task = tasks.spawn(async move {
-                    client.adopt(&owned, interim).await;
-                    sleep(delay).await;
-                    client.renew_loop(owned).await;
-                });
-                running.insert(site.name.clone(), (site.clone(), task));
-            }
-        }
+        let site_count = authorities.iter().map(|it| it.sites.len()).sum();
         loop {
             let (_, health) = current(&configurations.borrow());
-            if let Some(client) = &client {
-                let observed = Observed::new(sites.len(), &health);
-                client.observed.send_replace(Observed { has_plain_listener, ..observed });
+            for AuthorityTasks { client, .. } in &running {
+                let observed = Observed::new(site_count, &health);
+                let foreign_files = Arc::clone(&client.observed.borrow().foreign_files);
+                client.observed.send_replace(Observed {
+                    foreign_files,
+                    has_plain_listener,
+                    ..observed
+                });
             }
-            if let (Some(survey), Some(_)) = (&health.cluster, &cluster_task) {
+            if let Some(survey) = health.cluster.as_ref().filter(|_| has_cluster) {
                 metrics.set_success(cluster::METRICS_NAME, survey.failed_orders == 0);
             }
             tokio::select! {
@@ -253,9 +242,82 @@ async fn follow_plans<T>(
     }
 }
 
+/// The client of one CA, and its tasks.
+struct AuthorityTasks {
+    client: Arc<AcmeClient>,
+    sites: HashMap<Box<str>, (AcmeSite, Task)>,
+    cluster: Option<(Arc<ClusterHosts>, Task)>,
+    caa: Option<Task>,
+    _account: Task,
+}
+
+impl AuthorityTasks {
+    fn new(client: Arc<AcmeClient>, tasks: &mut JoinSet<()>) -> Self {
+        let account = Task(tasks.spawn(Arc::clone(&client).follow_account()));
+        Self { client, sites: HashMap::new(), cluster: None, caa: None, _account: account }
+    }
+
+    fn is_for(&self, plan: &AuthorityPlan) -> bool {
+        self.client.settings == plan.settings && self.client.ca_digest == plan.ca_digest
+    }
+
+    /// Restarts the tasks whose sites have changed.
+    fn update(&mut self, own: &AuthorityPlan, plan: &AcmePlan, tasks: &mut JoinSet<()>) {
+        let AuthorityPlan { sites, cluster_hosts: hosts, .. } = own;
+        self.client.observed.send_modify(|it| it.foreign_files = Arc::clone(&own.foreign_files));
+        self.cluster.take_if(|(before, _)| before != hosts);
+        if self.cluster.is_none()
+            && !hosts.is_empty()
+            && let Some(objects) = self.client.objects.clone()
+        {
+            let task = cluster::run(Arc::clone(&self.client), objects, Arc::clone(hosts));
+            self.cluster = Some((Arc::clone(hosts), Task(tasks.spawn(task))));
+        }
+        let count = self.sites.len();
+        let by_name: HashMap<_, _> = sites.iter().map(|site| (&*site.name, site)).collect();
+        self.sites.retain(|name, (site, _)| by_name.get(&**name).is_some_and(|it| **it == *site));
+        let new: Vec<_> =
+            sites.iter().filter(|site| !self.sites.contains_key(&site.name)).collect();
+        if !new.is_empty() || count != sites.len() {
+            self.caa = Some(Task(tasks.spawn(Arc::clone(&self.client).monitor_caa(sites.clone()))));
+        }
+        let spread =
+            STARTUP_JITTER_PER_SITE.saturating_mul(u32::try_from(new.len()).unwrap_or(u32::MAX));
+        for site in new {
+            let client = Arc::clone(&self.client);
+            let interim = plan.interim.get(&site.name).cloned().unwrap_or_default();
+            let delay = spread.mul_f64(random_fraction());
+            let owned = site.clone();
+            let task = tasks.spawn(async move {
+                client.adopt(&owned, interim).await;
+                sleep(delay).await;
+                client.renew_loop(owned).await;
+            });
+            self.sites.insert(site.name.clone(), (site.clone(), Task(task)));
+        }
+    }
+}
+
+impl Drop for AuthorityTasks {
+    fn drop(&mut self) {
+        self.client.metrics.remove_account(&self.client.settings.directory.to_string());
+    }
+}
+
+/// Aborts a task when dropped.
+struct Task(AbortHandle);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 /// The state of the rest of the proxy, which the sites' tasks poll.
 #[derive(Default)]
 struct Observed {
+    /// See [`AuthorityPlan::foreign_files`].
+    foreign_files: Arc<BTreeSet<PathBuf>>,
     /// The number of sites with `cert = "acme"`.
     site_count: usize,
     /// The sites whose key can't sign.
@@ -279,10 +341,11 @@ fn file_poll_interval(site_count: usize) -> Duration {
 }
 
 fn start(
-    AcmePlan { settings, ca_digest, .. }: &AcmePlan,
+    AuthorityPlan { settings, ca_digest, .. }: &AuthorityPlan,
     keys: &dyn KeySource,
     challenges: &Arc<Challenges>,
     metrics: &Arc<AcmeMetrics>,
+    dns_sequential_lock: &Arc<Mutex<()>>,
 ) -> Option<Arc<AcmeClient>> {
     let objects = keys.objects();
     let Some(keys) = keys.certificate_keys() else {
@@ -292,7 +355,7 @@ fn start(
     Some(Arc::new(AcmeClient {
         settings: settings.clone(),
         ca_digest: ca_digest.clone(),
-        https: Arc::new(HttpsClient::new(settings.ca.as_deref(), &settings.directory)),
+        https: Arc::new(HttpsClient::from_settings(settings)),
         directory: DirectoryCache::default(),
         keys,
         objects,
@@ -301,7 +364,8 @@ fn start(
         order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),
         ari_permits: Semaphore::new(MAX_CONCURRENT_ARI_REQUESTS),
         registration_lock: Mutex::new(()),
-        dns_sequential_lock: Mutex::new(()),
+        dns_sequential_lock: Arc::clone(dns_sequential_lock),
+        account_url: watch::Sender::default(),
         key_warnings: Mutex::default(),
         attempt_timeout: site::ATTEMPT_TIMEOUT,
         observed: watch::Sender::default(),

@@ -31,8 +31,8 @@ const TOKEN_LENGTHS: std::ops::RangeInclusive<usize> = 22..=128;
 /// path.
 #[derive(Default)]
 pub(crate) struct Challenges {
-    /// The thumbprint of the account's key, once it is known.
-    thumbprint: RwLock<Option<Arc<str>>>,
+    /// The thumbprint of each account's key once it is known, by the URL of the CA's directory.
+    thumbprints: RwLock<HashMap<Box<str>, Arc<str>>>,
     /// The TLS configuration for each name with a pending TLS-ALPN-01 challenge.
     handshakes: RwLock<HashMap<Box<str>, Arc<ServerConfig>>>,
     shared: Option<SharedAnswers>,
@@ -56,9 +56,10 @@ impl Challenges {
     /// Every token is answered, not only those of this process's orders. So any proxy with the same
     /// account can respond, behind a load balancer or after a restart. The response only identifies
     /// the account that may validate the name, and is useless without that account's key.
-    pub(crate) fn http_01_response(&self, path: &str) -> Option<String> {
+    pub(crate) fn http_01_response(&self, directory: &str, path: &str) -> Option<String> {
         let token = path.strip_prefix(HTTP_01_PATH).filter(|token| is_token(token))?;
-        let thumbprint = self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let thumbprints = self.thumbprints.read().unwrap_or_else(PoisonError::into_inner);
+        let thumbprint = thumbprints.get(directory)?;
         Some(format!("{token}.{thumbprint}"))
     }
 
@@ -84,15 +85,16 @@ impl Challenges {
     /// Whether the proxies order the certificate of the cluster's site `name`.
     pub(crate) async fn orders_stored_site(&self, name: &str) -> bool {
         // Without `[acme]`, another process orders the cluster's certificates.
-        let has_account = self.thumbprint.read().unwrap_or_else(PoisonError::into_inner).is_some();
+        let has_account =
+            !self.thumbprints.read().unwrap_or_else(PoisonError::into_inner).is_empty();
         let Some(shared) = self.shared.as_ref().filter(|_| has_account) else { return false };
         shared.is_renewed(name).await
     }
 
     /// Sets the account key thumbprint for HTTP-01 responses.
-    pub(crate) fn set_account(&self, thumbprint: &Arc<str>) {
-        *self.thumbprint.write().unwrap_or_else(PoisonError::into_inner) =
-            Some(Arc::clone(thumbprint));
+    pub(crate) fn set_account(&self, directory: &str, thumbprint: &Arc<str>) {
+        let mut thumbprints = self.thumbprints.write().unwrap_or_else(PoisonError::into_inner);
+        thumbprints.insert(directory.into(), Arc::clone(thumbprint));
     }
 
     /// Serves this challenge certificate for `name` until the guard is dropped.
@@ -175,9 +177,10 @@ mod tests {
         let challenges = Challenges::default();
         let token = "LoqXcYV8q5ONbJQxbmR7SCTNo3tiAXDfowyjxAjEuX0";
         let path = format!("{HTTP_01_PATH}{token}");
-        assert_eq!(challenges.http_01_response(&path), None, "no account yet");
-        challenges.set_account(&"thumb".into());
-        assert_eq!(challenges.http_01_response(&path), Some(format!("{token}.thumb")));
+        assert_eq!(challenges.http_01_response("ca", &path), None, "no account yet");
+        challenges.set_account("ca", &"thumb".into());
+        challenges.set_account("another", &"other".into());
+        assert_eq!(challenges.http_01_response("ca", &path), Some(format!("{token}.thumb")));
         for bad in [
             "",
             "short",
@@ -185,12 +188,16 @@ mod tests {
             "<script>alert(1)</script>",
             "a%41aaaaaaaaaaaaaaaaaaaaaaa",
         ] {
-            assert_eq!(challenges.http_01_response(&format!("{HTTP_01_PATH}{bad}")), None, "{bad}");
+            assert_eq!(
+                challenges.http_01_response("ca", &format!("{HTTP_01_PATH}{bad}")),
+                None,
+                "{bad}"
+            );
         }
         assert_eq!(
-            challenges.http_01_response(&format!("{HTTP_01_PATH}{}", "a".repeat(129))),
+            challenges.http_01_response("ca", &format!("{HTTP_01_PATH}{}", "a".repeat(129))),
             None
         );
-        assert_eq!(challenges.http_01_response(&format!("/other/{token}")), None);
+        assert_eq!(challenges.http_01_response("ca", &format!("/other/{token}")), None);
     }
 }

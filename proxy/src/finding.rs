@@ -72,6 +72,13 @@ impl Finding {
         Self { severity: Severity::Critical, ..Self::warning(kind, subject, cause) }
     }
 
+    pub(crate) fn revoked(site: &str) -> Self {
+        Self {
+            remedy: "run `hsm-proxy renew` for the site",
+            ..Self::critical(Kind::RenewalFailing, site, "its certificate was revoked")
+        }
+    }
+
     pub(crate) fn failed_order(site: &str, reason: &str) -> Self {
         Self::warning(Kind::RenewalFailing, site, format_args!("the last order failed: {reason}"))
     }

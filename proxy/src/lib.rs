@@ -68,14 +68,14 @@ pub use config::{
     AcmeKeyAlgorithm, AcmeKeyType, AcmeSettings, AcmeUrl, AddedField, Balance, CertificateSource,
     ChallengeKind, ClientAuth, Coding, CollectorUrl, Config, ConfigError, Contact, CookieName,
     Destination, Fallback, ForwardedHeader, HashBy, HealthCheck, HealthStatus, HostHeader,
-    HostPattern, HsmSettings, Hsts, InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost,
-    InvalidNameServer, InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
-    InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
-    MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
-    ProxySettings, Rate, Redirect, RemovedField, RouteOrder, RoutePath, RouteRule, RouteSettings,
-    Share, SiteAcmeSettings, SiteDefaults, SiteSettings, Template, TicketKeySource, Timeouts,
-    TlsName, TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash, UpgradeProtocol,
-    UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
+    HostPattern, HsmSettings, Hsts, HttpProxy, InvalidAcmeUrl, InvalidCollectorUrl, InvalidField,
+    InvalidHost, InvalidNameServer, InvalidNetwork, InvalidPassthroughTarget, InvalidRate,
+    InvalidRoutePath, InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits,
+    LogFormat, LogSettings, MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget,
+    ProxyProtocol, ProxySettings, Rate, Redirect, RemovedField, RouteOrder, RoutePath, RouteRule,
+    RouteSettings, Share, SiteAcmeSettings, SiteDefaults, SiteSettings, Template, TicketKeySource,
+    Timeouts, TlsName, TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash,
+    UpgradeProtocol, UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Plain, Realm};
 pub use config::{ControlSettings, ForwardedAddress, HostTemplate, Include, RateLimit};

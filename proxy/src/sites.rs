@@ -124,6 +124,8 @@ pub struct Site {
     pub(crate) body_bytes: u64,
     /// The answers to ACME challenges, if the site's certificate comes from an ACME authority.
     pub(crate) challenges: Option<Arc<Challenges>>,
+    /// The URL of that authority's directory.
+    pub(crate) acme_directory: Box<str>,
     /// Whether it orders the names that are stored in the cluster, instead of its hosts.
     pub(crate) is_ordered_in_cluster: bool,
     /// Whether a controller provides a certificate, which another ACME client may have to order.
@@ -176,6 +178,7 @@ impl Site {
             rate_limits: None,
             body_bytes: u64::MAX,
             challenges: None,
+            acme_directory: Box::default(),
             is_ordered_in_cluster: false,
             is_provided: false,
             listen: Vec::new(),

@@ -63,8 +63,8 @@ use serde::Deserialize;
 pub use access::AddressFilter;
 pub use access::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
 pub use acme::{
-    AcmeKeyAlgorithm, AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl,
-    InvalidNameServer, NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
+    AcmeKeyAlgorithm, AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, HttpProxy,
+    InvalidAcmeUrl, InvalidNameServer, NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
 };
 pub use certificate::CertificateSource;
 pub use coding::Coding;
@@ -401,6 +401,18 @@ impl Config {
             }
         }
         merged
+    }
+
+    /// Returns `[acme]` as it applies to each CA that this proxy orders from.
+    #[doc(hidden)]
+    pub fn acme_authorities(&self) -> Vec<AcmeSettings> {
+        let mut all = Vec::<AcmeSettings>::new();
+        for site in self.sites.iter().filter(|site| self.may_order(site)) {
+            if all.iter().all(|it| it.directory != *site.acme.directory(&self.acme)) {
+                all.push(site.acme.authority(&self.acme));
+            }
+        }
+        all
     }
 
     /// Whether this proxy orders certificates for the site.

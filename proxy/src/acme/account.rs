@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use http::Method;
 use http::header::{HeaderName, LOCATION};
+use http::{Method, StatusCode};
 use keycore_wire::{AcmePayload, AcmeText, InvalidName, SignAcme, SignatureScheme};
 use tokio::sync::Mutex;
+use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use super::account_key::AccountKey;
@@ -26,6 +28,10 @@ const MAX_NONCE_ATTEMPTS: usize = 10;
 /// Maximum length of a nonce that the proxy signs. Real nonces have about 50 characters.
 const MAX_NONCE_LEN: usize = 512;
 
+/// The pauses before a request for an object that the CA does not know is repeated.
+const LAG_PAUSES: [Duration; 3] =
+    [Duration::from_millis(250), Duration::from_secs(1), Duration::from_secs(3)];
+
 const REPLAY_NONCE: HeaderName = HeaderName::from_static("replay-nonce");
 
 /// A registered account.
@@ -35,6 +41,8 @@ pub(super) struct Account {
     pub(super) url: AcmeText,
     /// The contacts, if the CA has listed any or the account is new. Let's Encrypt lists none.
     pub(super) contacts: Option<BTreeSet<String>>,
+    /// Whether the CA has just created it.
+    pub(super) is_new: bool,
 }
 
 impl Account {
@@ -48,7 +56,22 @@ impl Account {
 
     /// Fetches a resource with POST-as-GET.
     pub(super) async fn read(&self, url: &AcmeUrl) -> Result<Reply, AcmeError> {
-        self.send(url, &AcmePayload::Read).await
+        self.send_to_object(url, &AcmePayload::Read).await
+    }
+
+    /// Like [`Self::send`], for an object that the CA may have created only a moment ago.
+    pub(super) async fn send_to_object(
+        &self,
+        url: &AcmeUrl,
+        payload: &AcmePayload,
+    ) -> Result<Reply, AcmeError> {
+        for pause in LAG_PAUSES {
+            match self.send(url, payload).await {
+                Err(failure) if failure.may_be_lag() => sleep(pause).await,
+                outcome => return outcome,
+            }
+        }
+        self.send(url, payload).await
     }
 
     /// Sends a payload to a URL.
@@ -83,19 +106,35 @@ impl Registrar<'_> {
     /// Returns the account of the restricted key, or else that of the unrestricted one.
     ///
     /// This needs no external binding, whose MAC key may be valid for only one account, or may have
-    /// expired or been deleted.
-    pub(super) async fn find(&self) -> Result<Option<Account>, AcmeError> {
+    /// expired or been deleted. If the CA answers no lookup without one, this tries the
+    /// `known` URL.
+    pub(super) async fn find(
+        &self,
+        known: Option<&AcmeText>,
+    ) -> Result<Option<Account>, AcmeError> {
+        let mut refusal = None;
         for is_restricted in [true, false] {
             let keys = Arc::clone(self.keys);
             let label = self.settings.account_key.clone();
             let key = on_blocking_thread(move || AccountKey::find(&*keys, &label, is_restricted));
             let Some(key) = key.await? else { continue };
-            match self.new_account(key, &AcmePayload::FindAccount).await {
-                Err(it) if it.is("accountDoesNotExist") || it.is("externalAccountRequired") => {}
+            match self.new_account(key.clone(), &AcmePayload::FindAccount).await {
+                Err(it) if it.is("accountDoesNotExist") => continue,
+                Err(it) if it.is("externalAccountRequired") => {}
                 outcome => return outcome.map(Some),
             }
+            // Without a URL, the caller registers, for which the CA returns an existing account.
+            let Some(url) = known.cloned() else { continue };
+            let Ok(target) = url.as_str().parse() else { continue };
+            let account = Account { signer: self.signer(key), url, contacts: None, is_new: false };
+            match account.send(&target, &AcmePayload::Read).await {
+                Err(it) if it.is("accountDoesNotExist") => {}
+                // The other key may have the account.
+                Err(it) if it.is_refusal() => refusal = Some(it),
+                outcome => return outcome.map(|_| Some(account)),
+            }
         }
-        Ok(None)
+        refusal.map_or(Ok(None), Err)
     }
 
     /// Registers an account. The operator must have agreed to the terms of service.
@@ -135,7 +174,13 @@ impl Registrar<'_> {
             let message = jws::key_change(&account.url, &nonce, &url.to_string(), &inner);
             account.signer.sign_message(message, None)
         };
-        account.signer.post(url, sign).await.map(drop)
+        match account.signer.post(url, sign).await {
+            // step-ca lists the URL without implementing it.
+            Err(it) if it.status() == Some(StatusCode::NOT_IMPLEMENTED) => {
+                Err(AcmeError::NoKeyChange)
+            }
+            outcome => outcome.map(drop),
+        }
     }
 
     /// Sends a newAccount request. The response's `Location` header is the account URL.
@@ -150,7 +195,12 @@ impl Registrar<'_> {
         let listed = body["contact"].as_array().filter(|it| !it.is_empty());
         let contacts =
             listed.map(|it| it.iter().filter_map(|it| Some(it.as_str()?.to_lowercase())).collect());
-        Ok(Account { signer, url: field(&location(&reply)?.to_string())?, contacts })
+        Ok(Account {
+            signer,
+            url: field(&location(&reply)?.to_string())?,
+            contacts,
+            is_new: reply.status == StatusCode::CREATED,
+        })
     }
 
     fn signer(&self, key: AccountKey) -> RequestSigner {

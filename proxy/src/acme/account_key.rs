@@ -93,6 +93,9 @@ impl AccountKey {
     fn from_public_key(key: PublicKeyReply, is_restricted: bool) -> Result<Self, AcmeError> {
         let PublicKeyReply { info, spki } = key;
         let is_confined = info.is_confined();
+        if info.algorithm != KeyAlgorithm::P256 {
+            return Err(AcmeError::AccountKeyType(info.label));
+        }
         let is_usable = info.attributes.has(Attribute::Sign) && (is_confined || !is_restricted);
         let Some(jwk) = AcmeJwk::from_spki(&spki).filter(|_| is_usable) else {
             return Err(AcmeError::WrongKey(info.label.into()));

@@ -16,7 +16,7 @@ use crate::signing::SharedObjects;
 /// The last known account for one `directory` and `account-key`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AccountRecord {
-    url: AcmeText,
+    pub(super) url: AcmeText,
     /// The first account, or the one that the operator has accepted since. CAA records may name it.
     pub(super) accepted_url: AcmeText,
     pub(super) is_restricted: bool,

@@ -3,7 +3,7 @@
 //! A site's file is named after its first host. So an edited site copies the certificate that it
 //! needs from another file, and a replaced certificate is kept if the new one lacks a name.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -12,11 +12,12 @@ use time::OffsetDateTime;
 
 use super::error::AcmeError;
 use super::fingerprint;
+use super::revoked::is_revoked;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
 use crate::certs::files::pem_files;
 use crate::certs::retained::RetainedChain;
-use crate::config::{AcmeSettings, HostPattern};
+use crate::config::{Config, HostPattern, SiteSettings};
 use crate::file_io;
 
 /// Starts the name of a file that belongs to no site. No host name has a plus sign.
@@ -28,13 +29,23 @@ pub(crate) struct Origins(HashMap<PathBuf, Origin>);
 
 impl Origins {
     /// Blocks. If the directory can't be read, no origin is known.
-    pub(crate) fn read(settings: &AcmeSettings) -> Self {
-        let ca = settings.directory.to_string();
+    pub(crate) fn read(config: &Config) -> Self {
+        let settings = &config.acme;
+        let default = settings.directory.to_string();
+        let mut by_name = HashMap::new();
+        for site in config.sites.iter().filter(|site| config.may_order(site)) {
+            let ca = site.acme.directory(settings).to_string();
+            by_name.extend(site.host.iter().map(|it| (it.certified_name().to_owned(), ca.clone())));
+        }
         let origin = move |certificate| {
             let files = SiteFiles { certificate };
             let progress = files.read();
+            // The configured CA is that of the first name which still has a site.
+            let mut words =
+                progress.order_params.split(' ').chain(progress.previous_params.split(' '));
+            let ca = words.find_map(|name| by_name.get(name)).unwrap_or(&default);
             let is_current = progress.order_params.split(' ').next() == Some(ca.as_str());
-            let origin = match is_from(&progress, &ca) {
+            let origin = match is_from(&progress, ca) {
                 Some(is_configured) => Origin::Ca { is_configured },
                 None if is_current && is_kept(&files.certificate) => Origin::Kept,
                 None => return None,
@@ -79,6 +90,7 @@ pub(super) fn adopt(
     hosts: &[HostPattern],
     ca: &str,
     order_params: &str,
+    protected: &BTreeSet<PathBuf>,
 ) -> Result<bool, AcmeError> {
     let Some(_lock) = files.lock()? else { return Ok(false) };
     let (stored, foreign): (Vec<_>, Vec<_>) =
@@ -91,6 +103,7 @@ pub(super) fn adopt(
     }
     let suitable = |files: &SiteFiles| {
         let chain = load_valid(files).filter(|_| is_from(&files.read(), ca) != Some(false));
+        let chain = chain.filter(|_| !is_revoked(&files.certificate));
         chain.filter(|chain| hosts.iter().all(|host| chain.covers(host)))
     };
     let own = files.read();
@@ -102,7 +115,7 @@ pub(super) fn adopt(
         let progress = source.read();
         let is_foreign = is_kept(&source.certificate) && progress.origin().is_none();
         if let Some(chain) = suitable(&source).filter(|_| !is_foreign) {
-            install(files, &chain, progress.certificate_params())?;
+            install(files, &chain, progress.certificate_params(), protected)?;
             let request = own.request;
             files.write(&Progress { request, ..progress.for_other_site(order_params) })?;
             return Ok(true);
@@ -111,13 +124,76 @@ pub(super) fn adopt(
     Ok(false)
 }
 
+/// Returns a function that finds the site whose wildcard covers all hosts of another site, and is
+/// ordered in the same way.
+pub(super) fn wildcard_finder<'a>(
+    config: &'a Config,
+) -> impl Fn(&SiteSettings) -> Option<&'a SiteSettings> {
+    let has_wildcard =
+        |site: &SiteSettings| site.host.iter().any(|it| it.as_str().starts_with('*'));
+    let sites: Vec<_> =
+        config.sites.iter().filter(|it| it.cert.is_acme() && has_wildcard(it)).collect();
+    move |site| {
+        sites.iter().copied().find(|other| {
+            let is_covered = |host: &HostPattern| {
+                other
+                    .host
+                    .iter()
+                    .any(|it| it != host && name_covers(it.certified_name(), host.as_str()))
+            };
+            !has_wildcard(site)
+                && site.host.iter().all(is_covered)
+                && other.acme.directory(&config.acme) == site.acme.directory(&config.acme)
+                && other.acme.profile == site.acme.profile
+        })
+    }
+}
+
+/// Whether the certificate in `files` covers `hosts` only by a wildcard.
+pub(super) fn is_wildcard_copy(files: &SiteFiles, hosts: &[HostPattern]) -> bool {
+    Chain::load(&files.certificate).is_ok_and(|chain| {
+        hosts.iter().all(|it| chain.covers(it) && !chain.names().contains(&it.as_str().into()))
+    })
+}
+
+/// Keeps a [copy](is_wildcard_copy) equal to its `source`, because an order would publish the
+/// site's names. Returns whether the site has such a copy.
+pub(super) fn follow(
+    files: &SiteFiles,
+    source: &SiteFiles,
+    hosts: &[HostPattern],
+) -> Result<bool, AcmeError> {
+    if !is_wildcard_copy(files, hosts) {
+        return Ok(false);
+    }
+    if let Some(new) = load_valid(source)
+        && !is_revoked(&source.certificate)
+        && hosts.iter().all(|host| new.covers(host))
+        && load_valid(files).is_none_or(|own| own.leaf() != new.leaf())
+        && let Some(_lock) = files.lock()?
+    {
+        files.install(&to_pem(new.certificates()))?;
+        files.write(&source.read().for_other_site(""))?;
+    }
+    Ok(true)
+}
+
 /// Replaces a site's certificate with the result of its order. The caller must hold its lock.
-pub(super) fn replace(files: &SiteFiles, new: &Chain) -> Result<(), AcmeError> {
-    install(files, new, &files.read().order_params)
+pub(super) fn replace(
+    files: &SiteFiles,
+    new: &Chain,
+    protected: &BTreeSet<PathBuf>,
+) -> Result<(), AcmeError> {
+    install(files, new, &files.read().order_params, protected)
 }
 
 /// Replaces a site's certificate with one that was ordered with `order_params`.
-fn install(files: &SiteFiles, new: &Chain, order_params: &str) -> Result<(), AcmeError> {
+fn install(
+    files: &SiteFiles,
+    new: &Chain,
+    order_params: &str,
+    protected: &BTreeSet<PathBuf>,
+) -> Result<(), AcmeError> {
     let pem = to_pem(new.certificates());
     let mut old = load_valid(files);
     let is_covered = |name: &str| new.names().iter().any(|it| name_covers(it, name));
@@ -127,7 +203,7 @@ fn install(files: &SiteFiles, new: &Chain, order_params: &str) -> Result<(), Acm
         kept.install(&to_pem(old.certificates()))?;
     }
     files.install(&pem)?;
-    if let Err(error) = replace_superseded(files, old.as_ref(), new, order_params) {
+    if let Err(error) = replace_superseded(files, old.as_ref(), new, order_params, protected) {
         tracing::warn!(%error, "can't replace the other certificates for the same names");
     }
     Ok(())
@@ -135,15 +211,18 @@ fn install(files: &SiteFiles, new: &Chain, order_params: &str) -> Result<(), Acm
 
 /// Replaces the copies of the certificate `old`, and the earlier ones whose names `new` all lists,
 /// so that no later edit brings one back. Also removes the kept certificates that have expired.
+/// The `protected` files belong to the sites of other CAs.
 fn replace_superseded(
     files: &SiteFiles,
     old: Option<&Chain>,
     new: &Chain,
     order_params: &str,
+    protected: &BTreeSet<PathBuf>,
 ) -> Result<(), AcmeError> {
     let directory = files.certificate.parent().unwrap_or(Path::new("."));
     let failed = |source| AcmeError::File { path: directory.to_owned(), source };
-    let paths = pem_files(directory).map_err(failed)?.into_iter();
+    let paths =
+        pem_files(directory).map_err(failed)?.into_iter().filter(|it| !protected.contains(it));
     for other in paths.map(|certificate| SiteFiles { certificate }) {
         // Only these files can have no other names, and parsing all would take too long.
         let stem = other.certificate.file_stem().unwrap_or_default().to_string_lossy();
@@ -161,7 +240,7 @@ fn replace_superseded(
                 && it.names().iter().all(|name| new.names().contains(name))
         });
         if is_kept(&other.certificate) {
-            if is_copy || is_superseded || chain.is_none() {
+            if is_copy || is_superseded || chain.is_none() || is_revoked(&other.certificate) {
                 fs::remove_file(&other.certificate).map_err(failed)?;
                 // Earlier releases stored none for a certificate from a configured file.
                 let _ = fs::remove_file(other.progress());

@@ -3,6 +3,7 @@
 
 mod caa;
 mod diagnosis;
+mod helper;
 #[cfg(test)]
 pub(super) mod mock;
 mod program;
@@ -20,8 +21,10 @@ use super::error::AcmeError;
 use super::on_blocking_thread;
 use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;
-pub(super) use caa::{CaaRecord, caa_records};
+pub(super) use caa::{CaaRecord, CaaSet, caa_records};
 pub(crate) use diagnosis::dns_warnings;
+pub(crate) use helper::DnsHelper;
+pub(super) use helper::exposed_token;
 use query::{Canonical, Resolvers, Server, Zone};
 
 /// The interval between queries to a name server that lacks the record.
@@ -39,6 +42,16 @@ const RESOLVER_ADVICE: &str = "is a resolver, which may cache the record's absen
 enum Action {
     Add,
     Remove,
+}
+
+impl Action {
+    /// Returns the first argument of a hook.
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Add => "present",
+            Self::Remove => "cleanup",
+        }
+    }
 }
 
 /// A TXT record, with the settings and keys needed to change it.
@@ -195,6 +208,9 @@ impl Record {
     }
 
     async fn change(&self, action: Action) -> Result<(), AcmeError> {
+        if let Some(socket) = self.settings.dns_socket() {
+            return helper::request(socket, action, &self.name, &self.value).await;
+        }
         match self.settings.dns_program.clone() {
             Some(path) => {
                 let name = self.name.clone();

@@ -30,6 +30,11 @@ pub(super) enum AcmeError {
     )]
     WrongKey(String),
     #[error(
+        "the account key {0} is not a P-256 key, and no other type works: set an unused \
+         acme.account-key for a new account, which CAA records must allow"
+    )]
+    AccountKeyType(KeyLabel),
+    #[error(
         "the key {label} was imported or is extractable, so no certificate is ordered for it. \
          Rename it (hsm key set-attribute id:{id} --label NEW) or delete it, and the proxy \
          generates a new key. \
@@ -124,6 +129,8 @@ pub(super) enum AcmeError {
     Certificates(hsm_certs::Error),
     #[error("the CA issued a certificate for a different key")]
     KeyMismatch,
+    #[error("the order's certificate is the one that it should replace")]
+    AlreadyInstalled,
     #[error("the issued certificate is not for {0}")]
     NameMismatch(String),
     #[error(
@@ -190,6 +197,7 @@ impl AcmeError {
             | Self::Certificates(_)
             | Self::TooLarge(_)
             | Self::KeyMismatch
+            | Self::AlreadyInstalled
             | Self::NameMismatch(_)
             | Self::NotOrdered(_) => true,
             // A certificate that is not valid yet can be fetched again once this machine's clock is
@@ -197,6 +205,29 @@ impl AcmeError {
             Self::NotValidNow { until, .. } => *until <= OffsetDateTime::now_utc(),
             _ => false,
         }
+    }
+
+    /// Returns the status of the CA's error response.
+    pub(super) fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Refused { status, .. } | Self::HttpStatus { status, .. } => Some(*status),
+            _ => None,
+        }
+    }
+
+    /// Whether the CA has refused the request for a reason other than overload.
+    pub(super) fn is_refusal(&self) -> bool {
+        self.status().is_some_and(may_be_final)
+    }
+
+    /// Whether the CA may not know a new object yet. Let's Encrypt reads from lagging replicas.
+    pub(super) fn may_be_lag(&self) -> bool {
+        matches!(self.status(), Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT))
+    }
+
+    /// Whether the CA has failed to deliver an order or certificate, which may exist nonetheless.
+    pub(super) fn is_inconclusive(&self) -> bool {
+        self.is_refusal() || matches!(self, Self::Malformed(_) | Self::Certificates(_))
     }
 
     /// Whether the order might succeed with the other one of TLS-ALPN-01 and HTTP-01.

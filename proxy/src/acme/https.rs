@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, CONTENT_TYPE, HOST, HeaderMap, HeaderName, RETRY_AFTER, USER_AGENT};
+use http::header::{
+    ACCEPT, CONTENT_TYPE, HOST, HeaderMap, HeaderName, LINK, RETRY_AFTER, USER_AGENT,
+};
 use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::Full;
 use rustls::ClientConfig;
@@ -16,7 +18,7 @@ use tokio::time::timeout;
 
 use super::error::{AcmeError, Problem};
 use super::with_file;
-use crate::config::AcmeUrl;
+use crate::config::{AcmeSettings, AcmeUrl, HttpProxy};
 use crate::outgoing::http_client;
 
 /// How long one request may take, from resolving the name to the end of the response.
@@ -32,6 +34,7 @@ pub(super) struct HttpsClient {
     tls: Mutex<Option<Arc<ClientConfig>>>,
     /// The CA's directory. All requests go to its host and port.
     directory: AcmeUrl,
+    proxy: HttpProxy,
     pub(super) request_timeout: Duration,
 }
 
@@ -50,7 +53,15 @@ impl HttpsClient {
             ca: ca.map(Path::to_owned),
             tls: Mutex::default(),
             directory: directory.clone(),
+            proxy: HttpProxy::default(),
             request_timeout: REQUEST_TIMEOUT,
+        }
+    }
+
+    pub(super) fn from_settings(settings: &AcmeSettings) -> Self {
+        Self {
+            proxy: settings.http_proxy.clone(),
+            ..Self::new(settings.ca.as_deref(), &settings.directory)
         }
     }
 
@@ -81,7 +92,7 @@ impl HttpsClient {
             return Err(AcmeError::ForeignOrigin { host: url.host().to_owned(), port: url.port() });
         }
         let tls = self.tls().await?;
-        match timeout(self.request_timeout, Self::exchange(&tls, method, url, body)).await {
+        match timeout(self.request_timeout, self.exchange(&tls, method, url, body)).await {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(source)) => {
                 *self.tls.lock().await = None;
@@ -95,6 +106,7 @@ impl HttpsClient {
     }
 
     async fn exchange(
+        &self,
         tls: &Arc<ClientConfig>,
         method: Method,
         url: &AcmeUrl,
@@ -118,8 +130,14 @@ impl HttpsClient {
                 .headers_mut()
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/jose+json"));
         }
-        let exchange =
-            http_client::exchange(Some(tls), url.host(), url.port(), request, MAX_BODY_SIZE);
+        let stream = match self.proxy.address() {
+            Some(proxy) => http_client::tunnel(proxy, url.host(), url.port())
+                .await
+                .map_err(|error| io::Error::other(format!("acme.http-proxy: {error}")))?,
+            None => http_client::connect(url.host(), url.port()).await?,
+        };
+        let stream = http_client::handshake(tls, url.host(), stream).await?;
+        let exchange = http_client::send(stream, request, MAX_BODY_SIZE);
         let (parts, body) = exchange.await?.into_parts();
         Ok(Reply { status: parts.status, headers: parts.headers, body })
     }
@@ -129,6 +147,14 @@ impl Reply {
     /// Returns a header's value, if it is text.
     pub(super) fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
+    }
+
+    /// Returns the URLs of a certificate's other chains (RFC 8555, section 7.4.2).
+    pub(super) fn alternates(&self) -> Vec<AcmeUrl> {
+        let values = self.headers.get_all(LINK).iter().filter_map(|it| it.to_str().ok());
+        let links = values.flat_map(|it| it.split('<')).filter_map(|it| it.split_once('>'));
+        let alternates = links.filter(|(_, parameters)| parameters.contains("alternate"));
+        alternates.filter_map(|(url, _)| url.parse().ok()).collect()
     }
 
     /// Returns how long the CA asks to wait (RFC 9110, section 10.2.3).

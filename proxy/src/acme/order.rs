@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject, SubjectText};
 use keycore_wire::{AcmePayload, KeyId, PublicKeyReply};
-use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
@@ -16,6 +16,7 @@ use super::dns;
 use super::error::{AcmeError, Problem};
 use super::https::Reply;
 use super::{on_blocking_thread, random_fraction};
+use crate::certs::chain::parse;
 use crate::challenges::{Challenges, Published, ResponseGuard, certificate, is_token};
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind};
 use crate::signing::{CertificateKeys, SignerAdapter};
@@ -28,6 +29,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a published TLS-ALPN-01 response may take to reach the proxies on other machines.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(250);
 
+/// Maximum number of other chains that are fetched for `preferred-chain`.
+const MAX_ALTERNATES: usize = 5;
+
 /// Runs orders for one set of names.
 pub(super) struct OrderFlow<'a> {
     pub(super) account: &'a Account,
@@ -38,7 +42,7 @@ pub(super) struct OrderFlow<'a> {
 }
 
 #[derive(Debug, Deserialize)]
-struct Order {
+pub(super) struct Order {
     status: OrderStatus,
     /// An invalid order may lack the remaining fields.
     #[serde(default)]
@@ -126,11 +130,7 @@ impl OrderFlow<'_> {
             match self.account.send(url, &payload(Some(replaces))).await {
                 // The CA does not know that certificate, or it was already replaced. Retry without
                 // `replaces`.
-                Err(failure)
-                    if ["alreadyReplaced", "malformed", "unauthorized"]
-                        .iter()
-                        .any(|kind| failure.is(kind)) =>
-                {
+                Err(failure) if failure.is_refusal() => {
                     tracing::debug!(error = %failure, "retrying the order without `replaces`");
                 }
                 outcome => return location(&outcome?),
@@ -139,13 +139,8 @@ impl OrderFlow<'_> {
         location(&self.account.send(url, &payload(None)).await?)
     }
 
-    /// Drives an order to completion. Returns the certificate chain for this key, as the CA sent
-    /// it.
-    pub(super) async fn fulfil(
-        &self,
-        url: &AcmeUrl,
-        key: &PublicKeyReply,
-    ) -> Result<Bytes, AcmeError> {
+    /// Completes an order's authorizations. Returns the order, which may be finalized already.
+    pub(super) async fn authorize(&self, url: &AcmeUrl) -> Result<Order, AcmeError> {
         let (mut order, _) = self.fetch_order(url).await?;
         if order.authorizations.len() > self.names.as_slice().len() {
             return Err(AcmeError::NotOrdered(format!(
@@ -162,16 +157,22 @@ impl OrderFlow<'_> {
             authorized?;
             order = self.poll_until(url, |status| status != OrderStatus::Pending).await?;
         }
-        if order.status == OrderStatus::Ready {
-            self.finalize(url, &order, key).await?;
-            let done = |status| matches!(status, OrderStatus::Valid | OrderStatus::Invalid);
+        Ok(order)
+    }
+
+    /// Waits for the certificate of a finalized order. Returns its chain as the CA sent it.
+    pub(super) async fn download(
+        &self,
+        url: &AcmeUrl,
+        mut order: Order,
+    ) -> Result<Bytes, AcmeError> {
+        let done = |status| matches!(status, OrderStatus::Valid | OrderStatus::Invalid);
+        if !done(order.status) {
             order = self.poll_until(url, done).await?;
-        } else if order.status == OrderStatus::Processing {
-            order = self.poll_until(url, |status| status != OrderStatus::Processing).await?;
         }
         match (order.status, &order.certificate) {
             (OrderStatus::Valid, Some(certificate)) => {
-                Ok(self.account.read(certificate).await?.body)
+                Ok(self.choose_chain(self.account.read(certificate).await?).await)
             }
             (OrderStatus::Valid, None) => {
                 Err(AcmeError::Malformed("the order is valid but has no certificate"))
@@ -180,16 +181,36 @@ impl OrderFlow<'_> {
         }
     }
 
-    /// Finalizes an order whose authorizations are valid.
+    /// Returns the chain that `preferred-chain` names, or else the `default` one.
+    async fn choose_chain(&self, default: Reply) -> Bytes {
+        let wanted = self.settings.preferred_chain.as_deref();
+        let Some(root) = wanted.filter(|root| !leads_to(&default.body, root)) else {
+            return default.body;
+        };
+        for url in default.alternates().into_iter().take(MAX_ALTERNATES) {
+            match self.account.read(&url).await {
+                Ok(other) if leads_to(&other.body, root) => return other.body,
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "can't fetch an alternate chain"),
+            }
+        }
+        tracing::warn!(root, "using the CA's default chain: none matches acme.preferred-chain");
+        default.body
+    }
+
+    /// Finalizes an order whose authorizations are valid, unless that was done before.
     ///
     /// RFC 8555, section 7.4, lets the client choose whether to repeat a name as the common name.
     /// Some CAs reject a CSR without one, and others may reject a CSR that has one.
-    async fn finalize(
+    pub(super) async fn finalize(
         &self,
         url: &AcmeUrl,
         order: &Order,
         key: &PublicKeyReply,
     ) -> Result<(), AcmeError> {
+        if order.status != OrderStatus::Ready {
+            return Ok(());
+        }
         let common_name = self.names.common_name();
         let has_common_name = common_name.is_some();
         let mut outcome = self.submit_csr(order, key, common_name).await;
@@ -219,7 +240,7 @@ impl OrderFlow<'_> {
         let url = order.finalize.as_ref().ok_or(missing)?;
         let csr = self.csr(key, common_name).await?;
         let request = AcmePayload::Finalize { site_key: key.info.id, csr };
-        self.account.send(url, &request).await.map(drop)
+        self.account.send_to_object(url, &request).await.map(drop)
     }
 
     async fn fetch_order(&self, url: &AcmeUrl) -> Result<(Order, Reply), AcmeError> {
@@ -359,19 +380,23 @@ impl OrderFlow<'_> {
 
     /// Notifies the CA that the challenge response is ready, and waits for the result.
     async fn validate(&self, pending: &PendingChallenge<'_>) -> Result<(), AcmeError> {
-        self.account.send(&pending.challenge, &AcmePayload::Challenge).await?;
+        self.account.send_to_object(&pending.challenge, &AcmePayload::Challenge).await?;
         let mut pause = INITIAL_POLL_INTERVAL;
         loop {
             let reply = self.account.read(pending.authorization).await?;
             let authorization: Authorization = reply.json()?;
+            // A CA that may validate again leaves the authorization pending (RFC 8555, 8.2).
+            let has_failed = authorization.challenges.iter().any(|it| {
+                it.kind == pending.kind.name() && it.error.as_ref().is_some_and(|it| !it.is_empty())
+            });
             match authorization.status {
                 AuthorizationStatus::Valid => return Ok(()),
-                AuthorizationStatus::Invalid => {
+                AuthorizationStatus::Pending if !has_failed => back_off(&mut pause, &reply).await,
+                AuthorizationStatus::Pending | AuthorizationStatus::Invalid => {
                     let prefix = if authorization.wildcard { "*." } else { "" };
                     let name = format!("{prefix}{}", pending.name);
                     return Err(validation_error(name, authorization.challenges));
                 }
-                AuthorizationStatus::Pending => back_off(&mut pause, &reply).await,
             }
         }
     }
@@ -421,6 +446,12 @@ impl OrderFlow<'_> {
     }
 }
 
+/// Whether the issuer of a chain's last certificate has this common name.
+fn leads_to(chain: &[u8], root: &str) -> bool {
+    let Some(Ok(last)) = CertificateDer::pem_slice_iter(chain).last() else { return false };
+    parse(&last).is_ok_and(|it| it.issuer().iter_common_name().any(|it| it.as_str() == Ok(root)))
+}
+
 /// Returns the type of a name's identifier (RFC 8555, section 9.7.7; RFC 8738, section 3).
 fn identifier_type(name: &AlternativeName) -> &'static str {
     match name {
@@ -431,7 +462,10 @@ fn identifier_type(name: &AlternativeName) -> &'static str {
 
 fn validation_error(name: String, challenges: Vec<Challenge>) -> AcmeError {
     let mut errors = challenges.into_iter().filter_map(|challenge| challenge.error);
-    AcmeError::ValidationFailed { name, problem: errors.next().unwrap_or_default() }
+    AcmeError::ValidationFailed {
+        name,
+        problem: errors.find(|it| !it.is_empty()).unwrap_or_default(),
+    }
 }
 
 /// Keeps a TLS-ALPN-01 response active. The field order matters: the response must be dropped

@@ -11,13 +11,14 @@ use hsm_certs::{Renewal, StoredSite};
 use keycore_wire::ObjectInfo;
 use time::OffsetDateTime;
 
+use super::adoption::{is_wildcard_copy, wildcard_finder};
 use super::cluster::ClusterHosts;
 use super::error::printable;
 use super::site::ATTEMPT_TIMEOUT;
-use super::state::SiteFiles;
+use super::state::{Progress, SiteFiles};
 use super::{file_poll_interval, fingerprint, random_fraction};
 use crate::certs::chain::{Chain, ChainError};
-use crate::config::Config;
+use crate::config::{Config, SiteSettings};
 use crate::signing::SharedObjects;
 
 /// How long a proxy may take to start the order, after it can have noticed the request.
@@ -86,14 +87,11 @@ impl Request {
         name: &str,
         cluster: impl FnOnce() -> Result<Option<Arc<dyn SharedObjects>>, E>,
     ) -> Result<Self, E> {
-        let sites = || config.sites.iter().filter(|site| site.cert.is_acme());
-        if let Some(site) = sites().find(|site| site.host.iter().any(|host| host.as_str() == name))
+        let mut sites = config.sites.iter().filter(|site| site.cert.is_acme());
+        if let Some(site) =
+            sites.find(|site| site.host.iter().any(|it| it.certified_name() == name))
         {
-            let files = SiteFiles { certificate: config.acme.certificate_file(site) };
-            let id = fingerprint(&random_fraction().to_be_bytes());
-            write_request(&files, &id)?;
-            let start_timeout = START_TIMEOUT + file_poll_interval(sites().count());
-            return Ok(Self { target: Target::Files { files, id }, start_timeout });
+            return Ok(Self::for_site(config, ordering_site(config, site))?);
         }
         let stored = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
         ClusterHosts::new(stored).find(name).ok_or(RenewError::NoSuchSite)?;
@@ -103,14 +101,31 @@ impl Request {
         Ok(Self { target, start_timeout: START_TIMEOUT })
     }
 
+    fn for_site(config: &Config, site: &SiteSettings) -> Result<Self, RenewError> {
+        let files = SiteFiles { certificate: config.acme.certificate_file(site) };
+        let id = fingerprint(&random_fraction().to_be_bytes());
+        write_request(&files, &id)?;
+        let start_timeout = START_TIMEOUT + file_poll_interval(config.sites.len());
+        Ok(Self { target: Target::Files { files, id }, start_timeout })
+    }
+
+    /// Whether a proxy is busy with an earlier order of the site.
+    fn is_queued_behind_order(&self) -> bool {
+        matches!(&self.target, Target::Files { files, .. } if files.is_locked())
+    }
+
     /// Waits for the outcome of the first attempt. Returns when the new certificate expires.
     pub(crate) fn wait(&self) -> Result<OffsetDateTime, RenewError> {
         let since = Instant::now();
+        let mut start_deadline = since + self.start_timeout;
         loop {
             match self.status()? {
                 Status::Renewed(not_after) => return Ok(not_after),
-                Status::Waiting if since.elapsed() > self.start_timeout => {
-                    return Err(RenewError::NotStarted);
+                Status::Waiting if Instant::now() > start_deadline => {
+                    if !self.is_queued_behind_order() {
+                        return Err(RenewError::NotStarted);
+                    }
+                    start_deadline = Instant::now() + self.start_timeout;
                 }
                 _ if since.elapsed() > self.start_timeout + ATTEMPT_TIMEOUT => {
                     return Err(RenewError::Unfinished);
@@ -148,6 +163,15 @@ impl Request {
     }
 }
 
+/// Returns the site whose order renews the certificate of `site`. Blocks.
+pub(crate) fn ordering_site<'a>(config: &'a Config, site: &'a SiteSettings) -> &'a SiteSettings {
+    let files = SiteFiles { certificate: config.acme.certificate_file(site) };
+    is_wildcard_copy(&files, &site.host)
+        .then(|| wildcard_finder(config)(site))
+        .flatten()
+        .unwrap_or(site)
+}
+
 /// Creates the file of a request. Follows no link in its place, because the caller may be root.
 fn write_request(files: &SiteFiles, id: &str) -> Result<(), RenewError> {
     let path = files.request_file();
@@ -164,7 +188,11 @@ fn write_request(files: &SiteFiles, id: &str) -> Result<(), RenewError> {
 fn force(objects: &dyn SharedObjects, name: &str) -> Result<(), RenewError> {
     for _ in 0..MAX_ATTEMPTS {
         let (object, mut site) = find(objects, name)?;
-        site.renewal = Some(Renewal { is_forced: true, ..Renewal::default() });
+        // The current order may have a certificate already.
+        let mut progress = Progress::parse(&site.renewal.take().unwrap_or_default().progress);
+        progress.clear_failures();
+        site.renewal =
+            Some(Renewal { is_forced: true, progress: progress.bytes(), ..Renewal::default() });
         if objects.replace_unchanged(&object, site.content()?)?.is_some() {
             return Ok(());
         }

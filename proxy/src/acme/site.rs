@@ -1,6 +1,7 @@
 //! The renewal of one site: when to order, with which key, and how to handle failures.
 
 mod account;
+mod caa;
 mod files;
 
 use std::collections::HashSet;
@@ -9,10 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use hsm_certs::ServerNames;
+use hsm_certs::{ServerNames, name_covers};
 use keycore_client::Error;
 use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
-use keycore_wire::{Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256};
+use keycore_wire::{
+    AcmeText, Attributes, KeyLabel, KeyTemplate, PublicKeyReply, RefusalCode, SpkiSha256,
+};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::timeout;
@@ -23,13 +26,14 @@ use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::order::OrderFlow;
 use super::renewal::{self, RenewalSuggestion, Window};
+use super::revoked::is_revoked;
 use super::site_key::{self, SiteKey};
 use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
 use super::{Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, ChallengeKind, HostPattern, SiteAcmeSettings};
+use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::engine_keys::algorithm;
 use crate::signing::{CertificateKeys, SharedObjects};
@@ -39,6 +43,10 @@ pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An order that is still unfinished after this many consecutive attempts is abandoned.
 const MAX_STALLED_ATTEMPTS: u32 = 3;
+
+/// The same if the CA does not deliver a certificate that it may have issued. With the default
+/// `retry`, these attempts take half an hour.
+const MAX_DOWNLOAD_ATTEMPTS: u32 = 6;
 
 /// How often to check whether another proxy with the same directory has finished its order, or
 /// whether the engines and the files have become usable.
@@ -63,6 +71,8 @@ pub(crate) struct AcmeSite {
     names: ServerNames,
     overrides: SiteAcmeSettings,
     storage: Storage,
+    /// The files of another site whose wildcard covers all hosts of this one.
+    pub(super) wildcard: Option<SiteFiles>,
 }
 
 impl AcmeSite {
@@ -91,14 +101,19 @@ impl AcmeSite {
         overrides: &SiteAcmeSettings,
         storage: Storage,
     ) -> Option<Self> {
-        let names =
-            hosts.iter().map(|host| host.as_str().parse()).collect::<Result<Vec<_>, _>>().ok()?;
+        // Let's Encrypt refuses an order with a name that its wildcard covers.
+        let is_covered = |host: &HostPattern| {
+            hosts.iter().any(|it| it != host && name_covers(it.as_str(), host.as_str()))
+        };
+        let names = hosts.iter().filter(|host| !is_covered(host)).map(|it| it.as_str().parse());
+        let names = names.collect::<Result<Vec<_>, _>>().ok()?;
         Some(Self {
             name: hosts.first()?.as_str().into(),
             hosts: hosts.to_vec(),
             names: ServerNames::new(names).ok()?,
             overrides: overrides.clone(),
             storage,
+            wildcard: None,
         })
     }
 
@@ -114,19 +129,20 @@ impl AcmeSite {
 
     /// Returns the label of the site's newest key.
     pub(super) fn key_label(&self, settings: &AcmeSettings) -> Result<KeyLabel, AcmeError> {
-        let kind = settings.site_key_algorithm();
-        let label = format!("hsm-proxy-acme-{}-{kind}", self.name);
-        if let Ok(label) = label.parse() {
-            return Ok(label);
-        }
-        let short = fingerprint(self.name.as_bytes());
-        format!("hsm-proxy-acme-{short}-{kind}").parse().map_err(|_| AcmeError::WrongKey(label))
+        site_key::label(&self.name, settings)
     }
 
     /// Returns the certificate that the site has, if it covers all hosts of the site.
     pub(super) async fn certificate(&self) -> Option<Chain> {
         let chain = self.storage.run(|storage| Ok(storage.certificate())).await.ok()??;
         self.is_covered_by(&chain).then_some(chain)
+    }
+
+    async fn is_revoked(&self) -> bool {
+        let read = |storage: &Storage| {
+            Ok(matches!(storage, Storage::Files(it) if is_revoked(&it.certificate)))
+        };
+        self.storage.run(read).await.unwrap_or(false)
     }
 
     fn is_covered_by(&self, chain: &Chain) -> bool {
@@ -154,12 +170,13 @@ pub(super) struct AcmeClient {
     /// valid only once.
     pub(super) registration_lock: Mutex<()>,
     /// Held during an order with `dns-sequential`, since sites may share the one TXT value.
-    pub(super) dns_sequential_lock: Mutex<()>,
+    pub(super) dns_sequential_lock: Arc<Mutex<()>>,
     /// The warnings about keys that have been logged.
     pub(super) key_warnings: Mutex<HashSet<String>>,
     /// Timeout for one attempt, not counting DNS propagation.
     pub(super) attempt_timeout: Duration,
     pub(super) observed: watch::Sender<Observed>,
+    pub(super) account_url: watch::Sender<Option<AcmeText>>,
 }
 
 /// When a site's next order is to be placed.
@@ -177,13 +194,17 @@ impl AcmeClient {
         progress: &mut Progress,
         schedule: &mut Schedule,
     ) -> NextOrder {
-        let due_in = if progress.is_forced || self.is_outdated(site, progress, schedule).await {
-            // The limit on early orders guards against the CA, not against the operator.
-            progress.early = 0;
-            None
-        } else {
-            self.until_due(site, schedule).await
-        };
+        let is_revoked = site.is_revoked().await;
+        self.metrics.set_revoked(&site.name, is_revoked);
+        let due_in =
+            if progress.is_forced || is_revoked || self.is_outdated(site, progress, schedule).await
+            {
+                // The limit on early orders guards against the CA, not against the operator.
+                progress.early = 0;
+                None
+            } else {
+                self.until_due(site, schedule).await
+            };
         let skips_cooldown = due_in.is_none()
             && progress.failures == 0
             && progress.early < renewal::MAX_EARLY_ORDERS;
@@ -371,8 +392,14 @@ impl AcmeClient {
                 let pause =
                     renewal::backoff(progress.failures, self.settings.retry, failure.retry_after());
                 progress.set_pause(SystemTime::now(), pause);
-                if failure.is_fatal_if_repeated() && progress.failures >= MAX_STALLED_ATTEMPTS {
-                    progress.order = None;
+                let is_withheld = progress.is_finalized && failure.is_inconclusive();
+                if progress.order.is_some() && (is_withheld || failure.is_fatal_if_repeated()) {
+                    progress.stalls = progress.stalls.saturating_add(1);
+                    let limit =
+                        if is_withheld { MAX_DOWNLOAD_ATTEMPTS } else { MAX_STALLED_ATTEMPTS };
+                    if progress.stalls >= limit {
+                        progress.abandon_order();
+                    }
                 }
             }
         }
@@ -451,7 +478,7 @@ impl AcmeClient {
         let is_same_ca = progress.origin().map(|(origin, _)| origin == directory);
         let account = self.open_account(is_same_ca == Some(true)).await?;
         let current = site.certificate().await;
-        let key = self.site_key(site, current.as_ref(), progress.failures > 0).await?;
+
         let flow = OrderFlow {
             account: &account,
             keys: &self.keys,
@@ -461,42 +488,72 @@ impl AcmeClient {
         };
         if let Some(order_url) = progress.order() {
             tracing::info!(site = &*site.name, order = %order_url, "resuming an earlier order");
-            match self.install(site, flow.fulfil(&order_url, &key).await, &key).await {
+            // A rotation now would lose the certificate that was requested for the previous key.
+            let key = self.site_key(site, None, true).await?;
+            match self.complete(site, &flow, &order_url, &key, progress).await {
                 Ok(chain) => return Ok(chain),
                 // The order has failed permanently, but a new one may succeed.
-                Err(failure) if failure.is_fatal_for_order() => {
+                Err(failure) if progress.order.is_none() => {
                     tracing::info!(site = &*site.name, %failure, "abandoning the order for a new \
                         one");
-                    progress.order = None;
                 }
                 Err(failure) => return Err(failure),
             }
         }
+        let key = self.site_key(site, current.as_ref(), progress.failures > 0).await?;
         let replaces = account.directory().renewal_info.as_ref().and(current.as_ref());
         let replaces =
             replaces.filter(|_| is_same_ca != Some(false)).and_then(renewal::certificate_id);
         let order_url = flow.begin(replaces.as_deref()).await?;
         progress.order = Some(order_url.to_string());
         self.write(site, progress).await?;
-        let outcome = self.install(site, flow.fulfil(&order_url, &key).await, &key).await;
-        if outcome.as_ref().is_err_and(AcmeError::is_fatal_for_order) {
-            progress.order = None;
-        }
-        outcome
+        self.complete(site, &flow, &order_url, &key, progress).await
+    }
+
+    /// Drives an order until its certificate is stored. Abandons it if it can no longer succeed.
+    async fn complete(
+        &self,
+        site: &AcmeSite,
+        flow: &OrderFlow<'_>,
+        url: &AcmeUrl,
+        key: &PublicKeyReply,
+        progress: &mut Progress,
+    ) -> Result<Chain, AcmeError> {
+        let steps = async {
+            let order = flow.authorize(url).await?;
+            if !std::mem::replace(&mut progress.is_finalized, true) {
+                progress.stalls = 0;
+                self.write(site, progress).await?;
+            }
+            if let Err(failure) = flow.finalize(url, &order, key).await {
+                // A lagging replica may still show a finalized order as ready.
+                progress.is_finalized = failure.may_be_lag()
+                    || failure.is("orderNotReady")
+                    || !failure.is_fatal_for_order();
+                return Err(failure);
+            }
+            self.install(site, flow.download(url, order).await?, key).await
+        };
+        steps.await.inspect_err(|failure| {
+            if failure.is_fatal_for_order() && !(progress.is_finalized && failure.is_inconclusive())
+            {
+                progress.abandon_order();
+            }
+        })
     }
 
     async fn install(
         &self,
         site: &AcmeSite,
-        chain: Result<Bytes, AcmeError>,
+        chain: Bytes,
         key: &PublicKeyReply,
     ) -> Result<Chain, AcmeError> {
-        let chain = chain?;
         let key = key.clone();
         let hosts = site.hosts.clone();
         if chain.len() > MAX_CHAIN_SIZE {
             return Err(AcmeError::Malformed("its chain of certificates is longer than 64 KiB"));
         }
+        let protected = Arc::clone(&self.observed.borrow().foreign_files);
         let install = move |storage: &Storage| {
             let certificates = sort_chain(&chain, &key.spki)?;
             let chain = parse_chain(&certificates)?;
@@ -512,7 +569,11 @@ impl AcmeClient {
             if let Some(host) = hosts.iter().find(|host| !chain.covers(host)) {
                 return Err(AcmeError::NameMismatch(host.to_string()));
             }
-            storage.install(certificates).map(|()| chain)
+            // The proxy was killed between storing the certificate and the order's state.
+            if storage.certificate().is_some_and(|current| current.leaf() == chain.leaf()) {
+                return Err(AcmeError::AlreadyInstalled);
+            }
+            storage.install(certificates, &protected).map(|()| chain)
         };
         site.storage.run(install).await
     }

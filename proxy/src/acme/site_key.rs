@@ -3,6 +3,8 @@
 use keycore_wire::{Attribute, KeyAlgorithm, KeyInfo, KeyLabel, PublicKeyReply};
 
 use super::error::AcmeError;
+use super::fingerprint;
+use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;
 
 /// The result of a search for a site's key.
@@ -12,6 +14,17 @@ pub(super) struct SiteKey {
     pub(super) existing: Option<PublicKeyReply>,
     /// A warning about each key that was skipped.
     pub(super) warnings: Vec<String>,
+}
+
+/// Returns the usual label of the newest key of the site `name`.
+pub(super) fn label(name: &str, settings: &AcmeSettings) -> Result<KeyLabel, AcmeError> {
+    let kind = settings.site_key_algorithm();
+    let label = format!("hsm-proxy-acme-{name}-{kind}");
+    if let Ok(label) = label.parse() {
+        return Ok(label);
+    }
+    let short = fingerprint(name.as_bytes());
+    format!("hsm-proxy-acme-{short}-{kind}").parse().map_err(|_| AcmeError::WrongKey(label))
 }
 
 /// Searches for a site's key. Blocks.

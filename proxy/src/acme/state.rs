@@ -33,6 +33,11 @@ pub(super) struct Progress {
     pub(super) order_params: String,
     /// The URL of the current order, if any.
     pub(super) order: Option<String>,
+    /// Whether the CA may have issued that order's certificate.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_finalized: bool,
+    /// The number of attempts that have ended without a result for that order.
+    pub(super) stalls: u32,
     /// The number of consecutive failures.
     pub(super) failures: u32,
     /// A digest of the settings with which the last attempt failed; empty if unknown.
@@ -114,6 +119,10 @@ impl Progress {
     pub(super) fn accept(&mut self, request: String) {
         self.clear_failures();
         (self.request, self.is_forced) = (Some(request), true);
+    }
+
+    pub(super) fn abandon_order(&mut self) {
+        (self.order, self.is_finalized, self.stalls) = (None, false, 0);
     }
 
     pub(super) fn clear_failures(&mut self) {
@@ -238,6 +247,15 @@ impl SiteFiles {
         let written = write(&path, &[b'\n'; REQUIRED_SPACE], 0o644);
         let removed = fs::remove_file(&path);
         written.and(removed).map_err(|source| AcmeError::File { path, source })
+    }
+
+    /// Whether a process holds the lock. Creates no file.
+    pub(super) fn is_locked(&self) -> bool {
+        let file = keycore_files::open_regular(
+            &self.certificate.with_extension("lock"),
+            OpenOptions::new().read(true),
+        );
+        file.is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_err())
     }
 
     /// Takes the lock; `None` if another process holds it. The lock is released when that process

@@ -1,6 +1,7 @@
 //! Storage for a site's certificate and the progress of its order.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::cluster::OrderClaim;
@@ -39,9 +40,13 @@ impl Storage {
     }
 
     /// Replaces the certificate chain with these DER certificates.
-    pub(super) fn install(&self, certificates: Vec<Vec<u8>>) -> Result<(), AcmeError> {
+    pub(super) fn install(
+        &self,
+        certificates: Vec<Vec<u8>>,
+        protected: &BTreeSet<PathBuf>,
+    ) -> Result<(), AcmeError> {
         match self {
-            Self::Files(files) => adoption::replace(files, &parse_chain(&certificates)?),
+            Self::Files(files) => adoption::replace(files, &parse_chain(&certificates)?, protected),
             Self::Cluster(claim) => claim.change(|chain, renewal| {
                 (*chain, renewal.is_forced, renewal.failure) = (certificates, false, None);
             }),

@@ -15,6 +15,7 @@ use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::renewal::default_renewal_time;
+use super::revoked::is_revoked;
 use super::site::AcmeSite;
 use super::site_key;
 use super::state::{Progress, SiteFiles};
@@ -31,19 +32,22 @@ const MAX_PAGES: usize = 64;
 /// Maximum number of failed orders of the cluster's sites to report.
 const MAX_FAILURES: usize = 20;
 
-/// Returns one line for each problem that may prevent issuance, such as a missing setting or an
-/// unreachable CA. Also returns the CA's directory, if it was fetched. Blocks.
-pub(super) fn config_warnings(config: &Config) -> (Vec<String>, Option<Directory>) {
-    let mut hosts = config
-        .sites
-        .iter()
-        .filter(|site| config.may_order(site))
-        .flat_map(|site| &site.host)
-        .peekable();
-    if hosts.peek().is_none() {
-        return (Vec::new(), None);
-    }
-    let settings = &config.acme;
+/// Returns one line for each problem of the sites that may prevent issuance. Blocks.
+pub(super) fn site_warnings(config: &Config) -> Vec<String> {
+    let sites = config.acme_sites();
+    let mut warnings = Vec::from_iter(sites.first().and_then(|_| storage_problem(&config.acme)));
+    warnings.extend(sites.iter().filter_map(|site| last_failure(&config.acme, site)));
+    warnings.extend(config.sites.iter().filter_map(|site| unreachable_stream(config, site)));
+    warnings
+}
+
+/// The same for the CA with these `settings`, which may lack a setting or be unreachable. Also
+/// returns its directory, if that was fetched. Blocks.
+pub(super) fn config_warnings(
+    config: &Config,
+    settings: &AcmeSettings,
+) -> (Vec<String>, Option<Directory>) {
+    let mut hosts = sites_of(config, settings).flat_map(|site| &site.host);
     let mut warnings = Vec::new();
     // A CA with its own trust anchors is private, and may certify any name.
     if settings.ca.is_none()
@@ -61,20 +65,22 @@ pub(super) fn config_warnings(config: &Config) -> (Vec<String>, Option<Directory
                 .to_owned(),
         );
     }
-    if config.sites.iter().any(|site| site.cert.is_acme())
-        && let Some(problem) = storage_problem(settings)
-    {
-        warnings.push(problem);
-    }
-    warnings.extend(config.acme_sites().iter().filter_map(|site| last_failure(settings, site)));
-    warnings.extend(config.sites.iter().filter_map(|site| unreachable_stream(config, site)));
-    let https = HttpsClient::new(settings.ca.as_deref(), &settings.directory);
+    let https = HttpsClient::from_settings(settings);
     let directory = block_on(Directory::fetch(&https, &settings.directory));
     match &directory {
-        Ok(directory) => warnings.extend(unmet_requirements(config, directory)),
+        Ok(directory) => warnings.extend(unmet_requirements(config, settings, directory)),
         Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
     (warnings, directory.ok())
+}
+
+/// Returns the sites that order from the CA with these `settings`.
+pub(super) fn sites_of<'a>(
+    config: &'a Config,
+    settings: &AcmeSettings,
+) -> impl Iterator<Item = &'a SiteSettings> {
+    let ordering = config.sites.iter().filter(|site| config.may_order(site));
+    ordering.filter(|site| *site.acme.directory(&config.acme) == settings.directory)
 }
 
 /// Returns a warning if no certificate can be stored, and so none is ordered. Blocks.
@@ -128,7 +134,8 @@ fn failure_of(Progress { failure, failures, .. }: Progress) -> Option<String> {
 /// Describes the next order of a site with `cert = "acme"`. Blocks.
 pub(crate) fn site_renewal(defaults: &AcmeSettings, site: &SiteSettings) -> String {
     let progress = stored_progress(defaults, site).unwrap_or_default();
-    let chain = Chain::load(&defaults.certificate_file(site)).ok();
+    let file = defaults.certificate_file(site);
+    let chain = Chain::load(&file).ok().filter(|_| !is_revoked(&file));
     let is_current = |chain: &Chain| site.host.iter().all(|it| chain.covers(&it.to_certified()));
     let chain = chain.filter(|chain| is_current(chain) && !progress.is_forced);
     renewal_text(chain.as_ref(), failure_of(progress))
@@ -176,16 +183,20 @@ fn failure_warning(site: &str, failure: &str) -> String {
 }
 
 /// Returns a warning for each setting that conflicts with the CA's directory.
-fn unmet_requirements(config: &Config, directory: &Directory) -> Vec<String> {
+fn unmet_requirements(
+    config: &Config,
+    settings: &AcmeSettings,
+    directory: &Directory,
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    if directory.meta.external_account_required && config.acme.eab_kid.is_none() {
-        let host = config.acme.directory.host();
+    if directory.meta.external_account_required && settings.eab_kid.is_none() {
+        let host = settings.directory.host();
         warnings.push(format!(
             "acme.eab-kid is missing: {host} requires external account binding; get an eab-kid \
              and a key from the CA"
         ));
     }
-    let sites = config.sites.iter().filter(|site| config.may_order(site));
+    let sites = sites_of(config, settings);
     let profiles: BTreeSet<_> =
         sites.filter_map(|site| site.acme.apply(&config.acme).profile).collect();
     let errors = profiles.iter().filter_map(|profile| directory.check_profile(profile).err());
@@ -210,7 +221,10 @@ fn check_keys(
     warnings: &mut Vec<String>,
 ) -> Result<(), AcmeError> {
     let settings = &config.acme;
-    if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined()) {
+    // Once there is a restricted key, only the CA knows which one has the account.
+    if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined())
+        && !matches!(AccountKey::find(keys, &settings.account_key, true), Ok(Some(_)))
+    {
         warnings.push(AccountKey::imported_or_extractable_warning(&settings.account_key));
     }
     for site in &config.acme_sites() {
@@ -243,7 +257,7 @@ fn check_keys(
 /// Whether a public CA may certify the name. None certifies names with underscores, single
 /// words, or names that are reserved for private networks (RFC 6761, RFC 6762, RFC 8375) or
 /// commonly used there.
-fn is_public(host: &str) -> bool {
+pub(super) fn is_public(host: &str) -> bool {
     const PRIVATE: [&str; 11] = [
         "local",
         "localhost",

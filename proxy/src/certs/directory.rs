@@ -447,7 +447,7 @@ fn wildcard_for(host: &HostPattern) -> Option<HostPattern> {
 }
 
 /// Returns the name of the file for this name or wildcard.
-fn file_name(host: &HostPattern) -> String {
+pub(crate) fn file_name(host: &HostPattern) -> String {
     match host.wildcard_suffix() {
         Some(suffix) => format!("_.{suffix}.pem"),
         None => format!("{host}.pem"),

@@ -9,7 +9,7 @@ use hsm_certs::Certificate;
 use keycore_service::log::print_error;
 
 use super::service::Service;
-use crate::acme::AccountCommand;
+use crate::acme::{AccountCommand, DnsHelper};
 use crate::config::Config;
 use crate::process::control::Store;
 use crate::signing::engine_keys::EngineKeys;
@@ -33,7 +33,14 @@ pub(super) enum Command {
     /// and this can't be undone. The account keeps its URL. If the command is interrupted, run it
     /// again.
     Restrict(Service),
-    /// Have the CA revoke a certificate.
+    /// Set or remove one challenge record for the proxy, which then needs no DNS credentials.
+    ///
+    /// hsm-acme-dns.socket starts this under its own user, with a connection as its standard
+    /// input. See docs/acme.md.
+    DnsHelper(DnsHelper),
+    /// Have the CA revoke a certificate, and renew every site that uses it.
+    ///
+    /// Exits with 0 once it is revoked, and warns of each site that still has it.
     Revoke {
         /// PEM file whose first certificate is revoked.
         file: PathBuf,
@@ -56,6 +63,7 @@ pub(super) enum Reason {
 /// Runs the command, and prints its outcome. An error is a usage error.
 pub(super) fn run(command: Command) -> Result<ExitCode, Box<dyn Error>> {
     let (command, service) = match command {
+        Command::DnsHelper(helper) => return Ok(helper.serve()?),
         Command::Account { accept, service } => (AccountCommand::Show { accept }, service),
         Command::Restrict(service) => (AccountCommand::Restrict, service),
         Command::Revoke { file, reason, service } => {
@@ -73,17 +81,13 @@ pub(super) fn run(command: Command) -> Result<ExitCode, Box<dyn Error>> {
         return Err(format!("{file} does not use ACME: it lacks acme.terms-agreed = true").into());
     }
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
-    match command.run(&config, &keys) {
-        Ok(lines) => {
-            // If the write fails, the exit code still gives the result.
-            let _ = writeln!(std::io::stdout(), "{}", lines.join("\n"));
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(error) => {
-            print_error(format_args!("hsm-proxy: {error}"));
-            Ok(ExitCode::FAILURE)
-        }
+    let outcome = command.run(&config, &keys);
+    for line in &outcome.lines {
+        // If the write fails, the exit code still gives the result.
+        let _ = writeln!(std::io::stdout(), "{line}");
     }
+    outcome.errors.iter().for_each(|error| print_error(format_args!("hsm-proxy: {error}")));
+    Ok(if outcome.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn read_certificate(file: &Path) -> Result<Vec<u8>, Box<dyn Error>> {

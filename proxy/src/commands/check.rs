@@ -139,6 +139,7 @@ pub(crate) fn check_with_notes(
     sites.extend(error_report("CAA", account.errors));
     let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
     let of_engines = engines.into_iter().flat_map(EngineKeys::query_findings);
+    let mut seen = HashSet::new();
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
@@ -154,6 +155,7 @@ pub(crate) fn check_with_notes(
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::dns_warnings(config, keys)))
         .chain(config.warnings())
+        .filter(|warning| seen.insert(warning.clone()))
         .collect();
     (Report { sites, warnings }, account.notes)
 }

@@ -96,7 +96,8 @@ fn private_files(config: &Config) -> BTreeSet<PathBuf> {
         &acme.dns_program,
         &traces.headers_file,
     ];
-    let of_sites = config.sites.iter().map(|site| &site.acme.dns_program);
+    let of_sites =
+        config.sites.iter().flat_map(|site| [&site.acme.dns_program, &site.acme.eab_key_file]);
     let others = config.password_files().chain(&config.included_files);
     global.into_iter().chain(of_sites).flatten().chain(others).cloned().collect()
 }

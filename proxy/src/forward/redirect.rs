@@ -36,7 +36,10 @@ pub(super) fn challenged_site(
 
 /// Answers the HTTP-01 challenge for a name that `site` orders.
 pub(super) fn answer_challenge(site: &Site, request: &Parts, has_body: bool) -> Response<Source> {
-    let answer = site.challenges.as_ref().and_then(|it| it.http_01_response(request.uri.path()));
+    let answer = site
+        .challenges
+        .as_ref()
+        .and_then(|it| it.http_01_response(&site.acme_directory, request.uri.path()));
     let Some(key_authorization) = answer else {
         let text = Bytes::from_static(b"404 Not Found: no such challenge\n");
         return text_response(StatusCode::NOT_FOUND, text, has_body);

@@ -293,18 +293,21 @@ impl<'a> CertificateLoader<'a> {
     }
 
     fn is_from_configured_ca(&self, config: &Config, path: &Path) -> Option<bool> {
-        self.origins.get_or_init(|| acme::Origins::read(&config.acme)).is_configured_ca(path)
+        self.origins.get_or_init(|| acme::Origins::read(config)).is_configured_ca(path)
     }
 
     /// Indexes the certificates that were served until now, and those in `acme.state-dir`.
     fn build_index(&mut self, config: &Config) -> CertificateIndex {
         let SharedResources { keys, known_keys, .. } = self.resources;
         let mut index = CertificateIndex::default();
+        let revoked = acme::Revoked::read(&config.acme.state_dir);
         let add = |index: &mut CertificateIndex,
                    path: &Path,
                    certificate: &Arc<LoadedCertificate>,
                    is_from_configured_ca| {
-            if !config.is_cnsa2 || cnsa2::check_chain(&certificate.certified_key.cert, path).is_ok()
+            let chain = &certificate.certified_key.cert;
+            if (!config.is_cnsa2 || cnsa2::check_chain(chain, path).is_ok())
+                && !chain.first().is_some_and(|leaf| revoked.contains(leaf))
             {
                 index.add(path, certificate, is_from_configured_ca, known_keys);
             }

@@ -307,6 +307,9 @@ impl SharedResources {
         built.map_err(|error| site_error(Box::new(error)))?;
         site.requests = self.metrics.requests.for_site(name);
         site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
+        if site.challenges.is_some() {
+            site.acme_directory = settings.acme.directory(&config.acme).to_string().into();
+        }
         site.is_ordered_in_cluster = settings.cert.is_ordered_in_cluster();
         site.is_provided = settings.cert.files().iter().any(|path| config.is_in_document(path));
         site.stream = settings.stream.as_deref().cloned().map(|options| {

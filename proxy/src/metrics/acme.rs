@@ -1,7 +1,7 @@
 //! Metrics of ACME certificate orders.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
@@ -14,7 +14,15 @@ use crate::unix_time;
 #[derive(Default)]
 pub(crate) struct AcmeMetrics {
     sites: Mutex<BTreeMap<Box<str>, Orders>>,
-    is_account_replaced: AtomicBool,
+    /// By the URL of the CA's directory.
+    accounts: Mutex<BTreeMap<Box<str>, AccountState>>,
+}
+
+#[derive(Default)]
+struct AccountState {
+    is_replaced: bool,
+    /// The names whose CAA records exclude the account.
+    caa: Vec<Finding>,
 }
 
 #[derive(Default)]
@@ -26,6 +34,7 @@ struct Orders {
     /// Why the last order failed, if that is known.
     failure: Option<String>,
     next: Option<SystemTime>,
+    is_revoked: bool,
     succeeded: u64,
     failed: u64,
 }
@@ -65,11 +74,15 @@ impl AcmeMetrics {
                 orders.failure.as_deref().unwrap_or("see `hsm-proxy check`"),
             )
         });
-        let account = self.is_account_replaced.load(Ordering::Relaxed).then(|| Finding {
+        let account = self.is_account_replaced().then(|| Finding {
             remedy: "see \"A replaced account\" in docs/acme.md",
             ..Finding::warning(Kind::RenewalFailing, "[acme]", "the ACME account was replaced")
         });
-        failing.chain(account).collect()
+        let revoked = sites.iter().filter(|(_, orders)| orders.is_revoked).take(limit);
+        let revoked = revoked.map(|(site, _)| Finding::revoked(site));
+        let accounts = self.accounts();
+        let caa = accounts.values().flat_map(|it| &it.caa).take(limit).cloned();
+        failing.chain(revoked).chain(account).chain(caa).collect()
     }
 
     /// Ends a reported failure, because the site no longer needs a certificate.
@@ -83,8 +96,32 @@ impl AcmeMetrics {
         self.sites().entry(site.into()).or_default().next = Some(time);
     }
 
-    pub(crate) fn set_account_replaced(&self, is_replaced: bool) {
-        self.is_account_replaced.store(is_replaced, Ordering::Relaxed);
+    pub(crate) fn set_revoked(&self, site: &str, is_revoked: bool) {
+        let mut sites = self.sites();
+        // The cluster's sites have no entries of their own.
+        if is_revoked || sites.contains_key(site) {
+            sites.entry(site.into()).or_default().is_revoked = is_revoked;
+        }
+    }
+
+    pub(crate) fn set_account_replaced(&self, directory: &str, is_replaced: bool) {
+        self.accounts().entry(directory.into()).or_default().is_replaced = is_replaced;
+    }
+
+    pub(crate) fn set_caa_findings(&self, directory: &str, findings: Vec<Finding>) {
+        self.accounts().entry(directory.into()).or_default().caa = findings;
+    }
+
+    pub(crate) fn remove_account(&self, directory: &str) {
+        self.accounts().remove(directory);
+    }
+
+    fn is_account_replaced(&self) -> bool {
+        self.accounts().values().any(|it| it.is_replaced)
+    }
+
+    fn accounts(&self) -> MutexGuard<'_, BTreeMap<Box<str>, AccountState>> {
+        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps only the sites for which `is_configured` returns true.
@@ -103,7 +140,7 @@ impl Collector for AcmeMetrics {
             "hsm_proxy_acme_account_replaced",
             "1 while the operator has not accepted an ACME account that replaced a lost one.",
         )
-        .series(&[], u64::from(self.is_account_replaced.load(Ordering::Relaxed)));
+        .series(&[], u64::from(self.is_account_replaced()));
         let sites = self.sites();
         let mut attempts = page.counter(
             "hsm_proxy_acme_orders_total",

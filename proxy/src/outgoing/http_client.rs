@@ -17,8 +17,10 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{TrustError, verifier, with_advice};
@@ -30,6 +32,9 @@ pub(crate) const AGENT: HeaderValue =
 /// The maximum time that a server may ask for by `Retry-After`.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
+/// Maximum size of a response to CONNECT, in bytes.
+const MAX_TUNNEL_HEAD: usize = 16 * 1024;
+
 /// Returns a TLS configuration for HTTP/1.1 that trusts the anchors in the file `ca`, or the
 /// system's.
 ///
@@ -40,6 +45,32 @@ pub(crate) fn tls_config(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustEr
     let mut config = verifier(ca)?.client_config(None)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
+}
+
+/// Connects to `host`, which may be an IPv6 address in brackets.
+pub(crate) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    Ok(eyeballs::connect(&eyeballs::lookup(without_brackets(host), port).await?).await?.0)
+}
+
+/// Has an HTTP proxy connect to `host` (RFC 9110, section 9.3.6), and resolve its name.
+pub(crate) async fn tunnel(proxy: (&str, u16), host: &str, port: u16) -> io::Result<TcpStream> {
+    let mut stream = connect(proxy.0, proxy.1).await?;
+    let request = format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    // A TLS server sends nothing before the client, so this reads only the response.
+    let mut head = Vec::new();
+    while head.len() < MAX_TUNNEL_HEAD && stream.read_buf(&mut head).await? > 0 {
+        let mut headers = [httparse::EMPTY_HEADER; 64];
+        let mut response = httparse::Response::new(&mut headers);
+        if response.parse(&head).map_err(io::Error::other)?.is_complete() {
+            let reason = response.reason.unwrap_or_default();
+            return match response.code.unwrap_or_default() {
+                200..300 => Ok(stream),
+                status => Err(io::Error::other(format!("it answered {status} {reason}"))),
+            };
+        }
+    }
+    Err(io::Error::other("its response is incomplete"))
 }
 
 /// Sends a request and reads the whole response. A body of more than `max_len` bytes is an error,
@@ -56,13 +87,18 @@ pub(crate) async fn exchange(
     request: Request<Full<Bytes>>,
     max_len: usize,
 ) -> io::Result<Response<Bytes>> {
-    let host = without_brackets(host);
-    let (stream, _) = eyeballs::connect(&eyeballs::lookup(host, port).await?).await?;
+    let stream = connect(host, port).await?;
     let Some(tls) = tls else { return send(stream, request, max_len).await };
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let stream =
-        TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.map_err(with_advice)?;
-    send(stream, request, max_len).await
+    send(handshake(tls, host, stream).await?, request, max_len).await
+}
+
+pub(crate) async fn handshake(
+    tls: &Arc<ClientConfig>,
+    host: &str,
+    stream: TcpStream,
+) -> io::Result<TlsStream<TcpStream>> {
+    let name = ServerName::try_from(without_brackets(host).to_owned()).map_err(io::Error::other)?;
+    TlsConnector::from(Arc::clone(tls)).connect(name, stream).await.map_err(with_advice)
 }
 
 /// Like [`exchange`], over an open connection.

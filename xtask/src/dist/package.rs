@@ -28,7 +28,12 @@ pub(super) const ALL: &[Package] = &[
         description: "It serves HTTP/1.1 and HTTP/2 in front of web servers. Each handshake is\n\
                       signed by an HSM engine, on this machine or on another.",
         crates: &["hsm-proxy"],
-        units: &["hsm-proxy.socket", "hsm-proxy.service"],
+        units: &[
+            "hsm-proxy.socket",
+            "hsm-proxy.service",
+            "hsm-acme-dns.socket",
+            "hsm-acme-dns@.service",
+        ],
         configuration: &["hsm-proxy"],
         samples: &[
             "docs/samples/hsm-proxy.toml",

@@ -71,6 +71,8 @@ static SECOND_TIER: &[Requirement] = &[
             ("kubernetes-server", "1.34.3"),
         ]),
     },
+    // Debian's package is several years older, and starts a service.
+    Requirement { name: "caddy", kind: Kind::Conda(&[("caddy", "2.11.2")]) },
     Requirement { name: "oauth2-proxy", kind: Kind::Conda(&[("oauth2-proxy", "7.15.1")]) },
     // ML-DSA needs version 3.5 or later.
     Requirement { name: "openssl-4", kind: Kind::Conda(&[("openssl", "4.0.1")]) },
@@ -141,6 +143,11 @@ static SECOND_TIER: &[Requirement] = &[
         "knot",
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
         &["knotd", "kdig", "keymgr", "knsupdate", "kzonecheck"],
+    ),
+    programs(
+        "lexicon",
+        &["lexicon", "python3-dnspython"],
+        &["lexicon", "/usr/lib/python3/dist-packages/dns/update.py"],
     ),
     programs(
         "mosquitto",
@@ -221,6 +228,7 @@ static SECOND_TIER: &[Requirement] = &[
         ],
     ),
     programs("systemd", &["systemd"], &["systemd-analyze", "systemd-cryptenroll", "systemctl"]),
+    programs("tinyproxy", &["tinyproxy-bin"], &["tinyproxy"]),
     programs("tomcat", &["tomcat10"], &["/usr/share/tomcat10/bin/catalina.sh"]),
     programs("valgrind", &["valgrind"], &["valgrind"]),
     programs("wrk", &["wrk"], &["wrk"]),
@@ -236,6 +244,7 @@ static MANUAL: &[Requirement] = &[
     programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
     Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
+    Requirement { name: "vault", kind: Kind::Conda(&[("vault", "2.0.1")]) },
 ];
 
 const fn programs(

@@ -1,6 +1,7 @@
 //! The `[acme]` table.
 
 mod dns;
+mod http_proxy;
 mod site;
 
 use std::collections::HashMap;
@@ -16,8 +17,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::site::SiteSettings;
 use super::violation::Violation;
-use super::{Config, units};
+use super::{Config, HostPattern, units};
 pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm, TsigHash};
+pub use http_proxy::HttpProxy;
 pub use site::SiteAcmeSettings;
 
 /// `[acme]`: ACME (RFC 8555) settings for sites with `cert = "acme"`.
@@ -36,6 +38,10 @@ pub struct AcmeSettings {
     pub state_dir: PathBuf,
     /// PEM file of trust anchors for the ACME server. Defaults to the system trust store.
     pub ca: Option<PathBuf>,
+    /// The HTTP proxy for connections to the CA, like "http://proxy.example.org:3128".
+    pub http_proxy: HttpProxy,
+    /// The common name of the root to which the chain should lead, if the CA offers several.
+    pub preferred_chain: Option<String>,
     /// The challenge type, or the one that is tried first.
     #[serde(skip)]
     pub challenge: ChallengeKind,
@@ -81,7 +87,7 @@ pub struct AcmeSettings {
     /// The server that receives DNS updates. Defaults to the primary in the zone's SOA record.
     pub dns_server: Option<NameServer>,
     /// For "dns-01" through a provider's API: a program called with "present" or "cleanup", the
-    /// record's name, and its value.
+    /// record's name, and its value. Or "unix:PATH", the socket of `hsm-proxy acme dns-helper`.
     pub dns_program: Option<PathBuf>,
     /// Resolvers for CNAME, zone and name server lookups. If empty, the system's resolvers.
     pub dns_resolvers: Vec<NameServer>,
@@ -335,6 +341,8 @@ impl Default for AcmeSettings {
             contact: Vec::new(),
             state_dir: PathBuf::from("/var/lib/hsm-proxy/acme"),
             ca: None,
+            http_proxy: HttpProxy::default(),
+            preferred_chain: None,
             challenge: ChallengeKind::default(),
             configured_challenge: None,
             profile: None,
@@ -380,6 +388,12 @@ impl AcmeSettings {
     #[doc(hidden)]
     pub fn can_update_dns(&self) -> bool {
         self.dns_tsig_key.is_some() || self.dns_program.is_some()
+    }
+
+    /// Returns the socket of the DNS helper, if `dns-program` names one.
+    #[doc(hidden)]
+    pub fn dns_socket(&self) -> Option<&Path> {
+        self.dns_program.as_ref()?.to_str()?.strip_prefix("unix:").map(Path::new)
     }
 
     /// Returns the TSIG key's label in the engines and its DNS name.
@@ -429,7 +443,7 @@ impl AcmeSettings {
                 ("dns-program", "set acme.dns-program or acme.dns-tsig-key, not both"),
             ),
             (
-                self.dns_program.as_ref().is_some_and(|path| path.is_relative()),
+                self.dns_socket().or(self.dns_program.as_deref()).is_some_and(Path::is_relative),
                 ("dns-program", "acme.dns-program must be an absolute path, without arguments"),
             ),
             (
@@ -475,6 +489,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         let message = "a site's acme keys need cert = \"acme\" or \"cluster\"";
         return Err(Violation::at_table("site", index, message));
     }
+    validate_authorities(config)?;
     let orders = config.acme_sites();
     let orders: HashMap<_, _> = orders.iter().map(|order| (order.first_host(), order)).collect();
     for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site))
@@ -538,6 +553,30 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         {
             return site_error(format!("cert = \"acme\": {error}"));
         }
+    }
+    Ok(())
+}
+
+/// Checks that each CA has one set of connection and account settings, and each name one CA.
+fn validate_authorities(config: &Config) -> Result<(), Violation> {
+    let authorities = config.acme_authorities();
+    let mut directories = HashMap::new();
+    for (index, site) in config.sites.iter().enumerate().filter(|(_, it)| config.may_order(it)) {
+        let own = site.acme.authority(&config.acme);
+        let directory = site.acme.directory(&config.acme);
+        let mut names = site.host.iter().map(HostPattern::certified_name);
+        let message = if own.eab_kid.is_some() != own.eab_key_file.is_some() {
+            "a site needs both acme.eab-kid and acme.eab-key-file, or neither".to_owned()
+        } else if !authorities.contains(&own) {
+            format!("all sites of {directory} need the same acme.ca, http-proxy and eab keys")
+        } else if let Some(name) =
+            names.find(|name| *directories.entry(*name).or_insert(directory) != directory)
+        {
+            format!("{name} is ordered from two CAs: give its sites the same acme.directory")
+        } else {
+            continue;
+        };
+        return Err(Violation::at_table("site", index, message));
     }
     Ok(())
 }

@@ -120,6 +120,9 @@ impl Document {
         if let Some(path) = local_path(&part) {
             return refuse(format!("{path:?} is a local path, which a controller can't use"));
         }
+        if let Some(site) = part.sites.iter().find(|site| site.acme.has_authority_keys()) {
+            return refuse(format!("{}: a controller can't choose a site's ACME CA", site.name()));
+        }
         for (name, content) in &self.files {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
             if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_plain) {

@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::config::{Config, HostPattern, SiteAcmeSettings, SiteSettings};
+use crate::config::{AcmeUrl, Config, HostPattern, SiteAcmeSettings, SiteSettings};
 
 /// The hosts of the `[[site]]` tables with `cert = "cluster"`, and their sites' ACME settings.
+/// A host of another CA has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::acme) struct ClusterHosts {
-    by_pattern: HashMap<Box<str>, Arc<SiteAcmeSettings>>,
+    by_pattern: HashMap<Box<str>, Option<Arc<SiteAcmeSettings>>>,
     /// The first host below each domain, which can serve a wildcard certificate for that domain.
-    by_parent: HashMap<Box<str>, Arc<SiteAcmeSettings>>,
+    by_parent: HashMap<Box<str>, Option<Arc<SiteAcmeSettings>>>,
 }
 
 impl ClusterHosts {
@@ -19,9 +20,12 @@ impl ClusterHosts {
         for site in sites {
             let overrides = Arc::new(site.acme.clone());
             for host in &site.host {
-                hosts.by_pattern.insert(host.as_str().into(), Arc::clone(&overrides));
+                hosts.by_pattern.insert(host.as_str().into(), Some(Arc::clone(&overrides)));
                 if let Some((_, parent)) = host.as_str().split_once('.') {
-                    hosts.by_parent.entry(parent.into()).or_insert_with(|| Arc::clone(&overrides));
+                    hosts
+                        .by_parent
+                        .entry(parent.into())
+                        .or_insert_with(|| Some(Arc::clone(&overrides)));
                 }
             }
         }
@@ -34,8 +38,17 @@ impl ClusterHosts {
         Self::new(stored.filter(|site| config.may_order(site)))
     }
 
+    /// Like [`Self::from_config`], for the hosts of one CA.
+    pub(in crate::acme) fn for_directory(config: &Config, directory: &AcmeUrl) -> Self {
+        let mut hosts = Self::from_config(config);
+        for overrides in hosts.by_pattern.values_mut().chain(hosts.by_parent.values_mut()) {
+            overrides.take_if(|it| it.directory(&config.acme) != directory);
+        }
+        hosts
+    }
+
     pub(in crate::acme) fn is_empty(&self) -> bool {
-        self.by_pattern.is_empty()
+        self.by_pattern.values().all(Option::is_none)
     }
 
     /// Returns the settings of the most specific host that can serve the certificate for `name`.
@@ -49,7 +62,7 @@ impl ClusterHosts {
                 .find_map(|domain| self.by_pattern.get(format!("**.{domain}").as_str()))
         };
         let specific = self.by_pattern.get(name).or_else(by_wildcard).or_else(by_domain);
-        specific.or_else(|| self.by_pattern.get("*"))
+        specific.or_else(|| self.by_pattern.get("*"))?.as_ref()
     }
 }
 

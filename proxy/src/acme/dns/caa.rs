@@ -8,12 +8,17 @@ use super::query::{MAX_ALIASES, Resolvers, name_eq, parent};
 use crate::acme::error::AcmeError;
 use crate::config::NameServer;
 
-/// The flag with which a CA must not issue unless it understands the record.
-const CRITICAL: u8 = 0x80;
+/// The records that apply to a name.
+#[derive(Default)]
+pub(in crate::acme) struct CaaSet {
+    /// ` at OWNER`, for messages; empty without records.
+    pub(in crate::acme) place: String,
+    pub(in crate::acme) records: Vec<CaaRecord>,
+}
 
 /// One CAA record.
 pub(in crate::acme) struct CaaRecord {
-    pub(in crate::acme) is_critical: bool,
+    pub(in crate::acme) flags: u8,
     /// In lower case.
     pub(in crate::acme) tag: String,
     pub(in crate::acme) value: String,
@@ -23,7 +28,7 @@ pub(in crate::acme) struct CaaRecord {
 pub(in crate::acme) async fn caa_records(
     resolvers: &[NameServer],
     name: &DnsName,
-) -> Result<Option<(DnsName, Vec<CaaRecord>)>, AcmeError> {
+) -> Result<CaaSet, AcmeError> {
     let resolvers = Resolvers::new(resolvers).await?;
     let mut next = if name.as_str().starts_with('*') { parent(name) } else { Some(name.clone()) };
     while let Some(name) = next {
@@ -31,10 +36,10 @@ pub(in crate::acme) async fn caa_records(
         next = parent(&name);
         let (owner, records) = records_at(&resolvers, name).await?;
         if !records.is_empty() {
-            return Ok(Some((owner, records)));
+            return Ok(CaaSet { place: format!(" at {owner}"), records });
         }
     }
-    Ok(None)
+    Ok(CaaSet::default())
 }
 
 /// Returns the end of the CNAME chain from `name`, and its records.
@@ -45,7 +50,7 @@ async fn records_at(
     for _ in 0..=MAX_ALIASES {
         let answers = resolvers.query(&name, TYPE::CAA, |owner, data| match data {
             RData::CAA(caa) if name_eq(owner, &name) => Some(Ok(CaaRecord {
-                is_critical: caa.flag & CRITICAL != 0,
+                flags: caa.flag,
                 tag: String::try_from(caa.tag.clone()).unwrap_or_default().to_ascii_lowercase(),
                 value: String::from_utf8_lossy(&caa.value).into_owned(),
             })),

@@ -9,7 +9,7 @@ use rustix::fs::{Access, access};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Action, FIREWALL_ADVICE, RESOLVER_ADVICE, Record, update};
+use super::{Action, FIREWALL_ADVICE, RESOLVER_ADVICE, Record, helper, update};
 use crate::acme::block_on;
 use crate::acme::error::AcmeError;
 use crate::config::{AcmeSettings, ChallengeKind, Config, HostPattern};
@@ -60,6 +60,9 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
 
 /// Returns a warning if the program can't be run, or the TSIG key can't sign.
 fn update_method_warning(settings: &AcmeSettings, keys: &dyn CertificateKeys) -> Option<String> {
+    if let Some(socket) = settings.dns_socket() {
+        return helper::warning(socket);
+    }
     if let Some(path) = &settings.dns_program {
         let error = access(path, Access::EXEC_OK).err()?;
         return Some(format!("acme.dns-program: {} can't be run: {error}", path.display()));

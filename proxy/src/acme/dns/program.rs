@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::Action;
 use crate::acme::error::AcmeError;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Number of bytes from the end of the program's stderr to include in the error message.
@@ -38,14 +38,14 @@ pub(super) fn run(
     value: &str,
     is_active: impl Fn() -> bool,
 ) -> Result<(), AcmeError> {
-    let verb = if action == Action::Add { "present" } else { "cleanup" };
+    let verb = action.verb();
     let mut command = Command::new(path);
     command.args([verb, &format!("{name}."), value]).env_remove("NOTIFY_SOCKET");
     run_to_completion(command, TIMEOUT, is_active)
         .map_err(|error| AcmeError::Dns(format!("dns-program {verb}: {error}")))
 }
 
-fn run_to_completion(
+pub(super) fn run_to_completion(
     mut command: Command,
     timeout: Duration,
     is_active: impl Fn() -> bool,

@@ -1,23 +1,27 @@
-//! Checks the account and the names' CAA records for `hsm-proxy check`. Changes nothing.
+//! Checks the accounts and the names' CAA records for `hsm-proxy check`. Changes nothing.
 
 use std::time::Duration;
 
 use hsm_certs::DnsName;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::names::{self, Source};
 use super::{NO_CAA_IDENTITY, Operator};
-use crate::acme::caa::{CaaAccount, Verdict};
-use crate::acme::dns::{CaaRecord, caa_records};
+use crate::acme::block_on;
+use crate::acme::caa::{ADVICE, CaaAccount, Verdict, judge_foreign};
+use crate::acme::dns::{CaaSet, caa_records, exposed_token};
 use crate::acme::error::{AcmeError, sanitize};
-use crate::acme::warnings::config_warnings;
-use crate::config::{AcmeSettings, ChallengeKind, Config};
+use crate::acme::warnings::{config_warnings, is_public, site_warnings};
+use crate::config::{AcmeSettings, AcmeUrl, Config};
 use crate::signing::keys::KeySource;
 
-/// Maximum number of names whose records are looked up.
-const MAX_NAMES: usize = 32;
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
 
-/// Timeout for one name. All names are looked up concurrently.
+/// Timeout for one name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// No further lookups start after this time.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The results, one line each.
 #[derive(Default)]
@@ -28,57 +32,115 @@ pub(crate) struct Findings {
     pub(crate) notes: Vec<String>,
 }
 
-/// Checks the settings and, if the CA answers, the account and the CAA records. Blocks.
+/// The account at one CA.
+enum AccountState {
+    Known {
+        account: CaaAccount,
+        is_restricted: bool,
+    },
+    /// Its records can't be judged, for this reason.
+    Unknown(&'static str),
+}
+
+struct Inspection<'a> {
+    config: &'a Config,
+    accounts: Vec<(AcmeUrl, AccountState)>,
+    /// The ways in which an intruder in the proxy may change a record.
+    dns_access: Vec<String>,
+}
+
+/// Checks the settings, the accounts and the CAA records. Blocks.
 pub(crate) fn inspect(config: &Config, keys: &dyn KeySource) -> Findings {
-    let (warnings, directory) = config_warnings(config);
-    let mut findings = Findings { warnings, ..Findings::default() };
-    if directory.is_some()
-        && let Err(error) =
-            Operator::run(config, keys, directory, async |it| it.inspect(&mut findings).await)
-    {
-        findings
-            .warnings
-            .push(format!("acme: can't check the account and its CAA records: {error}"));
+    let mut findings = Findings { warnings: site_warnings(config), ..Findings::default() };
+    let mut accounts = Vec::new();
+    let failed = |error| format!("acme: can't check the account and its CAA records: {error}");
+    for settings in config.acme_authorities() {
+        let (warnings, directory) = config_warnings(config, &settings);
+        findings.warnings.extend(warnings);
+        let mut state = AccountState::Unknown("its account can't be looked up");
+        if directory.is_some() {
+            match Operator::run(&settings, keys, directory, async |it| {
+                it.inspect(&mut findings).await
+            }) {
+                Ok(found) => state = found,
+                Err(error) => findings.warnings.push(failed(error)),
+            }
+        }
+        accounts.push((settings.directory, state));
+    }
+    // Otherwise nothing says that this machine may ask the public DNS.
+    if config.acme.terms_agreed || !config.acme.dns_resolvers.is_empty() {
+        let inspection = Inspection { config, accounts, dns_access: dns_access(config) };
+        let outcome = names::all(config, keys)
+            .and_then(|names| block_on(inspection.run(names, &mut findings)));
+        findings.warnings.extend(outcome.err().map(failed));
     }
     findings
 }
 
 impl Operator<'_> {
-    async fn inspect(&self, findings: &mut Findings) -> Result<(), AcmeError> {
-        let Some(account) = self.registrar.find().await? else {
+    async fn inspect(&self, findings: &mut Findings) -> Result<AccountState, AcmeError> {
+        let Some(account) = self.find().await? else {
             if let Some(record) = self.record().await? {
                 return Err(AcmeError::AccountLost(record.accepted_url));
             }
-            findings.notes.push("CAA: not checked: there is no ACME account yet".to_owned());
-            return Ok(());
+            return Ok(AccountState::Unknown("there is no ACME account yet"));
         };
         findings.warnings.extend(self.warnings(&account).await?);
-        let Some(account) = self.caa_account(&account) else {
-            findings.notes.push(format!("CAA: not checked: {NO_CAA_IDENTITY}"));
-            return Ok(());
-        };
-        let mut names = self.names()?.into_iter();
-        let mut lookups = Vec::new();
-        for (name, overrides) in names.by_ref().take(MAX_NAMES) {
-            let settings = overrides.apply(&self.config.acme);
-            lookups.push(tokio::spawn(async move {
-                let lookup = caa_records(&settings.dns_resolvers, &name);
-                let found = timeout(LOOKUP_TIMEOUT, lookup).await;
-                (name, settings, found)
-            }));
+        let is_restricted = account.key().is_restricted;
+        Ok(match self.caa_account(&account) {
+            Some(account) => AccountState::Known { account, is_restricted },
+            None => AccountState::Unknown(NO_CAA_IDENTITY),
+        })
+    }
+}
+
+impl Inspection<'_> {
+    async fn run(
+        &self,
+        mut names: Vec<(DnsName, Source)>,
+        findings: &mut Findings,
+    ) -> Result<(), AcmeError> {
+        let hosts = self.config.sites.iter().flat_map(|site| &site.host);
+        for host in hosts.filter(|host| host.address().is_some()) {
+            findings.notes.push(format!("CAA: {host}: open: CAA does not cover IP addresses"));
         }
-        for lookup in lookups {
-            let (name, settings, found) = lookup.await.map_err(|_| AcmeError::Interrupted)?;
-            let reason = match found {
-                Ok(Ok(found)) => {
-                    self.judge(&account, &name, &settings, found, findings);
-                    continue;
-                }
-                Ok(Err(AcmeError::Dns(reason))) => reason,
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no answer within {LOOKUP_TIMEOUT:?}"),
-            };
-            findings.notes.push(format!("CAA: {name}: the lookup failed: {}", sanitize(&reason)));
+        names.retain(|(name, source)| {
+            let reason = self.reason_to_skip(name, source);
+            findings.notes.extend(reason.map(|it| format!("CAA: {name}: not checked: {it}")));
+            reason.is_none()
+        });
+        let deadline = Instant::now() + TOTAL_TIMEOUT;
+        let mut names = names.into_iter();
+        while names.len() > 0 && Instant::now() < deadline {
+            let mut lookups = Vec::new();
+            for (name, source) in names.by_ref().take(MAX_CONCURRENT_LOOKUPS) {
+                let resolvers = match &source {
+                    Source::Ordered(settings) | Source::Wildcard(settings) => {
+                        settings.dns_resolvers.clone()
+                    }
+                    _ => self.config.acme.dns_resolvers.clone(),
+                };
+                lookups.push(tokio::spawn(async move {
+                    let found = timeout(LOOKUP_TIMEOUT, caa_records(&resolvers, &name)).await;
+                    (name, source, found)
+                }));
+            }
+            for lookup in lookups {
+                let (name, source, found) = lookup.await.map_err(|_| AcmeError::Interrupted)?;
+                let reason = match found {
+                    Ok(Ok(set)) => {
+                        self.judge(&name, &source, &set, findings);
+                        continue;
+                    }
+                    Ok(Err(AcmeError::Dns(reason))) => reason,
+                    Ok(Err(error)) => error.to_string(),
+                    Err(_) => format!("no answer within {LOOKUP_TIMEOUT:?}"),
+                };
+                findings
+                    .notes
+                    .push(format!("CAA: {name}: the lookup failed: {}", sanitize(&reason)));
+            }
         }
         if let more @ 1.. = names.len() {
             findings.notes.push(format!("CAA: {more} more names were not checked"));
@@ -86,42 +148,102 @@ impl Operator<'_> {
         Ok(())
     }
 
-    fn judge(
-        &self,
-        account: &CaaAccount,
-        name: &DnsName,
-        settings: &AcmeSettings,
-        found: Option<(DnsName, Vec<CaaRecord>)>,
-        findings: &mut Findings,
-    ) {
-        const ADVICE: &str = "hsm-proxy acme account prints the record to publish";
-        let (place, records) =
-            found.map(|(owner, records)| (format!(" at {owner}"), records)).unwrap_or_default();
-        let is_wildcard = name.as_str().starts_with('*');
-        let judge = |challenge| account.judge(&records, is_wildcard, challenge);
-        let mut verdict =
-            judge(if is_wildcard { ChallengeKind::Dns01 } else { settings.challenge });
-        let may_switch =
-            settings.chooses_challenge() && !self.config.proxy.redirect_listen.is_empty();
-        if may_switch
-            && !is_wildcard
-            && let Verdict::Excluded(reason) = &verdict
-            && let other @ (Verdict::Restricted | Verdict::Open(_)) = judge(ChallengeKind::Http01)
+    fn account(&self, settings: &AcmeSettings) -> Option<&AccountState> {
+        self.accounts.iter().find(|it| it.0 == settings.directory).map(|it| &it.1)
+    }
+
+    fn reason_to_skip(&self, name: &DnsName, source: &Source) -> Option<&'static str> {
+        if let Source::Ordered(settings) | Source::Wildcard(settings) = source
+            && let Some(account) = self.account(settings)
         {
-            let advice = "set acme.challenge = \"http-01\"";
-            findings.warnings.push(format!("CAA: {name}: {reason}{place}; {advice}"));
-            verdict = other;
+            return match account {
+                AccountState::Known { .. } => None,
+                AccountState::Unknown(reason) => Some(reason),
+            };
         }
-        match verdict {
-            Verdict::Restricted => {
-                findings.notes.push(format!("CAA: {name}: restricted to this account{place}"));
+        let has_resolvers = !self.config.acme.dns_resolvers.is_empty();
+        let may_have_records =
+            is_public(name.as_str()) || (has_resolvers && name.as_str().contains('.'));
+        (!may_have_records).then_some("it is not a public DNS name")
+    }
+
+    fn judge(&self, name: &DnsName, source: &Source, set: &CaaSet, findings: &mut Findings) {
+        let (Source::Ordered(settings) | Source::Wildcard(settings)) = source else {
+            return self.judge_foreign(name, source, set, findings);
+        };
+        let Some(AccountState::Known { account, is_restricted }) = self.account(settings) else {
+            return self.judge_foreign(name, source, set, findings);
+        };
+        let place = &set.place;
+        let has_plain_listener = !self.config.proxy.redirect_listen.is_empty();
+        let verdict = account.judge_name(name, set, settings, has_plain_listener);
+        match (verdict.finding(name, set), verdict) {
+            (Some(_), _) if matches!(source, Source::Wildcard(_)) => {
+                self.judge_foreign(name, source, set, findings);
             }
-            Verdict::Open(reason) => findings
-                .notes
-                .push(format!("CAA: {name}: open to other accounts: {reason}{place}; {ADVICE}")),
-            Verdict::Excluded(reason) => findings
-                .errors
-                .push(format!("{name}: excludes this account: {reason}{place}; {ADVICE}")),
+            (Some(finding), Verdict::Excluded(_)) => {
+                findings.errors.push(format!("{name}: {finding}"))
+            }
+            (Some(finding), _) => findings.warnings.push(format!("{}: {finding}", finding.subject)),
+            (None, Verdict::Open(reason)) => findings.notes.push(open(name, &reason, place)),
+            (None, _) => {
+                let mut unmet: Vec<_> = self.dns_access.iter().map(String::as_str).collect();
+                unmet.extend((!is_restricted).then_some("the account key signs any request"));
+                unmet.extend((!account.is_enforced()).then_some("this CA may ignore accounturi"));
+                findings.notes.push(match &*unmet.join("; ") {
+                    "" => format!("CAA: {name}: restricted to this account{place}"),
+                    unmet => format!("CAA: {name}: names only this account{place}, but {unmet}"),
+                });
+            }
         }
     }
+
+    fn judge_foreign(
+        &self,
+        name: &DnsName,
+        source: &Source,
+        set: &CaaSet,
+        findings: &mut Findings,
+    ) {
+        let own = self.accounts.iter().filter_map(|(_, state)| match state {
+            AccountState::Known { account, .. } => Some(account),
+            AccountState::Unknown(_) => None,
+        });
+        let place = &set.place;
+        match (judge_foreign(name, set, &own.collect::<Vec<_>>()), source) {
+            (Verdict::Open(reason), _) => findings.notes.push(open(name, &reason, place)),
+            (Verdict::Excluded(reason), Source::Foreign) => findings.warnings.push(format!(
+                "CAA: {name}: locks out the CA of its certificate: {reason}{place}; unless that CA \
+                 is private, give the name an issue record for it"
+            )),
+            _ => {
+                let unmet: String = self.dns_access.iter().flat_map(|it| ["; ", it]).collect();
+                findings.notes.push(format!(
+                    "CAA: {name}: allows only named accounts{place}, if their CAs enforce it{unmet}"
+                ));
+            }
+        }
+    }
+}
+
+fn open(name: &DnsName, reason: &str, place: &str) -> String {
+    format!("CAA: {name}: open to other accounts: {reason}{place}; {ADVICE}")
+}
+
+/// Describes the DNS credentials that the proxy can use, for any of its sites.
+fn dns_access(config: &Config) -> Vec<String> {
+    let ordering = config.sites.iter().filter(|site| config.may_order(site));
+    let describe = |settings: AcmeSettings| match (settings.dns_socket(), &settings.dns_program) {
+        (Some(_), _) => exposed_token(),
+        (None, Some(_)) => {
+            Some("the proxy has the credentials of dns-program: use the DNS helper".into())
+        }
+        (None, None) => settings.dns_tsig_key.map(|key| {
+            format!("the name server must limit the TSIG key {key} to challenge records")
+        }),
+    };
+    let mut all: Vec<_> = ordering.filter_map(|it| describe(it.acme.apply(&config.acme))).collect();
+    all.sort();
+    all.dedup();
+    all
 }

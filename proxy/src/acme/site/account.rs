@@ -21,12 +21,13 @@ impl AcmeClient {
         let _guard = self.registration_lock.lock().await;
         let directory = self.directory.get(https, &settings.directory).await?;
         let registrar = Registrar { settings, https, directory, keys };
-        let account = match registrar.find().await? {
+        let stored = self.account_record().await?;
+        let account = match registrar.find(stored.as_ref().map(|it| &it.url)).await? {
             Some(account) => account,
             None => {
                 let account = registrar.register().await?;
                 // Accounts of earlier releases have no record that would show the change.
-                if has_ordered {
+                if has_ordered && account.is_new {
                     tracing::warn!(account = %account.url, "registered a new ACME account in \
                         place of an earlier one: CAA records must name it");
                 }
@@ -35,7 +36,6 @@ impl AcmeClient {
         };
         self.use_key(account.key()).await;
         if let Some(objects) = &self.objects {
-            let stored = AccountRecord::read(objects, settings).await?;
             let record = AccountRecord::new(&account, stored.as_ref());
             self.report_changes(Some(&record)).await;
             // A renewal matters more, and the next order tries again.
@@ -44,6 +44,11 @@ impl AcmeClient {
             }
         }
         Ok(account)
+    }
+
+    async fn account_record(&self) -> Result<Option<AccountRecord>, AcmeError> {
+        let Some(objects) = &self.objects else { return Ok(None) };
+        AccountRecord::read(objects, &self.settings).await
     }
 
     /// Loads the account key, and again after each rollover. Its thumbprint lets workers answer
@@ -83,7 +88,7 @@ impl AcmeClient {
     }
 
     async fn use_key(&self, key: &AccountKey) {
-        self.challenges.set_account(&key.thumbprint);
+        self.challenges.set_account(&self.settings.directory.to_string(), &key.thumbprint);
         // Not an error: importing its key is how an existing account is migrated.
         if !key.is_confined {
             self.warn_once(AccountKey::imported_or_extractable_warning(&key.label)).await;
@@ -95,7 +100,9 @@ impl AcmeClient {
 
     async fn report_changes(&self, record: Option<&AccountRecord>) {
         let warning = record.and_then(AccountRecord::replacement_warning);
-        self.metrics.set_account_replaced(warning.is_some());
+        self.metrics.set_account_replaced(&self.settings.directory.to_string(), warning.is_some());
+        let url = record.map(|it| it.url.clone());
+        self.account_url.send_if_modified(|known| std::mem::replace(known, url) != *known);
         let contact = record.and_then(|it| it.contact_warning(&self.settings));
         for warning in [warning, contact].into_iter().flatten() {
             self.warn_once(warning).await;

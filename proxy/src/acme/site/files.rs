@@ -21,6 +21,8 @@ const MAX_SLEEP: Duration = Duration::from_secs(900);
 struct Triggers {
     /// `None` if the file system does not respond.
     files: Option<[Option<FileStamp>; 2]>,
+    /// The same for the site whose wildcard covers this one.
+    wildcard: Option<[Option<FileStamp>; 2]>,
     lacks_key: bool,
     has_plain_listener: bool,
 }
@@ -35,8 +37,10 @@ impl AcmeClient {
         let hosts = site.hosts.clone();
         let order_params = Progress::order_params(&self.settings_of(site), &hosts);
         let ca = self.settings.directory.to_string();
-        let adopt =
-            move |files: &SiteFiles| adoption::adopt(files, &interim, &hosts, &ca, &order_params);
+        let protected = Arc::clone(&self.observed.borrow().foreign_files);
+        let adopt = move |files: &SiteFiles| {
+            adoption::adopt(files, &interim, &hosts, &ca, &order_params, &protected)
+        };
         let site = &*site.name;
         match with_files(files, adopt).await {
             Ok(true) => tracing::info!(site, "using a stored certificate that has all its names"),
@@ -55,6 +59,11 @@ impl AcmeClient {
         let mut cached = Progress::default();
         loop {
             let triggers = self.triggers(&site, files).await;
+            if follows_wildcard(&site, files).await {
+                self.metrics.clear_failure(&site.name);
+                let _ = timeout(MAX_SLEEP, self.changed(&site, files, &triggers)).await;
+                continue;
+            }
             let mut progress = self.progress(&site).await;
             progress.merge(&cached);
             take_request(files, &mut progress).await;
@@ -143,9 +152,13 @@ impl AcmeClient {
 
     async fn triggers(&self, site: &AcmeSite, files: &SiteFiles) -> Triggers {
         let files = with_files(files, |files| Ok(files.stamps())).await.ok();
+        let wildcard = match &site.wildcard {
+            Some(source) => with_files(source, |source| Ok(source.stamps())).await.ok(),
+            None => None,
+        };
         let observed = self.observed.borrow();
         let lacks_key = observed.without_key.contains(&site.name);
-        Triggers { files, lacks_key, has_plain_listener: observed.has_plain_listener }
+        Triggers { files, wildcard, lacks_key, has_plain_listener: observed.has_plain_listener }
     }
 
     /// Returns when the site's triggers differ from `before`.
@@ -158,6 +171,17 @@ impl AcmeClient {
             }
         }
     }
+}
+
+/// Updates the site's copy of another site's wildcard certificate. Returns whether it has one.
+async fn follows_wildcard(site: &AcmeSite, files: &SiteFiles) -> bool {
+    let Some(source) = site.wildcard.clone() else { return false };
+    let hosts = site.hosts.clone();
+    let follow = move |files: &SiteFiles| adoption::follow(files, &source, &hosts);
+    with_files(files, follow).await.unwrap_or_else(|error| {
+        tracing::warn!(site = &*site.name, %error, "can't copy the wildcard certificate");
+        true
+    })
 }
 
 /// Accepts a new request of `hsm-proxy renew`, or removes the file of one that `progress` has.

@@ -16,7 +16,6 @@ use tokio::time::timeout;
 
 use super::fixture::{DAY, Fixture, TEST_TIMEOUT, on_path, patched};
 use super::mock_ca::{CaRequest, CaResponse, Content, GoodCa};
-use crate::acme::site::ATTEMPT_TIMEOUT;
 
 #[tokio::test]
 async fn successful_order_installs_a_certificate_and_sets_a_cooldown() {
@@ -47,18 +46,28 @@ async fn successful_order_installs_a_certificate_and_sets_a_cooldown() {
 async fn stalled_order_times_out_and_is_abandoned() {
     let short = Duration::from_millis(1500);
     for status in ["pending", "ready", "processing"] {
-        let respond = on_path("/order/1", move |good_ca, request| {
-            CaResponse::json(&good_ca.order(request, status))
+        let respond = on_path("/order/1", move |good_ca, request| match request.count {
+            1 => CaResponse::new(500, ""),
+            _ => CaResponse::json(&good_ca.order(request, status)),
         });
-        let mut fixture = Fixture::new(respond).await.with_attempt_timeout(short);
-        fixture.assert_fails_twice("the order did not complete within 1.5s").await;
+        // The order is created without the short timeout, which a busy machine would exceed.
+        let mut fixture = Fixture::new(respond).await;
+        fixture.assert_fails("status 500").await;
+        let mut fixture = fixture.with_attempt_timeout(short);
+        let mut attempts = 0;
+        while fixture.progress.order.is_some() {
+            attempts += 1;
+            // The count restarts once, in whichever attempt reaches the finalization.
+            assert!(attempts <= 5, "the order is abandoned");
+            fixture.assert_fails("the order did not complete within 1.5s").await;
+        }
+        assert!(attempts >= 3);
         assert_eq!(fixture.authority.request_count("POST /order"), 1, "the order is resumed");
         assert!(
-            fixture.authority.request_count("POST /order/1") <= 8,
+            fixture.authority.request_count("POST /order/1") <= 5 * attempts,
             "there are pauses between polls"
         );
-        fixture.assert_fails("the order did not complete within").await;
-        assert_eq!(fixture.progress.order, None, "the order is abandoned");
+        fixture.assert_no_leaks().await;
     }
     let respond = |good_ca: &GoodCa, request: &CaRequest| match &*request.path {
         "/order/1" => Some(CaResponse::json(&good_ca.order(request, "pending"))),
@@ -75,7 +84,7 @@ async fn stalled_order_times_out_and_is_abandoned() {
 async fn missing_order_is_replaced() {
     let gone = Arc::new(AtomicBool::new(false));
     let is_gone = Arc::clone(&gone);
-    let respond = move |good_ca: &GoodCa, request: &CaRequest| match &*request.path {
+    let respond = move |_: &GoodCa, request: &CaRequest| match &*request.path {
         "/order" => {
             // The second order is good.
             is_gone.store(false, Ordering::Relaxed);
@@ -84,17 +93,14 @@ async fn missing_order_is_replaced() {
         "/order/1" if is_gone.load(Ordering::Relaxed) => {
             Some(CaResponse::problem(404, "malformed", "no such order"))
         }
-        "/order/1" if request.count <= 4 => {
-            Some(CaResponse::json(&good_ca.order(request, "processing")))
-        }
+        "/order/1" if request.count == 1 => Some(CaResponse::new(500, "")),
         _ => None,
     };
-    // The fifth request for the order's state comes after three seconds or more.
-    let mut fixture = Fixture::new(respond).await.with_attempt_timeout(Duration::from_millis(1500));
-    fixture.assert_fails("the order did not complete within").await;
+    let mut fixture = Fixture::new(respond).await;
+    fixture.assert_fails("status 500").await;
     assert!(fixture.progress.order.is_some());
     gone.store(true, Ordering::Relaxed);
-    fixture.client.attempt_timeout = ATTEMPT_TIMEOUT;
+
     let lines = fixture.attempt().await;
     assert!(
         lines.iter().any(|line| line.contains("abandoning the order for a new one")),

@@ -50,14 +50,12 @@ fn busy(
     armed: &Arc<AtomicBool>,
 ) -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> + use<> {
     let armed = Arc::clone(armed);
-    move |good_ca, request| match &*request.path {
+    move |_, request| match &*request.path {
         requested if requested == path && armed.swap(false, Ordering::Relaxed) => {
             Some(CaResponse::new(503, "<html>busy</html>").with("retry-after", "7200"))
         }
-        // The order is done at the third request.
-        "/order/1" if request.count < 3 => {
-            Some(CaResponse::json(&good_ca.order(request, "processing")))
-        }
+        // This ends the first attempt with a pending order.
+        "/order/1" if request.count == 1 => Some(CaResponse::new(500, "")),
         _ => None,
     }
 }
@@ -66,18 +64,19 @@ fn busy(
 async fn busy_ca_keeps_the_order_and_retry_after_is_respected() {
     for path in ["/directory", "/nonce", "/account", "/order/1"] {
         let armed = Arc::new(AtomicBool::new(false));
-        let mut fixture =
-            Fixture::new(busy(path, &armed)).await.with_attempt_timeout(Duration::from_millis(300));
-        fixture.assert_fails("the order did not complete within").await;
+        let mut fixture = Fixture::new(busy(path, &armed)).await;
+        fixture.assert_fails("status 500").await;
         let order = fixture.progress.order.clone();
         assert!(order.is_some());
         // After a restart, the proxy knows only what is in the state directory.
         let mut fixture = fixture.restarted().await;
         armed.store(true, Ordering::Relaxed);
+        let before = SystemTime::now();
         fixture.assert_fails("status 503 Service Unavailable").await;
         assert_eq!(fixture.progress.order, order, "{path}");
-        let pause = fixture.progress.pause(SystemTime::now());
-        assert!((7190..=7200).contains(&pause.as_secs()), "{path}: {pause:?}");
+        let [most, least] =
+            [before, SystemTime::now()].map(|it| fixture.progress.pause(it).as_secs());
+        assert!(most >= 7199 && least <= 7200, "{path}: {least} to {most}");
         assert_eq!(fixture.authority.request_count("POST /order"), 1, "{path}");
     }
 }
@@ -313,5 +312,60 @@ async fn sites_share_one_directory_fetch_even_if_it_fails() {
         assert_eq!(authority.request_count("GET /directory"), 1);
         assert!(directories(&client).await.iter().all(failed));
         assert_eq!(authority.request_count("GET /directory"), 1 + usize::from(is_refetched));
+    }
+}
+
+#[tokio::test]
+async fn a_withheld_certificate_is_fetched_after_a_restart_but_not_awaited_permanently() {
+    for (refusals, orders) in [(5, 1), (6, 2)] {
+        let mut fixture = Fixture::new(move |_: &GoodCa, request: &CaRequest| {
+            (request.path == "/certificate" && request.count <= refusals)
+                .then(|| CaResponse::problem(403, "unauthorized", "not yours"))
+        })
+        .await;
+        for _ in 0..refusals {
+            fixture.assert_fails("not yours").await;
+            fixture = fixture.restarted().await;
+        }
+        assert!(obtained_certificate(&fixture.attempt().await));
+        assert_eq!(fixture.authority.request_count("POST /order"), orders);
+    }
+}
+
+#[tokio::test]
+async fn neither_a_refused_replaces_nor_a_lagging_replica_fails_an_attempt() {
+    let ari = urges_renewal(0);
+    let mut fixture =
+        Fixture::new(move |good_ca: &GoodCa, request: &CaRequest| match &*request.path {
+            "/order" if request.payload["replaces"].is_string() => {
+                Some(CaResponse::problem(409, "conflict", "replaced"))
+            }
+            "/order/1" | "/certificate" if request.count == 1 => {
+                Some(CaResponse::problem(404, "malformed", "not found"))
+            }
+            _ => ari(good_ca, request),
+        })
+        .await;
+    assert!(obtained_certificate(&fixture.attempt().await));
+    assert_eq!(fixture.authority.request_count("POST /order"), 2);
+}
+
+#[tokio::test]
+async fn the_preferred_chain_is_chosen_if_it_is_offered() {
+    for (root, length) in [("between", 1), ("unknown", 3)] {
+        let mut fixture = Fixture::new(|good_ca: &GoodCa, request: &CaRequest| {
+            let chain = || good_ca.long_chain(&good_ca.csr().public_key);
+            let link =
+                format!("<{0}/directory>;rel=index, <{0}/short>;rel=alternate", request.base);
+            match &*request.path {
+                "/certificate" => Some(CaResponse::new(200, chain().concat()).with("link", link)),
+                "/short" => Some(CaResponse::new(200, chain()[0].clone())),
+                _ => None,
+            }
+        })
+        .await;
+        fixture.client.settings.preferred_chain = Some(root.to_owned());
+        assert!(obtained_certificate(&fixture.attempt().await));
+        assert_eq!(fixture.certificate().matches("BEGIN").count(), length);
     }
 }

@@ -43,7 +43,8 @@ fn config(fixture: &Fixture, site_keys: &str) -> Config {
 async fn a_site_orders_with_its_profile() {
     for (keys, expected) in [("", None), ("acme.profile = 'shortlived'", Some("shortlived"))] {
         let (mut fixture, last_order) = ca_with_profiles().await;
-        fixture.site = AcmePlan::from_config(&config(&fixture, keys)).unwrap().sites.remove(0);
+        fixture.site =
+            AcmePlan::from_config(&config(&fixture, keys)).unwrap().authorities[0].sites.remove(0);
         fixture.attempt().await;
         assert_ne!(fixture.certificate(), fixture.before);
         assert_eq!(last_order.lock().unwrap().get("profile"), expected.map(Value::from).as_ref());
@@ -55,7 +56,9 @@ async fn an_unknown_profile_is_reported_by_check_and_not_ordered() {
     let (mut fixture, _) = ca_with_profiles().await;
     let expected = "the CA has no profile \"short\"; it offers classic, shortlived";
     let config = config(&fixture, "acme.profile = 'short'");
-    let warnings = tokio::task::spawn_blocking(move || config_warnings(&config).0).await.unwrap();
+    let warnings = tokio::task::spawn_blocking(move || config_warnings(&config, &config.acme).0)
+        .await
+        .unwrap();
     assert_eq!(warnings, [format!("acme.profile: {expected}")]);
     fixture.client.settings.profile = Some("short".to_owned());
     fixture.progress = fixture.client.progress(&fixture.site).await;

@@ -30,7 +30,9 @@ async fn check_reports_unmet_ca_requirements() {
         ))
         .unwrap();
         let warnings =
-            tokio::task::spawn_blocking(move || config_warnings(&config).0).await.unwrap();
+            tokio::task::spawn_blocking(move || config_warnings(&config, &config.acme).0)
+                .await
+                .unwrap();
         assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
         assert!(expected.is_none_or(|expected| warnings[0].contains(expected)), "{warnings:?}");
     }

@@ -34,7 +34,10 @@ impl Dependency {
             ("[acme]".to_owned(), &config.acme.ca, None),
             ("[traces]".to_owned(), &config.traces.ca, None),
         ];
-        let read = upstreams.chain(others).flat_map(|(table, ca, certificate)| {
+        let authorities = config.acme_authorities();
+        let of_sites = authorities.iter().filter(|it| it.ca != config.acme.ca);
+        let of_sites = of_sites.map(|it| (it.directory.to_string(), &it.ca, None));
+        let read = upstreams.chain(others).chain(of_sites).flat_map(|(table, ca, certificate)| {
             let expiries = match ca.as_ref().and_then(|ca| config.document()?.certificate(ca)) {
                 Some(pem) => last_expiry(pem).into_iter().collect(),
                 None => read_expiries(ca.as_deref(), certificate),

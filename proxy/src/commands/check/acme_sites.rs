@@ -13,6 +13,7 @@ use crate::certs::chain::{Chain, ChainError};
 use crate::certs::health::{Problem, uncovered_site_hosts};
 use crate::certs::served::SiteCertificates;
 use crate::config::{Config, SiteSettings};
+use crate::finding::Finding;
 use crate::generation::SharedResources;
 use crate::signing::engine_keys::EngineKeys;
 
@@ -53,6 +54,9 @@ impl AcmeSites {
         report: &mut SiteReport,
     ) -> Option<&Path> {
         let certificates = self.certificates.get(site.name())?;
+        if certificates.served.iter().any(|it| acme::is_revoked(&it.path)) {
+            report.errors.push(Finding::revoked(site.name()).to_string());
+        }
         for interim in &certificates.interim {
             let hosts: Vec<_> = interim.hosts.iter().map(ToString::to_string).collect();
             let path = interim.path.display();

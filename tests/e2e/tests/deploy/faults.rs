@@ -44,7 +44,7 @@ type Violations = Vec<(String, String)>;
 
 #[test]
 #[ignore = "needs privileged, etcd, faketime, iproute2, knot, pebble, postgresql, \
-            promtool, python3, softhsm"]
+            promtool, python3, softhsm, tinyproxy"]
 fn a_sample_of_the_cells_follows_the_rules() {
     let template = Template::create();
     let matrix = Matrix::load();
@@ -66,7 +66,7 @@ fn a_sample_of_the_cells_follows_the_rules() {
 
 #[test]
 #[ignore = "manual: takes half an hour; needs privileged, etcd, faketime, iproute2, knot, pebble, \
-            postgresql, promtool, python3, softhsm"]
+            postgresql, promtool, python3, softhsm, tinyproxy"]
 fn all_cells_follow_the_rules() {
     let template = Template::create();
     let mut cells = template.cells();
@@ -106,7 +106,7 @@ impl Template {
     fn create() -> Self {
         tool::require_privileged();
         tool::require_all(["etcd", "faketime", "ip", "knotd", "pebble", "pg_createcluster"]);
-        tool::require_all(["promtool", "python3", "softhsm2-util"]);
+        tool::require_all(["promtool", "python3", "softhsm2-util", "tinyproxy"]);
         // The servers' user must be able to enter it.
         let public = fs::Permissions::from_mode(0o755);
         let directory = tempfile::Builder::new().permissions(public).tempdir_in("/tmp").unwrap();

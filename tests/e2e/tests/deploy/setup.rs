@@ -87,7 +87,7 @@ fn redirect(machine: &Machine) -> String {
 }
 
 /// Makes `/etc/FILE.pem` and `/etc/FILE.key`.
-fn self_signed(machine: &Machine, file: &str, host: &str) {
+pub(crate) fn self_signed(machine: &Machine, file: &str, host: &str) {
     let generate = format!(
         "openssl req -x509 -newkey rsa:2048 -nodes -keyout /etc/{file}.key -out /etc/{file}.pem \
          -subj /CN={host} -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:FALSE"

@@ -2,6 +2,7 @@
 //! refuses some valid nonces on purpose.
 
 mod account;
+mod authorities;
 mod certbot;
 mod changes;
 mod dns;
@@ -65,6 +66,7 @@ impl ProxyProcess {
         let state = stack.state_dir().display();
         let text = format!(
             "[proxy]\nlisten = [\"{}\"]\nredirect-listen = [\"{}\"]\nadmin-listen = \"{}\"\n\
+             [timeouts]\nsign = '30s' # for the logins of commands on a busy machine\n\
              [hsm]\nengines = [\"{state}/run/engine-0.sock\", \"{state}/run/engine-1.sock\"]\n\
              user = \"web\"\npassword-file = \"{state}/secrets/web-password\"\n{acme}\n\
              [[site]]\nhost = \"localhost\"\ncert = \"{state}/localhost.pem\"\nto = \"{to}\"\n\

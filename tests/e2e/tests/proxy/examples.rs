@@ -19,7 +19,7 @@ use rustls::{ClientConnection, StreamOwned};
 use toml::Table;
 
 use crate::recipes::{Application, adapt_to_test, toml_by_heading};
-use crate::testbed::{self, Client, Request, USERS, read_page, read_toml};
+use crate::testbed::{self, Client, Request, USERS, read_toml};
 use cloudflare::Cloudflare;
 
 /// PostgreSQL's `SSLRequest`: its length and its code.
@@ -67,7 +67,7 @@ impl Environment {
         authority.start();
         let root = authority.root();
         let cloudflare = Cloudflare::start(Some(authority.name_server().1));
-        let hook = cloudflare.install_hook(&read_page("examples.md"), directory);
+        let hook = cloudflare.install_hook(directory);
         Self { stack: Stack::start(), authority, root, cloudflare, hook, tls, plain, admin, stream }
     }
 

@@ -7,7 +7,7 @@ use keycore_wire::KeyLabel;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{AcmeSettings, ChallengeKind, NameServer, TsigHash};
+use super::{AcmeSettings, AcmeUrl, ChallengeKind, HttpProxy, NameServer, TsigHash};
 use crate::config::units;
 
 /// The keys of `[acme]` that a site overrides. A key that is not set is inherited.
@@ -15,6 +15,18 @@ use crate::config::units;
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SiteAcmeSettings {
+    /// The ACME directory URL of the site's CA. If it differs from that of `[acme]`, `ca`,
+    /// `profile` and the external account binding are not inherited.
+    #[schemars(with = "Option<String>")]
+    pub directory: Option<AcmeUrl>,
+    /// PEM file of trust anchors for the ACME server.
+    pub ca: Option<PathBuf>,
+    /// The key identifier for external account binding (EAB).
+    pub eab_kid: Option<String>,
+    /// File with the external account binding's MAC key, in base64url.
+    pub eab_key_file: Option<PathBuf>,
+    /// The HTTP proxy for connections to the CA, or "" for none.
+    pub http_proxy: Option<HttpProxy>,
     /// The challenge type. Wildcards always use "dns-01".
     pub challenge: Option<ChallengeKind>,
     /// The CA's certificate profile, or "" for its default.
@@ -57,10 +69,41 @@ impl SiteAcmeSettings {
         *self == Self::default()
     }
 
+    /// Whether the site chooses its CA, or how to reach it.
+    pub(in crate::config) fn has_authority_keys(&self) -> bool {
+        self.directory.is_some()
+            || self.ca.is_some()
+            || self.eab_kid.is_some()
+            || self.eab_key_file.is_some()
+            || self.http_proxy.is_some()
+    }
+
+    #[doc(hidden)]
+    pub fn directory<'a>(&'a self, defaults: &'a AcmeSettings) -> &'a AcmeUrl {
+        self.directory.as_ref().unwrap_or(&defaults.directory)
+    }
+
+    /// Like [`Self::apply`], with only the keys that all sites of a CA share.
+    #[doc(hidden)]
+    pub fn authority(&self, defaults: &AcmeSettings) -> AcmeSettings {
+        let mut base = defaults.clone();
+        if *self.directory(defaults) != base.directory {
+            (base.ca, base.profile, base.eab_kid, base.eab_key_file) = (None, None, None, None);
+        }
+        AcmeSettings {
+            directory: self.directory(defaults).clone(),
+            ca: self.ca.clone().or(base.ca),
+            eab_kid: self.eab_kid.clone().or(base.eab_kid),
+            eab_key_file: self.eab_key_file.clone().or(base.eab_key_file),
+            http_proxy: self.http_proxy.clone().unwrap_or(base.http_proxy),
+            ..base
+        }
+    }
+
     /// Returns the site's effective settings, given those of `[acme]`.
     #[doc(hidden)]
     pub fn apply(&self, defaults: &AcmeSettings) -> AcmeSettings {
-        let mut base = defaults.clone();
+        let mut base = self.authority(defaults);
         if self.dns_program.is_some() {
             (base.dns_tsig_key, base.dns_tsig_name, base.dns_server) = (None, None, None);
         }
@@ -105,6 +148,28 @@ mod tests {
     }
 
     #[test]
+    fn another_ca_inherits_no_trust_or_binding_and_its_sites_must_agree() {
+        let parse = |second: &str| {
+            Config::parse(&format!(
+                "[acme]\nterms-agreed = true\nca = '/ca'\neab-kid = 'k'\neab-key-file = '/k'\n\
+                 [[site]]\nhost = 'a.example'\ncert = 'acme'\nto = 'respond:200'\n\
+                 [[site]]\nhost = 'b.example'\ncert = 'acme'\nto = 'respond:200'\nacme.{second}"
+            ))
+        };
+        let all = parse("directory = 'https://ca.example/'").unwrap().acme_authorities();
+        assert!(all[0].ca.is_some() && all[1].ca.is_none() && all[1].eab_kid.is_none());
+        for (keys, expected) in [
+            ("ca = '/other'", "need the same"),
+            ("directory = 'https://ca.example/'\nacme.eab-kid = 'k'", "needs both"),
+            ("http-proxy = 'http://user:secret@proxy:1'", "without a user"),
+            ("dns-program = 'unix:relative'", "absolute path"),
+        ] {
+            let error = parse(keys).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn every_key_is_inherited_or_overridden() {
         let keys = "challenge = 'dns-01'\nprofile = 'shortlived'\ndns-tsig-key = 'a'\n\
                     dns-tsig-name = 'b'\ndns-tsig-algorithm = 'hmac-sha1'\ndns-server = 'c'\n\
@@ -138,7 +203,7 @@ mod tests {
             ("challenge = 'http-01'", "needs proxy.plain-listen"),
             ("dns-program = '/a'\ndns-tsig-key = 'b'", "not both"),
             ("dns-program = 'a'", "an absolute path"),
-            ("directory = 'https://a'", "it belongs in [acme]"),
+            ("state-dir = '/a'", "it belongs in [acme]"),
         ] {
             let error = effective("", own).unwrap_err();
             assert!(error.contains(expected), "{error}");

@@ -3,6 +3,7 @@
 mod caa;
 mod intruder;
 mod mixed_releases;
+mod orders;
 mod relay;
 
 use std::fs;
@@ -97,7 +98,8 @@ fn a_new_account_is_restricted_revokes_and_is_not_replaced_silently() {
     let mut fixture = Fixture::new();
     fixture.start_proxy();
     let first = fixture.acme("account", "key: account-restricted (restricted)");
-    let revoke = format!("revoke {}", fixture.path(&format!("acme/{HOST}.pem")).display());
+    fs::write(fixture.path("old.pem"), fixture.proxy.certificate().unwrap()).unwrap();
+    let revoke = format!("revoke {}", fixture.path("old.pem").display());
     fixture.acme(&format!("{revoke} --reason superseded"), "is revoked");
     fixture.acme(&revoke, "was already revoked");
     let foreign = fixture.proxy.command(&["acme", "revoke", fixture.stack.ca().to_str().unwrap()]);

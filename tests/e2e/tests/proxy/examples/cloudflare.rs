@@ -1,4 +1,4 @@
-//! A mock of the three calls of Cloudflare's DNS API that the manual's hook uses: list, create and
+//! A mock of the three calls of Cloudflare's DNS API that an operator's hook uses: list, create and
 //! delete, as in <https://developers.cloudflare.com/api/resources/dns/subresources/records/>.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use hsm_e2e::{run, tool};
 use serde_json::{Value, json};
 
-use crate::testbed::{Message, read_page};
+use crate::testbed::Message;
 
 const API: &str = "https://api.cloudflare.com";
 const RECORDS: &str = "/client/v4/zones/YOUR_ZONE_ID/dns_records";
@@ -40,13 +40,11 @@ impl Cloudflare {
         Self { address, zone }
     }
 
-    /// Writes the page's hook and its credentials into `directory`, and returns the hook's path.
-    pub(super) fn install_hook(&self, page: &str, directory: &Path) -> PathBuf {
-        let block = |language: &str| {
-            page.split("```").find_map(|block| block.strip_prefix(language)).unwrap()
-        };
-        fs::write(directory.join("cloudflare.json"), block("json\n")).unwrap();
-        let script = block("python\n");
+    /// Writes the hook and its credentials into `directory`, and returns the hook's path.
+    pub(super) fn install_hook(&self, directory: &Path) -> PathBuf {
+        let credentials = json!({ "zone-id": "YOUR_ZONE_ID", "token": "YOUR_API_TOKEN" });
+        fs::write(directory.join("cloudflare.json"), credentials.to_string()).unwrap();
+        let script = include_str!("cloudflare_hook.py");
         assert!(script.contains(API), "the hook would not call the mock");
         let script = script
             .replace(API, &format!("http://{}", self.address))
@@ -142,7 +140,7 @@ fn serve(mut stream: &TcpStream, zone: &Mutex<Zone>) -> io::Result<()> {
 fn the_hook_is_idempotent_and_changes_only_its_value() {
     let directory = tempfile::tempdir().unwrap();
     let cloudflare = Cloudflare::start(None);
-    let hook = cloudflare.install_hook(&read_page("examples.md"), directory.path());
+    let hook = cloudflare.install_hook(directory.path());
     let call = |action: &str, value: &str| {
         let mut python = Command::new(tool::require("python3"));
         python.arg(&hook).args([action, "_acme-challenge.example.org.", value]);

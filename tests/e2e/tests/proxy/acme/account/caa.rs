@@ -20,7 +20,13 @@ alias CNAME second
 second CNAME by-itself.example.
 below CNAME empty.bound
 loop CNAME loop
-spelled CAA 0 ISSUE " Alias.Test ;OURS ; validationmethods=dns-01,http-01"
+spelled CAA 0 ISSUE " alias.test ;OURS ; validationmethods=dns-01,http-01"
+capital CAA 0 issue "Ca.Test; OURS"
+parameter CAA 0 issue "ca.test; CAPITALIZED"
+methods CAA 0 issue "ca.test; OURS; validationmethods=http-01; validationmethods=http-01"
+flag CAA 0 issue "ca.test; OURS"
+flag CAA 1 future "x"
+bought CAA 0 issue "other.test; accounturi=https://other.test/1"
 any CAA 0 issue "ca.test; OURS"
 any CAA 0 issue "ca.test"
 two CAA 0 issue "ca.test; OURS"
@@ -48,6 +54,11 @@ alias.test: restricted to this account at by-itself.example
 spelled.test: restricted
 wild.test: restricted
 *.method.test: restricted
+www.method.test: allows only named accounts
+capital.test: some CAs refuse this account
+methods.test: some CAs refuse this account
+flag.test: some CAs refuse this account
+parameter.test: open to other accounts
 none.test: open to other accounts: there is no issue record;
 below.test: open to other accounts: there is no issue record;
 report.bound.test: open to other accounts: there is no issue record at report.bound.test
@@ -66,6 +77,14 @@ broken.test: excludes this account
 method.test: excludes this account: validationmethods lacks http-01
 critical.test: excludes this account: the critical tag future"#;
 
+/// The same for the names of a passthrough.
+const FOREIGN: [&str; 4] = [
+    "shop.by-itself.example: open to other accounts: there is no issue record at shop",
+    "shop.none.test: open to other accounts",
+    "shop.wild.test: locks out the CA of its certificate",
+    "bought.test: allows only named accounts",
+];
+
 #[test]
 #[ignore = "needs pebble, knot"]
 fn check_reports_whom_the_caa_records_allow() {
@@ -74,7 +93,9 @@ fn check_reports_whom_the_caa_records_allow() {
     // `address::free` reserves only TCP ports.
     let dns = address::free::<4>().into_iter().find(|it| UdpSocket::bind(it).is_ok()).unwrap();
     fixture.authority.set_resolver(dns);
-    fixture.configure("account", "");
+    let foreign = FOREIGN.map(|line| line.split_once(':').unwrap().0);
+    let foreign = format!("[[passthrough]]\nhost = {foreign:?}\nto = 'tcp://{dns}'\n");
+    fixture.configure("account", &foreign);
     let check = || fixture.proxy.command(&["check"]);
     assert!(check().success().contains("there is no ACME account yet"));
     let account = fixture.acme("account", "(restricted)");
@@ -85,7 +106,9 @@ fn check_reports_whom_the_caa_records_allow() {
     // The response exceeds a datagram.
     zone.extend((0..40).map(|index| format!("many CAA 0 issue \"ca{index}.test\"\n")));
     zone += "many CAA 0 issue \"ca.test; OURS\"";
-    let zone = zone.replace("OURS", &format!("accounturi={account}"));
+    let zone = zone
+        .replace("OURS", &format!("accounturi={account}"))
+        .replace("CAPITALIZED", &format!("accountURI={account}"));
     for (name, records) in [("test", &*zone), (HOST, printed.split_once("publish:").unwrap().1)] {
         let head = "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\nns A 127.0.0.1";
         fs::write(fixture.path(&format!("{name}.zone")), format!("{head}{records}\n")).unwrap();
@@ -114,7 +137,7 @@ fn check_reports_whom_the_caa_records_allow() {
         let lines = || EXPECTED.lines().filter(|line| line.contains("excludes") == has_errors);
         let names: Vec<_> = lines().map(|line| line.split_once(':').unwrap().0).collect();
         let sites = format!(
-            "dns-program = '/bin/true'\ndns-check = false\n\
+            "dns-program = 'unix:{home}/helper'\ndns-check = false\n{foreign}\
              [[site]]\nhost = {names:?}\ncert = 'acme'\nto = 'respond:200'\n\
              [[site]]\nhost = '*'\ncert = 'cluster'\nto = 'respond:200'"
         );
@@ -122,10 +145,27 @@ fn check_reports_whom_the_caa_records_allow() {
         let report = check();
         println!("{}{}", report.stdout, report.stderr);
         assert_eq!(report.code, Some(has_errors.into()));
-        for line in
-            lines().chain(["www.by-itself.example: restricted", "stored.wild.test: restricted"])
+        for line in lines()
+            .chain(["www.by-itself.example: restricted", "stored.wild.test: restricted"])
+            .chain(FOREIGN)
         {
             assert!(report.stdout.contains(&format!(": {line}")), "{line}");
         }
     }
+
+    fixture.configure("account", "dns-program = '/bin/true'\ndns-check = false");
+    let report = check().success();
+    assert!(report.contains("but the proxy has the credentials"), "{report}");
+    assert!(!report.contains("restricted to"), "{report}");
+
+    fixture
+        .configure("account", "[[site]]\nhost = 'theirs.test'\ncert = 'acme'\nto = 'respond:200'");
+    fixture.proxy.start();
+    wait::until("the running proxy reports the record", TIMEOUT, || {
+        fixture
+            .proxy
+            .log()
+            .contains("CAA: theirs.test\" reason=excludes this account")
+            .then_some(())
+    });
 }

@@ -76,3 +76,30 @@ fn orders_succeed_at_each_step_of_an_upgrade() {
     fixture.order_with(old, 3, "old proxy, restricted too early");
     assert_eq!(fixture.acme("account", "(restricted)"), account);
 }
+
+#[test]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to 0.3.0 or later; needs pebble"]
+fn the_state_and_restricted_account_of_an_earlier_release_keep_renewing() {
+    let old = &PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
+    let mut fixture = Fixture::new();
+    fixture.stack.proxy().terminate(TIMEOUT).unwrap();
+    let engines = [0, 1].map(|index| fixture.start_engine(old, index));
+    fixture.order_with(old, 1, "old proxy, old engines");
+    let mut show = Command::new(old.join("hsm-proxy"));
+    let shown =
+        run(show.args(["acme", "account", "--config"]).arg(fixture.path("proxy.toml"))).success();
+    let first = fixture.proxy.certificate();
+    for mut engine in engines {
+        engine.terminate(TIMEOUT).unwrap();
+    }
+
+    let _engines = [0, 1].map(|index| fixture.start_engine(&binaries(), index));
+    fixture.start_proxy();
+    assert_eq!(fixture.proxy.certificate(), first);
+    fixture.renew();
+    assert_ne!(fixture.proxy.certificate(), first);
+    let account = fixture.acme("account", "(restricted)");
+    assert!(shown.contains(&format!("{account}\nkey: account-restricted")), "{shown}");
+    assert_eq!(fixture.accounts(), 1);
+    println!("renewed with the same account, {account}");
+}

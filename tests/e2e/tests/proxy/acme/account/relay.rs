@@ -6,6 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -16,12 +17,31 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
+/// `{"onlyReturnExisting":true}` in base64url.
+const ONLY_EXISTING: &str = "eyJvbmx5UmV0dXJuRXhpc3RpbmciOnRydWV9";
+
 pub(super) struct Relay {
     port: u16,
     pebble: SocketAddr,
     client: Arc<ClientConfig>,
     /// A process, and the number of requests and responses that pass before it is killed.
     victim: Mutex<Option<(Pid, usize)>>,
+    /// A fault, and the number of requests that pass before it.
+    pub(super) fault: Mutex<Option<(Fault, usize)>>,
+    /// Whether to refuse each newAccount request without a binding, as some CAs do.
+    pub(super) always_wants_binding: AtomicBool,
+}
+
+/// The fate of one request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fault {
+    /// It gets this status and problem type, and does not reach the CA.
+    Refusal(u16, &'static str),
+    /// The CA processes it, and the response is 502.
+    BadGateway,
+    LostReply,
+    /// The CA processes it, and its sender is killed.
+    Kill(Pid),
 }
 
 impl Relay {
@@ -37,7 +57,14 @@ impl Relay {
         let server = Arc::new(server.with_single_cert(vec![certificate], key).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let relay = Arc::new(Self { port, pebble, client, victim: Mutex::default() });
+        let relay = Arc::new(Self {
+            port,
+            pebble,
+            client,
+            victim: Mutex::default(),
+            fault: Mutex::default(),
+            always_wants_binding: AtomicBool::default(),
+        });
         let shared = Arc::clone(&relay);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -115,11 +142,27 @@ impl Relay {
         let body = io::read_to_string(reader.take(length))?;
         let [method, path, ..] = head.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
         self.step()?;
-        let mut response = self.request(method, path, &body)?;
+        let mut planned = self.fault.lock().unwrap();
+        let mut fault = planned.take_if(|(_, steps)| *steps == 0).map(|(fault, _)| fault);
+        *planned = planned.map(|(fault, steps)| (fault, steps - 1));
+        if self.always_wants_binding.load(Ordering::Relaxed) && body.contains(ONLY_EXISTING) {
+            fault = Some(Fault::Refusal(403, "externalAccountRequired"));
+        }
+        let mut response = match fault {
+            Some(Fault::Refusal(status, kind)) => Response::problem(status, kind),
+            _ => self.request(method, path, &body)?,
+        };
+        match fault {
+            Some(Fault::BadGateway) => response = Response::problem(502, "serverInternal"),
+            Some(Fault::LostReply) => return Ok(()),
+            Some(Fault::Kill(pid)) => return Ok(kill_process(pid, Signal::KILL)?),
+            _ => drop(planned),
+        }
         self.step()?;
-        if path == "/dir" {
+        if path == "/dir" && fault.is_none() {
             let mut directory = response.json();
-            directory["meta"]["caaIdentities"] = json!(["ca.test", "alias.test"]);
+            directory["meta"]["caaIdentities"] =
+                json!(["ca.test", "alias.test", "letsencrypt.org"]);
             response = Response { head: "HTTP/1.0 200 OK".to_owned(), body: directory.to_string() };
         }
         stream.write_all(format!("{}\r\n\r\n{}", response.head, response.body).as_bytes())?;
@@ -145,6 +188,11 @@ pub(super) struct Response {
 }
 
 impl Response {
+    fn problem(status: u16, kind: &str) -> Self {
+        let body = json!({ "type": format!("urn:ietf:params:acme:error:{kind}") }).to_string();
+        Self { head: format!("HTTP/1.0 {status} Fault"), body }
+    }
+
     pub(super) fn header(&self, name: &str) -> &str {
         header(&self.head, name).unwrap_or_else(|| panic!("no {name}: {}", self.body))
     }

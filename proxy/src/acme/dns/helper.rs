@@ -1,0 +1,248 @@
+//! `hsm-proxy acme dns-helper`, which has the DNS provider's credentials, and its client.
+//!
+//! A connection carries one line with the arguments of a hook. The reply is `ok`, or the reason
+//! for a failure. The helper does not trust the proxy.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use hsm_certs::DnsName;
+use keycore_service::log::print_error;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+
+use super::{Action, program};
+use crate::acme::error::AcmeError;
+use crate::challenges::is_token;
+use crate::config::HostPattern;
+
+/// The file from which the shipped unit takes the credentials.
+const ENVIRONMENT_FILE: &str = "/etc/hsm-acme-dns.env";
+
+/// Maximum length of a request or a reply, in bytes.
+const MAX_LINE_LEN: u64 = 512;
+
+/// The length of a SHA-256 in base64url.
+const VALUE_LEN: usize = 43;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+const SUCCESS: &str = "ok";
+const LOG_ADVICE: &str = "see journalctl -u 'hsm-acme-dns@*'";
+
+/// Options of `hsm-proxy acme dns-helper`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct DnsHelper {
+    /// The names that may be validated. example.org includes its wildcard, and **.example.org
+    /// all names below it.
+    #[arg(value_name = "NAME", required_unless_present = "alias")]
+    names: Vec<HostPattern>,
+    /// A record that may be changed too, because an _acme-challenge CNAME points to it.
+    #[arg(long, value_name = "RECORD")]
+    alias: Vec<DnsName>,
+    /// The provider's name in lexicon, which reads LEXICON_PROVIDER_… from the environment.
+    #[arg(long, value_name = "PROVIDER", required_unless_present = "program")]
+    lexicon: Option<String>,
+    /// A zone at that provider; may be repeated [default: the record's registered domain].
+    #[arg(long, value_name = "ZONE", requires = "lexicon")]
+    zone: Vec<DnsName>,
+    /// A hook to run instead of lexicon, with the arguments of acme.dns-program.
+    #[arg(long, value_name = "FILE", conflicts_with = "lexicon")]
+    program: Option<PathBuf>,
+}
+
+/// A change that the helper's options allow.
+struct Change<'a> {
+    action: Action,
+    record: DnsName,
+    value: &'a str,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum HelperError {
+    #[error("the request is not for a challenge record")]
+    Malformed,
+    #[error("{0} is not the challenge record of a name in its arguments")]
+    NotListed(DnsName),
+    /// The provider's message is only logged, because it may quote the credentials.
+    #[error("the change failed; {LOG_ADVICE}")]
+    Failed,
+}
+
+impl DnsHelper {
+    /// Answers the connection that is the standard input.
+    pub(crate) fn serve(&self) -> io::Result<ExitCode> {
+        let mut stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+        stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(|_| {
+            io::Error::other("the standard input is not a socket: enable hsm-acme-dns.socket")
+        })?;
+        let mut line = Vec::new();
+        BufReader::new((&stream).take(MAX_LINE_LEN)).read_until(b'\n', &mut line)?;
+        // `hsm-proxy check` only connects.
+        if line.is_empty() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        match self.authorize(&String::from_utf8_lossy(&line)).and_then(|it| self.apply(&it)) {
+            Ok(()) => writeln!(stream, "{SUCCESS}").map(|()| ExitCode::SUCCESS),
+            Err(error) => {
+                print_error(format_args!("hsm-proxy: {error}"));
+                writeln!(stream, "{error}").map(|()| ExitCode::FAILURE)
+            }
+        }
+    }
+
+    fn authorize<'a>(&self, line: &'a str) -> Result<Change<'a>, HelperError> {
+        let parse = || {
+            let words: Vec<_> = line.strip_suffix('\n')?.split(' ').collect();
+            let [verb, record, value] = words[..] else { return None };
+            let action = [Action::Add, Action::Remove].into_iter().find(|it| it.verb() == verb)?;
+            let record = record.strip_suffix('.')?.parse().ok()?;
+            (value.len() == VALUE_LEN && is_token(value)).then_some(Change {
+                action,
+                record,
+                value,
+            })
+        };
+        let change = parse().ok_or(HelperError::Malformed)?;
+        let is_listed = |name: &str| {
+            self.names.iter().any(|listed| {
+                let domain = domain_of(listed);
+                name == domain
+                    || (listed.is_deep()
+                        && HostPattern::parent_domains(name).any(|it| it == domain))
+            })
+        };
+        let name = change.record.as_str().strip_prefix("_acme-challenge.");
+        if name.is_some_and(is_listed) || self.alias.contains(&change.record) {
+            Ok(change)
+        } else {
+            Err(HelperError::NotListed(change.record))
+        }
+    }
+
+    fn apply(&self, Change { action, record, value }: &Change<'_>) -> Result<(), HelperError> {
+        let outcome = match &self.program {
+            Some(path) => program::run(path, *action, record, value, || true),
+            None => {
+                let verb = if *action == Action::Add { "create" } else { "delete" };
+                let mut command = Command::new("lexicon");
+                let parents = || {
+                    [record.as_str()]
+                        .into_iter()
+                        .chain(HostPattern::parent_domains(record.as_str()))
+                };
+                let zone =
+                    parents().find(|parent| self.zone.iter().any(|it| it.as_str() == *parent));
+                let listed = parents()
+                    .filter(|parent| self.names.iter().any(|it| domain_of(it) == *parent))
+                    .last();
+                // Most providers reduce this to the registered domain, unless it is delegated.
+                let domain = zone.or(listed).unwrap_or(record.as_str());
+                command.args(zone.map(|zone| format!("--delegated={zone}")));
+                command.args(&self.lexicon).args([verb, domain, "TXT"]);
+                command.args([format!("--name={record}."), format!("--content={value}")]);
+                program::run_to_completion(command, program::TIMEOUT, || true)
+                    .map_err(|error| AcmeError::Dns(format!("lexicon {verb}: {error}")))
+            }
+        };
+        let result = outcome.as_ref().map_or_else(ToString::to_string, |()| SUCCESS.to_owned());
+        print_error(format_args!("{} {record}: {result}", action.verb()));
+        outcome.map_err(|_| HelperError::Failed)
+    }
+}
+
+/// Has the helper at `socket` change a record.
+pub(super) async fn request(
+    socket: &Path,
+    action: Action,
+    record: &DnsName,
+    value: &str,
+) -> Result<(), AcmeError> {
+    let mut stream = tokio::net::UnixStream::connect(socket)
+        .await
+        .map_err(|error| AcmeError::Dns(unreachable(socket, &error)))?;
+    let mut reply = String::new();
+    let exchange = async {
+        stream.write_all(format!("{} {record}. {value}\n", action.verb()).as_bytes()).await?;
+        stream.take(MAX_LINE_LEN).read_to_string(&mut reply).await
+    };
+    // Any failure leaves the reply empty.
+    let _ = timeout(program::TIMEOUT + READ_TIMEOUT, exchange).await;
+    match reply.trim_end() {
+        SUCCESS => Ok(()),
+        "" => Err(AcmeError::Dns(format!("the DNS helper did not answer; {LOG_ADVICE}"))),
+        reason => Err(AcmeError::Dns(format!("the DNS helper: {reason}"))),
+    }
+}
+
+/// Returns a warning if the helper can't be reached, or does not protect its credentials.
+pub(super) fn warning(socket: &Path) -> Option<String> {
+    let problem = UnixStream::connect(socket).err().map(|error| unreachable(socket, &error));
+    problem.or_else(exposed_token).map(|problem| format!("acme.dns-program: {problem}"))
+}
+
+/// Describes credentials of the shipped unit to which a user other than root has access.
+pub(in crate::acme) fn exposed_token() -> Option<String> {
+    let file = Path::new(ENVIRONMENT_FILE).metadata().ok()?;
+    (file.uid() != 0 || file.mode() & 0o077 != 0)
+        .then(|| format!("{ENVIRONMENT_FILE} is exposed: give it to root, with mode 0600"))
+}
+
+fn domain_of(name: &HostPattern) -> &str {
+    name.certified_name().trim_start_matches("*.")
+}
+
+fn unreachable(socket: &Path, error: &io::Error) -> String {
+    format!("{}: {error}; is hsm-acme-dns.socket running?", socket.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_challenge_records_of_listed_names_are_allowed() {
+        let helper = DnsHelper {
+            names: ["a.example", "*.b.example", "**.c.example"]
+                .map(|it| it.parse().unwrap())
+                .into(),
+            alias: vec!["target.example".parse().unwrap()],
+            lexicon: None,
+            zone: Vec::new(),
+            program: None,
+        };
+        let value = "-".repeat(VALUE_LEN);
+        for (record, is_allowed) in [
+            ("_acme-challenge.a.example", true),
+            ("_acme-challenge.b.example", true),
+            ("_acme-challenge.x.y.c.example", true),
+            ("target.example", true),
+            ("a.example", false),
+            ("x.c.example", false),
+            ("x.target.example", false),
+            ("_acme-challenge.x.a.example", false),
+            ("_acme-challenge.x.b.example", false),
+            ("_acme-challenge.xc.example", false),
+            ("_acme-challenge.x/y.c.example", false),
+            ("_acme-challenge.a.example.org", false),
+        ] {
+            let line = format!("cleanup {record}. {value}\n");
+            assert_eq!(helper.authorize(&line).is_ok(), is_allowed, "{line}");
+        }
+        for (verb, value) in [
+            ("delete", &*value),
+            ("cleanup", ""),
+            ("present", &value[1..]),
+            ("present", &"=".repeat(VALUE_LEN)),
+            ("present", &format!("{value} x")),
+        ] {
+            let line = format!("{verb} target.example. {value}\n");
+            assert!(helper.authorize(&line).is_err(), "{line}");
+        }
+    }
+}

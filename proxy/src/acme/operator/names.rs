@@ -1,0 +1,143 @@
+//! Lists all names that point at the proxy, and the CAA records to publish for them.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::mem::discriminant;
+use std::path::Path;
+use std::sync::Arc;
+
+use hsm_certs::{DnsName, name_covers};
+
+use crate::acme::caa::CaaAccount;
+use crate::acme::cluster::ClusterHosts;
+use crate::acme::error::AcmeError;
+use crate::acme::renew_now::ordering_site;
+use crate::acme::warnings::stored_sites;
+use crate::certs::chain::Chain;
+use crate::certs::directory::host_from_file_name;
+use crate::certs::files::pem_files;
+use crate::config::{AcmeSettings, AcmeUrl, Config, HostPattern};
+use crate::signing::keys::KeySource;
+
+/// The origin of a name's certificate.
+#[derive(Clone)]
+pub(super) enum Source {
+    Ordered(Arc<AcmeSettings>),
+    /// An ordered wildcard, so that the name itself is never validated.
+    Wildcard(Arc<AcmeSettings>),
+    /// A file, a directory, the cluster's store, or the server of a passthrough.
+    Foreign,
+    /// The name is served without TLS, or only matches the cluster's sites.
+    Plain,
+}
+
+/// Returns the DNS names of all sites, streams and passthroughs. A name occurs twice if it has
+/// both an ordered and a foreign certificate. Blocks.
+pub(super) fn all(
+    config: &Config,
+    keys: &dyn KeySource,
+) -> Result<Vec<(DnsName, Source)>, AcmeError> {
+    let mut names = Vec::<(DnsName, Source)>::new();
+    let mut add =
+        |name: &str, source: &Source| names.extend(name.parse().map(|it| (it, source.clone())));
+    for site in &config.sites {
+        let source = if site.cert.is_acme() {
+            Source::Ordered(Arc::new(site.acme.apply(&config.acme)))
+        } else if site.has_tls() && !site.cert.is_ordered_in_cluster() {
+            Source::Foreign
+        } else {
+            Source::Plain
+        };
+        let ordered = if site.cert.is_acme() { ordering_site(config, site) } else { site };
+        for name in site.host.iter().map(HostPattern::certified_name) {
+            let mut others = ordered.host.iter().map(HostPattern::certified_name);
+            let is_covered = others.any(|it| it != name && name_covers(it, name));
+            match &source {
+                Source::Ordered(it) if is_covered => add(name, &Source::Wildcard(Arc::clone(it))),
+                _ => add(name, &source),
+            }
+        }
+        // The renewal of a certificate needs all its names. `check` reports unusable files.
+        for chain in site.cert.files().iter().filter_map(|path| Chain::load(path).ok()) {
+            chain.names().iter().for_each(|name| add(name, &Source::Foreign));
+        }
+        let files = site.cert.directory().and_then(|it| pem_files(it).ok()).unwrap_or_default();
+        let host = |path: &Path| host_from_file_name(path.file_name()?.to_str()?);
+        files.iter().filter_map(|it| host(it)).for_each(|it| add(it.as_str(), &Source::Foreign));
+    }
+    for host in config.passthroughs.iter().flat_map(|it| &it.host) {
+        add(host.certified_name(), &Source::Foreign);
+    }
+    let stored =
+        ClusterHosts::new(config.sites.iter().filter(|it| it.cert.is_ordered_in_cluster()));
+    if let Some(objects) = keys.objects().filter(|_| !stored.is_empty()) {
+        for site in stored_sites(&*objects)? {
+            let Some(overrides) = stored.find(site.name.as_str()) else { continue };
+            let source = match site.renewal {
+                Some(_) => Source::Ordered(Arc::new(overrides.apply(&config.acme))),
+                None => Source::Foreign,
+            };
+            add(site.name.as_str(), &source);
+        }
+    }
+    let certified = names.iter().filter(|(_, source)| !matches!(source, Source::Plain));
+    let mut seen: HashSet<_> =
+        certified.map(|(name, _)| (name.to_string(), discriminant(&Source::Plain))).collect();
+    names.retain(|(name, it)| seen.insert((name.to_string(), discriminant(it))));
+    Ok(names)
+}
+
+/// The CAs that a domain or its wildcard needs.
+#[derive(Default, PartialEq)]
+struct Needs {
+    /// Indexes of the proxy's accounts.
+    accounts: BTreeSet<usize>,
+    /// Whether it also needs a CA whose name in CAA records is unknown.
+    has_unknown: bool,
+}
+
+/// Returns a heading and lines of a zone file, which exclude the CA of none of the `names`.
+pub(super) fn records(
+    names: &[(DnsName, Source)],
+    accounts: &[(&AcmeUrl, CaaAccount)],
+) -> Vec<String> {
+    let mut domains = BTreeMap::<&str, Needs>::new();
+    for (name, source) in names.iter().filter(|(name, _)| name.as_str().contains('.')) {
+        let needs = domains.entry(name.as_str().trim_start_matches("*.")).or_default();
+        match source {
+            Source::Ordered(settings) | Source::Wildcard(settings) => {
+                match accounts.iter().position(|it| *it.0 == settings.directory) {
+                    Some(index) => needs.accounts.extend([index]),
+                    // A private CA without a name for CAA records does not look for them.
+                    None => needs.has_unknown |= settings.ca.is_none(),
+                }
+            }
+            Source::Foreign => needs.has_unknown = true,
+            Source::Plain => {}
+        }
+    }
+    if domains.values().all(|needs| needs.accounts.is_empty()) {
+        domains.entry("DOMAIN").or_default().accounts.insert(0);
+    }
+    let mut lines =
+        vec!["To forbid all other accounts and CAs, also for subdomains, publish:".to_owned()];
+    for (domain, needs) in &domains {
+        let mut parents = HostPattern::parent_domains(domain).filter_map(|it| domains.get(it));
+        let inherited = parents.find(|it| **it != Needs::default()).filter(|it| !it.has_unknown);
+        let records = needs.accounts.iter().map(|&index| accounts[index].1.record(domain));
+        if needs.has_unknown {
+            lines.push(format!(
+                "; {domain} stays open until you add an issue record for its other CA"
+            ));
+            lines.extend(records.map(|record| format!("; together with: {record}")));
+            // Any record ends the search for a parent's.
+            lines.extend(
+                inherited.map(|_| format!("{domain}. CAA 0 iodef \"mailto:hostmaster@{domain}\"")),
+            );
+        } else if needs.accounts.is_empty() && inherited.is_none() {
+            lines.push(format!("; if {domain} needs no public CA: {domain}. CAA 0 issue \";\""));
+        } else if inherited != Some(needs) {
+            lines.extend(records);
+        }
+    }
+    lines
+}
