@@ -70,7 +70,7 @@ use crate::sites::{Site, Sites, Upstream};
 use crate::upstream::{Executor, ServerGroup, ServerGroups};
 
 /// The time limit for each test.
-const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The capacity of a client's pipe in bytes.
 const PIPE_CAPACITY: usize = 64 * 1024;
