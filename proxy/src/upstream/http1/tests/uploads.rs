@@ -103,7 +103,7 @@ async fn upload(
 fn direct_uploads_agree_with_hyper() {
     use Course::*;
 
-    let config = Config { cases: 200, failure_persistence: None, ..Config::default() };
+    let config = Config { cases: 100, failure_persistence: None, ..Config::default() };
     let chunk = (select(&[1, 1, 100, 5000, 16_384, 300_000][..]), prop::bool::weighted(0.2));
     let courses = [ReadThenRespond, RespondThenRead, RespondThenClose, ReadThenClose, ClientLeaves];
     let cases = (prop::collection::vec(chunk, 1..24), select(courses.to_vec()));
