@@ -78,7 +78,7 @@ struct Shared {
     builder: Rc<Builder>,
 }
 
-/// What happens to a connection when the upload is complete too.
+/// The state that a connection enters once its upload is complete too.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
     KeepAlive,
