@@ -79,8 +79,9 @@ fn a_revocation_reaches_every_site_even_if_the_ca_refuses_account_lookups() {
     let hook = fixture.path("hook");
     let api = fixture.authority.name_server().1;
     let record = r#""{\"host\": \"$2\", \"value\": \"$3\"}""#;
-    fs::write(&hook, format!("#!/bin/sh\ncurl -s --noproxy '*' -d {record} {api}/set-txt"))
-        .unwrap();
+    // With a second copy of each record, the response would exceed a datagram.
+    let add = format!("curl -s --noproxy '*' -d {record} {api}/set-txt");
+    fs::write(&hook, format!("#!/bin/sh\n[ $1 = cleanup ] || {add}")).unwrap();
     fs::set_permissions(&hook, fs::Permissions::from_mode(0o755)).unwrap();
     let configure = |fixture: &Fixture, sites: &[&str]| {
         let site =
