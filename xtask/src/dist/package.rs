@@ -167,9 +167,11 @@ mod tests {
                 let users = source(&format!("deploy/packaging/{}/sysusers.conf", package.name));
                 let users = files::read(&users).unwrap();
                 let declares = |kind, name: &str| users.contains(&format!("{kind} {name} -"));
-                for line in files::read(&source("docs/systemd").join(unit)).unwrap().lines() {
+                let text = files::read(&source("docs/systemd").join(unit)).unwrap();
+                let is_dynamic = text.lines().any(|line| line == "DynamicUser=yes");
+                for line in text.lines() {
                     let is_declared = match line.split_once('=') {
-                        Some(("User", user)) => declares('u', user),
+                        Some(("User", user)) => is_dynamic || declares('u', user),
                         Some(("Group" | "SupplementaryGroups", group)) => {
                             declares('u', group) || declares('g', group)
                         }

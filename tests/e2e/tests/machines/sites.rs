@@ -122,13 +122,20 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
         })
     };
     await_served(survivor, "plain.hsm.test", None);
-    let first = await_served(survivor, "x.wild.hsm.test", None);
+    let mut first = await_served(survivor, "x.wild.hsm.test", None);
     assert_eq!(await_served(victim, "x.wild.hsm.test", None), first);
     assert!(!victim.log("proxy").contains("ERROR"), "{}", victim.log("proxy"));
 
     victim.write("hang", "");
     survivor.hsm_as("web", "site renew *.wild.hsm.test").success();
-    wait::eventually("the order has started", || victim.path("hanging").exists());
+    wait::eventually("the order has started", || {
+        // If Pebble reuses the authorization, the order completes without the hook.
+        if let Some(new) = served(survivor, "x.wild.hsm.test", &root).filter(|new| *new != first) {
+            first = new;
+            survivor.hsm_as("web", "site renew *.wild.hsm.test").success();
+        }
+        victim.path("hanging").exists()
+    });
     assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "renewing");
     configure(survivor, &dns_settings(survivor, &authority));
     survivor.signal("proxy", "HUP");
