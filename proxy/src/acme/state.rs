@@ -252,7 +252,7 @@ impl SiteFiles {
     /// Whether a process holds the lock. Creates no file.
     pub(super) fn is_locked(&self) -> bool {
         let file = keycore_files::open_regular(
-            &self.certificate.with_extension("lock"),
+            self.certificate.with_extension("lock"),
             OpenOptions::new().read(true),
         );
         file.is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockShared).is_err())

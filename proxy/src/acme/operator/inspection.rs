@@ -182,7 +182,7 @@ impl Inspection<'_> {
                 self.judge_foreign(name, source, set, findings);
             }
             (Some(finding), Verdict::Excluded(_)) => {
-                findings.errors.push(format!("{name}: {finding}"))
+                findings.errors.push(format!("{name}: {finding}"));
             }
             (Some(finding), _) => findings.warnings.push(format!("{}: {finding}", finding.subject)),
             (None, Verdict::Open(reason)) => findings.notes.push(open(name, &reason, place)),
