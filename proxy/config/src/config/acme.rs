@@ -38,7 +38,7 @@ pub struct AcmeSettings {
     pub state_dir: PathBuf,
     /// PEM file of trust anchors for the ACME server. Defaults to the system trust store.
     pub ca: Option<PathBuf>,
-    /// The HTTP proxy for connections to the CA, like "http://proxy.example.org:3128".
+    /// The HTTP proxy for connections to the CA, like `http://proxy.example.org:3128`.
     pub http_proxy: HttpProxy,
     /// The common name of the root to which the chain should lead, if the CA offers several.
     pub preferred_chain: Option<String>,

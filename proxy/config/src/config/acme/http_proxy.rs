@@ -4,7 +4,7 @@ use http::Uri;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-/// An outbound HTTP proxy, like "http://proxy.example.org:3128", or "" for none.
+/// An outbound HTTP proxy, like `http://proxy.example.org:3128`, or "" for none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct HttpProxy(Option<(String, u16)>);
