@@ -387,6 +387,12 @@ impl Metered {
     }
 }
 
+impl Drop for Metered {
+    fn drop(&mut self) {
+        wipe(std::mem::take(&mut self.released));
+    }
+}
+
 impl Transport for Metered {
     fn tcp(&self) -> Option<&TcpStream> {
         self.io.tcp()
