@@ -12,6 +12,10 @@ use tokio::runtime::{Builder, Runtime};
 /// How long an idle blocking thread stays.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
+/// The I/O events that one poll returns. An upstream connection whose event is left for the next
+/// poll would seem idle, although its server has closed it or sent unrequested bytes.
+const MAX_EVENTS: usize = 64 * 1024;
+
 /// The number of tasks that such a runtime always has.
 pub(crate) const OWN_TASKS: usize = 1;
 
@@ -19,6 +23,7 @@ pub(crate) const OWN_TASKS: usize = 1;
 pub(crate) fn new(thread_name: &str) -> io::Result<Runtime> {
     let runtime = Builder::new_current_thread()
         .enable_all()
+        .max_io_events_per_tick(MAX_EVENTS)
         .thread_name(thread_name)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()?;

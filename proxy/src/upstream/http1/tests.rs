@@ -312,9 +312,10 @@ fn unrequested_bytes_close_an_idle_connection() {
 /// A worker that saw only some of its I/O events would take these bytes for responses.
 #[test]
 fn unrequested_bytes_answer_no_request_of_a_burst() {
+    keycore_files::raise_open_files(u64::MAX);
     LocalSet::new().block_on(&crate::runtime::new("test").unwrap(), async {
         let mut idle = Vec::new();
-        for _ in 0..150 {
+        for _ in 0..1500 {
             let (mut connection, server) = connect(false);
             let served = serve(server, OK.to_vec(), 1000);
             connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
