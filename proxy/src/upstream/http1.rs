@@ -1,8 +1,8 @@
 //! An HTTP/1.1 connection to an upstream.
 //!
-//! Most requests are direct: the connection's task writes them and reads the head of the response
-//! ([`exchange`]), and the request's task reads the body ([`direct`]). So a busy worker makes its
-//! writes in a row, and a local peer is woken once for all of them.
+//! Most requests are direct ([`exchange`], [`direct`]): the connection's task writes them, and the
+//! request's task reads the response. So a busy worker makes its writes in a row, and a local peer
+//! is woken once for all of them.
 //!
 //! hyper's client needs three channels and its own buffers. For chunked uploads, `100 Continue`,
 //! upgrades and original header case, the stream is lent to it until the next direct request.
@@ -42,7 +42,7 @@ use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::boxed;
 use crate::http::body::RequestBody;
-use crate::http::headers::{ForwardedHeaders, content_length, has, loops};
+use crate::http::headers::{ForwardedHeaders, content_length, loops};
 use crate::http::upstream_error::UpstreamError;
 
 /// The most requests that wait for their connections' tasks. The state of more would leave the
@@ -67,8 +67,8 @@ struct Shared {
     state: State,
     exchange: Exchange,
     batch: Option<Rc<()>>,
-    /// The result of `exchange`, until the request's task takes it.
-    response: Option<Result<(Head, BytesMut), Box<NoResponse>>>,
+    /// Why `exchange` has failed, until the request's task takes it.
+    failure: Option<Box<NoResponse>>,
     /// Set from the end of a direct response until the next request is written.
     ending: Option<Ending>,
     /// The task that waits for the response or its body.
@@ -105,7 +105,7 @@ impl Http1 {
             state: State::Direct(Resettable::new(stream, tracker.clone())),
             exchange: Exchange::default(),
             batch: None,
-            response: None,
+            failure: None,
             ending: None,
             reader: Waker::noop().clone(),
             tracker,
@@ -139,12 +139,13 @@ impl Http1 {
     /// Whether this request would be sent without hyper.
     pub(super) fn sends_directly(&self, request: &Request<RequestBody>) -> bool {
         let headers = request.headers();
-        let is_announced =
-            |len| content_length(headers) == Some(len) && !has(headers, TRANSFER_ENCODING);
-        (request.body().is_empty() || request.body().ungated_len().is_some_and(is_announced))
+        let body = request.body();
+        let is_announced = |len| content_length(headers) == Some(len);
+        let needs_hyper = |name| name == UPGRADE || (name == TRANSFER_ENCODING && !body.is_empty());
+        (body.is_empty() || body.ungated_len().is_some_and(is_announced))
             && !self.keeps_header_case
             && request.method() != Method::CONNECT
-            && !has(headers, UPGRADE)
+            && !headers.keys().any(needs_hyper)
             && !matches!(self.shared.borrow().state, State::Upgradable(_))
     }
 
@@ -159,26 +160,21 @@ impl Http1 {
             return Box::pin(self.send_with_hyper(request)).await.map(Box::new);
         }
         self.reclaim();
-        let mut is_delegated = self.shared.borrow_mut().queue(request, forwarded);
+        let mut must_write = !self.shared.borrow_mut().queue(request, forwarded);
         poll_fn(|cx| {
             let mut shared = self.shared.borrow_mut();
-            if !is_delegated {
-                shared.reader = Waker::noop().clone();
-                shared.drive(cx);
+            shared.reader.clone_from(cx.waker());
+            if mem::take(&mut must_write) {
+                shared.write(cx);
                 // An upload may outlast its response.
-                is_delegated = shared.exchange.is_uploading();
-                if is_delegated {
+                if shared.exchange.is_uploading() {
                     shared.task.wake_by_ref();
                 }
             }
-            let Some(result) = shared.response.take() else {
-                shared.reader.clone_from(cx.waker());
-                return Poll::Pending;
-            };
+            let (Head { response, decoder, is_keep_alive }, buffer) =
+                ready!(shared.poll_head(cx)).map_err(|error| *error)?;
             let allows_reuse = shared.exchange.allows_reuse();
             drop(shared);
-            let (Head { response, decoder, is_keep_alive }, buffer) =
-                result.map_err(|error| *error)?;
             let body = DirectBody::new(
                 Rc::clone(&self.shared),
                 decoder,
@@ -283,11 +279,12 @@ impl Drop for Http1 {
 }
 
 impl Shared {
-    /// Drives the current exchange, or closes an idle stream when the server does.
+    /// Writes the current request, or closes an idle stream when the server does.
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         self.task.clone_from(cx.waker());
         self.batch = None;
-        self.drive(cx);
+        self.write(cx);
+        self.settle();
         let result = match &mut self.state {
             State::Direct(_) => return Poll::Pending,
             State::Lent(connection) => ready!(Pin::new(&mut **connection).poll(cx)),
@@ -298,44 +295,58 @@ impl Shared {
         Poll::Ready(result)
     }
 
-    /// Accepts a direct request. Returns whether the connection's task will drive it.
+    /// Accepts a direct request. Returns whether the connection's task will write it.
     fn queue(
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
     ) -> bool {
-        self.response = None;
+        self.failure = None;
         self.exchange.queue(request, forwarded);
         if matches!(self.state, State::Closed) {
             self.abort(UpstreamError::Closed);
+        }
+        // Only for an idle connection does `begin` arrange that the response wakes the reader.
+        if self.ending.is_none() {
             return false;
         }
         self.batch = Some(BATCH.with(Rc::clone)).filter(|it| Rc::strong_count(it) <= 1 + MAX_BATCH);
         self.batch.as_ref().inspect(|_| self.task.wake_by_ref()).is_some()
     }
 
-    /// Does the I/O of a direct exchange, up to the head of the response and the end of the upload.
-    fn drive(&mut self, cx: &mut Context<'_>) {
+    /// Writes as much of a direct request as is possible without waiting.
+    fn write(&mut self, cx: &mut Context<'_>) {
         if self.exchange.is_queued() {
             self.begin();
         }
         let State::Direct(stream) = &mut self.state else { return };
-        match self.exchange.poll(cx, stream) {
-            Poll::Ready(Ok(head)) => self.deliver(Ok(head)),
-            Poll::Ready(Err(error)) => self.abort(error),
-            Poll::Pending => self.settle(),
+        if let Err(error) = self.exchange.send(cx, stream) {
+            self.abort(error);
+        } else if self.exchange.has_write_error() {
+            self.reader.wake_by_ref();
         }
     }
 
-    /// Passes a result to the request's task, unless that has yet to take an earlier one.
-    fn deliver(&mut self, result: Result<(Head, BytesMut), Box<NoResponse>>) {
-        self.response.get_or_insert(result);
-        mem::replace(&mut self.reader, Waker::noop().clone()).wake();
+    #[inline]
+    fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(Head, BytesMut), Box<NoResponse>>> {
+        if let State::Direct(stream) = &mut self.state {
+            match ready!(self.exchange.poll_head(cx, stream.inner())) {
+                Ok(head) => return Poll::Ready(Ok(head)),
+                Err(error) => self.abort(error),
+            }
+        }
+        Poll::Ready(Err(self
+            .failure
+            .take()
+            .unwrap_or_else(|| Box::new(UpstreamError::Closed.into()))))
     }
 
     /// Begins an exchange. Returns `false` if the server has closed the connection.
     fn begin(&mut self) -> bool {
-        if self.ending.take().is_some() && !self.is_quiet() {
+        if self.ending.take().is_some() && !self.state.is_quiet(&self.reader) {
             self.close();
         }
         self.tracker.begin();
@@ -353,21 +364,9 @@ impl Shared {
     fn settle(&mut self) {
         let Some(ending) = self.ending else { return };
         let is_reusable = ending == Ending::KeepAlive && self.exchange.allows_reuse();
-        if !((is_reusable || self.exchange.is_uploading()) && self.is_quiet()) {
+        if !((is_reusable || self.exchange.is_uploading()) && self.state.is_quiet(&self.task)) {
             self.close();
         }
-    }
-
-    /// Whether the server has neither closed the stream nor sent anything. Unrequested bytes would
-    /// be taken for the next response. The connection's task is woken when that changes.
-    fn is_quiet(&mut self) -> bool {
-        let State::Direct(stream) = &mut self.state else { return false };
-        let mut byte = [0];
-        let read =
-            poll_fn(|cx| Pin::new(stream.inner()).poll_read(cx, &mut ReadBuf::new(&mut byte)));
-        // A task that has used up its budget would see any stream as quiet.
-        let read = std::pin::pin!(tokio::task::coop::unconstrained(read));
-        read.poll(&mut Context::from_waker(&self.task)).is_pending()
     }
 
     /// Closes the connection gracefully, as far as that is possible without waiting.
@@ -383,7 +382,8 @@ impl Shared {
         self.state = State::Closed;
         self.ending = None;
         let failure = Box::new(self.exchange.abort(error));
-        self.deliver(Err(failure));
+        self.failure.get_or_insert(failure);
+        mem::replace(&mut self.reader, Waker::noop().clone()).wake();
     }
 
     /// Returns the stream of a direct exchange.
@@ -392,5 +392,19 @@ impl Shared {
             State::Direct(stream) => Ok(stream.inner()),
             _ => Err(UpstreamError::Closed),
         }
+    }
+}
+
+impl State {
+    /// Whether the server has neither closed the stream nor sent anything. Unrequested bytes would
+    /// be taken for the next response. `waker` is woken when that changes.
+    fn is_quiet(&mut self, waker: &Waker) -> bool {
+        let Self::Direct(stream) = self else { return false };
+        let mut byte = [0];
+        let read =
+            poll_fn(|cx| Pin::new(stream.inner()).poll_read(cx, &mut ReadBuf::new(&mut byte)));
+        // A task that has used up its budget would see any stream as quiet.
+        let read = std::pin::pin!(tokio::task::coop::unconstrained(read));
+        read.poll(&mut Context::from_waker(waker)).is_pending()
     }
 }

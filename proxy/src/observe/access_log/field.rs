@@ -174,13 +174,13 @@ pub(super) struct Rfc3339(pub(super) OffsetDateTime);
 
 impl Field for Rfc3339 {
     fn append_to(self, line: &mut Vec<u8>) {
-        let date = self.0.date();
+        let (year, month, day) = self.0.to_calendar_date();
         let time = self.0.time();
         let offset = self.0.offset();
         let mut text = *b"0000-00-00T00:00:00.000+00:00";
-        write_digits(&mut text[..4], date.year().unsigned_abs());
-        write_digits(&mut text[5..7], u8::from(date.month()).into());
-        write_digits(&mut text[8..10], date.day().into());
+        write_digits(&mut text[..4], year.unsigned_abs());
+        write_digits(&mut text[5..7], u8::from(month).into());
+        write_digits(&mut text[8..10], day.into());
         write_digits(&mut text[11..13], time.hour().into());
         write_digits(&mut text[14..16], time.minute().into());
         write_digits(&mut text[17..19], time.second().into());

@@ -81,10 +81,10 @@ impl Head {
 /// that [`Head::line`] would ignore.
 pub(super) fn ignored_len(bytes: &[u8]) -> usize {
     let mut rest = bytes;
-    while let [first, _, _, fourth, ..] = *rest
+    while let [first, _, _, _, _, _, _, _, ninth, ..] = *rest
         && first > b' '
         // `Content-Length` and `Transfer-Encoding`.
-        && !matches!((first, fourth), (b'c' | b'C', b't' | b'T') | (b't' | b'T', _))
+        && !matches!((first, ninth), (b'c' | b'C', b'l' | b'L') | (b't' | b'T', b'-'))
         && let Some(end) = memchr::memchr(b'\n', rest)
         && rest[..end].ends_with(b"\r")
     {
