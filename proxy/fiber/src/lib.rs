@@ -25,12 +25,14 @@
 
 mod fiber;
 mod mimalloc;
+mod pages;
 mod stack;
 mod wait;
 mod wipe;
 
 pub use fiber::Fiber;
 pub use mimalloc::Mimalloc;
+pub use pages::release_pages;
 pub use stack::StackPool;
 pub use wait::{NotInFiber, in_fiber, wait};
 pub use wipe::WipingAllocator;

@@ -297,12 +297,16 @@ impl Activity {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX).max(1)
     }
 
-    pub(super) fn record_transfer(&self, read: bool) {
+    /// Records a read or a write, and returns the time since the previous one.
+    #[inline]
+    pub(super) fn record_transfer(&self, read: bool) -> Duration {
         let now = self.now();
+        let previous = self.last_transfer.load(Relaxed);
         self.last_transfer.store(now, Relaxed);
         if read && self.in_flight.load(Relaxed) == 0 && self.head_since.load(Relaxed) == 0 {
             self.head_since.store(now, Relaxed);
         }
+        Duration::from_nanos(now.saturating_sub(previous))
     }
 }
 

@@ -41,6 +41,9 @@ const MAX_READS_PER_POLL: usize = 16;
 /// The maximum size of the read that wakes a hibernating connection.
 pub(super) const FIRST_READ_SIZE: usize = 8192;
 
+/// An upload that has paused this long will probably do so again, so its empty buffer is released.
+const SLOW_UPLOAD_PAUSE: Duration = Duration::from_millis(200);
+
 /// The most bytes that are joined: as many as rustls accepts at once.
 const MAX_JOINED: usize = 64 * 1024;
 
@@ -67,6 +70,8 @@ pub(super) struct Metered {
     /// Whether the last read was a successful `poll_read`. tokio-rustls may then have stored an
     /// error, which only the next one returns.
     is_bulk: bool,
+    /// Whether bytes have arrived after a [`SLOW_UPLOAD_PAUSE`], and no read has waited since.
+    has_paused: bool,
     closing: Closing,
     /// The speed of HTTP/1 uploads.
     pace: Pace,
@@ -110,6 +115,7 @@ impl Metered {
             half_closed: false,
             delays_acks: true,
             is_bulk: false,
+            has_paused: false,
             closing: Closing::No,
             pace: Pace::default(),
         }
@@ -428,13 +434,20 @@ impl AsyncRead for Metered {
         loop {
             let read = self.poll_receive(cx, buffer);
             if buffer.filled().len() > before {
-                self.activity.record_transfer(true);
+                let pause = self.activity.record_transfer(true);
+                self.has_paused |= self.is_bulk && pause >= SLOW_UPLOAD_PAUSE;
                 self.inspect(buffer, before)?;
                 if buffer.filled().len() == before && self.refused.is_none() {
                     // All bytes were held back until more arrive.
                     continue;
                 }
                 return read;
+            }
+            if read.is_pending()
+                && std::mem::take(&mut self.has_paused)
+                && self.activity.is_within_request()
+            {
+                handshake_fiber::release_pages(buffer.initialize_unfilled());
             }
             if read.is_pending() && self.activity.is_within_request() && self.delays_acks {
                 // With Nagle's algorithm, the client holds back the rest of its request until the

@@ -117,3 +117,21 @@ fn mimalloc_aligns_blocks_of_every_size() {
         }
     }
 }
+
+#[test]
+fn only_whole_pages_of_a_buffer_are_released() {
+    let page = rustix::param::page_size();
+    let mut memory = vec![0; 5 * page];
+    let aligned = memory.as_ptr().align_offset(page);
+    let memory = &mut memory[aligned..];
+    for start in [0, 1, page - 1] {
+        for end in [start, page, 2 * page - 1, 3 * page + 1] {
+            memory.fill(1);
+            handshake_fiber::release_pages(&mut memory[start..end]);
+            for (index, bytes) in memory.chunks(page).enumerate() {
+                let is_within = start <= index * page && (index + 1) * page <= end;
+                assert!(bytes.iter().all(|&byte| (byte == 0) == is_within), "{start}..{end}");
+            }
+        }
+    }
+}
