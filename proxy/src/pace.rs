@@ -22,26 +22,44 @@ pub(crate) const LARGE_CHUNK: usize = 128 * 1024;
 const FAST_BYTES: usize = 8 << 20;
 const PERIOD: Duration = Duration::from_secs(2);
 
+/// If it is known how much the kernel holds, an eighth of these bytes and this time are enough.
+const EARLY_BYTES: usize = FAST_BYTES / 8;
+const EARLY_PERIOD: Duration = Duration::from_millis(250);
+
 /// The speed of one direction of a connection.
 #[derive(Default)]
 pub(crate) struct Pace {
     since: Option<Instant>,
     bytes: usize,
     is_fast: bool,
+    is_upload: bool,
 }
 
 impl Pace {
+    /// The speed of a request body. An upstream's socket accepts only one unsent [`LARGE_CHUNK`].
+    pub(crate) fn for_upload() -> Self {
+        Self { is_upload: true, ..Self::default() }
+    }
+
     /// Records bytes that were passed on to the receiver.
     pub(crate) fn record(&mut self, len: usize) {
+        let queued = self.is_upload.then_some(LARGE_CHUNK);
+        self.record_queued(len, || queued);
+    }
+
+    /// Like [`Self::record`]. `queued` returns the bytes that the kernel has yet to deliver.
+    pub(crate) fn record_queued(&mut self, len: usize, queued: impl FnOnce() -> Option<usize>) {
         self.bytes += len;
         // Small messages rarely read the clock.
         if self.bytes % LARGE_CHUNK >= len {
             return;
         }
         let now = Instant::now();
-        let is_in_time = now - *self.since.get_or_insert(now) <= PERIOD;
-        if !is_in_time || self.bytes >= FAST_BYTES {
-            *self = Self { since: Some(now), bytes: 0, is_fast: is_in_time };
+        let elapsed = now - *self.since.get_or_insert(now);
+        if elapsed > PERIOD || self.bytes >= FAST_BYTES {
+            *self = Self { since: Some(now), bytes: 0, is_fast: elapsed <= PERIOD, ..*self };
+        } else if !self.is_fast && elapsed <= EARLY_PERIOD && self.bytes >= EARLY_BYTES {
+            self.is_fast = queued().is_some_and(|queued| self.bytes - EARLY_BYTES >= queued);
         }
     }
 
@@ -75,6 +93,23 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_bytes_that_were_delivered_quickly_shorten_the_trial() {
+        for (queued, millis, is_fast) in [
+            (Some(1 << 20), 1, true),
+            (Some(3 << 19), 1, false),
+            (None, 1, false),
+            (Some(0), 5, false),
+        ] {
+            let mut pace = Pace::default();
+            for _ in 0..(2 << 20) / MIN_CHUNK {
+                tokio::time::advance(Duration::from_millis(millis)).await;
+                pace.record_queued(MIN_CHUNK, || queued);
+            }
+            assert_eq!(pace.is_fast(), is_fast, "{queued:?} {millis}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_receiver_is_fast_only_while_it_keeps_up() {

@@ -155,8 +155,8 @@ impl Http2 {
                         let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                         let (request, reply) = accepted?;
                         let (head, data) = exchange::split(request);
-                        let body =
-                            (!data.is_end_stream()).then(|| receiver.body(data, &head.headers));
+                        let body = (!data.is_end_stream())
+                            .then(|| receiver.body(data, &head.headers).for_upload());
                         let client = Rc::clone(&self.client);
                         self.client.forwarder.streams.spawn(NewStream {
                             client,

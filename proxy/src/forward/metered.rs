@@ -117,7 +117,7 @@ impl Metered {
             is_bulk: false,
             has_paused: false,
             closing: Closing::No,
-            pace: Pace::default(),
+            pace: Pace::for_upload(),
         }
     }
 

@@ -79,6 +79,7 @@ struct StreamWindow {
     acknowledged: u32,
     max: u32,
     pace: Pace,
+    has_fast_upload: bool,
     /// The time until the first `SETTINGS` frame was acknowledged.
     round_trip: Option<Duration>,
     /// The longest run of a reader that has had to wait for data.
@@ -101,6 +102,7 @@ impl Receiver {
             acknowledged: MIN_STREAM_WINDOW,
             max: max_stream_window,
             pace: Pace::default(),
+            has_fast_upload: false,
             round_trip: None,
             demand: 0,
             start: Instant::now(),
@@ -129,6 +131,7 @@ impl Receiver {
             last_read: None,
             has_paused: false,
             withheld: 0,
+            upload: None,
         }
     }
 
@@ -213,7 +216,7 @@ impl StreamWindow {
         let Some(round_trip) = self.round_trip else { return self.size };
         let round =
             |bytes: u128| 1_u32 << bytes.clamp(MIN_STREAM_WINDOW.into(), self.max.into()).ilog2();
-        let useful = if self.pace.is_fast() {
+        let useful = if self.pace.is_fast() || self.has_fast_upload {
             self.max
         } else {
             round(round_trip.as_micros() * INITIAL_SPEED)
@@ -259,6 +262,16 @@ pub(crate) struct RecvBody {
     has_paused: bool,
     /// The credit for bytes that were read, which the peer has not got back.
     withheld: u32,
+    /// The speed of this body alone. Many stalled ones could together seem fast.
+    upload: Option<Pace>,
+}
+
+impl RecvBody {
+    /// Marks the body as that of a request.
+    pub(crate) fn for_upload(mut self) -> Self {
+        self.upload = Some(Pace::for_upload());
+        self
+    }
 }
 
 impl Body for RecvBody {
@@ -269,7 +282,7 @@ impl Body for RecvBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let Self { receiver, queue, remaining, run, last_read, has_paused, withheld } =
+        let Self { receiver, queue, remaining, run, last_read, has_paused, withheld, upload } =
             self.get_mut();
         let now = Instant::now();
         if last_read.take().is_some_and(|time| now - time > MAX_PAUSE) {
@@ -294,6 +307,10 @@ impl Body for RecvBody {
                 *run = run.saturating_add(data.len());
                 state.changes += data.len();
                 state.stream.pace.record(data.len());
+                if let Some(pace) = upload {
+                    pace.record(data.len());
+                    state.stream.has_fast_upload |= pace.is_fast();
+                }
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
             Poll::Ready(None) => {
