@@ -9,10 +9,12 @@ use super::matches::unknown_type;
 use super::trust::Trust;
 use super::validation::Cache;
 use super::{Backend, Kind, Objects};
-use crate::api::{BackendTlsPolicy, Name, SubjectAltName};
+use crate::api::{BackendTlsPolicy, Name, Reference, SubjectAltName};
 
 /// The most ConfigMaps that the controller polls for the policies of one namespace.
 const MAX_NAMESPACE_BUNDLES: usize = 64;
+
+const NEAR_MISS: &str = "write its target with group \"\" and kind Service";
 
 /// All policies. An invalid one keeps its targets, which then get no requests.
 pub(super) struct Policies<'a> {
@@ -29,6 +31,14 @@ struct Target<'a> {
     /// The name of a port, or `None` for all.
     section: Option<&'a str>,
     exists: bool,
+    /// Whether the group or the kind is misspelled. The Service then needs another policy.
+    is_near_miss: bool,
+}
+
+impl Target<'_> {
+    fn names(&self, section: Option<&str>) -> bool {
+        !self.is_near_miss && self.section == section
+    }
 }
 
 impl<'a> Policies<'a> {
@@ -79,13 +89,14 @@ impl<'a> Policies<'a> {
         };
         let targets = self.targets.get(service).map(Vec::as_slice).unwrap_or_default();
         let find = |section: Option<&str>| {
-            targets.iter().find(|target| target.section == section).map(|target| target.policy)
+            targets.iter().find(|target| target.names(section)).map(|target| target.policy)
         };
         let unreadable = self.unreadable.get(service.namespace.as_str()).copied();
         let Some(index) = unreadable.or_else(|| find(Some(port_name))).or_else(|| find(None))
         else {
             // A misspelled or renamed port must not turn TLS off.
-            return match targets.iter().find(|target| !target.exists) {
+            return match targets.iter().find(|target| !target.exists || target.is_near_miss) {
+                Some(target) if target.is_near_miss => Err(unmet(target.policy, NEAR_MISS)),
                 Some(target) => Err(unmet(target.policy, "no port has its sectionName")),
                 None => Ok(None),
             };
@@ -102,24 +113,32 @@ impl<'a> Policies<'a> {
             self.unreadable.entry(&name.namespace).or_insert(index);
         }
         for reference in &source.spec.target_refs {
-            let service = reference.target.in_core_group("Service", &name.namespace);
-            let Some(service) = service.filter(|it| it.namespace == name.namespace) else {
+            let Reference { group, kind, namespace, name: service, .. } = &reference.target;
+            let group = group.as_deref().unwrap_or_default();
+            let kind = kind.as_deref().unwrap_or("Service");
+            if !may_mean_service(group, kind)
+                || namespace.as_ref().is_some_and(|it| *it != name.namespace)
+            {
                 continue;
-            };
+            }
+            let is_near_miss = !matches!((group, kind), ("" | "core", "Service"));
+            let service = Name::new(&name.namespace, service.as_deref().unwrap_or_default());
             let section = reference.section_name.as_deref().filter(|it| !it.is_empty());
             let spec = objects.services.get(&service).and_then(|it| it.spec.as_ref());
             let mut ports = spec.into_iter().flat_map(|spec| &spec.ports).flatten();
             let exists = ports.any(|port| section.is_none() || port.name.as_deref() == section);
             let targets = self.targets.entry(service.clone()).or_default();
-            let first = targets.iter().find(|target| target.section == section);
-            if let Some(older) = first.and_then(|target| self.all.get(target.policy)) {
+            let first = targets.iter().find(|target| target.names(section));
+            if is_near_miss {
+                policy.unattached.get_or_insert(invalid(NEAR_MISS));
+            } else if let Some(older) = first.and_then(|target| self.all.get(target.policy)) {
                 let message = format!("the older policy {} applies to {service}", older.name);
                 policy.unattached.get_or_insert(Problem::new("Conflicted", message));
             } else if !exists {
                 let message = format!("Service {service} or its port does not exist");
                 policy.unattached.get_or_insert(Problem::new("TargetNotFound", message));
             }
-            targets.push(Target { policy: index, section, exists });
+            targets.push(Target { policy: index, section, exists, is_near_miss });
         }
         self.all.push(policy);
     }
@@ -172,6 +191,15 @@ impl<'a> Policy<'a> {
     pub(super) fn unresolved(&self) -> Option<&Problem> {
         self.trust.as_ref()?.unresolved.as_ref()
     }
+}
+
+/// Whether a target can't be another vendor's kind. The group of a custom resource has a dot, and
+/// Kubernetes has no other Service in its own groups.
+fn may_mean_service(group: &str, kind: &str) -> bool {
+    let domain = format!(".{group}").to_ascii_lowercase();
+    let is_reserved = domain.ends_with(".k8s.io") || domain.ends_with(".kubernetes.io");
+    let is_service = ["service", "services", "svc"].contains(&&*kind.to_ascii_lowercase());
+    !group.contains('.') || (is_reserved && is_service)
 }
 
 fn keys(source: &BackendTlsPolicy, trust: Option<&Trust<'_>>) -> Result<Keys, Problem> {

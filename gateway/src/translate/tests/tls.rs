@@ -87,6 +87,10 @@ fn a_policy_that_cannot_be_met_gives_an_error() {
         ("name: a", SYSTEM.replace("a.example", "$host"), ["False Invalid", resolved]),
         ("name: a", "hostname: [unreadable]".into(), ["False Invalid", resolved]),
         ("name: [unreadable]", CA.into(), ["False Invalid", resolved]),
+        ("name: a, group: v1", CA.into(), ["False Invalid", resolved]),
+        ("name: a, group: gateway.networking.k8s.io", CA.into(), ["False Invalid", resolved]),
+        ("name: a, kind: service", CA.into(), ["False Invalid", resolved]),
+        ("name: a, group: core, kind: Servcie", CA.into(), ["False Invalid", resolved]),
         ("name: a, sectionName: typo", CA.into(), ["False TargetNotFound", resolved]),
     ] {
         let mut cluster = Cluster::with_backend();
@@ -97,6 +101,19 @@ fn a_policy_that_cannot_be_met_gives_an_error() {
         assert_eq!(status, expected, "{validation}");
         assert_eq!(condition(cluster.parent("app/r"), "ResolvedRefs"), "False UnsupportedProtocol");
         assert!(ca_needs(&cluster.objects, CONTROLLER).iter().all(|it| !it.name.contains('/')));
+    }
+}
+
+#[test]
+fn a_policy_accepts_the_group_core_and_ignores_other_vendors() {
+    for (target, scheme) in [
+        ("group: core, kind: Service", "https"),
+        ("group: serving.knative.dev, kind: Service", "http"),
+        ("group: multicluster.x-k8s.io, kind: ServiceImport", "http"),
+    ] {
+        let mut cluster = Cluster::with_backend();
+        cluster.policy("app/p", &format!("name: a, {target}"), CA);
+        assert!(cluster.reconcile().text.contains(&format!("{scheme}://p80.a.app.")), "{target}");
     }
 }
 

@@ -206,6 +206,18 @@ END
 
     backend shop idle 82 | kubectl apply --filename - 2>&1
     await 'green GET /idle' get http://www.example.org/idle
+    # The backend answers all plain requests, and fails all handshakes.
+    for attempt in 'v1, kind: Service=500' 'core, kind: Service=50[234]' '"", kind: service=500'; do
+        kubectl apply --filename - <<END
+apiVersion: $group/v1
+kind: BackendTLSPolicy
+metadata: {name: idle, namespace: shop}
+spec:
+  targetRefs: [{name: idle, group: ${attempt%=*}}]
+  validation: {hostname: idle.example, wellKnownCACertificates: System}
+END
+        await "HTTP/1.1 ${attempt#*=} .*" get http://www.example.org/idle
+    done
     kubectl --namespace blog delete httproute posts
     await 'HTTP/1.1 404 .*' get http://blog.example.org/
 }
