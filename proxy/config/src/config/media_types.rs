@@ -1,7 +1,8 @@
 //! The `media-types` key of a site.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use http::HeaderValue;
 use schemars::JsonSchema;
@@ -9,13 +10,21 @@ use schemars::JsonSchema;
 use super::from_str::deserialize_from_str;
 use super::headers::InvalidField;
 
+/// [`MediaType::of_nginx`], by extension.
+static NGINX: LazyLock<BTreeMap<&str, HeaderValue>> = LazyLock::new(|| {
+    MediaType::of_nginx()
+        .map(|(extension, name)| (extension, HeaderValue::from_static(name)))
+        .collect()
+});
+
 /// The `Content-Type` of the files with some extensions, written as `html svg: text/plain`.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 pub struct MediaType {
     /// Shared, because each route has a copy of its site's list.
     extensions: Arc<str>,
-    value: HeaderValue,
+    /// `None` for the entry "nginx".
+    value: Option<HeaderValue>,
 }
 
 impl MediaType {
@@ -24,9 +33,17 @@ impl MediaType {
     pub fn find<'a>(entries: &'a [Self], extension: &str) -> Option<&'a HeaderValue> {
         let last_with = |wanted: &str| {
             let is_wanted = |it: &str| it.eq_ignore_ascii_case(wanted);
-            entries.iter().rfind(|entry| entry.extensions.split_whitespace().any(is_wanted))
+            entries.iter().rev().find_map(|entry| match &entry.value {
+                Some(value) => entry.extensions.split_whitespace().any(is_wanted).then_some(value),
+                None => NGINX.get(&*wanted.to_ascii_lowercase()),
+            })
         };
-        last_with(extension).or_else(|| last_with("*")).map(|entry| &entry.value)
+        last_with(extension).or_else(|| last_with("*"))
+    }
+
+    /// Returns the extensions that nginx 1.22 knows, each with its type.
+    pub(crate) fn of_nginx() -> impl Iterator<Item = (&'static str, &'static str)> {
+        include_str!("media_types/nginx.txt").lines().filter_map(|line| line.split_once(' '))
     }
 }
 
@@ -34,6 +51,9 @@ impl FromStr for MediaType {
     type Err = InvalidField;
 
     fn from_str(text: &str) -> Result<Self, InvalidField> {
+        if text == "nginx" {
+            return Ok(Self { extensions: Arc::default(), value: None });
+        }
         let invalid = || {
             InvalidField::new(text, "write extensions without dots, like \"html svg: text/plain\"")
         };
@@ -46,7 +66,7 @@ impl FromStr for MediaType {
             return Err(invalid());
         }
         let value = HeaderValue::from_str(value.trim()).map_err(|_| invalid())?;
-        Ok(Self { extensions: extensions.into(), value })
+        Ok(Self { extensions: extensions.into(), value: Some(value) })
     }
 }
 

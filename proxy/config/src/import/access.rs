@@ -142,6 +142,7 @@ pub(super) fn basic_auth(
     let Some((directive, realm)) = realm(scope, variables)? else { return Ok(keys) };
     let file = scope.get("auth_basic_user_file");
     let file = file.ok_or_else(|| Note::refused(directive, "auth_basic_user_file is missing"))?;
+    variables.check_testable(file)?;
     let path = directory.join(variables.constant(file, file.value())?);
     keys.set("basic-auth", path.display().to_string());
     keys.set("basic-auth-realm", realm);
@@ -154,6 +155,7 @@ fn realm<'a>(
     variables: &Variables<'_>,
 ) -> Result<Option<(&'a Directive, String)>, Note> {
     let Some(directive) = scope.get("auth_basic") else { return Ok(None) };
+    variables.check_testable(directive)?;
     let realm = variables.constant(directive, directive.value())?;
     // Unlike a flag, the realm is case-sensitive.
     Ok((realm != "off").then_some((directive, realm)))

@@ -1,4 +1,4 @@
-//! `access_log` and `log_format`. The proxy has one log for all sites, in a fixed format.
+//! `access_log` and `log_format`. They become one log for all sites, in a fixed format.
 
 use std::collections::HashMap;
 
@@ -50,9 +50,9 @@ pub(super) fn translate(
     for (index, &directive) in all.iter().enumerate().take_while(|_| notes.budget.step(200)) {
         if is_off(directive) {
             if index < shared {
-                notes.changed(directive, "[log] applies to all sites");
+                notes.changed(directive, "[log] applies to all sites; see `access-log`");
             } else {
-                notes.unneeded(directive, "[log] applies to all requests");
+                notes.unneeded(directive, "[log] applies to all requests; see `access-log`");
             }
             continue;
         }
@@ -69,7 +69,7 @@ pub(super) fn translate(
         }
     }
     for directive in servers.iter().flat_map(|it| it.own("access_log")).filter(|it| is_off(it)) {
-        notes.changed(directive, "[log] applies to all sites");
+        notes.changed(directive, "[log] applies to all sites; see `access-log`");
     }
     let mut keys = Keys::default();
     keys.set("access", file);

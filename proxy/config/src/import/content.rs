@@ -438,6 +438,8 @@ impl<'a, 'b> Handlers<'a, 'b> {
             let has_client_errors = page.statuses.iter().any(|status| *status < "500");
             if is_login || (intercepts && has_client_errors && page.is_functional()) {
                 self.notes.needed(page.directive, "the error is passed on to the client");
+            } else if intercepts {
+                self.notes.ignored(page.directive, "see `error-pages` and `intercept-errors`");
             } else {
                 self.notes.ignored(page.directive, ERROR_PAGES_HINT);
             }

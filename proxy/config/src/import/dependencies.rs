@@ -94,16 +94,21 @@ impl<'a> Dependencies<'a> {
         all
     }
 
-    pub(super) fn into_conflicts(mut self, server: &Scope<'a>) -> Conflicts {
-        let block = server.block();
-        if self.sets.is_empty() && self.maps.is_empty() {
-            return Conflicts::new();
-        }
+    /// Makes each variable that an `if` sets depend on its condition.
+    pub(super) fn add_conditions(&mut self, block: &'a [Directive]) {
         for test in syntax::find_all(vec![block], &["if"]) {
             for set in test.children().iter().filter(|it| it.name == "set") {
                 self.sets.entry(assigned(set)).or_default().push(test);
             }
         }
+    }
+
+    pub(super) fn into_conflicts(mut self, server: &Scope<'a>) -> Conflicts {
+        let block = server.block();
+        if self.sets.is_empty() && self.maps.is_empty() {
+            return Conflicts::new();
+        }
+        self.add_conditions(block);
         let mut counts = HashMap::<String, usize>::new();
         for name in readers(server).into_iter().flat_map(|it| self.read_by(it)) {
             *counts.entry(name).or_default() += 1;

@@ -167,7 +167,11 @@ pub(super) fn response(
             }
         };
         // The proxy passes on all cookies of an authentication service.
-        let is_copied = auth_response_header(scope, value).is_some_and(|from| from == "set-cookie");
+        // Where none was asked, the variable is empty.
+        let is_cookie = |it: &str| variables.site.auth_cookies.contains(it);
+        let is_copied = auth_response_header(scope, value).is_some_and(|from| from == "set-cookie")
+            || (name.eq_ignore_ascii_case("set-cookie")
+                && value.strip_prefix('$').is_some_and(is_cookie));
         notes.budget.step(replaced.len() + removed.len());
         if is_copied || is_automatic(name) || removed.iter().any(|it| it.eq_ignore_ascii_case(name))
         {
@@ -342,7 +346,10 @@ fn passes_all_upgrades(scope: &Scope<'_>, value: &str, variables: &Variables) ->
         headers.filter(|it| it.first().is_some_and(|it| it.eq_ignore_ascii_case("connection")));
     let is_open = |text: &str| match text.strip_prefix('$').map(|it| variables.site.maps.get(it)) {
         Some(Some(map)) => {
-            map.children().iter().any(|it| it.name == "default" && is_upgrade(it.value()))
+            // nginx also switches with `keep-alive`, on which Headscale relies.
+            let stays_open =
+                |text: &str| is_upgrade(text) || text.eq_ignore_ascii_case("keep-alive");
+            map.children().iter().any(|it| it.name == "default" && stays_open(it.value()))
         }
         // A site's file lacks the usual map.
         Some(None) => matches!(text, "$connection_upgrade" | "$http_connection"),

@@ -36,6 +36,12 @@ impl MediaTypes {
             types.extend(usable.map(|extension| (extension.to_ascii_lowercase(), &*entry.name)));
         }
         let default = scope.get("default_type").map_or("text/plain", Directive::value);
+        if resembles_stock(&types) {
+            // The entry "nginx" must not give a type to an extension that this table lacks.
+            for (extension, _) in MediaType::of_nginx() {
+                types.entry(extension.to_owned()).or_insert(default);
+            }
+        }
         types.insert(OTHERS.to_owned(), default);
         let charset = scope.get("charset").map(Directive::value);
         let charset = charset.filter(|it| *it != "off" && !it.contains('$'));
@@ -76,7 +82,10 @@ impl MediaTypes {
 
     /// Returns the entries for `[site-defaults]`, if these are the types of `http`.
     pub(super) fn defaults(&self, http: &Scope<'_>, notes: &Notes) -> Vec<String> {
-        let mut entries = self.entries(None);
+        let stock = MediaType::of_nginx().map(|(extension, name)| (extension.into(), name.into()));
+        let stock = resembles_stock(&self.0).then(|| Self(stock.collect()));
+        let mut entries = self.entries(stock.as_ref());
+        entries.splice(..0, stock.map(|_| "nginx".to_owned()));
         entries.retain(|entry| {
             let error = entry.parse::<MediaType>().err();
             let source = http.get("types").or_else(|| http.get("default_type"));
@@ -91,6 +100,13 @@ impl MediaTypes {
     fn get(&self, extension: &str) -> &str {
         self.0.get(extension).or_else(|| self.0.get(OTHERS)).map_or("", String::as_str)
     }
+}
+
+/// Whether a table has most extensions of nginx's stock table.
+fn resembles_stock<T>(types: &BTreeMap<String, T>) -> bool {
+    let mut missing =
+        MediaType::of_nginx().filter(|(extension, _)| !types.contains_key(*extension));
+    missing.nth(20).is_none()
 }
 
 /// Whether a block has the same types as `http`.

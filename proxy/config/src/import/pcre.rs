@@ -137,6 +137,20 @@ impl Regex {
         self.compiled.as_str()
     }
 
+    /// If this is the common `/\.(?!well-known)`, returns an `except-pattern` that gives `/\.` the
+    /// same meaning. Unlike the expanded look-ahead, those two can be edited.
+    pub(super) fn allowed_dotfiles(&self) -> Option<String> {
+        let own = Some(self.as_str()).filter(|own| own.contains("[^w]"))?;
+        let flags = if own.starts_with("(?i)") { "(?i)" } else { "" };
+        let forms = [
+            (r"/\.(?!well-known)", r"^(/|/[^./][^/]*|/\.well-known[^/]*)*$"),
+            (r"/\.(?!well-known/)", r"^(/(\.well-known/)*([^./][^/]*)?)*$"),
+        ];
+        let is_same = |pcre| Self::new(pcre, !flags.is_empty(), &self.budget).as_str() == own;
+        let (_, except) = forms.into_iter().find(|(pcre, _)| is_same(*pcre))?;
+        Some(format!("{flags}{except}"))
+    }
+
     /// Returns the pattern for header values, which contain no line breaks.
     pub(super) fn for_header(&self) -> String {
         render(&self.tokens, "$")

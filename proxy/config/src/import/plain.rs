@@ -90,8 +90,24 @@ pub(super) fn merge<'a>(
             }
         }
     }
+    share_first_pattern(&mut tls, &mut plain);
     all.extend(plain.into_iter().chain(tls));
     all
+}
+
+/// Keeps one route for both schemes if their first patterns give the same fixed response, as the
+/// rule for dot files does.
+fn share_first_pattern<'a>(tls: &mut Vec<Route<'a>>, plain: &mut [Route<'a>]) {
+    let is_pattern =
+        |it: &Route<'_>| text(it, "pattern").is_some() && it.selector.get("first").is_none();
+    let Some(index) = tls.iter().position(is_pattern) else { return };
+    let Some(shared) = plain.iter_mut().find(|it| is_pattern(it)) else { return };
+    let mut selector = tls[index].selector.clone();
+    selector.set("scheme", "http");
+    if selector == shared.selector && shared.action.is_fixed() && agree(&tls[index], shared) {
+        shared.selector.remove(&["scheme"]);
+        tls.remove(index);
+    }
 }
 
 /// Whether two routes differ only in `plain`.

@@ -176,7 +176,9 @@ impl<'a> Entry<'a> {
             }
             Matcher::Prefix { .. } => {}
             Matcher::Pattern(regex) => {
-                selector.set("pattern", regex.as_str());
+                let allowed = regex.allowed_dotfiles();
+                selector.set("pattern", if allowed.is_some() { r"/\." } else { regex.as_str() });
+                exceptions.extend(allowed);
                 exceptions.extend(regex.except.as_ref().map(|except| except.as_str().to_owned()));
             }
         }

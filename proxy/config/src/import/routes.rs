@@ -61,7 +61,8 @@ pub(super) fn translate<'a>(request: &Request<'a, '_>) -> Result<Vec<Route<'a>>,
     let root = Location::tree(server.directive, server.scope.clone())?;
     let handlers = Handlers::new(&root, directory, globals, upstreams, notes);
     let (cases, variables) = handlers.server_script(variables(request));
-    readers::report(&server.scope, &variables.site, notes);
+    let last_step = cases.last().filter(|case| case.answers_all()).map(|case| case.action.source);
+    readers::report(&server.scope, &variables.site, last_step, notes);
     other_paths::report_subrequests(&server.scope, &cases, notes);
     let budget = &notes.budget;
     let flattener =
@@ -101,7 +102,14 @@ fn variables<'a>(request: &Request<'a, '_>) -> Variables<'a> {
         let all = syntax::find_all(vec![server.scope.block()], &[directive]);
         all.iter().map(|it| it.value().trim_start_matches('$').to_ascii_lowercase()).collect()
     };
-    let facts = SiteFacts {
+    let auth_sets = syntax::find_all(vec![server.scope.block()], &["auth_request_set"]);
+    let cookies = auth_sets.iter().filter_map(|set| match set.arguments()[..] {
+        [name, "$upstream_http_set_cookie"] => {
+            Some(name.trim_start_matches('$').to_ascii_lowercase())
+        }
+        _ => None,
+    });
+    let mut facts = SiteFacts {
         hosts: request.hosts.to_vec(),
         is_default: request.is_default,
         port: request.port,
@@ -109,8 +117,11 @@ fn variables<'a>(request: &Request<'a, '_>) -> Variables<'a> {
         has_load_balancer: globals.proxy.get("accept-forwarded-from").is_some(),
         maps: Rc::clone(&globals.maps),
         declared: &names("set") - &names("auth_request_set"),
+        auth_cookies: &cookies.collect::<HashSet<_>>() - &names("set"),
+        untestable: HashSet::new(),
         cache: Cache::default(),
     };
+    facts.untestable = readers::untestable(&server.scope, &facts);
     let mut variables = Variables::new(facts, &notes.budget);
     for name in server.scope.own("server_name").iter().flat_map(|it| dependencies::captured(it)) {
         variables.set_value(&name, None);

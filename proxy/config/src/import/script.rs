@@ -24,6 +24,9 @@ pub(super) const TOO_MANY_OUTCOMES: &str = "its conditions have more than 2000 c
 /// The directives of nginx's rewrite module.
 const DIRECTIVES: [&str; 5] = ["break", "if", "return", "rewrite", "set"];
 
+/// The directives with which an `if` decides where a request goes.
+pub(super) const DECISIVE: [&str; 5] = ["break", "proxy_pass", "return", "rewrite", "root"];
+
 /// A variable that is set once `break` has ended a server's script. No text can name it.
 const STOPPED: &str = "$stopped";
 
@@ -233,6 +236,7 @@ impl<'a> Handlers<'a, '_> {
         block: &Scope<'a>,
         state: &mut State<'a>,
     ) -> Result<Flow<'a>, Note> {
+        state.variables.check_testable(directive)?;
         let condition = Condition::parse(directive);
         let in_location = block.context() == Context::Location;
         let steps = || directive.children().iter();
@@ -270,8 +274,7 @@ impl<'a> Handlers<'a, '_> {
             }
             return Ok(self.script(&scope, state));
         }
-        let decisive = ["break", "proxy_pass", "return", "rewrite", "root"];
-        if steps().any(|step| decisive.contains(&&*step.name)) {
+        if steps().any(|step| DECISIVE.contains(&&*step.name)) {
             let reason = "routes can't test this condition, which may restrict requests";
             return Err(Note::refused(directive, reason));
         }

@@ -138,7 +138,7 @@ fn attempt(
     }
     let scopes: Vec<_> = imported.iter().map(|&index| &servers[index].scope).collect();
     let defaults = site_defaults(&mut sites, &globals, &notes);
-    // A table of media types is long, so it follows the sites.
+    // A table of media types may be long, so it follows the sites.
     let (defaults, last) = match defaults.get("media-types") {
         Some(_) => (Keys::default(), Some(Table::without_source("[site-defaults]", defaults))),
         None => (defaults, None),

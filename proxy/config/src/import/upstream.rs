@@ -409,7 +409,7 @@ fn retries(target: &Target<'_>, scope: &Scope<'_>, notes: &Notes) -> Keys {
         } else if arguments.iter().any(|it| it.starts_with("http_") || *it == "non_idempotent") {
             notes.changed(
                 directive,
-                "see docs/load-balancing-reference.md for the requests that are retried",
+                "see `retry-statuses`; only requests that are safe to repeat are retried",
             );
         }
     }

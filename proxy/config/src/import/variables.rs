@@ -58,6 +58,10 @@ pub(super) struct SiteFacts<'a> {
     pub(super) maps: Rc<HashMap<String, &'a Directive>>,
     /// The variables of `set`, which are empty until one runs.
     pub(super) declared: HashSet<String>,
+    /// The variables that hold only the `Set-Cookie` of an authentication service.
+    pub(super) auth_cookies: HashSet<String>,
+    /// The directives that may restrict requests by a forwarding header that the proxy drops.
+    pub(super) untestable: HashSet<*const Directive>,
     pub(super) cache: Cache,
 }
 
@@ -110,6 +114,16 @@ impl<'a> Variables<'a> {
     ) -> Option<Outcomes<T>> {
         let explorer = Rc::new(Explorer::new(paths, &self.budget));
         explorer.explore(&|| run(Self { explorer: Rc::clone(&explorer), ..self.clone() }))
+    }
+
+    /// Fails if a directive is among [`SiteFacts::untestable`].
+    pub(super) fn check_testable(&self, directive: &Directive) -> Result<(), Note> {
+        if !self.site.untestable.contains(&std::ptr::from_ref(directive)) {
+            return Ok(());
+        }
+        let reason = "it may restrict requests by a forwarding header, which counts only from a \
+                      load balancer: name that in `set_real_ip_from`, or use `allow` and `deny`";
+        Err(Note::refused(directive, reason))
     }
 
     /// Returns whether the request has a property.

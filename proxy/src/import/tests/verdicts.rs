@@ -114,3 +114,70 @@ fn the_built_in_types_replace_a_missing_table() {
         assert_eq!(imported.settings("/").get("media-types"), expected.as_ref());
     }
 }
+
+#[test]
+fn a_refusal_that_depends_on_a_forwarding_header_stays_closed() {
+    let map = "map $http_forwarded $outside { '' 0; default 1; }";
+    for rule in [
+        "if ($http_x_forwarded_for) { return 403; }",
+        "if ($http_x_real_ip ~ 203.0.113.9) { return 302 /banned; }",
+        "if ($http_x_forwarded_proto != https) { return 403; }",
+        "if ($outside) { return 403; }",
+        "set $a $http_x_forwarded_host; if ($a) { return 403; }",
+        "if ($http_x_forwarded_for) { set $a 1; } if ($a) { return 403; }",
+        "set $a off; if ($http_x_real_ip) { set $a on; } auth_basic $a; auth_basic_user_file /u;",
+    ] {
+        let locations = format!("location / {{ return 200; }} location /m {{ {rule} {APP} }}");
+        let imported = Imported::new(&(map.to_owned() + &server("a.example", &locations)));
+        imported.assert_outcomes(&[("/m", "403"), ("/", "200")]);
+        assert_eq!(imported.exit_code, 3, "{rule}");
+    }
+}
+
+#[test]
+fn the_idioms_of_common_guides_need_no_work() {
+    let nextcloud = "listen 80; if ($scheme = http) { return 301 https://$host$request_uri; } \
+        if ($http_x_forwarded_proto = http) { return 301 https://$host$request_uri; } \
+        location / { APP }";
+    let authentik = "location / { APP auth_request /sso/auth; } location /sso { APP \
+        add_header Set-Cookie $cookie; auth_request_set $cookie $upstream_http_set_cookie; }";
+    for directives in [nextcloud, authentik] {
+        let Imported { notes, .. } = Imported::server(&directives.replace("APP", APP));
+        let is_blamed = |it: &String| it.contains("work: if") || it.contains("add_header");
+        assert!(!notes.iter().any(is_blamed), "{notes:?}");
+    }
+    let map = "map $http_upgrade $up { default keep-alive; websocket upgrade; '' close; }";
+    let headscale = format!(
+        "location / {{ {APP} proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade; \
+         proxy_set_header Connection $up; }}"
+    );
+    let imported = Imported::new(&(map.to_owned() + &server("a.example", &headscale)));
+    imported.assert_settings("/", "upgrades = ['*']", &[]);
+}
+
+#[test]
+fn the_stock_types_and_the_rule_for_dotfiles_stay_short() {
+    let stock = include_str!("../../../config/src/config/media_types/nginx.txt").lines();
+    let stock = stock.filter_map(|line| line.split_once(' ')).filter(|it| it.0 != "wasm");
+    let types: Vec<_> = stock.map(|(extension, name)| format!("{name} {extension};")).collect();
+    let types = format!("types {{ {} a/b css; }}", types.concat());
+    let imported = Imported::new(&(types + &server("a.example", "root /srv;")));
+    imported.assert_settings("/", "media-types = ['nginx', 'css: a/b', '* wasm: text/plain']", &[]);
+    let types = Config::parse(&imported.text).unwrap().sites.remove(0).media_types;
+    let found = ["PNG", "css", "wasm"].map(|it| crate::MediaType::find(&types, it).unwrap());
+    assert_eq!(found, ["image/png", "a/b", "text/plain"]);
+
+    for (end, similar) in [("", "200"), ("/", "403")] {
+        let imported = Imported::server(&format!(
+            r"location / {{ return 200; }} location ~ /\.(?!well-known{end}) {{ deny all; }}"
+        ));
+        imported.assert_outcomes(&[
+            ("/a/.git/b", "403"),
+            ("/.well-known/.git", "403"),
+            ("/.git/.well-known/a", "403"),
+            ("/a.b/.well-known/c", "200"),
+            ("/.well-known-a", similar),
+        ]);
+        assert!(!imported.text.contains("[^w]"), "{}", imported.text);
+    }
+}
