@@ -1,6 +1,7 @@
 //! The access control of sites and routes: address lists, password files and authentication
 //! services. `forward::access` applies it to requests.
 
+mod addresses;
 mod apr1;
 mod credentials;
 mod htpasswd;
@@ -13,18 +14,21 @@ use std::sync::Arc;
 
 use http::{HeaderMap, Uri};
 
+use addresses::Addresses;
 use credentials::Credentials;
 use password_file::PasswordFile;
 pub(crate) use password_file::{PasswordFiles, PasswordLoader};
 
-use crate::config::{AddressFilter, CopiedHeader, Realm, SiteSettings, Template};
+use crate::config::{CopiedHeader, Network, Realm, SiteSettings, Template};
 use crate::file_loader::{Effect, FileLoader};
 use crate::http::respond::ForwardError;
 use crate::upstream::{ServerGroup, ServerGroups};
 
 /// The checks of a site or route. A request must pass all of them.
 pub(crate) struct AccessControl {
-    pub(crate) addresses: Option<AddressFilter>,
+    pub(crate) addresses: Option<Addresses>,
+    /// The networks that skip the other two checks.
+    exempt: Vec<Network>,
     pub(crate) basic_auth: Option<BasicAuth>,
     pub(crate) forward_auth: Option<ForwardAuth>,
 }
@@ -74,9 +78,25 @@ impl AccessControl {
             copied_headers: settings.forward_auth_headers.clone(),
             redirect: settings.forward_auth_redirect.clone(),
         });
-        let addresses = rules.addresses;
+        let addresses = rules.addresses.map(|filter| Addresses::load(filter, files));
+        let exempt = rules.exempt;
         let has_checks = addresses.is_some() || basic_auth.is_some() || forward_auth.is_some();
-        has_checks.then(|| Box::new(Self { addresses, basic_auth, forward_auth }))
+        has_checks.then(|| Box::new(Self { addresses, exempt, basic_auth, forward_auth }))
+    }
+
+    /// Whether `allow` and `deny` admit a client.
+    pub(crate) fn allows(&self, address: IpAddr) -> bool {
+        self.addresses.as_ref().is_none_or(|addresses| addresses.allows(address))
+    }
+
+    /// Whether a client is in `auth-exempt`.
+    pub(crate) fn exempts(&self, address: IpAddr) -> bool {
+        self.exempt.iter().any(|network| network.contains(address))
+    }
+
+    /// Whether the only check is that of the address, and a client passes it.
+    pub(crate) fn admits_by_address(&self, address: IpAddr) -> bool {
+        self.basic_auth.is_none() && self.forward_auth.is_none() && self.allows(address)
     }
 }
 

@@ -6,6 +6,7 @@ mod start_error;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use time::OffsetDateTime;
@@ -57,6 +58,8 @@ pub(crate) struct Generation {
     /// Host names that the admin listener accepts.
     pub(crate) admin_hosts: Vec<HostPattern>,
     pub(crate) access_log: Option<Arc<AccessLog>>,
+    /// The other access logs, which sites and routes name.
+    pub(crate) site_logs: BTreeMap<PathBuf, Arc<AccessLog>>,
     /// The trace exporter. It is reused across reloads that don't change its settings.
     pub(crate) traces: Option<Arc<Exporter>>,
     /// The certificates that are ordered by ACME.
@@ -102,6 +105,11 @@ impl Generation {
         earliest.sort_by_key(|expiry| expiry.not_after);
         earliest.truncate(limit);
         earliest
+    }
+
+    /// Returns all access logs.
+    pub(crate) fn access_logs(&self) -> Vec<Arc<AccessLog>> {
+        self.access_log.iter().chain(self.site_logs.values()).cloned().collect()
     }
 
     /// Returns the number of sites.

@@ -79,7 +79,7 @@ pub use config::{
 };
 pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Plain, Realm};
 pub use config::{ControlSettings, ForwardedAddress, HostTemplate, Include, RateLimit};
-pub use config::{CookieAttributes, CookiePath, MediaType};
+pub use config::{CookieAttributes, CookiePath, Cors, ErrorStatus, LogField, LogTarget, MediaType};
 pub use config::{StreamOptions, StreamProtocol, StreamSettings};
 pub use generation::StartError;
 #[doc(hidden)]

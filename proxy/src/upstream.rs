@@ -158,7 +158,8 @@ impl Group {
             let member = &upstream.members[index];
             let candidate = self.servers[index].candidate(member, affinity, &tried.pools);
             let candidate = candidate.map(|it| it.with_backup(member.is_backup));
-            candidate.filter(|_| !tried.servers.contains(&index))
+            let is_drained = member.weight == 0 && affinity.sticky_server != Some(index);
+            candidate.filter(|_| !is_drained && !tried.servers.contains(&index))
         };
         if let Some(index) = tried.preferred {
             let rank = candidate(index).map(|candidate| candidate.rank);
@@ -167,6 +168,14 @@ impl Group {
             }
         }
         self.balancer.choose(upstream.balance, affinity, (0..self.servers.len()).map(candidate))
+    }
+
+    /// Whether a healthy server is left to try.
+    fn has_alternative(&self, upstream: &ServerGroup, tried: &Tried) -> bool {
+        self.servers.iter().zip(&upstream.members).any(|(server, member)| {
+            let candidate = server.candidate(member, Affinity::default(), &tried.pools);
+            member.weight > 0 && candidate.is_some_and(|it| it.rank == Rank::Up)
+        })
     }
 
     /// Logs that no server could be tried. Other failures are logged with their server.
@@ -328,17 +337,35 @@ impl Upstreams {
                 record.begin(&pool.url);
             }
             let trace = record.and_then(UpstreamRecord::trace);
-            match send::send(pool, &self.settings, client, outgoing, can_fail_over, trace).await {
-                Ok(mut response) => {
-                    if let Some(latency) =
-                        record.and_then(|record| record.answered(response.0.status()))
-                    {
-                        pool.response_times.observe(latency);
-                    }
+            let mut response = match send::send(
+                pool,
+                &self.settings,
+                client,
+                outgoing,
+                can_fail_over,
+                trace,
+            )
+            .await
+            {
+                Ok(response) => {
                     pool.endpoint().health.succeeded();
-                    response.1.path = path;
-                    let cookie = new_cookie(upstream, index, server, pool, cookie, client);
-                    return Ok((response, cookie));
+                    response
+                }
+                Err(SendError { failure, retry: Some(Retry::Answered(mut answered)) }) => {
+                    let path = path.as_ref().map_or("", PathAndQuery::path);
+                    record_failure(upstream, pool, &failure, path, addresses > 1);
+                    tried.add(server, pool, &failure);
+                    tried.preferred = None;
+                    let repeated = answered.repeat(|retry| {
+                        let retry = group.has_alternative(upstream, &tried).then_some(retry)?;
+                        failover.admit(retry, &group.budget)
+                    });
+                    if let Some(repeated) = repeated {
+                        outgoing = repeated;
+                        last_error = failure;
+                        continue;
+                    }
+                    answered.response
                 }
                 Err(SendError { failure, retry }) => {
                     server.update();
@@ -381,8 +408,15 @@ impl Upstreams {
                     outgoing = retry;
                     tried.preferred = falls_back.then_some(index);
                     last_error = failure;
+                    continue;
                 }
+            };
+            if let Some(latency) = record.and_then(|record| record.answered(response.0.status())) {
+                pool.response_times.observe(latency);
             }
+            response.1.path = path;
+            let cookie = new_cookie(upstream, index, server, pool, cookie, client);
+            return Ok((response, cookie));
         }
     }
 
@@ -431,7 +465,7 @@ impl Upstreams {
         let group = Rc::new(Group {
             shared: Arc::downgrade(shared),
             servers: servers.iter().map(pool).collect(),
-            balancer: Balancer::new(),
+            balancer: Balancer::new(shared.hash_balance_factor()),
             budget: RetryBudget::new(),
         });
         groups.insert(Arc::as_ptr(shared), Rc::clone(&group));

@@ -299,7 +299,8 @@ impl WorkerGeneration {
         };
         let lines = generation.access_log.as_ref().map(|log| WorkerLog::new(Arc::clone(log)));
         let tracer = generation.traces.as_ref().map(|traces| Tracer::new(Arc::clone(traces)));
-        let recorder = Rc::new(Recorder::new(Arc::clone(metrics), lines, tracer));
+        let recorder = Recorder::new(Arc::clone(metrics), lines, tracer);
+        let recorder = Rc::new(recorder.with_site_logs(&generation.site_logs));
         let (replaced_signal, replaced) = Shutdown::new();
         let settings = Rc::new(Settings {
             forwarder,

@@ -7,6 +7,7 @@ mod certificate;
 mod coding;
 mod control;
 mod cookies;
+mod cors;
 mod destination;
 mod dropped_headers;
 mod error;
@@ -37,6 +38,7 @@ mod site_defaults;
 mod sizing;
 mod source;
 mod static_files;
+mod status;
 mod stream;
 mod template;
 mod timeouts;
@@ -71,6 +73,7 @@ pub use coding::Coding;
 pub use control::ControlSettings;
 pub use control::Document;
 pub use cookies::{CookieAttributes, CookiePath};
+pub use cors::Cors;
 pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
 pub use error::ConfigError;
 pub use headers::{AddedField, Hsts, InvalidField, RemovedField};
@@ -79,9 +82,9 @@ pub use host_header::{HostHeader, HostTemplate};
 pub use hsm::HsmSettings;
 pub use include::Include;
 pub use limits::Limits;
-pub use log::{LogFormat, LogSettings};
+pub use log::{LogField, LogFormat, LogSettings, LogTarget};
 pub use media_types::MediaType;
-pub use network::{InvalidNetwork, Network};
+pub use network::{InvalidNetwork, Network, NetworkSet};
 pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
 pub use places::Places;
 pub use plain::Plain;
@@ -101,6 +104,7 @@ use site_defaults::Defaults;
 pub use site_defaults::SiteDefaults;
 use source::Source;
 pub use static_files::Fallback;
+pub use status::ErrorStatus;
 pub use stream::{StreamOptions, StreamProtocol, StreamSettings};
 pub use template::Template;
 pub use template::{Part, Variable};
@@ -350,7 +354,23 @@ impl Config {
         let others = self.sites.iter().flat_map(|site| site.ocsp.iter().chain(&site.client_crl));
         // The connections reload these themselves, but their expiry warnings need a reload.
         let hsm = self.hsm.tls_ca.iter().chain(&self.hsm.tls_certificate);
-        others.chain(self.password_files()).chain(hsm)
+        others.chain(self.password_files()).chain(self.network_files()).chain(hsm)
+    }
+
+    /// Returns each `allow-file` and `deny-file`. May contain duplicates.
+    #[doc(hidden)]
+    pub fn network_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let sites = self.sites.iter().flat_map(|site| [&site.allow_file, &site.deny_file]);
+        let routes = self.route_rules.iter().flat_map(|rule| [&rule.allow_file, &rule.deny_file]);
+        sites.chain(routes).flatten()
+    }
+
+    /// Returns the destinations of all access logs.
+    #[doc(hidden)]
+    pub fn access_logs(&self) -> BTreeSet<&Path> {
+        let routes = self.route_rules.iter().flat_map(|rule| &rule.access_log);
+        let targets = self.sites.iter().map(|site| &site.access_log).chain(routes);
+        targets.filter_map(LogTarget::path).chain(self.log.access.as_deref()).collect()
     }
 
     /// Returns the `basic-auth` files of all sites and routes. May contain duplicates.
@@ -454,6 +474,7 @@ impl Config {
         rate_limit::validate(self)?;
         acme::validate(self)?;
         limits::validate(self)?;
+        log::validate(self)?;
         control::validate(self)?;
         passthrough::validate(self)
     }

@@ -102,6 +102,8 @@ fn common_name_is_used_only_without_alternative_names() {
         ("a.test", &[][..], "a.test", true),
         ("A.test", &[], "a.TEST", true),
         ("a.test", &[], "b.test", false),
+        ("Default Device Certificate", &[], "192.0.2.1", true),
+        ("Default Device Certificate", &["b.test"], "a.test", false),
         ("*.test", &[], "b.test", true),
         ("*.test", &[], "c.b.test", false),
         ("127.0.0.1", &[], "127.0.0.1", true),

@@ -202,7 +202,7 @@ impl Explainer {
         let cache = FileCache::default();
         Ok(runtime.block_on(async {
             let resolution = site.resolve(&mut head, is_plain, &cache).await;
-            report.finish(resolution, is_plain, head, &self.config.limits).await
+            report.finish(resolution, is_plain, head, &self.config).await
         }))
     }
 

@@ -84,8 +84,11 @@ pub(super) async fn authorize(
     let AccessRequest { client, info, record, .. } = request;
     let access = check.access;
     let address = client.connection.remote.ip();
-    if access.addresses.as_ref().is_some_and(|filter| !filter.allows(address)) {
+    if !access.allows(address) {
         return Err(ForwardError::AddressDenied);
+    }
+    if access.exempts(address) {
+        return Ok(Decision::Allow(None));
     }
     if let Some(basic_auth) = &access.basic_auth {
         let user = basic_auth.check(&head.headers, address).await?;

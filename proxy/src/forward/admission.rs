@@ -8,7 +8,7 @@ use http::Response;
 use super::access::{self, AccessRequest, Decision, Grant};
 use super::{Client, Forwarder, Role};
 use crate::http::headers::RequestHead;
-use crate::http::policy::HttpPolicy;
+use crate::http::policy::{CorsRules, HttpPolicy};
 use crate::http::respond::ForwardError;
 use crate::sites::resolution::Resolution;
 use crate::sites::routes::RouteEntry;
@@ -32,7 +32,7 @@ pub(super) enum Refusal<'a> {
     Denied {
         /// The policy of the route whose check has failed.
         policy: &'a HttpPolicy,
-        /// The response of an authentication service, or else the reason.
+        /// The response of an authentication service or to a preflight, or else the reason.
         answer: Result<Response<Bytes>, ForwardError>,
         /// The additions of the services that were asked before.
         grant: Option<Box<Grant>>,
@@ -76,8 +76,11 @@ pub(super) async fn admit<'a>(
     if resolution.needs_tls() {
         return Err(Box::new(Refusal::NeedsTls));
     }
+    if let Some(cors) = resolution.preflight(request) {
+        return Err(answer_preflight(context, &resolution, cors, request));
+    }
     let mut grant = None;
-    if resolution.may_have_access_checks() {
+    if resolution.needs_access_checks(&client.connection.remote) {
         grant = Box::pin(check_access(context, &resolution, request)).await?;
     }
     Ok(Permit { resolution, body_limit, grant })
@@ -129,6 +132,24 @@ fn count_request(
     }
     // The site's limit comes last, so that a flood at one route doesn't use it up.
     check_site_limit(site, true)
+}
+
+/// Answers a CORS preflight. Browsers send it without credentials, so only the address is checked,
+/// and it gets no [`Permit`].
+#[cold]
+fn answer_preflight<'a>(
+    context: AccessRequest<'_, 'a>,
+    resolution: &Resolution<'a>,
+    cors: &CorsRules,
+    request: &RequestHead,
+) -> Box<Refusal<'a>> {
+    let address = context.client.connection.remote.ip();
+    let answer =
+        match resolution.access_checks(&request.uri).iter().all(|it| it.access.allows(address)) {
+            true => cors.answer_preflight(&request.headers),
+            false => Err(ForwardError::AddressDenied),
+        };
+    Box::new(Refusal::Denied { policy: resolution.response_policy(), answer, grant: None })
 }
 
 async fn check_access<'a>(

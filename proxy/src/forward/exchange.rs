@@ -148,12 +148,14 @@ async fn forward(
         && Box::pin(ordering.orders(target.host)).await
     {
         record.set_site(&ordering);
+        client.recorder.select_log(record, &ordering.http.access_log);
         count_for_client(client)?;
         return Ok(redirect::answer_challenge(&ordering, &parts, !body.is_end_stream()));
     }
     let site = &site?;
     record.set_site(site);
     let site: &Site = site;
+    client.recorder.select_log(record, &site.http.access_log);
     if let Role::Plain { port } = client.role
         && !site.plain.serves_any()
     {
@@ -185,7 +187,14 @@ async fn forward(
     let request = AccessRequest { client, site, info: &info, record };
     let permit = match admit(request, &mut parts, body.size_hint().lower()).await {
         Ok(permit) => permit,
-        Err(refusal) => return refuse(client, &info, &parts, &body, *refusal),
+        Err(refusal) => {
+            if let Refusal::Denied { policy, .. } = &*refusal {
+                client.recorder.select_log(record, &policy.access_log);
+            }
+            let response = refuse(client, &info, &parts, &body, *refusal);
+            record.set_fields(&info, &parts);
+            return response;
+        }
     };
     let route = permit.route();
     let policy = site.policy_of(route);
@@ -203,6 +212,10 @@ async fn forward(
     let version = parts.version;
     // A page has another policy, but no request for an upstream.
     let expanded = permit.response_policy().expand(&info, &parts);
+    if !permit.is_unrouted() {
+        client.recorder.select_log(record, permit.access_log());
+    }
+    record.set_fields(&info, &parts);
     let grant = permit.grant.as_deref();
     let add_headers = |head: &mut RequestHead, framing: Framing, upgrade: Option<&Upgrade>| {
         head.prepare(framing, upgrade.is_some(), Rc::clone(&forwarded), host_is_sent);
@@ -230,6 +243,8 @@ async fn forward(
             policy.error_response(&failure, version).map(Source::local)
         }
     };
+    // The body of a fixed response may be the first to use it.
+    record.set_request_id(&info);
     finish(client, grant, &mut response, |response| {
         permit.response_policy().rewrite_response(response, &expanded);
     });
@@ -468,6 +483,9 @@ async fn to_upstream(
     *parts.uri_mut() = origin_form(std::mem::take(parts.uri_mut()));
 
     let timeout = policy.response_timeout(timeouts);
+    if let Some(wait) = upstream.queue_timeout() {
+        client.activity.extend_stall_timeout(wait + timeout.unwrap_or(timeouts.upstream_response));
+    }
     let outgoing = if body.is_end_stream() {
         Outgoing {
             forwarded: parts.take_forwarded(),
@@ -507,11 +525,16 @@ async fn to_upstream(
     if url_rewriting.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());
     }
+    if policy.restores_prefix {
+        rewriter.restore_prefix(head.headers_mut());
+    }
     if let Some(cookies) = &policy.cookies {
         cookies.apply(head.headers_mut());
     }
     let mut response = from_upstream(client, (head, lease), upgrade)?;
-    if let Some(deadline) = deadline {
+    if policy.intercepts(response.status()) {
+        response = policy.intercept(&response).map(Source::local);
+    } else if let Some(deadline) = deadline {
         response = response.map(|source| source.with_deadline(deadline));
     }
     if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {

@@ -1,6 +1,8 @@
 //! Counts each request, and writes it to the access log and to traces.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,9 +13,11 @@ use http::{HeaderValue, Method, Uri, Version};
 use time::OffsetDateTime;
 
 use super::site_handle::SiteHandle;
+use crate::config::LogTarget;
 use crate::http::body::AbortReason;
+use crate::http::variables::RequestInfo;
 use crate::metrics::{Metrics, WorkerRequests};
-use crate::observe::access_log::{Entry, RelayEntry, WorkerLog};
+use crate::observe::access_log::{AccessLog, Entry, RelayEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
 use crate::observe::upstream_record::UpstreamRecord;
@@ -27,6 +31,8 @@ pub(crate) struct Recorder {
     metrics: Arc<Metrics>,
     no_site: Rc<WorkerRequests>,
     access_log: Option<Rc<WorkerLog>>,
+    /// The other logs, which sites and routes name.
+    site_logs: BTreeMap<PathBuf, Rc<WorkerLog>>,
     tracer: Option<Rc<Tracer>>,
     abuse_throttle: Throttle,
     pub(crate) refused_requests: Arc<RefusedRequests>,
@@ -55,6 +61,8 @@ struct LogData {
     connection: Rc<ClientConnection>,
     site: Option<Rc<SiteHandle>>,
     user: OnceCell<Arc<[u8]>>,
+    request_id: Option<Box<str>>,
+    fields: Vec<u8>,
     received: OffsetDateTime,
     method: Method,
     uri: Uri,
@@ -82,9 +90,26 @@ impl Recorder {
             metrics,
             no_site,
             access_log,
+            site_logs: BTreeMap::new(),
             tracer,
             abuse_throttle: Throttle::new(),
             refused_requests,
+        }
+    }
+
+    /// Adds the logs of sites and routes. Must be called inside a `LocalSet`.
+    pub(crate) fn with_site_logs(self, logs: &BTreeMap<PathBuf, Arc<AccessLog>>) -> Self {
+        let logs = logs.iter().map(|(path, log)| (path.clone(), WorkerLog::new(Arc::clone(log))));
+        Self { site_logs: logs.collect(), ..self }
+    }
+
+    /// Applies the `access-log` of a request's site or route.
+    #[inline]
+    pub(crate) fn select_log(&self, record: &mut RequestRecord, target: &LogTarget) {
+        if let Some(log_data) = &mut record.log_data {
+            let own = target.path().and_then(|path| self.site_logs.get(path));
+            let shared = self.access_log.as_ref().filter(|_| !matches!(target, LogTarget::Off));
+            log_data.access_log = own.or(shared).cloned();
         }
     }
 
@@ -129,13 +154,16 @@ impl Recorder {
     ) -> RequestRecord {
         let trace = self.tracer.as_ref().map(|tracer| tracer.request(&request.headers));
         let is_sampled = trace.as_ref().is_some_and(|trace| trace.is_sampled());
-        let log_data = (is_sampled || self.access_log.is_some()).then(|| {
+        let may_be_logged = self.access_log.is_some() || !self.site_logs.is_empty();
+        let log_data = (is_sampled || may_be_logged).then(|| {
             let field = |name| request.headers.get(name).cloned();
             Box::new(LogData {
                 access_log: self.access_log.clone(),
                 connection: Rc::clone(connection),
                 site: None,
                 user: OnceCell::new(),
+                request_id: None,
+                fields: Vec::new(),
                 received: OffsetDateTime::now_utc(),
                 method: request.method.clone(),
                 uri: request.uri.clone(),
@@ -165,6 +193,27 @@ impl RequestRecord {
         self.requests = Rc::clone(&site.requests);
         if let Some(log_data) = &mut self.log_data {
             log_data.site = Some(Rc::clone(site));
+        }
+    }
+
+    /// Expands `log.fields`. Call it once, before the request is changed for the upstream.
+    #[inline]
+    pub(crate) fn set_fields(&mut self, info: &RequestInfo<'_>, request: &Parts) {
+        if let Some(LogData { access_log: Some(log), fields, .. }) = self.log_data.as_deref_mut() {
+            log.fields(fields, |template| info.expand(template, request));
+            self.set_request_id(info);
+        }
+    }
+
+    /// Logs `$request_id` if it has been used.
+    #[inline]
+    pub(crate) fn set_request_id(&mut self, info: &RequestInfo<'_>) {
+        if let Some(id) = info.id()
+            && let Some(LogData { access_log: Some(log), request_id, .. }) =
+                self.log_data.as_deref_mut()
+            && !log.has_field("request-id")
+        {
+            request_id.get_or_insert_with(|| id.into());
         }
     }
 
@@ -256,6 +305,8 @@ impl Drop for RequestRecord {
             signed_by: handshake.signed_by.as_deref(),
             trace: self.trace.as_ref().map(|trace| trace.trace()),
             upstream: upstream.as_deref(),
+            request_id: log_data.request_id.as_deref(),
+            fields: &log_data.fields,
             with_query,
         };
         if let Some(access_log) = &log_data.access_log {

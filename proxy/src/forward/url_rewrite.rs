@@ -34,15 +34,38 @@ impl UrlRewriter<'_> {
         if !headers.keys().any(|name| [LOCATION, CONTENT_LOCATION, REFRESH].contains(name)) {
             return;
         }
+        self.rewrite_urls(headers, &|url| self.public_url(url, server));
+    }
+
+    /// Restores the route's prefix in the URLs that are an absolute path, or have the site's
+    /// address.
+    #[cold]
+    pub(crate) fn restore_prefix(self, headers: &mut HeaderMap) {
+        self.rewrite_urls(headers, &|text| {
+            let (path, rest) = match text.as_bytes() {
+                [b'/', b'/' | b'\\', ..] => return None,
+                [b'/', ..] => text.split_at(text.find(['?', '#']).unwrap_or(text.len())),
+                _ => {
+                    let url = Url::parse(text).filter(|url| self.is_site(url.authority))?;
+                    let site = Url { authority: self.site, ..url };
+                    (url.port() == site.port()).then_some((url.path, url.rest))?
+                }
+            };
+            let origin = &text[..text.len() - path.len() - rest.len()];
+            Some(format!("{origin}{}{rest}", self.route?.to_public_path(path)))
+        });
+    }
+
+    fn rewrite_urls(self, headers: &mut HeaderMap, change: &dyn Fn(&str) -> Option<String>) {
         for name in [LOCATION, CONTENT_LOCATION] {
-            self.rewrite(headers, name, |url| self.public_url(url, server));
+            self.rewrite(headers, name, change);
         }
         self.rewrite(headers, REFRESH, |value| {
             let url_start = value.to_ascii_lowercase().find("url=")? + "url=".len();
             let (before, url) = value.split_at(url_start);
             let unquoted = url.trim_start_matches(['"', '\'']);
             let quote = &url[..url.len() - unquoted.len()];
-            Some(format!("{before}{quote}{}", self.public_url(unquoted, server)?))
+            Some(format!("{before}{quote}{}", change(unquoted)?))
         });
     }
 

@@ -17,7 +17,7 @@ use crate::certs::ocsp::Staple;
 use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
-use crate::config::{Config, RouteRule, SiteSettings};
+use crate::config::{Config, LogSettings, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
@@ -141,6 +141,7 @@ impl SharedResources {
         }
         let tls = Tls::new(&sites, &self.tickets).map_err(StartError::Tls)?;
         let traces = previous.and_then(|previous| previous.traces.as_ref());
+        let mut logs = self.access_logs(config, previous)?;
         let generation = Generation {
             number: previous.map_or(1, |previous| previous.number + 1),
             tls: Arc::new(tls),
@@ -157,7 +158,8 @@ impl SharedResources {
             redirect_port: config.proxy.redirect_port,
             load_balancers: config.proxy.accept_proxy_protocol_from.clone(),
             admin_hosts: config.proxy.admin_hosts.clone(),
-            access_log: self.access_log(config, previous)?,
+            access_log: config.log.access.as_ref().and_then(|path| logs.remove(path)),
+            site_logs: logs,
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
             acme: AcmePlan::from_config(config)
                 .map(|plan| Arc::new(plan.with_interim(config, &site_certificates))),
@@ -318,21 +320,25 @@ impl SharedResources {
         Ok((site, staple))
     }
 
-    /// Opens the access log, or reuses that of `previous` if the settings are unchanged.
-    fn access_log(
+    /// Opens the access logs, or reuses those of `previous` whose settings are unchanged.
+    fn access_logs(
         &self,
         config: &Config,
         previous: Option<&Generation>,
-    ) -> Result<Option<Arc<AccessLog>>, StartError> {
-        let settings = &config.log;
-        let old = previous.and_then(|previous| previous.access_log.as_ref());
-        if let Some(same) = old.filter(|old| old.has_settings(settings)) {
-            return Ok(Some(Arc::clone(same)));
+    ) -> Result<BTreeMap<PathBuf, Arc<AccessLog>>, StartError> {
+        let mut logs = BTreeMap::new();
+        for path in config.access_logs() {
+            let settings = LogSettings { access: Some(path.to_owned()), ..config.log.clone() };
+            let old = previous.and_then(|it| it.site_logs.get(path).or(it.access_log.as_ref()));
+            let mut log = old.filter(|old| old.has_settings(&settings)).cloned();
+            if log.is_none() {
+                let workers = config.workers(keycore_files::Resources::current());
+                log = AccessLog::open(&settings, workers, &self.metrics.access_log)
+                    .map_err(|source| StartError::AccessLog { path: path.to_owned(), source })?;
+            }
+            logs.extend(log.map(|log| (path.to_owned(), log)));
         }
-        let workers = config.workers(keycore_files::Resources::current());
-        AccessLog::open(settings, workers, &self.metrics.access_log).map_err(|source| {
-            StartError::AccessLog { path: settings.access.clone().unwrap_or_default(), source }
-        })
+        Ok(logs)
     }
 
     fn handler(&self, settings: &SiteSettings) -> Option<&Handler> {

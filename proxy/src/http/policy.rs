@@ -2,6 +2,7 @@
 
 mod caching;
 mod cookies;
+mod cors;
 mod header_rules;
 
 use std::collections::HashMap;
@@ -11,12 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderValue, LINK, SET_COOKIE, STRICT_TRANSPORT_SECURITY, VARY};
+use http::header::{
+    ALLOW, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, LINK, RETRY_AFTER, SET_COOKIE,
+    STRICT_TRANSPORT_SECURITY, VARY, WWW_AUTHENTICATE,
+};
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
 use crate::config::{
-    AddedField, HostHeader, RouteOrder, SiteSettings, Template, Timeouts, UpgradeProtocol,
+    AddedField, ErrorStatus, HostHeader, LogTarget, RouteOrder, SiteSettings, Template, Timeouts,
+    UpgradeProtocol,
 };
 use crate::file_io;
 use crate::file_loader::FileLoader;
@@ -26,6 +31,7 @@ use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
 
 use cookies::CookieRules;
+pub(crate) use cors::CorsRules;
 pub(crate) use header_rules::ExpandedValues;
 use header_rules::{HeaderRules, Templates};
 
@@ -44,8 +50,14 @@ pub struct HttpPolicy {
     /// The `Host` of upstream requests, if it is not the client's.
     host_header: Option<Box<Template>>,
     error_pages: ErrorPages,
+    /// The statuses of upstream responses that get an error page.
+    intercepted: Vec<ErrorStatus>,
+    pub(crate) cors: Option<Box<CorsRules>>,
+    pub(crate) access_log: LogTarget,
     pub(crate) compression: Compression,
     pub(crate) addresses: UrlRewriteRules,
+    /// The `restore-prefix` of a route.
+    pub(crate) restores_prefix: bool,
     /// How long a request's or response's body may make no progress; `timeouts.stall` if absent.
     pub(crate) stall: Option<Duration>,
     upstream_response: Option<Duration>,
@@ -135,6 +147,9 @@ impl HttpPolicy {
             request,
             response,
             success,
+            intercepted: site.intercept_errors.clone(),
+            cors: site.cors.as_ref().map(|cors| Box::new(CorsRules::new(cors, &mut templates))),
+            access_log: site.access_log.clone(),
             templates,
             host_header: site.host_header.as_ref().and_then(|it| it.resolve(site)).map(Box::new),
             error_pages,
@@ -142,6 +157,7 @@ impl HttpPolicy {
                 rewrites_location: site.rewrite_location,
                 rewrites_destination: site.rewrite_destination,
             },
+            restores_prefix: false,
             compression: Compression {
                 codings: site.compress.clone(),
                 min_size: site.compress_min_size,
@@ -200,6 +216,9 @@ impl HttpPolicy {
         if response.status().as_u16() < 400 {
             self.success.apply(response.headers_mut(), expanded);
         }
+        if let Some(cors) = &self.cors {
+            cors.apply(response.headers_mut(), expanded);
+        }
     }
 
     /// Like [`Self::rewrite_response`], for an answer of access control or of a limit. That depends
@@ -207,6 +226,9 @@ impl HttpPolicy {
     pub(crate) fn rewrite_refusal<B>(&self, response: &mut Response<B>, expanded: &ExpandedValues) {
         self.response.apply(response.headers_mut(), expanded);
         caching::forbid_caching(response.headers_mut());
+        if let Some(cors) = &self.cors {
+            cors.apply(response.headers_mut(), expanded);
+        }
     }
 
     /// Returns the timeout for the upstream's response head, if it differs from the global one.
@@ -232,6 +254,33 @@ impl HttpPolicy {
     ) -> Response<Bytes> {
         let mut response = failure.response(version);
         self.apply_error_page(&mut response);
+        response
+    }
+
+    /// Whether `intercept-errors` lists a status.
+    #[inline]
+    pub(crate) fn intercepts(&self, status: StatusCode) -> bool {
+        ErrorStatus::is_listed(&self.intercepted, status)
+    }
+
+    /// Returns the error page that replaces an upstream's response. It keeps the headers that
+    /// belong to the status or the session.
+    #[cold]
+    pub(crate) fn intercept<B>(&self, upstream: &Response<B>) -> Response<Bytes> {
+        let failure = ForwardError::UpstreamStatus(upstream.status());
+        let mut response = self.error_response(&failure, upstream.version());
+        for name in [
+            ALLOW,
+            CONTENT_RANGE,
+            RETRY_AFTER,
+            SET_COOKIE,
+            STRICT_TRANSPORT_SECURITY,
+            WWW_AUTHENTICATE,
+        ] {
+            for value in upstream.headers().get_all(&name) {
+                response.headers_mut().append(&name, value.clone());
+            }
+        }
         response
     }
 

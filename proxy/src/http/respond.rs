@@ -68,6 +68,8 @@ pub(crate) enum ForwardError {
     TooManyRequests(Box<(String, Duration)>),
     #[error("allow or deny excludes the client's address")]
     AddressDenied,
+    #[error("cors does not list the origin of the preflight")]
+    OriginDenied,
     #[error("basic-auth: {reason}")]
     Unauthorized { reason: &'static str, challenge: Box<HeaderValue> },
     #[error("basic-auth: too many passwords are waiting to be checked")]
@@ -111,6 +113,8 @@ pub(crate) enum ForwardError {
     UpstreamProtocol(&'static str),
     #[error("a WebSocket was requested, but the upstream supports only HTTP/2")]
     NoUpgrade,
+    #[error("the upstream answered {0}")]
+    UpstreamStatus(StatusCode),
     #[error("the upstream's connection failed: {0}")]
     UpstreamConnection(super::upstream_error::UpstreamError),
 }
@@ -152,7 +156,8 @@ impl ForwardError {
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests(_) | Self::PasswordQueueFull => StatusCode::TOO_MANY_REQUESTS,
             Self::UnknownHost => StatusCode::NOT_FOUND,
-            Self::AddressDenied => StatusCode::FORBIDDEN,
+            Self::AddressDenied | Self::OriginDenied => StatusCode::FORBIDDEN,
+            Self::UpstreamStatus(status) => *status,
             Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
             Self::BufferFull | Self::NoPasswordFile => StatusCode::SERVICE_UNAVAILABLE,
@@ -207,6 +212,8 @@ impl ForwardError {
             }
             Self::AddressDenied => "access from this address is denied",
             Self::Unauthorized { .. } => "a valid user name and password are required",
+            Self::OriginDenied => "requests from this origin are not allowed",
+            Self::UpstreamStatus(_) => "the request failed",
             Self::NoPasswordFile => "passwords can't be checked now",
             Self::AuthService(_) => "the authentication service failed to respond",
             Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",

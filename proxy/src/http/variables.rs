@@ -49,6 +49,11 @@ impl<'a> RequestInfo<'a> {
         Self { connection, authority, identity, user: OnceCell::new(), site, id: OnceCell::new() }
     }
 
+    /// Returns `$request_id` if it has been used.
+    pub(crate) fn id(&self) -> Option<&str> {
+        self.id.get().map(|id| &**id)
+    }
+
     /// Expands a template. `request` must be the head as the client sent it.
     pub(crate) fn expand(&self, template: &Template, request: &Parts) -> Vec<u8> {
         self.expand_with(template, request, |value, out| out.extend_from_slice(value))

@@ -16,12 +16,13 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use crate::boxed::spawn_local;
-use crate::config::{LogFormat, LogSettings};
+use crate::config::{LogFormat, LogSettings, Template};
 use crate::metrics::{LogLine, LogLines};
 use crate::observe::delayed_flush::flush_after_delay;
 
 pub(crate) use format::{Entry, RelayEntry, RelayKind};
 
+use field::{Field, Json, append};
 use local_time::LocalTime;
 use writer::{Destination, Message, Writer};
 
@@ -151,6 +152,18 @@ impl WorkerLog {
     /// Whether query strings are logged.
     pub(crate) fn with_query(&self) -> bool {
         self.log.settings.query
+    }
+
+    /// Whether `log.fields` has a field with this name.
+    pub(crate) fn has_field(&self, name: &str) -> bool {
+        self.log.settings.fields.iter().any(|field| *field.name == *name)
+    }
+
+    /// Appends `log.fields` as members of a JSON object, each after a comma.
+    pub(crate) fn fields(&self, members: &mut Vec<u8>, expand: impl Fn(&Template) -> Vec<u8>) {
+        for field in &self.log.settings.fields {
+            append!(members, ",", Json(field.name.as_bytes()), ":", Json(&expand(&field.value)));
+        }
     }
 
     /// Logs a request. The line reaches the writer within [`FLUSH_DELAY`].

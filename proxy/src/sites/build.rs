@@ -140,7 +140,7 @@ impl SiteBuilder<'_> {
             let handling = settings.handling();
             let shared = Some(of_site).filter(|other| ***other == handling).cloned();
             entry.handling = (!rule.reroute).then(|| shared.unwrap_or_else(|| Arc::new(handling)));
-            entry.policy = Some(self.policy(&settings));
+            entry.policy.insert(self.policy(&settings)).restores_prefix = rule.restore_prefix;
             entry.access = self.access(&settings);
             entry.serves_plain = settings.serves_plain();
             entry.body_limit = self.body_limit(&settings);

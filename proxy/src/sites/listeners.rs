@@ -56,8 +56,7 @@ impl Site {
 
     /// Whether `allow` and `deny` admit this client.
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
-        let filter = self.access.as_ref().and_then(|access| access.addresses.as_ref());
-        filter.is_none_or(|filter| filter.allows(client))
+        self.access.as_ref().is_none_or(|access| access.allows(client))
     }
 }
 

@@ -3,6 +3,7 @@
 //! This step refuses no client. `forward::admission` enforces the checks that a [`Resolution`]
 //! lists, and `hsm-proxy explain` prints them.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::Uri;
@@ -16,11 +17,12 @@ use super::routes::{
 };
 use super::{Site, Upstream};
 use crate::access::AccessControl;
+use crate::config::LogTarget;
 use crate::files::{Candidate, FileCache, FileServer, Located, Outcome};
 use crate::http::authority::host_and_port;
 use crate::http::headers::{IdentityHeaders, RequestHead};
 use crate::http::path;
-use crate::http::policy::HttpPolicy;
+use crate::http::policy::{CorsRules, HttpPolicy};
 use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
 use crate::upstream::ServerGroup;
@@ -289,10 +291,33 @@ impl<'a> Resolution<'a> {
         others.fold(limit(self.route), |lowest, other| lowest.min(limit(other.entry)))
     }
 
-    /// Whether [`Self::access_checks`] may have an element.
+    /// Returns the route's `access-log`. A path like `/health/..;/admin` does not escape the log of
+    /// its other reading.
     #[inline]
-    pub(crate) fn may_have_access_checks(&self) -> bool {
-        self.site.access_of(self.route).is_some() || !self.others.is_empty()
+    pub(crate) fn access_log(&self) -> &'a LogTarget {
+        let own = &self.site.policy_of(self.route).access_log;
+        if !matches!(own, LogTarget::Off) {
+            return own;
+        }
+        let readings = self
+            .others
+            .iter()
+            .filter(|it| matches!(it.kind, PathKind::Reading | PathKind::Rival(_)));
+        let mut logs = readings.map(|other| &self.site.policy_of(other.entry).access_log);
+        logs.find(|log| **log != LogTarget::Off).unwrap_or(own)
+    }
+
+    /// Returns the rules that answer the request, if it is a CORS preflight.
+    #[inline]
+    pub(crate) fn preflight(&self, request: &RequestHead) -> Option<&'a CorsRules> {
+        self.response_policy.cors.as_deref().filter(|_| CorsRules::is_preflight(request))
+    }
+
+    /// Whether one of [`Self::access_checks`] may refuse this client.
+    #[inline]
+    pub(crate) fn needs_access_checks(&self, client: &SocketAddr) -> bool {
+        !self.others.is_empty()
+            || self.site.access_of(self.route).is_some_and(|it| !it.admits_by_address(client.ip()))
     }
 
     /// Returns the access checks in their order. `uri` is that of the resolved request.
@@ -319,7 +344,9 @@ impl<'a> Resolution<'a> {
             serves_files || (self.rewritten.is_some() && !matches!(self.answer, Answer::Directory));
         for other in &self.others {
             match &other.kind {
-                PathKind::Protected(uri) => add(other.entry, uri, true, true),
+                PathKind::Protected(uri) | PathKind::Rival(uri) => {
+                    add(other.entry, uri, true, true)
+                }
                 PathKind::Rerouted(uri) if has_service => add(self.route, uri, true, true),
                 _ => {}
             }

@@ -47,6 +47,7 @@ use crate::config::{Handling, PathMatch, Restrictions};
 use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
 use crate::prefix_map::PrefixMap;
+use crate::script_name::is_script;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
 
@@ -279,18 +280,36 @@ impl Routes {
         matches!(self.upstream_of(entry), Some(Upstream::Http(_)))
     }
 
-    /// Whether two routes treat a request alike, apart from limits and the response.
-    fn agree(&self, one: Option<usize>, other: Option<usize>) -> bool {
-        let [one, other] = [one, other].map(|index| {
-            let entry = self.entry(index);
-            let handling = match entry {
-                Some(entry) => entry.handling.as_ref(),
-                None => self.site.as_ref().map(|site| &site.1),
-            };
-            let rewriting = entry.filter(|entry| entry.rewrites()).map(RouteEntry::rewriting);
-            Some((handling?, self.restrictions(index), rewriting))
-        });
-        one.is_some() && one == other
+    fn handling_of<'a>(&'a self, entry: Option<&'a RouteEntry>) -> Option<&'a Handling> {
+        entry.map_or(self.site.as_ref().map(|site| &*site.1), |entry| entry.handling.as_deref())
+    }
+
+    /// Whether the route at `index` may answer a request that is for `other` if it is read as
+    /// `path`. They may differ in access control, limits and the response.
+    fn agree(&self, index: Option<usize>, other: Option<usize>, path: &[u8]) -> bool {
+        let entries @ [selected, other] = [index, other].map(|index| self.entry(index));
+        let [Some(ours), Some(theirs)] = entries.map(|entry| self.handling_of(entry)) else {
+            return false;
+        };
+        if self.restrictions_of(selected).refuses != self.restrictions_of(other).refuses
+            || ours.has_other_identity(theirs)
+        {
+            return false;
+        }
+        if self.forwards(selected) && self.root_of(other).is_some() {
+            // Such a route may be there to keep the upstream from running uploaded files.
+            if path.split(|&byte| byte == b'/').any(is_script)
+                || other.is_some_and(|it| it.selector.skip_patterns == Some(true))
+            {
+                return false;
+            }
+            if theirs.has_only_files() {
+                return true;
+            }
+        }
+        let [one, two] =
+            entries.map(|entry| entry.filter(|it| it.rewrites()).map(RouteEntry::rewriting));
+        ours.is_like(theirs) && one == two
     }
 }
 
@@ -320,14 +339,14 @@ impl<'a, 'r> Lookup<'a, 'r> {
             budget.charge_pass(other)?;
             let route = self.route_of(&Reading::new(other));
             if route != index {
-                if !routes.agree(index, route) {
+                if !self.agree(index, route, other) {
                     return Err(ForwardError::ambiguous(
                         "these routes treat the request differently",
                     )
                     .with_reading(reading.path, index)
                     .with_reading(other, route));
                 }
-                alternatives.push(route);
+                alternatives.push((route, other));
             }
         }
         if routes.restrictions(index).refuses {
@@ -354,8 +373,8 @@ impl<'a, 'r> Lookup<'a, 'r> {
             let kind = PathKind::Protected(request.uri.clone());
             selection.others.insert(0, OtherPath { entry: Some(entry), kind });
         }
-        for other in alternatives {
-            selection.add_reading(routes.entry(other));
+        for (other, path) in alternatives {
+            self.add_rival(&mut selection, (index, reading.path), (other, path))?;
         }
         self.add_rivals(selection, index, rerouting.is_some(), &reading, budget)
     }

@@ -6,10 +6,6 @@ use std::hash::{BuildHasher, RandomState};
 use super::endpoint::{Endpoint, Rank};
 use crate::config::Balance;
 
-/// The load factor of bounded-load hashing: a server with more than this multiple of its share in
-/// flight is skipped.
-const MAX_LOAD_FACTOR: f64 = 1.25;
-
 /// Chooses servers for one worker's requests.
 pub(super) struct Balancer {
     /// The credit of each server, for smooth weighted round robin.
@@ -17,6 +13,8 @@ pub(super) struct Balancer {
     /// Kept between requests to avoid an allocation.
     candidates: RefCell<Vec<Candidate>>,
     random: Random,
+    /// `hash-balance-factor`, in percent.
+    max_load: Option<u32>,
 }
 
 /// The properties of a request that influence the choice.
@@ -83,8 +81,13 @@ impl Candidate {
 }
 
 impl Balancer {
-    pub(super) fn new() -> Self {
-        Self { credit: RefCell::default(), candidates: RefCell::default(), random: Random::new() }
+    pub(super) fn new(max_load: Option<u32>) -> Self {
+        Self {
+            credit: RefCell::default(),
+            candidates: RefCell::default(),
+            random: Random::new(),
+            max_load,
+        }
     }
 
     /// Chooses among the `servers` with the best rank, and returns its position. Those that are
@@ -112,7 +115,7 @@ impl Balancer {
         match (balance, affinity.hash) {
             (Balance::RoundRobin, _) => self.round_robin(&candidates),
             (Balance::LeastConnections, _) => self.least_busy(&mut candidates),
-            (Balance::Hash, Some(hash)) => by_hash(&mut candidates, hash),
+            (Balance::Hash, Some(hash)) => by_hash(&mut candidates, hash, self.max_load),
             (Balance::PowerOfTwo | Balance::Hash, _) => self.power_of_two(&mut candidates),
         }
     }
@@ -158,17 +161,18 @@ impl Balancer {
 }
 
 /// Rendezvous hashing: if a server disappears, only its own requests move to others. A server with
-/// much more than its share of requests is skipped.
-fn by_hash(candidates: &mut [Candidate], hash: u64) -> Option<usize> {
+/// more than `max_load` percent of its share of requests is skipped.
+fn by_hash(candidates: &mut [Candidate], hash: u64, max_load: Option<u32>) -> Option<usize> {
     // The weights are applied by Schindelhauer and Schomaker's logarithmic method.
     let score =
         |candidate: &Candidate| -candidate.weight / fraction(mix(hash ^ candidate.hash)).ln();
     candidates.sort_by(|a, b| score(b).total_cmp(&score(a)));
+    let Some(max_load) = max_load else { return Some(candidates.first()?.index) };
     let in_flight: f64 = candidates.iter().map(|candidate| f64::from(candidate.in_flight)).sum();
     let weights: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
     let has_capacity = |candidate: &&Candidate| {
         let share = (in_flight + 1.0) * candidate.weight / weights;
-        f64::from(candidate.in_flight) < (MAX_LOAD_FACTOR * share).ceil()
+        f64::from(candidate.in_flight) < (f64::from(max_load) / 100.0 * share).ceil()
     };
     candidates.iter().find(has_capacity).or(candidates.first()).map(|candidate| candidate.index)
 }

@@ -51,6 +51,7 @@ impl Failover {
     /// `retries = 0` turns all failover off.
     pub(super) fn admit(&mut self, retry: Retry, budget: &RetryBudget) -> Option<Outgoing> {
         match retry {
+            Retry::Answered(_) => None,
             Retry::Unprocessed(outgoing) => self.admits_unprocessed().then_some(outgoing),
             Retry::Idempotent(outgoing) => {
                 let is_allowed = self.may_repeat() && budget.withdraw();

@@ -30,7 +30,6 @@ use crate::http::body::RequestBody;
 use crate::http::headers::ForwardedHeaders;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
-use crate::outgoing::trust::with_advice;
 use crate::peers::connection::ClientConnection;
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
@@ -77,7 +76,7 @@ struct Inner {
     client: Option<Weak<ClientConnection>>,
     /// The connection-based authentication that binds it to a client, if any.
     login: RefCell<Option<Rc<Login>>>,
-    /// How long the connection may stay idle, if the server has announced a limit.
+    /// How long the connection may stay idle, by `idle-timeout` or as the server has announced.
     idle_limit: Cell<Option<Duration>>,
     /// Set after a response timeout. The connection then gets no further requests.
     is_retired: Cell<bool>,
@@ -153,7 +152,7 @@ impl Connection {
             last_used,
             client,
             login: RefCell::default(),
-            idle_limit: Cell::new(None),
+            idle_limit: Cell::new(server.options.idle_timeout),
             is_retired: Cell::new(false),
             is_reused: Cell::new(false),
             has_alpn,
@@ -259,7 +258,7 @@ impl Connection {
 
     /// Sets how long the server keeps the connection open without a request.
     pub(super) fn set_idle_limit(&self, time: Duration) {
-        self.inner.idle_limit.set(Some(time));
+        self.inner.idle_limit.update(|limit| Some(limit.map_or(time, |limit| limit.min(time))));
     }
 
     /// Whether the server may already be closing the connection, given that it has been idle
@@ -383,11 +382,11 @@ pub(super) async fn connect(
             }
             let is_fallback = only_http1 && server.url.protocol() == UpstreamProtocol::Negotiated;
             let offer = if is_fallback { UpstreamProtocol::Http1 } else { server.url.protocol() };
-            let tls = tls.connect(authority.host(), stream, offer, alpn).await;
-            Stream::Tls(Box::new(tls.map_err(|error| match error {
+            let connected = tls.connect(authority.host(), stream, offer, alpn).await;
+            Stream::Tls(Box::new(connected.map_err(|error| match error {
                 // Lacking HTTP/1.1 must not count against the server's health.
                 error if is_fallback && is_alpn_mismatch(&error) => ForwardError::NoUpgrade,
-                error => ForwardError::UpstreamTls(with_advice(error)),
+                error => ForwardError::UpstreamTls(tls.with_advice(error)),
             })?))
         }
         (stream, ..) => stream,

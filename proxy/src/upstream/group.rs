@@ -17,8 +17,8 @@ use super::health::HealthPolicy;
 use super::metrics::AbortedResponses;
 use super::tls::{ClientCertLoader, ClientTls};
 use crate::config::{
-    Balance, CookieName, HashBy, HostHeader, ProxyProtocol, UpstreamProtocol, UpstreamScheme,
-    UpstreamSettings, UpstreamUrl,
+    Balance, CookieName, ErrorStatus, HashBy, HostHeader, ProxyProtocol, UpstreamProtocol,
+    UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
@@ -94,6 +94,10 @@ pub(super) struct Options {
     /// The limit per worker. Defaults to `limits.upstream-connections`.
     pub(super) max_connections: Option<usize>,
     pub(super) max_pending: usize,
+    pub(super) queue_timeout: Option<Duration>,
+    pub(super) idle_timeout: Option<Duration>,
+    pub(super) retry_statuses: Vec<ErrorStatus>,
+    pub(super) hash_balance_factor: Option<u32>,
     pub(super) resolve_interval: Duration,
     pub(super) check: Option<Check>,
     /// The `Host` header of requests, instead of the client's.
@@ -176,16 +180,19 @@ impl ServerGroup {
         &self.name
     }
 
-    /// Whether it has servers, and all of them are ejected or down.
+    /// Whether it has servers, and all of them are drained, ejected or down.
     pub(crate) fn is_down(&self) -> bool {
         !self.members.is_empty()
-            && !self.members.iter().any(|it| it.server.addresses.state().is_up())
+            && !self.members.iter().any(|it| it.weight > 0 && it.server.addresses.state().is_up())
     }
 
     /// Like [`Self::is_down`], but lasts until a server has worked again.
     pub(crate) fn is_reported_down(&self) -> bool {
         !self.members.is_empty()
-            && !self.members.iter().any(|it| it.server.addresses.reported_state().is_up())
+            && !self
+                .members
+                .iter()
+                .any(|it| it.weight > 0 && it.server.addresses.reported_state().is_up())
     }
 
     fn build(
@@ -202,6 +209,10 @@ impl ServerGroup {
         let options = Options {
             max_connections: settings.max_connections,
             max_pending: settings.max_pending,
+            queue_timeout: settings.queue_timeout,
+            idle_timeout: settings.idle_timeout,
+            retry_statuses: settings.retry_statuses.clone(),
+            hash_balance_factor: settings.hash_balance_factor,
             resolve_interval: settings.resolve_interval,
             host: settings.host_header.clone(),
             sends_proxy_header: settings.proxy_protocol == Some(ProxyProtocol::V2),
@@ -277,6 +288,16 @@ impl ServerGroup {
     #[cfg(test)]
     pub(crate) fn addresses(&self, server: usize) -> &Addresses {
         &self.members[server].server.addresses
+    }
+
+    /// Returns how long a request may wait in the queues of all servers, with `queue-timeout`.
+    #[inline]
+    pub(crate) fn queue_timeout(&self) -> Option<Duration> {
+        Some(self.members.first()?.server.options.queue_timeout? * self.members.len() as u32)
+    }
+
+    pub(super) fn hash_balance_factor(&self) -> Option<u32> {
+        self.members.first()?.server.options.hash_balance_factor
     }
 
     /// Whether requests wait for an unreachable server, because there is no other.

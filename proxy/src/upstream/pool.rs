@@ -112,6 +112,7 @@ impl Pool {
             has_bound_connections: Rc::clone(has_bound_connections),
             url: server.url.to_string().into(),
             response_times: Arc::clone(server.response_times.local(&RequestTimes::default)),
+            max_age: server.options.idle_timeout.unwrap_or(settings.idle),
             server,
             in_flight: Cell::new(0),
             waiting: Cell::new(0),
@@ -121,7 +122,6 @@ impl Pool {
             permits: Arc::new(Semaphore::new(connections)),
             draining_permits: Arc::new(Semaphore::new(MAX_DRAINING_CONNECTIONS)),
             max_idle: settings.idle_connections,
-            max_age: settings.idle,
             sweeping: Cell::new(false),
         }
     }

@@ -4,25 +4,22 @@ use std::io::{self, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
+use rustls::ClientConnection;
 use rustls::sign::CertifiedKey;
-use rustls::{AlertDescription, ClientConnection};
 
 use super::stream::is_refusal;
 use super::tls::ClientTls;
 use crate::config::{ProxyProtocol, UpstreamProtocol, UpstreamScheme, UpstreamSettings};
 use crate::file_loader::FileLoader;
-use crate::outgoing::trust::{TrustError, with_advice};
+use crate::outgoing::trust::TrustError;
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
-use crate::peers::transport::received_alert;
 
 /// Tests the PROXY header and TLS settings of an upstream. It needs no worker.
 #[derive(Clone)]
 pub(crate) struct UpstreamProbe {
     tls: Option<Arc<ClientTls>>,
     sends_proxy_header: bool,
-    /// Whether a client certificate is configured, which requires TLS 1.3.
-    has_client_cert: bool,
 }
 
 impl UpstreamProbe {
@@ -45,7 +42,6 @@ impl UpstreamProbe {
         Ok(Self {
             tls: tls.map(Arc::new),
             sends_proxy_header: settings.proxy_protocol == Some(ProxyProtocol::V2),
-            has_client_cert: settings.client_cert.is_some(),
         })
     }
 
@@ -74,12 +70,7 @@ impl UpstreamProbe {
         let (config, name) = tls.for_host(host, protocol)?;
         let mut connection = ClientConnection::new(config, name).map_err(io::Error::other)?;
         while connection.is_handshaking() {
-            connection.complete_io(&mut stream).map_err(|error| match received_alert(&error) {
-                Some(AlertDescription::ProtocolVersion) if self.has_client_cert => {
-                    io::Error::other("client-cert requires TLS 1.3, which the server lacks")
-                }
-                _ => with_advice(error),
-            })?;
+            connection.complete_io(&mut stream).map_err(|error| tls.with_advice(error))?;
         }
         connection.send_close_notify();
         // A server that has refused may be gone already.

@@ -18,7 +18,7 @@ use super::login::Credentials;
 use super::no_response::NoResponse;
 use super::pool::{InFlight, Pool};
 use super::{Settings, UpstreamBody, UpstreamResponse, framing};
-use crate::config::{UpstreamProtocol, UpstreamScheme};
+use crate::config::{ErrorStatus, UpstreamProtocol, UpstreamScheme};
 use crate::http::body::{ContinueGate, Progress, RequestBody};
 use crate::http::headers::{self, ForwardedHeaders};
 use crate::http::respond::ForwardError;
@@ -56,7 +56,7 @@ impl Outgoing {
     }
 }
 
-/// A request that got no response.
+/// A request that got no response, or one of `retry-statuses`.
 pub(super) struct SendError {
     pub(super) failure: ForwardError,
     /// The request, if it is safe to send it to another server.
@@ -69,6 +69,31 @@ pub(super) enum Retry {
     Unprocessed(Outgoing),
     /// The server may have processed it, but it [is repeatable](is_repeatable).
     Idempotent(Outgoing),
+    /// The server has answered with one of `retry-statuses`.
+    Answered(Box<Answered>),
+}
+
+/// A response that the client gets unless another server is tried.
+pub(super) struct Answered {
+    pub(super) response: UpstreamResponse,
+    /// The request without its body, if it [is repeatable](is_repeatable).
+    copy: Option<Outgoing>,
+}
+
+impl Answered {
+    /// Returns the request for another server, if it is repeatable and `admit` returns it.
+    pub(super) fn repeat(
+        &mut self,
+        admit: impl FnOnce(Retry) -> Option<Outgoing>,
+    ) -> Option<Outgoing> {
+        let copy = self.copy.take()?;
+        let progress = copy.progress.clone();
+        let Some(copy) = admit(Retry::Idempotent(copy)) else {
+            progress?.release_body();
+            return None;
+        };
+        Some(Outgoing { request: restore_body(copy.request, progress.as_ref())?, ..copy })
+    }
 }
 
 /// Counts how often a request was sent to one server again.
@@ -189,7 +214,8 @@ pub(super) async fn send(
         let is_returned = is_direct && request.body().is_empty();
         let needs_copy = is_http2
             || ((is_reused || can_fail_over)
-                && !is_returned
+                && (!is_returned
+                    || (can_fail_over && !pool.server().options.retry_statuses.is_empty()))
                 && is_repeatable(&request, progress.as_deref()));
         let copy = needs_copy.then(|| copy_head(&request));
         if needs_copy && let Some(progress) = &progress {
@@ -213,7 +239,13 @@ pub(super) async fn send(
         lease.connection().response_timer = Some(timer);
         let error = match sent {
             Ok(Ok(response)) => {
-                if let Some(progress) = &progress {
+                let is_listed = ErrorStatus::is_listed(
+                    &pool.server().options.retry_statuses,
+                    response.status(),
+                );
+                let copy =
+                    copy.filter(|copy| is_listed && is_repeatable(copy, progress.as_deref()));
+                if let Some(progress) = progress.as_ref().filter(|_| copy.is_none()) {
                     progress.release_body();
                 }
                 if let Some(continue_gate) = &continue_gate {
@@ -227,6 +259,18 @@ pub(super) async fn send(
                 }
                 lease.refuses_body = progress.is_some() && refuses_body(&response);
                 apply_head(&response, &mut lease, is_reused);
+                if is_listed {
+                    let failure = ForwardError::UpstreamStatus(response.status());
+                    let copy = copy.map(|request| Outgoing {
+                        request,
+                        forwarded,
+                        progress,
+                        continue_gate,
+                        timeout,
+                    });
+                    let answered = Box::new(Answered { response: (response, lease), copy });
+                    return Err(SendError { failure, retry: Some(Retry::Answered(answered)) });
+                }
                 return Ok((response, lease));
             }
             Ok(Err(error)) => error,

@@ -62,7 +62,7 @@ impl ServerPools {
             changes: RefCell::new(changes),
             pools: RefCell::default(),
             is_resolved: Cell::new(false),
-            balancer: Balancer::new(),
+            balancer: Balancer::new(server.options.hash_balance_factor),
             follower: server.addresses.dns_name().map(|_| {
                 spawn_local(follow(Weak::clone(this), server.addresses.subscribe())).abort_handle()
             }),

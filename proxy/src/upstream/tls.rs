@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::CertifiedKey;
+use rustls::{AlertDescription, ClientConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -17,9 +17,10 @@ use crate::config::{TlsName, UpstreamProtocol, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
-    ServerVerifier, TrustError, anchors, no_anchors_error, parse_anchors,
+    ServerVerifier, TrustError, anchors, no_anchors_error, parse_anchors, with_advice,
 };
 use crate::peers::socket::Socket;
+use crate::peers::transport::received_alert;
 use crate::signing::upstream_handshake;
 
 /// How many sessions are kept for resumption with one server.
@@ -129,6 +130,18 @@ impl ClientTls {
             UpstreamProtocol::Opaque | UpstreamProtocol::Postgresql => &self.opaque,
         };
         Ok((Arc::clone(config), name))
+    }
+
+    /// Adds the likely cause to the error of a handshake.
+    pub(super) fn with_advice(&self, error: io::Error) -> io::Error {
+        let has_client_cert = self.opaque.client_auth_cert_resolver.has_certs();
+        if has_client_cert && received_alert(&error) == Some(AlertDescription::ProtocolVersion) {
+            return io::Error::other(
+                "client-cert requires TLS 1.3, which the server lacks; a Gateway's \
+                 clientCertificateRef sets it for all of its TLS backends",
+            );
+        }
+        with_advice(error)
     }
 
     /// Performs the handshake with a server. `host` is the host in its URL. `alpn` is offered

@@ -108,6 +108,8 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "docker-compose", kind: Kind::Conda(&[("docker-compose", "5.5.1")]) },
     // Debian's package depends on about 240 others.
     Requirement { name: "express", kind: Kind::Npm("5.1.0") },
+    Requirement { name: "socket.io", kind: Kind::Npm("4.8.1") },
+    Requirement { name: "socket.io-client", kind: Kind::Npm("4.8.1") },
     modules("django", &["python3-django", "python3-gunicorn"], &["django", "gunicorn"]),
     modules("pykcs11", &["python3-pykcs11"], &["PyKCS11"]),
     modules("python-grpc", &["python3-grpcio"], &["grpc"]),

@@ -26,6 +26,8 @@ pub struct AccessRules {
     pub addresses: Option<AddressFilter>,
     pub password_file: Option<PathBuf>,
     pub service: Option<AuthService>,
+    /// The networks that skip the password and the service.
+    pub exempt: Vec<Network>,
 }
 
 /// The `allow` and `deny` lists, combined.
@@ -34,6 +36,8 @@ pub struct AddressFilter {
     /// Each network, and whether it is allowed. The first match decides.
     networks: Vec<(Network, bool)>,
     allows_others: bool,
+    pub allow_file: Option<PathBuf>,
+    pub deny_file: Option<PathBuf>,
 }
 
 /// The name that a password prompt shows (RFC 7617, section 2).
@@ -52,8 +56,11 @@ pub struct InvalidAccessSetting(String);
 
 impl AccessRules {
     pub(super) fn from_settings(settings: &SiteSettings) -> Self {
+        let has_login = settings.basic_auth.is_some() || settings.forward_auth.is_some();
+        let exempt = settings.auth_exempt.iter().flatten().filter(|_| has_login);
         Self {
-            addresses: AddressFilter::new(settings.allow.as_deref(), settings.deny.as_deref()),
+            addresses: AddressFilter::new(settings),
+            exempt: exempt.map(Network::canonical).collect(),
             password_file: settings.basic_auth.clone(),
             service: settings.forward_auth.clone(),
         }
@@ -62,7 +69,11 @@ impl AccessRules {
 
 impl AddressFilter {
     /// Returns `None` if the lists allow every address.
-    fn new(allow: Option<&[Network]>, deny: Option<&[Network]>) -> Option<Self> {
+    fn new(settings: &SiteSettings) -> Option<Self> {
+        let allow_file = settings.allow_file.clone();
+        let deny_file = settings.deny_file.clone();
+        let allow = settings.allow.as_deref().or(allow_file.as_ref().map(|_| &[][..]));
+        let deny = settings.deny.as_deref();
         let allowed = allow.unwrap_or_default().iter().map(|network| (network.canonical(), true));
         let denied = deny.unwrap_or_default().iter().map(|network| (network.canonical(), false));
         let mut networks: Vec<_> = denied.chain(allowed).collect();
@@ -74,14 +85,26 @@ impl AddressFilter {
             allow.is_none_or(|allow| allow.iter().any(|network| covers(&network.canonical())))
         };
         let is_open = networks.iter().all(|&(_, is_allowed)| is_allowed)
+            && deny_file.is_none()
             && allows_family([0u8; 4].into())
             && allows_family([0u8; 16].into());
-        (!is_open).then_some(Self { networks, allows_others: allow.is_none() })
+        (!is_open).then_some(Self {
+            networks,
+            allows_others: allow.is_none(),
+            allow_file,
+            deny_file,
+        })
     }
 
-    pub fn allows(&self, address: IpAddr) -> bool {
-        let most_specific = self.networks.iter().find(|(network, _)| network.contains(address));
-        most_specific.map_or(self.allows_others, |&(_, is_allowed)| is_allowed)
+    /// `allowed` and `denied` are the lengths of the longest prefixes that match in the two files.
+    #[inline]
+    pub fn allows(&self, address: IpAddr, mut allowed: Option<u8>, mut denied: Option<u8>) -> bool {
+        if let Some((network, is_allowed)) = self.networks.iter().find(|it| it.0.contains(address))
+        {
+            let longest = if *is_allowed { &mut allowed } else { &mut denied };
+            *longest = Some(network.prefix_length()).max(*longest);
+        }
+        allowed > denied || (denied.is_none() && self.allows_others)
     }
 }
 
@@ -183,7 +206,7 @@ mod tests {
             ("allow = []", &[], &["10.0.0.1", "::1"]),
         ] {
             let filter = filter(keys).unwrap();
-            let allows = |address: &&str| filter.allows(address.parse().unwrap());
+            let allows = |address: &&str| filter.allows(address.parse().unwrap(), None, None);
             assert!(allowed.iter().all(allows) && !denied.iter().any(allows), "{keys}");
         }
         for open in ["", "deny = []", "allow = ['0.0.0.0/0', '::/0']"] {
@@ -202,6 +225,14 @@ mod tests {
         let route = "[[route]]\nsite = 'a.example'\npath = '/a'";
         for (keys, expected) in [
             ("allow = ['all']", "is not a network"),
+            ("cors = { origins = ['*'], credentials = true }", "list the origins"),
+            ("cors = { origins = ['null'] }", "every website"),
+            ("cors = { origins = ['https://*.a.example'] }", "is not an origin"),
+            ("cors = { origins = ['https://a.example/app'] }", "is not an origin"),
+            ("cors = { origins = ['a.example'] }", "is not an origin"),
+            ("cors = { origins = ['*'], methods = ['GET, PUT'] }", "separately"),
+            ("access-log = '/log/$host'", "variables"),
+            ("intercept-errors = [200]", "400"),
             ("basic-auth = ''", "write \"off\""),
             ("basic-auth-realm = \"a\\nb\"", "control characters"),
             ("forward-auth = '/oauth2/auth'", "write it as"),

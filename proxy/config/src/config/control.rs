@@ -218,7 +218,7 @@ fn local_path(part: &Config) -> Option<&Path> {
         [site.cert.directory(), site.error_pages.as_deref(), site.acme.dns_program.as_deref()]
     });
     let routes = part.route_rules.iter().map(|rule| rule.error_pages.as_deref());
-    let files = part.other_files().map(PathBuf::as_path);
+    let files = part.other_files().map(PathBuf::as_path).chain(part.access_logs());
     destinations.chain(servers).chain(sites.chain(routes).flatten()).chain(files).next()
 }
 

@@ -7,9 +7,10 @@ pub(super) mod prelude {
 
     pub(in crate::config) use super::{http_settings, override_struct, site_struct};
     pub(in crate::config) use crate::config::{
-        AddedField, AuthService, Coding, CookieAttributes, CookiePath, CopiedHeader, Fallback,
-        HostTemplate, Hsts, MediaType, Network, Plain, Rate, RateLimit, Realm, RemovedField,
-        Template, UpgradeProtocol, access, rate_limit, site, static_files, units,
+        AddedField, AuthService, Coding, CookieAttributes, CookiePath, CopiedHeader, Cors,
+        ErrorStatus, Fallback, HostTemplate, Hsts, LogTarget, MediaType, Network, Plain, Rate,
+        RateLimit, Realm, RemovedField, Template, UpgradeProtocol, access, cors, rate_limit, site,
+        static_files, units,
     };
 }
 
@@ -52,6 +53,7 @@ macro_rules! http_settings {
 
         /// The types of files, as "html svg: text/plain", besides inherited ones. The last entry
         /// for an extension applies. "*" stands for all others, and replaces the built-in types.
+        /// The entry "nginx" stands for nginx's stock table.
         #[serde(default)]
         media_types: [] Vec<MediaType> => [] Vec<MediaType>, extend;
 
@@ -71,6 +73,25 @@ macro_rules! http_settings {
         /// Networks whose clients get 403. The most specific network of `allow` and `deny` decides.
         #[serde(default, deserialize_with = "access::networks")]
         deny: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
+
+        /// A file with more networks for `allow`, one on each line.
+        allow_file: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
+
+        /// A file with more networks for `deny`, one on each line.
+        deny_file: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
+
+        /// Networks whose clients skip `basic-auth` and `forward-auth`, but not `allow` and `deny`.
+        #[serde(default, deserialize_with = "access::networks")]
+        auth_exempt: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
+
+        /// The pages of other origins that may read responses, or "off".
+        #[schemars(with = "Option<cors::CorsOrOff>")]
+        cors: [#[serde(default, deserialize_with = "cors::unless_off")]] Option<Box<Cors>>
+            => [#[serde(default, deserialize_with = "cors::override_or_off")]]
+                Option<Option<Box<Cors>>>, replace;
+
+        /// Where requests are logged: a file, "stdout", "stderr", "off", or "on" for `log.access`.
+        access_log: [#[serde(default)]] LogTarget => [] Option<LogTarget>, replace;
 
         /// An htpasswd file with the users who are admitted, or "off".
         basic_auth: [#[serde(default, deserialize_with = "access::unless_off")]] Option<PathBuf>
@@ -195,6 +216,10 @@ macro_rules! http_settings {
 
         /// Directory with pages like `502.html` for errors of this proxy.
         error_pages: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
+
+        /// Statuses for which the upstream's response is replaced by the page in `error-pages`.
+        intercept_errors: [#[serde(default)]] Vec<ErrorStatus>
+            => [] Option<Vec<ErrorStatus>>, replace;
 
         /// Protocols that clients may switch to besides WebSockets, like "tcp" or "SPDY/3.1".
         /// "*" stands for all that may be listed.

@@ -1,10 +1,14 @@
 //! IP networks in CIDR notation.
 
+mod set;
+
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
+
+pub use set::NetworkSet;
 
 /// A network in CIDR notation (`10.0.0.0/8`, `2001:db8::/32`), or one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, JsonSchema)]

@@ -137,6 +137,10 @@ pub struct RouteRule {
     /// Whether to remove `path` from the upstream request.
     #[serde(default)]
     strip_prefix: bool,
+    /// Whether to undo `strip-prefix` or `rewrite` in the upstream's redirects within the site.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub restore_prefix: bool,
     /// The replacement for `path` in the upstream request.
     rewrite: Option<RoutePath>,
     /// The replacement for the whole path, with an optional query. It may contain `$uri` and the
@@ -196,7 +200,10 @@ impl RouteRule {
 
     /// Whether the route replaces the site's `allow` and `deny`.
     pub(super) fn sets_addresses(&self) -> bool {
-        self.allow.is_some() || self.deny.is_some()
+        self.allow.is_some()
+            || self.deny.is_some()
+            || self.allow_file.is_some()
+            || self.deny_file.is_some()
     }
 
     /// Returns `suffix` or `pattern` as a regular expression.
@@ -231,6 +238,8 @@ impl RouteRule {
         if self.sets_addresses() {
             settings.allow = None;
             settings.deny = None;
+            settings.allow_file = None;
+            settings.deny_file = None;
         }
         let replaced = headers::names(&self.add_headers, &self.remove_headers);
         let changed = replaced.clone().chain(headers::names(&self.append_headers, &[]));
@@ -276,6 +285,18 @@ impl RouteRule {
         Some(format!("{}: * and $ match only themselves; {advice}", self.name()))
     }
 
+    /// Returns a warning if the route has its own `cors`, but its conditions exclude preflights.
+    pub(super) fn preflight_warning(&self) -> Option<String> {
+        let is_options = |it: &MethodCondition| it.matches(&http::Method::OPTIONS);
+        let has_options = match self.methods.iter().find(|it| is_options(it)) {
+            Some(condition) => !condition.is_negated,
+            None => self.methods.iter().all(|it| it.is_negated),
+        };
+        (matches!(self.cors, Some(Some(_))) && !has_options).then(|| {
+            format!("{}: its `cors` gets no preflights: allow OPTIONS in `methods`", self.name())
+        })
+    }
+
     /// Returns the name of the route in messages.
     #[doc(hidden)]
     pub fn name(&self) -> String {
@@ -300,6 +321,10 @@ impl RouteRule {
         } else if self.strip_prefix && self.rewrite.is_some() {
             "strip-prefix and rewrite are mutually exclusive; rewrite = \"/\" also strips the \
              prefix"
+        } else if self.restore_prefix
+            && (self.rewrite().is_none() || is_exact || self.path() == "/")
+        {
+            "restore-prefix needs a prefix like path = \"/api\", with strip-prefix or rewrite"
         } else if self.pattern.is_some() && !self.suffix.is_empty() {
             "suffix and pattern are mutually exclusive"
         } else if self.suffix.iter().any(String::is_empty) {

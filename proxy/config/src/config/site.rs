@@ -106,14 +106,47 @@ pub struct Restrictions {
 pub struct Handling {
     destination: (Destination, Option<Template>),
     files: (Vec<String>, Vec<Template>, Option<Fallback>, bool),
+    request: RequestRules,
+    /// The authentication service, and the headers that the upstream gets from it.
+    identity: Option<(AuthService, Vec<CopiedHeader>)>,
+}
+
+/// The part of a [`Handling`] that is independent of the destination.
+#[derive(PartialEq)]
+struct RequestRules {
     plain: Plain,
     added_headers: [Vec<AddedField>; 2],
     removed_headers: Vec<RemovedField>,
-    copied_headers: Vec<CopiedHeader>,
     host_header: Option<HostTemplate>,
     upgrades: Vec<UpgradeProtocol>,
     rewrite_destination: bool,
     forward_body: bool,
+}
+
+impl Handling {
+    /// Whether both send a request to the same place in the same form. Files count as their
+    /// fallback upstream, because the proxy reads a file's path in only one way.
+    pub fn is_like(&self, other: &Self) -> bool {
+        let is_same = self.destination == other.destination && self.files == other.files;
+        let falls_back = |from: &Self, to: &Self| from.fallback() == Some(&to.destination.0);
+        self.request == other.request
+            && (is_same || falls_back(self, other) || falls_back(other, self))
+    }
+
+    /// Whether requests are answered with files, and never forwarded.
+    pub fn has_only_files(&self) -> bool {
+        matches!(self.destination.0, Destination::Files(_)) && self.fallback().is_none()
+    }
+
+    /// Whether both have an authentication service, and would describe the user differently.
+    pub fn has_other_identity(&self, other: &Self) -> bool {
+        let both = self.identity.as_ref().zip(other.identity.as_ref());
+        both.is_some_and(|(one, other)| one != other && !(one.1.is_empty() && other.1.is_empty()))
+    }
+
+    fn fallback(&self) -> Option<&Destination> {
+        self.files.2.as_ref()?.upstream()
+    }
 }
 
 /// A site parsed from only the required keys, so that serde fills in the defaults.
@@ -166,14 +199,19 @@ impl SiteSettings {
         Handling {
             destination: (self.to.clone(), self.body.clone()),
             files: (index.clone(), try_files.clone(), fallback.clone(), *dotfiles),
-            plain: self.plain,
-            added_headers: [self.add_request_headers.clone(), self.append_request_headers.clone()],
-            removed_headers: self.remove_request_headers.clone(),
-            copied_headers: self.forward_auth_headers.clone(),
-            host_header: self.host_header.clone(),
-            upgrades: self.upgrades.clone(),
-            rewrite_destination: self.rewrite_destination,
-            forward_body: self.forward_body,
+            identity: self.forward_auth.clone().map(|it| (it, self.forward_auth_headers.clone())),
+            request: RequestRules {
+                plain: self.plain,
+                added_headers: [
+                    self.add_request_headers.clone(),
+                    self.append_request_headers.clone(),
+                ],
+                removed_headers: self.remove_request_headers.clone(),
+                host_header: self.host_header.clone(),
+                upgrades: self.upgrades.clone(),
+                rewrite_destination: self.rewrite_destination,
+                forward_body: self.forward_body,
+            },
         }
     }
 

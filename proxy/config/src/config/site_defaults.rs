@@ -68,7 +68,7 @@ impl Defaults {
     pub(super) fn access_keys(&self) -> Vec<&'static str> {
         let has_headers = self.forward_auth_headers.as_ref().is_some_and(|list| !list.is_empty());
         let keys = [
-            ("allow", self.allow.is_some()),
+            ("allow", self.allow.is_some() || self.allow_file.is_some()),
             ("basic-auth", matches!(self.basic_auth, Some(Some(_)))),
             ("basic-auth-realm", self.basic_auth_realm.is_some()),
             ("forward-auth", matches!(self.forward_auth, Some(Some(_)))),
@@ -99,9 +99,14 @@ impl Defaults {
                 &headers::names(&site.add_request_headers, &site.remove_request_headers)
                     .chain(headers::names(&site.append_request_headers, &[])),
             );
-            if site.allow.is_some() || site.deny.is_some() {
+            if ["allow", "deny", "allow-file", "deny-file"]
+                .iter()
+                .any(|key| keys.contains_key(*key))
+            {
                 defaults.allow = None;
                 defaults.deny = None;
+                defaults.allow_file = None;
+                defaults.deny_file = None;
             }
             if !site.takes_body() {
                 defaults.body = None;

@@ -93,6 +93,10 @@ pub struct StreamSettings {
     /// Networks whose clients are refused. The most specific network of `allow` and `deny` decides.
     #[serde(default, deserialize_with = "access::networks")]
     pub deny: Option<Vec<Network>>,
+    /// A file with more networks for `allow`, one on each line.
+    pub allow_file: Option<PathBuf>,
+    /// A file with more networks for `deny`, one on each line.
+    pub deny_file: Option<PathBuf>,
 }
 
 /// A protocol that negotiates TLS before the handshake.
@@ -156,6 +160,8 @@ impl StreamSettings {
             client_names: self.client_names,
             allow: self.allow,
             deny: self.deny,
+            allow_file: self.allow_file,
+            deny_file: self.deny_file,
             stream: Some(Box::new(options)),
             ..SiteSettings::new(self.host, Vec::new(), self.to)
         }

@@ -20,7 +20,7 @@ use super::destination::{Destination, UpstreamName};
 use super::host_header::HostHeader;
 use super::upstream_url::{UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use super::violation::Violation;
-use super::{Config, units};
+use super::{Config, ErrorStatus, site, units};
 
 /// Maximum servers per upstream. Hash balancing scans all of them for each request.
 const MAX_SERVERS: usize = 256;
@@ -41,7 +41,8 @@ pub struct UpstreamSettings {
     /// The servers.
     #[schemars(length(min = 1, max = 256))]
     pub servers: Vec<UpstreamUrl>,
-    /// The servers' weights, in the same order. Each defaults to 1.
+    /// The servers' weights, in the same order. Each defaults to 1. A server with 0 gets only the
+    /// clients that have its `sticky-cookie`.
     #[serde(default)]
     pub weights: Vec<u32>,
     /// Those of `servers` that are used only while none of the others is up.
@@ -54,11 +55,18 @@ pub struct UpstreamSettings {
     #[serde(default)]
     #[schemars(with = "String")]
     pub hash_by: HashBy,
+    /// The percentage of its share of the active requests above which `balance = "hash"` skips a
+    /// server, like 125. Unlimited by default.
+    #[serde(default, deserialize_with = "hash_balance_factor")]
+    pub hash_balance_factor: Option<u32>,
     /// A cookie that routes a client to the same server as before. Disabled by default.
     pub sticky_cookie: Option<CookieName>,
     /// Maximum number of other servers for a request that may have been processed. 0: no failover.
     #[serde(default = "units::number::<2, usize>")]
     pub retries: usize,
+    /// Statuses after which a request that is safe to repeat is sent to another server.
+    #[serde(default)]
+    pub retry_statuses: Vec<ErrorStatus>,
     /// Consecutive failures that eject a server; 0 disables ejection.
     #[serde(default = "units::number::<5, u32>")]
     pub max_failures: u32,
@@ -79,6 +87,15 @@ pub struct UpstreamSettings {
         deserialize_with = "whole_number::<0, 10_000_000, _, _>"
     )]
     pub max_pending: usize,
+    /// How long a request waits for a server that has reached `max-connections`. Defaults to
+    /// `timeouts.upstream-connect`.
+    #[serde(default, deserialize_with = "site::timeout")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub queue_timeout: Option<Duration>,
+    /// How long an unused connection may be reused. Defaults to `timeouts.upstream-idle`.
+    #[serde(default, with = "units::optional_duration")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub idle_timeout: Option<Duration>,
     /// How long the addresses of a name are used before the name is looked up again.
     #[serde(with = "units::duration", default = "units::seconds::<10>")]
     #[schemars(with = "units::Duration")]
@@ -310,8 +327,17 @@ impl UpstreamSettings {
         if weights != 0 && weights != servers {
             return Some(format!("upstream {name} has {servers} servers and {weights} weights"));
         }
-        if self.weights.iter().any(|weight| !(1..=MAX_WEIGHT).contains(weight)) {
-            return Some(format!("upstream {name}: a weight is a number from 1 to {MAX_WEIGHT}"));
+        if self.weights.iter().max().is_some_and(|weight| !(1..=MAX_WEIGHT).contains(weight)) {
+            return Some(format!(
+                "upstream {name}: a weight is a number from 1 to {MAX_WEIGHT}, or 0 to drain a \
+                 server while another one remains"
+            ));
+        }
+        if self.hash_balance_factor.is_some() && self.balance != Balance::Hash {
+            return Some(format!("upstream {name}: hash-balance-factor needs balance = \"hash\""));
+        }
+        if !self.retry_statuses.is_empty() && self.retries == 0 {
+            return Some(format!("upstream {name}: retry-statuses needs `retries` above 0"));
         }
         if let Some(url) = self.backup.iter().find(|url| !self.servers.contains(url)) {
             return Some(format!("upstream {name}: list the backup {url} in `servers` too"));
@@ -354,6 +380,10 @@ impl UpstreamSettings {
         }
         None
     }
+}
+
+fn hash_balance_factor<'de, D: Deserializer<'de>>(source: D) -> Result<Option<u32>, D::Error> {
+    whole_number::<100, 100_000, _, _>(source).map(Some)
 }
 
 fn max_connections<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {

@@ -15,10 +15,12 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         warnings.extend(dropped_headers::warnings(config, site, &routes));
         for route in routes {
             warnings.extend(route.warning());
+            warnings.extend(route.preflight_warning());
             let serves_https = site.has_tls() && route.scheme != Some(Scheme::Http);
             warnings.extend(site_warnings(&route.apply(site), serves_https));
         }
     }
+    warnings.extend(config.log.warnings());
     warnings.extend(access::ineffective_defaults(config));
     warnings.extend(stream::postgres::warnings(config));
     warnings.extend(super::upstream::warnings(config));

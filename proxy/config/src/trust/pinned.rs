@@ -93,7 +93,8 @@ pub fn verify_purpose(
 }
 
 /// Verifies that an accepted certificate is for this name: by its alternative names, or by its
-/// common name if it has none, as OpenSSL does.
+/// common name if it has none, as OpenSSL does. One that names no host, like an appliance's
+/// `CN=Default Device Certificate`, is identified by its pin alone.
 ///
 /// # Errors
 ///
@@ -121,7 +122,14 @@ pub fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> R
             }
             _ => false,
         };
-    if common_names(certificate).iter().any(matches_name) { Ok(()) } else { Err(name_mismatch()) }
+    let is_host = |common: &String| ServerName::try_from(common.trim_start_matches("*.")).is_ok();
+    let is_readable = parse(certificate).is_ok_and(|it| it.subject_alternative_name().is_ok());
+    let names = common_names(certificate);
+    if names.iter().any(matches_name) || (is_readable && !names.iter().any(is_host)) {
+        Ok(())
+    } else {
+        Err(name_mismatch())
+    }
 }
 
 /// Verifies a TLS 1.2 handshake signature. Unlike rustls, supports version 1 certificates.

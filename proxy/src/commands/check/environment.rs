@@ -180,7 +180,7 @@ fn input_files(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
     let upstreams = config.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
     sites
         .chain(hsm.into_iter().flatten().chain(upstreams).cloned())
-        .chain(config.password_files().cloned())
+        .chain(config.password_files().chain(config.network_files()).cloned())
         .chain([file.to_owned()])
         .collect()
 }
@@ -237,9 +237,8 @@ pub(super) fn loose_permissions(config: &Config, file: &Path) -> Vec<String> {
             ));
         }
     }
-    if let Some(log) = config.log.access.as_deref().filter(|path| !is_stream(path))
-        && let Some(mode) = mode(log).filter(|mode| mode & 0o004 != 0)
-    {
+    for log in config.access_logs().into_iter().filter(|path| !is_stream(path)) {
+        let Some(mode) = mode(log).filter(|mode| mode & 0o004 != 0) else { continue };
         warnings.push(format!(
             "the access log {} is world-readable (mode {mode:04o}): it reveals clients and \
              their requests; chmod o-r it",

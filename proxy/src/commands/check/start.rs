@@ -45,14 +45,13 @@ pub(super) fn load_errors(config: &Config, keys: &EngineKeys) -> Vec<String> {
 /// Adds the other errors that prevent the proxy from starting, and returns warnings.
 pub(super) fn check(config: &Config, file: &Path, errors: &mut Vec<String>) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let (Some(path), Err(source)) = (&config.log.access, access_log::zone(&config.log)) {
-        errors.push(StartError::AccessLog { path: path.clone(), source }.to_string());
+    let logs = config.access_logs();
+    if let (Some(&path), Err(source)) = (logs.first(), access_log::zone(&config.log)) {
+        errors.push(StartError::AccessLog { path: path.to_owned(), source }.to_string());
     }
-    let log = config.log.access.as_deref().filter(|path| !access_log::is_stream(path));
+    let logs = logs.into_iter().filter(|path| !access_log::is_stream(path));
     let pid_file = config.proxy.pid_file.as_deref();
-    for (path, is_log) in
-        log.map(|path| (path, true)).into_iter().chain(pid_file.map(|path| (path, false)))
-    {
+    for (path, is_log) in logs.map(|path| (path, true)).chain(pid_file.map(|path| (path, false))) {
         let Err(source) = file_io::call(path, writable) else { continue };
         let is_created_later =
             source.kind() == io::ErrorKind::NotFound && is_created_by_systemd(path);

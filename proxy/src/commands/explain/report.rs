@@ -8,7 +8,8 @@ use http::uri::PathAndQuery;
 use http::{Method, Response};
 
 use crate::config::{
-    ClientAuth, Destination, Fallback, Limits, Places, Redirect, RouteRule, SiteSettings,
+    Balance, ClientAuth, Config, Destination, Fallback, Limits, LogTarget, Places, Redirect,
+    RouteRule, SiteSettings, UpstreamSettings,
 };
 use crate::files::Located;
 use crate::http::headers::{self, RequestHead};
@@ -52,7 +53,7 @@ impl<'a> Report<'a> {
         resolution: Result<Resolution<'_>, ForwardError>,
         is_plain: bool,
         head: RequestHead,
-        limits: &Limits,
+        config: &Config,
     ) -> String {
         if self.settings.client_auth == Some(ClientAuth::Require) && !is_plain {
             self.add("check", "client-auth of the site: the handshake needs a certificate");
@@ -77,11 +78,27 @@ impl<'a> Report<'a> {
         }
         let answer = match resolution {
             Ok(resolution) => {
-                self.add_limits(&resolution, &head, limits);
+                self.add_limits(&resolution, &head, &config.limits);
+                let preflight = resolution.preflight(&head);
                 for check in resolution.access_checks(&head.uri) {
-                    self.add_access(&check, &head).await;
+                    self.add_addresses(&check);
+                    if preflight.is_none() {
+                        self.add_logins(&check, &head).await;
+                    }
                 }
-                self.add_destination(&resolution, head)
+                self.add_log(resolution.access_log(), config);
+                if let Some(cors) = &resolution.response_policy().cors {
+                    let verdict = match cors.allows(&head.headers) {
+                        true => "the origin may read the response",
+                        false => "the request has no listed origin",
+                    };
+                    self.add("cors", verdict);
+                }
+                match preflight.map(|cors| cors.answer_preflight(&head.headers)) {
+                    Some(Ok(response)) => format!("{}: a preflight", response.status()),
+                    Some(Err(error)) => format!("{}: {error}", error.status()),
+                    None => self.add_destination(&resolution, head, config),
+                }
             }
             Err(error) => {
                 self.add_ambiguity(&error);
@@ -104,6 +121,7 @@ impl<'a> Report<'a> {
     fn add_other_path(&mut self, other: &OtherPath<'_>) {
         let (path, remark) = match &other.kind {
             PathKind::Reading => ("another reading", ""),
+            PathKind::Rival(_) => ("another reading", ", with its access control"),
             PathKind::Rerouted(uri) => (uri.path(), ", rerouted"),
             PathKind::Protected(uri) => (uri.path(), ", only for its checks"),
             PathKind::File { uri, .. } => (uri.path(), ", the file's own URL"),
@@ -149,14 +167,52 @@ impl<'a> Report<'a> {
         }
     }
 
-    async fn add_access(&mut self, check: &AccessCheck<'_>, head: &RequestHead) {
+    fn add_log(&mut self, target: &LogTarget, config: &Config) {
+        if *target == LogTarget::Off {
+            self.add("log", "off");
+        } else if let Some(path) = target.path().or(config.log.access.as_deref()) {
+            self.add("log", path.display());
+            self.add_list("log", "fields", config.log.fields.iter().map(|field| &field.name));
+        }
+    }
+
+    /// Adds a line for a setting, unless it has no value.
+    fn add_list(&mut self, label: &str, key: &str, values: impl IntoIterator<Item: Display>) {
+        let values: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
+        if !values.is_empty() {
+            self.add(label, format_args!("{key}: {}", values.join(", ")));
+        }
+    }
+
+    fn add_upstream(&mut self, upstream: &UpstreamSettings) {
+        if upstream.balance == Balance::Hash && upstream.hash_balance_factor.is_none() {
+            self.add("server", "hash: the same one while it is up");
+        }
+        self.add_list("server", "hash-balance-factor", upstream.hash_balance_factor);
+        let drained = upstream.servers.iter().zip(&upstream.weights).filter(|it| *it.1 == 0);
+        self.add_list("server", "drained", drained.map(|it| it.0));
+        for (key, time) in
+            [("queue-timeout", upstream.queue_timeout), ("idle-timeout", upstream.idle_timeout)]
+        {
+            self.add_list("server", key, time.map(|time| format!("{time:?}")));
+        }
+        self.add_list("then", "retry-statuses", &upstream.retry_statuses);
+    }
+
+    fn add_addresses(&mut self, check: &AccessCheck<'_>) {
+        if let Some(filter) = &check.access.addresses {
+            let is_allowed = filter.allows(self.info.connection.remote.ip());
+            let result = is_allowed.then_some("passed").ok_or(ForwardError::AddressDenied);
+            self.add_check(format_args!("allow and deny of {}", owner(check.route)), result);
+        }
+    }
+
+    async fn add_logins(&mut self, check: &AccessCheck<'_>, head: &RequestHead) {
         let owner = owner(check.route);
         let info = self.info;
         let address = info.connection.remote.ip();
-        if let Some(filter) = &check.access.addresses {
-            let result =
-                filter.allows(address).then_some("passed").ok_or(ForwardError::AddressDenied);
-            self.add_check(format_args!("allow and deny of {owner}"), result);
+        if check.access.exempts(address) {
+            return self.add("check", format_args!("auth-exempt of {owner}: no login is needed"));
         }
         if let Some(basic_auth) = &check.access.basic_auth {
             let user = basic_auth.check(&head.headers, address).await;
@@ -198,7 +254,12 @@ impl<'a> Report<'a> {
     }
 
     /// Adds the destination, and returns its answer.
-    fn add_destination(&mut self, resolution: &Resolution<'_>, head: RequestHead) -> String {
+    fn add_destination(
+        &mut self,
+        resolution: &Resolution<'_>,
+        head: RequestHead,
+        config: &Config,
+    ) -> String {
         let rule = self.rule(resolution.route());
         let settings = rule.map_or_else(|| self.settings.clone(), |rule| rule.apply(self.settings));
         let target = resolution.rewritten().or(head.uri.path_and_query());
@@ -213,6 +274,13 @@ impl<'a> Report<'a> {
                     _ => String::new(),
                 };
                 self.add("to", format_args!("upstream {name}, for {target}"));
+                if let Some(upstream) = config.upstreams.iter().find(|it| it.name.as_str() == name)
+                {
+                    self.add_upstream(upstream);
+                }
+                self.add_list("then", "intercept-errors", &settings.intercept_errors);
+                let restored = rule.filter(|rule| rule.restore_prefix).map(RouteRule::path);
+                self.add_list("then", "restore-prefix", restored);
                 "the upstream's response".to_owned()
             }
             Answer::File(server, located) => {

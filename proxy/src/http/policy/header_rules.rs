@@ -129,12 +129,25 @@ impl HeaderRules {
         let added = if self.added.is_empty() { &[][..] } else { &self.local().added };
         added.iter().filter_map(|(name, value)| match value {
             Value::Fixed(value) => Some((name, value)),
-            Value::Expanded(index) => Some((name, expanded.0.get(*index)?.as_ref()?)),
+            Value::Expanded(index) => Some((name, expanded.get(*index)?)),
         })
     }
 }
 
+impl ExpandedValues {
+    #[inline]
+    pub(super) fn get(&self, index: usize) -> Option<&HeaderValue> {
+        self.0.get(index)?.as_ref()
+    }
+}
+
 impl Templates {
+    /// Adds a template, and returns the index of its value.
+    pub(super) fn add(&mut self, template: Template) -> usize {
+        self.0.push((template, false));
+        self.0.len() - 1
+    }
+
     #[inline]
     pub(super) fn expand(&self, info: &RequestInfo<'_>, request: &Parts) -> ExpandedValues {
         if self.0.is_empty() {

@@ -54,6 +54,10 @@ pub(crate) struct Entry<'a> {
     pub(crate) trace: Option<TraceId>,
     /// The last upstream server that the request was sent to.
     pub(crate) upstream: Option<&'a UpstreamAttempt>,
+    /// `$request_id`, if a setting has used it.
+    pub(crate) request_id: Option<&'a str>,
+    /// The result of [`super::WorkerLog::fields`].
+    pub(crate) fields: &'a [u8],
     /// Whether query strings are logged.
     pub(crate) with_query: bool,
 }
@@ -102,6 +106,12 @@ impl<'a> Entry<'a> {
                 append!(line, ",\"upstream-status\":", status, ",\"upstream-head-seconds\":", head);
             }
             append!(line, ",\"upstream-seconds\":", attempt.total);
+        }
+        if let Some(id) = self.request_id {
+            append!(line, ",\"request-id\":\"", id, "\"");
+        }
+        if !self.fields.is_empty() {
+            line.extend_from_slice(self.fields);
         }
         append!(line, "}");
     }

@@ -36,6 +36,8 @@ fn entry<'a>(
         signed_by: Some("/run/hsm-engine/engine-0.sock"),
         trace: None,
         upstream: None,
+        request_id: None,
+        fields: &[],
         with_query: false,
     }
 }

@@ -246,8 +246,8 @@ impl MainThread {
             () = drain_on_worker_exit(&mut exited, &self.handle) => {}
         }
         let outcome = workers.join().and(restart);
-        let access_log = self.shared.generation.borrow().access_log.clone();
-        if let Some(access_log) = access_log {
+        let access_logs = self.shared.generation.borrow().access_logs();
+        for access_log in &access_logs {
             access_log.finish();
         }
         self.shared.exporters.finish();
@@ -378,9 +378,11 @@ async fn reopen_log(
 ) -> Infallible {
     loop {
         reopen.recv().await;
-        let access_log = generation.borrow().access_log.clone();
-        if let Some(access_log) = access_log {
+        let access_logs = generation.borrow().access_logs();
+        for access_log in &access_logs {
             access_log.reopen().await;
+        }
+        if !access_logs.is_empty() {
             tracing::info!("SIGUSR1: reopening the access log");
         }
     }

@@ -333,12 +333,12 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
 
 /// Describes an access log that the proxy can neither write nor create.
 fn access_log_error(config: &Config) -> Option<String> {
-    let path = config.log.access.as_deref().filter(|path| !access_log::is_stream(path))?;
+    let mut files = config.access_logs().into_iter().filter(|path| !access_log::is_stream(path));
     let check = |path: &Path| {
         let existing = path.parent().filter(|_| !path.exists()).unwrap_or(path);
         Ok(rustix::fs::access(Path::new(".").join(existing), rustix::fs::Access::WRITE_OK)?)
     };
-    let error = file_io::call(path, check).err()?;
+    let (path, error) = files.find_map(|path| Some((path, file_io::call(path, check).err()?)))?;
     Some(format!("reloaded, but the access log {} can't be written: {error}", path.display()))
 }
 

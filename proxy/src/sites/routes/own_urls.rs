@@ -18,7 +18,7 @@ use crate::script_name::is_script;
 use crate::sites::Upstream;
 
 /// All but the slash and the unreserved characters (RFC 3986, section 2.3).
-const ENCODED: &AsciiSet =
+pub(super) const ENCODED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A file that would answer a request for the route `origin`.

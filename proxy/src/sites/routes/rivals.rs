@@ -1,15 +1,19 @@
 //! Finds the *rivals* of a request's route: the other routes that the request matches as some
 //! upstream reads it. Their restrictions and limits must not be bypassed.
 
+use http::Uri;
+use percent_encoding::percent_encode;
+
 use super::conditions::Acceptance;
+use super::own_urls::ENCODED;
 use super::restricted::RestrictedRoutes;
-use super::{Lookup, PathAction, Reading, Selection};
-use crate::config::Restrictions;
+use super::{Lookup, OtherPath, PathAction, PathKind, Reading, Selection, is_same_route};
+use crate::config::{Handling, Restrictions};
 use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
 
 impl<'a> Lookup<'a, '_> {
-    /// Adds the limits of all rivals of the route `selected`, or returns the one that refuses.
+    /// Adds the checks of all rivals of the route `selected`, or returns the one that refuses.
     ///
     /// A path that `is_rerouted` needs this too, because the new URI hands it to the upstream. Like
     /// the rerouting route, it does not have the site's checks.
@@ -41,27 +45,99 @@ impl<'a> Lookup<'a, '_> {
                 if rival == selected || (is_rerouted && rival.is_none()) {
                     continue;
                 }
-                let restrictions = routes.restrictions(rival);
-                if restrictions.refuses {
+                if routes.restrictions(rival).refuses {
                     return Ok(Selection::new(routes.entry(rival), PathAction::Keep));
                 }
-                let is_enforced = |entry| {
-                    let enforced = routes.restrictions_of(entry);
-                    enforced == restrictions || enforced.refuses
-                };
-                if *restrictions != Restrictions::default()
-                    && !selection.enforced().any(is_enforced)
-                {
-                    let reason = "an upstream that ignores case, parameters or encoding could \
-                                  bypass the second route's access control";
-                    return Err(ForwardError::ambiguous(reason)
-                        .with_reading(normalized.path, selected)
-                        .with_reading(interpretation, rival));
-                }
-                selection.add_reading(routes.entry(rival));
+                self.add_rival(
+                    &mut selection,
+                    (selected, normalized.path),
+                    (rival, interpretation),
+                )?;
             }
         }
         Ok(selection)
+    }
+
+    /// Adds the limits and the access control of a rival. Each route comes with its reading.
+    ///
+    /// # Errors
+    ///
+    /// If it has further access control, and differs in more than that. Its request headers, for
+    /// example, may tell the upstream who the user is.
+    pub(super) fn add_rival(
+        &self,
+        selection: &mut Selection<'a>,
+        (selected, normalized): (Option<usize>, &[u8]),
+        (rival, path): (Option<usize>, &[u8]),
+    ) -> Result<(), ForwardError> {
+        let routes = self.routes;
+        let entry = routes.entry(rival);
+        let restrictions = routes.restrictions(rival);
+        let is_enforced = |entry| {
+            let enforced = routes.restrictions_of(entry);
+            enforced == restrictions || enforced.refuses
+        };
+        if *restrictions == Restrictions::default() || selection.enforced().any(is_enforced) {
+            selection.add_reading(entry);
+            return Ok(());
+        }
+        let has_other_identity = |other: &OtherPath<'_>| {
+            let both = routes.handling_of(other.entry).zip(routes.handling_of(entry));
+            both.is_some_and(|(one, other)| one.has_other_identity(other))
+        };
+        let is_alike = !matches!(selection.path, PathAction::Reroute(_))
+            && self.agree(selected, rival, path)
+            && !selection.others.iter().any(has_other_identity);
+        let uri = match restrictions.access.service {
+            _ if !is_alike => None,
+            Some(_) => self.literal_uri(rival, path),
+            None => Some(self.request.uri.clone()),
+        };
+        let Some(uri) = uri else {
+            let reason = "an upstream that ignores case, parameters or encoding could bypass the \
+                          second route's access control";
+            return Err(ForwardError::ambiguous(reason)
+                .with_reading(normalized, selected)
+                .with_reading(path, rival));
+        };
+        let is_known = |other: &OtherPath<'_>| {
+            is_same_route(other.entry, entry)
+                && matches!(&other.kind, PathKind::Rival(known) if *known == uri)
+        };
+        if !selection.others.iter().any(is_known) {
+            selection.others.push(OtherPath { entry, kind: PathKind::Rival(uri) });
+        }
+        Ok(())
+    }
+
+    /// Like [`super::Routes::agree`]. If `other` only serves files, `selected` must be the next
+    /// route for `path`: `/api/..;/a.js` must not reach the upstream through a route for `/api`.
+    pub(super) fn agree(&self, selected: Option<usize>, other: Option<usize>, path: &[u8]) -> bool {
+        let routes = self.routes;
+        let has_only_files =
+            |index| routes.handling_of(routes.entry(index)).is_some_and(Handling::has_only_files);
+        if !routes.agree(selected, other, path) {
+            return false;
+        }
+        if has_only_files(selected) || !has_only_files(other) {
+            return true;
+        }
+        let remains = |index| !has_only_files(Some(index)) && self.acceptance(index).is_accepted;
+        self.route_among(&Reading::new(path), remains) == selected
+    }
+
+    /// Returns a URI that spells `path` as `route` does, since the rules of an authentication
+    /// service for `/admin` may not cover `/Admin`.
+    fn literal_uri(&self, route: Option<usize>, path: &[u8]) -> Option<Uri> {
+        let own = self.routes.entry(route).map_or("/", |entry| &entry.route.path).as_bytes();
+        let parts = path.split_at_checked(own.len()).filter(|it| it.0.eq_ignore_ascii_case(own));
+        let (_, rest) = parts?;
+        let mut spellings =
+            [[own, rest].concat(), [own, &rest.to_ascii_lowercase()].concat()].into_iter();
+        let path = spellings
+            .find(|it| route.is_none_or(|index| self.routes.matches(index, &Reading::new(it))))?;
+        let query = self.request.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        format!("{}{query}", percent_encode(&path, ENCODED)).parse().ok()
     }
 
     /// Returns the rivals on an upstream that reads the path as `interpretation`. The request has

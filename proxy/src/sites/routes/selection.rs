@@ -37,6 +37,9 @@ pub(crate) enum PathKind {
     /// Some server could read the path as one of this route. It has no access control that the
     /// request does not pass anyway.
     Reading,
+    /// Like `Reading`, but the route's access control applies too. Its authentication service is
+    /// asked about this URI.
+    Rival(Uri),
     /// The route has rerouted this URI, and has no checks.
     Rerouted(Uri),
     /// The route would have won for this URI, but another one has taken the request.
@@ -81,7 +84,7 @@ impl OtherPath<'_> {
             PathKind::Protected(uri) | PathKind::File { uri, .. } | PathKind::Withheld(uri) => {
                 Some(uri)
             }
-            PathKind::Reading | PathKind::Rerouted(_) => None,
+            PathKind::Reading | PathKind::Rival(_) | PathKind::Rerouted(_) => None,
         }
     }
 }

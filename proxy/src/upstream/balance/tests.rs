@@ -43,7 +43,7 @@ fn counts(
     affinity: impl Fn(u64) -> Affinity,
     busy: &[u32],
 ) -> Vec<u32> {
-    let balancer = Balancer::new();
+    let balancer = Balancer::new(group.hash_balance_factor());
     let mut counts = vec![0; group.members.len()];
     for request in 0..requests {
         counts[choose(&balancer, group, affinity(request), &[], |index| busy[index]).unwrap()] += 1;
@@ -70,7 +70,7 @@ fn eject(group: &ServerGroup, index: usize) {
 async fn round_robin_respects_weights_and_interleaves_servers() {
     let group = group("balance = \"round-robin\"\nweights = [2, 1, 1]", 3);
     assert_eq!(counts(&group, 400, no_affinity, &[0; 3]), [200, 100, 100]);
-    let balancer = Balancer::new();
+    let balancer = Balancer::new(None);
     let order: Vec<_> = (0..4)
         .map(|_| choose(&balancer, &group, Affinity::default(), &[], |_| 0).unwrap())
         .collect();
@@ -100,7 +100,7 @@ async fn hashing_moves_only_the_requests_of_a_lost_server() {
     let group = group("balance = \"hash\"\nweights = [1, 1, 2]", 3);
     let spread = counts(&group, 10_000, hashed, &[0; 3]);
     assert!((2200..2800).contains(&spread[0]) && (4700..5300).contains(&spread[2]), "{spread:?}");
-    let balancer = Balancer::new();
+    let balancer = Balancer::new(None);
     let server_of = |request| choose(&balancer, &group, hashed(request), &[], |_| 0).unwrap();
     let before: Vec<_> = (0..1000).map(server_of).collect();
     eject(&group, 1);
@@ -111,8 +111,9 @@ async fn hashing_moves_only_the_requests_of_a_lost_server() {
 }
 
 #[tokio::test]
-async fn hashing_skips_an_overloaded_server() {
-    let group = group("balance = \"hash\"", 4);
+async fn hashing_skips_an_overloaded_server_only_on_request() {
+    let unbounded = group("balance = 'hash'", 4);
+    let group = group("balance = 'hash'\nhash-balance-factor = 125", 4);
     let same_hash = |_| Affinity { hash: Some(7), sticky_server: None };
     let index = counts(&group, 1, same_hash, &[0; 4]).iter().position(|&count| count == 1).unwrap();
     let mut busy = [10; 4];
@@ -120,6 +121,7 @@ async fn hashing_skips_an_overloaded_server() {
     assert_eq!(counts(&group, 5, same_hash, &busy)[index], 5);
     busy[index] = 100;
     assert_eq!(counts(&group, 5, same_hash, &busy)[index], 0);
+    assert_eq!(counts(&unbounded, 5, same_hash, &busy)[index], 5);
 }
 
 #[tokio::test]
@@ -135,7 +137,7 @@ async fn an_ejected_server_is_skipped_unless_all_are_ejected() {
         eject(&group, 2);
         assert_eq!(counts(&group, 300, hashed, &[0; 3]).iter().sum::<u32>(), 300, "{balance}");
         assert_eq!(counts(&group, 3, sticky, &[0; 3])[0], 3, "{balance}");
-        let balancer = Balancer::new();
+        let balancer = Balancer::new(None);
         assert_eq!(
             choose(&balancer, &group, Affinity::default(), &[2, 0], |_| 0),
             Some(1),
@@ -153,7 +155,7 @@ async fn an_ejected_server_is_skipped_unless_all_are_ejected() {
 async fn a_down_server_is_skipped_even_if_all_are_down() {
     for servers in 1..=3 {
         let group = group("", servers);
-        let balancer = Balancer::new();
+        let balancer = Balancer::new(None);
         for index in 0..servers {
             assert!(choose(&balancer, &group, Affinity::default(), &[], |_| 0).is_some());
             endpoint(&group, index).health.mark_down();

@@ -101,11 +101,12 @@ impl Pool {
             Ok(connect_lock) => connect_lock,
             Err(_) => {
                 let _waiting = self.register_waiter()?;
-                let connect_lock = timeout(settings.connect, connect_lock.lock()).await;
+                let limit = self.queue_timeout(settings);
+                let connect_lock = timeout(limit, connect_lock.lock()).await;
                 connect_lock.map_err(|_| match self.opening.get() {
+                    1.. if limit >= settings.connect => ForwardError::ConnectTimeout(limit),
                     // The lock's holder waits at the limit, which is not the server's fault.
-                    0 => ForwardError::ConnectionLimit(settings.connect),
-                    _ => ForwardError::ConnectTimeout(settings.connect),
+                    _ => ForwardError::ConnectionLimit(limit),
                 })?
             }
         };
@@ -113,6 +114,10 @@ impl Pool {
             Some(connection) => Ok(connection),
             None => self.obtain(settings, client, Need::Any(demand)).await,
         }
+    }
+
+    fn queue_timeout(&self, settings: &Settings) -> Duration {
+        self.server.options.queue_timeout.unwrap_or(settings.connect)
     }
 
     fn connect_lock(&self, client: &Rc<ClientConnection>) -> Rc<Mutex<()>> {
@@ -168,8 +173,8 @@ impl Pool {
                     biased;
                     Ok(connection) = &mut ticket.connection => return Ok(connection),
                     Ok(permit) = Arc::clone(&self.permits).acquire_owned() => permit,
-                    () = sleep(settings.connect) => {
-                        return Err(ForwardError::ConnectionLimit(settings.connect));
+                    () = sleep(self.queue_timeout(settings)) => {
+                        return Err(ForwardError::ConnectionLimit(self.queue_timeout(settings)));
                     }
                     never = self.recheck(), if self.speaks_http2.get() => match never {},
                 }

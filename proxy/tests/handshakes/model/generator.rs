@@ -1,6 +1,6 @@
 //! Seeded generation of sites and requests.
 
-use super::rules::{ACCESS, CONDITIONS, LIMITS};
+use super::rules::{ACCESS, ADDRESSES, CONDITIONS, LIMITS};
 use super::site::{Request, Site, Table};
 
 const SITES: &[&str] = &[
@@ -31,7 +31,7 @@ const PREFIXES: &[&str] = &[
     "path = '/en' | strip-prefix = true",
     "path = '/en' | strip-prefix = true | to = 'files:DIR/www/admin'",
     "path = '/en' | rewrite = '/admin'",
-    "path = '/app' | strip-prefix = true",
+    "path = '/app' | strip-prefix = true | restore-prefix = true",
     "path = '/app' | rewrite-uri = '/index.php'",
     "path = '/app' | rewrite-uri = '/admin/s.txt' | reroute = true",
 ];
@@ -81,6 +81,9 @@ const RESTRICTIONS: &[&str] = &[
     "allow = ['10.0.0.0/8']",
     "deny = ['192.0.2.0/24']",
     "allow = ['10.0.0.0/8'] | deny = ['10.9.0.0/16']",
+    "allow-file = 'DIR/office' | deny = ['10.9.0.0/16']",
+    "deny-file = 'DIR/guests'",
+    "allow = ['10.0.0.0/8'] | deny-file = 'DIR/guests'",
     "basic-auth = 'DIR/ann'",
     "basic-auth = 'DIR/bob'",
     "forward-auth = 'http://ONE/service'",
@@ -110,6 +113,15 @@ const SETTINGS: &[&str] = &[
     "add-request-headers = ['X-Added: 1']",
 ];
 
+const EXEMPTIONS: &[&str] =
+    &["auth-exempt = ['10.0.0.0/8']", "auth-exempt = ['10.9.0.0/16']", "auth-exempt = []"];
+
+const CORS: &[&str] = &[
+    "cors = { origins = ['https://a.example'], credentials = true }",
+    "cors = { origins = ['https://a.example', 'https://b.example'] }",
+    "cors = 'off'",
+];
+
 const RESPONSE_HEADERS: &[&str] = &[
     "add-headers = ['on-success X-Success: 1', 'Cache-Control: max-age=60']",
     "add-headers = ['CDN-Cache-Control: max-age=60', 'Cache-Control: max-age=0, s-maxage=60']",
@@ -123,6 +135,8 @@ const NEUTRAL: &[&str] = &[
     "forward-auth-headers = ['Remote-User']",
     "basic-auth-realm = 'Staff'",
     "remove-headers = ['Server'] | hsts = 'max-age=1'",
+    "access-log = 'off' | intercept-errors = [401, 404]",
+    "access-log = 'DIR/log'",
     "host-header = 'internal.example'",
     "buffer-requests = true | buffer-responses = true",
     "compress = ['gzip'] | compress-min-size = '1B' | precompressed = false",
@@ -204,6 +218,8 @@ impl Generator {
         self.maybe(table, 10, RESTRICTIONS);
         self.maybe(table, 35, SETTINGS);
         self.maybe(table, 25, RESPONSE_HEADERS);
+        self.maybe(table, 12, EXEMPTIONS);
+        self.maybe(table, 20, CORS);
         self.maybe(table, 10, NEUTRAL);
     }
 
@@ -212,8 +228,8 @@ impl Generator {
         let mut restriction = Table::default();
         restriction.set(self.pick(RESTRICTIONS));
         let mut keys: Vec<_> = restriction.0.iter().map(|(key, _)| *key).collect();
-        if restriction.has(&["allow", "deny"]) {
-            keys = vec!["allow", "deny"];
+        if restriction.has(&ADDRESSES) {
+            keys = ADDRESSES.to_vec();
         }
         let mut stricter = site.clone();
         let index = self.below(site.routes.len() + 1);
@@ -245,7 +261,8 @@ impl Generator {
         }
         Request {
             scheme: if self.below(8) == 0 { "http" } else { "https" },
-            method: if self.below(8) == 0 { "POST" } else { "GET" },
+            method: if self.below(5) == 0 { self.pick(&["POST", "OPTIONS"]) } else { "GET" },
+            origin: self.pick(&["https://a.example", "https://a.example", "https://b.example"]),
             path,
             query: self.pick(&["", "", "", "?q=1", "?q=2", "?q=2&q=1"]),
             client: self.pick(&["10.0.0.1", "10.0.0.1", "10.9.0.1", "192.0.2.1"]),

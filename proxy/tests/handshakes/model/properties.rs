@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use http::HeaderMap;
 
 use super::answer::Answer;
-use super::rules::Model;
+use super::rules::{Model, normalized};
 use super::site::Table;
 
 /// The name of a property that does not hold.
@@ -27,7 +27,11 @@ pub(super) fn answer(model: &Model<'_>, answer: &Answer) -> Verdict {
         return Ok(());
     }
     let refusals = model.refusals();
-    let is_excluded = |route: &&Table| model.refusal(route).is_some() || model.is_too_large(route);
+    let is_excluded = |route: &&Table| {
+        model.refusal(route).is_some()
+            || model.is_too_large(route)
+            || model.lacks_token(route, &normalized(&model.request.path))
+    };
     if answer.is_served() {
         require(refusals.is_empty(), "a refused request is served")?;
         require(!model.rivals.iter().any(is_excluded), "another spelling avoids a check")?;
@@ -39,6 +43,13 @@ pub(super) fn answer(model: &Model<'_>, answer: &Answer) -> Verdict {
             model.rivals.iter().chain(&model.near).any(|route| model.is_too_large(route))
         }
         Answer::ToTls if model.may_need_tls() => true,
+        Answer::Status(401 | 403)
+            if model.near.iter().any(|it| model.refusal(it).as_ref() == Some(answer)) =>
+        {
+            true
+        }
+        // A route that refuses another reading answers its preflights too.
+        Answer::Status(204) => model.is_ambiguous && model.request.method == "OPTIONS",
         _ => model.is_ambiguous && answer.is_refusal(),
     };
     require(is_expected || may_be_refused, "the answer is not the model's")
@@ -70,6 +81,12 @@ pub(super) fn headers(model: &Model<'_>, answer: &Answer, headers: &HeaderMap) -
         require(!allows_caching, "a denial or an error may be cached")?;
         require(!is_marked, "a denial or an error has an on-success header")?;
     }
+    let origin = headers.get("access-control-allow-origin");
+    let routes = model.routes.iter().map(|it| it.0).chain(model.near.iter().copied());
+    let mut listing = routes.map(|route| model.lists_origin(route));
+    let is_open = model.is_ambiguous || model.is_undecided || *answer == Answer::ToTls;
+    require(is_open || listing.any(|it| it == origin.is_some()), "cors is not the route's")?;
+    require(origin.is_none_or(|it| it == model.request.origin), "cors names another origin")?;
     let marks = |it: &Table| it.get("add-headers").is_some_and(|all| all.contains("X-Success"));
     let is_expected = marks(model.responder) || marks(&model.site.keys);
     let is_decided = answer.is_served() && !model.is_undecided;

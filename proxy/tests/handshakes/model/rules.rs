@@ -8,9 +8,11 @@ use std::ptr;
 use regex::Regex;
 
 use super::answer::Answer;
-use super::site::{FILES, Request, Site, Table, items, service_admits, unquoted};
+use super::site::{FILES, NETWORK_FILES, Request, Site, Table, items, service_admits, unquoted};
 
-pub(super) const ACCESS: [&str; 4] = ["allow", "deny", "basic-auth", "forward-auth"];
+pub(super) const ADDRESSES: [&str; 4] = ["allow", "deny", "allow-file", "deny-file"];
+pub(super) const ACCESS: [&str; 7] =
+    ["allow", "deny", "allow-file", "deny-file", "basic-auth", "forward-auth", "auth-exempt"];
 pub(super) const LIMITS: &[&str] = &["rate-limits", "max-requests", "body-bytes"];
 pub(super) const CONDITIONS: &[&str] = &[
     "methods",
@@ -52,6 +54,10 @@ impl<'a> Model<'a> {
     pub(super) fn new(site: &'a Site, request: &'a Request) -> Self {
         let mut model = Self::new_empty(site, request);
         model.answer = model.resolve(&request.path, &[]);
+        if model.is_preflight() {
+            model.answer =
+                Answer::Status(if model.lists_origin(model.responder) { 204 } else { 403 });
+        }
         let asks = model.routes.iter().any(|it| model.is_on(it.0, "forward-auth"));
         model.is_ambiguous |=
             asks && ["/.", "//", "%2e"].iter().any(|it| request.path.contains(it));
@@ -268,8 +274,11 @@ impl<'a> Model<'a> {
         };
         rivals.retain(|it| !self.diverts(it) && !is_exempt(it) && !self.site.is_listed());
         self.is_ambiguous |= near.iter().any(|it| {
-            let is_guarded = winner.has(&["reroute"]) && self.access(it) != [None; 4];
-            self.refuses(it) || is_guarded || !self.is_same_access(it, winner)
+            let is_guarded = winner.has(&["reroute"]) && self.access(it) != [None; 7];
+            // A service can't be asked about every spelling.
+            let is_enforced =
+                agree(it, winner) && !winner.has(REWRITING) && !self.is_on(it, "forward-auth");
+            self.refuses(it) || is_guarded || !(self.is_same_access(it, winner) || is_enforced)
         });
         // With a repeated parameter, a server could select any other route.
         let is_contested = |it: &Table| it.has(&["match-query"]) && self.matches(it, &path, true);
@@ -434,12 +443,13 @@ impl<'a> Model<'a> {
     pub(super) fn refusals(&self) -> Vec<Answer> {
         let mut refusals = Vec::new();
         for (route, path) in &self.routes {
-            let asks = self.is_on(route, "forward-auth");
-            let login = asks && !service_admits(path, self.request.has_token);
+            let login = self.lacks_token(route, path);
             refusals.extend(self.needs_tls(route).then_some(Answer::ToTls));
             refusals.extend(self.is_too_large(route).then_some(Answer::Status(413)));
             refusals.extend(self.denial(route).or(login.then_some(Answer::Login)));
-            refusals.extend(self.refuses(route).then_some(Answer::Status(410)));
+            refusals.extend(
+                (self.refuses(route) && !self.is_preflight()).then_some(Answer::Status(410)),
+            );
         }
         refusals
     }
@@ -451,16 +461,42 @@ impl<'a> Model<'a> {
 
     fn denial(&self, route: &Table) -> Option<Answer> {
         let [allow, deny] = ["allow", "deny"].map(|key| {
-            items(self.setting(route, key)?)
+            let file = self.setting(route, &format!("{key}-file")).unwrap_or_default();
+            let listed = NETWORK_FILES.iter().filter(|it| file.ends_with(it.0)).map(|it| it.1);
+            items(self.setting(route, key).unwrap_or_default())
+                .chain(listed)
                 .filter_map(|it| prefix_length(it, self.request.client))
                 .max()
         });
-        if allow <= deny && (deny.is_some() || self.is_on(route, "allow")) {
+        if allow <= deny
+            && (deny.is_some() || self.is_on(route, "allow") || self.is_on(route, "allow-file"))
+        {
             return Some(Answer::Status(403));
         }
         let file = self.setting(route, "basic-auth").filter(|file| *file != "off")?;
         let is_known = self.request.user.is_some_and(|it| it == "root" || file.ends_with(it));
-        (!is_known).then_some(Answer::Status(401))
+        (!is_known && self.needs_login(route)).then_some(Answer::Status(401))
+    }
+
+    fn needs_login(&self, route: &Table) -> bool {
+        let mut exempt = items(self.setting(route, "auth-exempt").unwrap_or_default());
+        !self.is_preflight() && exempt.all(|it| prefix_length(it, self.request.client).is_none())
+    }
+
+    /// Whether the route has a service that refuses the request for this path.
+    pub(super) fn lacks_token(&self, route: &Table, path: &str) -> bool {
+        self.is_on(route, "forward-auth")
+            && self.needs_login(route)
+            && !service_admits(path, self.request.has_token)
+    }
+
+    /// Whether the proxy answers the request as a preflight.
+    pub(super) fn is_preflight(&self) -> bool {
+        self.request.method == "OPTIONS" && self.is_on(self.responder, "cors")
+    }
+
+    pub(super) fn lists_origin(&self, route: &Table) -> bool {
+        self.setting(route, "cors").is_some_and(|cors| cors.contains(self.request.origin))
     }
 
     pub(super) fn is_too_large(&self, route: &Table) -> bool {
@@ -471,7 +507,7 @@ impl<'a> Model<'a> {
     pub(super) fn setting(&self, route: &Table, key: &str) -> Option<&'static str> {
         let is_replaced = match key {
             "fallback" | "try-files" => route.has(&["to"]),
-            "allow" | "deny" => route.has(&["allow", "deny"]),
+            _ if ADDRESSES.contains(&key) => route.has(&ADDRESSES),
             _ => false,
         };
         route.get(key).or_else(|| self.site.keys.get(key).filter(|_| !is_replaced))
@@ -498,13 +534,15 @@ impl<'a> Model<'a> {
         route.has(&["first", "reroute"]) && !self.refuses(route)
     }
 
-    fn access(&self, route: &Table) -> [Option<&'static str>; 4] {
-        ACCESS.map(|key| self.setting(route, key).filter(|_| self.is_on(route, key)))
+    fn access(&self, route: &Table) -> [Option<&'static str>; 7] {
+        let has_login = self.is_on(route, "basic-auth") || self.is_on(route, "forward-auth");
+        let applies = |key| self.is_on(route, key) && (key != "auth-exempt" || has_login);
+        ACCESS.map(|key| self.setting(route, key).filter(|_| applies(key)))
     }
 
     /// Whether a route refuses or has access control.
     fn is_guarded(&self, route: &Table) -> bool {
-        self.refuses(route) || self.access(route) != [None; 4] && !route.has(&["reroute"])
+        self.refuses(route) || self.access(route) != [None; 7] && !route.has(&["reroute"])
     }
 
     fn is_same_access(&self, one: &Table, other: &Table) -> bool {
@@ -514,14 +552,19 @@ impl<'a> Model<'a> {
     fn has_own_access(&self, route: &Table) -> bool {
         // In a site that refuses, inherited access control also counts as the route's own.
         let is_own = !self.is_same_access(route, &SITE) || self.refuses(&SITE);
-        is_own && self.access(route) != [None; 4] && !route.has(&["reroute"])
+        is_own && self.access(route) != [None; 7] && !route.has(&["reroute"])
     }
 }
 
-/// Whether two routes certainly treat a request alike, apart from limits and response headers.
+/// Whether two routes certainly treat a request alike, apart from checks and response headers.
 fn agree(one: &Table, other: &Table) -> bool {
-    let free = ["path", "match", "suffix", "pattern", "add-headers", "append-headers"];
-    let is_free = |key| free.contains(&key) || LIMITS.contains(&key) || CONDITIONS.contains(&key);
+    let free = ["path", "match", "suffix", "pattern", "add-headers", "append-headers", "cors"];
+    let is_free = |key| {
+        free.contains(&key)
+            || ACCESS.contains(&key)
+            || LIMITS.contains(&key)
+            || CONDITIONS.contains(&key)
+    };
     one.0.iter().chain(&other.0).all(|(key, _)| is_free(key) || one.get(key) == other.get(key))
 }
 

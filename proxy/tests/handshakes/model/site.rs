@@ -27,6 +27,10 @@ pub(super) const FILES: [&str; 15] = [
     "/other/admin/s.txt",
 ];
 
+/// The files for `allow-file` and `deny-file`, each with its network.
+pub(super) const NETWORK_FILES: [(&str, &str); 2] =
+    [("/office", "10.0.0.0/8"), ("/guests", "10.9.0.0/16")];
+
 /// The keys of a site or route, with their values in TOML.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Table(pub(super) Vec<(&'static str, &'static str)>);
@@ -123,6 +127,9 @@ impl Environment {
             let hash = "{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=";
             write(&format!("/{user}"), &format!("{user}:{hash}\nroot:{hash}\n"));
         }
+        for (name, network) in NETWORK_FILES {
+            write(name, network);
+        }
         write("/errors/404.html", "not found");
         let listeners = [1, 2].map(|host| SocketAddr::from(([127, 0, 0, host], 0)));
         Self { directory, certificate: "p256".to_owned(), listeners, upstreams }
@@ -147,6 +154,8 @@ impl Environment {
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) scheme: &'static str,
+    pub(super) origin: &'static str,
+    /// OPTIONS is a CORS preflight.
     pub(super) method: &'static str,
     pub(super) path: String,
     pub(super) query: &'static str,
@@ -165,6 +174,8 @@ impl Request {
         let Self { scheme, path, query, .. } = self;
         let mut request = http::Request::builder()
             .method(self.method)
+            .header("origin", self.origin)
+            .header("access-control-request-method", "PUT")
             .uri(format!("{scheme}://{HOST}{path}{query}"));
         if let Some(user) = self.user {
             let credentials = data_encoding::BASE64.encode(format!("{user}:secret").as_bytes());

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use hsm_e2e::wait;
 
-use crate::testbed::{self, Client, Testbed, read_page, read_toml};
+use crate::testbed::{self, Client, Request, Testbed, read_page, read_toml};
 use generator::{Generator, Vocabulary, scripted_requests};
 use pair::Pair;
 use rules::{Comparison, Rules};
@@ -114,6 +114,37 @@ fn imported_configurations_close_idle_websockets_like_nginx() {
             assert!(echoed.is_ok(), "{server} closed an idle WebSocket: {echoed:?}");
             assert_eq!(&received, b"tunnel ping");
         }
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn imported_hashes_keep_concurrent_requests_on_one_server_like_nginx() {
+    let configuration = "
+        upstream address { ip_hash; server {a}; server {b}; }
+        upstream header { hash $http_x_key; server {a}; server {b}; }
+        server {
+            listen {listen} ssl;
+            server_name localhost;
+            location /address { proxy_pass http://address; }
+            location /header { proxy_pass http://header; }
+        }";
+    let testbed = Testbed::start();
+    let pair = Pair::start(&testbed, &read_toml("differential/requests.toml"), configuration);
+    for path in ["/address", "/header"] {
+        let mut request = Request::new("GET", "localhost", path);
+        let headers = ["X-Key: 1", "X-Reply: 200 length 0 300", "X-Reply-Header: X-Server: {self}"];
+        request.headers = headers.map(str::to_owned).into();
+        let counts = pair.clients.each_ref().map(|first| {
+            let request = &request;
+            let servers = std::thread::scope(|scope| {
+                let clients = [(); 12].map(|()| testbed.client(first.address));
+                let calls = clients.map(|mut it| scope.spawn(move || it.send(request).unwrap()));
+                calls.map(|call| call.join().unwrap().header("x-server").unwrap().to_owned())
+            });
+            BTreeSet::from(servers).len()
+        });
+        assert_eq!(counts, [1, 1], "the servers of nginx and the proxy for {path}");
     }
 }
 

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod acme;
+mod applications;
 mod browser;
 mod certificate_directory;
 mod certificate_health;
@@ -37,6 +38,7 @@ mod secrets_search;
 mod settings;
 mod shortage;
 mod side_by_side;
+mod site_options;
 mod soak;
 mod status_page;
 mod stolen_proxy;

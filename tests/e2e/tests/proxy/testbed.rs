@@ -4,6 +4,7 @@ mod client;
 mod echo;
 mod message;
 mod observation;
+mod plain_proxy;
 mod random;
 
 use std::io::Write;
@@ -21,6 +22,7 @@ pub(crate) use client::{Client, Request, Version};
 pub(crate) use echo::{Echo, Role};
 pub(crate) use message::{Message, filler};
 pub(crate) use observation::{ABSENT, Observation, Pattern};
+pub(crate) use plain_proxy::PlainProxy;
 pub(crate) use random::Random;
 
 /// An htpasswd file: `ann` has the password `secret` (bcrypt), and `bob` has `pä:ss` (apr1).

@@ -16,8 +16,14 @@ const MAX_COMPARISONS: usize = 1_000_000;
 const MAX_WARNINGS: usize = 1_000;
 
 /// The keys of each kind of check.
-const CHECKS: [&str; 5] =
-    ["`allow` or `deny`", "`basic-auth`", "`forward-auth`", "`rate-limits`", "`plain`"];
+const CHECKS: [&str; 6] = [
+    "`allow` or `deny`",
+    "`basic-auth`",
+    "`forward-auth`",
+    "`rate-limits`",
+    "`plain`",
+    "`auth-exempt`",
+];
 
 /// The index of `rate-limits` in [`CHECKS`]. Unlike the others, it doesn't make a prefix skip
 /// patterns.
@@ -39,9 +45,9 @@ struct Route<'a> {
     /// Whether the route has checks that differ from the site's.
     has_own_checks: bool,
     /// For each of [`CHECKS`], whether the route has one that differs from the site's.
-    adds: [bool; 5],
+    adds: [bool; 6],
     /// For each of [`CHECKS`], whether the route serves requests without setting its keys.
-    lacks: [bool; 5],
+    lacks: [bool; 6],
 }
 
 /// Returns the warnings for a site and its routes. `defaults` is [`Config::default_access_keys`].
@@ -55,9 +61,19 @@ pub(in crate::config) fn warnings(
     let mut warnings = unprotected_routes(site, &routes);
     warnings.extend(ineffective_keys(site, &routes, defaults));
     warnings.extend(redirect_loop(site, &routes));
+    let has_login = |it: &SiteSettings| it.basic_auth.is_some() || it.forward_auth.is_some();
+    for Route { rule, settings, .. } in &routes {
+        if rule.auth_exempt.as_ref().is_some_and(|it| !it.is_empty()) && !has_login(settings) {
+            warnings.push(format!(
+                "{}: `auth-exempt` protects nothing without `basic-auth` or `forward-auth`",
+                rule.name()
+            ));
+        }
+    }
     // `deny = []` is how a site lifts the default on purpose.
     let has_deny = site.deny.as_ref().is_some_and(|networks| !networks.is_empty());
-    if has_deny && site.allow.is_none() && defaults.contains(&"allow") {
+    let has_allow = site.allow.is_some() || site.allow_file.is_some();
+    if (has_deny || site.deny_file.is_some()) && !has_allow && defaults.contains(&"allow") {
         warnings.push(format!(
             "site {}: its `deny` also replaces the `allow` of [site-defaults], so all other \
              clients are admitted: set `allow` in the site too",
@@ -174,6 +190,7 @@ impl<'a> Route<'a> {
             rule.forward_auth.is_none(),
             rule.rate_limits.is_none(),
             rule.plain.is_none(),
+            rule.auth_exempt.is_none() && !own.exempt.is_empty(),
         ];
         // A zone is meant for the routes that name it, as in nginx.
         let mut limits = settings.rate_limits.iter();
@@ -191,6 +208,8 @@ impl<'a> Route<'a> {
                 own.service.is_some() && own.service != inherited.service,
                 adds_limit && !diverts,
                 site.serves_plain() && !settings.serves_plain() && !diverts,
+                rule.auth_exempt.is_some()
+                    && site.auth_exempt.iter().flatten().any(|it| !own.exempt.contains(it)),
             ],
             lacks: unset.map(|is_unset| is_unset && !diverts),
             settings,

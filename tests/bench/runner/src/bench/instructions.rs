@@ -31,6 +31,9 @@ const TOLERANCE: f64 = 0.05;
 /// The path of the baseline in the repository.
 const BASELINE: &str = "loadtest/instructions.json";
 
+/// The operation that repeats the scenario `requests` with a `deny-file` of 100,000 networks.
+const NETWORKS: &str = "requests-networks";
+
 /// An operation, and the load that measures it.
 struct Operation<'a> {
     name: &'static str,
@@ -95,6 +98,7 @@ impl<'a> Operation<'a> {
     /// Whether the same proxy can serve both operations.
     fn has_settings_of(&self, other: &Self) -> bool {
         match (&self.load, &other.load) {
+            _ if [self.name, other.name].contains(&NETWORKS) => false,
             (Load::Traffic(a), Load::Traffic(b)) => {
                 a.is_browser() == b.is_browser() && a.is_plain() == b.is_plain()
             }
@@ -119,9 +123,13 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let valgrind = tools::valgrind()?;
     let traffic = BASIC_BROWSER.iter().chain(&REQUESTS).chain(&PLAIN);
     let traffic = traffic.map(|scenario| (scenario.name, Operation::traffic(scenario)));
-    let operations = select(OPERATIONS.into_iter().chain(traffic).collect(), &bench.scenario)?;
+    let traffic = traffic
+        .chain([(NETWORKS, Operation { name: NETWORKS, ..Operation::traffic(&REQUESTS[0]) })]);
+    let mut operations = select(OPERATIONS.into_iter().chain(traffic).collect(), &bench.scenario)?;
     let instruction_counts = count_all(&operations, programs, cores)?;
     if let Some(baseline) = &bench.baseline {
+        // Earlier releases have no `deny-file`.
+        operations.retain(|operation| operation.name != NETWORKS);
         let before = count_all(&operations, baseline, cores)?;
         print!("\n{}", table(&before, &instruction_counts));
         return Ok(());
@@ -167,6 +175,8 @@ fn count_all(
             Load::Traffic(scenario) => testbed.settings().for_traffic(scenario),
             _ => testbed.settings(),
         };
+        let list = (group[0].name == NETWORKS).then(|| deny_list(&settings)).transpose()?;
+        let settings = Settings { routes: list.as_deref().unwrap_or(settings.routes), ..settings };
         let mut instrumented = Instrumented::start(&settings, tools::valgrind()?)?;
         for operation in group {
             let per_operation = instrumented.measure(operation, cores)?;
@@ -177,6 +187,14 @@ fn count_all(
         }
     }
     Ok(instruction_counts)
+}
+
+/// Writes 100,000 networks around the client's address, and returns a table that denies them.
+fn deny_list(settings: &Settings<'_>) -> Result<String, Error> {
+    let path = settings.scratch.join("networks");
+    let network = |index: u32| format!("{}/24\n", std::net::Ipv4Addr::from((index << 15) + 256));
+    fs::write(&path, (0..100_000).map(network).collect::<String>()).map_err(Error::file(&path))?;
+    Ok(format!("[site-defaults]\ndeny-file = {path:?}\n"))
 }
 
 /// Starts a proxy, and returns its instructions per HTTP/1.1 request for each of `paths`.

@@ -103,7 +103,7 @@ impl fmt::Display for Request {
 
 /// Keeps one connection for each host and version.
 pub(crate) struct Client {
-    pub(super) address: SocketAddr,
+    pub(crate) address: SocketAddr,
     tls: Arc<ClientConfig>,
     has_tls: bool,
     http1: HashMap<String, Http1Stream>,
