@@ -15,3 +15,4 @@ pub(crate) mod pinned_tests;
 pub(crate) mod retained;
 pub(crate) mod selection;
 pub(crate) mod served;
+pub(crate) mod system_roots;

@@ -6,6 +6,7 @@
 
 mod body;
 mod cache;
+mod empty;
 mod exposed;
 mod lookup;
 mod media_type;
@@ -31,6 +32,7 @@ use tracing::warn;
 
 pub(crate) use body::{FileBody, FileStream};
 pub(crate) use cache::FileCache;
+pub(crate) use empty::RequiredRoots;
 pub(crate) use exposed::ExposedFiles;
 use lookup::{Directory, LookupError, Representation};
 use root::IoMode;

@@ -111,7 +111,7 @@ impl Kind {
             Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
             Self::Stale => "fix the new certificate before you restart or delete the previous key",
             Self::NoIntermediates => {
-                "install the leaf with its own intermediates; if it needs none, alone, and restart"
+                "install the leaf with exactly its own intermediates; if it has them, restart"
             }
             Self::NotStapled => "fetch a current response into the site's `ocsp` file",
             Self::ServerFailing => {

@@ -23,6 +23,7 @@ use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
 use crate::file_loader::LoadedFiles;
+use crate::files::RequiredRoots;
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
@@ -77,6 +78,7 @@ pub(crate) struct Generation {
     directories: Vec<SiteDirectory>,
     /// The CAs and certificates for the proxy's own connections, each with the name of its table.
     dependencies: Vec<(Box<str>, Dependency)>,
+    required_roots: RequiredRoots,
     /// The state of the certificates' keys, shared by all generations.
     pub(crate) known_keys: Arc<KnownKeys>,
     health: CurrentHealth,
@@ -149,6 +151,7 @@ impl Generation {
         let outgoing = self.dependencies.iter();
         let outgoing = outgoing.filter_map(|(table, it)| Some((&**table, it.problem(now)?)));
         let other = client_auth.chain(directories).chain(outgoing).chain(self.ocsp_problems(now));
+        let other = other.chain(self.required_roots.problems());
         let mut health = Health::new(self.all_certificates(), other, keys, now);
         if let Some(survey) = self.survey() {
             let in_cluster = self.directories().filter(|(_, directory)| directory.path().is_none());

@@ -105,7 +105,7 @@ impl Chain {
     /// Parses the content of the file at `path`.
     pub(crate) fn from_pem(pem: &[u8], path: &Path) -> Result<Self, ChainError> {
         let mut chain = Self::from_der(parse_pem(pem, path)?, path)?;
-        chain.defects.is_issuer_trusted = chain.defects.wrong_issuer.is_some()
+        chain.defects.is_issuer_trusted |= chain.defects.wrong_issuer.is_some()
             && parse(chain.leaf()).is_ok_and(|leaf| is_issued_by_own_root(&leaf, path));
         Ok(chain)
     }

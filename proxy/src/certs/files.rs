@@ -197,15 +197,24 @@ impl LoadedCertificate {
         Ok(loaded)
     }
 
-    /// Returns a copy whose unrelated CAs are judged by the chain of `previous`, if it has any.
+    /// Returns a copy whose chain is judged by that of `previous`, if it is ambiguous or shorter.
     pub(crate) fn with_trust_from(&self, previous: &Self) -> Option<Self> {
-        let has_worked =
-            previous.defects.wrong_issuer.is_none() || previous.defects.is_issuer_trusted;
-        let mut copy = (self.defects.is_ambiguous() && has_worked).then(|| self.clone())?;
+        let before = &previous.defects;
+        let has_worked = before.wrong_issuer.is_none() || before.is_issuer_trusted;
+        let is_ambiguous = self.defects.is_ambiguous();
+        let is_shorter = before.is_shortened
+            || self.certified_key.cert.len() < previous.certified_key.cert.len();
+        let needs_comparison = if is_ambiguous { has_worked } else { is_shorter };
+        let mut copy = (needs_comparison && !std::ptr::eq(self, previous)).then(|| self.clone())?;
         let [new, old] = [self, previous].map(|it| {
             Vec::from_iter(it.certified_key.cert.iter().filter_map(|der| parse(der).ok()))
         });
-        copy.defects.compare(&new, &old);
+        if is_ambiguous {
+            copy.defects.compare(&new, &old);
+        } else {
+            copy.defects.gap = Some(before.lost_by(&new, &old)?.into());
+            copy.defects.is_shortened = true;
+        }
         Some(copy)
     }
 

@@ -35,7 +35,7 @@ pub(crate) enum Problem {
     LeafNotFirst,
     /// The chain has another of the [`Defects`].
     BrokenChain(Arc<str>),
-    /// The file has lost the leaf's issuer, or has another CA. Clients may trust the issuer itself.
+    /// The file lacks an intermediate, or has another CA. Clients may trust the issuer itself.
     NoIntermediates(Arc<str>),
     /// The certificate for one of a directory's names is unusable. The text begins with that name.
     Lookup(Arc<str>),
@@ -67,6 +67,8 @@ pub(crate) enum Problem {
     /// A directory has lost the certificate of a name.
     Absent(Arc<str>),
     EmptyDirectory(Arc<str>),
+    /// The site's `files:` root has no entry.
+    EmptyRoot(Arc<str>),
     /// An OCSP response is configured or required, but not stapled.
     NotStapled(Arc<str>),
 }
@@ -96,6 +98,7 @@ impl Problem {
                 "install the file; after a deliberate removal, run `hsm-proxy reload`"
             }
             Self::EmptyDirectory(_) => "add a file HOST.pem, or remove the site",
+            Self::EmptyRoot(_) => "restore or mount its files; if it needs none, use `respond:404`",
             _ => finding.remedy,
         };
         Finding { remedy, ..finding }
@@ -124,6 +127,7 @@ impl Problem {
             | Self::UpperCaExpires(_)
             | Self::Absent(_)
             | Self::EmptyDirectory(_)
+            | Self::EmptyRoot(_)
             | Self::NotStapled(_)
             | Self::DependencyExpires(_) => 0,
         }
@@ -149,7 +153,9 @@ impl Problem {
             Self::NotStapled(_) => Kind::NotStapled,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
-            Self::File(_) | Self::Lookup(_) | Self::NoRevocationList => Kind::UnusableFile,
+            Self::File(_) | Self::Lookup(_) | Self::EmptyRoot(_) | Self::NoRevocationList => {
+                Kind::UnusableFile
+            }
             Self::KeyExpires(_) => Kind::KeyEnds,
             Self::ExpiresSoon(_) | Self::DependencyExpires(_) | Self::UpperCaExpires(_) => {
                 Kind::ExpiresSoon
@@ -184,6 +190,7 @@ impl fmt::Display for Problem {
             | Self::Lookup(reason)
             | Self::Absent(reason)
             | Self::EmptyDirectory(reason)
+            | Self::EmptyRoot(reason)
             | Self::NotStapled(reason)
             | Self::UpperCaExpires(reason)
             | Self::File(FileProblem { reason, .. })

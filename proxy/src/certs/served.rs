@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-use crate::certs::chain::{missing_intermediates, parse};
 use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
 use crate::certs::interim::InterimCertificate;
@@ -38,8 +37,6 @@ pub(crate) struct ServedCertificate {
     pub(crate) name_problems: Vec<Problem>,
     /// Set if this certificate is served instead of the one in the file.
     pub(crate) rejected: Option<RejectedReplacement>,
-    /// Set if the file has only the leaf, but an earlier version had intermediates.
-    pub(crate) lost_intermediates: Option<Arc<str>>,
 }
 
 /// A replacement certificate that is not served, and why.
@@ -93,7 +90,6 @@ impl SiteCertificates {
             let rejected = served.rejected.iter().map(|rejected| rejected.problem.clone());
             validity_problems
                 .chain(served.name_problems.iter().cloned())
-                .chain(served.lost_intermediates.clone().map(Problem::NoIntermediates))
                 .chain(rejected)
                 .collect::<Vec<_>>()
         };
@@ -175,25 +171,6 @@ impl SiteCertificates {
 }
 
 impl ServedCertificate {
-    /// Returns the value of `lost_intermediates` for the successor of `old`.
-    pub(crate) fn lost_since(&self, old: &Self) -> Option<Arc<str>> {
-        let [leaf, others @ ..] = &self.certificate.certified_key.cert[..] else { return None };
-        if others.iter().any(|der| parse(der).is_ok_and(|it| it.is_ca())) {
-            return None;
-        }
-        if self.certificate.certified_key.cert == old.certificate.certified_key.cert {
-            return old.lost_intermediates.clone();
-        }
-        if old.certificate.defects.is_issuer_trusted {
-            return None;
-        }
-        let warning = |der| missing_intermediates(&parse(der).ok()?);
-        // A root has no warning, and may be dropped.
-        let mut issuers = old.certificate.certified_key.cert.iter().skip(1);
-        let had_any = old.lost_intermediates.is_some() || issuers.any(|it| warning(it).is_some());
-        had_any.then(|| warning(leaf))?.map(Arc::from)
-    }
-
     fn as_candidate(&self, side: Side) -> Candidate {
         Candidate {
             side,
@@ -219,13 +196,7 @@ impl Candidate {
         rejected: Option<RejectedReplacement>,
     ) -> ServedCertificate {
         let Self { certificate, name_problems, .. } = self;
-        ServedCertificate {
-            path: path.to_owned(),
-            certificate,
-            name_problems,
-            rejected,
-            lost_intermediates: None,
-        }
+        ServedCertificate { path: path.to_owned(), certificate, name_problems, rejected }
     }
 
     /// Whether this certificate's [`Impact`] on clients is no worse than that of `current`.

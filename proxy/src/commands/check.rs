@@ -139,12 +139,14 @@ pub(crate) fn check_with_notes(
     sites.extend(error_report("CAA", account.errors));
     let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
     let of_engines = engines.into_iter().flat_map(EngineKeys::query_findings);
+    let roots = files::RequiredRoots::new(config);
+    let findings = of_engines.chain(roots.problems().map(|(site, it)| it.finding(site)));
     let mut seen = HashSet::new();
     let warnings = no_sites
         .into_iter()
         .chain(start_warnings)
         .chain(keycore_service::BindMounts::open().and_then(|mut mounts| mounts.warning()))
-        .chain(of_engines.map(|finding| format!("{}: {finding}", finding.subject)))
+        .chain(findings.map(|finding| format!("{}: {finding}", finding.subject)))
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config, |path| load_client_cert(path, keys)))
         .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))

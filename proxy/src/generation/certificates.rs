@@ -162,10 +162,7 @@ impl<'a> CertificateLoader<'a> {
         for (index, path) in files.iter().enumerate() {
             let old = old.and_then(|old| old.previous_for(index, &files));
             match self.choose(path, purpose, old) {
-                Ok(mut served) => {
-                    served.lost_intermediates = old.and_then(|old| served.lost_since(old));
-                    site.served.push(served);
-                }
+                Ok(served) => site.served.push(served),
                 Err(error) => errors.push(error),
             }
         }
@@ -397,11 +394,10 @@ impl<'a> CertificateLoader<'a> {
         let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
         let purpose = Purpose { side: Side::Client, name: upstream, site: None, is_cnsa2: false };
         let served = self.choose(path, purpose, old);
-        let mut served = served.map_err(|error| match error {
+        let served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
         })?;
-        served.lost_intermediates = old.and_then(|old| served.lost_since(old));
         let certified_key = Arc::clone(&served.certificate.certified_key);
         let certificates =
             SiteCertificates { served: vec![served], ..SiteCertificates::new(Side::Client) };

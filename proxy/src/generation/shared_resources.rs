@@ -169,6 +169,7 @@ impl SharedResources {
             client_certs,
             directories,
             dependencies: Dependency::load_outgoing(config),
+            required_roots: files::RequiredRoots::new(config),
             known_keys: Arc::clone(&self.known_keys),
             health: CurrentHealth::default(),
             staples,

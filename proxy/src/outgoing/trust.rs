@@ -11,6 +11,7 @@ use rustls::Error;
 use rustls::pki_types::CertificateDer;
 
 use crate::certs::chain::ChainError;
+use crate::certs::system_roots;
 use crate::signing::keys::KeyError;
 
 /// Why server certificates can't be verified, or the proxy's client certificate can't be used.
@@ -63,7 +64,9 @@ pub(crate) fn verifier(ca: Option<&Path>) -> Result<Arc<ServerVerifier>, TrustEr
 
 /// Reads the anchors in the file `ca`, or the system's.
 pub(crate) fn anchors(ca: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let Some(path) = ca else { return system_anchors() };
+    let Some(path) = ca else {
+        return system_roots::load().map_err(|(path, source)| TrustError::File { path, source });
+    };
     parse_anchors(path, keycore_files::read(path, MAX_CERTIFICATE_FILE))
 }
 
@@ -76,22 +79,6 @@ pub(crate) fn parse_anchors(
     let anchors = pem_of_kind(&text, Kind::Certificate)
         .map_err(|source| TrustError::Pem { path: path.to_owned(), source })?;
     Ok(anchors.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
-}
-
-fn system_anchors() -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    // rustls-native-certs reads this file without a size limit, and blocks on a FIFO.
-    if let Some(path) = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from)
-        && path != Path::new("/dev/null")
-        && let Ok(file) = path.metadata()
-        && !file.is_dir()
-        && (!file.is_file() || file.len() > MAX_CERTIFICATE_FILE as u64)
-    {
-        let source = io::Error::other(format!(
-            "$SSL_CERT_FILE is not a regular file of at most {MAX_CERTIFICATE_FILE} bytes"
-        ));
-        return Err(TrustError::File { path, source });
-    }
-    Ok(rustls_native_certs::load_native_certs().certs)
 }
 
 pub(crate) fn no_anchors_error(ca: Option<&Path>) -> TrustError {

@@ -144,6 +144,23 @@ pub(crate) fn request_tls_blocking(server: &mut (impl io::Read + io::Write)) -> 
     check_reply(reply[0])
 }
 
+/// Succeeds if the server answers an `SSLRequest` as PostgreSQL does, with or without TLS.
+pub(crate) async fn probe(server: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+    server.write_all(&encode_head(HEAD_LEN, SSL_REQUEST)).await?;
+    let mut reply = [0; 2];
+    let length = server.read(&mut reply).await?;
+    match reply[..length] {
+        [b'S' | b'N'] | [b'E', ..] => Ok(()),
+        [] => Err(io::Error::other("it closes the connection")),
+        _ => Err(io::Error::other("it uses another protocol")),
+    }
+}
+
+/// Whether a server's first bytes can be the reply to a `StartupMessage`.
+pub(crate) fn is_startup_reply(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'R' | b'E' | b'v', 0, ..])
+}
+
 fn check_reply(reply: u8) -> io::Result<()> {
     match reply {
         b'S' => Ok(()),

@@ -16,10 +16,11 @@ use tokio::time::timeout;
 use super::balance::Affinity;
 use super::budget::Failover;
 use super::connect::connect;
+use super::handshake_probe::StartupWatch;
 use super::pool::{InFlight, Pool};
 use super::stream::is_refusal;
 use super::{Group, ServerGroup, Stream, Tried, Upstreams, update_health};
-use crate::config::UpstreamUrl;
+use crate::config::{StreamOptions, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
 use crate::peers::transport::{RecordPosition, Transport};
@@ -52,6 +53,7 @@ pub(crate) struct RelayedServer {
     /// Whether the server may still refuse the handshake, which with TLS 1.3 it does afterwards.
     is_unconfirmed: bool,
     has_refused: bool,
+    startup: Option<StartupWatch>,
 }
 
 impl RelayedServer {
@@ -62,6 +64,19 @@ impl RelayedServer {
     /// Whether the server has refused the handshake instead of sending its first byte.
     pub(crate) fn has_refused(&self) -> bool {
         self.has_refused
+    }
+
+    /// Watches whether the server speaks the stream's protocol, if that is known.
+    pub(crate) fn expect_protocol(&mut self, options: &StreamOptions) {
+        let server = self.load.pool().server();
+        // A `tls://` server has already answered a handshake.
+        if options.is_postgresql() && server.tls.is_none() {
+            let has_header = options.proxy_protocol.is_some() || server.options.sends_proxy_header;
+            self.startup = Some(StartupWatch::new(has_header));
+        } else {
+            // A reload may have corrected the protocol.
+            server.addresses.probe.clear();
+        }
     }
 
     /// Completes when the health check has failed, if the upstream then closes its streams.
@@ -131,7 +146,17 @@ impl AsyncRead for RelayedServer {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
+        let start = buffer.filled().len();
+        let read = Pin::new(&mut this.stream).poll_read(cx, buffer);
+        this.startup.take_if(|watch| {
+            let bytes = if read.is_ready() {
+                Poll::Ready(&buffer.filled()[start..])
+            } else {
+                Poll::Pending
+            };
+            watch.poll(cx, bytes, &this.load.pool().server().addresses).is_ready()
+        });
+        let read = ready!(read);
         if mem::take(&mut this.is_unconfirmed) {
             this.confirm(&read);
         }
@@ -145,6 +170,9 @@ impl AsyncWrite for RelayedServer {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if let Some(watch) = &mut self.startup {
+            watch.has_request = true;
+        }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -221,6 +249,7 @@ impl Upstreams {
                         upstream: Arc::downgrade(upstream),
                         is_unconfirmed,
                         has_refused: false,
+                        startup: None,
                     });
                 }
                 Err(failure) => failure,

@@ -119,6 +119,7 @@ impl Worker {
         };
         // Set now, since the kernel would otherwise close it cleanly if this process is killed.
         set_reset_on_close(&server, true);
+        server.expect_protocol(&stream.options);
         record.server = Some(Arc::clone(server.url()));
         // The result if the worker exits first.
         record.result = StreamResult::Timeout;

@@ -1,14 +1,16 @@
-//! Defects for which clients reject a chain. They need no trust store, so a private CA has none.
+//! Defects for which clients reject a chain. A root that is unknown here is not a defect.
 
 use std::sync::Arc;
 
 use time::OffsetDateTime;
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
+use x509_parser::oid_registry::{OID_CT_LIST_SCT, OID_PKCS1_RSASSAPSS};
 use x509_parser::prelude::{X509Certificate, X509Error, X509Name};
 use x509_parser::public_key::PublicKey;
 
 use super::{Problem, format_time};
+use crate::certs::chain::missing_intermediates;
+use crate::certs::system_roots;
 use crate::signing::Side;
 
 /// The OID of the TLS feature extension, and its value for `status_request` (RFC 7633).
@@ -24,11 +26,13 @@ pub(crate) struct Defects {
     pub(in crate::certs) wrong_issuer: Option<Arc<str>>,
     /// Whether clients are known to trust the leaf's issuer, so that those are merely superfluous.
     pub(in crate::certs) is_issuer_trusted: bool,
-    /// Describes a path that ends above the leaf's issuer, beside a CA that does not continue it.
-    /// That CA is either the wrong one, or superfluous.
-    upper_gap: Option<Arc<str>>,
-    /// Whether the previous chain had the intermediate that is missing there.
+    /// Describes a path that may end too early: beside a CA that does not continue it, below the
+    /// end of the previous chain, or, for a public CA, below its root.
+    pub(crate) gap: Option<Arc<str>>,
+    /// Whether the previous chain had the missing intermediate, and clients need it.
     is_gap_proven: bool,
+    /// Whether only an earlier, longer chain shows the gap.
+    pub(in crate::certs) is_shortened: bool,
     /// Whether the leaf requires a stapled OCSP response (RFC 7633).
     pub(crate) must_staple: bool,
     /// When the leaf's issuer becomes valid, if that is later than for the leaf.
@@ -47,12 +51,15 @@ impl Defects {
 
         let valid_from = |it: &X509Certificate<'_>| it.validity().not_before.to_datetime();
         let issuers = others.iter().filter(|other| is_issued_by(leaf, other));
+        let wrong_issuer = wrong_issuer(leaf, others).map(Arc::from);
+        let gap = upper_gap(leaf, others).or_else(|| public_gap(leaf, others));
         Self {
             is_leaf_misplaced: leaf.is_ca() && !has_names && others.iter().any(is_leaf),
-            wrong_issuer: wrong_issuer(leaf, others).map(Arc::from),
-            is_issuer_trusted: false,
-            upper_gap: upper_gap(leaf, others).map(Arc::from),
+            is_issuer_trusted: wrong_issuer.is_some() && system_roots::contains(leaf.issuer()),
+            wrong_issuer,
+            gap: gap.map(Arc::from),
             is_gap_proven: false,
+            is_shortened: false,
             must_staple: leaf.extensions().iter().any(|it| {
                 it.oid.as_bytes() == TLS_FEATURE && it.value.starts_with(&STATUS_REQUEST)
             }),
@@ -64,9 +71,9 @@ impl Defects {
         }
     }
 
-    /// Whether the chain has a CA that may be either wrong or superfluous.
+    /// Whether the chain may be either incomplete or usable.
     pub(in crate::certs) fn is_ambiguous(&self) -> bool {
-        (self.wrong_issuer.is_some() && !self.is_issuer_trusted) || self.upper_gap.is_some()
+        (self.wrong_issuer.is_some() && !self.is_issuer_trusted) || self.gap.is_some()
     }
 
     /// Judges an [ambiguous](Self::is_ambiguous) `chain` by the working one that it replaces.
@@ -82,7 +89,12 @@ impl Defects {
             intermediates.any(|it| it.validity().is_valid() && is_issued_by(certificate, it))
         };
         if self.wrong_issuer.is_none() {
-            self.is_gap_proven = path(leaf, others).last().is_some_and(|top| was_sent(top));
+            // A public CA never issues from its root. Without a wrong CA in its place, any other
+            // missing certificate may be the cross-signature of a root that clients have.
+            self.is_gap_proven = match path(leaf, others)[..] {
+                [_, .., top] => was_sent(top) && upper_gap(leaf, others).is_some(),
+                _ => is_public(leaf) && old_path.len() > 1,
+            };
             return;
         }
         let has_same_root =
@@ -92,11 +104,32 @@ impl Defects {
             |name: &X509Name<'_>| old_path.iter().any(|it| is_same_name(it.issuer(), name));
         let is_other_private_ca = !chain.iter().any(|it| is_known(it.issuer()))
             && !others.iter().any(|it| is_same_name(it.subject(), leaf.issuer()))
-            && !leaf
-                .extensions()
-                .iter()
-                .any(|it| matches!(it.parsed_extension(), ParsedExtension::SCT(_)));
-        self.is_issuer_trusted = has_same_root || is_other_private_ca;
+            && !is_public(leaf);
+        self.is_issuer_trusted |= has_same_root || is_other_private_ca;
+    }
+
+    /// Describes an intermediate that `chain` has lost. `self` belongs to `previous`.
+    pub(in crate::certs) fn lost_by(
+        &self,
+        chain: &[X509Certificate<'_>],
+        previous: &[X509Certificate<'_>],
+    ) -> Option<String> {
+        let ([leaf, others @ ..], [old_leaf, old_others @ ..]) = (chain, previous) else {
+            return None;
+        };
+        let new_path = path(leaf, others);
+        // A root may be dropped.
+        let mut sent = old_others.iter().filter(|it| !is_issued_by(it, it));
+        let is_lost = if let [_, .., top] = new_path[..] {
+            let old_top = path(old_leaf, old_others).pop()?;
+            sent.any(|it| it.validity().is_valid() && is_issued_by(top, it))
+                || (self.is_shortened && is_same_name(old_top.issuer(), top.issuer()))
+        } else {
+            !others.iter().any(|it| it.is_ca())
+                && !self.is_issuer_trusted
+                && (self.is_shortened || sent.next().is_some())
+        };
+        is_lost.then(|| missing_issuer(&new_path))?
     }
 
     /// Returns the first defect for a certificate that is presented by `side`.
@@ -115,14 +148,14 @@ impl Defects {
             _ if self.is_issuer_trusted => {
                 return self.wrong_issuer.clone().map(Problem::NoIntermediates);
             }
-            _ if self.is_gap_proven => self.upper_gap.clone()?,
+            _ if self.is_gap_proven => self.gap.clone()?,
             _ => match (&self.wrong_issuer, self.issuer_valid_from.filter(|from| now < *from)) {
                 (Some(reason), _) => Arc::clone(reason),
                 (None, Some(from)) => {
                     let from = format_time(from);
                     format!("the issuer's certificate is not valid before {from}").into()
                 }
-                (None, None) => return self.upper_gap.clone().map(Problem::NoIntermediates),
+                (None, None) => return self.gap.clone().map(Problem::NoIntermediates),
             },
         };
         Some(Problem::BrokenChain(reason))
@@ -209,15 +242,48 @@ fn upper_gap(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Opti
         return None;
     }
     let path = path(leaf, others);
-    let top = path[1..].last().filter(|_| !path.iter().any(|it| is_issued_by(it, it)))?;
+    let top = path[1..].last()?;
     let is_related = |other: &X509Certificate<'_>| {
         path.iter().any(|it| is_same_name(it.issuer(), other.issuer()))
     };
     let (number, stray) = (2..).zip(others).find(|(_, it)| it.is_ca() && !is_related(it))?;
+    (!reaches_root(&path)).then(|| {
+        format!(
+            "\"{}\" was issued by \"{}\", which is not in the file; certificate {number} is \"{}\"",
+            top.subject(),
+            top.issuer(),
+            stray.subject()
+        )
+    })
+}
+
+/// Describes the chain of a public CA that does not lead to one of the public roots.
+fn public_gap(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Option<String> {
+    let path = is_public(leaf).then(|| path(leaf, others))?;
+    missing_issuer(&path).filter(|_| path.len() == 1 || system_roots::is_public())
+}
+
+/// Describes the issuer that would continue a path, unless it is complete.
+fn missing_issuer(path: &[&X509Certificate<'_>]) -> Option<String> {
+    let top = path.last().filter(|_| !reaches_root(path))?;
+    if path.len() == 1 {
+        return missing_intermediates(top);
+    }
     Some(format!(
-        "\"{}\" was issued by \"{}\", which is not in the file; certificate {number} is \"{}\"",
+        "\"{}\" was issued by \"{}\", which is neither in the file nor a root that this machine \
+         trusts",
         top.subject(),
-        top.issuer(),
-        stray.subject()
+        top.issuer()
     ))
+}
+
+/// Whether a path includes a root, or leads to one of this machine.
+fn reaches_root(path: &[&X509Certificate<'_>]) -> bool {
+    path.iter().any(|it| is_issued_by(it, it))
+        || path.iter().any(|it| system_roots::contains(it.issuer()))
+}
+
+/// Whether the leaf is in Certificate Transparency logs, which accept only public CAs.
+fn is_public(leaf: &X509Certificate<'_>) -> bool {
+    leaf.extensions().iter().any(|it| it.oid == OID_CT_LIST_SCT)
 }

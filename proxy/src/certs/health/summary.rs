@@ -154,6 +154,7 @@ fn log_message(problem: &Problem) -> &'static str {
         Problem::Pending(_) => "no certificate yet: clients are refused until one is available",
         Problem::DependencyExpired(_) => "handshakes fail until it is renewed",
         Problem::Absent(_) | Problem::EmptyDirectory(_) => "a certificate is missing",
+        Problem::EmptyRoot(_) => "the site has no files",
         Problem::NotStapled(_) => "an OCSP response is not stapled",
         Problem::DependencyExpires(_) | Problem::UpperCaExpires(_) => {
             "a certificate or revocation list needs renewal"

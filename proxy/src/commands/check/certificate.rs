@@ -155,7 +155,9 @@ fn check_path(
     }
     if others.is_empty() || (issuers.is_empty() && report.errors.is_empty()) {
         match missing_intermediates(&leaf.certificate) {
-            Some(_) if is_issued_by_own_root(&leaf.certificate, file) => {}
+            Some(_)
+                if chain.defects.gap.is_some()
+                    || is_issued_by_own_root(&leaf.certificate, file) => {}
             Some(warning) => report.warnings.push(warning),
             None => report.warnings.push(
                 "the certificate is self-signed: clients reject it unless it is in their trust \

@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 
 use hsm_e2e::front::replace;
-use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, CommandOutput, run, wait};
+use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, CommandOutput, binary, run, wait};
 use hsm_hosts::Machine;
 use serde_json::Value;
 
@@ -123,6 +123,7 @@ impl Operator<'_> {
             ("broken-chain", "reversed", "begins with a CA"),
             ("broken-chain", "any-usage", "not for TLS servers"),
             ("no-intermediates", "wrong-second", "\"CN=Lower\" was issued by"),
+            ("no-intermediates", "public-alone", "the issuer, \"CN=Lower\""),
             ("expired", "expired", "expired on"),
             ("expires-soon", "expires-soon", "certificate expires on"),
             ("key-ends", "key-ends", "was rotated"),
@@ -134,12 +135,98 @@ impl Operator<'_> {
         let sites: String = all.iter().map(|it| self.site(it.1, it.1, "respond:200")).collect();
         assert_eq!(self.configure(&sites).code, Some(1));
         self.expect(&all, 1);
-        for site in ["broken-chain", "any-usage", "wrong-second"] {
+        for site in ["broken-chain", "any-usage", "wrong-second", "public-alone"] {
             assert_eq!(self.visit(site), "000");
         }
         all.iter().for_each(|it| self.install(it.1, "good"));
         self.proxy("reload").success();
         self.expect_repaired(&all);
+    }
+
+    fn shortened_chains(&self) {
+        self.configure(&self.site("a", "long", "respond:200")).success();
+        self.install("a", "public-alone");
+        assert_eq!(self.proxy("reload").code, Some(1));
+        self.expect(&[("stale", "a.hsm.test", "no intermediate")], 0);
+        assert_eq!(self.visit("a"), "200");
+        // The second time, the previous chain lacks it too.
+        for _ in 0..2 {
+            self.install("a", "no-second");
+            self.proxy("reload").success();
+            assert_eq!(self.visit("a"), "000");
+            wait::eventually("it is reported", || get("/readyz").contains("neither in the file"));
+        }
+        self.install("a", "good");
+        self.expect_repaired(&[]);
+    }
+
+    /// Without a previous chain, only the trust store can tell a root from an intermediate.
+    fn trust_stores(&self) {
+        for (chain, store, code, has_gap) in [
+            ("unrelated", "private.crt", 1, false),
+            ("unrelated", "root.crt", 0, false),
+            ("public-no-second", "store.crt", 0, true),
+            ("public", "store.crt", 0, false),
+            ("public", "private.crt", 0, false),
+        ] {
+            let site = self.site("c", chain, "respond:200");
+            self.machine.write("other.toml", &format!("{}{site}", self.base));
+            let mut check = self.machine.command("/usr/bin/env", &format!("SSL_CERT_FILE={store}"));
+            check.arg(binary("hsm-proxy")).args(["check", "--config", "other.toml"]);
+            wait::eventually(&format!("check judges {chain} by {store}"), || {
+                let checked = run(&mut check);
+                eprintln!("{checked:?}");
+                checked.code == Some(code)
+                    && checked.stdout.contains("neither in the file") == has_gap
+            });
+        }
+    }
+
+    fn empty_roots(&self) {
+        self.machine.run("mkdir pages cache; echo page >pages/healthz");
+        let [pages, cache] =
+            ["pages", "cache"].map(|it| format!("files:{}", self.machine.path(it).display()));
+        let sites = self.site("a", "good", &pages) + &self.site("b", "good", &cache);
+        self.configure(&format!("{sites}fallback = 'http://127.0.0.1:9443'")).success();
+        self.machine.run("mv pages/healthz .");
+        let all = [("unusable-file", "a.hsm.test", "pages is empty")];
+        self.expect(&all, 0);
+        self.machine.run("mv healthz pages");
+        self.expect_repaired(&all);
+        assert_eq!(self.visit("a"), "200");
+    }
+
+    /// One server never answers, and the admin listener answers in another protocol.
+    fn postgresql_streams(&self) {
+        let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = hanging.local_addr().unwrap().to_string();
+        let stream = |port: u16, to: &str| {
+            format!(
+                "[[stream]]\nlisten = ['127.0.0.1:{port}']\nhost = 'db.hsm.test'\ncert = {:?}\n\
+                 protocol = 'postgresql'\nto = 'tcp://{to}'\n",
+                self.machine.path("good.pem")
+            )
+        };
+        self.configure(&(stream(5432, &address) + &stream(5433, "127.0.0.1:9443"))).success();
+        for port in [5432, 5433] {
+            self.machine.run(&format!(
+                "echo startup | openssl s_client -starttls postgres -servername db.hsm.test \
+                 -connect 127.0.0.1:{port} || true"
+            ));
+        }
+        wait::eventually("both servers are reported", || {
+            let findings = json("/readyz")["findings"].to_string();
+            findings.matches("does not answer a PostgreSQL handshake").count() == 2
+        });
+        hanging.set_nonblocking(true).unwrap();
+        let mut connections = Vec::new();
+        wait::eventually("a probe notices the repair", || {
+            for mut connection in hanging.incoming().map_while(Result::ok) {
+                let _may_be_closed = connection.write_all(b"N");
+                connections.push(connection);
+            }
+            !json("/readyz")["findings"].to_string().contains(&address)
+        });
     }
 
     fn replacements(&self) {
@@ -367,6 +454,10 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     operator.expect_repaired(&[]);
 
     operator.new_sites_with_bad_certificates();
+    operator.shortened_chains();
+    operator.trust_stores();
+    operator.empty_roots();
+    operator.postgresql_streams();
     operator.replacements();
     operator.directories_and_staples();
     operator.passthroughs();

@@ -8,9 +8,10 @@ intermediate() {
     $new -x509 -subj "/CN=$2" -days 900 -CA root.crt -CAkey root.key -keyout "$1.key" -out "$1.crt"
 }
 
-# leaf FILE [DAYS_FROM_NOW [REQUEST [USAGE [ISSUER]]]]
+# leaf FILE [DAYS_FROM_NOW [REQUEST [USAGE [ISSUER [EXTENSION]]]]]
 leaf() {
     printf 'subjectAltName=DNS:*.hsm.test\nextendedKeyUsage=%s\n' "${4:-serverAuth}" >extensions
+    echo "${6:-}" >>extensions
     : >index
     openssl ca -batch -notext -config ca.conf -rand_serial -md sha256 -outdir . -subj /CN=leaf \
         -in "${3:-../www.csr}" -extfile extensions -out "$1.crt" \
@@ -51,3 +52,11 @@ $new -x509 -subj /CN=Private -days 999 -keyout private.key -out private.crt
 leaf other-ca +0 ../www.csr serverAuth private
 cat other-ca.crt ../ca.crt >other-ca.pem
 leaf old-bundle +0 ../www.csr serverAuth former
+cat long.crt low.crt >no-second.pem
+# A list of signed certificate timestamps marks the leaf of a public CA.
+leaf public +0 ../www.csr serverAuth low 1.3.6.1.4.1.11129.2.4.2=DER:04020000
+cp public.crt public-alone.pem
+cat public.crt low.crt >public-no-second.pem
+cat public.crt low.crt issuer.crt >public.pem
+for number in $(seq 50); do openssl req -x509 -key other.key -subj "/CN=$number"; done >store.crt
+cat root.crt >>store.crt

@@ -123,7 +123,10 @@ fn each_kind_of_first_packet_gets_its_answer() {
         let mut client = handshake(&testbed, negotiate(requests), "db", alpn).unwrap();
         assert_eq!(client.conn.alpn_protocol(), alpn.map(str::as_bytes));
         client.write_all(STARTUP_MESSAGE).unwrap();
-        expect(&mut accept(&upstream), STARTUP_MESSAGE);
+        let mut server = accept(&upstream);
+        expect(&mut server, STARTUP_MESSAGE);
+        // Without `AuthenticationOk`, the proxy would probe the server.
+        server.write_all(b"R\0\0\0\x08\0\0\0\0").unwrap();
     }
 
     // Without SNI, only the PostgreSQL stream can be meant.

@@ -1,0 +1,40 @@
+//! Finds the sites that have no file to serve.
+//!
+//! The root of a route, or one with a fallback upstream, is often empty on purpose: it may be for
+//! uploads, a cache or a maintenance page.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::certs::health::Problem;
+use crate::config::{Config, Destination, Fallback};
+use crate::file_io;
+
+/// The `files:` roots that must not be empty.
+pub(crate) struct RequiredRoots {
+    /// The site of each root.
+    sites: Vec<Box<str>>,
+    roots: Arc<[PathBuf]>,
+}
+
+impl RequiredRoots {
+    pub(crate) fn new(config: &Config) -> Self {
+        let required = config.sites.iter().filter_map(|site| {
+            let Destination::Files(root) = &site.to else { return None };
+            let upstream = site.fallback.as_ref().and_then(Fallback::upstream);
+            upstream.is_none().then(|| (Box::from(site.name()), root.as_path().to_owned()))
+        });
+        let (sites, roots): (Vec<Box<str>>, Vec<PathBuf>) = required.unzip();
+        Self { sites, roots: roots.into() }
+    }
+
+    /// Returns each site whose root is empty. Blocks.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = (&str, Problem)> {
+        let results = file_io::call_each(&self.roots, |root| Ok(root.read_dir()?.next().is_none()));
+        let all = self.sites.iter().zip(self.roots.iter()).zip(results);
+        all.filter(|(_, is_empty)| matches!(is_empty, Ok(true))).map(|((site, root), _)| {
+            let text = format!("{} is empty, so requests for files get 404", root.display());
+            (&**site, Problem::EmptyRoot(text.into()))
+        })
+    }
+}
