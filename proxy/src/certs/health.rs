@@ -17,7 +17,7 @@ use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
 use crate::finding::{Finding, Kind};
 
-pub(crate) use defects::{Defects, is_issued_by};
+pub(crate) use defects::{Defects, is_issued_by, weak_signature};
 pub(crate) use dependency::Dependency;
 pub(crate) use known_keys::{KeyState, KnownKeys};
 pub(crate) use summary::{CurrentHealth, Expiry, Health, LoggedProblems, SiteProblem};
@@ -37,6 +37,8 @@ pub(crate) enum Problem {
     BrokenChain(Arc<str>),
     /// The file lacks an intermediate, or has another CA. Clients may trust the issuer itself.
     NoIntermediates(Arc<str>),
+    /// The chain has a signature that only old clients accept.
+    WeakSignature(Arc<str>),
     /// The certificate for one of a directory's names is unusable. The text begins with that name.
     Lookup(Arc<str>),
     /// `client-crl` has no list for `client-ca`. Pinned clients need none.
@@ -99,6 +101,7 @@ impl Problem {
             }
             Self::EmptyDirectory(_) => "add a file HOST.pem, or remove the site",
             Self::EmptyRoot(_) => "restore or mount its files; if it needs none, use `respond:404`",
+            Self::WeakSignature(_) => "have the CA issue it again with SHA-256",
             _ => finding.remedy,
         };
         Finding { remedy, ..finding }
@@ -120,6 +123,7 @@ impl Problem {
             },
             Self::Stale { .. }
             | Self::NoIntermediates(_)
+            | Self::WeakSignature(_)
             | Self::Lookup(_)
             | Self::NoRevocationList
             | Self::KeyExpires(_)
@@ -144,7 +148,7 @@ impl Problem {
     pub(crate) fn kind(&self) -> Kind {
         match self {
             Self::Key(_) => Kind::NoKey,
-            Self::LeafNotFirst | Self::BrokenChain(_) => Kind::BrokenChain,
+            Self::LeafNotFirst | Self::BrokenChain(_) | Self::WeakSignature(_) => Kind::BrokenChain,
             Self::NoIntermediates(_) => Kind::NoIntermediates,
             Self::Expired(_) | Self::DependencyExpired(_) => Kind::Expired,
             Self::NotYetValid(_) => Kind::NotYetValid,
@@ -187,6 +191,7 @@ impl fmt::Display for Problem {
             Self::Key(reason)
             | Self::BrokenChain(reason)
             | Self::NoIntermediates(reason)
+            | Self::WeakSignature(reason)
             | Self::Lookup(reason)
             | Self::Absent(reason)
             | Self::EmptyDirectory(reason)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::oid_registry::{OID_CT_LIST_SCT, OID_PKCS1_RSASSAPSS};
+use x509_parser::oid_registry::{OID_CT_LIST_SCT, OID_PKCS1_RSASSAPSS, OID_PKCS1_SHA1WITHRSA};
 use x509_parser::prelude::{X509Certificate, X509Error, X509Name};
 use x509_parser::public_key::PublicKey;
 
@@ -16,6 +16,9 @@ use crate::signing::Side;
 /// The OID of the TLS feature extension, and its value for `status_request` (RFC 7633).
 const TLS_FEATURE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 0x18];
 const STATUS_REQUEST: [u8; 5] = [0x30, 3, 2, 1, 5];
+
+/// The OID 1.2.840.10045.4.1 (RFC 3279).
+const ECDSA_WITH_SHA1: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 1];
 
 /// The defects of one chain.
 #[derive(Debug, Clone)]
@@ -37,6 +40,8 @@ pub(crate) struct Defects {
     pub(crate) must_staple: bool,
     /// When the leaf's issuer becomes valid, if that is later than for the leaf.
     issuer_valid_from: Option<OffsetDateTime>,
+    /// Describes a SHA-1 signature on the leaf or its issuer.
+    weak_signature: Option<Arc<str>>,
     forbids_signing: bool,
     excludes_servers: bool,
     excludes_clients: bool,
@@ -53,6 +58,11 @@ impl Defects {
         let issuers = others.iter().filter(|other| is_issued_by(leaf, other));
         let wrong_issuer = wrong_issuer(leaf, others).map(Arc::from);
         let gap = upper_gap(leaf, others).or_else(|| public_gap(leaf, others));
+        let weak = weak_signature(1, leaf).or_else(|| {
+            (2..).zip(others).find_map(|(number, it)| {
+                weak_signature(number, it).filter(|_| is_issued_by(leaf, it))
+            })
+        });
         Self {
             is_leaf_misplaced: leaf.is_ca() && !has_names && others.iter().any(is_leaf),
             is_issuer_trusted: wrong_issuer.is_some() && system_roots::contains(leaf.issuer()),
@@ -64,6 +74,7 @@ impl Defects {
                 it.oid.as_bytes() == TLS_FEATURE && it.value.starts_with(&STATUS_REQUEST)
             }),
             issuer_valid_from: issuers.map(valid_from).min().filter(|it| *it > valid_from(leaf)),
+            weak_signature: weak.map(Arc::from),
             forbids_signing: usage.is_some_and(|it| !it.value.digital_signature()),
             // OpenSSL and rustls don't accept anyExtendedKeyUsage in its place.
             excludes_servers: purposes.is_some_and(|it| !it.server_auth),
@@ -155,7 +166,10 @@ impl Defects {
                     let from = format_time(from);
                     format!("the issuer's certificate is not valid before {from}").into()
                 }
-                (None, None) => return self.gap.clone().map(Problem::NoIntermediates),
+                (None, None) => {
+                    let gap = self.gap.clone().map(Problem::NoIntermediates);
+                    return gap.or_else(|| self.weak_signature.clone().map(Problem::WeakSignature));
+                }
             },
         };
         Some(Problem::BrokenChain(reason))
@@ -187,6 +201,14 @@ pub(crate) fn is_issued_by(
             || std::ptr::eq(certificate, issuer) || may_be_signed(),
             |(wanted, actual)| wanted.0 == actual.0,
         )
+}
+
+/// Describes a signature with SHA-1. Clients don't verify that of a self-signed certificate.
+pub(crate) fn weak_signature(number: usize, certificate: &X509Certificate<'_>) -> Option<String> {
+    let algorithm = &certificate.signature_algorithm.algorithm;
+    let is_weak = *algorithm == OID_PKCS1_SHA1WITHRSA || algorithm.as_bytes() == ECDSA_WITH_SHA1;
+    (is_weak && !is_issued_by(certificate, certificate))
+        .then(|| format!("certificate {number} is signed with SHA-1, which clients refuse"))
 }
 
 /// Clients ignore the string types, the case and repeated spaces (RFC 5280, section 7.1).

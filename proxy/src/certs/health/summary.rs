@@ -161,7 +161,9 @@ fn log_message(problem: &Problem) -> &'static str {
         }
         Problem::NameMismatch(..) => "clients reject the certificate for one of the site's hosts",
         Problem::NoRevocationList => "a revocation list is missing",
-        Problem::NoIntermediates(_) => "clients may reject the certificate",
+        Problem::NoIntermediates(_) | Problem::WeakSignature(_) => {
+            "clients may reject the certificate"
+        }
         problem if problem.is_error() => "the certificate is unusable: handshakes fail",
         _ => "the certificate or its key is about to expire",
     }

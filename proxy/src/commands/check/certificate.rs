@@ -3,12 +3,11 @@
 use std::path::Path;
 
 use time::OffsetDateTime;
-use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, Oid};
 use x509_parser::prelude::X509Certificate;
 
 use super::SiteReport;
 use crate::certs::chain::{Chain, is_issued_by_own_root, missing_intermediates, parse};
-use crate::certs::health::{KeyState, is_issued_by};
+use crate::certs::health::{KeyState, is_issued_by, weak_signature};
 use crate::signing::Side;
 use crate::signing::engine_keys::algorithm::ml_dsa;
 
@@ -42,7 +41,9 @@ pub(super) fn inspect(
     }
     let Some((leaf, issuers)) = parsed.split_first() else { return };
     check_leaf(&leaf.certificate, report);
-    parsed.iter().for_each(|certificate| check_signature(certificate, report));
+    // The leaf and its issuer have a finding. Clients may not need the others.
+    let upper = issuers.iter().filter(|it| !leaf.is_issued_by(it));
+    report.warnings.extend(upper.filter_map(|it| weak_signature(it.number, &it.certificate)));
     check_ml_dsa_issuers(&parsed, report);
     check_path(chain, leaf, issuers, path, now, report);
 }
@@ -71,23 +72,6 @@ impl Numbered<'_> {
         } else {
             None
         }
-    }
-}
-
-fn check_signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
-    // Clients don't verify the signature of a self-signed certificate.
-    if certificate.is_issued_by(certificate) {
-        return;
-    }
-    // The identifier of ECDSA with SHA-1 is 1.2.840.10045.4.1 (RFC 3279; RFC 5758, section 3.2,
-    // refers to it).
-    let ecdsa_with_sha1 = Oid::new((&[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 1]).into());
-    let signature = &certificate.certificate.signature_algorithm.algorithm;
-    if *signature == OID_PKCS1_SHA1WITHRSA || *signature == ecdsa_with_sha1 {
-        let number = certificate.number;
-        report
-            .warnings
-            .push(format!("certificate {number} is signed with SHA-1, which clients refuse"));
     }
 }
 

@@ -60,3 +60,6 @@ cat public.crt low.crt >public-no-second.pem
 cat public.crt low.crt issuer.crt >public.pem
 for number in $(seq 50); do openssl req -x509 -key other.key -subj "/CN=$number"; done >store.crt
 cat root.crt >>store.crt
+echo 'subjectAltName=DNS:*.hsm.test' >extensions
+openssl x509 -req -in ../www.csr -extfile extensions -CA root.crt -CAkey root.key -days 90 -sha1 \
+    -out sha1.pem
