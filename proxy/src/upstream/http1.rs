@@ -52,6 +52,8 @@ const MAX_BATCH: usize = 32;
 thread_local! {
     /// Each request that waits for its connection's task holds a clone.
     static BATCH: Rc<()> = Rc::new(());
+    /// Each request that waits for its response holds a clone. A lone one needs no batch.
+    static WAITING: Rc<()> = Rc::new(());
 }
 
 /// The handle for sending requests. Dropping it aborts a direct exchange.
@@ -161,14 +163,19 @@ impl Http1 {
         }
         self.reclaim();
         let mut must_write = !self.shared.borrow_mut().queue(request, forwarded);
+        let _waiting = WAITING.with(Rc::clone);
         poll_fn(|cx| {
             let mut shared = self.shared.borrow_mut();
             shared.reader.clone_from(cx.waker());
             if mem::take(&mut must_write) {
+                let was_idle = shared.ending.is_some();
                 shared.write(cx);
                 // An upload may outlast its response.
                 if shared.exchange.is_uploading() {
                     shared.task.wake_by_ref();
+                }
+                if was_idle {
+                    return Poll::Pending;
                 }
             }
             let (Head { response, decoder, is_keep_alive }, buffer) =
@@ -307,7 +314,7 @@ impl Shared {
             self.abort(UpstreamError::Closed);
         }
         // Only for an idle connection does `begin` arrange that the response wakes the reader.
-        if self.ending.is_none() {
+        if self.ending.is_none() || WAITING.with(Rc::strong_count) == 1 {
             return false;
         }
         self.batch = Some(BATCH.with(Rc::clone)).filter(|it| Rc::strong_count(it) <= 1 + MAX_BATCH);

@@ -22,6 +22,7 @@ const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// Runs a test with a paused clock, so that a sleep ends when all other tasks are waiting.
 fn run<T>(test: impl Future<Output = T>) -> T {
+    let _other_request = WAITING.with(Rc::clone);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     LocalSet::new().block_on(&runtime.enable_all().start_paused(true).build().unwrap(), test)
 }
@@ -46,6 +47,14 @@ fn connect(uses_hyper: bool) -> (Http1, UnixStream) {
     let (connection, task) = Http1::new(Stream::Unix(client), Rc::new(builder), uses_hyper);
     spawn_local(task);
     (connection, server)
+}
+
+/// Like [`connect`], after one exchange: the first request of a connection is never batched.
+async fn connect_idle(uses_hyper: bool) -> (Http1, UnixStream) {
+    let (mut connection, server) = connect(uses_hyper);
+    let served = serve(server, OK.to_vec(), 1000);
+    connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
+    (connection, served.await.unwrap().1)
 }
 
 fn request(method: &str, target: &str) -> Box<Request<RequestBody>> {
@@ -91,7 +100,7 @@ async fn outcome(
     bytes: &[u8],
     piece: usize,
 ) -> Outcome {
-    let (mut connection, server) = connect(uses_hyper);
+    let (mut connection, server) = connect_idle(uses_hyper).await;
     let server = serve(server, bytes.to_vec(), piece);
     let request = request(method, target);
     let client = spawn_local(async move {
