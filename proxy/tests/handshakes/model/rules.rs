@@ -429,8 +429,12 @@ impl<'a> Model<'a> {
     /// path that servers split differently, any route counts.
     pub(super) fn may_need_tls(&self) -> bool {
         let is_split = [";", "%2F"].iter().any(|it| self.request.path.contains(it));
+        let mut paths: Vec<_> = self.routes.iter().map(|it| it.1.clone()).collect();
+        if let Answer::File(file) = &self.answer {
+            paths.extend(self.own_urls(file));
+        }
         let overlaps =
-            |it: &&Table| is_split || self.routes.iter().any(|own| self.matches(it, &own.1, false));
+            |it: &&Table| is_split || paths.iter().any(|path| self.matches(it, path, false));
         let mut routes = self.site.routes.iter().filter(overlaps).chain(self.near.iter().copied());
         routes.any(|route| self.needs_tls(route))
     }
