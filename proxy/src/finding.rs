@@ -103,7 +103,7 @@ impl Kind {
             Self::NotYetValid => "check this machine's clock, or install a current certificate",
             Self::OtherName => "install a certificate for all of the site's hosts",
             Self::UnusableFile | Self::StaleFile => "fix the file or its permissions",
-            Self::UpstreamDown => "repair at least one of its servers",
+            Self::UpstreamDown => "repair at least one of its servers, or stop draining one",
             Self::Store => "run `hsm-engine store status` on the engine's machine",
             Self::Device => "check the device, and the log of its hsm-device-link",
             Self::EngineDown => "check that hsm-engine runs and is unsealed, and see its log",

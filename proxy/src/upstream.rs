@@ -205,9 +205,43 @@ struct Tried {
     has_awaited_check: bool,
     /// Set once the request waits for a restart of the only server.
     restart_deadline: Option<Instant>,
+    retried: Option<Box<RetriedStatus>>,
+}
+
+/// The answers with one of `retry-statuses` after which another server was tried.
+struct RetriedStatus {
+    /// The last one, which the client gets if no other server answers.
+    response: UpstreamResponse,
+    failures: Vec<(Rc<Pool>, ForwardError)>,
+}
+
+impl RetriedStatus {
+    /// Counts the statuses against their servers, once another one has done better. A URL that
+    /// fails everywhere must eject none.
+    #[cold]
+    fn count_failures(&self, upstream: &ServerGroup, path: Option<&PathAndQuery>) {
+        for (pool, failure) in &self.failures {
+            record_failure(upstream, pool, failure, path.map_or("", PathAndQuery::path), true);
+        }
+    }
 }
 
 impl Tried {
+    /// Returns the last response that was retried, or else `failure`.
+    #[cold]
+    fn give_up(
+        &mut self,
+        failure: ForwardError,
+        record: Option<&UpstreamRecord>,
+    ) -> Result<(UpstreamResponse, Option<String>), ForwardError> {
+        let retried = self.retried.take().ok_or(failure)?;
+        if let Some((record, (pool, _))) = record.zip(retried.failures.last()) {
+            record.begin(&pool.url);
+            record.answered(retried.response.0.status());
+        }
+        Ok((retried.response, None))
+    }
+
     /// Records that the address of `pool` failed.
     fn add(&mut self, server: &ServerPools, pool: &Rc<Pool>, failure: &ForwardError) {
         self.pools.push(Rc::clone(pool));
@@ -304,7 +338,7 @@ impl Upstreams {
             let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
             let Some(index) = group.choose(upstream, affinity, &tried) else {
                 Group::log_if_no_server(upstream, &last_error);
-                return Err(last_error);
+                return tried.give_up(last_error, record);
             };
             let server = &group.servers[index];
             if server.is_unresolved() {
@@ -349,11 +383,12 @@ impl Upstreams {
             {
                 Ok(response) => {
                     pool.endpoint().health.succeeded();
+                    if let Some(retried) = &tried.retried {
+                        retried.count_failures(upstream, path.as_ref());
+                    }
                     response
                 }
                 Err(SendError { failure, retry: Some(Retry::Answered(mut answered)) }) => {
-                    let path = path.as_ref().map_or("", PathAndQuery::path);
-                    record_failure(upstream, pool, &failure, path, addresses > 1);
                     tried.add(server, pool, &failure);
                     tried.preferred = None;
                     let repeated = answered.repeat(|retry| {
@@ -362,7 +397,11 @@ impl Upstreams {
                     });
                     if let Some(repeated) = repeated {
                         outgoing = repeated;
-                        last_error = failure;
+                        let mut failures =
+                            tried.retried.take().map(|it| it.failures).unwrap_or_default();
+                        failures.push((Rc::clone(pool), failure));
+                        tried.retried =
+                            Some(Box::new(RetriedStatus { response: answered.response, failures }));
                         continue;
                     }
                     answered.response
@@ -404,7 +443,7 @@ impl Upstreams {
                         }
                         retry => retry.and_then(|retry| failover.admit(retry, &group.budget)),
                     };
-                    let Some(retry) = retry else { return Err(failure) };
+                    let Some(retry) = retry else { return tried.give_up(failure, record) };
                     outgoing = retry;
                     tried.preferred = falls_back.then_some(index);
                     last_error = failure;

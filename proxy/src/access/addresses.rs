@@ -77,6 +77,10 @@ fn parse_denied(text: &str) -> io::Result<Denied> {
 fn parse(text: &str) -> io::Result<Arc<NetworkSet>> {
     let mut networks = Vec::new();
     for (number, line) in (1u32..).zip(text.lines()) {
+        // After a comment, a bare CR or the zeros of a crash would hide the rest of the file.
+        if line.contains(['\r', '\0']) {
+            return Err(io::Error::other(format!("line {number} has a bare CR or a null byte")));
+        }
         let line = line.split(['#', ';']).next().unwrap_or_default().trim();
         if !line.is_empty() {
             // The line is not quoted, because the wrong file may have secrets.

@@ -250,7 +250,7 @@ mod tests {
     fn an_ambiguous_path_is_shown_with_its_readings() {
         let explainer = Explainer::parse(
             "[[site]]\nhost = 'a'\ncert = '/c'\nto = 'http://b'\n\
-             [[route]]\nsite = 'a'\npath = '/admin'\nallow = ['10.0.0.0/8']",
+             [[route]]\nsite = 'a'\npath = '/admin'\nallow = ['10.0.0.0/8']\nto = 'http://c'",
         )
         .unwrap();
         for path in ["/Admin/Users", "/admin;a=b", "/a/..%2fadmin"] {

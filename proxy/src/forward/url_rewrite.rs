@@ -43,7 +43,12 @@ impl UrlRewriter<'_> {
     pub(crate) fn restore_prefix(self, headers: &mut HeaderMap) {
         self.rewrite_urls(headers, &|text| {
             let (path, rest) = match text.as_bytes() {
-                [b'/', b'/' | b'\\', ..] => return None,
+                [b'/', b'/', ..] => {
+                    let tail =
+                        text[2..].strip_prefix(self.site).filter(|it| it.starts_with('/'))?;
+                    tail.split_at(tail.find(['?', '#']).unwrap_or(tail.len()))
+                }
+                [b'/', b'\\', ..] => return None,
                 [b'/', ..] => text.split_at(text.find(['?', '#']).unwrap_or(text.len())),
                 _ => {
                     let url = Url::parse(text).filter(|url| self.is_site(url.authority))?;

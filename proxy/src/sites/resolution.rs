@@ -345,7 +345,7 @@ impl<'a> Resolution<'a> {
         for other in &self.others {
             match &other.kind {
                 PathKind::Protected(uri) | PathKind::Rival(uri) => {
-                    add(other.entry, uri, true, true)
+                    add(other.entry, uri, true, true);
                 }
                 PathKind::Rerouted(uri) if has_service => add(self.route, uri, true, true),
                 _ => {}

@@ -20,9 +20,9 @@ const MAX_BALANCE: f64 = 100.0;
 /// Decides whether one request is sent to a further server.
 pub(super) struct Failover {
     /// The group's `retries`.
-    limit: usize,
+    limit: u32,
     /// How many servers may have processed the request.
-    repeats: usize,
+    repeats: u32,
     /// How long after the first failure further servers are tried.
     timeout: Duration,
     first_failure: Option<Instant>,
@@ -30,7 +30,12 @@ pub(super) struct Failover {
 
 impl Failover {
     pub(super) fn new(retries: usize, timeout: Duration) -> Self {
-        Self { limit: retries, repeats: 0, timeout, first_failure: None }
+        Self {
+            limit: retries.try_into().unwrap_or(u32::MAX),
+            repeats: 0,
+            timeout,
+            first_failure: None,
+        }
     }
 
     /// Whether `retries` allows another server if the current one may have processed the request.

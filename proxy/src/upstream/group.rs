@@ -13,7 +13,7 @@ use super::addresses::Addresses;
 use super::by_name::ByName;
 use super::checks::Check;
 use super::endpoint::hash;
-use super::health::HealthPolicy;
+use super::health::{HealthPolicy, ServerState};
 use super::metrics::AbortedResponses;
 use super::tls::{ClientCertLoader, ClientTls};
 use crate::config::{
@@ -55,6 +55,13 @@ pub(super) struct Member {
     pub(super) is_backup: bool,
     /// The hash of the server's URL. It is the same in every process.
     pub(super) hash: u64,
+}
+
+impl Member {
+    pub(super) fn reported_state(&self) -> ServerState {
+        let state = self.server.addresses.reported_state();
+        if self.weight == 0 && state.is_up() { ServerState::Draining } else { state }
+    }
 }
 
 /// A server of an upstream. If a reload does not change its settings, the server and its

@@ -150,7 +150,9 @@ impl ServerGroups {
 
     /// Returns the upstream, URL and state of each server, in no particular order.
     pub(crate) fn states(&self) -> impl Iterator<Item = (&str, &UpstreamUrl, ServerState)> {
-        self.servers().map(|(name, server)| (name, &*server.url, server.addresses.reported_state()))
+        self.groups.values().flat_map(|group| {
+            group.members.iter().map(|it| (group.name(), &*it.server.url, it.reported_state()))
+        })
     }
 
     /// Returns a finding for each failing server, including those of passthroughs.
@@ -209,7 +211,8 @@ mod tests {
     #[test]
     fn metrics_report_the_state_of_each_server() {
         let text = "[[upstream]]\nname = \"shop\"\nservers = \
-                    [\"http://a.example\", \"http://b.example\", \"http://c.example\"]";
+                    [\"http://a.example\", \"http://b.example\", \"http://c.example\", \
+                    \"http://d.example\"]\nweights = [1, 1, 0, 0]";
         let groups = ServerGroups::from_config(&Config::parse(text).unwrap());
         let server = |host: &str| {
             let mut servers = groups.servers().map(|(_, server)| server);
@@ -237,7 +240,9 @@ mod tests {
             page.contains(&format!("hsm_proxy_upstream_seconds_count{labels}}} 1\n")),
             "{page}"
         );
-        for (host, is_up, state) in [("a", 1, "up"), ("b", 0, "ejected"), ("c", 0, "down")] {
+        for (host, is_up, state) in
+            [("a", 1, "up"), ("b", 0, "ejected"), ("c", 0, "down"), ("d", 1, "draining")]
+        {
             let labels = format!("{{upstream=\"shop\",server=\"http://{host}.example\"");
             assert!(page.contains(&format!("hsm_proxy_upstream_up{labels}}} {is_up}\n")), "{page}");
             for other in ServerState::ALL {

@@ -84,6 +84,8 @@ labels! {
         Up = "up",
         /// The server has recently recovered, and gets less than its share.
         SlowStart = "slow-start",
+        /// The server works, but its weight is 0.
+        Draining = "draining",
         /// The server gets no requests, because some have failed.
         Ejected = "ejected",
         /// The server gets no requests, because its health check has failed or it has no address.
@@ -92,9 +94,9 @@ labels! {
 }
 
 impl ServerState {
-    /// Whether the server gets requests.
+    /// Whether the server can answer requests.
     pub(crate) fn is_up(self) -> bool {
-        matches!(self, Self::Up | Self::SlowStart)
+        matches!(self, Self::Up | Self::SlowStart | Self::Draining)
     }
 }
 

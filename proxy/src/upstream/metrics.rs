@@ -25,11 +25,15 @@ impl Collector for ServerGroups {
         }
         let mut states =
             page.gauge("hsm_proxy_upstream_state", "1 for the state that the server is in.");
-        for (upstream, url, server) in &servers {
-            let current = server.addresses.reported_state();
+        let mut current: Vec<_> = self
+            .states()
+            .map(|(upstream, url, state)| (upstream, url.to_string(), state))
+            .collect();
+        current.sort_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1)));
+        for (upstream, url, current) in &current {
             for state in ServerState::ALL {
                 let labels = [("upstream", *upstream), ("server", url), ("state", state.label())];
-                states.series(&labels, u8::from(state == current));
+                states.series(&labels, u8::from(state == *current));
             }
         }
         let names = || servers.iter().filter(|(_, _, server)| server.addresses.name().is_some());

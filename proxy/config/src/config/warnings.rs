@@ -20,6 +20,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             warnings.extend(site_warnings(&route.apply(site), serves_https));
         }
     }
+    warnings.extend(exempt_load_balancer(config));
     warnings.extend(config.log.warnings());
     warnings.extend(access::ineffective_defaults(config));
     warnings.extend(stream::postgres::warnings(config));
@@ -28,6 +29,19 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     warnings.sort_unstable();
     warnings.dedup();
     warnings
+}
+
+/// A load balancer counts as the client of the requests for which it reports none.
+fn exempt_load_balancer(config: &Config) -> Option<String> {
+    let routes = config.route_rules.iter().map(|rule| &rule.auth_exempt);
+    let mut exempt =
+        config.sites.iter().map(|site| &site.auth_exempt).chain(routes).flatten().flatten();
+    let trusted = &config.proxy.accept_forwarded_from;
+    let warning = "auth-exempt overlaps accept-forwarded-from, so a request for which the load \
+                   balancer reports no client needs no login: exempt only the clients' networks";
+    exempt
+        .any(|it| trusted.iter().any(|other| it.covers(other) || other.covers(it)))
+        .then(|| warning.to_owned())
 }
 
 fn site_warnings(site: &SiteSettings, serves_https: bool) -> Vec<String> {

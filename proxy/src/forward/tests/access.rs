@@ -194,7 +194,9 @@ fn no_spelling_of_a_protected_path_reaches_the_upstream() {
             let protected_pattern = format!("[[route]]\npattern = '^/Admin'\n{check}");
             let proxy =
                 Proxy::from_config(&format!("to = 'http://{upstream}'\n{protected_pattern}"));
-            assert_eq!(status(&send(&proxy, "GET /admin").await), 400);
+            // A service could not be asked about a path that matches the pattern.
+            let expected = if check.contains("forward-auth") { 400 } else { refusal };
+            assert_eq!(status(&send(&proxy, "GET /admin").await), expected);
             for keys in [protected_route, protected_site] {
                 let proxy = Proxy::from_config(&format!("to = 'http://{upstream}'\n{keys}"));
                 for path in [

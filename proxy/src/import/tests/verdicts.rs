@@ -161,7 +161,8 @@ fn the_stock_types_and_the_rule_for_dotfiles_stay_short() {
     let stock = stock.filter_map(|line| line.split_once(' ')).filter(|it| it.0 != "wasm");
     let types: Vec<_> = stock.map(|(extension, name)| format!("{name} {extension};")).collect();
     let types = format!("types {{ {} a/b css; }}", types.concat());
-    let imported = Imported::new(&(types + &server("a.example", "root /srv;")));
+    let imported =
+        Imported::new(&format!("http {{ {types} {} }}", server("a.example", "root /srv;")));
     imported.assert_settings("/", "media-types = ['nginx', 'css: a/b', '* wasm: text/plain']", &[]);
     let types = Config::parse(&imported.text).unwrap().sites.remove(0).media_types;
     let found = ["PNG", "css", "wasm"].map(|it| crate::MediaType::find(&types, it).unwrap());

@@ -90,6 +90,11 @@ fn tomcat_session_urls_work_beside_a_restricted_route() {
     fs::write(base.join(files[2]), xml).unwrap();
     fs::copy("/usr/share/tomcat10/etc/web.xml", base.join("conf/web.xml")).unwrap();
     let mut catalina = Command::new(tool::require("/usr/share/tomcat10/bin/catalina.sh"));
+    // These shorten its start.
+    catalina.env(
+        "CATALINA_OPTS",
+        "-XX:TieredStopAtLevel=1 -Dtomcat.util.scan.StandardJarScanFilter.jarsToSkip=*.jar",
+    );
     let _tomcat = Program::start(catalina.arg("run").env("CATALINA_BASE", base));
     address::await_port("Tomcat", server);
     let text = format!(
@@ -98,7 +103,7 @@ fn tomcat_session_urls_work_beside_a_restricted_route() {
     );
     let proxy = PlainProxy::start(base, &text);
 
-    let first = proxy.curl("/shop/", &[]);
+    let first = proxy.curl("/shop/", &["--retry", "5"]);
     let link = first.split_once("true ").expect(&first).1.trim();
     let session = link.strip_prefix("/shop;").expect(link);
     let second = proxy.curl(link, &["--location"]);

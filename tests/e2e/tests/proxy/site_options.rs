@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
 
-use hsm_e2e::wait;
+use hsm_e2e::{address, wait};
 use serde_json::Value;
 
 use crate::testbed::{Echo, Observation, PlainProxy, Request, Role, Testbed, USERS};
@@ -108,7 +108,9 @@ fn a_file_of_networks_is_reloaded_and_never_fails_open() {
         (0..100_000).map(|it| format!("{}/24\n", Ipv4Addr::from(it << 9))).collect();
     fs::write(&list, others.concat() + "127.0.0.3 # a comment\r\n").unwrap();
     wait::eventually("the file is loaded", || statuses() == ["401", "200", "403"]);
-    for (damaged, reason) in [("", "it is empty"), ("10.0.0.1\n<html>\n", "line 2")] {
+    for (damaged, reason) in
+        [("", "it is empty"), ("#\r127.0.0.3\r", "bare CR"), ("10.0.0.1\n<html>\n", "line 2")]
+    {
         fs::write(&list, damaged).unwrap();
         let reload = proxy.command(&["reload"]);
         assert!(reload.code == Some(1) && reload.stderr.contains(reason), "{reload:?}");
@@ -165,4 +167,26 @@ fn an_upstream_has_its_own_queue_and_idle_timeouts() {
     });
     let explanation = proxy.command(&["explain", "http://a/"]).success();
     assert!(explanation.contains("queue-timeout: 50ms"), "{explanation}");
+}
+
+#[test]
+fn a_retried_status_ejects_only_if_another_server_does_better() {
+    let directory = tempfile::tempdir().unwrap();
+    let broken = PlainProxy::start(directory.path(), "to = 'respond:503'\nbody = 'deploying'");
+    let start = |backup| {
+        let text = format!(
+            "to = 'a'\n[[upstream]]\nname = 'a'\nservers = ['http://{}', 'http://{backup}']\n\
+             backup = ['http://{backup}']\nretry-statuses = [503]\nmax-failures = 1\neject = '5m'",
+            broken.address
+        );
+        PlainProxy::start(directory.path(), &text)
+    };
+    let [closed] = address::free();
+    assert!(start(closed).curl("/", &[]).contains("deploying"));
+
+    let backup = Echo::start("", Role::Application);
+    let proxy = start(backup.address);
+    assert!(proxy.curl("/", &["-H", "X-Reply: 503 length 0"]).starts_with("503"));
+    let statuses = ["POST", "GET", "POST"].map(|it| proxy.curl("/", &["-X", it])[..3].to_owned());
+    assert_eq!(statuses, ["503", "200", "200"]);
 }
