@@ -1,8 +1,9 @@
 //! An HTTP/1.1 connection to an upstream.
 //!
-//! Most requests are direct ([`exchange`], [`direct`]): the connection's task writes them, and the
-//! request's task reads the response. So a busy worker makes its writes in a row, and a local peer
-//! is woken once for all of them.
+//! Most requests are direct: the connection's task writes them and reads the head of the response
+//! ([`exchange`]), and the request's task reads the body ([`direct`]). So a busy worker makes its
+//! writes in a row, and a local peer is woken once for all of them. Reading the head in the
+//! request's task would save instructions, but take more time.
 //!
 //! hyper's client needs three channels and its own buffers. For chunked uploads, `100 Continue`,
 //! upgrades and original header case, the stream is lent to it until the next direct request.
@@ -69,8 +70,8 @@ struct Shared {
     state: State,
     exchange: Exchange,
     batch: Option<Rc<()>>,
-    /// Why `exchange` has failed, until the request's task takes it.
-    failure: Option<Box<NoResponse>>,
+    /// The result of `exchange`, until the request's task takes it.
+    response: Option<Result<(Head, BytesMut), Box<NoResponse>>>,
     /// Set from the end of a direct response until the next request is written.
     ending: Option<Ending>,
     /// The task that waits for the response or its body.
@@ -107,7 +108,7 @@ impl Http1 {
             state: State::Direct(Resettable::new(stream, tracker.clone())),
             exchange: Exchange::default(),
             batch: None,
-            failure: None,
+            response: None,
             ending: None,
             reader: Waker::noop().clone(),
             tracker,
@@ -162,26 +163,27 @@ impl Http1 {
             return Box::pin(self.send_with_hyper(request)).await.map(Box::new);
         }
         self.reclaim();
-        let mut must_write = !self.shared.borrow_mut().queue(request, forwarded);
+        let mut is_delegated = self.shared.borrow_mut().queue(request, forwarded);
         let _waiting = WAITING.with(Rc::clone);
         poll_fn(|cx| {
             let mut shared = self.shared.borrow_mut();
-            shared.reader.clone_from(cx.waker());
-            if mem::take(&mut must_write) {
-                let was_idle = shared.ending.is_some();
-                shared.write(cx);
+            if !is_delegated {
+                shared.reader = Waker::noop().clone();
+                shared.drive(cx);
                 // An upload may outlast its response.
-                if shared.exchange.is_uploading() {
+                is_delegated = shared.exchange.is_uploading();
+                if is_delegated {
                     shared.task.wake_by_ref();
                 }
-                if was_idle {
-                    return Poll::Pending;
-                }
             }
-            let (Head { response, decoder, is_keep_alive }, buffer) =
-                ready!(shared.poll_head(cx)).map_err(|error| *error)?;
+            let Some(result) = shared.response.take() else {
+                shared.reader.clone_from(cx.waker());
+                return Poll::Pending;
+            };
             let allows_reuse = shared.exchange.allows_reuse();
             drop(shared);
+            let (Head { response, decoder, is_keep_alive }, buffer) =
+                result.map_err(|error| *error)?;
             let body = DirectBody::new(
                 Rc::clone(&self.shared),
                 decoder,
@@ -286,12 +288,11 @@ impl Drop for Http1 {
 }
 
 impl Shared {
-    /// Writes the current request, or closes an idle stream when the server does.
+    /// Drives the current exchange, or closes an idle stream when the server does.
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         self.task.clone_from(cx.waker());
         self.batch = None;
-        self.write(cx);
-        self.settle();
+        self.drive(cx);
         let result = match &mut self.state {
             State::Direct(_) => return Poll::Pending,
             State::Lent(connection) => ready!(Pin::new(&mut **connection).poll(cx)),
@@ -302,58 +303,47 @@ impl Shared {
         Poll::Ready(result)
     }
 
-    /// Accepts a direct request. Returns whether the connection's task will write it.
+    /// Accepts a direct request. Returns whether the connection's task will drive it.
     fn queue(
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
     ) -> bool {
-        self.failure = None;
+        self.response = None;
         self.exchange.queue(request, forwarded);
         if matches!(self.state, State::Closed) {
             self.abort(UpstreamError::Closed);
+            return false;
         }
-        // Only for an idle connection does `begin` arrange that the response wakes the reader.
-        if self.ending.is_none() || WAITING.with(Rc::strong_count) == 1 {
+        if WAITING.with(Rc::strong_count) == 1 {
             return false;
         }
         self.batch = Some(BATCH.with(Rc::clone)).filter(|it| Rc::strong_count(it) <= 1 + MAX_BATCH);
         self.batch.as_ref().inspect(|_| self.task.wake_by_ref()).is_some()
     }
 
-    /// Writes as much of a direct request as is possible without waiting.
-    fn write(&mut self, cx: &mut Context<'_>) {
+    /// Does the I/O of a direct exchange, up to the head of the response and the end of the upload.
+    fn drive(&mut self, cx: &mut Context<'_>) {
         if self.exchange.is_queued() {
             self.begin();
         }
         let State::Direct(stream) = &mut self.state else { return };
-        if let Err(error) = self.exchange.send(cx, stream) {
-            self.abort(error);
-        } else if self.exchange.has_write_error() {
-            self.reader.wake_by_ref();
+        match self.exchange.poll(cx, stream) {
+            Poll::Ready(Ok(head)) => self.deliver(Ok(head)),
+            Poll::Ready(Err(error)) => self.abort(error),
+            Poll::Pending => self.settle(),
         }
     }
 
-    #[inline]
-    fn poll_head(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(Head, BytesMut), Box<NoResponse>>> {
-        if let State::Direct(stream) = &mut self.state {
-            match ready!(self.exchange.poll_head(cx, stream.inner())) {
-                Ok(head) => return Poll::Ready(Ok(head)),
-                Err(error) => self.abort(error),
-            }
-        }
-        Poll::Ready(Err(self
-            .failure
-            .take()
-            .unwrap_or_else(|| Box::new(UpstreamError::Closed.into()))))
+    /// Passes a result to the request's task, unless that has yet to take an earlier one.
+    fn deliver(&mut self, result: Result<(Head, BytesMut), Box<NoResponse>>) {
+        self.response.get_or_insert(result);
+        mem::replace(&mut self.reader, Waker::noop().clone()).wake();
     }
 
     /// Begins an exchange. Returns `false` if the server has closed the connection.
     fn begin(&mut self) -> bool {
-        if self.ending.take().is_some() && !self.state.is_quiet(&self.reader) {
+        if self.ending.take().is_some() && !self.is_quiet() {
             self.close();
         }
         self.tracker.begin();
@@ -371,9 +361,21 @@ impl Shared {
     fn settle(&mut self) {
         let Some(ending) = self.ending else { return };
         let is_reusable = ending == Ending::KeepAlive && self.exchange.allows_reuse();
-        if !((is_reusable || self.exchange.is_uploading()) && self.state.is_quiet(&self.task)) {
+        if !((is_reusable || self.exchange.is_uploading()) && self.is_quiet()) {
             self.close();
         }
+    }
+
+    /// Whether the server has neither closed the stream nor sent anything. Unrequested bytes would
+    /// be taken for the next response. The connection's task is woken when that changes.
+    fn is_quiet(&mut self) -> bool {
+        let State::Direct(stream) = &mut self.state else { return false };
+        let mut byte = [0];
+        let read =
+            poll_fn(|cx| Pin::new(stream.inner()).poll_read(cx, &mut ReadBuf::new(&mut byte)));
+        // A task that has used up its budget would see any stream as quiet.
+        let read = std::pin::pin!(tokio::task::coop::unconstrained(read));
+        read.poll(&mut Context::from_waker(&self.task)).is_pending()
     }
 
     /// Closes the connection gracefully, as far as that is possible without waiting.
@@ -389,8 +391,7 @@ impl Shared {
         self.state = State::Closed;
         self.ending = None;
         let failure = Box::new(self.exchange.abort(error));
-        self.failure.get_or_insert(failure);
-        mem::replace(&mut self.reader, Waker::noop().clone()).wake();
+        self.deliver(Err(failure));
     }
 
     /// Returns the stream of a direct exchange.
@@ -399,19 +400,5 @@ impl Shared {
             State::Direct(stream) => Ok(stream.inner()),
             _ => Err(UpstreamError::Closed),
         }
-    }
-}
-
-impl State {
-    /// Whether the server has neither closed the stream nor sent anything. Unrequested bytes would
-    /// be taken for the next response. `waker` is woken when that changes.
-    fn is_quiet(&mut self, waker: &Waker) -> bool {
-        let Self::Direct(stream) = self else { return false };
-        let mut byte = [0];
-        let read =
-            poll_fn(|cx| Pin::new(stream.inner()).poll_read(cx, &mut ReadBuf::new(&mut byte)));
-        // A task that has used up its budget would see any stream as quiet.
-        let read = std::pin::pin!(tokio::task::coop::unconstrained(read));
-        read.poll(&mut Context::from_waker(waker)).is_pending()
     }
 }

@@ -66,32 +66,24 @@ impl Exchange {
         !self.closes && self.write_error.is_none()
     }
 
-    pub(super) fn has_write_error(&self) -> bool {
-        self.write_error.is_some()
-    }
-
-    /// Starts or continues to write the request. An upload may fail after its response has begun.
-    pub(super) fn send(
+    /// Writes the request and reads the head of its response. Returns the head once, with the bytes
+    /// that follow it. The upload may continue, and fail, after that.
+    pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         stream: &mut Resettable,
-    ) -> Result<(), UpstreamError> {
-        if self.is_queued { self.start(cx, stream) } else { self.write(cx, stream.inner(), &[]) }
-    }
-
-    /// Returns the head of the response, with the bytes that follow it. While the request is
-    /// queued, this is pending and registers no waker.
-    pub(super) fn poll_head(
-        &mut self,
-        cx: &mut Context<'_>,
-        stream: &mut Stream,
     ) -> Poll<Result<(Head, BytesMut), UpstreamError>> {
+        if self.is_queued {
+            self.start(cx, stream)?;
+        } else {
+            self.write(cx, stream.inner(), &[])?;
+        }
         let Some(reader) = &mut self.reader else { return Poll::Pending };
         loop {
             // A buffer on the stack is in the processor's cache, unlike one for each connection.
             let mut space = [MaybeUninit::uninit(); MIN_CHUNK];
             let mut read = ReadBuf::uninit(&mut space);
-            let polled = Pin::new(&mut *stream).poll_read(cx, &mut read);
+            let polled = Pin::new(stream.inner()).poll_read(cx, &mut read);
             if read.filled().is_empty() {
                 if let Some(error) =
                     self.write_error.as_mut().filter(|_| polled.is_ready() || !self.has_body)

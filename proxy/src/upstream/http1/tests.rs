@@ -49,14 +49,6 @@ fn connect(uses_hyper: bool) -> (Http1, UnixStream) {
     (connection, server)
 }
 
-/// Like [`connect`], after one exchange: the first request of a connection is never batched.
-async fn connect_idle(uses_hyper: bool) -> (Http1, UnixStream) {
-    let (mut connection, server) = connect(uses_hyper);
-    let served = serve(server, OK.to_vec(), 1000);
-    connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
-    (connection, served.await.unwrap().1)
-}
-
 fn request(method: &str, target: &str) -> Box<Request<RequestBody>> {
     let request = Request::builder().method(method).uri(target).header("host", "example.org");
     Box::new(request.header("a", "1").header("a", "").body(RequestBody::empty()).unwrap())
@@ -100,7 +92,7 @@ async fn outcome(
     bytes: &[u8],
     piece: usize,
 ) -> Outcome {
-    let (mut connection, server) = connect_idle(uses_hyper).await;
+    let (mut connection, server) = connect(uses_hyper);
     let server = serve(server, bytes.to_vec(), piece);
     let request = request(method, target);
     let client = spawn_local(async move {

@@ -48,7 +48,7 @@ async fn upload(
     chunks: Vec<(usize, bool)>,
     course: Course,
 ) -> (String, Result<Bytes, bool>, bool) {
-    let (mut connection, server) = connect_idle(uses_hyper).await;
+    let (mut connection, server) = connect(uses_hyper);
     let bytes: Bytes = (0..)
         .zip(&chunks)
         .map(|(byte, chunk)| vec![byte; chunk.0])
