@@ -48,22 +48,21 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for WipingAllocator<A> {
         unsafe { self.0.alloc_zeroed(layout) }
     }
 
-    // A copy in each destructor would add megabytes of code, and minutes to the build.
-    #[inline(never)]
+    #[inline]
     unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
-        // SAFETY: the ranges are within the allocation, which the caller has given up.
-        // `black_box` keeps the compiler from removing the write.
-        let wipe = move |offset, len| unsafe { black_box(start).add(offset).write_bytes(0, len) };
-        if layout.size() <= BLOCK_LEN {
-            wipe(0, layout.size());
-        } else if layout.size() <= MAX_WIPED_ALLOCATION {
-            for_each_block(layout.size(), wipe);
+        let mut left = if layout.size() <= MAX_WIPED_ALLOCATION { layout.size() } else { 0 };
+        while left > 0 {
+            let length = if left < BLOCK_LEN { left } else { BLOCK_LEN };
+            left -= length;
+            // SAFETY: the range is within the allocation, which the caller has given up.
+            // `black_box` keeps the compiler from removing the write.
+            unsafe { black_box(start).add(left).write_bytes(0, length) };
         }
         // SAFETY: the contract is the caller's.
         unsafe { self.0.dealloc(start, layout) }
     }
 
-    #[inline(never)]
+    #[inline]
     unsafe fn realloc(&self, old: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         if layout.size() > MAX_WIPED_ALLOCATION {
             // SAFETY: the contract is the caller's.
@@ -79,14 +78,6 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for WipingAllocator<A> {
             }
             new
         }
-    }
-}
-
-/// Calls `visit` with the offset and length of each block. Inlined, it would slow down small frees.
-#[inline(never)]
-fn for_each_block(size: usize, visit: impl Fn(usize, usize)) {
-    for offset in (0..size).step_by(BLOCK_LEN) {
-        visit(offset, BLOCK_LEN.min(size - offset));
     }
 }
 
