@@ -107,6 +107,10 @@ impl Recorder {
     #[inline]
     pub(crate) fn select_log(&self, record: &mut RequestRecord, target: &LogTarget) {
         if let Some(log_data) = &mut record.log_data {
+            let is_shared = self.site_logs.is_empty() && log_data.access_log.is_some();
+            if is_shared && matches!(target, LogTarget::Shared) {
+                return;
+            }
             let own = target.path().and_then(|path| self.site_logs.get(path));
             let shared = self.access_log.as_ref().filter(|_| !matches!(target, LogTarget::Off));
             log_data.access_log = own.or(shared).cloned();

@@ -141,8 +141,17 @@ fn host_of(authority: &str) -> Option<&str> {
             (&authority[..end + 2], &authority[end + 2..])
         }
         None => {
-            let allowed =
-                |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+            static IS_ALLOWED: [bool; 256] = {
+                let mut table = [false; 256];
+                let mut byte = 0_u8;
+                while byte.is_ascii() {
+                    table[byte as usize] =
+                        byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+                    byte += 1;
+                }
+                table
+            };
+            let allowed = |byte: &u8| IS_ALLOWED[usize::from(*byte)];
             authority.split_at(authority.bytes().take_while(allowed).count())
         }
     };

@@ -254,7 +254,7 @@ fn repeated_length(headers: &HeaderMap) -> Option<u64> {
 
 /// Removes the headers that only HTTP/1 may have (RFC 9113, section 8.2.2).
 pub(crate) fn remove_connection_headers(headers: &mut HeaderMap) {
-    remove_where(headers, is_connection_specific);
+    remove_where(headers, |name| !is_common(name) && is_connection_specific(name));
 }
 
 /// Whether this is a connection-specific header, which only HTTP/1 allows. Callers must handle the
@@ -357,7 +357,8 @@ pub(crate) fn exceeds_count(headers: &HeaderMap, max: usize) -> bool {
 /// it (RFC 9113, section 8.2.1).
 pub(crate) fn trim_values(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
-        if let [b' ' | b'\t', ..] | [.., b' ' | b'\t'] = value.as_bytes()
+        // A value has no other control characters than tabs.
+        if let [0..=b' ', ..] | [.., 0..=b' '] = value.as_bytes()
             && let Ok(mut trimmed) = HeaderValue::from_bytes(value.as_bytes().trim_ascii())
         {
             trimmed.set_sensitive(value.is_sensitive());
@@ -423,10 +424,16 @@ fn is_common(name: &HeaderName) -> bool {
             | h::ETAG
             | HOST
             | h::LAST_MODIFIED
+            | h::ORIGIN
             | h::REFERER
+            | h::REFERRER_POLICY
             | h::SERVER
+            | h::STRICT_TRANSPORT_SECURITY
+            | h::UPGRADE_INSECURE_REQUESTS
             | h::USER_AGENT
             | h::VARY
+            | h::X_CONTENT_TYPE_OPTIONS
+            | h::X_FRAME_OPTIONS
     )
 }
 

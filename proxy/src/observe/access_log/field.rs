@@ -106,7 +106,7 @@ fn is_plain(byte: &u8) -> bool {
 }
 
 /// Whether all bytes are [plain](is_plain).
-#[inline]
+#[inline(always)]
 fn is_all_plain(text: &[u8]) -> bool {
     // Without branches, the compiler checks a block in a few vector instructions.
     let is_plain_block = |block: &[u8; 16]| {
