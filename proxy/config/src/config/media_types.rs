@@ -10,9 +10,9 @@ use schemars::JsonSchema;
 use super::from_str::deserialize_from_str;
 use super::headers::InvalidField;
 
-/// [`MediaType::of_nginx`], by extension.
+/// [`MediaType::nginx_types`], by extension.
 static NGINX: LazyLock<BTreeMap<&str, HeaderValue>> = LazyLock::new(|| {
-    MediaType::of_nginx()
+    MediaType::nginx_types()
         .map(|(extension, name)| (extension, HeaderValue::from_static(name)))
         .collect()
 });
@@ -42,7 +42,7 @@ impl MediaType {
     }
 
     /// Returns the extensions that nginx 1.22 knows, each with its type.
-    pub(crate) fn of_nginx() -> impl Iterator<Item = (&'static str, &'static str)> {
+    pub(crate) fn nginx_types() -> impl Iterator<Item = (&'static str, &'static str)> {
         include_str!("media_types/nginx.txt").lines().filter_map(|line| line.split_once(' '))
     }
 }

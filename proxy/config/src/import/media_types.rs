@@ -38,7 +38,7 @@ impl MediaTypes {
         let default = scope.get("default_type").map_or("text/plain", Directive::value);
         if resembles_stock(&types) {
             // The entry "nginx" must not give a type to an extension that this table lacks.
-            for (extension, _) in MediaType::of_nginx() {
+            for (extension, _) in MediaType::nginx_types() {
                 types.entry(extension.to_owned()).or_insert(default);
             }
         }
@@ -82,7 +82,8 @@ impl MediaTypes {
 
     /// Returns the entries for `[site-defaults]`, if these are the types of `http`.
     pub(super) fn defaults(&self, http: &Scope<'_>, notes: &Notes) -> Vec<String> {
-        let stock = MediaType::of_nginx().map(|(extension, name)| (extension.into(), name.into()));
+        let stock =
+            MediaType::nginx_types().map(|(extension, name)| (extension.into(), name.into()));
         let stock = resembles_stock(&self.0).then(|| Self(stock.collect()));
         let mut entries = self.entries(stock.as_ref());
         entries.splice(..0, stock.map(|_| "nginx".to_owned()));
@@ -105,7 +106,7 @@ impl MediaTypes {
 /// Whether a table has most extensions of nginx's stock table.
 fn resembles_stock<T>(types: &BTreeMap<String, T>) -> bool {
     let mut missing =
-        MediaType::of_nginx().filter(|(extension, _)| !types.contains_key(*extension));
+        MediaType::nginx_types().filter(|(extension, _)| !types.contains_key(*extension));
     missing.nth(20).is_none()
 }
 
