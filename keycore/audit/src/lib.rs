@@ -3,7 +3,7 @@
 //! Each engine replica writes its own log. Records are numbered without gaps, and each carries a
 //! SHA-256 over the previous record's hash and its own body. Changing, removing or reordering a
 //! record therefore requires changing all that follow. `docs/audit-format.md` describes the format,
-//! and what the chain can't prove.
+//! and what the chain can't prove; `docs/internals/audit-encoding.md` has the byte layout.
 //!
 //! * [`Entry`]: the content of a record
 //! * [`Log`]: chains entries, buffers them and hands them to a [`Sink`]

@@ -1,5 +1,5 @@
 //! Follows a controller: polls it for a configuration and for upstream addresses, and applies them.
-//! `docs/control.md` describes the protocol.
+//! `docs/internals/control-protocol.md` describes the protocol.
 
 mod client;
 mod store;

@@ -56,7 +56,7 @@ pub struct AuditAnchor {
     pub sequence: u64,
     /// Head of the hash chain after that record.
     pub head: [u8; 32],
-    /// Ed25519 signature, 64 bytes. `docs/audit-format.md` says what is signed.
+    /// Ed25519 signature, 64 bytes. `docs/internals/audit-encoding.md` says what is signed.
     #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
 }
