@@ -12,12 +12,14 @@ use std::time::Duration;
 
 use http::header::{CONNECTION, HOST, HeaderValue, USER_AGENT};
 use http::{Request, StatusCode, Uri};
+use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::Settings;
 use super::addresses::Endpoints;
+use super::body::UpstreamBody;
 use super::connect::{Connection, connect};
 use super::endpoint::Endpoint;
 use super::group::Server;
@@ -31,6 +33,9 @@ use crate::http::upstream_error::UpstreamError;
 use crate::peers::proxy_protocol::local_header;
 
 pub(crate) use once::check_once;
+
+/// The part of a response's body that an HTTP check reads.
+const MAX_CHECKED_BODY: usize = 64 * 1024;
 
 /// How a server is checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +68,9 @@ enum CheckError {
     ForwardError(#[from] ForwardError),
     #[error("its connection failed: {0}")]
     ConnectionFailed(UpstreamError),
+    /// This is only reported: the status decides whether the server gets requests.
+    #[error("the body of its response is incomplete: {0}")]
+    IncompleteBody(UpstreamError),
 }
 
 /// Runs health checks and DNS lookups until it is dropped. Only one worker may have one.
@@ -150,6 +158,12 @@ async fn monitor_address(
         if endpoint.is_gone() && !(may_close_streams && Arc::strong_count(&endpoint) > 1) {
             return;
         }
+        if let Err(reason) = &result {
+            endpoint.health.set_reason(&format_args!("health check: {reason}"));
+        }
+        let is_incomplete = matches!(result, Err(CheckError::IncompleteBody(_)));
+        endpoint.health.set_incomplete_response(is_incomplete);
+        let result = if is_incomplete { Ok(()) } else { result };
         if result.is_err() && !endpoint.is_reachable() {
             // An attempt to connect that timed out is not recorded yet.
             server.addresses.record_unreachable(&endpoint);
@@ -158,9 +172,8 @@ async fn monitor_address(
             // A server that is down gets no requests that could reveal an outdated address.
             server.addresses.lookup_wanted.notify_one();
         }
-        match &result {
-            Ok(()) => endpoint.health.confirm(),
-            Err(reason) => endpoint.health.set_reason(&format_args!("health check: {reason}")),
+        if result.is_ok() {
+            endpoint.health.confirm();
         }
         let is_first = endpoint.health.is_pending();
         let fall = if is_first { 1 } else { check.fall };
@@ -228,6 +241,7 @@ async fn probe(
     let HealthCheck::Http(path) = &check.kind else {
         return Ok(probe_connection(target, endpoint, check, settings).await?);
     };
+    let started = Instant::now();
     let limit_reached = |_| ForwardError::ConnectionLimit(check.timeout);
     let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.map_err(limit_reached)?;
     let mut connection = Connection::open(target, endpoint, settings, None, permit, false).await?;
@@ -252,7 +266,24 @@ async fn probe(
         Some(expected) => status == expected,
         None => status.is_success() || status.is_redirection(),
     };
-    if is_healthy { Ok(()) } else { Err(CheckError::Status(status)) }
+    if !is_healthy {
+        return Err(CheckError::Status(status));
+    }
+    // A body may be slow or endless, so this ends before the check's timeout.
+    let limit = check.timeout.saturating_sub(started.elapsed()) / 2;
+    let body = timeout(limit, discard(response.into_body())).await;
+    body.unwrap_or(Ok(())).map_err(CheckError::IncompleteBody)
+}
+
+/// Reads a body up to its end or [`MAX_CHECKED_BODY`].
+async fn discard(mut body: UpstreamBody) -> Result<(), UpstreamError> {
+    let mut length = 0;
+    while length < MAX_CHECKED_BODY
+        && let Some(frame) = body.frame().await
+    {
+        length += frame?.data_ref().map_or(0, |data| data.len());
+    }
+    Ok(())
 }
 
 /// Checks that the server accepts a connection and, with TLS, the proxy's handshake.

@@ -40,6 +40,8 @@ pub(super) struct Health {
     was_checked: AtomicBool,
     /// Whether a health check has passed since the last failed request.
     is_confirmed: AtomicBool,
+    /// Whether the last health check passed with an incomplete body.
+    has_incomplete_response: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
 }
 
@@ -112,6 +114,7 @@ impl Health {
             streak: AtomicU32::new(0),
             was_checked: AtomicBool::new(false),
             is_confirmed: AtomicBool::new(false),
+            has_incomplete_response: AtomicBool::new(false),
             last_failure: Mutex::new(None),
         }
     }
@@ -195,7 +198,7 @@ impl Health {
     /// Records the reason for the failure that is about to be counted.
     pub(super) fn set_reason(&self, reason: &dyn Display) {
         let is_failing =
-            self.is_down() || self.failures.load(Relaxed) > 0 || self.streak.load(Relaxed) > 0;
+            self.is_failing() || self.failures.load(Relaxed) > 0 || self.streak.load(Relaxed) > 0;
         let mut last = self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
         let since = last.as_ref().filter(|_| is_failing).map_or_else(Instant::now, |it| it.since);
         *last = Some(Failure { reason: reason.to_string(), since });
@@ -208,13 +211,19 @@ impl Health {
         }
     }
 
+    /// Records for reports whether the body of a passed health check was incomplete.
+    pub(super) fn set_incomplete_response(&self, is_incomplete: bool) {
+        self.has_incomplete_response.store(is_incomplete, Relaxed);
+    }
+
     fn has_failed_last(&self) -> bool {
         self.failures.load(Relaxed) > 0 && !self.is_confirmed.load(Relaxed)
     }
 
-    /// Whether the server gets no requests, or has not worked since a request failed.
+    /// Whether the server gets no requests, has not worked since a request failed, or cuts off the
+    /// response to its health check.
     pub(super) fn is_failing(&self) -> bool {
-        !self.is_up() || self.has_failed_last()
+        !self.is_up() || self.has_failed_last() || self.has_incomplete_response.load(Relaxed)
     }
 
     /// Like [`Self::state`], but an ejection lasts until the server has worked again.

@@ -141,3 +141,36 @@ fn frequent_reloads_do_not_cancel_checks() {
         }
     });
 }
+
+#[test]
+fn only_a_broken_body_is_reported_and_the_server_stays_up() {
+    const COMPLETE: &str = "Content-Length: 2\r\n\r\nok";
+    const STALLED: &str = "Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n";
+    on_worker(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let server = start(&group(&url, "health-check = \"http:/\"\nhealth-fall = 1"));
+        let cases = [
+            ("Content-Length: 9\r\n\r\nok", true, true),
+            (COMPLETE, true, false),
+            (STALLED, true, true),
+            (STALLED, false, false),
+            ("\r\nends with the connection", true, false),
+        ];
+        let mut stream = listener.accept().await.unwrap().0;
+        for (rest, closes, is_reported) in cases {
+            // The client refuses a response that precedes its request.
+            stream.read_u8().await.unwrap();
+            stream.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await.unwrap();
+            if closes {
+                stream.shutdown().await.unwrap();
+            }
+            // The next check begins after this one has been recorded.
+            stream = listener.accept().await.unwrap().0;
+            assert!(server.health.is_up(), "{rest}");
+            let reason = server.health.failure().map(|failure| failure.reason);
+            assert_eq!(reason.is_some(), is_reported, "{rest}: {reason:?}");
+            assert!(reason.is_none_or(|reason| reason.contains("incomplete")));
+        }
+    });
+}
