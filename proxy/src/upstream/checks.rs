@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::{CONNECTION, HOST, HeaderValue, USER_AGENT};
 use http::{Request, StatusCode, Uri};
 use http_body_util::BodyExt;
@@ -158,12 +159,14 @@ async fn monitor_address(
         if endpoint.is_gone() && !(may_close_streams && Arc::strong_count(&endpoint) > 1) {
             return;
         }
-        if let Err(reason) = &result {
-            endpoint.health.set_reason(&format_args!("health check: {reason}"));
+        match &result {
+            Ok(()) => endpoint.health.confirm(),
+            Err(reason) => endpoint.health.report_failed_check(reason),
         }
-        let is_incomplete = matches!(result, Err(CheckError::IncompleteBody(_)));
-        endpoint.health.set_incomplete_response(is_incomplete);
-        let result = if is_incomplete { Ok(()) } else { result };
+        let result = match result {
+            Err(CheckError::IncompleteBody(_)) => Ok(()),
+            other => other,
+        };
         if result.is_err() && !endpoint.is_reachable() {
             // An attempt to connect that timed out is not recorded yet.
             server.addresses.record_unreachable(&endpoint);
@@ -171,9 +174,6 @@ async fn monitor_address(
         if result.is_err() && !endpoint.is_standby() {
             // A server that is down gets no requests that could reveal an outdated address.
             server.addresses.lookup_wanted.notify_one();
-        }
-        if result.is_ok() {
-            endpoint.health.confirm();
         }
         let is_first = endpoint.health.is_pending();
         let fall = if is_first { 1 } else { check.fall };
@@ -281,7 +281,7 @@ async fn discard(mut body: UpstreamBody) -> Result<(), UpstreamError> {
     while length < MAX_CHECKED_BODY
         && let Some(frame) = body.frame().await
     {
-        length += frame?.data_ref().map_or(0, |data| data.len());
+        length += frame?.data_ref().map_or(0, Bytes::len);
     }
     Ok(())
 }

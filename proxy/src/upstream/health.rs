@@ -40,8 +40,8 @@ pub(super) struct Health {
     was_checked: AtomicBool,
     /// Whether a health check has passed since the last failed request.
     is_confirmed: AtomicBool,
-    /// Whether the last health check passed with an incomplete body.
-    has_incomplete_response: AtomicBool,
+    /// Whether the last health check failed, even if the server is still up.
+    has_failed_check: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
 }
 
@@ -114,7 +114,7 @@ impl Health {
             streak: AtomicU32::new(0),
             was_checked: AtomicBool::new(false),
             is_confirmed: AtomicBool::new(false),
-            has_incomplete_response: AtomicBool::new(false),
+            has_failed_check: AtomicBool::new(false),
             last_failure: Mutex::new(None),
         }
     }
@@ -206,24 +206,26 @@ impl Health {
 
     /// Records a passed health check for reports. It does not affect ejection.
     pub(super) fn confirm(&self) {
+        self.has_failed_check.store(false, Relaxed);
         if self.has_failed_last() {
             self.is_confirmed.store(true, Relaxed);
         }
     }
 
-    /// Records for reports whether the body of a passed health check was incomplete.
-    pub(super) fn set_incomplete_response(&self, is_incomplete: bool) {
-        self.has_incomplete_response.store(is_incomplete, Relaxed);
+    /// Records a failed health check for reports. It does not mark the server as down.
+    pub(super) fn report_failed_check(&self, reason: &dyn Display) {
+        self.set_reason(&format_args!("health check: {reason}"));
+        self.has_failed_check.store(true, Relaxed);
     }
 
     fn has_failed_last(&self) -> bool {
         self.failures.load(Relaxed) > 0 && !self.is_confirmed.load(Relaxed)
     }
 
-    /// Whether the server gets no requests, has not worked since a request failed, or cuts off the
-    /// response to its health check.
+    /// Whether the server gets no requests, has not worked since a request failed, or has failed
+    /// its last health check.
     pub(super) fn is_failing(&self) -> bool {
-        !self.is_up() || self.has_failed_last() || self.has_incomplete_response.load(Relaxed)
+        !self.is_up() || self.has_failed_last() || self.has_failed_check.load(Relaxed)
     }
 
     /// Like [`Self::state`], but an ejection lasts until the server has worked again.

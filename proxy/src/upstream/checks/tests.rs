@@ -143,15 +143,17 @@ fn frequent_reloads_do_not_cancel_checks() {
 }
 
 #[test]
-fn only_a_broken_body_is_reported_and_the_server_stays_up() {
+fn each_broken_response_is_reported_while_the_server_stays_up() {
     const COMPLETE: &str = "Content-Length: 2\r\n\r\nok";
     const STALLED: &str = "Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n";
     on_worker(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let server = start(&group(&url, "health-check = \"http:/\"\nhealth-fall = 1"));
+        let server = start(&group(&url, "health-check = \"http:/\"\nhealth-fall = 2"));
         let cases = [
             ("Content-Length: 9\r\n\r\nok", true, true),
+            ("Content-Length: 9\r\n\r\nok", true, true),
+            ("Content-Len", true, true),
             (COMPLETE, true, false),
             (STALLED, true, true),
             (STALLED, false, false),
@@ -170,7 +172,6 @@ fn only_a_broken_body_is_reported_and_the_server_stays_up() {
             assert!(server.health.is_up(), "{rest}");
             let reason = server.health.failure().map(|failure| failure.reason);
             assert_eq!(reason.is_some(), is_reported, "{rest}: {reason:?}");
-            assert!(reason.is_none_or(|reason| reason.contains("incomplete")));
         }
     });
 }
