@@ -1,6 +1,7 @@
 //! Tests the shipped `docker/compose.yaml` on a real Docker engine.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use hsm_e2e::page::{self, Step};
 use hsm_e2e::{tool, wait};
@@ -269,6 +270,40 @@ fn volumes_of_the_released_file_keep_working() {
     assert!(docker.run("docker compose logs secret").contains("chmod o+x"));
     docker.run(&format!("chmod o+x ..; {UP}"));
     assert_eq!(docker.await_page("www.example.org"), certificate);
+}
+
+#[test]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to target/release in a checkout of 0.3.0; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn an_installation_of_the_former_project_upgrades_with_its_keys() {
+    let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
+    let docker = Docker::with_images();
+    let programs = ["hsm", "hsm-engine", "hsm-proxy"].map(|name| old.join(name));
+    for (name, user) in [("hsm-engine", "991:991"), ("hsm-proxy", "990:990")] {
+        let reference = format!("localhost/{name}:0.3.0");
+        docker.load(&docker.sandbox.stand_in(&reference, user, name, &programs));
+    }
+    // Like `git checkout`, this keeps the directories and replaces the files.
+    let check_out = |root: &Path| {
+        let copy = "cp -r --remove-destination --parents docker deploy/chart/scripts ~/clone";
+        docker.run(&format!("cd '{}'; umask 022; {copy}", root.display()));
+    };
+    docker.run("cp -r .. ~/current");
+    check_out(&old.join("../.."));
+    docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
+    let certificate = docker.await_page("localhost");
+    let version = || docker.run("docker compose exec engine hsm-engine --version");
+    assert!(version().contains(" 0.3.0"));
+
+    check_out(&docker.sandbox.directory().join("current"));
+    assert_ne!(docker.try_run(UP).code, Some(0));
+    assert_eq!(docker.await_page("localhost"), certificate);
+    follow_section(&docker, "### The former project name");
+    assert!(version().contains(env!("CARGO_PKG_VERSION")));
+    assert_eq!(docker.await_page("localhost"), certificate);
+    // A renewal needs the passwords and the CA's key.
+    docker.run("HSM_SERIAL=2 docker compose run --rm --no-deps setup");
+    wait::eventually("the proxy reloads", || docker.await_page("localhost") != certificate);
 }
 
 #[test]

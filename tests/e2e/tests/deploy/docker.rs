@@ -45,7 +45,7 @@ impl Docker {
         docker
     }
 
-    fn load(&self, archive: &Path) {
+    pub(crate) fn load(&self, archive: &Path) {
         self.run(&format!("docker load --input '{}'", archive.display()));
     }
 
