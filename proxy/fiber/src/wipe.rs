@@ -50,13 +50,12 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for WipingAllocator<A> {
 
     #[inline]
     unsafe fn dealloc(&self, start: *mut u8, layout: Layout) {
-        let mut left = if layout.size() <= MAX_WIPED_ALLOCATION { layout.size() } else { 0 };
-        while left > 0 {
-            let length = if left < BLOCK_LEN { left } else { BLOCK_LEN };
-            left -= length;
-            // SAFETY: the range is within the allocation, which the caller has given up.
-            // `black_box` keeps the compiler from removing the write.
-            unsafe { black_box(start).add(left).write_bytes(0, length) };
+        // Each destructor has a copy of this function, so only the usual case is inlined.
+        match layout.size() {
+            // SAFETY: the caller has given up the allocation.
+            size @ ..=BLOCK_LEN => unsafe { wipe_block(start, size) },
+            // SAFETY: as above.
+            size => unsafe { wipe_large(start, size) },
         }
         // SAFETY: the contract is the caller's.
         unsafe { self.0.dealloc(start, layout) }
@@ -78,6 +77,33 @@ unsafe impl<A: GlobalAlloc> GlobalAlloc for WipingAllocator<A> {
             }
             new
         }
+    }
+}
+
+/// Overwrites memory with zeros. `black_box` keeps the compiler from removing the write.
+///
+/// # Safety
+///
+/// `start` must be valid for writes of `size` bytes.
+#[inline]
+unsafe fn wipe_block(start: *mut u8, size: usize) {
+    // SAFETY: the contract is the caller's.
+    unsafe { black_box(start).write_bytes(0, size) }
+}
+
+/// Overwrites an allocation block by block, unless it exceeds [`MAX_WIPED_ALLOCATION`].
+///
+/// # Safety
+///
+/// `start` must be valid for writes of `size` bytes.
+#[inline(never)]
+unsafe fn wipe_large(start: *mut u8, size: usize) {
+    if size > MAX_WIPED_ALLOCATION {
+        return;
+    }
+    for offset in (0..size).step_by(BLOCK_LEN) {
+        // SAFETY: the block is within the caller's range.
+        unsafe { wipe_block(start.add(offset), BLOCK_LEN.min(size - offset)) };
     }
 }
 
