@@ -13,6 +13,20 @@ without_layout() {
     sed "s/#.*//; s/[[:space:]]//g; s/'/\"/g; s/=/ = /" "$1"
 }
 
+# matches FILE PATTERN. An array may span lines.
+matches() {
+    without_layout "$1" | sed -n 'H; $ { x; s/\n//g; p; }' | grep -qE "$2"
+}
+
+# keeps KEY PATTERN RULE. Fails if the last valid file matches the pattern, and the new one doesn't.
+keeps() {
+    if matches $valid "$2" && ! matches $config "$2"; then
+        without_layout $config | grep -n "^$1" || :
+        echo "In engine.toml, $1 must $3."
+        return 1
+    fi
+}
+
 is_valid() {
     if [ -e $valid ]; then
         [ "$(cat $config)" != "$(cat $valid)" ] || return 0
@@ -23,6 +37,11 @@ is_valid() {
             echo "This line of engine.toml must not change, because it names a volume."
             return 1
         fi
+        # It also knows nothing of the proxy, and expects a service manager to pass the secret.
+        keeps socket-access 'socket-access = "group"' 'stay "group", for the proxy' &&
+            keeps allow-uids 'allow-uids = \[([0-9]+,)*990[],]' "list the proxy's user, 990" &&
+            keeps unseal-file 'unseal-file = |unseal = "(custodians|device)"' 'name the secret' ||
+            return
     fi
     hsm-engine check --config $config
 }

@@ -172,12 +172,17 @@ fn setup_rejects_wrong_values_and_a_lost_store() {
         ("proxy.toml", "s/org.pem/pem/", "www.example.pem"),
         ("proxy.toml", "/^user/s/web/wbe/", "refused the login"),
         ("engine.toml", "/^state-dir/s/engine/engin/", "2:state-dir"),
+        ("engine.toml", "/^socket-access/d", "socket-access must stay"),
+        ("engine.toml", "/^allow-uids/s/990/9900/", "5:allow-uids"),
+        ("engine.toml", "/^unseal-file/d", "unseal-file must name"),
     ] {
         docker.run(&format!("sed -i.old '{edit}' {file}"));
         let report = rejection(&docker);
         assert!(report.contains(expected), "{report}");
         docker.run(&format!("mv {file}.old {file}"));
     }
+    docker
+        .run(&format!(r"sed -i 's/\[990\]/[\n  1000, # backups\n  990,\n]/' engine.toml; {SETUP}"));
     docker.down();
     docker.run("docker volume rm hsm-proxy_state");
     assert_eq!(docker.try_run(SETUP).code, Some(66));
