@@ -20,6 +20,8 @@ jobs:
       - run: .ci/book
         env:
           BOOK_SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.sha }}
+          # For the links of the 404 page. With a domain of its own, the book is at "/".
+          MDBOOK_OUTPUT__HTML__SITE_URL: /${{ github.event.repository.name }}/
       - uses: actions/upload-pages-artifact@v4
         with:
           path: target/book
