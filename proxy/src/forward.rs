@@ -42,6 +42,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder as Http1Builder;
@@ -351,6 +352,20 @@ impl Forwarder {
     }
 }
 
+/// Splits an HTTP/1 request, and keeps its upgrade. This is out of line so that the service stays
+/// small enough to be inlined into hyper, which otherwise copies its future twice.
+#[inline(never)]
+fn split_http1(
+    request: Request<Incoming>,
+    last_upgrade: &Cell<Option<OnUpgrade>>,
+) -> (Box<Parts>, ClientBody) {
+    if let Some(upgrade) = request.extensions().get::<OnUpgrade>() {
+        last_upgrade.set(Some(upgrade.clone()));
+    }
+    let (head, body) = exchange::split(request);
+    (head, ClientBody::from_http1(body))
+}
+
 impl NewConnection {
     /// Serves the connection until it ends, with the negotiated version of HTTP. Must be called
     /// inside a `LocalSet`.
@@ -370,12 +385,9 @@ impl NewConnection {
             let service = service_fn({
                 let client = Rc::clone(&client);
                 let last_upgrade = &last_upgrade;
-                move |request: Request<Incoming>| {
-                    if let Some(upgrade) = request.extensions().get::<OnUpgrade>() {
-                        last_upgrade.set(Some(upgrade.clone()));
-                    }
-                    let (head, body) = exchange::split(request);
-                    exchange::exchange(Rc::clone(&client), (head, ClientBody::from_http1(body)))
+                move |request| {
+                    let request = split_http1(request, last_upgrade);
+                    exchange::exchange(Rc::clone(&client), request)
                 }
             });
             let refused = |refusal: &Refusal| client.with_latest_settings().refused(refusal);

@@ -51,6 +51,7 @@ impl Body for UpstreamBody {
         self.get_mut().poll_limited(cx, SMALL_CHUNK)
     }
 
+    #[inline]
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Direct(body) => body.is_complete(),

@@ -139,6 +139,7 @@ impl Body for ClientBody {
         }
     }
 
+    #[inline]
     fn is_end_stream(&self) -> bool {
         match &self.0 {
             Source::Empty => true,
