@@ -23,6 +23,10 @@ pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 /// minutes to compile.
 pub(crate) const CONTROLLER: &str = "hsm-gateway";
 
+/// The option of cargo that optimizes the controller, which the release profile does not do.
+pub(crate) const OPTIMIZED_CONTROLLER: &str =
+    r#"--config=profile.release.package.hsm-gateway.opt-level="z""#;
+
 /// With transparent huge pages for its allocator, rustc is about 7 % faster.
 pub(crate) const RUSTC_ALLOCATOR: (&str, &str) = ("MALLOC_CONF", "thp:always,metadata_thp:always");
 
@@ -167,7 +171,7 @@ impl Workspace {
             packages.iter().partition(|package| [LIBRARY, CONTROLLER].contains(package));
         let groups = std::iter::once(programs.as_slice()).chain(separate.chunks(1));
         for packages in groups.filter(|packages| !packages.is_empty()) {
-            build(self.cargo(&["build", "--release", "--locked"]), packages)?;
+            build(self.cargo(&["build", "--release", "--locked", OPTIMIZED_CONTROLLER]), packages)?;
         }
         Ok(())
     }
