@@ -18,6 +18,12 @@ pub(crate) const MIN_CHUNK: usize = 16 * 1024;
 pub(crate) const SMALL_CHUNK: usize = 32 * 1024;
 pub(crate) const LARGE_CHUNK: usize = 128 * 1024;
 
+/// The most that bodies which wait for their reader add to the flow control window of a connection,
+/// and to all those of a worker. The former covers the default number of streams: otherwise queued
+/// uploads could starve the one that the upstream is reading, and none would complete.
+pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
+pub(crate) const MAX_WORKER_WAITING_BYTES: usize = 2 * MAX_WAITING_BYTES;
+
 /// A fast receiver accepts this much within [`PERIOD`]: twice Linux's largest default send buffer.
 const FAST_BYTES: usize = 8 << 20;
 const PERIOD: Duration = Duration::from_secs(2);

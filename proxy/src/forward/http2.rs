@@ -32,7 +32,7 @@ use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::{Client, exchange};
 use crate::config::Limits;
-use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive, MIN_STREAM_WINDOW};
+use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive};
 use crate::http::http2_frames as frames;
 use request::NewStream;
 use shared_io::SharedIo;
@@ -63,7 +63,7 @@ pub(super) fn builder(limits: &Limits) -> Builder {
     builder
         .max_concurrent_streams(limits.http2_streams)
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
-        .initial_window_size(MIN_STREAM_WINDOW)
+        .initial_window_size(MAX_STREAM_WINDOW)
         .data_frame_budget(DATA_FRAME_BUDGET)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(frames::MAX_FRAME_SIZE)
@@ -155,8 +155,8 @@ impl Http2 {
                         let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                         let (request, reply) = accepted?;
                         let (head, data) = exchange::split(request);
-                        let body = (!data.is_end_stream())
-                            .then(|| receiver.body(data, &head.headers).for_upload());
+                        let body =
+                            (!data.is_end_stream()).then(|| receiver.body(data, &head.headers));
                         let client = Rc::clone(&self.client);
                         self.client.forwarder.streams.spawn(NewStream {
                             client,
@@ -164,10 +164,7 @@ impl Http2 {
                             reply,
                         });
                     }
-                    ready!(receiver.poll_update(|total, stream| {
-                        connection.set_target_window_size(total);
-                        stream.is_some_and(|size| connection.set_initial_window_size(size).is_ok())
-                    }));
+                    ready!(receiver.poll_update(|size| connection.set_target_window_size(size)));
                 }
                 State::Hibernating => {
                     if !self.closing {

@@ -135,7 +135,7 @@ pub(crate) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], out:
 }
 
 impl FrameHeader {
-    fn parse(bytes: &[u8; FRAME_HEADER_LEN]) -> Self {
+    pub(super) fn parse(bytes: &[u8; FRAME_HEADER_LEN]) -> Self {
         let [a, b, c, kind, flags, stream @ ..] = *bytes;
         let length = u32::from_be_bytes([0, a, b, c]);
         Self { length, kind, flags, stream: u32::from_be_bytes(stream) & 0x7fff_ffff }

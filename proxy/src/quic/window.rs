@@ -7,6 +7,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use crate::pace::{MAX_WAITING_BYTES, MAX_WORKER_WAITING_BYTES};
+
 /// The window of each stream.
 pub(super) const STREAM_WINDOW: u32 = 1 << 20;
 
@@ -17,10 +19,10 @@ pub(super) const CONNECTION_WINDOW: u32 = 2 << 20;
 const HEADROOM: u64 = 256 << 10;
 
 /// The maximum credit that a connection reserves for its uploads.
-const MAX_RESERVED: u64 = 16 * STREAM_WINDOW as u64;
+const MAX_RESERVED: u64 = MAX_WAITING_BYTES as u64;
 
 /// The maximum growth of all connections of one socket together.
-const MAX_TOTAL_GROWTH: u32 = 128 << 20;
+const MAX_TOTAL_GROWTH: u32 = MAX_WORKER_WAITING_BYTES as u32;
 
 /// The total growth of the windows of one socket's connections.
 #[derive(Clone, Default)]
@@ -85,12 +87,12 @@ mod tests {
     #[test]
     fn growth_is_limited_per_connection_and_per_socket() {
         let pool = WindowPool::default();
-        let windows: Vec<_> = (0..20).map(|_| with_uploads(&pool, 128)).collect();
-        assert_eq!(windows[0].size >> 20, 18);
+        let windows: Vec<_> = (0..20).map(|_| with_uploads(&pool, 200)).collect();
+        assert_eq!(windows[0].size >> 20, 146);
         assert_eq!(windows[19].size, CONNECTION_WINDOW);
         let growth: u32 = windows.iter().map(|window| window.size - CONNECTION_WINDOW).sum();
         assert_eq!(growth, MAX_TOTAL_GROWTH);
         drop(windows);
-        assert_eq!(with_uploads(&pool, 128).size >> 20, 18);
+        assert_eq!(with_uploads(&pool, 200).size >> 20, 146);
     }
 }

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use super::stream::Resettable;
-use crate::http::http2::Receiver;
+use crate::http::http2::{EarlyAck, Receiver};
 use crate::http::http2_frames::{
     DATA, FrameHeader, FrameScanner, GOAWAY, MAX_FRAME_SIZE, SETTINGS, WINDOW_UPDATE,
 };
@@ -159,6 +159,7 @@ pub(super) struct Observed {
     stream: Resettable,
     peer: Rc<Peer>,
     receiver: Receiver,
+    early_ack: EarlyAck,
     incoming: Incoming,
     outgoing: FrameScanner,
 }
@@ -169,6 +170,7 @@ impl Observed {
             stream,
             peer,
             receiver,
+            early_ack: EarlyAck::new(0),
             incoming: Incoming::new(),
             outgoing: FrameScanner::for_client(),
         }
@@ -196,21 +198,23 @@ impl AsyncRead for Observed {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, peer, receiver, incoming, .. } = self.get_mut();
+        let Self { stream, peer, receiver, early_ack, incoming, .. } = self.get_mut();
         if receiver.is_paused() {
             return Poll::Pending;
         }
-        let before = buffer.filled().len();
-        ready!(Pin::new(stream.inner()).poll_read(cx, buffer)).inspect_err(|error| {
-            peer.read_error.set(Some(io::Error::new(error.kind(), error.to_string())));
-        })?;
-        let read = &buffer.filled()[before..];
-        if !read.is_empty() {
-            peer.has_sent_bytes.set(true);
-            peer.had_activity.set(true);
-            incoming.feed(read, peer, |frame| receiver.record(frame));
-        }
-        Poll::Ready(Ok(()))
+        early_ack.poll_read(buffer, |buffer| {
+            let before = buffer.filled().len();
+            ready!(Pin::new(stream.inner()).poll_read(cx, buffer)).inspect_err(|error| {
+                peer.read_error.set(Some(io::Error::new(error.kind(), error.to_string())));
+            })?;
+            let read = &buffer.filled()[before..];
+            if !read.is_empty() {
+                peer.has_sent_bytes.set(true);
+                peer.had_activity.set(true);
+                incoming.feed(read, peer, |frame| receiver.record(frame));
+            }
+            Poll::Ready(Ok(()))
+        })
     }
 }
 

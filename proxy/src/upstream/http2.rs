@@ -21,7 +21,7 @@ use super::{BUFFER_SIZE, sharing};
 use crate::boxed::spawn_local;
 use crate::http::body::RequestBody;
 use crate::http::headers;
-use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, MIN_STREAM_WINDOW, Receiver};
+use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, Receiver};
 use crate::http::upstream_error::UpstreamError;
 
 /// The maximum size of the headers in an HTTP/2 response, in bytes.
@@ -65,7 +65,7 @@ impl Http2Sender {
         let (sender, mut connection) = Builder::new()
             .enable_push(false)
             .initial_max_send_streams(sharing::MAX_STREAMS as usize)
-            .initial_window_size(MIN_STREAM_WINDOW)
+            .initial_window_size(MAX_STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .data_frame_budget(DATA_FRAME_BUDGET)
             .max_send_buffer_size(BUFFER_SIZE)
@@ -86,10 +86,7 @@ impl Http2Sender {
             if Pin::new(&mut connection).poll(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
-            ready!(receiver.poll_update(|total, stream| {
-                connection.set_target_window_size(total);
-                stream.is_some_and(|size| connection.set_initial_window_size(size).is_ok())
-            }));
+            ready!(receiver.poll_update(|size| connection.set_target_window_size(size)));
             // Yield, so that new responses register their bodies.
             cx.waker().wake_by_ref();
             Poll::Pending

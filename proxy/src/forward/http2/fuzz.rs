@@ -196,7 +196,7 @@ impl Server {
                 }
             }
         });
-        if self.io.receiver().poll_update(|_, _| false).is_ready() {
+        if self.io.receiver().poll_update(drop).is_ready() {
             cx.waker().wake_by_ref();
         }
         Poll::Pending

@@ -45,7 +45,6 @@ pub(super) fn resume(builder: &Builder, io: &SharedIo) -> Option<Connection<Shar
     let mut builder = builder.clone();
     builder.initial_connection_window_size(state.receive_window.try_into().ok()?);
     drop(tracker);
-    builder.initial_window_size(io.receiver().stream_window());
 
     io.start_replay(first_frames);
     let Poll::Ready(Ok(mut connection)) = pin!(builder.handshake(io.clone())).poll(cx) else {

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::tracker::FrameTracker;
-use super::{CONNECTION_WINDOW, MAX_STREAM_WINDOW};
+use super::{CONNECTION_WINDOW, MAX_STREAM_WINDOW, frames};
 use crate::forward::metered::Metered;
-use crate::http::http2::Receiver;
+use crate::http::http2::{EarlyAck, Receiver};
 
 /// A shared handle to a client connection, which outlives each h2 instance.
 #[derive(Clone)]
@@ -22,6 +22,7 @@ struct Inner {
     io: Metered,
     tracker: FrameTracker,
     receiver: Receiver,
+    early_ack: EarlyAck,
     /// Whether h2 has read all available input.
     is_drained: bool,
     /// Whether anything was read since [`SharedIo::take_activity`].
@@ -37,6 +38,7 @@ impl SharedIo {
             io,
             tracker,
             receiver: Receiver::new(MAX_STREAM_WINDOW, CONNECTION_WINDOW),
+            early_ack: EarlyAck::new(frames::PREFACE.len()),
             is_drained: false,
             had_activity: false,
             replay_input: None,
@@ -102,12 +104,14 @@ impl AsyncRead for SharedIo {
             inner.is_drained = false;
             return Poll::Pending;
         }
-        let before = buffer.filled().len();
-        let read = Pin::new(&mut inner.io).poll_read(cx, buffer);
-        inner.is_drained = read.is_pending();
-        inner.had_activity |= read.is_ready();
-        inner.tracker.received(&buffer.filled()[before..], |head| inner.receiver.record(head));
-        read
+        inner.early_ack.poll_read(buffer, |buffer| {
+            let before = buffer.filled().len();
+            let read = Pin::new(&mut inner.io).poll_read(cx, buffer);
+            inner.is_drained = read.is_pending();
+            inner.had_activity |= read.is_ready();
+            inner.tracker.received(&buffer.filled()[before..], |head| inner.receiver.record(head));
+            read
+        })
     }
 }
 

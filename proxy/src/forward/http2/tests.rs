@@ -29,7 +29,7 @@ impl Served {
         })
         .await;
         let proxy = Proxy::to(upstream);
-        let (client_io, server_io) = tokio::io::duplex(1 << 16);
+        let (client_io, server_io) = tokio::io::duplex(1 << 18);
         let client = proxy.new_connection(Protocol::Http2).into_client();
         let io = client.metered(Box::new(server_io));
         let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
@@ -115,21 +115,19 @@ fn repeated_hibernation_is_invisible_to_the_client() {
 }
 
 #[test]
-fn a_distant_clients_window_grows_with_its_upload_and_survives_hibernation() {
+fn the_stream_window_is_constant_and_survives_hibernation() {
     on_worker(async {
         let (served, io) = Served::new().await;
-        // The settings are acknowledged this late.
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         let mut builder = h2::client::Builder::new();
         let (mut sender, connection) =
             builder.max_send_buffer_size(8 << 20).handshake(io).await.unwrap();
         spawn_local(connection);
-        for expected in [MIN_STREAM_WINDOW, MAX_STREAM_WINDOW] {
+        for _ in 0..2 {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
             let (response, mut upload) = sender.send_request(request, false).unwrap();
             drop(response.await.unwrap());
             upload.reserve_capacity(4 << 20);
-            assert_eq!(upload.capacity(), expected as usize);
+            assert_eq!(upload.capacity(), MAX_STREAM_WINDOW as usize);
             upload.send_data(Bytes::from(vec![0; 4 << 20]), true).unwrap();
             drop(upload);
             while !served.hibernate().await {}
@@ -184,6 +182,29 @@ async fn read_frames_until(
             return (kinds, payload);
         }
     }
+}
+
+#[test]
+fn settings_are_sent_once_and_apply_before_their_acknowledgement() {
+    const POST: &[u8] = b"\x83\x87\x84\x01\x10page.example.org";
+    on_worker(async {
+        let (_served, mut io) = Served::new().await;
+        let data = frame(frames::DATA, 0, 1, &[0; 1 << 14]).repeat(32);
+        let input = [
+            frames::PREFACE,
+            &frame(frames::SETTINGS, 0, 0, &[]),
+            &frame(frames::HEADERS, END_HEADERS, 1, POST),
+            &data,
+            &frame(frames::SETTINGS, ACK, 0, &[]),
+            &data,
+            &frame(frames::PING, 0, 0, &[0; 8]),
+        ];
+        io.write_all(&input.concat()).await.unwrap();
+        let (kinds, _) = read_frames_until(&mut io, |kind, _| kind == frames::PING).await;
+        assert!(!kinds.contains(&frames::RST_STREAM), "{kinds:?}");
+        // The second one acknowledges the client's.
+        assert_eq!(kinds.iter().filter(|&&kind| kind == frames::SETTINGS).count(), 2);
+    });
 }
 
 #[test]

@@ -1,9 +1,7 @@
-//! Receives the bodies of an HTTP/2 connection, and sizes its flow control windows.
+//! Receives the bodies of an HTTP/2 connection, and returns their flow control credit.
 //!
-//! A body that is not read fills its window. So windows start small, and grow only while a reader
-//! keeps up and the window is what limits it. h2 has one size for all streams of a connection.
-//! That never shrinks: Chromium's acknowledgement would overtake its queued data, which h2 would
-//! refuse. Instead, a body whose reader has paused returns less credit.
+//! The streams' window is announced once, because common peers mishandle a `SETTINGS` frame while
+//! streams are open. A body whose reader has paused returns less credit instead.
 //!
 //! h2 also needs hundreds of bytes for each waiting frame, however short. Reading therefore pauses
 //! after a batch of small frames, until those that are still waiting have been joined.
@@ -21,11 +19,11 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
 use crate::http::headers::content_length;
-use crate::http::http2_frames::{DATA, FrameHeader, SETTINGS};
-use crate::pace::{MIN_CHUNK, Pace};
+use crate::http::http2_frames::{DATA, FrameHeader};
+use crate::pace::{MAX_WAITING_BYTES, MAX_WORKER_WAITING_BYTES, MIN_CHUNK};
 
-/// The initial window of a stream.
-pub(crate) const MIN_STREAM_WINDOW: u32 = 64 * 1024;
+/// The part of its window that the stream of a slow reader keeps.
+const MIN_STREAM_WINDOW: u32 = 64 * 1024;
 
 /// Turns off h2's limit on small frames, which a peer can't know. That on empty ones stays.
 pub(crate) const DATA_FRAME_BUDGET: usize = usize::MAX;
@@ -34,26 +32,12 @@ pub(crate) const DATA_FRAME_BUDGET: usize = usize::MAX;
 const MAX_SMALL_FRAMES: u32 = 128;
 const SMALL_FRAME_LEN: u32 = 1024;
 
-/// The windows are updated after this many bytes.
+/// The connection's window is updated after this many bytes.
 const UPDATE_LEN: usize = 32 * 1024;
 
-/// The speed that a window must allow before the reader has proved [fast](Pace), in bytes per
-/// microsecond of the round trip.
-const INITIAL_SPEED: u128 = 32;
-
-/// The window of a distant peer once the reader has begun. Less would slow TCP's own start.
-const TRIAL_WINDOW: u32 = 256 * 1024;
-
-/// The bytes to read without a pause before the window grows further. Socket buffers hold fewer.
+/// The bytes to read without a pause to regain the whole window. Socket buffers hold fewer.
 const MIN_RUN: usize = 320 * 1024;
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-
-/// The window does not grow if waiting bodies could then hold more than this.
-const SHARED_WINDOW: usize = 12 << 20;
-
-/// The most that waiting bodies add to the window of a connection, and to all those of a worker.
-const MAX_GROWTH: usize = 24 << 20;
-const MAX_WORKER_GROWTH: usize = 128 << 20;
 
 thread_local! {
     static WORKER_GROWTH: Cell<usize> = const { Cell::new(0) };
@@ -68,23 +52,9 @@ struct State {
     small_frames: u32,
     /// The bytes that were received or read since the last update.
     changes: usize,
-    stream: StreamWindow,
+    stream_window: u32,
     connection_window: u32,
     growth: usize,
-}
-
-struct StreamWindow {
-    size: u32,
-    /// The size that h2 applies.
-    acknowledged: u32,
-    max: u32,
-    pace: Pace,
-    has_fast_upload: bool,
-    /// The time until the first `SETTINGS` frame was acknowledged.
-    round_trip: Option<Duration>,
-    /// The longest run of a reader that has had to wait for data.
-    demand: usize,
-    start: Instant,
 }
 
 /// The unread part of a body.
@@ -96,22 +66,12 @@ struct Queue {
 }
 
 impl Receiver {
-    pub(crate) fn new(max_stream_window: u32, connection_window: u32) -> Self {
-        let stream = StreamWindow {
-            size: MIN_STREAM_WINDOW,
-            acknowledged: MIN_STREAM_WINDOW,
-            max: max_stream_window,
-            pace: Pace::default(),
-            has_fast_upload: false,
-            round_trip: None,
-            demand: 0,
-            start: Instant::now(),
-        };
+    pub(crate) fn new(stream_window: u32, connection_window: u32) -> Self {
         Self(Rc::new(RefCell::new(State {
             bodies: Vec::new(),
             small_frames: 0,
             changes: 0,
-            stream,
+            stream_window,
             connection_window,
             growth: 0,
         })))
@@ -131,17 +91,11 @@ impl Receiver {
             last_read: None,
             has_paused: false,
             withheld: 0,
-            upload: None,
         }
     }
 
     pub(crate) fn has_bodies(&self) -> bool {
         !self.0.borrow().bodies.is_empty()
-    }
-
-    /// The current value of `SETTINGS_INITIAL_WINDOW_SIZE`.
-    pub(crate) fn stream_window(&self) -> u32 {
-        self.0.borrow().stream.size
     }
 
     /// Records a frame that h2 has read.
@@ -150,10 +104,6 @@ impl Receiver {
         if frame.kind == DATA {
             state.changes += frame.length as usize;
             state.small_frames += u32::from(frame.length < SMALL_FRAME_LEN);
-        } else if frame.kind == SETTINGS && frame.is_acknowledgement() {
-            state.stream.acknowledged = state.stream.size;
-            state.stream.round_trip.get_or_insert_with(|| state.stream.start.elapsed());
-            state.changes += UPDATE_LEN;
         }
     }
 
@@ -162,26 +112,17 @@ impl Receiver {
         self.0.borrow().small_frames >= MAX_SMALL_FRAMES
     }
 
-    /// Joins small frames and resizes the windows. Call it whenever h2 is pending, and poll h2
-    /// again if it is ready.
-    ///
-    /// `resize` gets the connection's window and any new window for the streams. It returns whether
-    /// it has set the latter, which fails until the previous one is acknowledged.
-    pub(crate) fn poll_update(&self, resize: impl FnOnce(u32, Option<u32>) -> bool) -> Poll<()> {
-        let mut has_work = self.is_paused();
+    /// Joins small frames, and passes a new size of the connection's window to `resize`. Call it
+    /// whenever h2 is pending, and poll h2 again if it is ready.
+    pub(crate) fn poll_update(&self, resize: impl FnOnce(u32)) -> Poll<()> {
+        let has_work = self.is_paused();
         let state = &mut *self.0.borrow_mut();
         if has_work {
             state.small_frames = 0;
             state.bodies.iter().for_each(|body| body.borrow_mut().join());
         }
         if state.changes >= UPDATE_LEN {
-            let size = state.update();
-            let total = state.connection_window + state.growth as u32;
-            let stream = &mut state.stream;
-            if resize(total, (size != stream.size).then_some(size)) {
-                stream.size = size;
-                has_work = true;
-            }
+            resize(state.update());
         }
         if has_work { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -189,44 +130,21 @@ impl Receiver {
 
 impl State {
     /// Adds what waiting bodies hold to the connection's window, so that half of it stays free.
-    /// Returns the window that the streams should have.
+    /// Returns that window.
     fn update(&mut self) -> u32 {
         self.changes = 0;
         let mut held = 0;
-        let mut waiting = 1;
         for body in &self.bodies {
-            let bytes = body.borrow_mut().stream.flow_control().used_capacity();
-            held += bytes;
-            waiting += usize::from(bytes >= UPDATE_LEN);
+            held += body.borrow_mut().stream.flow_control().used_capacity();
         }
         self.set_growth(held.saturating_sub(self.connection_window as usize / 2));
-        self.stream.target(SHARED_WINDOW / waiting)
+        self.connection_window + self.growth as u32
     }
 
     fn set_growth(&mut self, bytes: usize) {
         let others = WORKER_GROWTH.get() - self.growth;
-        self.growth = bytes.min(MAX_GROWTH).min(MAX_WORKER_GROWTH - others);
+        self.growth = bytes.min(MAX_WAITING_BYTES).min(MAX_WORKER_WAITING_BYTES - others);
         WORKER_GROWTH.set(others + self.growth);
-    }
-}
-
-impl StreamWindow {
-    /// Returns the size that the readers need, unless it would grow beyond `share`.
-    fn target(&self, share: usize) -> u32 {
-        let Some(round_trip) = self.round_trip else { return self.size };
-        let round =
-            |bytes: u128| 1_u32 << bytes.clamp(MIN_STREAM_WINDOW.into(), self.max.into()).ilog2();
-        let useful = if self.pace.is_fast() || self.has_fast_upload {
-            self.max
-        } else {
-            round(round_trip.as_micros() * INITIAL_SPEED)
-        };
-        let needed = match self.demand {
-            0 => MIN_STREAM_WINDOW,
-            1..MIN_RUN => useful.min(TRIAL_WINDOW),
-            _ => useful,
-        };
-        needed.min(round(share as u128)).max(self.size)
     }
 }
 
@@ -262,16 +180,6 @@ pub(crate) struct RecvBody {
     has_paused: bool,
     /// The credit for bytes that were read, which the peer has not got back.
     withheld: u32,
-    /// The speed of this body alone. Many stalled ones could together seem fast.
-    upload: Option<Pace>,
-}
-
-impl RecvBody {
-    /// Marks the body as that of a request.
-    pub(crate) fn for_upload(mut self) -> Self {
-        self.upload = Some(Pace::for_upload());
-        self
-    }
 }
 
 impl Body for RecvBody {
@@ -282,7 +190,7 @@ impl Body for RecvBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let Self { receiver, queue, remaining, run, last_read, has_paused, withheld, upload } =
+        let Self { receiver, queue, remaining, run, last_read, has_paused, withheld } =
             self.get_mut();
         let now = Instant::now();
         if last_read.take().is_some_and(|time| now - time > MAX_PAUSE) {
@@ -295,31 +203,20 @@ impl Body for RecvBody {
             Poll::Ready(Some(data)) => {
                 let credit = *withheld + data.len() as u32;
                 let is_slow = *has_paused && *run < MIN_RUN;
-                *withheld = if is_slow {
-                    credit.min(state.stream.acknowledged - MIN_STREAM_WINDOW)
-                } else {
-                    0
-                };
+                *withheld =
+                    if is_slow { credit.min(state.stream_window - MIN_STREAM_WINDOW) } else { 0 };
                 // This fails only if more is released than was received.
                 let _ = queue.stream.flow_control().release_capacity((credit - *withheld) as usize);
                 *remaining = remaining.map(|left| left.saturating_sub(data.len() as u64));
                 *last_read = Some(now);
                 *run = run.saturating_add(data.len());
                 state.changes += data.len();
-                state.stream.pace.record(data.len());
-                if let Some(pace) = upload {
-                    pace.record(data.len());
-                    state.stream.has_fast_upload |= pace.is_fast();
-                }
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
             Poll::Ready(None) => {
                 queue.stream.poll_trailers(cx).map(Result::transpose).map_ok(Frame::trailers)
             }
-            Poll::Pending => {
-                state.stream.demand = state.stream.demand.max(*run);
-                Poll::Pending
-            }
+            Poll::Pending => Poll::Pending,
         }
     }
 
@@ -376,17 +273,11 @@ mod tests {
         let (request, _reply) = connection.accept().await.unwrap().unwrap();
         tokio::spawn(poll_fn(move |cx| connection.poll_closed(cx)));
         let receiver = Receiver::new(MAX, 2 * MAX);
-        {
-            let window = &mut receiver.0.borrow_mut().stream;
-            (window.size, window.acknowledged, window.round_trip) =
-                (MAX, MAX, Some(Duration::ZERO));
-        }
         let mut body = receiver.body(request.into_body(), &HeaderMap::new());
         for (pause, expected) in [(300, 1..=MIN_STREAM_WINDOW), (1, MAX / 2..=MAX)] {
             for _ in 0..100 {
                 body.frame().await.unwrap().unwrap();
                 sleep(Duration::from_millis(pause)).await;
-                assert!(receiver.poll_update(|_, size| size.is_some()).is_pending());
             }
             let mut queue = body.queue.borrow_mut();
             queue.join();
