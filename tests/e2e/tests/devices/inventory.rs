@@ -58,7 +58,7 @@ fn a_key_that_is_deleted_during_the_prompt_is_not_destroyed() {
     }
     delete(&cluster, "listed");
     let line = format!(
-        "{} --engine {} --user alice --password-file alice device prune main",
+        "'{}' --engine {} --user alice --password-file alice device prune main",
         binary("hsm").display(),
         cluster.engines.socket(0).display()
     );

@@ -53,3 +53,4 @@ mod upgrade_in_container;
 mod upstream_failures;
 mod upstream_identity;
 mod uri_names;
+mod user_environment;

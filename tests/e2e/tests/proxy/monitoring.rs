@@ -185,7 +185,7 @@ fn hung_and_full_file_systems_are_reported_until_they_are_repaired() {
     // A FUSE file system without a server blocks every access.
     machine.send_line(&format!(
         "exec 3<>/dev/fuse; mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0 hung \
-         {backups}; {} run --config engine.toml 3>&- </dev/null 2>engine.log &",
+         {backups}; '{}' run --config engine.toml 3>&- </dev/null 2>engine.log &",
         binary("hsm-engine").display()
     ));
     stack.start_proxy("");
