@@ -36,7 +36,7 @@ fn a_counted_load_makes_exactly_that_many_full_handshakes() {
 fn a_client_falls_back_to_the_next_address() {
     let server = TestServer::start(Behaviour::Normal(200));
     // One port refuses connections, and the other accepts them but never responds.
-    let refusing = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let refusing = hsm_hosts::address::reserve().unwrap();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others = [refusing, silent.local_addr().unwrap()].map(|address| address.to_string());
     let with_others = |mut load: Load| {

@@ -84,14 +84,13 @@ fn failed_handshakes_are_logged_with_client_sni_and_category() {
 #[test]
 fn signing_failure_is_a_warning_and_a_silent_client_times_out() {
     capture_log();
-    let mut config = config(&[&["a.example"]]);
-    config.timeouts.handshake = Duration::from_millis(200);
-    let proxy = TestProxy::start(config, Signing::Never);
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Never);
     let stream = TcpStream::connect(proxy.address()).unwrap();
     let from = stream.local_addr().unwrap();
     assert!(Client::new(&proxy).connect_over(stream, "a.example").is_err());
     let line = line_about(from);
     assert!(line.contains("WARN") && line.contains("category=\"no-signature\""), "{line}");
+    proxy.set_handshake_timeout(Duration::from_millis(100));
     let silent = TcpStream::connect(proxy.address()).unwrap();
     assert!(line_about(silent.local_addr().unwrap()).contains("category=\"timed-out\""));
 }

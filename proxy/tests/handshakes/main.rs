@@ -180,6 +180,7 @@ fn a_handshake_without_a_signature_times_out_and_leaves_nothing_behind() {
             assert!(client.join().unwrap().is_err(), "round {round}: the handshake must time out");
         }
     }
+    proxy.set_handshake_timeout(Duration::from_secs(20));
     // All permits of `limits.handshakes` are free again.
     Client::new(&proxy).connect("a.example").unwrap();
     assert!(
@@ -250,6 +251,7 @@ fn silent_and_non_tls_clients_are_disconnected() {
     let mut silent = TcpStream::connect(proxy.address()).unwrap();
     silent.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     assert_eq!(silent.read(&mut [0; 16]).unwrap(), 0, "the proxy closes the connection");
+    proxy.set_handshake_timeout(Duration::from_secs(20));
     let mut non_tls = TcpStream::connect(proxy.address()).unwrap();
     std::io::Write::write_all(&mut non_tls, b"EHLO a.example\r\n").unwrap();
     let mut answer = Vec::new();

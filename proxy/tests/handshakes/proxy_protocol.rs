@@ -70,7 +70,6 @@ fn client_address_comes_from_the_header() {
 #[test]
 fn a_connection_without_a_header_is_closed() {
     let mut config = behind_a_load_balancer();
-    config.timeouts.handshake = Duration::from_millis(300);
     config.proxy.redirect_listen = vec![SocketAddr::from(([127, 0, 0, 1], 0))];
     let mut proxy = TestProxy::start(config, Signing::Immediate);
     let plain = proxy.plain.unwrap();
@@ -78,11 +77,13 @@ fn a_connection_without_a_header_is_closed() {
     assert!(is_closed(connect_with_prefix(plain, b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n")));
     assert!(is_closed(connect_with_prefix(proxy.address(), b"PROXY TCP4 nobody nowhere 1 2\r\n")));
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"proxy-header\"} 3\n");
+    proxy.set_handshake_timeout(Duration::from_millis(100));
     assert!(
         is_closed(connect_with_prefix(proxy.address(), b"PROXY TCP4 192.")),
         "an incomplete header"
     );
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"timed-out\"} 1\n");
+    proxy.set_handshake_timeout(Duration::from_secs(20));
 
     let request = [
         &v1_header("192.0.2.1")[..],

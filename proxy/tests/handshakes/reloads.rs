@@ -86,9 +86,12 @@ fn reload_applies_sites_timeouts_and_limits() {
     changed.timeouts.sign = Duration::from_secs(1);
     assert_eq!(proxy.reload(&changed).unwrap(), ["proxy.workers", "timeouts.sign"]);
 
-    assert!(Client::new(&proxy).connect(B).is_err(), "no such site any more");
     let _silent = TcpStream::connect(proxy.address()).unwrap();
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"timed-out\"} 1\n");
+    // On a busy machine, any handshake may take that long.
+    changed.timeouts.handshake = Duration::from_secs(20);
+    proxy.reload(&changed).unwrap();
+    assert!(Client::new(&proxy).connect(B).is_err(), "no such site any more");
     let open = Client::new(&proxy).connect(A).unwrap();
     let waiting = proxy.connect_in_background(A);
     proxy.wait_for_metric("hsm_proxy_connections 1\n");

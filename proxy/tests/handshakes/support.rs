@@ -244,6 +244,14 @@ impl TestProxy {
         *self.keys.sign_requests.count.lock().unwrap()
     }
 
+    /// Reloads with another handshake timeout. A short one must apply only to handshakes that are
+    /// meant to time out, because any handshake can be slow on a busy machine.
+    pub(crate) fn set_handshake_timeout(&self, timeout: Duration) {
+        let mut config = self.config();
+        config.timeouts.handshake = timeout;
+        self.reload(&config).unwrap();
+    }
+
     pub(crate) fn wait_for_signatures(&self, count: usize) {
         let requested = self.keys.sign_requests.count.lock().unwrap();
         let (requested, waited) = self

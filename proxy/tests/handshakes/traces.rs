@@ -275,8 +275,7 @@ fn client_trace_is_continued_only_if_trusted() {
 fn each_upstream_attempt_has_a_span() {
     let collector = Server::start(|_| OK);
     let upstream = Server::start(|_| OK);
-    let closed_port =
-        TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).unwrap();
+    let closed_port = hsm_hosts::address::reserve().unwrap();
     let proxy = start_proxy(
         &[format!("http://{closed_port}"), upstream.url()],
         tracing_to(&collector, 1.0),

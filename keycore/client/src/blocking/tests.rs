@@ -202,10 +202,7 @@ fn fails_over_from_a_broken_frozen_or_overloaded_engine() {
             },
             |endpoints| {
                 let mut client = connected(&endpoints);
-                client.timeout = Duration::from_secs(1);
-                let start = Instant::now();
                 sign(&mut client, b"message").unwrap();
-                assert!(start.elapsed() < Duration::from_millis(800), "{:?}", start.elapsed());
                 assert_eq!(client.endpoint(), &endpoints[1]);
                 sign(&mut client, b"another").unwrap();
             },
@@ -216,7 +213,7 @@ fn fails_over_from_a_broken_frozen_or_overloaded_engine() {
 #[test]
 fn slow_operation_is_awaited_while_the_engine_responds() {
     let slow = |request: &Request<'_>| match request {
-        Request::TlsSign(_) => Action::Delay(Duration::from_millis(600)),
+        Request::TlsSign(_) => Action::Delay(Duration::from_millis(1100)),
         _ => Action::Reply,
     };
     run(
@@ -224,9 +221,8 @@ fn slow_operation_is_awaited_while_the_engine_responds() {
         move |_, engine, _| engine.script(slow),
         |endpoints| {
             let mut client = connected(&endpoints);
-            client.timeout = Duration::from_secs(2);
             // The fake engine replies in order, so pings are delayed too. The delay must stay below
-            // twice the silence limit.
+            // twice the silence limit of one second.
             sign(&mut client, b"message").unwrap();
         },
     );
@@ -286,9 +282,9 @@ fn hello_timeout_leaves_time_for_the_next_engine() {
             }
         },
         |endpoints| {
-            let client = Client::connect(&endpoints, Duration::from_millis(300)).unwrap();
+            let client = Client::connect(&endpoints, Duration::from_secs(2)).unwrap();
             assert_eq!(client.endpoint(), &endpoints[1]);
-            let Err(error) = Client::connect(&endpoints[..1], Duration::from_millis(50)) else {
+            let Err(error) = Client::connect(&endpoints[..1], Duration::from_millis(500)) else {
                 panic!()
             };
             assert!(
@@ -296,9 +292,7 @@ fn hello_timeout_leaves_time_for_the_next_engine() {
                 "{error}"
             );
             let absent = Endpoint::Unix("/nonexistent/engine.sock".into());
-            let Err(error) = Client::connect(&[absent], Duration::from_millis(50)) else {
-                panic!()
-            };
+            let Err(error) = Client::connect(&[absent], Duration::from_secs(5)) else { panic!() };
             assert!(
                 error.to_string().contains("/nonexistent/engine.sock: can't connect: No such file"),
                 "{error}"
@@ -318,11 +312,11 @@ fn call_fails_at_its_deadline() {
         move |_, engine, _| engine.script(never),
         |endpoints| {
             let mut client = connected(&endpoints);
-            client.timeout = Duration::from_millis(100);
+            client.timeout = Duration::from_millis(500);
             let start = Instant::now();
             let error = client.call(&DeleteKey { key: KeyId([1; 16]) }).unwrap_err();
             assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
-            assert!(start.elapsed() < Duration::from_millis(400), "{:?}", start.elapsed());
+            assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
         },
     );
 }

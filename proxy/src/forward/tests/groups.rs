@@ -21,8 +21,8 @@ fn proxy(servers: &[String], config_lines: &str) -> Proxy {
     )
 }
 
-async fn unused_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
+fn unused_address() -> SocketAddr {
+    hsm_hosts::address::reserve().unwrap()
 }
 
 fn request(method: &str, headers: &str) -> String {
@@ -33,7 +33,7 @@ fn request(method: &str, headers: &str) -> String {
 fn a_request_that_was_not_sent_goes_to_another_server_and_the_dead_one_is_ejected() {
     on_worker(async {
         let (healthy, seen) = mock_upstream(OK).await;
-        let servers = [format!("http://{}", unused_address().await), format!("http://{healthy}")];
+        let servers = [format!("http://{}", unused_address()), format!("http://{healthy}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"");
         for count in 1..=8 {
             let answer = proxy.raw(request("POST", "Content-Length: 4\r\n") + "body").await;
@@ -49,7 +49,7 @@ fn a_backup_gets_requests_only_if_the_other_servers_fail() {
     on_worker(async {
         let (healthy, _) = mock_upstream(OK).await;
         let (backup, seen) = mock_upstream(OK).await;
-        for (primary, expected) in [(healthy, 0), (unused_address().await, 4)] {
+        for (primary, expected) in [(healthy, 0), (unused_address(), 4)] {
             let servers = [format!("http://{backup}"), format!("http://{primary}")];
             let proxy = proxy(&servers, &format!("backup = ['http://{backup}']"));
             for _ in 0..4 {
@@ -111,10 +111,8 @@ fn a_lost_request_is_sent_again_only_if_that_is_safe() {
 #[test]
 fn ejected_servers_are_tried_if_all_are_ejected() {
     on_worker(async {
-        let servers = [
-            format!("http://{}", unused_address().await),
-            format!("http://{}", unused_address().await),
-        ];
+        let servers =
+            [format!("http://{}", unused_address()), format!("http://{}", unused_address())];
         let proxy = proxy(&servers, "");
         for _ in 0..5 {
             let answer = proxy.raw(request("GET", "")).await;
@@ -130,7 +128,7 @@ fn ejected_servers_are_tried_if_all_are_ejected() {
 fn retries_have_a_limit() {
     on_worker(async {
         let (healthy, seen) = mock_upstream(OK).await;
-        let servers = [format!("http://{}", unused_address().await), format!("http://{healthy}")];
+        let servers = [format!("http://{}", unused_address()), format!("http://{healthy}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"\nretries = 0\n");
         let answer = proxy.raw(request("GET", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");

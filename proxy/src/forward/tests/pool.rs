@@ -153,7 +153,7 @@ fn idle_connections_are_closed() {
 #[test]
 fn an_unreachable_upstream_is_a_bad_gateway() {
     on_worker(async {
-        let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let upstream = hsm_hosts::address::reserve().unwrap();
         let answer = Proxy::to(upstream).raw(request_with_close("GET", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
         assert!(answer.contains("is unreachable") && !answer.contains("127.0.0.1"), "{answer}");

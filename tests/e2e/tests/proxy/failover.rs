@@ -125,7 +125,7 @@ fn with_both_engines_down_open_connections_survive_and_the_proxy_recovers() {
     request(&mut stream);
 
     drop(thaw);
-    wait::until("new handshakes succeed again", Duration::from_secs(10), || {
+    wait::until("new handshakes succeed again", wait::DEFAULT_TIMEOUT, || {
         (run(stack.curl(&curl).arg(stack.url("/"))).code == Some(0)).then_some(())
     });
     request(&mut stream);
@@ -138,7 +138,7 @@ fn handshakes_recover_after_both_engines_are_killed() {
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::KILL);
     }
-    wait::until("new handshakes succeed again", Duration::from_secs(10), || {
+    wait::until("new handshakes succeed again", wait::DEFAULT_TIMEOUT, || {
         (run(stack.curl(&curl).arg(stack.url("/"))).code == Some(0)).then_some(())
     });
 }

@@ -35,7 +35,7 @@ fn a_foreign_address_and_the_port_of_another_program_are_errors() {
 
 #[test]
 fn overlapping_addresses_are_an_error() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = hsm_hosts::address::reserve().unwrap().port();
     let any = format!("0.0.0.0:{port}");
     let one = format!("127.0.0.1:{port}");
     let (errors, _) = listening(&[&any], &one);
