@@ -51,7 +51,9 @@ pub(super) fn holders(
     // Each worker has a socket of its own.
     sockets.sort_by_key(|socket| socket.address);
     sockets.dedup_by_key(|socket| socket.address);
-    sockets.iter().map(|socket| (socket.address, socket.holder())).collect()
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes: Vec<_> = entries.map(|entry| entry.path()).collect();
+    sockets.iter().map(|socket| (socket.address, socket.holder(&processes))).collect()
 }
 
 impl Socket {
@@ -69,19 +71,33 @@ impl Socket {
         Some(Self { address, uid: uid.parse().ok()?, inode: inode.parse().ok()? })
     }
 
-    fn holder(&self) -> Holder {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let (proxies, others): (Vec<PathBuf>, Vec<PathBuf>) =
-            entries.map(|entry| entry.path()).partition(|process| is_proxy(process));
-        // Only root can list a proxy's descriptors, so other users compare the socket's owner.
-        let may_hold = |proxy: &PathBuf| {
-            self.is_open_in(proxy).unwrap_or_else(|| uid_of(proxy) == Some(self.uid))
-        };
-        if proxies.iter().any(may_hold) || (self.uid == 0 && has_socket_unit()) {
+    /// `processes` are directories in `/proc`.
+    fn holder(&self, processes: &[PathBuf]) -> Holder {
+        let visible: Vec<_> =
+            processes.iter().filter(|process| self.is_open_in(process) == Some(true)).collect();
+        if visible.iter().any(|process| is_proxy(process)) {
             return Holder::Proxy;
         }
-        let is_visible = others.iter().any(|process| self.is_open_in(process) == Some(true));
-        if is_visible || self.uid != geteuid().as_raw() { Holder::Other } else { Holder::Unknown }
+        // systemd keeps a copy of each socket that it passes to a proxy or stores for one.
+        if visible.iter().any(|process| !is_systemd(process)) {
+            return Holder::Other;
+        }
+        // Only root can list a proxy's descriptors, so other users compare the socket's owner.
+        let may_hold = |process: &PathBuf| {
+            is_proxy(process)
+                && self.is_open_in(process).is_none()
+                && uid_of(process) == Some(self.uid)
+        };
+        if processes.iter().any(may_hold) {
+            Holder::Proxy
+        } else if self.uid == 0 && has_socket_unit() {
+            // Other users can't tell the unit's sockets from those of root's other servers.
+            if geteuid().is_root() { Holder::Proxy } else { Holder::Unknown }
+        } else if visible.is_empty() && self.uid == geteuid().as_raw() {
+            Holder::Unknown
+        } else {
+            Holder::Other
+        }
     }
 
     /// Returns `None` if the descriptors of the process can't be read.
@@ -102,6 +118,10 @@ fn is_proxy(process: &Path) -> bool {
         && matches!(arguments.next(), Some("run" | "dev"))
 }
 
+fn is_systemd(process: &Path) -> bool {
+    fs::read_to_string(process.join("comm")).is_ok_and(|name| name == "systemd\n")
+}
+
 fn uid_of(process: &Path) -> Option<u32> {
     let status = fs::read_to_string(process.join("status")).ok()?;
     let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
@@ -115,4 +135,32 @@ fn has_socket_unit() -> bool {
             .args(["is-active", SOCKET_UNIT])
             .output()
             .is_ok_and(|output| output.status.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hidden_proxy_does_not_explain_the_port_of_another_program() {
+        // Root sees the descriptors of a real proxy, so these imitate another user's view of /proc.
+        let directory = tempfile::tempdir().unwrap();
+        let [proxy, systemd, nginx] = ["hsm-proxy", "systemd", "nginx"].map(|name| {
+            let process = directory.path().join(name);
+            fs::create_dir(&process).unwrap();
+            fs::write(process.join("cmdline"), format!("{name}\0run\0")).unwrap();
+            fs::write(process.join("comm"), format!("{name}\n")).unwrap();
+            fs::write(process.join("status"), "Uid:\t1000\n").unwrap();
+            process
+        });
+        for process in [&systemd, &nginx] {
+            fs::create_dir(process.join("fd")).unwrap();
+            std::os::unix::fs::symlink("socket:[7]", process.join("fd/3")).unwrap();
+        }
+        let socket = Socket { address: ([127, 0, 0, 1], 443).into(), uid: 1000, inode: 7 };
+        assert_eq!(socket.holder(&[proxy.clone(), nginx]), Holder::Other);
+        assert_eq!(socket.holder(&[proxy.clone(), systemd.clone()]), Holder::Proxy);
+        assert_eq!(socket.holder(&[proxy]), Holder::Proxy);
+        assert_eq!(socket.holder(&[systemd]), Holder::Other);
+    }
 }

@@ -1,6 +1,6 @@
 //! A proxy whose sites have no certificates needs neither an engine nor a TLS listener.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
@@ -22,6 +22,31 @@ fn curl(arguments: &[&str], url: &str) -> CommandOutput {
 
 fn page(admin: SocketAddr, path: &str) -> CommandOutput {
     curl(&[], &format!("http://{admin}{path}"))
+}
+
+#[test]
+fn check_tells_the_port_of_a_running_proxy_from_that_of_another_program() {
+    let directory = tempfile::tempdir().unwrap();
+    let [own, foreign] = address::free();
+    let [running, changed] = [own, foreign].map(|address| {
+        let file = directory.path().join(format!("{}.toml", address.port()));
+        let config = format!(
+            "[proxy]\nplain-listen = ['{address}']\nworkers = 1\n\
+             [[site]]\nhost = '*'\nplain = 'serve'\nto = 'respond:200'\n"
+        );
+        std::fs::write(&file, config).unwrap();
+        file
+    });
+    let _proxy = Program::start(&mut proxy_command("run", &running));
+    address::await_port("the proxy", own);
+    let _holder = TcpListener::bind(foreign).unwrap();
+
+    let report = run(&mut proxy_command("check", &running)).success();
+    assert!(!report.contains(&own.to_string()), "{report}");
+    let report = run(&mut proxy_command("check", &changed));
+    assert_ne!(report.code, Some(0), "{report:?}");
+    let output = report.stdout + &report.stderr;
+    assert!(output.contains(&format!("can't listen on {foreign}")), "{output}");
 }
 
 #[test]
