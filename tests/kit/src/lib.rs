@@ -20,6 +20,13 @@
 //!
 //! [`io::Result`]: std::io::Result
 
+// This is the first of the workspace's crates that `cargo xtask` compiles.
+#[cfg(not(target_os = "linux"))]
+compile_error!(
+    "hsm-proxy needs Linux. On other systems, use Docker: run `docker compose up` in the \
+     directory `docker`"
+);
+
 pub mod address;
 mod cluster;
 mod declaration;

@@ -34,7 +34,7 @@ pub fn binary(name: &str) -> PathBuf {
 /// The directory of the workspace's programs.
 ///
 /// With nextest, `cargo xtask test` provides one that has only the programs listed for this test.
-/// Otherwise it is `HSM_E2E_BIN_DIR`, or the directory into which cargo built the test.
+/// Otherwise it is `HSM_E2E_BIN_DIR`, or the directory into which cargo built the programs.
 pub fn binaries() -> PathBuf {
     static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
         let declared = Declaration::current().map(|test| test.programs.clone());
@@ -47,22 +47,40 @@ pub fn binaries() -> PathBuf {
 
 fn cargo_directory() -> PathBuf {
     let test = std::env::current_exe().expect("the test's own path");
-    let directory = test.ancestors().nth(2).expect("target directory");
-    // `cargo test` leaves the library beside the tests, but `hsm` looks for it beside itself.
-    let library = test.with_file_name(LIBRARY);
-    if library.exists() {
+    // The test's location depends on cargo's version and on `build.build-dir`, but cargo always
+    // adds the programs' directory to the library path. The fallback is for a test without cargo.
+    let library_path = std::env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
+    let directory = std::env::split_paths(&library_path)
+        .find(|directory| directory.join("hsm-engine").is_file())
+        .unwrap_or_else(|| test.ancestors().nth(2).expect("target directory").to_owned());
+    // `cargo test` leaves the library in the build directory, but `hsm` looks for it beside itself.
+    if let Some(library) = built_library(&test) {
         link_program(&library, &directory.join(LIBRARY)).expect("a link to the library");
     }
-    directory.to_owned()
+    directory
 }
 
-/// Makes `link` a hard link to `program`. Other processes see the old file or the new one.
+/// Finds the library beside the test, or where Cargo 1.100 builds both: `build/PACKAGE/HASH/out`.
+fn built_library(test: &Path) -> Option<PathBuf> {
+    let builds = test.ancestors().nth(4).and_then(|build| build.join("hsm-pkcs11").read_dir().ok());
+    let builds = builds.into_iter().flatten().flatten();
+    builds
+        .map(|build| build.path().join("out").join(LIBRARY))
+        .chain([test.with_file_name(LIBRARY)])
+        .filter_map(|library| Some((library.metadata().ok()?.modified().ok()?, library)))
+        .max()
+        .map(|(_, newest)| newest)
+}
+
+/// Makes `link` a hard link to `program`, or a copy on another file system. Other processes see
+/// the old file or the new one.
 ///
 /// A symbolic link would not do, because the programs look for each other beside their real path.
 pub fn link_program(program: &Path, link: &Path) -> io::Result<()> {
     let scratch = tempfile::tempdir_in(link.parent().unwrap_or(link))?;
     let temporary = scratch.path().join("link");
-    std::fs::hard_link(program, &temporary)?;
+    std::fs::hard_link(program, &temporary)
+        .or_else(|_| std::fs::copy(program, &temporary).map(drop))?;
     std::fs::rename(temporary, link)
 }
 
