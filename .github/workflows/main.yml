@@ -26,6 +26,25 @@ jobs:
         run: echo HSM_TEST_FULL=1 >> "$GITHUB_ENV"
       - run: .ci/run
 
+  # The README's commands as a newcomer runs them: without root or nextest, with the latest Rust.
+  ordinary-user:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    defaults:
+      run:
+        working-directory: hsm proxy
+    env:
+      RUSTUP_TOOLCHAIN: stable
+      CARGO_BUILD_BUILD_DIR: ${{ github.workspace }}/build directory
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          path: hsm proxy
+      - run: rustup toolchain install stable --profile minimal --no-self-update
+      - run: umask 002 && cargo xtask dev --build-only
+      - run: umask 002 && cargo xtask test
+      - run: umask 077 && cargo test --locked --no-fail-fast
+
   arm64:
     runs-on: ubuntu-24.04-arm
     container:
